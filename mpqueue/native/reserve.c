@@ -1,276 +1,8 @@
-/* reserve.c - 4 the next ready item: the consumer's walk and hand-out.
+/* reserve.c - 4 hand-out: the lowest ready item, one that was returned or the next of the walk.
  *
- * The walk meets every frame once, in seq order. What it meets settled (gaps, acked before) it
- * passes; a claim stops it: a live claimant is waited for, a dead one's frame becomes a gap. So
- * when an item is handed out nothing new can appear below it.
- *
- * I1 both hashes hold before a byte is handed out. I2 under sync and group nothing is read above
- * the durable watermark. I3 the attempt is counted in control before the hand-out. */
-#include <sys/mman.h>
-
-#include "later.h"
-
-uint64_t mpq_visible_limit(const struct mpq_queue *queue)
-{
-    const struct mpq_control *control = queue->control;
-    if (mpq_visible_is_durable(queue))
-        return atomic_load_explicit(&control->durable_position, memory_order_acquire);
-    return mpq_tail_position(control);
-}
-
-struct mpq_segment *mpq_consumer_segment(struct mpq_consumer *consumer, uint64_t generation,
-                                         struct mpq_error *error)
-{
-    if (consumer->segment != NULL && consumer->segment->generation == generation)
-        return consumer->segment;
-    struct mpq_queue *queue = consumer->queue;
-    mpq_guarded_lock(queue);
-    struct mpq_segment *segment = mpq_segment_map(queue, generation, error);
-    if (segment != NULL)
-        mpq_segment_retain(segment);
-    mpq_guarded_unlock(queue);
-    if (segment == NULL)
-        return NULL;
-    mpq_segment_release(consumer->segment);
-    consumer->segment = segment;
-    return segment;
-}
-
-bool mpq_gap_frames(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t offset,
-                    const struct mpq_seen *first)
-{
-    /* It may have published between the look that found a claim and its death. The first frame is
-     * published last: READY there, after the death, means that everything is. */
-    if (mpq_state_decode(atomic_load(mpq_state_of((void *)(segment->base + offset)))) == MPQ_READY)
-        return false;
-    uint64_t offsets[MPQ_BATCH_MAX];
-    uint32_t count = 0;
-    struct mpq_seen seen = *first;
-    for (;;) {
-        offsets[count++] = offset;
-        if ((seen.header.flags & MPQ_FLAG_BATCH) == 0 ||
-            (seen.header.flags & MPQ_FLAG_BATCH_LAST) != 0 || count == MPQ_BATCH_MAX)
-            break;
-        uint64_t seq = seen.header.seq;
-        offset += seen.extent;
-        if (mpq_frame_see(queue, segment, offset, seq + 1, &seen) != MPQ_SEE_FRAME ||
-            seen.header.seq != seq + 1 || seen.code == MPQ_PAD)
-            break;
-    }
-    while (count-- > 0) {
-        _Atomic uint64_t *state = mpq_state_of((void *)(segment->base + offsets[count]));
-        uint64_t now = atomic_load(state);
-        while (mpq_state_decode(now) != MPQ_GAP &&
-               !atomic_compare_exchange_weak(state, &now, MPQ_STATE(MPQ_STATE_INC(now), MPQ_GAP)))
-            ;
-    }
-    return true;
-}
-
-bool mpq_window_blocks(struct mpq_consumer *consumer, uint64_t seq)
-{
-    if (MPQ_LIKELY(consumer->record.floor == consumer->read_seq || mpq_in_window(consumer, seq)))
-        return false;
-    mpq_settle_commit(consumer); /* the floor may be behind what is settled */
-    consumer->blocked_on_window =
-        consumer->record.floor < consumer->read_seq && !mpq_in_window(consumer, seq);
-    return consumer->blocked_on_window;
-}
-
-/* ---- the walk */
-
-enum step { STEP_ON, STEP_ITEM, STEP_STOP };
-
-struct step_out {
-    struct mpq_segment *segment;
-    uint64_t offset;
-    struct mpq_seen seen;
-    mpq_status status; /* of STEP_STOP */
-};
-
-static enum step stop(struct step_out *out, mpq_status status)
-{
-    out->status = status;
-    return STEP_STOP;
-}
-
-static enum step settle_gap(struct mpq_consumer *consumer, struct step_out *out)
-{
-    const uint64_t seq = out->seen.header.seq;
-    if ((out->seen.header.flags & MPQ_FLAG_BATCH_FIRST) != 0)
-        (void)mpq_gap_frames(consumer->queue, out->segment, out->offset, &out->seen);
-    bool before = mpq_acked(consumer->queue, seq);
-    mpq_entry_walked(consumer, seq, consumer->read_position, out->seen.extent,
-                     out->seen.header.flags, MPQ_ENTRY_SETTLED);
-    if (!before) {
-        if (consumer->queue->keys != NULL)
-            mpq_keys_void(consumer->queue, seq);
-        mpq_settle(consumer, seq, out->seen.extent, MPQ_SETTLE_GAP);
-    }
-    return STEP_ON;
-}
-
-/* An item with a due time: passed while that is to come. */
-static enum step step_later(struct mpq_consumer *consumer, struct step_out *out,
-                            struct mpq_error *error)
-{
-    const struct mpq_frame *header = &out->seen.header;
-    const uint8_t *ext = out->segment->base + out->offset + MPQ_FRAME_HEADER;
-    const uint64_t left =
-        mpq_later_left(consumer->queue, ext, header->ext_length, header->enqueued_at);
-    if (left == 0)
-        return STEP_ITEM;
-    if (!mpq_timers_make(consumer))
-        return stop(out, mpq_fail(error, MPQ_MEMORY, "%s: out of memory", consumer->queue->path));
-    mpq_entry_walked(consumer, header->seq, consumer->read_position, out->seen.extent,
-                     header->flags, MPQ_ENTRY_LATER);
-    mpq_later_begin(consumer, mpq_entry_of(consumer, header->seq), left);
-    return STEP_ON;
-}
-
-static enum step step_frame(struct mpq_consumer *consumer, struct step_out *out,
-                            struct mpq_error *error)
-{
-    struct mpq_queue *queue = consumer->queue;
-    const struct mpq_frame *header = &out->seen.header;
-    if (out->seen.code == MPQ_PAD) {
-        consumer->read_position += out->seen.extent >> 5;
-        return STEP_ON;
-    }
-    if (mpq_window_blocks(consumer, header->seq))
-        return stop(out, MPQ_EMPTY);
-    if (out->seen.code == MPQ_GAP)
-        return settle_gap(consumer, out);
-    if (out->seen.code == MPQ_CLAIMED) {
-        const uint64_t claimant = MPQ_STATE_INC(header->state);
-        if (!mpq_dead(queue, claimant)) {
-            consumer->blocked_on_claim = true;
-            mpq_store(queue->control->blocked_on_claim, claimant);
-            return stop(out, MPQ_EMPTY);
-        }
-        if (!mpq_gap_frames(queue, out->segment, out->offset, &out->seen))
-            return STEP_ON; /* the same frame again: it is an item by now */
-        return settle_gap(consumer, out);
-    }
-    if (mpq_acked(queue, header->seq)) {
-        mpq_entry_walked(consumer, header->seq, consumer->read_position, out->seen.extent, 0,
-                         MPQ_ENTRY_SETTLED);
-        return STEP_ON;
-    }
-    const bool later = (header->flags & MPQ_FLAG_LATER) != 0;
-    if (MPQ_LIKELY(mpq_body_holds(queue, out->segment, out->offset, header)))
-        return MPQ_UNLIKELY(later) ? step_later(consumer, out, error) : STEP_ITEM;
-    mpq_quarantine(queue, out->segment, out->offset, out->offset + out->seen.extent);
-    mpq_status status =
-        mpq_lose(consumer, header->seq, consumer->read_position,
-                 consumer->read_position + (out->seen.extent >> 5), header->seq + 1, !later, error);
-    return status == MPQ_OK ? STEP_ON : stop(out, status);
-}
-
-#define READ_AHEAD (256u * 1024u)
-#define PREFETCH_LINES 3 /* most of an item of 100 bytes */
-
-/* Reads and maps the pages up to the limit in two calls instead of a fault each. */
-static void read_ahead(struct mpq_consumer *consumer, struct mpq_segment *segment, uint64_t offset)
-{
-    uint64_t to = MPQ_POSITION_GEN(consumer->limit) == segment->generation
-                      ? MPQ_POSITION_OFF(consumer->limit)
-                      : segment->bytes;
-    const uint64_t from = offset & ~(uint64_t)(MPQ_PAGE - 1);
-    to = mpq_min64((to + MPQ_PAGE - 1) & ~(uint64_t)(MPQ_PAGE - 1), from + READ_AHEAD);
-    if (to > from && to <= segment->bytes) {
-        mpq_io *io = consumer->queue->io;
-        (void)io->advise(io, segment->base + from, to - from, MADV_WILLNEED);
-#ifdef MADV_POPULATE_READ
-        (void)io->advise(io, segment->base + from, to - from, MADV_POPULATE_READ);
-#endif
-    }
-    segment->read_ahead = mpq_max64(to, offset + 1);
-}
-
-static enum step step(struct mpq_consumer *consumer, struct step_out *out, struct mpq_error *error)
-{
-    struct mpq_queue *queue = consumer->queue;
-    if (consumer->read_position >= consumer->limit) {
-        consumer->limit = mpq_visible_limit(queue);
-        if (consumer->read_position >= consumer->limit)
-            return stop(out, MPQ_EMPTY);
-    }
-    const uint64_t generation = MPQ_POSITION_GEN(consumer->read_position);
-    if (MPQ_POSITION_OFF(consumer->read_position) < MPQ_SEGMENT_FIRST) {
-        const uint64_t oldest = mpq_load(queue->control->oldest_generation);
-        if (oldest > MPQ_POSITION_GEN(mpq_tail_position(queue->control)) + 1 ||
-            MPQ_POSITION_GEN(consumer->limit) > oldest + MPQ_RING)
-            return stop(out, mpq_overwritten(queue, error)); /* or it would walk for ages */
-        const bool none = generation < oldest;
-        consumer->read_position =
-            none ? MPQ_POSITION(generation + 1, 0) : MPQ_POSITION(generation, MPQ_SEGMENT_FIRST);
-        return STEP_ON;
-    }
-    out->segment = mpq_consumer_segment(consumer, generation, error);
-    if (out->segment == NULL) {
-        if (error->status != MPQ_CORRUPT)
-            return stop(out, error->status);
-        mpq_status status = mpq_cross_damage(consumer, NULL, error);
-        return status == MPQ_OK ? STEP_ON : stop(out, status);
-    }
-    out->offset = MPQ_POSITION_OFF(consumer->read_position);
-    if (MPQ_UNLIKELY(out->offset >= out->segment->read_ahead))
-        read_ahead(consumer, out->segment, out->offset);
-    enum mpq_sight sight =
-        mpq_frame_see(queue, out->segment, out->offset, consumer->read_seq, &out->seen);
-    if (MPQ_LIKELY(sight == MPQ_SEE_FRAME))
-        return step_frame(consumer, out, error);
-    if (sight == MPQ_SEE_END && out->offset + MPQ_FRAME_ALIGN >= out->segment->bytes &&
-        !mpq_cut_short(consumer, out->segment)) {
-        consumer->read_position = MPQ_POSITION(generation + 1, 0);
-        return STEP_ON;
-    }
-    mpq_status status = mpq_cross_damage(consumer, out->segment, error);
-    return status == MPQ_OK ? STEP_ON : stop(out, status);
-}
-
-/* The frame after the next one: its lines are in the cache of the producer that wrote them. */
-static inline void prefetch(const struct step_out *out)
-{
-    const uint8_t *at = out->segment->base + out->offset + 2 * out->seen.extent;
-    for (unsigned line = 0; line < PREFETCH_LINES; line++)
-        __builtin_prefetch(at + line * 64);
-}
-
-static mpq_status walk(struct mpq_consumer *consumer, struct step_out *out, struct mpq_error *error)
-{
-    struct mpq_control *control = consumer->queue->control;
-    const bool waited =
-        consumer->blocked_on_claim || consumer->blocked_on_window || consumer->idle_slices != 0;
-    consumer->blocked_on_claim = consumer->blocked_on_window = false;
-    enum step next;
-    do {
-        next = step(consumer, out, error);
-    } while (next == STEP_ON);
-    if (next == STEP_ITEM) {
-        prefetch(out);
-        if (MPQ_UNLIKELY(waited)) {
-            mpq_store(control->blocked_on_claim, 0);
-            mpq_store(control->blocked_on_window, 0);
-        }
-        return MPQ_OK;
-    }
-    if (!consumer->peeking && consumer->record.floor == consumer->read_seq &&
-        consumer->record.floor_position < consumer->read_position) {
-        /* Nothing is outstanding: padding and empty segments hold nothing that keeps the floor. */
-        consumer->record.floor_position = consumer->read_position;
-        consumer->record_changed = true;
-    }
-    mpq_settle_commit(consumer);
-    if (!consumer->blocked_on_claim && consumer->claimed_at != consumer->read_position &&
-        mpq_load(control->blocked_on_claim) != 0)
-        mpq_store(control->blocked_on_claim, 0);
-    mpq_store(control->blocked_on_window, consumer->blocked_on_window ? 1 : 0);
-    return out->status;
-}
-
-/* ---- hand-out */
+ * I1 both hashes hold before a byte is handed out. I2 the attempt is counted in control before the
+ * hand-out. */
+#include "walk.h"
 
 /* What a copy has from before: who it is, and how often it was handed out. */
 static void find_past(struct mpq_item *item)
@@ -294,7 +26,7 @@ static void find_past(struct mpq_item *item)
 }
 
 /* Before anything is booked: the copy may fault. */
-static void show(struct mpq_consumer *consumer, const struct step_out *out, struct mpq_room *room,
+static void show(struct mpq_consumer *consumer, const struct mpq_met *out, struct mpq_room *room,
                  struct mpq_item *item)
 {
     const struct mpq_frame *header = &out->seen.header;
@@ -357,7 +89,7 @@ static void hand_out(struct mpq_consumer *consumer, struct mpq_entry *entry, str
 
 /* An item that was walked before: its frame is looked at again. MPQ_CORRUPT: damaged since. */
 static mpq_status see_again(struct mpq_consumer *consumer, const struct mpq_entry *entry,
-                            struct step_out *out, struct mpq_error *error)
+                            struct mpq_met *out, struct mpq_error *error)
 {
     out->segment = mpq_consumer_segment(consumer, MPQ_POSITION_GEN(entry->position), error);
     if (out->segment == NULL && error->status != MPQ_CORRUPT)
@@ -386,7 +118,7 @@ mpq_status mpq_entry_lost(struct mpq_consumer *consumer, struct mpq_entry *entry
 mpq_status mpq_entry_show(struct mpq_consumer *consumer, struct mpq_entry *entry,
                           struct mpq_item *item, struct mpq_error *error)
 {
-    struct step_out out;
+    struct mpq_met out;
     mpq_status status = see_again(consumer, entry, &out, error);
     if (status != MPQ_OK)
         return status;
@@ -415,7 +147,7 @@ mpq_status mpq_item_again(struct mpq_consumer *consumer, uint64_t seq, uint64_t 
 }
 
 /* The lowest one that was returned. */
-static mpq_status next_again(struct mpq_consumer *consumer, struct step_out *out,
+static mpq_status next_again(struct mpq_consumer *consumer, struct mpq_met *out,
                              struct mpq_error *error)
 {
     struct mpq_entry *entry = mpq_entry_of(consumer, consumer->again[0]);
@@ -428,17 +160,17 @@ static mpq_status next_again(struct mpq_consumer *consumer, struct step_out *out
     return mpq_entry_lost(consumer, entry, error);
 }
 
-static inline mpq_status next_met(struct mpq_consumer *consumer, struct step_out *out,
+static inline mpq_status next_met(struct mpq_consumer *consumer, struct mpq_met *out,
                                   struct mpq_error *error)
 {
     return MPQ_UNLIKELY(consumer->again_count != 0) ? next_again(consumer, out, error)
-                                                    : walk(consumer, out, error);
+                                                    : mpq_walk(consumer, out, error);
 }
 
 mpq_status mpq_walk_ahead(struct mpq_consumer *consumer, struct mpq_error *error)
 {
-    struct step_out out;
-    mpq_status status = walk(consumer, &out, error);
+    struct mpq_met out;
+    mpq_status status = mpq_walk(consumer, &out, error);
     if (status != MPQ_OK)
         return status;
     const uint64_t seq = out.seen.header.seq;
@@ -450,7 +182,7 @@ mpq_status mpq_walk_ahead(struct mpq_consumer *consumer, struct mpq_error *error
 }
 
 /* The first one, from *out on, that may be handed out once more; the others are doomed. */
-static mpq_status next_bearable(struct mpq_consumer *consumer, struct step_out *out,
+static mpq_status next_bearable(struct mpq_consumer *consumer, struct mpq_met *out,
                                 struct mpq_error *error)
 {
     const uint32_t most = mpq_load(consumer->queue->control->max_attempts);
@@ -475,7 +207,7 @@ static mpq_status next_bearable(struct mpq_consumer *consumer, struct step_out *
 }
 
 /* What reserve would hand out: what is past max_attempts is set aside for dead/. */
-static inline mpq_status next_ready(struct mpq_consumer *consumer, struct step_out *out,
+static inline mpq_status next_ready(struct mpq_consumer *consumer, struct mpq_met *out,
                                     struct mpq_error *error)
 {
     if (MPQ_UNLIKELY(mpq_load(consumer->queue->shut) == MPQ_SHUT_AT_ONCE))
@@ -506,7 +238,7 @@ static inline bool untold(struct mpq_consumer *consumer, struct mpq_error *error
     return MPQ_UNLIKELY(mpq_has_moments(consumer) || consumer->tell) && untold_now(consumer, error);
 }
 
-static inline void take(struct mpq_consumer *consumer, const struct step_out *out,
+static inline void take(struct mpq_consumer *consumer, const struct mpq_met *out,
                         struct mpq_item *item)
 {
     const uint64_t seq = out->seen.header.seq;
@@ -522,7 +254,7 @@ static inline void take(struct mpq_consumer *consumer, const struct step_out *ou
 static mpq_status reserve_one(struct mpq_consumer *consumer, struct mpq_item *item, uint64_t most,
                               struct mpq_room *room, struct mpq_error *error)
 {
-    struct step_out out;
+    struct mpq_met out;
     if (untold(consumer, error))
         return error->status;
     mpq_status status = next_ready(consumer, &out, error);
@@ -638,7 +370,7 @@ mpq_status mpq_reserve_many_try(struct mpq_consumer *consumer, struct mpq_item *
 static mpq_status run_more(struct mpq_consumer *consumer, struct mpq_run *run,
                            struct mpq_error *error)
 {
-    struct step_out out;
+    struct mpq_met out;
     if (untold(consumer, error))
         return error->status;
     mpq_status status = next_ready(consumer, &out, error);
@@ -709,7 +441,7 @@ static mpq_status peek_inside(struct mpq_consumer *consumer, struct mpq_item *it
                               struct mpq_error *error)
 {
     MPQ_CONSUMER_INSIDE(consumer, guard, error);
-    struct step_out out;
+    struct mpq_met out;
     consumer->peeking = true;
     if (untold(consumer, error))
         status = error->status;
@@ -737,7 +469,7 @@ mpq_status mpq_consumer_peek(struct mpq_consumer *consumer, struct mpq_item *ite
 static mpq_status skip_inside(struct mpq_consumer *consumer, uint64_t *seq, struct mpq_error *error)
 {
     MPQ_CONSUMER_INSIDE(consumer, guard, error);
-    struct step_out out;
+    struct mpq_met out;
     if (untold(consumer, error)) {
         status = error->status;
     } else if (consumer->again_count != 0) {
@@ -745,7 +477,7 @@ static mpq_status skip_inside(struct mpq_consumer *consumer, uint64_t *seq, stru
         mpq_settle(consumer, *seq, mpq_entry_of(consumer, *seq)->extent, MPQ_SETTLE_SKIP);
         mpq_settle_commit(consumer);
     } else {
-        status = walk(consumer, &out, error);
+        status = mpq_walk(consumer, &out, error);
         if (status == MPQ_OK) {
             *seq = out.seen.header.seq;
             mpq_entry_walked(consumer, *seq, consumer->read_position, out.seen.extent,

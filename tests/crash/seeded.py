@@ -94,7 +94,7 @@ BUGS = (
     ),
     Bug(
         "the body's hash is not checked",
-        "reserve.c",
+        "walk.c",
         "if (MPQ_LIKELY(mpq_body_holds(queue, out->segment, out->offset, header)))",
         "if (1)",
         BITS,
@@ -131,7 +131,7 @@ BUGS = (
     ),
     Bug(
         "a claim of the living becomes a gap",
-        "reserve.c",
+        "walk.c",
         "if (!mpq_dead(queue, claimant)) {",
         "if (0) {",
         stops("batch-stopped"),
@@ -233,7 +233,7 @@ BUGS = (
     ),
     Bug(
         "the consumer reads above the durable watermark",
-        "reserve.c",
+        "walk.c",
         "    if (mpq_visible_is_durable(queue))\n",
         "    if (0)\n",
         NTH,
@@ -290,7 +290,7 @@ BUGS = (
     ),
     Bug(
         "a gap is settled with its key",
-        "reserve.c",
+        "walk.c",
         "mpq_keys_void(consumer->queue, seq);",
         "",
         copies("key"),

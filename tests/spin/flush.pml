@@ -11,7 +11,7 @@
  *        msync begins, ends        write_out; write_segment re-dirties once per mapping
  *        done, watermark           mpq_raise_to of flush_done, then of durable_position
  *        poison                    mpq_poison after msync has returned
- * consumer below the watermark     step_frame (reserve.c) with mpq_visible_limit
+ * consumer below the watermark     step_frame (walk.c) with mpq_visible_limit
  * consumer at the watermark        settle_head, clear_the_way (watch.c)
  *
  * Pair or crowd is an estimate from racing stores, so here it is anybody's choice each time.
