@@ -375,6 +375,8 @@ static void *helper_main(void *argument)
         if (status == MPQ_OK && reclaim)
             mpq_reclaim(consumer, false);
         mpq_mutex_lock(&consumer->mutex);
+        if (floor_generation(consumer) <= consumer->reclaimed)
+            consumer->helper_reclaim = false; /* acks meanwhile asked for what is done now */
     }
     mpq_mutex_unlock(&consumer->mutex);
     return NULL;
