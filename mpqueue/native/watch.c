@@ -3,15 +3,11 @@
  * Under sync and group the consumer reads up to the durable watermark, which stands at the first
  * frame that is not settled. Its claimant, or the pusher that should flush it, may have died: then
  * the consumer makes the gap, or the flush, itself. A gap is thus durable before it is passed. */
-#include <sched.h>
-
 #include "later.h"
 
-/* A look takes the tail's line from the producers, so it looks a few times only; then whoever waits
- * for this processor, a producer as a rule, may bring more than one item. An idle consumer does
- * this once a slice. */
+/* A look takes the tail's line from the producers, so it looks a few times only, then it sleeps. It
+ * never yields: who has yielded to a busy neighbour is not woken, but waits out that time slice. */
 #define SPINS 50
-#define YIELDS 4
 #define OWN_FLUSH_SLICES 3 /* 1 + 2 + 4 ms without progress */
 
 static bool progress_possible(struct mpq_consumer *consumer, bool *pending)
@@ -113,6 +109,21 @@ static mpq_status clear_the_way(struct mpq_consumer *consumer, bool orphans_only
     return status == MPQ_POISONED ? MPQ_OK : status;
 }
 
+/* The walk stands at a claim; *over: that is published or given up by now. */
+static mpq_status look_at_claim(struct mpq_consumer *consumer, bool *over, struct mpq_error *error)
+{
+    MPQ_CONSUMER_INSIDE(consumer, guard, error);
+    const struct mpq_segment *segment = consumer->segment;
+    const uint64_t offset = MPQ_POSITION_OFF(consumer->read_position);
+    /* SYNC wait: after the flag was armed; partner is the CAS in mpq_claim_publish */
+    *over = consumer->blocked_on_claim && segment != NULL &&
+            segment->generation == MPQ_POSITION_GEN(consumer->read_position) &&
+            mpq_state_decode(atomic_load(mpq_state_of((void *)(segment->base + offset)))) !=
+                MPQ_CLAIMED;
+    MPQ_CONSUMER_OUTSIDE(consumer, guard);
+    return status;
+}
+
 static mpq_status wait_inside(struct mpq_consumer *consumer, const struct mpq_call *call,
                               struct mpq_error *error)
 {
@@ -127,17 +138,18 @@ static mpq_status wait_inside(struct mpq_consumer *consumer, const struct mpq_ca
     mpq_mutex_lock(&consumer->mutex); /* other threads walk */
     const uint64_t walked_to = consumer->limit;
     mpq_mutex_unlock(&consumer->mutex);
-    for (int i = 0; i < SPINS + YIELDS && mpq_visible_limit(queue) <= walked_to; i++)
-        if (i < SPINS)
-            mpq_relax();
-        else
-            sched_yield();
+    for (int i = 0; i < SPINS && mpq_visible_limit(queue) <= walked_to; i++)
+        mpq_relax();
     struct mpq_waiter waiter = mpq_wait_arm(&control->items_event, &control->items_waiting);
     uint64_t slice;
     if (look(consumer, &pending, &slices, &slice))
         return MPQ_OK;
-    if (pending)
+    if (pending) {
+        status = look_at_claim(consumer, &cleared, error);
+        if (status != MPQ_OK || cleared)
+            return status;
         slice = mpq_min64(MPQ_MS << mpq_min64(slices, 7), slice);
+    }
     status = mpq_wait_sleep(queue, &waiter, call, slice, error);
     if (status == MPQ_OK) /* a handler may have forked, and this be the child */
         status = mpq_consumer_check(consumer, error);

@@ -1,0 +1,37 @@
+/* test_watch.c - a consumer that has met a claim does not sleep through its publication. */
+#include "fixture.h"
+#include "internal.h"
+
+static void what_is_published_between_look_and_sleep_is_seen(void)
+{
+    struct fixture fixture;
+    fixture_make(&fixture);
+    const struct mpq_open_args args = fixture_args(&fixture, MPQ_DURABILITY_NONE);
+    struct mpq_queue *queue = open_queue(&args);
+    struct mpq_consumer *consumer = open_consumer(queue);
+    put_ok(queue, "slow", 4);
+    const uint64_t generation = MPQ_POSITION_GEN(mpq_tail_position(queue->control));
+    _Atomic uint64_t *state =
+        mpq_state_of((void *)(mpq_segment_mapped(queue, generation)->base + MPQ_SEGMENT_FIRST));
+    const struct mpq_call hasty = {.deadline_ns = 0}; /* MPQ_TIMEOUT: it would have slept */
+    struct mpq_error error;
+    struct mpq_item item;
+
+    atomic_store(state, MPQ_STATE(queue->incarnation, MPQ_CLAIMED));
+    CHECK_EQ(mpq_reserve_try(consumer, &item, &error), MPQ_EMPTY);
+    CHECK_EQ(mpq_reserve_wait(consumer, &hasty, &error), MPQ_TIMEOUT);
+    atomic_store(state, MPQ_STATE(queue->incarnation, MPQ_READY));
+    CHECK_EQ(mpq_reserve_wait(consumer, &hasty, &error), MPQ_OK);
+
+    item = reserve_ok(consumer);
+    ack_ok(consumer, &item);
+    close_consumer(consumer);
+    close_queue(queue);
+    fixture_remove(&fixture);
+}
+
+int main(void)
+{
+    RUN(what_is_published_between_look_and_sleep_is_seen);
+    return 0;
+}
