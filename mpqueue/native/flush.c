@@ -18,6 +18,8 @@
 
 #define PATIENCE_MIN_NS (50 * MPQ_MS)
 #define CROWD_PUTS 64
+#define GATHER_FROM_NS 100000u /* for a shorter flush a timer's slack, 50 us, is too much */
+#define GATHER_MAX_NS 200000u
 
 bool mpq_visible_is_durable(const struct mpq_queue *queue)
 {
@@ -271,16 +273,16 @@ static bool resign(struct mpq_queue *queue)
     return atomic_compare_exchange_strong(&queue->control->flush_owner, &mine, 0);
 }
 
-/* Who waits for a ticket sleeps on the word of its parity: the flush of that number wakes all of
- * them, and one of those who came too late for it, to lead the next. One that ends out of turn may
- * have served either. */
+/* Who waits for a ticket sleeps on the word of its parity: the flush of that number wakes one of
+ * those who came too late for it, to lead the next, and then all whom it served. One that ends out
+ * of turn may have served either. */
 static void wake_served(struct mpq_queue *queue, uint64_t number, bool in_turn)
 {
     struct mpq_control *control = queue->control;
     const unsigned served = number & 1, next = served ^ 1;
-    mpq_wake(queue, &control->flush_event[served], &control->flush_waiting[served]);
     (in_turn ? mpq_wake_one : mpq_wake)(queue, &control->flush_event[next],
                                         &control->flush_waiting[next]);
+    mpq_wake(queue, &control->flush_event[served], &control->flush_waiting[served]);
 }
 
 void mpq_wake_flushes(struct mpq_queue *queue)
@@ -399,6 +401,19 @@ static bool crowded(struct mpq_queue *queue)
     return crowd != 0;
 }
 
+/* Those whom the last flush served are about to put again. Without a moment for that they miss the
+ * next one, and each flush serves half of the producers. It is a sleep: a leader that yielded would
+ * keep all of them waiting for a busy neighbour's time slice. */
+static void gather(struct mpq_queue *queue)
+{
+    const uint64_t recent_ns = mpq_load(queue->control->flush_recent_ns);
+    const uint64_t until =
+        mpq_load(queue->control->flushed_at_ns) + mpq_min64(recent_ns / 4, GATHER_MAX_NS);
+    const uint64_t now = queue->io->monotonic_ns(queue->io);
+    if (recent_ns >= GATHER_FROM_NS && now < until && until - now <= GATHER_MAX_NS)
+        queue->io->pause(queue->io, until - now);
+}
+
 static mpq_status wait_ticket(struct mpq_queue *queue, uint64_t ticket, const struct mpq_call *call,
                               struct mpq_error *error)
 {
@@ -417,6 +432,8 @@ static mpq_status wait_ticket(struct mpq_queue *queue, uint64_t ticket, const st
             return mpq_poisoned(queue, error);
         mpq_status status;
         if (lead(queue)) {
+            if (crowd)
+                gather(queue);
             status = lead_flush(queue, ticket, error);
         } else if (!crowd) {
             status = flush_unless_done(queue, ticket, error);
