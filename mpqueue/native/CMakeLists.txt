@@ -21,7 +21,7 @@ endif()
 add_library(mpqcore STATIC
   io.c checksum.c error.c guard.c mutex.c wait.c member.c lock.c meta.c control.c segment.c
   view.c frame.c claim.c put.c once.c once_file.c flush.c consumer.c watch.c bell.c timer.c
-  lease.c later.c attempts.c walk.c reserve.c ahead.c damage.c ack.c cursor.c failure.c
+  lease.c later.c attempts.c walk.c streak.c reserve.c ahead.c damage.c ack.c cursor.c failure.c
   letter.c move.c unpin.c dead.c redrive.c reclaim.c quarantine.c aside.c disk.c recover.c
   evidence.c rebuild.c rebuild_walk.c rebuild_finish.c options.c keys.c open.c admin.c stats.c)
 set_target_properties(mpqcore PROPERTIES POSITION_INDEPENDENT_CODE ON)
@@ -29,7 +29,7 @@ target_include_directories(mpqcore PUBLIC ${CMAKE_CURRENT_SOURCE_DIR})
 target_compile_definitions(mpqcore PUBLIC _GNU_SOURCE)
 target_compile_options(mpqcore PUBLIC
   -Wall -Wextra -Wconversion -Wshadow -Wstrict-prototypes -Wcast-qual -Wvla
-  -fvisibility=hidden -pthread)
+  -fvisibility=hidden -fno-plt -pthread)
 target_link_options(mpqcore PUBLIC -pthread)
 
 find_package(Python 3.11 REQUIRED COMPONENTS Interpreter Development.SABIModule)

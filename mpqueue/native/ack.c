@@ -14,10 +14,8 @@ bool mpq_acked(const struct mpq_queue *queue, uint64_t seq)
            (value >> (seq & 31) & 1) != 0;
 }
 
-void mpq_entry_walked(struct mpq_consumer *consumer, uint64_t seq, uint64_t position,
-                      uint64_t extent, uint16_t flags, enum mpq_entry_state state)
+void mpq_entry_chain(struct mpq_consumer *consumer, uint64_t seq, uint64_t position)
 {
-    struct mpq_entry *entry = mpq_entry_of(consumer, seq);
     if (consumer->record.floor == consumer->read_seq) {
         /* Nothing is outstanding: the floor stands at this frame, whatever was missing before it.
          */
@@ -27,6 +25,13 @@ void mpq_entry_walked(struct mpq_consumer *consumer, uint64_t seq, uint64_t posi
     } else {
         mpq_entry_of(consumer, consumer->last_walked)->next = seq;
     }
+}
+
+void mpq_entry_walked(struct mpq_consumer *consumer, uint64_t seq, uint64_t position,
+                      uint64_t extent, uint16_t flags, enum mpq_entry_state state)
+{
+    struct mpq_entry *entry = mpq_entry_of(consumer, seq);
+    mpq_entry_chain(consumer, seq, position);
     entry->seq = seq;
     entry->position = position;
     entry->next = 0;
@@ -84,11 +89,11 @@ void mpq_settle_commit(struct mpq_consumer *consumer)
     mpq_helper_poke(consumer);
 }
 
-void mpq_count_out(struct mpq_consumer *consumer, int by, uint32_t extent)
+void mpq_count_out(struct mpq_consumer *consumer, int64_t items, int64_t bytes)
 {
     struct mpq_control *control = consumer->queue->control;
-    consumer->out += (uint64_t)(int64_t)by;
-    consumer->out_bytes += (uint64_t)((int64_t)by * (int64_t)extent);
+    consumer->out += (uint64_t)items;
+    consumer->out_bytes += (uint64_t)bytes;
     mpq_store(control->reserved_items, consumer->out);
     mpq_store(control->reserved_bytes, consumer->out_bytes);
 }
@@ -140,7 +145,7 @@ void mpq_settle(struct mpq_consumer *consumer, uint64_t seq, uint64_t bytes, enu
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
     if (entry->seq == seq) {
         if (MPQ_LIKELY(entry->state == MPQ_ENTRY_OUT))
-            mpq_count_out(consumer, -1, entry->extent);
+            mpq_count_out(consumer, -1, -(int64_t)entry->extent);
         else if (entry->state == MPQ_ENTRY_MOVING)
             consumer->moving--;
         if (MPQ_UNLIKELY((entry->timer | entry->due) != 0))
@@ -185,6 +190,45 @@ static mpq_status settle_one(struct mpq_consumer *consumer, uint64_t seq, uint64
     return MPQ_OK;
 }
 
+/* Acks the first ones that only add a bit to the window word which is open; returns how many. */
+static uint32_t settle_alike(struct mpq_consumer *consumer, const uint64_t *seqs,
+                             const uint64_t *tokens, uint32_t count)
+{
+    struct mpq_consumer_now *record = &consumer->record;
+    if (!consumer->record_open || consumer->failures != NULL)
+        return 0;
+    uint64_t word = record->word_value, bytes = 0;
+    uint32_t done = 0;
+    for (; done < count && (uint32_t)(seqs[done] >> 5) == word >> 32; done++) {
+        struct mpq_entry *entry = mpq_entry_of(consumer, seqs[done]);
+        if (entry->seq != seqs[done] || entry->token != (uint32_t)tokens[done] ||
+            entry->state != MPQ_ENTRY_OUT || (entry->timer | entry->due) != 0)
+            break;
+        entry->state = MPQ_ENTRY_SETTLED;
+        word |= 1ULL << (seqs[done] & 31);
+        bytes += entry->extent;
+    }
+    record->word_value = word;
+    record->totals.settled_items += done;
+    record->totals.acked_items += done;
+    record->totals.settled_bytes += bytes;
+    mpq_count_out(consumer, -(int64_t)done, -(int64_t)bytes);
+    return done;
+}
+
+/* Returns the first of the *bad seqs that were stale. */
+static MPQ_APART uint64_t settle_many(struct mpq_consumer *consumer, const uint64_t *seqs,
+                                      const uint64_t *tokens, uint32_t count, uint32_t *bad)
+{
+    uint64_t first_bad = 0;
+    for (uint32_t i = 0; i < count; i++) {
+        if (settle_one(consumer, seqs[i], tokens[i]) != MPQ_OK && (*bad)++ == 0)
+            first_bad = seqs[i];
+        i += settle_alike(consumer, seqs + i + 1, tokens + i + 1, count - i - 1);
+    }
+    return first_bad;
+}
+
 mpq_status mpq_ack(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                    struct mpq_error *error)
 {
@@ -198,12 +242,9 @@ mpq_status mpq_ack(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
 mpq_status mpq_ack_many(struct mpq_consumer *consumer, const uint64_t *seqs, const uint64_t *tokens,
                         uint32_t count, uint32_t *bad, struct mpq_error *error)
 {
-    volatile uint64_t first_bad = 0;
     *bad = 0;
     MPQ_CONSUMER_INSIDE(consumer, guard, error);
-    for (uint32_t i = 0; i < count; i++)
-        if (settle_one(consumer, seqs[i], tokens[i]) != MPQ_OK && (*bad)++ == 0)
-            first_bad = seqs[i];
+    const uint64_t first_bad = settle_many(consumer, seqs, tokens, count, bad);
     mpq_settle_commit(consumer);
     MPQ_CONSUMER_OUTSIDE(consumer, guard);
     return *bad != 0 ? mpq_stale(consumer, first_bad, false, error) : MPQ_OK;
@@ -252,7 +293,7 @@ mpq_status mpq_entry_return(struct mpq_consumer *consumer, struct mpq_entry *ent
         return mpq_fail(error, MPQ_MEMORY, "%s: out of memory", consumer->queue->path);
     entry->state = MPQ_ENTRY_AGAIN;
     entry->token = 0; /* no hand-out's, also when it is skipped */
-    mpq_count_out(consumer, -1, entry->extent);
+    mpq_count_out(consumer, -1, -(int64_t)entry->extent);
     if (MPQ_UNLIKELY(entry->timer != 0))
         mpq_timer_stop(consumer, entry);
     return MPQ_OK;

@@ -12,6 +12,7 @@
 #include "aside.h"
 
 #define STAMP_TICKS (1u << 15) /* some 10 us */
+#define PREFETCH_BYTES 512u
 #define ENTER_MAX 16u /* segments that one claim may roll over */
 
 static uint64_t extent_of(const struct mpq_item_in *item)
@@ -22,7 +23,7 @@ static uint64_t extent_of(const struct mpq_item_in *item)
 /* Wall clock, at most STAMP_TICKS old: the clock costs a twentieth of a put, a look at the
  * processor's counter a quarter of that. Whoever puts at leisure reads the clock each time.
  * queue->mutex is held. */
-static uint64_t stamp(struct mpq_queue *queue)
+static MPQ_INLINE uint64_t stamp(struct mpq_queue *queue)
 {
 #ifdef __x86_64__
     const uint64_t ticks = __builtin_ia32_rdtsc();
@@ -34,7 +35,8 @@ static uint64_t stamp(struct mpq_queue *queue)
     return queue->stamp_ns;
 }
 
-static mpq_status refused(struct mpq_queue *queue, enum mpq_terms terms, struct mpq_error *error)
+static MPQ_INLINE mpq_status refused(struct mpq_queue *queue, enum mpq_terms terms,
+                                     struct mpq_error *error)
 {
     struct mpq_control *control = queue->control;
     if (MPQ_UNLIKELY(mpq_load(queue->removed) != 0))
@@ -103,8 +105,8 @@ static mpq_status pinned(struct mpq_queue *queue, struct mpq_error *error)
     return MPQ_FULL;
 }
 
-static mpq_status room_left(struct mpq_queue *queue, const struct mpq_tail_now *tail,
-                            uint32_t count, uint64_t bytes, struct mpq_error *error)
+static MPQ_INLINE mpq_status room_left(struct mpq_queue *queue, const struct mpq_tail_now *tail,
+                                       uint32_t count, uint64_t bytes, struct mpq_error *error)
 {
     struct mpq_control *control = queue->control;
     uint64_t capacity = mpq_load(control->capacity), max_bytes = mpq_load(control->max_bytes);
@@ -124,8 +126,9 @@ static mpq_status room_left(struct mpq_queue *queue, const struct mpq_tail_now *
     return MPQ_OK;
 }
 
-static mpq_status bounds(struct mpq_queue *queue, const struct mpq_tail_now *tail, uint32_t count,
-                         uint64_t bytes, const struct mpq_claim *claim, struct mpq_error *error)
+static MPQ_INLINE mpq_status bounds(struct mpq_queue *queue, const struct mpq_tail_now *tail,
+                                    uint32_t count, uint64_t bytes, const struct mpq_claim *claim,
+                                    struct mpq_error *error)
 {
     if (MPQ_UNLIKELY(claim->terms == MPQ_TERMS_UNPIN))
         return MPQ_OK;
@@ -152,14 +155,14 @@ static void touch(struct mpq_segment *segment, uint64_t offset, uint64_t bytes)
 /* A page that was just flushed, or never touched, faults at the next store: better here than
  * under the lock. Under sync and group the flush has just cleaned the tail's page; under none and
  * interval pages are made ready in chunks, after a claim. */
-static void touch_before(struct mpq_queue *queue, uint64_t bytes)
+static MPQ_INLINE void touch_before(struct mpq_queue *queue, uint64_t bytes, uint32_t count)
 {
     if (!mpq_visible_is_durable(queue) && bytes <= MPQ_TOUCH_BYTES / 2)
         return;
     const uint64_t position = mpq_tail_position(queue->control);
     struct mpq_segment *active = mpq_segment_mapped(queue, MPQ_POSITION_GEN(position));
-    if (active != NULL)
-        touch(active, MPQ_POSITION_OFF(position), bytes);
+    if (active != NULL) /* headers alone are written under the lock */
+        touch(active, MPQ_POSITION_OFF(position), count == 1 ? MPQ_FRAME_HEADER : bytes);
 }
 
 void mpq_touch_ahead(struct mpq_queue *queue, const struct mpq_claim *claim)
@@ -212,8 +215,9 @@ static void enter_segment(struct mpq_queue *queue, struct mpq_segment *segment,
 }
 
 /* Where the claim goes. MPQ_AGAIN with claim->need when something must be made first. */
-static mpq_status place(struct mpq_queue *queue, const struct mpq_tail_now *tail, uint64_t bytes,
-                        struct mpq_claim *claim, uint64_t generations[ENTER_MAX + 1])
+static MPQ_INLINE mpq_status place(struct mpq_queue *queue, const struct mpq_tail_now *tail,
+                                   uint64_t bytes, struct mpq_claim *claim,
+                                   uint64_t generations[ENTER_MAX + 1])
 {
     const uint64_t generation = MPQ_POSITION_GEN(tail->position);
     const uint64_t offset = MPQ_POSITION_OFF(tail->position);
@@ -276,8 +280,8 @@ static void roll(struct mpq_queue *queue, struct mpq_tail_now *tail, const uint6
     }
 }
 
-static void write_headers(struct mpq_queue *queue, const struct mpq_item_in *items, uint32_t count,
-                          const struct mpq_claim *claim, uint64_t seq)
+static MPQ_INLINE void write_headers(struct mpq_queue *queue, const struct mpq_item_in *items,
+                                     uint32_t count, const struct mpq_claim *claim, uint64_t seq)
 {
     uint64_t offset = claim->offset;
     for (uint32_t i = 0; i < count; i++) {
@@ -299,8 +303,9 @@ static void write_headers(struct mpq_queue *queue, const struct mpq_item_in *ite
     }
 }
 
-static mpq_status sizes(struct mpq_queue *queue, const struct mpq_item_in *items, uint32_t count,
-                        struct mpq_claim *claim, uint64_t *bytes, struct mpq_error *error)
+static MPQ_INLINE mpq_status sizes(struct mpq_queue *queue, const struct mpq_item_in *items,
+                                   uint32_t count, struct mpq_claim *claim, uint64_t *bytes,
+                                   struct mpq_error *error)
 {
     struct mpq_control *control = queue->control;
     uint64_t max_item = mpq_load(control->max_item), max_bytes = mpq_load(control->max_bytes);
@@ -383,9 +388,10 @@ static void pass(struct mpq_queue *queue, struct mpq_tail_now *tail, uint64_t br
 
 /* A ring may be full of segments that were prepared ahead and are too small for a large item: they
  * are passed without an item (`stuck`), or it would wait for ever for somebody's small one. */
-mpq_status mpq_claim(struct mpq_queue *queue, const struct mpq_item_in *items, uint32_t count,
-                     const struct mpq_lock_wait *wait, struct mpq_guard *guard,
-                     struct mpq_claim *claim, struct mpq_error *error)
+static MPQ_INLINE mpq_status claim_frames(struct mpq_queue *queue, const struct mpq_item_in *items,
+                                          uint32_t count, const struct mpq_lock_wait *wait,
+                                          struct mpq_guard *guard, struct mpq_claim *claim,
+                                          struct mpq_error *error)
 {
     struct mpq_control *control = queue->control;
     uint64_t bytes;
@@ -402,7 +408,7 @@ mpq_status mpq_claim(struct mpq_queue *queue, const struct mpq_item_in *items, u
     /* One round a segment that must be mapped first; more only under a racing tail. */
     for (unsigned tries = 0; tries < 2 * ENTER_MAX; tries++) {
         struct mpq_tail_now tail;
-        touch_before(queue, bytes);
+        touch_before(queue, bytes, count);
         if (!mpq_lock_try(queue, wait)) {
             claim->need = MPQ_NEED_LOCK;
             return MPQ_AGAIN;
@@ -473,15 +479,27 @@ mpq_status mpq_claim(struct mpq_queue *queue, const struct mpq_item_in *items, u
     return MPQ_AGAIN;
 }
 
-void mpq_claim_write(struct mpq_queue *queue, const struct mpq_item_in *items, uint32_t count,
-                     const struct mpq_claim *claim)
+MPQ_APART mpq_status mpq_claim(struct mpq_queue *queue, const struct mpq_item_in *items,
+                               uint32_t count, const struct mpq_lock_wait *wait,
+                               struct mpq_guard *guard, struct mpq_claim *claim,
+                               struct mpq_error *error)
+{
+    return count == 1 ? claim_frames(queue, items, 1, wait, guard, claim, error)
+                      : claim_frames(queue, items, count, wait, guard, claim, error);
+}
+
+MPQ_APART void mpq_claim_write(struct mpq_queue *queue, const struct mpq_item_in *items,
+                               uint32_t count, const struct mpq_claim *claim)
 {
     uint64_t offset = claim->offset;
     const uint64_t generation = claim->segment->generation;
+    /* Where the next claim of this size will lie: under the lock it would wait for those lines. */
+    const uint64_t ahead = claim->bytes + PREFETCH_BYTES;
     for (uint32_t i = 0; i < count; i++) {
         const struct mpq_item_in *item = &items[i];
         struct mpq_frame *frame = (void *)(claim->segment->base + offset);
         uint8_t *body = (uint8_t *)frame + MPQ_FRAME_HEADER;
+        mpq_prefetch_frame(body + ahead);
         /* Over what is stored: the source may change while it is copied. */
         const uint64_t seed = mpq_body_seed(mpq_header_seed(queue->hash_seed, generation, offset),
                                             claim->first_seq + i);
@@ -500,16 +518,14 @@ void mpq_claim_write(struct mpq_queue *queue, const struct mpq_item_in *items, u
 mpq_status mpq_claim_publish(struct mpq_queue *queue, const struct mpq_item_in *items,
                              uint32_t count, const struct mpq_claim *claim, struct mpq_error *error)
 {
-    uint64_t offset = claim->offset;
-    for (uint32_t i = 0; i < count; i++)
-        offset += extent_of(&items[i]);
+    uint64_t offset = claim->offset + claim->bytes;
     /* Last to first: the first READY shows all of a batch. */
     for (uint32_t i = count; i-- > 0;) {
         offset -= extent_of(&items[i]);
         struct mpq_frame *frame = (void *)(claim->segment->base + offset);
         uint64_t expected = MPQ_STATE(queue->incarnation, MPQ_CLAIMED);
-        /* SYNC publish: release here, acquire in load_header of frame.c. Sequentially consistent
-         * for the waiters flag that mpq_wake looks at next. */
+        /* SYNC publish: release here, acquire in load_header and mpq_frame_usual.
+         * Sequentially consistent for the waiters flag that mpq_wake looks at next. */
         if (!atomic_compare_exchange_strong(mpq_state_of(frame), &expected,
                                             MPQ_STATE(queue->incarnation, MPQ_READY))) {
             mpq_store(queue->control->fault, 1);

@@ -1,6 +1,5 @@
-/* consumer.h - the consumer: what it has walked and handed out, and what consumer.c, reserve.c,
- * damage.c, ack.c, attempts.c, cursor.c, bell.c and reclaim.c offer each other. Part of internal.h.
- */
+/* consumer.h - the consumer: what it has walked and handed out, and what its files offer each
+ * other. Part of internal.h. */
 #ifndef MPQ_CONSUMER_H
 #define MPQ_CONSUMER_H
 
@@ -133,8 +132,10 @@ static inline struct mpq_entry *mpq_entry_of(struct mpq_consumer *consumer, uint
 {
     return &consumer->entries[seq & consumer->entry_mask];
 }
-/* `by` more or fewer are in hands: one frame of `extent` bytes. */
-void mpq_count_out(struct mpq_consumer *consumer, int by, uint32_t extent);
+/* So many more, or fewer, are in hands, with frames of so many bytes. */
+void mpq_count_out(struct mpq_consumer *consumer, int64_t items, int64_t bytes);
+/* The entry of seq, about to be made, follows the newest one. */
+void mpq_entry_chain(struct mpq_consumer *consumer, uint64_t seq, uint64_t position);
 /* The walk met a frame: chains its entry and moves the read position behind it. */
 void mpq_entry_walked(struct mpq_consumer *consumer, uint64_t seq, uint64_t position,
                       uint64_t extent, uint16_t flags, enum mpq_entry_state state);

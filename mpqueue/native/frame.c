@@ -7,7 +7,6 @@
  * One flipped bit in a header is undone: of the 2^8 single-bit neighbours at most one can
  * satisfy a 64-bit hash. So damage of that kind costs nothing, and the walk never loses its step.
  */
-#include "checksum.h"
 #include "internal.h"
 
 unsigned mpq_state_decode(uint64_t state)
@@ -27,7 +26,7 @@ static inline uint64_t header_hash(const struct mpq_frame *header, uint64_t seed
     return mpq_xxh64_24(&header->seq, seed);
 }
 
-static bool heal(struct mpq_frame *header, uint64_t seed)
+static __attribute__((cold)) bool heal(struct mpq_frame *header, uint64_t seed)
 {
     if (__builtin_popcountll(header_hash(header, seed) ^ header->header_hash) == 1) {
         header->header_hash = header_hash(header, seed);
@@ -90,26 +89,43 @@ bool mpq_body_holds(const struct mpq_queue *queue, const struct mpq_segment *seg
                      mpq_body_seed(seed, header->seq)) == header->body_hash;
 }
 
+uint64_t mpq_frame_likely(const struct mpq_segment *segment, uint64_t offset, uint64_t before,
+                          uint64_t min_seq)
+{
+    const uint8_t *seqs = segment->base + offsetof(struct mpq_frame, seq);
+    before = mpq_min64(before, segment->bytes - MPQ_FRAME_HEADER + 1);
+    for (; offset < before; offset += MPQ_FRAME_ALIGN) {
+        __builtin_prefetch(seqs + offset + MPQ_PAGE);
+        if (xxh64_load64(seqs + offset) - min_seq <= (1ULL << 40))
+            return offset;
+    }
+    return 0;
+}
+
+bool mpq_frame_found(const struct mpq_queue *queue, const struct mpq_segment *segment,
+                     uint64_t offset, uint64_t limit, uint64_t min_seq, bool live,
+                     struct mpq_seen *seen)
+{
+    load_header(segment, offset, &seen->header);
+    if (!plausible(segment, offset, min_seq, seen) || seen->extent > limit - offset)
+        return false;
+    const uint64_t seed = mpq_header_seed(queue->hash_seed, segment->generation, offset);
+    if (header_hash(&seen->header, seed) != seen->header.header_hash || seen->code == MPQ_PAD)
+        return false;
+    seen->healed = false;
+    return seen->code == MPQ_GAP || (live && seen->code == MPQ_CLAIMED) ||
+           mpq_body_holds(queue, segment, offset, &seen->header);
+}
+
 uint64_t mpq_frame_scan(const struct mpq_queue *queue, const struct mpq_segment *segment,
                         uint64_t offset, uint64_t limit, uint64_t min_seq, bool live,
                         struct mpq_seen *seen)
 {
-    limit = mpq_min64(limit, segment->bytes);
-    for (; offset + MPQ_FRAME_HEADER <= limit; offset += MPQ_FRAME_ALIGN) {
-        load_header(segment, offset, &seen->header);
-        /* The cheap filter first: nearly all places fail it. */
-        if (seen->header.seq - min_seq > (1ULL << 40) ||
-            !plausible(segment, offset, min_seq, seen) || seen->extent > limit - offset)
-            continue;
-        const uint64_t seed = mpq_header_seed(queue->hash_seed, segment->generation, offset);
-        if (header_hash(&seen->header, seed) != seen->header.header_hash || seen->code == MPQ_PAD)
-            continue;
-        seen->healed = false;
-        if (seen->code == MPQ_GAP || (live && seen->code == MPQ_CLAIMED) ||
-            mpq_body_holds(queue, segment, offset, &seen->header))
-            return offset;
-    }
-    return 0;
+    const uint64_t before = limit - mpq_min64(limit, MPQ_FRAME_HEADER - 1);
+    while ((offset = mpq_frame_likely(segment, offset, before, min_seq)) != 0 &&
+           !mpq_frame_found(queue, segment, offset, limit, min_seq, live, seen))
+        offset += MPQ_FRAME_ALIGN;
+    return offset;
 }
 
 static bool pad_at(const struct mpq_queue *queue, const struct mpq_segment *segment,
@@ -138,23 +154,4 @@ uint64_t mpq_frame_pads_before(const struct mpq_queue *queue, const struct mpq_s
         }
     }
     return 0;
-}
-
-void mpq_frame_header_write(const struct mpq_queue *queue, const struct mpq_segment *segment,
-                            uint64_t offset, const struct mpq_frame *header)
-{
-    struct mpq_frame *frame = (void *)(segment->base + offset);
-    /* Hashed and stored from registers: a load of what narrower stores have just left waits for
-     * them. body_hash comes with the body. */
-    const uint64_t sizes =
-        header->length | (uint64_t)header->ext_length << 32 | (uint64_t)header->flags << 48;
-    const uint64_t words[3] = {header->seq, sizes, header->enqueued_at};
-    const uint64_t seed = mpq_header_seed(queue->hash_seed, segment->generation, offset);
-    frame->seq = header->seq;
-    frame->length = header->length;
-    frame->ext_length = header->ext_length;
-    frame->flags = header->flags;
-    frame->enqueued_at = header->enqueued_at;
-    frame->header_hash = mpq_xxh64_24(words, seed);
-    mpq_store(*mpq_state_of(frame), header->state);
 }

@@ -14,12 +14,17 @@
 #include <stdatomic.h>
 #include <string.h>
 
+#include "checksum.h"
 #include "io.h"
 #include "mpq.h"
 #include "mutex.h"
 
 #define MPQ_LIKELY(x) __builtin_expect(!!(x), 1)
 #define MPQ_UNLIKELY(x) __builtin_expect(!!(x), 0)
+/* Made anew for each caller, with what is constant there. */
+#define MPQ_INLINE inline __attribute__((always_inline))
+/* Never part of its caller: one that calls sigsetjmp keeps its variables out of registers. */
+#define MPQ_APART __attribute__((noinline))
 
 #define MPQ_MS 1000000ULL
 #define MPQ_MILLION 1000000u
@@ -334,49 +339,7 @@ mpq_status mpq_mark_raise(struct mpq_queue *queue, uint64_t seq, uint64_t genera
 mpq_status mpq_options_agree(struct mpq_queue *queue, uint32_t given,
                              const struct mpq_options *wanted, struct mpq_error *error);
 
-/* ---- frame.c */
-static inline uint64_t mpq_header_seed(uint64_t hash_seed, uint64_t generation, uint64_t offset)
-{
-    return hash_seed + generation * MPQ_SEED_GENERATION + offset * MPQ_SEED_OFFSET;
-}
-static inline uint64_t mpq_body_seed(uint64_t header_seed, uint64_t seq)
-{
-    return header_seed + seq * MPQ_SEED_SEQ;
-}
-static inline _Atomic uint64_t *mpq_state_of(struct mpq_frame *frame)
-{
-    return (_Atomic uint64_t *)(void *)&frame->state;
-}
-/* The nearest code within one flipped bit, else 0xFF. */
-unsigned mpq_state_decode(uint64_t state);
-
-enum mpq_sight {
-    MPQ_SEE_FRAME, /* header whole (as read or with one flipped bit undone) */
-    MPQ_SEE_END, /* too little room left in the segment for a header */
-    MPQ_SEE_DAMAGE, /* no header here */
-};
-struct mpq_seen {
-    struct mpq_frame header; /* state as loaded (acquire) */
-    uint64_t extent;
-    unsigned code; /* decoded state; PAD by flag */
-    bool healed; /* one bit of the header was wrong */
-};
-/* Looks at an offset. last_seq: frames must have a seq >= min_seq (pads too). */
-enum mpq_sight mpq_frame_see(const struct mpq_queue *queue, const struct mpq_segment *segment,
-                             uint64_t offset, uint64_t min_seq, struct mpq_seen *seen);
-bool mpq_body_holds(const struct mpq_queue *queue, const struct mpq_segment *segment,
-                    uint64_t offset, const struct mpq_frame *header);
-/* From offset on, in steps of 32: the next frame with seq >= min_seq that is an item, a gap with a
- * whole header, or (live) a claim; limit bounds the scan. Returns its offset or 0. */
-uint64_t mpq_frame_scan(const struct mpq_queue *queue, const struct mpq_segment *segment,
-                        uint64_t offset, uint64_t limit, uint64_t min_seq, bool live,
-                        struct mpq_seen *seen);
-/* Padding that ends exactly at `end`, where such a frame begins: its offset, or 0, and its seq, the
- * first of those that whoever wrote it settled. Damage ahead of it took none of them. */
-uint64_t mpq_frame_pads_before(const struct mpq_queue *queue, const struct mpq_segment *segment,
-                               uint64_t from, uint64_t end, uint64_t min_seq, uint64_t *seq);
-void mpq_frame_header_write(const struct mpq_queue *queue, const struct mpq_segment *segment,
-                            uint64_t offset, const struct mpq_frame *header);
+#include "frame.h"
 
 /* ---- segment.c */
 #define MPQ_NAME_MAX 48
@@ -392,6 +355,8 @@ static inline struct mpq_segment *mpq_segment_mapped(struct mpq_queue *queue, ui
     struct mpq_segment *segment = queue->maps[generation % MPQ_MAPS];
     return segment != NULL && segment->generation == generation ? segment : NULL;
 }
+/* Has these pages read together; a fault then maps several of them. */
+void mpq_segment_read(const struct mpq_segment *segment, uint64_t from, uint64_t to);
 void mpq_segments_forget(struct mpq_queue *queue);
 /* Those of segments that were freed and not kept for reuse. */
 void mpq_segments_forget_freed(struct mpq_queue *queue);

@@ -293,7 +293,12 @@ PyObject *queue_add_key(PyObject *object, PyObject *args);
 
 /* ---- module_role.c */
 
-void role_drop(struct role *role);
+void role_end(struct role *role);
+static inline void role_drop(struct role *role)
+{
+    if (role && UNLIKELY(--role->references == 0))
+        role_end(role);
+}
 /* MPQ_CLOSED, with *error filled unless it is NULL, once close began; else MPQ_OK. */
 mpq_status role_check(const struct role *role, struct mpq_error *error);
 /* The role while it may be used, else NULL with Closed set. */
@@ -361,8 +366,10 @@ extern PyType_Spec typed_item_spec;
 extern PyType_Spec view_spec;
 /* Wraps what the core handed out and takes over item->segment, also when it fails: then the item
  * is ready again. A peeked item is settled from the start and never a view. NULL without an
- * exception: somebody settled it before its bytes were copied; look again. */
-PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *item, bool peeked);
+ * exception: somebody settled it before its bytes were copied; look again. body: NULL, or the
+ * bytes that the core has filled. */
+PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *item, PyObject *body,
+                    bool peeked);
 /* Its body over the segment: an exporter, or a copy where no mapping can be had. */
 PyObject *item_exporter(struct state *state, struct role *role, const struct mpq_item *item);
 /* Nobody has settled it, or closed the consumer, since it was handed out: what was copied or mapped

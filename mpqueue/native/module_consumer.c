@@ -5,6 +5,10 @@
  */
 #include "module.h"
 
+#define ONE_PASS_BYTES                                                                             \
+    (2u << 20) /* a larger body is copied apart, without the interpreter lock                      \
+                */
+
 /* ---- waiting -------------------------------------------------------------------------------- */
 
 enum act { ACT_RESERVE, ACT_PEEK, ACT_WAIT, ACT_SKIP };
@@ -40,7 +44,7 @@ int slice_wait(struct consumer_object *self, uint64_t deadline)
     return -1;
 }
 
-/* 1: *item is filled; 0: nothing came in time; -1: an exception is set. */
+/* 1: *item is filled; 2: the room is to grow; 0: nothing came in time; -1: an exception is set. */
 static int act_wait(struct consumer_object *self, enum act act, uint64_t timeout,
                     struct mpq_room *room, struct mpq_item *item)
 {
@@ -56,6 +60,7 @@ static int act_wait(struct consumer_object *self, enum act act, uint64_t timeout
     for (;; status = act_try(role, act, room, item, &error)) {
         switch (status) {
         case MPQ_OK: return 1;
+        case MPQ_TOO_LARGE: return 2;
         case MPQ_CORRUPT:
             /* A look does not pass damage: a reserve will, and tell on_loss of it. */
             if (act == ACT_WAIT)
@@ -85,6 +90,38 @@ static int act_wait(struct consumer_object *self, enum act act, uint64_t timeout
 
 /* ---- reserving ------------------------------------------------------------------------------ */
 
+/* An Item; None when nothing came in time. Small bodies go by way of the stack, others straight
+ * into their bytes. */
+static inline PyObject *item_next(struct consumer_object *self, uint64_t timeout)
+{
+    for (;;) {
+        struct mpq_item item;
+        uint8_t small[SMALL_BYTES];
+        struct mpq_room room = {.to = small};
+        if (!self->views) {
+            room.bytes = sizeof small;
+            room.grows_to = ONE_PASS_BYTES;
+        }
+        PyObject *body = NULL, *wrapped = NULL;
+        int found = act_wait(self, ACT_RESERVE, timeout, &room, &item);
+        if (found == 0)
+            Py_RETURN_NONE;
+        if (found == 2) {
+            if (!(body = PyBytes_FromStringAndSize(NULL, room.lacks)))
+                return NULL;
+            room = (struct mpq_room){.to = (uint8_t *)PyBytes_AsString(body), .bytes = room.lacks};
+            found = act_wait(self, ACT_RESERVE, 0, &room, &item);
+        }
+        if (LIKELY(found > 0)) { /* it is another one where the one that lacked room was damaged */
+            const bool filled = body && !item.segment && item.length == Py_SIZE(body);
+            wrapped = item_wrap(self, &item, filled ? body : NULL, false);
+        }
+        Py_XDECREF(body);
+        if (LIKELY(wrapped || PyErr_Occurred()))
+            return wrapped;
+    }
+}
+
 static PyObject *consumer_reserve(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
                                   PyObject *kwnames)
 {
@@ -96,18 +133,7 @@ static PyObject *consumer_reserve(PyObject *object, PyObject *const *args, Py_ss
             timeout_parse(given[0], &timeout) < 0)
             return NULL;
     }
-    struct mpq_item item;
-    uint8_t small[SMALL_BYTES];
-    struct mpq_room room = {small, self->views ? 0 : sizeof small};
-    int found;
-    while (LIKELY((found = act_wait(self, ACT_RESERVE, timeout, &room, &item)) > 0)) {
-        PyObject *wrapped = item_wrap(self, &item, false);
-        if (LIKELY(wrapped || PyErr_Occurred()))
-            return wrapped;
-    }
-    if (found < 0)
-        return NULL;
-    Py_RETURN_NONE;
+    return item_next(self, timeout);
 }
 
 static PyObject *consumer_take(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
@@ -119,20 +145,9 @@ static PyObject *consumer_take(PyObject *object, PyObject *const *args, Py_ssize
     if (arguments_parse(self->state, SIGNATURE_TAKE, args, nargs, kwnames, given) < 0 ||
         timeout_parse(given[0], &timeout) < 0)
         return NULL;
-    struct mpq_item found;
-    uint8_t small[SMALL_BYTES];
-    struct mpq_room room = {small, self->views ? 0 : sizeof small};
-    PyObject *item = NULL;
-    while (!item) {
-        int status = act_wait(self, ACT_RESERVE, timeout, &room, &found);
-        if (status < 0)
-            return NULL;
-        if (status == 0)
-            Py_RETURN_NONE;
-        item = item_wrap(self, &found, false);
-        if (!item && PyErr_Occurred())
-            return NULL;
-    }
+    PyObject *item = item_next(self, timeout);
+    if (item == Py_None)
+        return item;
     if (item && self->typed && typed_decode((struct typed_object *)item) < 0)
         Py_CLEAR(item); /* before the ack: what cannot be decoded stays */
     if (!item || item_ack((struct item_object *)item, false) == 0)
@@ -155,7 +170,7 @@ static PyObject *consumer_peek(PyObject *object, PyObject *ignored)
     struct mpq_item item;
     int found;
     while ((found = act_wait(self, ACT_PEEK, 0, NULL, &item)) > 0) {
-        PyObject *wrapped = item_wrap(self, &item, true);
+        PyObject *wrapped = item_wrap(self, &item, NULL, true);
         if (wrapped || PyErr_Occurred())
             return wrapped;
     }
@@ -238,36 +253,45 @@ static PyObject *consumer_ack(PyObject *object, PyObject *const *args, Py_ssize_
     Py_RETURN_NONE;
 }
 
+/* items: an exact list or tuple. No Python runs while they are looked at, so that it stays as it
+ * is. */
 static int many_ack(struct consumer_object *self, PyObject *items, bool durable)
 {
-    Py_ssize_t count = PyTuple_Size(items);
-    uint64_t *numbers = PyMem_Malloc((size_t)count * 2 * sizeof *numbers);
+    if (!role_of(self)) /* to make the tuple may have run Python */
+        return -1;
+    const Py_ssize_t count = Py_SIZE(items);
+    PyObject *(*const at)(PyObject *, Py_ssize_t) =
+        PyList_CheckExact(items) ? PyList_GetItem : PyTuple_GetItem;
+    uint64_t *numbers = PyMem_Malloc((size_t)count * (2 * sizeof *numbers + sizeof(void *)));
     if (!numbers) {
         PyErr_NoMemory();
         return -1;
     }
     uint64_t *tokens = numbers + count;
+    struct item_object **owners = (void *)(tokens + count);
     uint32_t fresh = 0; /* a repeat may lie behind the window by now, where it would be stale */
     for (Py_ssize_t i = 0; i < count; i++) {
-        struct item_object *item = item_own(self, PyTuple_GetItem(items, i));
-        if (!item) {
+        PyObject *object = at(items, i);
+        struct item_object *item = (struct item_object *)object;
+        if (UNLIKELY(Py_TYPE(object) != self->items || item->role != self->role) &&
+            !item_own(self, object)) {
             PyMem_Free(numbers);
             return -1;
         }
         numbers[fresh] = item->seq;
         tokens[fresh] = item->token;
+        owners[fresh] = item;
         fresh += !item->acked;
     }
     struct mpq_error error;
     uint32_t bad = 0;
     mpq_status status = mpq_ack_many(self->role->consumer, numbers, tokens, fresh, &bad, &error);
-    PyMem_Free(numbers);
     if (status == MPQ_OK || status == MPQ_STALE)
-        for (Py_ssize_t i = 0; i < count; i++) {
-            struct item_object *item = (struct item_object *)PyTuple_GetItem(items, i);
-            item->settled = 1;
-            item->acked |= status == MPQ_OK;
+        for (uint32_t i = 0; i < fresh; i++) {
+            owners[i]->settled = 1;
+            owners[i]->acked = status == MPQ_OK;
         }
+    PyMem_Free(numbers);
     if ((status == MPQ_OK || status == MPQ_STALE) && role_sync(self->role, durable) < 0)
         return -1;
     if (status == MPQ_OK)
@@ -286,10 +310,11 @@ static PyObject *consumer_ack_many(PyObject *object, PyObject *const *args, Py_s
         arguments_parse(self->state, SIGNATURE_ACK_MANY, args, nargs, kwnames, given) < 0 ||
         flag_parse(given[1], &durable) < 0)
         return NULL;
-    PyObject *items = PySequence_Tuple(given[0]);
+    PyObject *items =
+        PyList_CheckExact(given[0]) ? Py_NewRef(given[0]) : PySequence_Tuple(given[0]);
     if (!items)
         return NULL;
-    int failed = PyTuple_Size(items) ? many_ack(self, items, durable) : 0;
+    int failed = Py_SIZE(items) ? many_ack(self, items, durable) : 0;
     Py_DECREF(items);
     if (failed < 0)
         return NULL;

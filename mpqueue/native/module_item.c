@@ -198,7 +198,8 @@ bool item_intact(struct role *role, const struct mpq_item *item)
     return false;
 }
 
-PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *item, bool peeked)
+PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *item, PyObject *body,
+                    bool peeked)
 {
     struct role *role = consumer->role;
     struct item_object *self = item_new(consumer->state, consumer->items);
@@ -222,7 +223,10 @@ PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *ite
     if (UNLIKELY(consumer->typed))
         ((struct typed_object *)self)->decode =
             Py_XNewRef(((struct queue_object *)consumer->queue)->decode);
-    self->body = consumer->views && !peeked ? body_view(consumer, item) : body_copy(item);
+    if (body)
+        self->body = Py_NewRef(body);
+    else
+        self->body = consumer->views && !peeked ? body_view(consumer, item) : body_copy(item);
     bool whole = self->body != NULL;
     if (UNLIKELY(item->ext_length) && whole) {
         self->ext = bytes_copy(item, item->ext, item->ext_length);

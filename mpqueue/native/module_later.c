@@ -172,7 +172,7 @@ PyObject *consumer_peek_many(PyObject *object, PyObject *number)
             mpq_segment_release(items[i].segment);
             continue;
         }
-        PyObject *item = item_wrap(self, &items[i], true);
+        PyObject *item = item_wrap(self, &items[i], NULL, true);
         if ((!item && PyErr_Occurred()) || (item && PyList_Append(list, item) < 0))
             Py_CLEAR(list);
         Py_XDECREF(item);

@@ -8,11 +8,36 @@
 #define CHUNK 256u /* items that the core is asked for at a time */
 
 struct harvest {
-    PyObject *list; /* of items; NULL: they go into the batch */
-    struct reserved_object *batch;
+    PyObject *list; /* of items; NULL while there are none */
+    struct reserved_object *batch; /* NULL: they go into the list */
     uint64_t wanted, got;
     uint64_t bytes, bytes_max; /* bytes_max 0: no bound */
 };
+
+/* Takes over the references. The first chunk, as a rule the only one, gets a list of its size. */
+static int list_extend(PyObject **list, PyObject **items, uint32_t count)
+{
+    PyObject *more = PyList_New(count);
+    for (uint32_t i = 0; i < count; i++) {
+        if (LIKELY(more)) {
+            (void)PyList_SetItem(more, i, items[i]);
+        } else {
+            item_return((struct item_object *)items[i]);
+            Py_DECREF(items[i]);
+        }
+    }
+    if (!more)
+        return -1;
+    if (!*list) {
+        *list = more;
+        return 0;
+    }
+    const int result = PyList_SetSlice(*list, PY_SSIZE_T_MAX, PY_SSIZE_T_MAX, more);
+    for (uint32_t i = 0; result < 0 && i < count; i++)
+        item_return((struct item_object *)items[i]);
+    Py_DECREF(more);
+    return result;
+}
 
 static int harvest_add(struct consumer_object *self, struct harvest *harvest,
                        struct mpq_item *items, uint32_t taken)
@@ -23,26 +48,22 @@ static int harvest_add(struct consumer_object *self, struct harvest *harvest,
         harvest->bytes = harvest->batch->used;
         return added;
     }
-    int result = 0;
+    PyObject *wrapped[CHUNK];
+    uint32_t count = 0;
+    bool failed = false;
     for (uint32_t i = 0; i < taken; i++) {
-        if (result < 0) { /* out of memory: what was not wrapped goes back */
+        if (UNLIKELY(failed)) { /* what was not wrapped goes back */
             (void)!mpq_nack(self->role->consumer, items[i].seq, items[i].token, NULL);
             mpq_segment_release(items[i].segment);
-            continue;
+        } else if (LIKELY(wrapped[count] = item_wrap(self, &items[i], NULL, false))) {
+            harvest->bytes += items[i].length;
+            count++;
+        } else {
+            failed = PyErr_Occurred() != NULL;
         }
-        PyObject *item = item_wrap(self, &items[i], false);
-        if (!item && !PyErr_Occurred())
-            continue;
-        if (!item || PyList_Append(harvest->list, item) < 0) {
-            if (item)
-                item_return((struct item_object *)item);
-            result = -1;
-        }
-        Py_XDECREF(item);
-        harvest->bytes += items[i].length;
-        harvest->got++;
     }
-    return result;
+    harvest->got += count;
+    return list_extend(&harvest->list, wrapped, count) < 0 || failed ? -1 : 0;
 }
 
 /* Would the next item burst the bound? The core lets the first item of a call pass it. */
@@ -77,7 +98,7 @@ static int harvest_step(struct consumer_object *self, struct harvest *harvest, b
     uint32_t ask = missing < CHUNK ? (uint32_t)missing : CHUNK;
     uint64_t most = harvest->bytes_max ? harvest->bytes_max - harvest->bytes : 0;
     uint8_t small[CHUNK * SMALL_BYTES / 4];
-    struct mpq_room room = {small, self->views ? 0 : sizeof small};
+    struct mpq_room room = {.to = small, .bytes = self->views ? 0 : sizeof small};
     if (harvest->batch)
         room = reserved_room(harvest->batch);
     mpq_status status = role_check(self->role, &error);
@@ -151,14 +172,14 @@ PyObject *consumer_reserve_many(PyObject *object, PyObject *const *args, Py_ssiz
         PyErr_SetString(PyExc_ValueError, "reserve_many() wants n >= 1 and max_bytes >= 1");
         return NULL;
     }
-    if (!role_of(self) || loss_raise(self) < 0 || !(harvest.list = PyList_New(0)))
+    if (!role_of(self) || loss_raise(self) < 0)
         return NULL;
     harvest.wanted = (uint64_t)wanted;
     if (harvest_run(self, &harvest, linger, timeout) == 0)
-        return harvest.list;
-    for (Py_ssize_t i = 0; i < PyList_Size(harvest.list); i++)
+        return harvest.list ? harvest.list : PyList_New(0);
+    for (Py_ssize_t i = 0; harvest.list && i < PyList_Size(harvest.list); i++)
         item_return((struct item_object *)PyList_GetItem(harvest.list, i));
-    Py_DECREF(harvest.list);
+    Py_XDECREF(harvest.list);
     return NULL;
 }
 

@@ -10,8 +10,8 @@
 /* ---- payloads ------------------------------------------------------------------------------- */
 
 /* The bytes of one object; view->obj is NULL when they need no release. */
-static int bytes_take(struct state *state, PyObject *object, struct mpq_item_in *in,
-                      Py_buffer *view)
+static inline __attribute__((always_inline)) int bytes_take(struct state *state, PyObject *object,
+                                                            struct mpq_item_in *in, Py_buffer *view)
 {
     Py_ssize_t size;
     view->obj = NULL;
@@ -21,7 +21,7 @@ static int bytes_take(struct state *state, PyObject *object, struct mpq_item_in 
     in->enqueued_at = 0;
     if (LIKELY(PyBytes_CheckExact(object))) {
         in->body = PyBytes_AsString(object);
-        size = PyBytes_Size(object);
+        size = Py_SIZE(object);
     } else {
         if (!PyObject_CheckBuffer(object)) {
             PyObject *name = PyType_GetName(Py_TYPE(object));
@@ -156,6 +156,16 @@ static PyObject *object_put(struct queue_object *self, PyObject *object, uint64_
     return result;
 }
 
+/* Nothing is given but the item. */
+static inline PyObject *plain_put(struct queue_object *self, PyObject *object, uint64_t timeout)
+{
+    if (UNLIKELY(self->encode || !PyBytes_CheckExact(object) || Py_SIZE(object) > GIL_BYTES))
+        return object_put(self, object, timeout, false, NULL, NULL, 0);
+    const struct mpq_item_in in = {.body = PyBytes_AsString(object),
+                                   .length = (uint32_t)Py_SIZE(object)};
+    return handle_open(self) ? one_put(self, &in, timeout, false, false) : NULL;
+}
+
 /* on_full="raise" or "drop" */
 static int on_full_parse(struct state *state, PyObject *object, bool *drop)
 {
@@ -178,7 +188,7 @@ PyObject *queue_put(PyObject *object, PyObject *const *args, Py_ssize_t nargs, P
 {
     struct queue_object *self = (struct queue_object *)object;
     if (LIKELY(nargs == 1 && !kwnames))
-        return object_put(self, args[0], FOREVER, false, NULL, NULL, 0);
+        return plain_put(self, args[0], FOREVER);
     PyObject *given[ARGUMENTS_MAX];
     bool block = true, drop;
     uint64_t timeout, delay;
@@ -196,7 +206,7 @@ PyObject *queue_put_nowait(PyObject *object, PyObject *const *args, Py_ssize_t n
 {
     struct queue_object *self = (struct queue_object *)object;
     if (LIKELY(nargs == 1 && !kwnames))
-        return object_put(self, args[0], 0, false, NULL, NULL, 0);
+        return plain_put(self, args[0], 0);
     PyObject *given[ARGUMENTS_MAX];
     bool drop;
     uint64_t delay;

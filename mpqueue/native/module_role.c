@@ -1,10 +1,8 @@
 /* module_role.c - the role that a Consumer and its items share: its end, and its descriptor. */
 #include "module.h"
 
-void role_drop(struct role *role)
+void role_end(struct role *role)
 {
-    if (!role || --role->references)
-        return;
     /* Closing persists acks; a failure is latched in the queue. */
     PyThreadState *thread = PyEval_SaveThread();
     (void)mpq_consumer_close(role->consumer, NULL);

@@ -44,7 +44,7 @@ static void set_held(struct mpq_consumer *consumer, struct mpq_entry *entry,
     const int by = state == MPQ_ENTRY_OUT ? 1 : -1;
     entry->state = (uint16_t)state;
     consumer->moving -= (uint32_t)by;
-    mpq_count_out(consumer, by, entry->extent);
+    mpq_count_out(consumer, by, by * (int64_t)entry->extent);
 }
 
 mpq_status mpq_take_away(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,

@@ -323,6 +323,9 @@ struct mpq_item {
 struct mpq_room {
     uint8_t *to;
     size_t bytes;
+    /* mpq_reserve_into may answer MPQ_TOO_LARGE, having taken nothing: with a room of `lacks`
+     * bytes, at most grows_to, the next item is copied and verified in one pass. */
+    uint32_t grows_to, lacks;
 };
 
 /* Takes the consumer role. Waits for a live holder until the deadline, then MPQ_CONSUMER_BUSY.

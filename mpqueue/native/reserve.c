@@ -48,14 +48,8 @@ static void show(struct mpq_consumer *consumer, const struct mpq_met *out, struc
             room->bytes = 0;
     }
     item->body = item->ext + header->ext_length;
-    if (MPQ_UNLIKELY(out->segment->epoch == 0)) {
-        struct mpq_roll roll;
-        out->segment->epoch = mpq_roll_read(consumer->queue, out->segment, &roll)
-                                  ? roll.epoch
-                                  : consumer->queue->control->epoch;
-    }
     item->origin_seq = item->seq;
-    item->epoch = out->segment->epoch;
+    item->epoch = mpq_epoch_of(consumer->queue, out->segment);
     item->attempts = 0;
     if (item->ext_length != 0)
         find_past(item);
@@ -302,7 +296,10 @@ static mpq_status reserve_inside(struct mpq_consumer *consumer, struct mpq_room 
                                  struct mpq_item *item, struct mpq_error *error)
 {
     MPQ_CONSUMER_INSIDE(consumer, guard, error);
-    status = reserve_one(consumer, item, UINT64_MAX, room, error);
+    if (MPQ_UNLIKELY(!mpq_streak_one(consumer, room, item)))
+        status = room != NULL && room->lacks != 0 && room->lacks <= room->grows_to
+                     ? MPQ_TOO_LARGE
+                     : reserve_one(consumer, item, UINT64_MAX, room, error);
     if (status == MPQ_EMPTY)
         status = empty_or_sealed(consumer, error);
     MPQ_CONSUMER_OUTSIDE(consumer, guard);
@@ -336,11 +333,18 @@ static mpq_status many_inside(struct mpq_consumer *consumer, struct mpq_room *ro
                 break;
             most = max_bytes - bytes;
         }
-        status = reserve_one(consumer, &items[*taken], most, room, error);
-        if (status != MPQ_OK)
-            break;
-        bytes = bytes + items[*taken].length;
-        ++*taken;
+        struct mpq_item *next = &items[*taken];
+        uint32_t more = mpq_streak_many(consumer, room, next, count - *taken,
+                                        max_bytes != 0 ? max_bytes - bytes : UINT64_MAX);
+        if (more == 0) {
+            status = reserve_one(consumer, next, most, room, error);
+            if (status != MPQ_OK)
+                break;
+            more = 1;
+        }
+        for (uint32_t i = 0; max_bytes != 0 && i < more; i++)
+            bytes = bytes + next[i].length;
+        *taken += more;
     }
     if (*taken != 0 && status == MPQ_CORRUPT) /* booked, so it must be told: by the next call */
         mpq_tell_later(consumer, error);
@@ -366,7 +370,8 @@ mpq_status mpq_reserve_many_try(struct mpq_consumer *consumer, struct mpq_item *
     return mpq_reserve_many_into(consumer, NULL, items, count, max_bytes, taken, told);
 }
 
-/* One more, if it lies where the run goes on. MPQ_INVALID: it does not, and was not taken. */
+/* One more, and the streak behind it, if it lies where the run goes on. MPQ_INVALID: it does not,
+ * and was not taken. */
 static mpq_status run_more(struct mpq_consumer *consumer, struct mpq_run *run,
                            struct mpq_error *error)
 {
@@ -402,6 +407,7 @@ static mpq_status run_more(struct mpq_consumer *consumer, struct mpq_run *run,
     take(consumer, &out, &item);
     if (run->count++ == 0)
         run->token = item.token;
+    mpq_streak_run(consumer, run);
     return MPQ_OK;
 }
 

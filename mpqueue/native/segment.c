@@ -118,6 +118,13 @@ void mpq_segment_release(struct mpq_segment *segment)
     segment->io->free(segment->io, segment);
 }
 
+/* A mapping marked random is read a page at a time. Asked for like this the pages stay single ones:
+ * a later store dirties 4 KiB, not a large folio. */
+void mpq_segment_read(const struct mpq_segment *segment, uint64_t from, uint64_t to)
+{
+    (void)segment->io->advise(segment->io, segment->base + from, to - from, MADV_WILLNEED);
+}
+
 static void forget(struct mpq_queue *queue, unsigned slot)
 {
     struct mpq_segment *segment = queue->maps[slot];

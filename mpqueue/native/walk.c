@@ -6,8 +6,6 @@
  *
  * I1 both hashes hold of what it takes for an item. I2 under sync and group nothing is read above
  * the durable watermark. */
-#include <sys/mman.h>
-
 #include "walk.h"
 
 uint64_t mpq_visible_limit(const struct mpq_queue *queue)
@@ -159,23 +157,17 @@ static enum step step_frame(struct mpq_consumer *consumer, struct mpq_met *out,
 }
 
 #define READ_AHEAD (256u * 1024u)
-#define PREFETCH_LINES 3 /* most of an item of 100 bytes */
 
-/* Reads and maps the pages up to the limit in two calls instead of a fault each. */
-static void read_ahead(struct mpq_consumer *consumer, struct mpq_segment *segment, uint64_t offset)
+void mpq_read_ahead(struct mpq_consumer *consumer, struct mpq_segment *segment, uint64_t offset)
 {
     uint64_t to = MPQ_POSITION_GEN(consumer->limit) == segment->generation
                       ? MPQ_POSITION_OFF(consumer->limit)
                       : segment->bytes;
     const uint64_t from = offset & ~(uint64_t)(MPQ_PAGE - 1);
     to = mpq_min64((to + MPQ_PAGE - 1) & ~(uint64_t)(MPQ_PAGE - 1), from + READ_AHEAD);
-    if (to > from && to <= segment->bytes) {
-        mpq_io *io = consumer->queue->io;
-        (void)io->advise(io, segment->base + from, to - from, MADV_WILLNEED);
-#ifdef MADV_POPULATE_READ
-        (void)io->advise(io, segment->base + from, to - from, MADV_POPULATE_READ);
-#endif
-    }
+    /* Who keeps up with the producers has one new page at a time, for which a fault is cheaper. */
+    if (to > from + 2 * MPQ_PAGE && to <= segment->bytes)
+        mpq_segment_read(segment, from, to);
     segment->read_ahead = mpq_max64(to, offset + 1);
 }
 
@@ -207,7 +199,7 @@ static enum step step(struct mpq_consumer *consumer, struct mpq_met *out, struct
     }
     out->offset = MPQ_POSITION_OFF(consumer->read_position);
     if (MPQ_UNLIKELY(out->offset >= out->segment->read_ahead))
-        read_ahead(consumer, out->segment, out->offset);
+        mpq_read_ahead(consumer, out->segment, out->offset);
     enum mpq_sight sight =
         mpq_frame_see(queue, out->segment, out->offset, consumer->read_seq, &out->seen);
     if (MPQ_LIKELY(sight == MPQ_SEE_FRAME))
@@ -221,14 +213,6 @@ static enum step step(struct mpq_consumer *consumer, struct mpq_met *out, struct
     return status == MPQ_OK ? STEP_ON : stop(out, status);
 }
 
-/* The frame after the next one: its lines are in the cache of the producer that wrote them. */
-static inline void prefetch(const struct mpq_met *out)
-{
-    const uint8_t *at = out->segment->base + out->offset + 2 * out->seen.extent;
-    for (unsigned line = 0; line < PREFETCH_LINES; line++)
-        __builtin_prefetch(at + line * 64);
-}
-
 mpq_status mpq_walk(struct mpq_consumer *consumer, struct mpq_met *out, struct mpq_error *error)
 {
     struct mpq_control *control = consumer->queue->control;
@@ -240,7 +224,8 @@ mpq_status mpq_walk(struct mpq_consumer *consumer, struct mpq_met *out, struct m
         next = step(consumer, out, error);
     } while (next == STEP_ON);
     if (next == STEP_ITEM) {
-        prefetch(out);
+        /* The frame after the next one is in the cache of the producer that wrote it. */
+        mpq_prefetch_frame(out->segment->base + out->offset + 2 * out->seen.extent);
         if (MPQ_UNLIKELY(waited)) {
             mpq_store(control->blocked_on_claim, 0);
             mpq_store(control->blocked_on_window, 0);

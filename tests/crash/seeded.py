@@ -31,7 +31,7 @@ from pathlib import Path
 HERE = Path(__file__).resolve().parent
 NATIVE = HERE.parent.parent / "mpqueue" / "native"
 TIMEOUT_S = 600
-EVERYWHERE = ("internal.h",)  # files whose change compiles the whole core
+EVERYWHERE = ("frame.h",)  # files whose change compiles the whole core
 
 POWER = ("power", "1", "1500", "6")
 ROT = ("rot", "1", "4000")
@@ -98,6 +98,20 @@ BUGS = (
         "if (MPQ_LIKELY(mpq_body_holds(queue, out->segment, out->offset, header)))",
         "if (1)",
         BITS,
+    ),
+    Bug(
+        "the body's hash is not checked in a streak",
+        "streak.c",
+        "if (hash != header.body_hash)",
+        "if (hash == 0)",
+        (*ROT, "segment-000000000002"),
+    ),
+    Bug(
+        "a streak hands out what was acked",
+        "streak.c",
+        "return !mpq_acked(queue, seq) && ",
+        "return ",
+        POWER,
     ),
     Bug(
         "a header's hash is not checked",
@@ -269,7 +283,7 @@ BUGS = (
     ),
     Bug(
         "the generation is absent from the hash seed",
-        "internal.h",
+        "frame.h",
         "    return hash_seed + generation * MPQ_SEED_GENERATION + offset * MPQ_SEED_OFFSET;",
         "    return hash_seed + (generation & 0) + offset * MPQ_SEED_OFFSET;",
         HARM,

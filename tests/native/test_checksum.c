@@ -57,19 +57,23 @@ static const struct vector vectors[] = {
     {1000, 0x9E3779B185EBCA87ULL, 0x48413C7233345A55ULL},
     {1024, 0x0ULL, 0x5960AF0C625ACFB7ULL},
     {1024, 0x9E3779B185EBCA87ULL, 0xB6A47F678347B368ULL},
+    {2048, 0x0ULL, 0xAFD8CDFC2FAE9426ULL},
+    {2049, 0x0ULL, 0x2178442EE3E27E9EULL},
+    {2113, 0x0ULL, 0x82DBB483CFCE6BEAULL},
+    {5000, 0x0ULL, 0x60B4ECA7B7CBDC86ULL},
 };
 /* clang-format on */
 
 static void every_vector_holds_at_every_alignment(void)
 {
-    static uint8_t memory[1024 + 8];
+    static uint8_t memory[5000 + 8];
     for (size_t shift = 0; shift < 8; shift++) {
-        for (size_t i = 0; i < 1024; i++)
+        for (size_t i = 0; i < 5000; i++)
             memory[shift + i] = (uint8_t)(i * 131 + 7);
         for (size_t i = 0; i < sizeof vectors / sizeof vectors[0]; i++) {
             const struct vector *vector = &vectors[i];
             CHECK_EQ(mpq_xxh64(memory + shift, vector->bytes, vector->seed), vector->hash);
-            uint8_t copy[1024 + 2];
+            uint8_t copy[5000 + 2];
             memset(copy, 0xEE, sizeof copy);
             CHECK_EQ(mpq_xxh64_copy(copy + 1, memory + shift, vector->bytes, vector->seed),
                      vector->hash);
