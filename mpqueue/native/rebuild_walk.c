@@ -3,8 +3,6 @@
  * What validates is kept, whatever its state word says; what was torn above the durable watermark
  * was never promised and becomes an explicit gap or padding; damage below it stays where it is for
  * the consumer to book (repair settles it here). */
-#include <sys/mman.h>
-
 #include "rebuild.h"
 
 static bool believed(const struct rebuild *r, uint64_t generation, uint64_t offset)
@@ -156,16 +154,16 @@ static void miss(struct rebuild *r, struct mpq_segment *segment, uint64_t from, 
     mpq_rebuild_pad(r, segment, from, to);
 }
 
+/* verified: its body was found to hold. */
 static void take_frame(struct rebuild *r, struct mpq_segment *segment, uint64_t offset,
-                       const struct mpq_seen *seen)
+                       const struct mpq_seen *seen, bool verified)
 {
     const uint64_t seq = seen->header.seq;
     const bool trust = believed(r, segment->generation, offset);
     const bool owed = promised(r, segment->generation, offset) && seen->code != MPQ_CLAIMED;
     bool item = seen->code != MPQ_GAP;
     if (item && (!trust || seen->code != MPQ_READY)) {
-        bool whole = mpq_body_holds(r->queue, segment, offset, &seen->header);
-        if (whole) {
+        if (verified || mpq_body_holds(r->queue, segment, offset, &seen->header)) {
             set_state(r, segment, offset, MPQ_READY);
         } else if (owed && !r->how->repair) {
             /* the consumer books it */
@@ -198,9 +196,6 @@ static void take_frame(struct rebuild *r, struct mpq_segment *segment, uint64_t 
 static uint64_t inside(struct rebuild *r, struct mpq_segment *segment, uint64_t offset,
                        const struct mpq_seen *outer)
 {
-    if (believed(r, segment->generation, offset) ||
-        mpq_body_holds(r->queue, segment, offset, &outer->header))
-        return 0;
     struct mpq_seen seen;
     return mpq_frame_scan(r->queue, segment, offset + MPQ_FRAME_ALIGN, offset + outer->extent,
                           r->next, false, &seen);
@@ -209,16 +204,40 @@ static uint64_t inside(struct rebuild *r, struct mpq_segment *segment, uint64_t 
 #define READ_AHEAD (1024u * 1024u)
 #define SMALL_EXTENT (32u * 1024u) /* of larger frames the walk needs the header's page only */
 
-/* After a crash nothing is in memory, and a mapping marked random is read a page at a time. Asked
- * for like this the pages stay single ones: a later store dirties 4 KiB, not a large folio. */
-static uint64_t read_ahead(struct mpq_queue *queue, const struct mpq_segment *segment,
-                           uint64_t offset)
+/* After a crash nothing is in memory. */
+static uint64_t read_ahead(const struct mpq_segment *segment, uint64_t offset)
 {
     const uint64_t from = offset & ~(uint64_t)(MPQ_PAGE - 1);
     const uint64_t to = mpq_min64(from + READ_AHEAD, segment->bytes);
     if (to > from)
-        (void)queue->io->advise(queue->io, segment->base + from, to - from, MADV_WILLNEED);
+        mpq_segment_read(segment, from, to);
     return to;
+}
+
+/* Nearly all of a backlog: usual frames that are believed and not settled, which need only be
+ * counted. Returns the offset behind those that end by `end`. */
+static uint64_t pass_usual(struct rebuild *r, const struct mpq_segment *segment, uint64_t from,
+                           uint64_t end)
+{
+    struct mpq_frame header;
+    uint64_t offset = from, seq = r->next;
+    for (; believed(r, segment->generation, offset) && !settled_before(r, seq) &&
+           mpq_frame_usual(r->queue, segment, offset, end, seq, &header);
+         seq++) {
+        mpq_prefetch_frame(segment->base + offset + MPQ_PAGE);
+        offset += MPQ_FRAME_EXTENT(header.ext_length, header.length);
+    }
+    if (offset == from)
+        return from;
+    r->unsettled += seq - r->next;
+    r->accounted += seq - r->next;
+    r->report->items += seq - r->next;
+    r->unsettled_bytes += offset - from;
+    r->next = seq;
+    r->last = segment->generation;
+    r->end = offset;
+    r->walked = MPQ_POSITION(segment->generation, offset);
+    return offset;
 }
 
 static void walk_segment(struct rebuild *r, struct mpq_segment *segment, uint64_t offset)
@@ -228,16 +247,21 @@ static void walk_segment(struct rebuild *r, struct mpq_segment *segment, uint64_
     uint64_t asked = 0; /* pages up to here were asked for */
     for (;;) {
         if (offset >= asked && seen.extent <= SMALL_EXTENT)
-            asked = read_ahead(queue, segment, offset);
+            asked = read_ahead(segment, offset);
+        offset = pass_usual(r, segment, offset, asked);
         enum mpq_sight sight = mpq_frame_see(queue, segment, offset, r->next, &seen);
         if (sight == MPQ_SEE_END)
             break;
+        mpq_prefetch_frame(segment->base + offset + MPQ_PAGE);
         uint64_t found = 0;
-        if (sight == MPQ_SEE_DAMAGE)
+        bool verified = false;
+        if (sight == MPQ_SEE_DAMAGE) {
             found = mpq_frame_scan(queue, segment, offset + MPQ_FRAME_ALIGN, UINT64_MAX, r->next,
                                    false, &seen);
-        else if (seen.code == MPQ_PAD || seen.code != MPQ_GAP)
-            found = inside(r, segment, offset, &seen);
+        } else if (seen.code != MPQ_GAP && !believed(r, segment->generation, offset)) {
+            verified = mpq_body_holds(queue, segment, offset, &seen.header);
+            found = verified ? 0 : inside(r, segment, offset, &seen);
+        }
         if (found != 0) {
             (void)mpq_frame_see(queue, segment, found, r->next, &seen);
             uint64_t upto = seen.header.seq;
@@ -252,7 +276,7 @@ static void walk_segment(struct rebuild *r, struct mpq_segment *segment, uint64_
         if (sight == MPQ_SEE_DAMAGE)
             break;
         if (seen.code != MPQ_PAD) {
-            take_frame(r, segment, offset, &seen);
+            take_frame(r, segment, offset, &seen, verified);
             r->last = segment->generation;
             r->end = offset + seen.extent;
         }
