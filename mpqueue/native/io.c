@@ -204,6 +204,19 @@ static ssize_t sys_pread(mpq_io *io, int fd, void *data, size_t bytes, uint64_t 
     return pread(fd, data, bytes, (off_t)offset);
 }
 
+static uint64_t sys_data_end(mpq_io *io, int fd, uint64_t from)
+{
+    (void)io;
+    for (off_t end = (off_t)from;;) {
+        const off_t data = lseek(fd, end, SEEK_DATA);
+        if (data < 0)
+            return errno == ENXIO ? (uint64_t)end : UINT64_MAX;
+        end = lseek(fd, data, SEEK_HOLE);
+        if (end <= data)
+            return UINT64_MAX;
+    }
+}
+
 static ssize_t sys_pwrite(mpq_io *io, int fd, const void *data, size_t bytes, uint64_t offset)
 {
     (void)io;
@@ -428,6 +441,7 @@ const struct mpq_io mpq_io_system = {
     .allocate = sys_allocate,
     .pread = sys_pread,
     .pwrite = sys_pwrite,
+    .data_end = sys_data_end,
     .datasync = sys_datasync,
     .sync = sys_sync,
     .map = sys_map,

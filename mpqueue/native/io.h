@@ -41,6 +41,8 @@ struct mpq_io {
     int (*allocate)(mpq_io *io, int fd, uint64_t bytes); /* real blocks, not a sparse size */
     ssize_t (*pread)(mpq_io *io, int fd, void *data, size_t bytes, uint64_t offset);
     ssize_t (*pwrite)(mpq_io *io, int fd, const void *data, size_t bytes, uint64_t offset);
+    /* From there on, `from` at least, nothing was ever stored; UINT64_MAX = cannot tell. */
+    uint64_t (*data_end)(mpq_io *io, int fd, uint64_t from);
     int (*datasync)(mpq_io *io, int fd);
     int (*sync)(mpq_io *io, int fd); /* directories too */
     /* mappings */

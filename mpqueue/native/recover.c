@@ -108,6 +108,20 @@ static bool identity_holds(const struct mpq_queue *queue, const struct mpq_meta_
            head->epoch == meta->epoch;
 }
 
+/* To read what was only allocated would fill the page cache with zeros, a fault for each page. */
+static uint64_t data_end(struct mpq_queue *queue, uint64_t generation, uint64_t from)
+{
+    mpq_io *io = queue->io;
+    char name[MPQ_NAME_MAX];
+    mpq_segment_name(generation, name);
+    const int fd = io->open(io, queue->dirfd, name, O_RDONLY, 0);
+    if (fd < 0)
+        return UINT64_MAX;
+    const uint64_t end = io->data_end(io, fd, from);
+    io->close(io, fd);
+    return end;
+}
+
 static bool has_item(struct mpq_queue *queue, uint64_t generation, uint64_t offset,
                      uint64_t min_seq)
 {
@@ -115,14 +129,14 @@ static bool has_item(struct mpq_queue *queue, uint64_t generation, uint64_t offs
     struct mpq_segment *segment = mpq_segment_map(queue, generation, NULL);
     if (segment == NULL)
         return false;
-    for (;;) {
-        offset = mpq_frame_scan(queue, segment, offset, segment->bytes, min_seq, false, &seen);
-        if (offset == 0)
-            return false;
-        if (seen.code != MPQ_GAP)
+    const uint64_t end = data_end(queue, generation, offset);
+    /* It begins before `end`. Its body may be zeros that a sparse copy has left out. */
+    for (; (offset = mpq_frame_likely(segment, offset, end, min_seq)) != 0;
+         offset += MPQ_FRAME_ALIGN)
+        if (mpq_frame_found(queue, segment, offset, segment->bytes, min_seq, false, &seen) &&
+            seen.code != MPQ_GAP)
             return true;
-        offset += MPQ_FRAME_ALIGN;
-    }
+    return false;
 }
 
 /* active_gone: the file that the tail lies in is missing or too short; control is the truth all the

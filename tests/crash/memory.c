@@ -533,11 +533,14 @@ static int memory_unmap(mpq_io *io, void *address, size_t bytes)
 
 static int memory_advise(mpq_io *io, void *address, size_t bytes, int advice)
 {
-    (void)io;
-    (void)address;
-    (void)bytes;
-    (void)advice;
+    (void)io, (void)address, (void)bytes, (void)advice;
     return 0;
+}
+
+static uint64_t memory_data_end(mpq_io *io, int fd, uint64_t from)
+{
+    (void)io, (void)fd, (void)from;
+    return UINT64_MAX;
 }
 
 /* ---- locks */
@@ -698,6 +701,7 @@ void memory_start(struct memory *w, uint64_t seed)
         .allocate = memory_allocate,
         .pread = memory_pread,
         .pwrite = memory_pwrite,
+        .data_end = memory_data_end,
         .datasync = memory_sync,
         .sync = memory_sync,
         .map = memory_map,

@@ -81,3 +81,44 @@ def test_deleted_files_are_not_pinned_by_mappings(open_queue: OpenQueue) -> None
         _pass_through(q, c, 20)
         assert len(_mapped(q.path)) <= 4
         assert not [place for place, deleted in _mapped(q.path).items() if deleted]
+
+
+def test_a_freed_segment_costs_one_write_of_each_cursor_slot(open_queue: OpenQueue) -> None:
+    q = open_queue(segment_size=1 << 20, durability="none")
+    with q.consumer() as c:
+        for _ in range(10 * (1 << 20) // 160):
+            q.put(bytes(100))
+            c.take()
+        stats = q.stats()
+    assert stats.cursor_writes <= 2 * (stats.segments_made + stats.segments_reused)
+
+
+def test_opening_reads_nothing_that_was_only_allocated(open_queue: OpenQueue, spool: Path) -> None:
+    def stored() -> int:
+        with next(spool.glob("segment-*")).open("rb") as file:
+            return file.seek(0, os.SEEK_HOLE)  # a page that was read counts as data
+
+    with open_queue(segment_size=16 << 20) as q:
+        q.put(BODY)
+    before = stored()
+    open_queue()
+    assert stored() <= before
+
+
+def test_an_item_behind_a_hole_shows_that_control_is_old(
+    open_queue: OpenQueue, spool: Path
+) -> None:
+    with open_queue() as q:
+        q.put(b"first")
+    old = (spool / "control").read_bytes()
+    with open_queue() as q:
+        q.put(b"x" * 200_000)
+        q.put(b"last")
+    (spool / "control").write_bytes(old)
+    with next(spool.glob("segment-*")).open("r+b") as file:
+        data = file.read()
+        file.truncate(32 << 10)
+        file.seek(192 << 10)
+        file.write(data[192 << 10 :])
+    with open_queue().consumer(on_loss=lambda loss: None) as c:
+        assert [c.take(0).body, c.take(0).body] == [b"first", b"last"]
