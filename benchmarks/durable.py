@@ -42,13 +42,15 @@ def _producers(options: harness.Options, producers: int) -> harness.Report:
 
 
 class _Flushing(systems.Mpqueue):
-    """Looks up how many flushes a run took."""
+    """Looks up how many flushes a run took, and how long one was."""
 
     flushes = 0
+    flush_s = 0.0
 
     def finish(self, directory: Path) -> None:
         with systems.load("mpqueue").Queue(directory / "queue") as q:
-            self.flushes = q.stats().sync_duration_seconds.count
+            times = q.stats().sync_duration_seconds
+        self.flushes, self.flush_s = times.count, times.sum / times.count
         super().finish(directory)
 
 
@@ -64,6 +66,7 @@ def _group_scaling(options: harness.Options) -> harness.Report:
     ]
     rows = {name: harness.Row(name, []) for name, _, _ in contenders}
     flushes = harness.Row("group, 8 producers, flushes", [], "flushes, not items")
+    duration = harness.Figure("flush-time", "one flush of group, 8 producers", [], "us")
     for _ in range(options.rounds):
         for name, system, producers in contenders:
             expected = rows[name].rates[-1] if rows[name].rates else FIRST_RATE
@@ -72,12 +75,15 @@ def _group_scaling(options: harness.Options) -> harness.Report:
             rows[name].rates.append(rate)
             if producers == 8:
                 flushes.rates.append(rate * group.flushes / (items // producers * producers))
+                duration.values.append(group.flush_s * 1e6)
     report.rows = [*rows.values(), flushes]
     one, bare = "sync, 1 producer", "msync of a page, in a loop"
     for many in (8, 16):
         ours = f"group, {many} producers"
         report.ratio(f"group-{many}-to-sync-1", f"{ours} against sync, 1", ours, one)
     report.ratio("flushes-to-msync", "flushes/s against bare msync", flushes.name, bare)
+    report.ratio("puts-a-flush", "puts for each flush", "group, 8 producers", flushes.name)
+    report.figures.append(duration)
     return report
 
 

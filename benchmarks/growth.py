@@ -116,9 +116,9 @@ def _members(options: harness.Options) -> harness.Report:
 def _producers(options: harness.Options) -> harness.Report:
     system = systems.Mpqueue("none", segment_size=1 << 22, max_segments=4, keep_segments=4)
     rows = [harness.Row(f"{producers} -> 1", []) for producers in PRODUCERS]
+    items = int(options.seconds * 4_000_000)  # 64 of them have several time slices each
     for _ in range(options.rounds):
         for row, producers in zip(rows, PRODUCERS, strict=True):
-            items = int(options.seconds * 1_000_000)
             row.rates.append(harness.run_once(system, producers, 1, items, options.directory))
     report = harness.Report("Item by item to 1 consumer, by producers, policy none", rows)
     report.ratio("growth/producers", "64 producers against 8", rows[2].name, rows[1].name)

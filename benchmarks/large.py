@@ -1,15 +1,15 @@
-"""Items of 1 MiB from process to process, against the least that it can cost.
+"""Items of 1 MiB from process to process, against copying and hashing them and no more.
 
 The peer is two processes with a ring of 1 MiB slots in a shared mapping and two semaphores: one
-copies each item in and hashes it, the other hashes it and, for bytes, copies it out. Nothing can
-move and check items with less. The queue has as many bytes in flight.
+copies each item in and hashes it, the other hashes it and, for bytes, copies it out. The queue
+has files of as many bytes.
 """
 
 from __future__ import annotations
 
 import mmap
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -19,14 +19,8 @@ from systems import load
 
 SIZE = 1 << 20
 SLOTS = 64
+WARM = 2 * SLOTS  # items before the clock starts: files are made, each process has its pages mapped
 LARGE = os.urandom(SIZE)
-
-
-def _all_slots(put: Callable[[bytes], Any], take: Callable[[], Any]) -> None:
-    """So that a run measures neither making files nor the first touch of their pages."""
-    for _ in range(SLOTS + SLOTS // 4):
-        put(LARGE)
-        take()
 
 
 class _Large(systems.Mpqueue):
@@ -35,27 +29,22 @@ class _Large(systems.Mpqueue):
         self.views = views
         self.name = "mpqueue, " + ("views" if views else "bytes")
 
-    def prepare(self, directory: Path) -> None:
-        super().prepare(directory)
-        with load("mpqueue").Queue(directory / "queue") as q, q.consumer() as consumer:
-            _all_slots(q.put, lambda: consumer.reserve().ack())
-
     def push(self, count: int) -> Iterator[None]:
         q = self._open()
         put = q.put
-        yield
-        for _ in range(count):
-            put(LARGE)
-        yield
+        for items in (WARM, count):
+            for _ in range(items):
+                put(LARGE)
+            yield
         q.close()
 
     def pull(self, count: int) -> Iterator[None]:
         q = self._open()
         reserve = q.consumer(views=self.views).reserve
-        yield
-        for _ in range(count):
-            reserve().ack()
-        yield
+        for items in (WARM, count):
+            for _ in range(items):
+                reserve().ack()
+            yield
         q.close()
 
 
@@ -72,8 +61,6 @@ class _Mapping(systems.System):
         with (directory / "ring").open("w+b") as file:
             os.posix_fallocate(file.fileno(), 0, SLOTS * SIZE)
             self.ring = mmap.mmap(file.fileno(), SLOTS * SIZE)
-        slots = self._slots(2 * SLOTS)
-        _all_slots(lambda body: next(slots).__setitem__(slice(None), body), lambda: None)
 
     def _slots(self, count: int) -> Iterator[memoryview]:
         ring = memoryview(self.ring)
@@ -82,26 +69,24 @@ class _Mapping(systems.System):
 
     def push(self, count: int) -> Iterator[None]:
         hashed: Any = load("xxhash").xxh64_intdigest
-        slots = self._slots(count)
-        yield
-        for slot in slots:
-            self.room.acquire()
-            slot[:] = LARGE
-            hashed(slot)
-            self.ready.release()
-        yield
+        for slots in (self._slots(WARM), self._slots(count)):
+            for slot in slots:
+                self.room.acquire()
+                slot[:] = LARGE
+                hashed(slot)
+                self.ready.release()
+            yield
 
     def pull(self, count: int) -> Iterator[None]:
         hashed: Any = load("xxhash").xxh64_intdigest
-        slots = self._slots(count)
-        yield
-        for slot in slots:
-            self.ready.acquire()
-            hashed(slot)
-            if not self.views:
-                bytes(slot)
-            self.room.release()
-        yield
+        for slots in (self._slots(WARM), self._slots(count)):
+            for slot in slots:
+                self.ready.acquire()
+                hashed(slot)
+                if not self.views:
+                    bytes(slot)
+                self.room.release()
+            yield
 
 
 def measure(options: harness.Options) -> Sequence[harness.Report]:

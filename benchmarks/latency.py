@@ -1,11 +1,13 @@
 """How long an item is on its way to a consumer that sleeps, against a pipe.
 
 One producer and one consumer process; by turns a time stamp goes through the queue and through a
-pipe between the same two, after a pause in which the other side has gone to sleep.
+pipe between the same two, after a pause in which the other side has gone to sleep. Then
+again, with a process that only computes beside them on every core.
 """
 
 from __future__ import annotations
 
+import contextlib
 import os
 import statistics
 import struct
@@ -18,8 +20,8 @@ import harness
 from systems import load
 
 PAUSE_S = 0.0005
-STAMP = struct.Struct("q")
-WAYS = ("queue", "pipe")
+STAMP = struct.Struct("q92x")  # 100 bytes
+WAYS = ("mpqueue", "pipe")
 
 
 def _producer(writer: int, count: int) -> Iterator[None]:
@@ -64,27 +66,49 @@ def _round(options: harness.Options, count: int) -> list[list[int]]:
     return [[int(word) for word in line.split()] for line in out.read_text().splitlines()]
 
 
-def measure(options: harness.Options) -> Sequence[harness.Report]:
-    """Median and 99th percentile of each round, and their ratios."""
-    load("mpqueue").Queue(options.directory / "latency", durability="none").close()
-    count = max(100, int(options.seconds * 1000))
+def _compute() -> None:
+    while True:
+        pass
+
+
+@contextlib.contextmanager
+def _busy_cores() -> Iterator[None]:
+    with contextlib.ExitStack() as stack:
+        for _ in os.sched_getaffinity(0):
+            neighbour = harness.CONTEXT.Process(target=_compute)
+            neighbour.start()
+            stack.callback(neighbour.join)
+            stack.callback(neighbour.kill)
+        yield
+
+
+def _report(options: harness.Options, key: str, machine: str) -> harness.Report:
+    count = max(100, int(options.seconds / PAUSE_S))
     rounds = [_round(options, count) for _ in range(options.rounds)]
-    report = harness.Report("One way to a consumer that sleeps, microseconds")
+    report = harness.Report(f"One way to a consumer that sleeps, 100 bytes, {machine}")
     for name, percent in (("p50", 50), ("p99", 99)):
         found = [
             [statistics.quantiles(way, n=100)[percent - 1] / 1e3 for way in one] for one in rounds
         ]
-        for index, way in enumerate(WAYS):
+        for way, times in zip(WAYS, zip(*found, strict=True), strict=True):
             report.figures.append(
-                harness.Figure(
-                    f"latency/{way}/{name}", f"{way}, {name}", [one[index] for one in found], "us"
-                )
+                harness.Figure(f"{key}/{way}/{name}", f"{way}, {name}", [*times], "us")
             )
         ratios = [ours / pipe for ours, pipe in found]
         report.figures.append(
-            harness.Figure(f"latency/{name}", f"{name} against the pipe", ratios, "x")
+            harness.Figure(f"{key}/{name}", f"{name} against the pipe", ratios, "x")
         )
-    return [report]
+    return report
+
+
+def measure(options: harness.Options) -> Sequence[harness.Report]:
+    """Median and 99th percentile of each round, and their ratios."""
+    load("mpqueue").Queue(options.directory / "latency", durability="none").close()
+    idle = _report(options, "latency", "idle machine")
+    with _busy_cores():
+        busy = _report(options, "latency-busy", "every core busy")
+    load("mpqueue").destroy(options.directory / "latency")
+    return [idle, busy]
 
 
 if __name__ == "__main__":

@@ -2,7 +2,9 @@
 
 The second case is simulated: MPQ_BOOT_ID gives the process another boot id than the one recorded
 in the queue, so that control is not trusted and recovery walks the backlog. The page cache stays
-warm; a real restart reads the headers from the disk first.
+warm; a real restart reads the headers from the disk first. Of items that the files know as flushed
+(under sync and group all but the last segment's, here after one recovery) headers are checked; of
+others, as under none, the bodies too.
 """
 
 from __future__ import annotations
@@ -22,9 +24,10 @@ ITEMS = 10_000_000
 GIB = ITEMS * FRAME_BYTES / 2**30
 
 OPEN = """
-import sys, time, mpqueue
+import sys, time
+from mpqueue import Queue
 begun = time.monotonic()
-q = mpqueue.Queue(sys.argv[1], create=False)
+q = Queue(sys.argv[1], create=False)
 print(time.monotonic() - begun, len(q))
 q.close()
 """
@@ -52,17 +55,20 @@ def _open_seconds(path: Path, boot_id: str | None) -> float:
 def measure(options: harness.Options) -> Sequence[harness.Report]:
     """Milliseconds of opening a queue of ten million 100-byte items."""
     path = options.directory / "backlog"
-    fill(path, ITEMS).close()
-    same, lost = [], []
+    same, unflushed, flushed = [], [], []
     for _ in range(min(options.rounds, 5)):
+        fill(path, ITEMS).close()
         same.append(_open_seconds(path, None) * 1e3)
-        lost.append(_open_seconds(path, str(uuid.uuid4())) * 1e3 / GIB)
-        _open_seconds(path, None)  # records the real boot id again, by one more recovery
-    load("mpqueue").destroy(path)
+        unflushed.append(_open_seconds(path, str(uuid.uuid4())) * 1e3 / GIB)
+        flushed.append(_open_seconds(path, str(uuid.uuid4())) * 1e3 / GIB)
+        load("mpqueue").destroy(path)
     report = harness.Report(f"Opening a queue with {ITEMS:,} items of 100 bytes, {GIB:.1f} GiB")
     report.figures = [
         harness.Figure("open/same-boot", "same boot", same, "ms"),
-        harness.Figure("open/lost-boot", "after a crash of the system, each GiB", lost, "ms"),
+        harness.Figure("open/lost-boot", "after a crash of the system, each GiB", flushed, "ms"),
+        harness.Figure(
+            "open/unflushed", "the same, of items not known as flushed", unflushed, "ms"
+        ),
     ]
     return [report]
 

@@ -43,6 +43,7 @@ def measure(options: harness.Options) -> Sequence[harness.Report]:
                         taken += len(items)
                         del items
                 found[name].rates.append(taken / seconds)
+    mpqueue.destroy(options.directory / "records")
     report = harness.Report(f"Records of {SIZE} bytes, {RECORDS:,} at a time", [*found.values()])
     report.figures = [
         harness.Figure(

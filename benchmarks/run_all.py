@@ -3,7 +3,8 @@
     python benchmarks/run_all.py
 
 <date>-<machine>.json has every rate of every round, <date>-<machine>.md the table, <benchmark>.svg
-and peers.svg the charts, which name their machine.
+and peers.svg the charts, which name their machine. Each benchmark also runs by itself, and then
+leaves results/ alone: python benchmarks/latency.py
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ import forwarding
 import growth
 import harness
 import idle_cpu
+import instructions
 import large
 import latency
 import memory
@@ -33,12 +35,15 @@ import open_time
 import outstanding
 import plot
 import records
+import sides
 import throughput
 
 RESULTS = Path(__file__).resolve().parent / "results"
 MODULES = (
     one_process,
     throughput,
+    sides,
+    instructions,
     records,
     large,
     latency,
@@ -81,6 +86,7 @@ TARGETS = (
     Target("latency/p99", "one way to a sleeping consumer, p99 / pipe", 1.2, False),
     Target("growth/backlog", "rate, backlog of 1e3 to 1e7: slowest / first", 0.8),
     Target("growth/members", "rate, 1 to 256 members attached: slowest / first", 0.8),
+    Target("growth/producers-8", "rate, 8 producers / 1", 0.8),
     Target("growth/producers", "rate, 64 producers / 8", 0.6),
     Target("bare/preallocated", "time of sync / pwrite + fdatasync, preallocated", 1.15, False),
     Target("bare/growing file", "time of sync / pwrite + fdatasync, growing file", 1.15, False),
@@ -95,6 +101,7 @@ TARGETS = (
     Target("device/sync/1/1", "written to the disk an item, sync, 1 producer (KiB)", 8, False),
     Target("open/same-boot", "open, 1e7 items, same boot (ms)", 10, False),
     Target("open/lost-boot", "open after a system crash, each GiB of items (ms)", 300, False),
+    Target("open/unflushed", "the same, of items not known as flushed (ms)", 300, False),
     Target("memory/outstanding", "consumer's memory, each item in hand (B)", 48, False),
     Target("memory/backlog", "consumer's memory, 1e7 items of backlog (KiB)", 64, False),
     Target("outstanding/reserve/lease/10000", "reserve past 10,000 leases (us)", 5, False),
@@ -154,9 +161,7 @@ def _draw(found: dict[str, list[harness.Report]], facts: dict[str, Any]) -> None
 
 def main() -> None:
     """Runs everything, which takes some ten minutes on a quiet machine."""
-    parser = harness.parser(__doc__)
-    parser.add_argument("--only", nargs="*", metavar="NAME", help="e.g. one_process durable")
-    arguments = parser.parse_args()
+    arguments = harness.parser(__doc__).parse_args()
     harness.refuse_debug_build()
     options = harness.scratch(arguments)
     found: dict[str, list[harness.Report]] = {}
@@ -165,8 +170,6 @@ def main() -> None:
         facts = harness.machine(options.directory)
         print("  ".join(f"{key}: {value}" for key, value in facts.items()))
         for module in MODULES:
-            if arguments.only and module.__name__ not in arguments.only:
-                continue
             begun = time.monotonic()
             try:
                 found[module.__name__] = [*module.measure(options)]
@@ -188,7 +191,9 @@ def main() -> None:
     text = json.dumps(data, indent=1) + "\n"
     (arguments.json or stem.with_suffix(".json")).write_text(text)
     heading = ", ".join(f"{key} {value}" for key, value in facts.items())
-    stem.with_suffix(".md").write_text(f"{heading}, {options.rounds} rounds\n\n{table}")
+    command = f"python benchmarks/run_all.py --rounds {options.rounds} --seconds {options.seconds}"
+    charts = ", ".join(f"[{one}]({one}.svg)" for one in ("peers", *found))
+    stem.with_suffix(".md").write_text(f"{heading}\n\n    {command}\n\n{table}\nCharts: {charts}\n")
     _draw(found, facts)
     print("\n" + table)
     if failed:

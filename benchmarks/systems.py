@@ -438,7 +438,7 @@ class BareFile(System):
 
 
 class BareMsync(System):
-    """What a flush is made of: msync of the one page that changed, in a loop."""
+    """What a flush is made of: msync of the page that changed, in a loop."""
 
     name = "msync of a page"
     note = "durable; no queue at all"
@@ -454,6 +454,6 @@ class BareMsync(System):
         for index in range(count):
             offset = index * FRAME_BYTES % (15 << 20)
             mapping[offset : offset + FRAME_BYTES] = frame
-            flush(offset // page * page, page)
+            flush(offset // page * page, offset % page + FRAME_BYTES)
         yield
         mapping.close()

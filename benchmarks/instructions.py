@@ -1,0 +1,77 @@
+"""Instructions that an item costs, and whose they are: counted by valgrind, so without noise.
+
+Each loop runs twice, once with more items: the difference leaves out starting and ending. What the
+kernel does is not in it.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from collections import Counter
+from collections.abc import Sequence
+from pathlib import Path
+
+import harness
+
+ITEMS = 20_000
+LOOPS = {
+    "item by item": "for body in bodies: put(body); reserve().ack()",
+    "put_many, reserve_many": "q.put_many(bodies); c.ack_many(c.reserve_many(100))",
+    "put_many, reserve_batch": "q.put_many(bodies); c.reserve_batch(100).ack()",
+}
+PROGRAM = """
+import mpqueue
+
+def run(q, c):
+    put, reserve, bodies = q.put, c.reserve, [bytes(100)] * 100
+    for _ in range({items} // 100):
+        {loop}
+
+with mpqueue.Queue("counted", durability="none") as q, q.consumer() as c:
+    run(q, c)
+mpqueue.destroy("counted")
+"""
+
+
+def _count(loop: str, items: int, directory: Path) -> Counter[str]:
+    """Instructions of a whole process: those of the queue's C code, and all others."""
+    callgrind = ["valgrind", "-q", "--tool=callgrind", "--compress-strings=no"]
+    program = PROGRAM.format(loop=loop, items=items)
+    subprocess.run(
+        [*callgrind, "--callgrind-out-file=counts", sys.executable, "-c", program],
+        cwd=directory,
+        env={**os.environ, "PYTHONHASHSEED": "0"},
+        check=True,
+    )
+    found: Counter[str] = Counter()
+    whose = ""
+    lines = iter((directory / "counts").read_text().splitlines())
+    for line in lines:
+        if line.startswith("ob="):
+            whose = "mpqueue" if "mpqueue/_native" in line else "interpreter and libc"
+        elif line.startswith("calls="):
+            next(lines)  # what the callee cost is counted where it ran
+        elif line and line[0] in "0123456789+-*":
+            found[whose] += int(line.split()[1])
+    return found
+
+
+def measure(options: harness.Options) -> Sequence[harness.Report]:
+    """Of put, reserve and ack together."""
+    report = harness.Report("Instructions for put + reserve + ack of 100 bytes, policy none")
+    if shutil.which("valgrind") is None:
+        report.title += ": not measured, valgrind is not installed"
+        return [report]
+    for name, loop in LOOPS.items():
+        few, many = (_count(loop, items, options.directory) for items in (ITEMS, 2 * ITEMS))
+        for whose, count in sorted((many - few).items(), reverse=True):
+            what = f"{name}: {whose}"
+            report.figures.append(harness.Figure(f"instructions/{what}", what, [count / ITEMS], ""))
+    return [report]
+
+
+if __name__ == "__main__":
+    harness.main(__doc__, measure)
