@@ -53,6 +53,14 @@ class _Forward(systems.System):
             assert forwarder.sent == count
 
 
+class _ForwardToPostgres(_Forward):
+    """Begins each run without its tables, as the client does: a large index takes rows slower."""
+
+    def prepare(self, directory: Path) -> None:
+        with load("psycopg").connect(self._url) as connection:
+            connection.execute("DROP TABLE IF EXISTS mpq_message, mpq_source")
+
+
 class _Redis(systems.System):
     name = "redis-py, pipeline of XADD"
     package = "redis"
@@ -136,23 +144,23 @@ class _Nats(systems.System):
             await asyncio.gather(*acks)
 
 
-def _servers(running: contextlib.ExitStack) -> Iterator[tuple[str, str, systems.System]]:
-    """Engine, URL and peer, for each server that is installed."""
+def _servers(running: contextlib.ExitStack) -> Iterator[tuple[str, _Forward, systems.System]]:
+    """Engine, forwarder and peer, for each server that is installed."""
     engines, databases = load("engines"), load("databases")
     if shutil.which("redis-server") is not None:
         redis = engines.Redis()
         running.callback(redis.stop)
-        yield "redis", redis.url, _Redis(redis)
+        yield "redis", _Forward("redis", redis.url), _Redis(redis)
     if databases.binaries() is not None:
         postgres = databases.Server(databases.binaries())
         running.callback(postgres.stop)
         url = f"postgresql:///postgres?host={postgres.data.parent}&user=tester"
-        yield "postgres", url, _Postgres(postgres)
+        yield "postgres", _ForwardToPostgres("postgres", url), _Postgres(postgres)
     if shutil.which("nats-server") is not None:
         nats = engines.Nats()
         running.callback(nats.stop)
         nats.ask(lambda stream: stream.add_stream(name="mpq", subjects=["mpq.>"]))
-        yield "nats", nats.url, _Nats(nats)
+        yield "nats", _Forward("nats", nats.url), _Nats(nats)
 
 
 def measure(options: harness.Options) -> Sequence[harness.Report]:
@@ -161,8 +169,8 @@ def measure(options: harness.Options) -> Sequence[harness.Report]:
     sys.path += [str(TESTS), str(TESTS / "forward")]
     reports = []
     with contextlib.ExitStack() as running:
-        for kind, url, peer in _servers(running):
-            contenders = harness.available(_Forward(kind, url), peer)
+        for kind, forwarder, peer in _servers(running):
+            contenders = harness.available(forwarder, peer)
             report = harness.Report(
                 f"{kind}: batches of {BATCH}, 256 bytes an item",
                 harness.interleave(contenders, options, producers=0, consumers=0),
