@@ -5,8 +5,8 @@
 ...     Forwarder(queue, open_sink("redis://broker/0")).run()
 
 Reading order: `record` is what travels, `sink` what an engine has to offer, `forwarder` the loop,
-`reconcile` what it does on every connect, `mpqueue._confirmed` what it remembers. One file for each
-engine follows.
+`feed` where its batches come from, `reconcile` what it does on every connect, `mpqueue._confirmed`
+what it remembers. One file for each engine follows.
 """
 
 from __future__ import annotations

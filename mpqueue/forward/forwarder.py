@@ -23,11 +23,12 @@ from typing import TYPE_CHECKING, Any
 
 from mpqueue import _log, _native
 from mpqueue._confirmed import Confirmed, name_of
-from mpqueue._marks import Marks, in_order
+from mpqueue._marks import Marks
 from mpqueue._words import count
 from mpqueue.exceptions import Corrupt, Sealed
 from mpqueue.forward import reconcile
 from mpqueue.forward.backoff import Backoff
+from mpqueue.forward.feed import Batch, Feed
 from mpqueue.forward.record import Records, Source
 from mpqueue.forward.sink import RecordRefused, SinkLost, SinkUnavailable
 
@@ -36,7 +37,7 @@ if TYPE_CHECKING:
 
     from mpqueue._confirmed import State
     from mpqueue._marks import Mark
-    from mpqueue.consumer import Consumer, Item
+    from mpqueue.consumer import Consumer
     from mpqueue.forward.record import Record
     from mpqueue.forward.sink import Sink
     from mpqueue.queue import Queue
@@ -133,20 +134,25 @@ class Forwarder:
         and what reserve and ack raise.
         """
         with self._queue.consumer(wait=self._wait) as consumer:
+            feed = Feed(consumer, self._records, self._batch, self._batch_bytes)
+            if hasattr(self._sink, "meanwhile"):
+                self._sink.meanwhile = feed.look_ahead
             confirmed = Confirmed(self._queue)
             try:
                 while True:
                     try:
                         self._connect(confirmed)
-                        self._pump(consumer, confirmed, once, alive, interval)
+                        self._pump(feed, confirmed, once, alive, interval)
                         return
                     except SinkUnavailable as error:
+                        feed.give_back()
                         self._sink.close()
                         self._pause(error)
                         alive()
             finally:
                 self._sink.close()
                 confirmed.close()
+                feed.give_back()
 
     def check(self) -> Mark | None:
         """Connect, compare and leave; returns the mark of the sink's last record of this queue.
@@ -163,7 +169,7 @@ class Forwarder:
 
     def _pump(
         self,
-        consumer: Consumer[Any],
+        feed: Feed,
         confirmed: Confirmed,
         once: bool,
         alive: Callable[[], object],
@@ -173,23 +179,17 @@ class Forwarder:
         while True:
             alive()
             try:
-                items = consumer.reserve_many(
-                    self._batch,
-                    max_bytes=self._batch_bytes,
-                    linger=0 if once else self._linger,
-                    timeout=timeout,
-                )
+                batch = feed.take(0 if once else self._linger, timeout)
             except Sealed:
                 return
             except Corrupt as error:  # counted and passed: what lies behind it is whole
                 self.damaged += 1
                 self._say(str(error))
                 continue
-            if not items and once:
+            if batch is not None:
+                self._deliver(feed.consumer, confirmed, batch)
+            elif once:
                 return
-            items = in_order(consumer, items)
-            if items:
-                self._deliver(consumer, confirmed, items)
 
     def _pause(self, error: SinkUnavailable) -> None:
         now = time.monotonic()
@@ -215,10 +215,8 @@ class Forwarder:
 
     # ---- a batch
 
-    def _deliver(
-        self, consumer: Consumer[Any], confirmed: Confirmed, items: list[Item[Any]]
-    ) -> None:
-        records = self._records.of(items)
+    def _deliver(self, consumer: Consumer[Any], confirmed: Confirmed, batch: Batch) -> None:
+        items, records = batch
         done = bisect_right(records, self._last, key=itemgetter(0))
         if done:
             self.skipped += done
@@ -236,8 +234,6 @@ class Forwarder:
                     done += 1
         except SinkUnavailable:
             self._stuck = True
-            for item in items[done:]:
-                item._unreserve()
             raise
 
     def _write(self, records: Sequence[Record]) -> int:

@@ -57,7 +57,11 @@ class RecordRefused(SinkError):
 
 
 class Sink(Protocol):
-    """An engine. Its methods raise the errors above, and are called by one thread."""
+    """An engine. Its methods raise the errors above, and are called by one thread.
+
+    Where it has an attribute `meanwhile`, the forwarder sets that to a function without arguments,
+    which write() may call before it waits for the engine: the next batch is then made in that time.
+    """
 
     name: str
     """Where it is, for messages, without a password. Marks that were confirmed are kept for it."""

@@ -5,6 +5,7 @@ Method: a sink in memory that keeps the contract of `Sink`, and fails when it is
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -48,12 +49,18 @@ class Memory:
         return [record.body for record in self.records]
 
 
+@pytest.fixture
+def no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(backoff.Backoff, "next", lambda self: 0)
+
+
 def run(q: mpqueue.Queue, sink: Memory, **options: object) -> forward.Forwarder:
     forwarder = forward.Forwarder(q, sink, say=lambda text: None, **options)
     forwarder.run(once=True)
     return forwarder
 
 
+@pytest.mark.usefixtures("no_pauses")
 def test_a_part_that_was_taken_is_acked_and_the_rest_goes_on(open_queue: OpenQueue) -> None:
     q, sink = open_queue(max_attempts=2), Memory()
     q.put_many([b"%d" % n for n in range(10)])
@@ -63,6 +70,47 @@ def test_a_part_that_was_taken_is_acked_and_the_rest_goes_on(open_queue: OpenQue
     assert sink.bodies() == [b"%d" % n for n in range(10)]
     assert len(q) == len(q.dead) == 0
     assert len(sink.opened) == 6
+
+
+@pytest.mark.usefixtures("no_pauses")
+def test_a_batch_that_was_made_ahead_does_not_pass_one_that_failed(open_queue: OpenQueue) -> None:
+    class Waits(Memory):
+        meanwhile = staticmethod(lambda: None)
+
+        def write(self, batch: Sequence[forward.Record]) -> int:
+            self.meanwhile()
+            in_hand.append(len(q) - q.qsize())
+            return super().write(batch)
+
+    q, sink, in_hand = open_queue(max_attempts=1), Waits(), []
+    q.put_many([b"%d" % n for n in range(10)])
+    sink.at_once, sink.errors = 2, [forward.SinkUnavailable("not now")]
+    run(q, sink, batch=3)
+    assert sink.bodies() == [b"%d" % n for n in range(10)]
+    assert max(in_hand) == 6
+
+
+@pytest.mark.parametrize("end", [forward.SinkRefused, KeyboardInterrupt])
+def test_an_end_in_the_middle_of_a_batch_is_no_attempt(open_queue: OpenQueue, end: type) -> None:
+    q, sink = open_queue(max_attempts=1), Memory()
+    q.put(b"1")
+    sink.errors = [end("now")]
+    with pytest.raises(end):
+        run(q, sink)
+    run(q, sink)
+    assert sink.bodies() == [b"1"]
+
+
+def test_no_lease_runs_out_while_the_sink_works(open_queue: OpenQueue) -> None:
+    class Slow(Memory):
+        def write(self, batch: Sequence[forward.Record]) -> int:
+            time.sleep(0.1)
+            return super().write(batch)
+
+    q = open_queue(lease_timeout=0.05)
+    q.put(b"1")
+    found = run(q, Slow())
+    assert (found.sent, found.skipped, len(q)) == (1, 0, 0)
 
 
 def test_without_patience_the_first_connection_has_to_work(open_queue: OpenQueue) -> None:
