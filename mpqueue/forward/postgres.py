@@ -14,6 +14,8 @@ import json
 import math
 import struct
 import uuid
+from itertools import takewhile
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
 from mpqueue._database import Postgres, WeakDurability, require_durable
@@ -22,13 +24,15 @@ from mpqueue.forward.watch import Watch
 
 try:
     import psycopg
-    from psycopg import errors
+    from psycopg import errors, sql
     from psycopg.conninfo import conninfo_to_dict
+
+    from mpqueue.forward.postgres_copy import Copy
 except ImportError as error:
     raise missing("psycopg", "postgres", error) from error
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
     from mpqueue._marks import Mark
     from mpqueue.forward.record import Record, Source
@@ -44,10 +48,12 @@ _TABLES = {
     "enqueued_at timestamptz NOT NULL, PRIMARY KEY (queue, epoch, seq)",
 }
 _COLUMNS = "mpq_message (queue, epoch, seq, payload, headers, enqueued_at)"
+_COPY = f"COPY {_COLUMNS} FROM STDIN (FORMAT BINARY)".encode()
 _MOVE = (
-    "BEGIN; UPDATE mpq_source SET epoch = %s, next_seq = %s "
-    f"WHERE queue = %s AND epoch = %s AND next_seq = %s; NOTIFY {CHANNEL}, %s"
+    b"UPDATE mpq_source SET epoch = %d, next_seq = %d "
+    b"WHERE epoch = %d AND next_seq = %d AND queue = '%b'; %b; "
 )
+_MOVED = "somebody else has moved the mark of this queue"
 
 # The binary format of COPY: fields are a length and bytes; times are microseconds since 2000.
 _BEGIN = b"PGCOPY\n\xff\r\n\0" + bytes(8)
@@ -58,6 +64,7 @@ _END_OF_ROW = struct.Struct(">iiq")
 _NULL = -1  # the length of a field that is NULL
 _EPOCH_S = 946_684_800
 _CHUNK = 256
+_BODY = attrgetter("body")
 _BODY_MAX = (1 << 30) - (1 << 20)
 
 
@@ -85,17 +92,18 @@ class PostgresTables:
             raise ValueError(f"port {given['port']!r} is no number")
         place = {key: given.get(key) for key in ("user", "host", "port", "dbname", "options")}
         self.name = "postgresql " + " ".join(f"{k}={v}" for k, v in place.items() if v is not None)
+        self.meanwhile: Callable[[], None] = lambda: None
         self._url = url
         self._terms = terms
         self._session: Any = None
         self._watch: Watch
-        self._queue, self._called = uuid.UUID(int=0), ""
+        self._queue, self._notify = uuid.UUID(int=0), b""
         self._mark: Mark = (0, 0)  # as mpq_source has it: epoch and next seq
 
     def open(self, source: Source) -> None:
         """See Sink."""
         self.close()
-        self._queue, self._called = uuid.UUID(source.uuid), source.name
+        self._queue = uuid.UUID(source.uuid)
         with self._errors():
             self._session = psycopg.connect(
                 self._url,
@@ -105,6 +113,8 @@ class PostgresTables:
             )
         self._watch = Watch(self._session.fileno(), self._terms.timeout_s)
         with self._errors(), self._watch.limit():
+            notify = sql.SQL("NOTIFY {}, {}").format(sql.Identifier(CHANNEL), source.name)
+            self._notify = notify.as_bytes(self._session)
             database = Postgres(self._session)
             require_durable(database, self._terms.allow_weak)
             for table, columns in _TABLES.items():
@@ -126,15 +136,22 @@ class PostgresTables:
 
     def write(self, batch: Sequence[Record]) -> int:
         """See Sink."""
+        if max(map(len, map(_BODY, batch))) > _BODY_MAX:
+            batch = list(takewhile(lambda record: len(record.body) <= _BODY_MAX, batch))
+            if not batch:
+                raise RecordRefused(f"a field of PostgreSQL holds {_BODY_MAX} bytes at most")
         put = self._copy
         while True:
+            epoch, seq = batch[-1].mark
+            move = _MOVE % (epoch, seq + 1, *self._mark, self._queue.hex.encode(), self._notify)
             try:
                 with self._errors(), self._watch.limit():
-                    self._transact(batch, put)
+                    put(move, batch)
+                self._mark = (epoch, seq + 1)
                 return len(batch)
             except errors.UniqueViolation:  # mpq_source was changed by hand: what is there, stays
                 put = self._insert
-            except (errors.DataError, errors.IntegrityError, _TooLong) as error:
+            except (errors.DataError, errors.IntegrityError) as error:
                 if len(batch) == 1:
                     raise RecordRefused(_line(error)) from error
                 batch = batch[: len(batch) // 2]  # down to the one, or to those before it
@@ -146,28 +163,19 @@ class PostgresTables:
             self._session.close()
             self._session = None
 
-    def _transact(self, batch: Sequence[Record], put: Any) -> None:
-        epoch, seq = batch[-1].mark
-        try:
-            with psycopg.ClientCursor(self._session) as cursor:
-                cursor.execute(_MOVE, [epoch, seq + 1, self._queue, *self._mark, self._called])
-                cursor.nextset()
-                if cursor.rowcount != 1:
-                    raise SinkUnavailable("somebody else has moved the mark of this queue")
-                put(cursor, batch)
-                cursor.execute("COMMIT")
-        except BaseException:
-            with contextlib.suppress(psycopg.Error):
-                self._session.rollback()
-            raise
-        self._mark = (epoch, seq + 1)
-
-    def _copy(self, cursor: Any, batch: Sequence[Record]) -> None:
-        with cursor.copy(f"COPY {_COLUMNS} FROM STDIN (FORMAT BINARY)") as copy:
-            copy.write(_BEGIN)
-            for at in range(0, len(batch), _CHUNK):  # the server works while the next is made
+    def _copy(self, move: bytes, batch: Sequence[Record]) -> None:
+        copy = Copy(self._session.pgconn, move + _COPY)
+        first = _BEGIN + self._rows(batch[:_CHUNK])
+        if copy.begun() != 1:
+            copy.end(_MOVED.encode())
+        else:
+            copy.write(first)
+            for at in range(_CHUNK, len(batch), _CHUNK):  # the server works while the next is made
                 copy.write(self._rows(batch[at : at + _CHUNK]))
             copy.write(_END)
+            copy.end()
+            self.meanwhile()
+        copy.committed()
 
     def _rows(self, batch: Sequence[Record]) -> bytes:
         middle, end = _SEQ_AND_SIZE.pack, _END_OF_ROW.pack
@@ -177,27 +185,27 @@ class PostgresTables:
         for (epoch, seq), body, headers, enqueued_at in batch:
             if epoch != newest:
                 newest, begin = epoch, _BEGIN_OF_ROW.pack(6, 16, self._queue.bytes, 8, epoch, 8)
-            size = len(body)
-            if size > _BODY_MAX:
-                raise _TooLong(f"{size} bytes are more than a field of PostgreSQL holds")
             when = int((enqueued_at - _EPOCH_S) * 1e6)
             if headers:
                 text = json.dumps(dict(headers)).encode()
                 last = struct.pack(">i", len(text)) + text + struct.pack(">iq", 8, when)
             else:
                 last = end(_NULL, 8, when)
-            add((begin, middle(seq, size), body, last))
+            add((begin, middle(seq, len(body)), body, last))
         return b"".join(parts)
 
-    def _insert(self, cursor: Any, batch: Sequence[Record]) -> None:
-        cursor.executemany(
-            f"INSERT INTO {_COLUMNS} VALUES (%s, %s, %s, %s, %s, to_timestamp(%s)) "
-            "ON CONFLICT DO NOTHING",
-            [
-                (self._queue, *mark, body, json.dumps(dict(headers)) if headers else None, when)
-                for mark, body, headers, when in batch
-            ],
-        )
+    def _insert(self, move: bytes, batch: Sequence[Record]) -> None:
+        with self._session.transaction(), self._session.cursor() as cursor:
+            if cursor.execute(move, prepare=False).rowcount != 1:
+                raise SinkUnavailable(_MOVED)
+            cursor.executemany(
+                f"INSERT INTO {_COLUMNS} VALUES (%s, %s, %s, %s, %s, to_timestamp(%s)) "
+                "ON CONFLICT DO NOTHING",
+                [
+                    (self._queue, *mark, body, json.dumps(dict(headers)) if headers else None, when)
+                    for mark, body, headers, when in batch
+                ],
+            )
 
     @contextlib.contextmanager
     def _errors(self) -> Iterator[None]:
@@ -215,10 +223,6 @@ class PostgresTables:
             if any(words in text for words in _REFUSALS):
                 raise SinkRefused(text) from error
             raise SinkUnavailable(text) from error
-
-
-class _TooLong(Exception):
-    """A body that no field holds."""
 
 
 def _line(error: Exception) -> str:

@@ -183,7 +183,7 @@ class Postgres(Engine):
     """PostgreSQL on a unix socket. What bounds it is a trigger that says what a full disk says."""
 
     kind = "postgres"
-    settles = (b"COMMIT",)
+    settles = (b"c\0\0\0\4",)  # CopyDone
     too_large = 2 << 20
 
     def __init__(self) -> None:
