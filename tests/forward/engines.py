@@ -102,7 +102,7 @@ class Engine:
         raise NotImplementedError
 
     def roll_back(self) -> None:
-        """Kills it, and starts it on what was kept."""
+        """It goes on with what was kept."""
         raise NotImplementedError
 
     def bound(self, bytes_more: int) -> None:
@@ -136,7 +136,8 @@ class Redis(Engine):
     def client(self) -> Any:
         import redis
 
-        return redis.Redis(unix_socket_path=str(self.directory / "socket"))
+        at_once = redis.retry.Retry(redis.backoff.NoBackoff(), 0)
+        return redis.Redis(unix_socket_path=str(self.directory / "socket"), retry=at_once)
 
     def answers(self) -> bool:
         import redis
@@ -204,6 +205,17 @@ class Postgres(Engine):
         self.server.start()
 
     def kill(self) -> None:
+        first = self.server.processes()[0]
+        os.kill(first, signal.SIGSTOP)  # so that it neither starts nor reaps the others
+        os.waitid(os.P_PID, first, os.WSTOPPED)
+        ends = [os.pidfd_open(pid) for pid in self.server.processes()]
+        for end in reversed(ends):
+            signal.pidfd_send_signal(end, signal.SIGKILL)
+        for end in ends:  # a new server does not start beside a process of the old one
+            poll = select.poll()
+            poll.register(end)
+            poll.poll()
+            os.close(end)
         self.server.kill()
 
     def stop(self) -> None:
@@ -232,15 +244,17 @@ class Postgres(Engine):
             ]
 
     def snapshot(self) -> None:
-        self.kill()
-        subprocess.run(["cp", "-a", self.server.data, f"{self.server.data}-kept"], check=True)
-        self.begin()
+        with self.client() as client:
+            for table in ("mpq_source", "mpq_message"):
+                client.execute(f"CREATE TABLE kept_{table} AS TABLE {table}")
 
     def roll_back(self) -> None:
-        self.kill()
-        shutil.rmtree(self.server.data)
-        os.rename(f"{self.server.data}-kept", self.server.data)
-        self.begin()
+        """As a dump is restored."""
+        with self.client() as client, client.transaction():
+            for table in ("mpq_source", "mpq_message"):
+                client.execute(f"DELETE FROM {table}")
+                client.execute(f"INSERT INTO {table} TABLE kept_{table}")
+                client.execute(f"DROP TABLE kept_{table}")
 
     def bound(self, bytes_more: int) -> None:
         with self.client() as client:
@@ -251,7 +265,7 @@ class Nats(Engine):
     """nats-server with JetStream, on the port that it chose at first."""
 
     kind = "nats"
-    too_large = 1 << 20
+    too_large = 2 << 20
 
     words: tuple[str, ...] = ()
     """Further ones of its command line."""
@@ -264,7 +278,9 @@ class Nats(Engine):
     def begin(self) -> None:
         words: list[object] = ["nats-server", "-a", "127.0.0.1", "-p", self._port, "-js"]
         words += ["-sd", self.directory / "data", "--ports_file_dir", self.directory, *self.words]
-        self.process = start(words, self.log)
+        settings = self.directory / "settings"
+        settings.write_text(f"max_payload: {self.too_large}\n")
+        self.process = start([*words, "-c", settings], self.log)
         self._await()
 
     def answers(self) -> bool:
@@ -273,8 +289,12 @@ class Nats(Engine):
                 with contextlib.suppress(ValueError):
                     (url,) = json.loads(path.read_text())["nats"]
                     self._port, self.url = int(url.rpartition(":")[2]), url
+                    break
+            else:
+                return False
         try:
-            return self._port > 0 and self.ask(lambda js: js.account_info()) is not None
+            self.upstream()().close()  # the client would pause for seconds after a refusal
+            return self.ask(lambda js: js.account_info()) is not None
         except OSError:
             return False
 

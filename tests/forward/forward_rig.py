@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import importlib.util
-import os
 import signal
 import subprocess
 import sys
@@ -89,8 +88,3 @@ def bodies(engine: Engine, queue: mpqueue.Queue) -> list[bytes]:
     marks = [record.mark for record in found]
     assert marks == sorted(set(marks))
     return [record.body for record in found]
-
-
-def kills(most: int) -> int:
-    """How many: MPQ_FORWARD_KILLS, or `most`."""
-    return int(os.environ.get("MPQ_FORWARD_KILLS", most))

@@ -57,9 +57,9 @@ def numbers(first: int, behind: int) -> list[bytes]:
 def test_order_bytes_and_headers_arrive_as_they_were_put(
     engine: Engine, open_queue: OpenQueue, once: Once
 ) -> None:
-    q = open_queue()
+    q = open_queue(segment_size=4 << 20)
     every = bytes(range(256))
-    given = [b"", b"\0", every, every * 4000, b"last"]
+    given = [b"", b"\0", every, every * 4096, b"last"]
     headers = {"kind": "a", "": "", "\u00fc\U0001f600": 'quotes " and \\ and \n\x00'}
     for body in given:
         q.put(body, headers=headers)
@@ -285,12 +285,12 @@ def test_a_full_engine_holds_the_queue_and_counts_no_attempt(
 
 
 def test_a_second_forwarder_is_turned_away(
-    engine: Engine, open_queue: OpenQueue, forward: Forward
+    open_queue: OpenQueue, forward: Forward, once: Once
 ) -> None:
     q = open_queue()
     q.put(b"1")
-    first = forward(engine.url, *engine.extra)
+    first = forward("exec:cat")
     until(lambda: len(q) == 0)
-    said(forward(engine.url, "--wait", "0s"), 4)
+    once("exec:cat", code=4)
     first.send_signal(signal.SIGTERM)
     said(first, 143)

@@ -93,10 +93,10 @@ def test_postgres_with_a_wrong_password(postgres: Postgres, q: mpqueue.Queue, on
         client.execute("CREATE ROLE guarded LOGIN PASSWORD 'right'")
         rules = Path(client.execute("SHOW hba_file").fetchone()[0])
         rules.write_text(f"local all guarded scram-sha-256\n{rules.read_text()}")
+        loaded = "SELECT pg_conf_load_time()"
+        before = client.execute(loaded).fetchone()
         client.execute("SELECT pg_reload_conf()")
-        while not client.execute(
-            "SELECT 1 FROM pg_hba_file_rules WHERE 'guarded' = ANY(user_name)"
-        ):
+        while client.execute(loaded).fetchone() == before:
             pass
     for who, why in (("guarded", "no password"), ("guarded:secret", "authentication failed")):
         text = once(postgres.url.replace("//", f"//{who}@").replace("&user=tester", ""), code=7)

@@ -1,25 +1,28 @@
 """Goal: every accepted item is in the engine exactly once and in order, whoever is killed when.
 
 Method: two producers put while the engine and the forwarder are killed in turn, each time after the
-engine has got on, in the middle of whatever is going on then. MPQ_FORWARD_KILLS sets how often each
-of the two dies; what chance decides is printed as a seed, and MPQ_FORWARD_SEED repeats it.
+engine has got on, in the middle of whatever is going on then. MPQ_FORWARD_KILLS sets how often the
+engine dies, and the forwarder three times as often; what chance decides is printed as a seed, and
+MPQ_FORWARD_SEED repeats it.
 """
 
 from __future__ import annotations
 
 import os
 import random
+import signal
 import subprocess
 import sys
 import time
+from collections.abc import Iterator
 from pathlib import Path
+
+import pytest
 
 import mpqueue
 from conftest import OpenQueue
-from engines import Engine
-from forward_rig import Forward, bodies, engine, forward, said
-
-__all__ = ["engine", "forward"]  # fixtures
+from engines import ENGINES, Engine, Postgres
+from forward_rig import bodies, server_of
 
 PRODUCER = """
 import sys
@@ -34,49 +37,82 @@ except mpqueue.Sealed:
     print(number)
 """
 
+# Forks a forwarder for each line, which spares all but the first the import of the engine's client.
+SUPERVISOR = """
+import os, sys
+import mpqueue.cli.forward
+from mpqueue.forward import open_sink
 
-def await_progress(q: mpqueue.Queue, items: int) -> None:
+open_sink(sys.argv[2])
+for _ in sys.stdin:
+    if (child := os.fork()) == 0:
+        os._exit(mpqueue.cli.main(["forward", *sys.argv[1:]]))
+    print(child, flush=True)
+    print(os.waitstatus_to_exitcode(os.wait()[1]), flush=True)
+"""
+
+
+@pytest.fixture(params=sorted(ENGINES))
+def engine(request: pytest.FixtureRequest) -> Iterator[Engine]:
+    """A server that no other test uses."""
+    yield from server_of(request.param)
+
+
+def await_progress(q: mpqueue.Queue, items: int, forwarder: int) -> None:
     """So many more have been acked."""
     wanted = q.stats().items_acked + items
     while q.stats().items_acked < wanted:
+        assert os.path.exists(f"/proc/{forwarder}"), "the forwarder has ended by itself"
         time.sleep(0.002)
 
 
-def test_a_storm_of_kills(
-    engine: Engine, open_queue: OpenQueue, forward: Forward, spool: Path
-) -> None:
-    kills = int(os.environ.get("MPQ_FORWARD_KILLS", 2))
+def test_a_storm_of_kills(engine: Engine, open_queue: OpenQueue, spool: Path) -> None:
+    kills = int(os.environ.get("MPQ_FORWARD_KILLS", 5))
     seed = int(os.environ.get("MPQ_FORWARD_SEED", random.randrange(1 << 32)))
     print(f"MPQ_FORWARD_SEED={seed}")
     chance = random.Random(seed)
     q = open_queue(capacity=1000)
-    words = ["--batch", 50, "--timeout", "5s", "--patience", "60s"]
+    words = [*engine.extra, "--batch", "50", "--timeout", "5s", "--patience", "60s"]
+    if isinstance(engine, Postgres):
+        # It would sync its thousand files at each start. No machine dies here, so nothing is lost.
+        with engine.client() as client:
+            client.execute("ALTER SYSTEM SET fsync = off")
+        words.append("--allow-weak")
     producers = [
         subprocess.Popen(
             [sys.executable, "-P", "-c", PRODUCER, str(spool), name], stdout=subprocess.PIPE
         )
         for name in "ab"
     ]
-    process = forward(engine.url, *engine.extra, *words)
-    for victim in [engine, process] * kills:
-        await_progress(q, chance.randrange(1, 400))
-        time.sleep(chance.random() / 100)  # somewhere in the middle
-        if victim is engine:
-            engine.kill()
-            engine.begin()
-        else:
-            process.kill()
-            process.wait()
-            process = forward(engine.url, *words)
-    q.seal()
+    command = [sys.executable, "-P", "-c", SUPERVISOR, spool, engine.url, *words]
+    with subprocess.Popen(command, 0, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as supervisor:
+
+        def start() -> int:
+            supervisor.stdin.write(b"\n")
+            return int(supervisor.stdout.readline())
+
+        try:
+            forwarder = start()
+            for turn in range(4 * kills):
+                await_progress(q, chance.randrange(1, 200), forwarder)
+                time.sleep(chance.random() / 100)  # somewhere in the middle
+                if turn % 4 == 0:
+                    engine.kill()
+                    engine.begin()
+                else:
+                    os.kill(forwarder, signal.SIGKILL)
+                    assert int(supervisor.stdout.readline()) == -signal.SIGKILL
+                    forwarder = start()
+        finally:
+            q.seal()
+        assert int(supervisor.stdout.readline()) == 0  # it ends when all is there
     accepted = {
         name: int(each.communicate()[0]) for name, each in zip("ab", producers, strict=True)
     }
-    said(process)  # it ends when all is there
     assert len(q) == 0
     there = bodies(engine, q)
     for name, number in accepted.items():
         own = [body for body in there if body.startswith(name.encode())]
         assert own == [b"%s %d" % (name.encode(), n) for n in range(number)]
     assert len(there) == sum(accepted.values()) > 0
-    print(f"{kills} kills of each, {len(there)} items, each once and in order")
+    print(f"{kills} + {3 * kills} kills, {len(there)} items, each once and in order")
