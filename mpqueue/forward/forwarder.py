@@ -162,7 +162,7 @@ class Forwarder:
         with self._queue.consumer(wait=self._wait):
             confirmed = Confirmed(self._queue)
             try:
-                return self._open(confirmed)
+                return self._open(self._for_this_sink(confirmed.state))
             finally:
                 self._sink.close()
                 confirmed.close()
@@ -220,12 +220,16 @@ class Forwarder:
         done = bisect_right(records, self._last, key=itemgetter(0))
         if done:
             self.skipped += done
+            known = bisect_right(records, confirmed.state.mark or _NOTHING, key=itemgetter(0))
+            if known < done:
+                self._confirm(confirmed, records[known:done])
             consumer.ack_up_to(items[done - 1].seq + 1)
         try:
             while done < len(items):
                 taken = self._write(records[done:] if done else records)
                 if taken:
                     self._confirm(confirmed, records[done : done + taken])
+                    self.sent += taken
                     done += taken
                     consumer.ack_up_to(items[done - 1].seq + 1)
                 else:
@@ -252,17 +256,20 @@ class Forwarder:
 
     def _confirm(self, confirmed: Confirmed, records: Sequence[Record]) -> None:
         state = confirmed.state
-        epoch, seq = self._last
+        epoch, seq = records[-1].mark
         since = state.since if state.seq else records[0].mark[1] - 1
         sent = state.sent + len(records)
         confirmed.save(state._replace(epoch=epoch, seq=seq, since=since, sent=sent))
-        self.sent += len(records)
 
     # ---- connecting
 
     def _connect(self, confirmed: Confirmed) -> None:
-        last = self._open(confirmed)
-        expected = confirmed.state.mark
+        state = self._for_this_sink(confirmed.state)
+        last = self._open(state)
+        if state != confirmed.state:  # only now: a wrong URL must not cost what is known
+            confirmed.save(state)
+            confirmed.sync()
+        expected = state.mark
         self._last = last or _NOTHING
         self._reached = True
         if not self._stuck:
@@ -270,14 +277,15 @@ class Forwarder:
         if expected is not None and self._last < expected:
             self._mend(confirmed, expected)
 
-    def _open(self, confirmed: Confirmed) -> Mark | None:
-        state = confirmed.state
+    def _for_this_sink(self, state: State) -> State:
         where = f"{_native.xxh64(self._sink.name.encode()):016x}"
         before = state.name if state.sink in ("", where) else ""
         name = self._name or before or name_of(self._queue.path)
-        if (state.sink, state.name) != (where, name):
-            state = state._replace(sink=where, name=name, epoch=0, seq=0, since=0)
-            confirmed.save(state)
+        if (state.sink, state.name) == (where, name):
+            return state
+        return state._replace(sink=where, name=name, epoch=0, seq=0, since=0)
+
+    def _open(self, state: State) -> Mark | None:
         last = self._ask(self._queue.uuid, state)
         if last is None and self._marks.lives:
             last = self._last_of_original(state)

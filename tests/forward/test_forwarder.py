@@ -174,6 +174,30 @@ def test_what_another_consumer_took_is_no_loss(open_queue: OpenQueue) -> None:
     assert sink.bodies() == [b"1", b"2", b"4"]
 
 
+@pytest.mark.usefixtures("no_pauses")
+def test_what_was_found_there_is_missed_when_it_is_lost(open_queue: OpenQueue) -> None:
+    class Mute(Memory):
+        def write(self, batch: Sequence[forward.Record]) -> int:
+            super().write(batch)
+            raise forward.SinkUnavailable("the answer was lost")
+
+    q = open_queue()
+    q.put_many([b"1", b"2"])
+    assert run(q, Mute()).skipped == 2
+    assert run(q, Memory()).resent == 2
+
+
+def test_a_look_elsewhere_or_a_wrong_url_costs_neither_mark_nor_name(open_queue: OpenQueue) -> None:
+    q, emptied = open_queue(), Memory()
+    q.put(b"1")
+    run(q, Memory(), name="orders")
+    forward.Forwarder(q, forward.open_sink("exec:cat")).check()
+    with pytest.raises(forward.SinkRefused):
+        run(q, forward.open_sink(f"file:{q.path}"))
+    assert run(q, emptied).resent == 1
+    assert emptied.opened[0].name == "orders"
+
+
 def test_a_directory_may_be_renamed(open_queue: OpenQueue, spool: Path, tmp_path: Path) -> None:
     q, sink = open_queue(), Memory()
     q.put(b"1")
