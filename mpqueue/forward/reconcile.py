@@ -13,6 +13,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from mpqueue import layout
 from mpqueue.forward.record import Record
 from mpqueue.forward.sink import SinkRefused
 from mpqueue.pipeline import ONCE_ID
@@ -73,6 +74,8 @@ def kept(queue: Queue[Any], after: Mark, until: Mark) -> Iterator[Record]:
             if mark > until:
                 return
             if mark <= after or found.state != "settled":
+                continue
+            if layout.EXT_NOT_BEFORE in found.extension:  # it was sent as its copy, further on
                 continue
             body, headers = found.body, found.headers
             if found.id != f"{queue.uuid}:{found.epoch}:{found.seq}":

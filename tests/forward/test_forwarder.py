@@ -149,15 +149,17 @@ def test_a_delayed_item_goes_when_it_is_due_behind_what_went_before(
 ) -> None:
     """Its old place would pass for one that the sink has."""
     q, sink = open_queue(), Memory()
+    q.put(b"1")
     q.put(b"later", delay=0.3, headers={"a": "b"})
-    q.put_many([b"1", b"2"])
-    run(q, sink)
-    assert sink.bodies() == [b"1", b"2"]
+    q.put(b"2")
     while len(q):
         q.put(b"more")
         run(q, sink)
     assert [body for body in sink.bodies() if body != b"more"] == [b"1", b"2", b"later"]
     assert sum("once-id" in record.headers for record in sink.records) == 1
+    sent, sink.records = sink.bodies(), []
+    run(q, sink)
+    assert sink.bodies() == sent, "once, also when all is sent again"
 
 
 def test_what_another_consumer_took_is_no_loss(open_queue: OpenQueue) -> None:
