@@ -43,6 +43,8 @@ if TYPE_CHECKING:
     from mpqueue.queue import Queue
 
 _NOTHING: Mark = (0, 0)
+_ASK_S = 5.0
+"""How often an idle sink is asked: what it has lost is in the queue only for the time of retain."""
 
 
 class Forwarder:
@@ -112,6 +114,7 @@ class Forwarder:
         self._failing_as = ""
         self._stuck = False  # it can be reached, but takes nothing
         self._last: Mark = _NOTHING
+        self._there: Mark | None = None  # as `_last`, but never of the original of a backup
 
     # ---- the loop
 
@@ -175,7 +178,8 @@ class Forwarder:
         alive: Callable[[], object],
         interval: float,
     ) -> None:
-        timeout = 0 if once else interval if interval < math.inf else None
+        timeout = 0 if once else min(interval, _ASK_S)
+        asked = time.monotonic()
         while True:
             alive()
             try:
@@ -190,6 +194,11 @@ class Forwarder:
                 self._deliver(feed.consumer, confirmed, batch)
             elif once:
                 return
+            elif time.monotonic() - asked >= _ASK_S:
+                asked = time.monotonic()
+                if self._sink.high_water() != self._there:
+                    raise SinkUnavailable("its last record is not the one that it had confirmed")
+                self._works()
 
     def _pause(self, error: SinkUnavailable) -> None:
         now = time.monotonic()
@@ -250,7 +259,7 @@ class Forwarder:
             return 0
         if taken < 1:
             raise SinkUnavailable("it took nothing")
-        self._last = records[taken - 1].mark
+        self._last = self._there = records[taken - 1].mark
         self._works()
         return taken
 
@@ -296,7 +305,8 @@ class Forwarder:
     def _ask(self, uuid: str, state: State) -> Mark | None:
         line = self._queue._files_uuid
         self._sink.open(Source(uuid, state.name, socket.gethostname(), state.mark, line))
-        return self._sink.high_water()
+        self._there = self._sink.high_water()
+        return self._there
 
     def _last_of_original(self, state: State) -> Mark | None:
         """Nothing is there of this queue, but it is a backup: what was sent before it was made, and

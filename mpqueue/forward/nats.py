@@ -88,6 +88,7 @@ class NatsSubject:
         """See Sink."""
         found = self._run(self._find_last())
         self._last = found or _FIRST
+        self._confirmed = found or self._confirmed
         return found
 
     def write(self, batch: Sequence[Record]) -> int:
@@ -235,7 +236,7 @@ class NatsSubject:
         for answer in self._acks.values():
             if "error" in answer:
                 raise SinkUnavailable(answer["error"].get("description", "refused"))
-        self._last = before
+        self._last = self._confirmed = before
         return len(batch)
 
     def _possible(self, batch: Sequence[Record]) -> Sequence[Record]:

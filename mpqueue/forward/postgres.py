@@ -130,7 +130,7 @@ class PostgresTables:
         """See Sink."""
         query = "SELECT epoch, next_seq FROM mpq_source WHERE queue = %s"
         with self._errors(), self._watch.limit():
-            self._mark = self._session.execute(query, [self._queue]).fetchone()
+            self._mark = self._session.execute(query, [self._queue]).fetchone() or (0, 0)
         epoch, next_seq = self._mark
         return (epoch, next_seq - 1) if epoch else None
 

@@ -7,6 +7,10 @@ that a stream ever had, and tells that one also after the entries were trimmed: 
 A batch is one call of a script, which ends at the first entry that is refused. A pipeline could
 leave a hole: with memory at its bound an entry is refused and a later one taken, and the mark would
 stand for both. It is also a single answer instead of hundreds.
+
+The script first compares the stream's last id with the one that is expected. The client connects
+anew by itself, and a proxy hides a failover: so a server that has forgotten entries may be met
+without any error, and the next id would cover the loss.
 """
 
 from __future__ import annotations
@@ -32,17 +36,28 @@ if TYPE_CHECKING:
     from mpqueue.forward.sink import Terms
 
 _OVERHEAD = 1 << 16
+_NO_ID = "0-0"
 _REFUSALS = ("WRONGTYPE", "NOAUTH", "WRONGPASS", "DB index")
 
 _ADD = """
-for i = 1, #ARGV, 3 do
+local last = '0-0'
+if redis.call('EXISTS', KEYS[1]) == 1 then
+    local facts = redis.call('XINFO', 'STREAM', KEYS[1])
+    for i = 1, #facts, 2 do
+        if facts[i] == 'last-generated-id' then last = facts[i + 1] end
+    end
+end
+if last ~= ARGV[1] then
+    return redis.error_reply('ERR the stream ends at ' .. last .. ' instead of ' .. ARGV[1])
+end
+for i = 2, #ARGV, 3 do
     if ARGV[i + 2] == '' then
         redis.call('XADD', KEYS[1], ARGV[i], 'd', ARGV[i + 1])
     else
         redis.call('XADD', KEYS[1], ARGV[i], 'd', ARGV[i + 1], 'h', ARGV[i + 2])
     end
 end
-return #ARGV / 3
+return (#ARGV - 1) / 3
 """
 
 
@@ -62,6 +77,7 @@ class RedisStream:
         self._add = self._client.register_script(_ADD)
         self._warned = False
         self._key = ""
+        self._last_id: bytes | str = _NO_ID
         self._body_max = 0
 
     def open(self, source: Source) -> None:
@@ -79,11 +95,12 @@ class RedisStream:
             found = self._client.xinfo_stream(self._key)
         except errors.ResponseError as error:
             if "no such key" in str(error).lower():
+                self._last_id = _NO_ID
                 return None
             raise _meaning(error) from error
         except errors.RedisError as error:
             raise _meaning(error) from error
-        last = found["last-generated-id"]
+        last = self._last_id = found["last-generated-id"]
         epoch, _, number = (last.decode() if isinstance(last, bytes) else last).partition("-")
         return (int(epoch), int(number) - 1) if int(number) else None
 
@@ -100,9 +117,11 @@ class RedisStream:
             text = json.dumps(dict(headers)) if headers else ""
             arguments += (f"{mark[0]}-{mark[1] + 1}", body, text)
         try:
-            return int(self._add(keys=[self._key], args=arguments))
+            taken = int(self._add(keys=[self._key], args=[self._last_id, *arguments]))
         except errors.RedisError as error:
             raise _meaning(error) from error
+        self._last_id = arguments[-3]
+        return taken
 
     def close(self) -> None:
         """See Sink."""

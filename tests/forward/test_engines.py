@@ -20,6 +20,7 @@ import mpqueue
 from conftest import OpenQueue
 from engines import Engine, Proxy
 from forward_rig import Forward, Once, bodies, engine, forward, once, said
+from mpqueue.forward import Forwarder, forwarder, open_sink
 
 __all__ = ["engine", "forward", "once"]  # fixtures
 
@@ -180,6 +181,37 @@ def test_what_a_rolled_back_engine_has_lost_is_sent_again_or_counted(
     assert there == [*items[:10], *items[150 - again :], b"next"]
     assert f"{again} sent again, {140 - again} lost there" in text
     assert "0 sent, 0 there before, 0 sent again, 0 lost" in once(engine.url)
+
+
+@pytest.mark.parametrize("more", [[], [b"3"]], ids=["idle", "busy"])
+def test_a_loss_between_two_batches_is_noticed(
+    engine: Engine,
+    open_queue: OpenQueue,
+    once: Once,
+    monkeypatch: pytest.MonkeyPatch,
+    more: list[bytes],
+) -> None:
+    """No request is under way that could fail."""
+    monkeypatch.setattr(forwarder, "_ASK_S", 0.01)
+    q = open_queue()
+    q.put(b"1")
+    once(engine.url, *engine.extra)
+    engine.snapshot()
+    q.put(b"2")
+    running = Forwarder(q, open_sink(engine.url), say=lambda text: None)
+    lost = False
+
+    def between() -> None:
+        nonlocal lost
+        if running.sent and not lost:
+            lost = True
+            engine.roll_back()
+            q.put_many(more)
+        if running.resent or running.sent > 1:
+            q.seal()
+
+    running.run(alive=between)
+    assert bodies(engine, q) == [b"1", b"2", *more]
 
 
 def test_after_a_power_cut_nothing_new_is_taken_for_old(
