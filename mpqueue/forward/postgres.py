@@ -67,7 +67,7 @@ _CHUNK = 256
 _BODY = attrgetter("body")
 _BODY_MAX = (1 << 30) - (1 << 20)
 
-
+_OF_A_ROW = (errors.DataError, errors.IntegrityError, errors.RaiseException)
 _REFUSALS = (
     "authentication failed",
     "no password supplied",
@@ -145,13 +145,14 @@ class PostgresTables:
             epoch, seq = batch[-1].mark
             move = _MOVE % (epoch, seq + 1, *self._mark, self._queue.hex.encode(), self._notify)
             try:
-                with self._errors(), self._watch.limit():
+                with self._errors(*_OF_A_ROW), self._watch.limit():
                     put(move, batch)
                 self._mark = (epoch, seq + 1)
                 return len(batch)
-            except errors.UniqueViolation:  # mpq_source was changed by hand: what is there, stays
-                put = self._insert
-            except (errors.DataError, errors.IntegrityError) as error:
+            except _OF_A_ROW as error:
+                if isinstance(error, errors.UniqueViolation) and put == self._copy:
+                    put = self._insert  # where mpq_source was changed by hand, what is there stays
+                    continue
                 if len(batch) == 1:
                     raise RecordRefused(_line(error)) from error
                 batch = batch[: len(batch) // 2]  # down to the one, or to those before it
@@ -200,7 +201,7 @@ class PostgresTables:
                 raise SinkUnavailable(_MOVED)
             cursor.executemany(
                 f"INSERT INTO {_COLUMNS} VALUES (%s, %s, %s, %s, %s, to_timestamp(%s)) "
-                "ON CONFLICT DO NOTHING",
+                "ON CONFLICT (queue, epoch, seq) DO NOTHING",
                 [
                     (self._queue, *mark, body, json.dumps(dict(headers)) if headers else None, when)
                     for mark, body, headers, when in batch
@@ -208,15 +209,15 @@ class PostgresTables:
             )
 
     @contextlib.contextmanager
-    def _errors(self) -> Iterator[None]:
-        """What errors of PostgreSQL are to the forwarder; those of single records pass."""
+    def _errors(self, *passing: type[Exception]) -> Iterator[None]:
+        """What errors of PostgreSQL are to the forwarder."""
         try:
             yield
-        except (errors.DataError, errors.IntegrityError):
+        except passing:
             raise
         except errors.UndefinedTable as error:
             raise SinkRefused(f"{_line(error)}; --create makes the tables") from error
-        except (errors.ProgrammingError, WeakDurability) as error:
+        except (errors.ProgrammingError, errors.IntegrityError, WeakDurability) as error:
             raise SinkRefused(_line(error)) from error
         except psycopg.Error as error:
             text = _line(error)

@@ -191,3 +191,31 @@ def test_a_writer_that_was_overtaken_writes_nothing(
     assert [record.body for record in server.stored(uuid)] == [b"1", b"2", b"3"]
     for sink in (first, second):
         sink.close()
+
+
+@pytest.mark.parametrize(
+    "rule",
+    [
+        "CREATE UNIQUE INDEX ON mpq_message (payload)",
+        "ALTER TABLE mpq_message ADD UNIQUE (payload) DEFERRABLE INITIALLY DEFERRED",
+        "CREATE FUNCTION no() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'no'; END $$; "
+        "CREATE TRIGGER no BEFORE INSERT ON mpq_message FOR EACH ROW WHEN (NEW.seq = 2) "
+        "EXECUTE FUNCTION no()",
+    ],
+    ids=["index", "deferred", "trigger"],
+)
+def test_a_row_that_a_rule_of_the_user_refuses_is_a_dead_letter(
+    postgres: Postgres, open_queue: OpenQueue, once: Once, rule: str
+) -> None:
+    q = open_queue()
+    url = f"{postgres.url}&options=-csearch_path%3Dof_{q.uuid}"
+    with postgres.client() as client:
+        client.execute(f"CREATE SCHEMA of_{q.uuid}; SET search_path = of_{q.uuid}")
+        once(url, "--create")
+        client.execute(rule)
+        q.put_many([b"same", b"same", b"other"])
+        once(url)
+        assert [letter.body for letter in q.dead] == [b"same"]
+        client.execute("DELETE FROM mpq_source")  # all is sent again, and meets itself
+        once(url)
+        assert client.execute("SELECT seq FROM mpq_message ORDER BY 1").fetchall() == [(1,), (3,)]
