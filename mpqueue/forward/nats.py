@@ -13,6 +13,7 @@ bounds of a stream, messages are sent one by one, which leaves no gaps.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import threading
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -42,7 +43,7 @@ STREAM = "mpq"
 HEADERS = "Mpq-Headers"
 AFTER = "Mpq-After"
 
-_FAR_BACK = 8192
+_FAR_BACK = 8192  # messages among which a gap is looked for: a batch has to be shorter
 _OVERHEAD = 512
 _FIRST: Mark = (0, 0)
 
@@ -93,7 +94,7 @@ class NatsSubject:
 
     def write(self, batch: Sequence[Record]) -> int:
         """See Sink."""
-        return self._run(self._publish(batch))
+        return self._run(self._publish(batch[: _FAR_BACK // 2]), self._terms.timeout_s)
 
     def close(self) -> None:
         """See Sink."""
@@ -105,18 +106,18 @@ class NatsSubject:
         self._thread = None
         self._loop.close()
 
-    def _run(self, work: Coroutine[Any, Any, T]) -> T:
+    def _run(self, work: Coroutine[Any, Any, T], timeout_s: float | None = None) -> T:
         future = asyncio.run_coroutine_threadsafe(work, self._loop)
         try:
-            return future.result()
+            return future.result(timeout_s)
+        except TimeoutError as error:
+            raise SinkUnavailable("no answer in time") from error
         except (errors.MaxPayloadError, js_errors.APIError, errors.Error, OSError) as error:
             text = " ".join(str(error).split()) or type(error).__name__
             refused = (errors.AuthorizationError, errors.InvalidUserCredentialsError)
             if isinstance(error, refused) or "authorization" in text.lower():
                 raise SinkRefused(text) from error
             raise SinkUnavailable(text) from error
-        except TimeoutError as error:
-            raise SinkUnavailable("no answer in time") from error
         finally:
             future.cancel()
 
@@ -165,11 +166,18 @@ class NatsSubject:
         self._bounded = config.discard == api.DiscardPolicy.NEW and (
             (config.max_bytes or -1) > 0 or (config.max_msgs or -1) > 0
         )
+        self._size_max = self._client.max_payload, "the server's max_payload"
+        if (config.max_msg_size or -1) > 0:
+            self._size_max = min(self._size_max, (config.max_msg_size, "the stream's max_msg_size"))
 
     async def _disconnect(self) -> None:
         client, self._client = self._client, None
         if client is not None:
-            await client.close()
+            # close() alone would wait until a server that stands still has taken all bytes.
+            with contextlib.suppress(AttributeError):  # it never was connected
+                client._transport._io_writer.transport.abort()
+            with contextlib.suppress(errors.Error, OSError):
+                await asyncio.wait_for(client.close(), self._terms.timeout_s)
         others = asyncio.all_tasks() - {asyncio.current_task()}
         for task in others:
             task.cancel()
@@ -229,8 +237,7 @@ class NatsSubject:
             reply = f"{self._inbox}.{self._turn}.{number}"
             await self._client.publish(self._subject, body, reply=reply, headers=fields)
             before = mark
-        async with asyncio.timeout(self._terms.timeout_s):
-            await self._settled.wait()
+        await self._settled.wait()
         if len(self._acks) < self._wanted:
             raise SinkUnavailable("the connection was cut")
         for answer in self._acks.values():
@@ -241,20 +248,19 @@ class NatsSubject:
 
     def _possible(self, batch: Sequence[Record]) -> Sequence[Record]:
         """Those before the first one that the server would never take."""
-        most = self._client.max_payload
+        most, bound = self._size_max
         for number, record in enumerate(batch):
-            size = len(record.body) + len(json.dumps(dict(record.headers))) + _OVERHEAD
-            if size > most:
+            if _size(record) > most:
                 if number:
                     return batch[:number]
-                raise RecordRefused(f"{len(record.body)} bytes are more than max_payload, {most}")
+                raise RecordRefused(f"{len(record.body)} bytes and headers exceed {bound}, {most}")
         return batch
 
     async def _has_room(self, batch: Sequence[Record]) -> bool:
         """The stream does, by far: others may write there, too."""
         found = await self._js.stream_info(self._stream)
         config, state = found.config, found.state
-        size = sum(len(record.body) + _OVERHEAD for record in batch)
+        size = sum(map(_size, batch))
         return all(
             (most or -1) <= 0 or now + 4 * more < most
             for now, more, most in (
@@ -273,6 +279,12 @@ class NatsSubject:
             self._acks[number] = json.loads(message.data)
         if len(self._acks) == self._wanted:
             self._settled.set()
+
+
+def _size(record: Record) -> int:
+    """Bytes of its message, at most."""
+    headers = len(json.dumps(dict(record.headers))) if record.headers else 0
+    return len(record.body) + headers + _OVERHEAD
 
 
 make = NatsSubject

@@ -6,6 +6,7 @@ put. Nothing waits by the clock: a step follows when the one before it can be se
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
 import signal
@@ -20,7 +21,7 @@ import mpqueue
 from conftest import OpenQueue
 from engines import Engine, Proxy
 from forward_rig import Forward, Once, bodies, engine, forward, once, said
-from mpqueue.forward import Forwarder, forwarder, open_sink
+from mpqueue.forward import Forwarder, Record, SinkUnavailable, Source, forwarder, open_sink
 
 __all__ = ["engine", "forward", "once"]  # fixtures
 
@@ -113,7 +114,8 @@ def test_a_server_that_stands_still_is_left_and_found_again(
     """Requests of the connection that was given up are done after all, when it goes on."""
     q = open_queue()
     q.put(b"0")
-    process = forward(engine.url, *engine.extra, "--timeout", "200ms", "--batch", 100)
+    words = ["--batch", 100, "--patience", "60s"]
+    process = forward(engine.url, *engine.extra, "--timeout", "200ms", *words)
     until(lambda: len(q) == 0)
     engine.halt()
     q.put_many(numbers(1, 1000))
@@ -124,6 +126,25 @@ def test_a_server_that_stands_still_is_left_and_found_again(
     process.send_signal(signal.SIGTERM)
     said(process, 143)
     assert bodies(engine, q) == numbers(0, 1000)
+
+
+def test_the_time_limit_holds_for_more_than_the_network_buffers(
+    engine: Engine, open_queue: OpenQueue
+) -> None:
+    sink = open_sink(engine.url, create=True, timeout=0.3)
+    source = Source(open_queue().uuid, "spool", "host", None)
+    while True:
+        with contextlib.suppress(SinkUnavailable):  # a busy machine
+            sink.open(source)
+            sink.high_water()
+            break
+    engine.halt()
+    try:
+        with pytest.raises(SinkUnavailable):
+            sink.write([Record((1, seq), bytes(1 << 20), {}, 1e9) for seq in range(1, 13)])
+        sink.close()
+    finally:
+        engine.go_on()
 
 
 def test_an_answer_that_is_lost_repeats_nothing(

@@ -219,3 +219,15 @@ def test_a_row_that_a_rule_of_the_user_refuses_is_a_dead_letter(
         client.execute("DELETE FROM mpq_source")  # all is sent again, and meets itself
         once(url)
         assert client.execute("SELECT seq FROM mpq_message ORDER BY 1").fetchall() == [(1,), (3,)]
+
+
+def test_what_is_too_large_for_its_stream_is_a_dead_letter(
+    open_queue: OpenQueue, once: Once
+) -> None:
+    q = open_queue()
+    q.put_many([b"1", bytes(5000), b"2"])
+    for server in server_of("nats"):
+        server.ask(lambda js: js.add_stream(name="mpq", subjects=["mpq.>"], max_msg_size=4096))
+        assert "max_msg_size" in once(server.url, "--patience", "0s")
+        assert [record.body for record in server.stored(q.uuid)] == [b"1", b"2"]
+    assert len(q.dead) == 1
