@@ -85,7 +85,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Ends with 0 when the queue is sealed and drained, with --once when nothing is ready."""
+    """Ends with 0 by SIGTERM or a sealed and drained queue; with --once when nothing is ready."""
     from mpqueue.forward import Forwarder, SinkLost, SinkRefused, SinkUnavailable
 
     sink = _sink(args)
@@ -136,6 +136,10 @@ def _forward(forwarder: Forwarder, once: bool) -> int:
     failed = True
     try:
         forwarder.run(once=once, alive=alive, interval=manager.interval)
+        failed = False
+    except common.Terminated:
+        if once:  # whose 0 says that all was sent
+            raise
         failed = False
     finally:
         if forwarder.sent or not failed:

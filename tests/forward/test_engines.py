@@ -104,7 +104,7 @@ def test_an_outage_is_waited_for(engine: Engine, open_queue: OpenQueue, forward:
     engine.begin()
     until(lambda: len(q) == 0)
     process.send_signal(signal.SIGTERM)
-    assert "goes on" in said(process, 143)
+    assert "goes on" in said(process)
     assert bodies(engine, q) == numbers(0, 2000)
 
 
@@ -124,7 +124,7 @@ def test_a_server_that_stands_still_is_left_and_found_again(
     engine.go_on()
     until(lambda: len(q) == 0)
     process.send_signal(signal.SIGTERM)
-    said(process, 143)
+    said(process)
     assert bodies(engine, q) == numbers(0, 1000)
 
 
@@ -163,7 +163,7 @@ def test_an_answer_that_is_lost_repeats_nothing(
         q.put(b"behind")
         until(lambda: len(q) == 0)
     process.send_signal(signal.SIGTERM)
-    assert "3 there before" in said(process, 143)
+    assert "3 there before" in said(process)
     proxy.close()
     wanted = [b"before"]
     for number in range(3):
@@ -332,7 +332,7 @@ def test_a_full_engine_holds_the_queue_and_counts_no_attempt(
     engine.bound(0)
     until(lambda: len(q) == 0)
     process.send_signal(signal.SIGTERM)
-    said(process, 143)
+    said(process)
     assert bodies(engine, q) == [b"first", *items]
     assert len(q.dead) == 0
 
@@ -346,4 +346,4 @@ def test_a_second_forwarder_is_turned_away(
     until(lambda: len(q) == 0)
     once("exec:cat", code=4)
     first.send_signal(signal.SIGTERM)
-    said(first, 143)
+    said(first)
