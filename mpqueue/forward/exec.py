@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from mpqueue.forward.sink import Terms
 
 _NEVER = (os.EX_DATAERR, 100)
+_SIGNALS = {each.value: each.name for each in signal.Signals}
 _CANNOT_RUN = (126, 127)
 
 
@@ -63,7 +64,7 @@ class Command:
             if code in _CANNOT_RUN:
                 raise SinkRefused(f"exit status {code}, which means that it cannot be run")
             if code not in _NEVER:
-                what = f"exit status {code}" if code > 0 else signal.Signals(-code).name
+                what = f"exit status {code}" if code > 0 else _SIGNALS.get(-code, f"signal {-code}")
                 raise SinkUnavailable(f"ended with {what}")
             if len(batch) == 1:
                 raise RecordRefused(f"exit status {code}")

@@ -28,7 +28,7 @@ class LinesFile:
         """Raises ValueError for a URL that cannot be."""
         parts = urlsplit(url)
         self._path = unquote(parts.path)
-        if parts.netloc or not self._path:
+        if parts.netloc or not self._path or "\0" in self._path:
             raise ValueError(f"{url!r} names no file of this machine: file:/PATH")
         given = dict(parse_qsl(parts.query, keep_blank_values=True))
         if given.keys() - {"max_bytes", "backups"} or not all(map(str.isdecimal, given.values())):

@@ -19,7 +19,8 @@ import threading
 from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import urlsplit
 
-from mpqueue.forward.sink import RecordRefused, SinkRefused, SinkUnavailable, missing, shown
+from mpqueue.forward.sink import RecordRefused, SinkRefused, SinkUnavailable, missing
+from mpqueue.forward.url import check, shown
 
 try:
     from nats import errors
@@ -53,6 +54,7 @@ class NatsSubject:
 
     def __init__(self, url: str, terms: Terms) -> None:
         """Raises ValueError for a URL that cannot be."""
+        check(url)
         parts = urlsplit(url)
         if not parts.hostname or parts.port == 0:
             raise ValueError(f"{shown(url)!r} names no host: nats://HOST")

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 
 from mpqueue._database import Postgres, WeakDurability, require_durable
 from mpqueue.forward.sink import RecordRefused, SinkRefused, SinkUnavailable, missing
+from mpqueue.forward.url import check
 from mpqueue.forward.watch import Watch
 
 try:
@@ -84,12 +85,15 @@ class PostgresTables:
 
     def __init__(self, url: str, terms: Terms) -> None:
         """Raises ValueError for a URL that cannot be."""
+        check(url)
         try:
             given = conninfo_to_dict(url)
         except psycopg.ProgrammingError as error:
-            raise ValueError(" ".join(str(error).split())) from None
+            raise ValueError(_line(error).replace(url, "...")) from None
         if not all(port.isdecimal() for port in str(given.get("port") or 0).split(",")):
             raise ValueError(f"port {given['port']!r} is no number")
+        if "@" in str(given.get("host"))[1:] and "/" not in str(given["host"]):
+            raise ValueError("in the password of a URL, write @ as %40")
         place = {key: given.get(key) for key in ("user", "host", "port", "dbname", "options")}
         self.name = "postgresql " + " ".join(f"{k}={v}" for k, v in place.items() if v is not None)
         self.meanwhile: Callable[[], None] = lambda: None

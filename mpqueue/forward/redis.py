@@ -17,8 +17,10 @@ from __future__ import annotations
 
 import json
 from typing import TYPE_CHECKING, Any
+from urllib.parse import urlsplit
 
-from mpqueue.forward.sink import RecordRefused, SinkRefused, SinkUnavailable, missing, shown
+from mpqueue.forward.sink import RecordRefused, SinkRefused, SinkUnavailable, missing
+from mpqueue.forward.url import check, shown
 
 try:
     import redis
@@ -66,7 +68,11 @@ class RedisStream:
 
     def __init__(self, url: str, terms: Terms) -> None:
         """Raises ValueError for a URL that cannot be."""
+        check(url)
         self.name = shown(url)
+        parts = urlsplit(url)
+        if parts.scheme != "redis+unix" and not (parts.path.strip("/") or "0").isdecimal():
+            raise ValueError(f"{self.name}: a database is a number: redis://HOST/0")
         self._terms = terms
         self._client: Any = redis.Redis.from_url(
             url.replace("redis+unix:", "unix:", 1),
@@ -74,6 +80,11 @@ class RedisStream:
             socket_connect_timeout=terms.timeout_s,
             retry=Retry(NoBackoff(), 0),  # the forwarder asks for the last record before it repeats
         )
+        pool = self._client.connection_pool
+        try:
+            pool.connection_class(**pool.connection_kwargs)  # which does not connect yet
+        except (TypeError, errors.RedisError) as error:
+            raise ValueError(f"{self.name}: an option behind ? is wrong: {error}") from None
         self._add = self._client.register_script(_ADD)
         self._warned = False
         self._key = ""

@@ -122,7 +122,7 @@ def open_sink(
         terms = terms._replace(say=say)
     scheme, colon, _ = url.partition(":")
     if not colon:
-        raise ValueError(f"{shown(url)!r} is no URL: redis://HOST/0 for example")
+        raise ValueError("where to forward to is no URL: redis://HOST/0 for example")
     if scheme in _MODULES:
         from importlib import import_module
 
@@ -147,14 +147,3 @@ def missing(package: str, extra: str, error: ImportError) -> ImportError:
     return ImportError(
         f"this sink needs {package}, which pip install 'mpqueue[{extra}]' brings ({error})"
     )
-
-
-def shown(url: str) -> str:
-    """A URL without its password and its query, which may hold one: for messages and for a file."""
-    from urllib.parse import urlsplit, urlunsplit
-
-    parts = urlsplit(url)
-    place = parts.netloc.rpartition("@")
-    user = place[0].partition(":")[0]
-    netloc = f"{user}@{place[2]}" if user else place[2]
-    return urlunsplit((parts.scheme, netloc, parts.path, "", ""))

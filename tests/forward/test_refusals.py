@@ -35,6 +35,27 @@ def q(open_queue: OpenQueue) -> Iterator[mpqueue.Queue]:
     assert len(queue) == 1
 
 
+@pytest.mark.parametrize(
+    ("url", "why"),
+    [
+        ("postgresql://me:secret@[x/db", "IPv6"),
+        ("postgresql://me:secret%@h/db", "%25"),
+        ("postgresql://me:a@secret@h/db", "%40"),
+        ("host=h password=secret", "no URL"),
+        ("redis://:secret#1@h", "%23"),
+        ("redis://127.0.0.1:1?colour=red", "colour"),
+        ("redis://127.0.0.1:1/orders", "is a number"),
+        ("file:a%00b", "no file"),
+        *[(f"{scheme}://me:secret/1@h", "%2F") for scheme in ("redis", "nats", "postgres")],
+        *[(f"{scheme}://a..b", "no host") for scheme in ("redis", "nats", "postgres")],
+    ],
+)
+def test_a_url_that_cannot_be(q: mpqueue.Queue, once: Once, url: str, why: str) -> None:
+    text = once(url, code=2)
+    assert why in text
+    assert "secret" not in text
+
+
 def test_redis_that_cannot_be_reached(q: mpqueue.Queue, once: Once) -> None:
     assert "refused" in once("redis://:secret@127.0.0.1:1/0", code=74).lower()
 

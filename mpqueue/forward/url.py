@@ -1,0 +1,33 @@
+"""URLs of engines: refused before a client misreads them, and shown without their secrets."""
+
+from __future__ import annotations
+
+import re
+from urllib.parse import urlsplit, urlunsplit
+
+
+def check(url: str) -> None:
+    """ValueError for what a client would trip over, or quote with a part of the password."""
+    rest = url.partition("://")[2]
+    secret, at, _ = re.split(r"\?\w+=", rest)[0].rpartition("@")
+    if (at and ":" in secret and re.search("[/#]", secret)) or re.search(
+        "%(?![0-9a-fA-F]{2})", url
+    ):
+        raise ValueError("in the password of a URL, write / as %2F, # as %23 and % as %25")
+    place = re.split("[/?]", rest[len(secret + at) :])[0]
+    if place.count("[") != place.count("]"):
+        raise ValueError(f"{place!r} is no host: an address of IPv6 stands between [ and ]")
+    for host in place.split(","):
+        try:
+            host.partition(":")[0].partition("%")[0].encode("idna")
+        except UnicodeError:
+            raise ValueError(f"{host!r} is no host: a part of it is empty or too long") from None
+
+
+def shown(url: str) -> str:
+    """A URL without its password and its query, which may hold one: for messages and for a file."""
+    parts = urlsplit(url)
+    place = parts.netloc.rpartition("@")
+    user = place[0].partition(":")[0]
+    netloc = f"{user}@{place[2]}" if user else place[2]
+    return urlunsplit((parts.scheme, netloc, parts.path, "", ""))
