@@ -15,6 +15,7 @@ import contextlib
 import errno
 import fcntl
 import os
+import stat
 import struct
 import time
 from collections.abc import Iterator
@@ -40,6 +41,7 @@ CHUNK = 1 << 20
 TRIES = 1000
 UNFINISHED = ".unfinished"
 MAKING_META = "making-meta"
+FILES = ("meta", MAKING_META, "cursor", "keys", _confirmed.NAME)
 COUNTERS = (
     "recoveries",
     "delivered_items",
@@ -63,6 +65,9 @@ def backup(path: AnyPath, destination: AnyPath) -> Backup:
             errno.EEXIST, "something is there, and a backup makes its own directory", str(target)
         )
     with Queue(path, create=False, raw=True) as queue, contextlib.ExitStack() as stack:
+        if target.resolve().is_relative_to(Path(queue.path).resolve()):
+            text = "it lies in the queue itself: name a place outside"
+            raise FileExistsError(errno.EEXIST, text, str(target))
         moment, letters = _hold(queue, stack)
         with _unfinished(target) as directory:
             if letters is not None:
@@ -287,8 +292,13 @@ def _copy(source: int, target: int, size: int) -> None:
 def _unfinished(target: Path) -> Iterator[Path]:
     """An empty directory beside the target; removed when the block raises."""
     path = target.with_name(target.name + UNFINISHED)
-    path.mkdir(0o700, exist_ok=True)
-    lock = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        path.mkdir(0o700)
+    except FileExistsError:
+        if not _is_leftover(path):
+            text = "it is not what a backup of this user has left: move it away"
+            raise FileExistsError(errno.EEXIST, text, str(path)) from None
+    lock = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
     try:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -307,9 +317,22 @@ def _unfinished(target: Path) -> Iterator[Path]:
         os.close(lock)
 
 
+def _is_leftover(path: Path) -> bool:
+    """A directory of this user with only what a backup writes: a queue has `control`, too."""
+    found = path.lstat()
+    if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.geteuid():
+        return False
+    return all(
+        name in FILES
+        or SEGMENT_NAME.fullmatch(name)
+        or (name == DIRECTORY and _is_leftover(path / name))
+        for name in os.listdir(path)
+    )
+
+
 def _clear(path: Path) -> None:
     """Removes what a backup writes, and nothing else; `meta` first."""
-    for name in ("meta", MAKING_META, "cursor", "keys", _confirmed.NAME):
+    for name in FILES:
         (path / name).unlink(missing_ok=True)
     for file in list(path.iterdir()):
         if SEGMENT_NAME.fullmatch(file.name):

@@ -358,3 +358,18 @@ def test_its_place_must_be_free(
         assert "makes its own directory" in capsys.readouterr().err
         assert sorted(taken.iterdir()) == before
         assert main(["backup", str(tmp_path / "none"), str(tmp_path / "copy")]) == 7
+
+
+def test_no_queue_is_taken_for_what_a_killed_backup_has_left(spool: Path, tmp_path: Path) -> None:
+    with mpqueue.Queue(spool, **SMALL) as queue:
+        queue.put(b"stays")
+    older, used = tmp_path / "older", tmp_path / "a.unfinished"
+    mpqueue.backup(spool, older)
+    shutil.copytree(spool, used)
+    (tmp_path / "b.unfinished").symlink_to(older)
+    (tmp_path / "c.unfinished").mkdir()
+    (tmp_path / "c.unfinished" / "dead").symlink_to(older)
+    for place in (*(tmp_path / name for name in "abc"), spool / "dead"):
+        with pytest.raises(FileExistsError):
+            mpqueue.backup(spool, place)
+    assert verify(older).counts.ready == verify(used).counts.ready == 1
