@@ -177,14 +177,14 @@ class _Moment:
                 _copy(descriptor, out, min(size, offset) if generation == last else size)
         if self._meta.options["key_window"]:
             with self._file(target / "keys") as out:
-                os.write(out, read_file(self._directory / "keys"))
+                _write(out, read_file(self._directory / "keys"))
         if forwards:
             with self._file(target / _confirmed.NAME) as out:
-                os.write(out, self._forwarded())
+                _write(out, self._forwarded())
         with self._file(target / "cursor") as out:
-            os.write(out, 2 * self._cursor())
+            _write(out, 2 * self._cursor())
         with self._file(target / MAKING_META) as out:
-            os.write(out, 2 * self._newest_meta())
+            _write(out, 2 * self._newest_meta())
         _sync(target)
         (target / MAKING_META).rename(target / "meta")
         _sync(target)
@@ -280,6 +280,12 @@ def _open_held(path: Path) -> int | None:
     # As the reader does: read-ahead would make later flushes of a live segment write more.
     os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_RANDOM)
     return descriptor
+
+
+def _write(descriptor: int, data: bytes) -> None:
+    """All of it: on a disk that runs full, a write takes a part and tells of no error."""
+    while data:
+        data = data[os.write(descriptor, data) :]
 
 
 def _copy(source: int, target: int, size: int) -> None:

@@ -373,3 +373,15 @@ def test_no_queue_is_taken_for_what_a_killed_backup_has_left(spool: Path, tmp_pa
         with pytest.raises(FileExistsError):
             mpqueue.backup(spool, place)
     assert verify(older).counts.ready == verify(used).counts.ready == 1
+
+
+def test_writes_that_take_a_part_are_continued(
+    spool: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with mpqueue.Queue(spool, **SMALL) as queue:
+        queue.put(b"item")
+    write = os.write
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "write", lambda descriptor, data: write(descriptor, data[:1000]))
+        mpqueue.backup(spool, tmp_path / "copy")
+    assert bodies(tmp_path / "copy") == [b"item"]
