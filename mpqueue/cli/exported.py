@@ -67,6 +67,12 @@ def read(descriptor: int, form: str, most: int) -> Iterator[list[records.Entry]]
         yield entries
 
 
+def id_as_key(origin: bytes) -> bytes:
+    """The id of an item, from the origin in its past."""
+    uuid, epoch, seq = struct.unpack("<16sQQ", origin)
+    return f"{uuid.hex()}:{epoch}:{seq}".encode()
+
+
 def _from_line(line: bytes, number: int) -> records.Entry:
     value = records.parse_object(line, number)
     entry = records.entry_of(value, number)
@@ -106,8 +112,7 @@ def _kept(
     if past.not_before <= time.time_ns():
         past = past._replace(not_before=0)
     if key is None and past.origin:
-        uuid, epoch, seq = struct.unpack("<16sQQ", past.origin)
-        key = f"{uuid.hex()}:{epoch}:{seq}".encode()
+        key = id_as_key(past.origin)
     return records.Entry(body, found, key, past=past)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import itertools
 import sys
+from collections import OrderedDict
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -68,21 +69,22 @@ class _Importer:
 
     def __init__(self, queue: mpqueue.Queue[Any], skip: int) -> None:
         self._queue = queue
-        self._keyed = queue.options.key_window is not None
+        self._window = queue.options.key_window
+        self._owners: OrderedDict[bytes, bytes] = OrderedDict()  # key: origin of who had it first
         self._left_out = skip
         self._done = 0
 
     def put(self, entries: Sequence[records.Entry]) -> None:
         """Returns when they are as durable as the queue's policy has it."""
+        keyed = [(entry, self._key_of(entry)) for entry in entries]
         first = min(self._left_out, len(entries))
         self._left_out -= first
         self._done += first
         newest: int | None = None
         encode = self._queue._encode
         try:
-            for entry in entries[first:]:
+            for entry, key in keyed[first:]:
                 body = entry.body if encode is None else encode(entry.body)
-                key = entry.key if self._keyed else None
                 put = self._queue._claim(
                     body, entry.headers, common.DURATION_MAX, key, None, entry.past
                 )
@@ -91,6 +93,18 @@ class _Importer:
         finally:
             if newest is not None:
                 self._queue._await_flush(newest)
+
+    def _key_of(self, entry: records.Entry) -> bytes | None:
+        """Items have one key where their queue had forgotten it in between: all of them count."""
+        if self._window is None:
+            return None
+        origin = entry.past.origin if entry.past is not None else b""
+        if entry.key is None or not origin:
+            return entry.key
+        if len(self._owners) > 2 * self._window:
+            self._owners.popitem(last=False)
+        first = self._owners.setdefault(entry.key, origin)
+        return entry.key if first == origin else exported.id_as_key(origin)
 
     def report(self) -> str:
         """What is in the queue now, and how to go on behind it."""

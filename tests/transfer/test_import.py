@@ -332,3 +332,13 @@ def test_what_is_no_queue_is_refused(run: Run, tmp_path: Path) -> None:
         code, _, said = run("import", tmp_path / "new", "--from", tmp_path / name)
         assert (code, reason in said) == (2, True), said
     assert os.listdir(tmp_path / "folder") == []
+
+
+def test_items_with_one_key_all_arrive_and_once(run: Run, spool: Path, tmp_path: Path) -> None:
+    given = [b"%d" % number for number in range(400)]
+    with mpqueue.Queue(spool, key_window=64, durability="none") as queue:
+        for number, body in enumerate(given):
+            queue.put(body, key=str(number % 200))
+    for _ in range(2):
+        assert run("import", tmp_path / "new", stdin=run("export", spool)[1])[0] == 0
+    assert [row[0] for row in drained(tmp_path / "new")] == given
