@@ -48,12 +48,12 @@ def read(path: str, table: str | None) -> Iterator[Found]:
     """
     found = Path(path)
     if (found / "info").is_file():
-        return _persistqueue(found)
+        return _whole(path, _persistqueue(found))
     if (found / "info.json").is_file() or any(found.glob("q[0-9][0-9][0-9][0-9][0-9]")):
-        return _queuelib(found)
+        return _whole(path, _queuelib(found))
     database = found / "data.db" if found.is_dir() else found
     if database.is_file():
-        return _database(database, table)
+        return _whole(path, _database(database, table))
     if not found.exists():
         raise UsageError(f"{path}: there is nothing")
     raise UsageError(
@@ -62,17 +62,30 @@ def read(path: str, table: str | None) -> Iterator[Found]:
     )
 
 
+def _whole(path: str, items: Iterator[Found]) -> Iterator[Found]:
+    """Damage is a UsageError: a broken pickle alone may raise nearly anything."""
+    try:
+        yield from items
+    except (UsageError, OSError):
+        raise
+    except Exception as error:
+        raise UsageError(f"{path}: is damaged ({error!r}); the items before were put") from None
+
+
 # ---- files --------------------------------------------------------------------------------------
 
 
 def _chunks(path: Path, first: int, offset: int) -> Iterator[BinaryIO]:
     """The files q00000, q00001 and so on, from a place in the first one on."""
-    names = sorted(name for name in os.listdir(path) if re.fullmatch(r"q\d{5,}", name))
-    for name in names:
-        if int(name[1:]) >= first:
-            with (path / name).open("rb") as file:
-                file.seek(offset if int(name[1:]) == first else 0)
-                yield file
+    numbers = [int(name[1:]) for name in os.listdir(path) if re.fullmatch(r"q\d{5,}", name)]
+    oldest = min(numbers, default=0)  # files may have been emptied since the place was written
+    for number in range(max(first, oldest), max(numbers, default=-1) + 1):
+        name = path / f"q{number:05}"
+        if not name.exists():
+            raise UsageError(f"{path}: is damaged: {name.name} is missing; those before were put")
+        with name.open("rb") as file:
+            file.seek(offset if number == first else 0)
+            yield file
 
 
 def _queuelib(path: Path) -> Iterator[Found]:
@@ -100,6 +113,8 @@ def _persistqueue(path: Path) -> Iterator[Found]:
         while left and chunk.tell() < size:
             yield Found(load(chunk), is_object=True)
             left -= 1
+    if left:
+        raise UsageError(f"{path}: is damaged: its files lack {left} of {info['size']} items")
 
 
 def _loader(start: bytes, path: Path) -> Callable[[BinaryIO], Any]:
@@ -132,8 +147,10 @@ def _database(path: Path, table: str | None) -> Iterator[Found]:
     try:
         connection.execute("BEGIN")  # all of it as it is at one moment
         queries = _queries(connection)
+        if not queries:
+            raise UsageError(f"{path}: holds no queue of persist-queue, litequeue or queuelib")
         if table is not None and table not in queries:
-            known = ", ".join(queries) or "none"
+            known = ", ".join(queries)
             raise UsageError(f"{path}: no queue is called {table!r} there; known are {known}")
         filled = [name for name in queries if _has_row(connection, queries[name])]
         if table is None and len(filled) > 1:

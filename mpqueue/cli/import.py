@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from mpqueue._words import count
 from mpqueue.cli import common, exported, foreign, keys, records
+from mpqueue.exceptions import MpqueueError
 
 if TYPE_CHECKING:
     import mpqueue
@@ -85,9 +86,16 @@ class _Importer:
         try:
             for entry, key in keyed[first:]:
                 body = entry.body if encode is None else encode(entry.body)
-                put = self._queue._claim(
-                    body, entry.headers, common.DURATION_MAX, key, None, entry.past
-                )
+                try:
+                    put = self._queue._claim(
+                        body, entry.headers, common.DURATION_MAX, key, None, entry.past
+                    )
+                except MpqueueError:
+                    raise
+                except ValueError as error:
+                    raise common.UsageError(
+                        f"item {self._done + 1} cannot be put: {error}; those before it were"
+                    ) from None
                 newest = put[1] if put[1] is not None else newest
                 self._done += 1
         finally:

@@ -9,6 +9,8 @@ import contextlib
 import io
 import json
 import os
+import sqlite3
+import struct
 import sys
 import time
 from collections.abc import Callable
@@ -19,6 +21,7 @@ from typing import Any
 import pytest
 
 import mpqueue
+from mpqueue import layout
 from mpqueue.cli import main, records
 
 Run = Callable[..., tuple[int, bytes, str]]
@@ -342,3 +345,38 @@ def test_items_with_one_key_all_arrive_and_once(run: Run, spool: Path, tmp_path:
     for _ in range(2):
         assert run("import", tmp_path / "new", stdin=run("export", spool)[1])[0] == 0
     assert [row[0] for row in drained(tmp_path / "new")] == given
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        {"info": b"\x80\x04junk"},
+        {"info": b"{}"},
+        {"info": b'{"tail": [0, 0, 0], "size": 3}', "q00000": b'"one"\n'},
+        {"info.json": b"["},
+        {"q00000": b"\0\0\0\1a", "q00002": b"\0\0\0\1c"},
+    ],
+)
+def test_damage_in_another_queue_is_told(
+    run: Run, spool: Path, tmp_path: Path, files: dict[str, bytes]
+) -> None:
+    for name, data in files.items():
+        (tmp_path / name).write_bytes(data)
+    code, _, said = run("import", spool, "--from", tmp_path)
+    assert (code, "is damaged" in said) == (2, True), said
+
+
+def test_a_database_of_something_else_is_no_empty_queue(
+    run: Run, spool: Path, tmp_path: Path
+) -> None:
+    with contextlib.closing(sqlite3.connect(tmp_path / "db")) as connection:
+        connection.execute("CREATE TABLE other (a)")
+    assert run("import", spool, "--from", tmp_path / "db")[0] == 2
+
+
+def test_a_frame_with_what_no_item_has_is_named(run: Run, spool: Path) -> None:
+    for kind in (layout.EXT_KEY, layout.EXT_HISTORY, layout.EXT_NOT_BEFORE):
+        entry = layout.extension_entry(kind, b"\xff" * 3000)
+        frame = struct.pack("<II", 4 + len(entry), len(entry)) + entry
+        code, _, said = run("import", spool, "--frame", "full", stdin=frame)
+        assert (code, "item 1 cannot be put" in said) == (2, True), said
