@@ -40,7 +40,7 @@ else:
 __all__ = ["StoreConsumer"]
 
 TEXT_MAX = 1000  # bytes of what is kept of a failure
-SLICE_S = 1.0  # what the garbage collector gives back may wake nobody
+SLICE_S = 1.0  # the garbage collector and signal handlers may wake nobody
 
 
 class _Held:
@@ -107,6 +107,8 @@ class StoreConsumer(Loops[T], Generic[T]):
         with self._lock:
             while True:
                 self._check()
+                if queue._shut_at_once or (queue._shut and queue._depth == 0):
+                    raise Sealed(f"{queue.path}: this handle was shut down")
                 if self._again or self._cursor < queue._written:
                     return True
                 if queue._sealed and queue._depth == 0:
@@ -128,6 +130,8 @@ class StoreConsumer(Loops[T], Generic[T]):
             while True:
                 with self._lock:
                     self._check()
+                    if self.queue._shut_at_once:
+                        return None
                     if not self._again and self._cursor >= self.queue._written:
                         return None
                     if self._again:
@@ -353,7 +357,7 @@ class StoreConsumer(Loops[T], Generic[T]):
                 queue._counts.pop(seq, None)
                 self._failures.pop(seq, None)
             queue._space.notify_all()
-            if queue._sealed:
+            if queue._sealed or queue._shut:
                 queue._items.notify_all()
 
     def nack(self, item: StoreItem[T], delay: float | None = None) -> None:

@@ -39,6 +39,7 @@ from mpqueue.exceptions import (
 from mpqueue.options import to_native
 from mpqueue.stdlib import StdlibNames, check_timeout
 from mpqueue.stores import entry as entries
+from mpqueue.stores.consumer import SLICE_S, StoreConsumer
 from mpqueue.stores.entry import CIPHERS, ITEMS, KEYS, LETTERS, META, Entry, key_of, seq_of
 from mpqueue.stores.keys import Keys, checked
 from mpqueue.stores.stats import Tally, stats_of
@@ -49,7 +50,6 @@ if TYPE_CHECKING:
     from mpqueue.codecs import Codec
     from mpqueue.stats import Stats
     from mpqueue.stores.base import Op, Store
-    from mpqueue.stores.consumer import StoreConsumer
     from mpqueue.stores.dead import StoreDeadLetters
 
     T = TypeVar("T", default=bytes)
@@ -176,7 +176,7 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         """Derives the cursors from the keys of a lane."""
         self._lane = lane
         self._pid = os.getpid()
-        self._closed = False
+        self._closed = self._shut = False
         self._poison: str | None = None
         self._lock_state = threading.Lock()
         self._space = threading.Condition(self._lock_state)
@@ -438,6 +438,8 @@ class StoreQueue(StdlibNames[T], Generic[T]):
                 self._check(writes=True)
                 if self._sealed:
                     raise Sealed(f"{self.path}: the queue is sealed; nothing was put")
+                if self._shut:
+                    raise Sealed(f"{self.path}: this handle was shut down: open the queue again")
                 if self.capacity is None or self._depth + len(values) <= self.capacity:
                     break
                 self._tally["full"] += not full
@@ -447,7 +449,7 @@ class StoreQueue(StdlibNames[T], Generic[T]):
                     raise Full(
                         f"{self.path}: full, {self._depth} of {self.capacity}: no room in time"
                     )
-                self._space.wait(left)
+                self._space.wait(SLICE_S if left is None else min(left, SLICE_S))
             put = _Put(self._next, len(values))
             keys = (key_of(self._lane, put.first + at) for at in range(put.count))
             put.ops = [*zip(keys, values, strict=True), *also]
@@ -553,8 +555,6 @@ class StoreQueue(StdlibNames[T], Generic[T]):
 
         Raises ConsumerBusy.
         """
-        from mpqueue.stores.consumer import StoreConsumer
-
         check_timeout(wait)
         deadline = _deadline(wait or 0)
         with self._lock_state:
@@ -563,7 +563,7 @@ class StoreQueue(StdlibNames[T], Generic[T]):
                 left = _left(deadline)
                 if left is None or left <= 0:
                     raise ConsumerBusy(errno.EAGAIN, f"{self.path}: another consumer is at work")
-                self._items.wait(left)
+                self._items.wait(min(left, SLICE_S))
                 self._check()
             self._consumer = StoreConsumer(self)
             return self._consumer
@@ -649,6 +649,21 @@ class StoreQueue(StdlibNames[T], Generic[T]):
             self._space.notify_all()
         with self._committing:
             self._write_meta()
+
+    def shutdown(self, immediate: bool = False) -> None:
+        """From now on put() raises Sealed, and get() once nothing is left or, with `immediate`, at
+        once. Nothing is dropped, and the next opening is not concerned. A signal handler may call
+        it. See `mpqueue.Queue.shutdown`. Raises Closed."""
+        self._check()
+        self._shut = True
+        if immediate:
+            self._shut_at_once = True
+        if self._lock_state.acquire(timeout=0.05):  # a signal handler's own thread may hold it
+            try:
+                self._items.notify_all()
+                self._space.notify_all()
+            finally:
+                self._lock_state.release()
 
     def close(self) -> None:
         """Flush, and leave the store, which stays open. Ends blocked calls with Closed; items in

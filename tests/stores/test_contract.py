@@ -5,9 +5,11 @@ Goal: code that is written for one runs on the other. Method: the same calls on 
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -481,3 +483,27 @@ def test_many_threads_lose_nothing_and_keep_their_order(open_one: Open, durabili
     for name in range(4):
         assert [number for _, who, number in found if who == name] == list(range(25))
     assert {seq: name for seq, name, _ in found} == seqs
+
+
+@pytest.mark.parametrize("immediate", [False, True])
+def test_a_shutdown_ends_what_waits_and_drops_nothing(open_one: Open, immediate: bool) -> None:
+    q = open_one(capacity=2)
+    put(q, 2)
+    assert q.get() == b"0"
+    with ThreadPoolExecutor() as pool:
+        waits = pool.submit(q.put, b"no room", timeout=math.inf)
+        while not (q.stats().full or waits.done()):
+            time.sleep(0)
+        q.shutdown(immediate)
+        assert isinstance(waits.exception(), mpqueue.Sealed)
+        if not immediate:
+            assert q.get() == b"1"
+            q.task_done()
+        waits = pool.submit(q.get)
+        assert not q.join(0)
+        q.task_done()
+        assert isinstance(waits.exception(), mpqueue.Sealed)
+    assert q.join(0)
+    q = open_one(capacity=2)
+    q.put(b"next")
+    assert q.get() == (b"1" if immediate else b"next")
