@@ -18,16 +18,20 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Generic, NoReturn
 
+from mpqueue import layout
+from mpqueue.dead import PARKED, parked
 from mpqueue.exceptions import Closed, OutOfRange, Poisoned, Sealed, StaleItem
 from mpqueue.loops import Loops
+from mpqueue.reader.inspect import extension
 from mpqueue.stdlib import check_timeout
 from mpqueue.stores import entry as entries
-from mpqueue.stores.entry import ATTEMPTS, Entry, key_of, seq_of
+from mpqueue.stores.entry import ATTEMPTS, ITEMS, Entry, key_of, seq_of
 from mpqueue.stores.item import StoreItem
 
 if TYPE_CHECKING:
     from typing_extensions import TypeVar
 
+    from mpqueue.dead import Select
     from mpqueue.stores.base import Op
     from mpqueue.stores.queue import StoreQueue
 
@@ -125,7 +129,7 @@ class StoreConsumer(Loops[T], Generic[T]):
                 queue._items.wait(max(0.0, min(ends) - now))
 
     def _next(self, hand_out: bool) -> StoreItem[T] | None:
-        """The lowest ready item, in hand or only looked at; those past max_attempts are buried."""
+        """The lowest ready item, held also for a look; those past max_attempts are buried."""
         with self._choosing:
             while True:
                 with self._lock:
@@ -162,14 +166,12 @@ class StoreConsumer(Loops[T], Generic[T]):
         if (delay := entries.delay_of(entry)) > 0:
             self._postpone(seq, delay)
             return None
-        before = self._attempts(seq)
+        before = self._attempts(seq, entry)
         if queue.max_attempts is not None and before >= queue.max_attempts:
             self._bury(StoreItem(self, seq, entry, before, held.token), "attempts")
             return None
         if hand_out:
             return self._begin(StoreItem(self, seq, entry, before + 1, held.token), held)
-        with self._lock:
-            self._return(seq)
         return StoreItem(self, seq, entry, before, 0)
 
     def _postpone(self, seq: int, delay: float) -> None:
@@ -197,12 +199,15 @@ class StoreConsumer(Loops[T], Generic[T]):
         with self._lock:
             self._cursor = max(self._cursor, written)
 
-    def _attempts(self, seq: int) -> int:
+    def _attempts(self, seq: int, entry: Entry) -> int:
         """Hand-outs so far; those of processes before are in the store when they matter."""
         count = self.queue._counts.get(seq)
         if count is None and self.queue.max_attempts is not None:
             value = self.queue.store.get(key_of(ATTEMPTS, seq))
-            count = int.from_bytes(value or b"", "little")
+            count = None if value is None else int.from_bytes(value, "little")
+        if count is None and entry.extension and self.queue._lane == ITEMS:
+            brought = extension(entry.extension).get(layout.EXT_ATTEMPTS, b"")
+            count = int.from_bytes(brought, "little")
         return count or 0
 
     def _begin(self, item: StoreItem[T], held: _Held) -> StoreItem[T]:
@@ -264,7 +269,48 @@ class StoreConsumer(Loops[T], Generic[T]):
 
     def peek(self) -> StoreItem[T] | None:
         """The next item, which stays where it is."""
-        return self._next(hand_out=False)
+        return next(iter(self.peek_many(1)), None)
+
+    def peek_many(self, n: int, /) -> list[StoreItem[T]]:
+        """The next n items, without taking or counting them. Raises Closed, ValueError."""
+        if n < 1:
+            raise ValueError("peek_many() wants n >= 1")
+        items: list[StoreItem[T]] = []
+        with self._choosing:
+            try:
+                while len(items) < n and (item := self._next(hand_out=False)) is not None:
+                    items.append(item)
+            finally:
+                self._return_held(item.seq for item in items)
+        return items
+
+    def discard_until(self, seq: int, /) -> int:
+        """Drop all below seq that is in nobody's hands, also what is due later; returns how many.
+
+        As durable as an ack. Raises Closed, FlushFailed.
+        """
+        met: list[int] = []
+        with self._choosing:
+            try:
+                while (item := self._next(hand_out=False)) is not None:
+                    met.append(item.seq)
+                    if item.seq >= seq:
+                        break
+                with self._lock:
+                    for each in (*self._again, *(each for _, each in self._later)):
+                        if each < seq:
+                            self._held[each] = _Held(next(self._tokens))
+                            met.append(each)
+                    self._again = sorted(each for each in self._again if each >= seq)
+                    self._later = sorted(pair for pair in self._later if pair[1] >= seq)
+                below = [each for each in met if each < seq]
+                self._settle(below)
+            finally:
+                self._return_held(met)
+        with self._lock:
+            self.queue._tally["skipped_items"] += len(below)
+            self.queue._tally["acked_items"] -= len(below)
+        return len(below)
 
     def skip(self) -> int | None:
         """Drop the next item; returns its seq, None when there is none."""
@@ -297,10 +343,7 @@ class StoreConsumer(Loops[T], Generic[T]):
 
     def ack_many(self, items: Iterable[StoreItem[T]], durable: bool = False) -> None:
         """In any order. Where one is stale, the others are acked all the same."""
-        items = list(items)
-        for item in items:
-            if not isinstance(item, StoreItem):
-                raise TypeError(f"an item of this queue is wanted, not {type(item).__name__}")
+        items = [_checked(item) for item in items]
         with self._lock:
             self._check()
             mine = [item.seq for item in items if self._has(item)]
@@ -362,7 +405,7 @@ class StoreConsumer(Loops[T], Generic[T]):
 
     def nack(self, item: StoreItem[T], delay: float | None = None) -> None:
         """See `StoreItem.nack`."""
-        self._nack(item, delay, None)
+        self._nack(_checked(item), delay, None)
 
     def _nack(self, item: StoreItem[T], delay: float | None, reason: str | None) -> None:
         queue = self.queue
@@ -427,6 +470,12 @@ class StoreConsumer(Loops[T], Generic[T]):
         heapq.heappush(self._again, seq)
         self.queue._items.notify_all()
 
+    def _return_held(self, seqs: Iterable[int]) -> None:
+        with self._lock:
+            for seq in seqs:
+                if seq in self._held:
+                    self._return(seq)
+
     def _collected(self, item: StoreItem[T]) -> bool:
         """Whether it was in hand. This thread may hold the lock already: the next call does it."""
         if self.closed or self.queue._closed or not self._has(item):
@@ -472,6 +521,24 @@ class StoreConsumer(Loops[T], Generic[T]):
             told = (time.time_ns(), _cut(text).replace(b"\0", b" "))
             self._failures[seq] = [self._failures.get(seq, [told])[0], told]
 
+    def requeue(self, item: StoreItem[T], /) -> None:
+        """Move an item in hand to the end, with its id, time and attempts, whatever capacity and
+        seal say. One commit, as durable as a put. Raises StaleItem, Closed, NoSpace, FlushFailed.
+        """
+        self._move(_checked(item), self.queue, 0, attempts=item.attempts.to_bytes(4, "little"))
+        with self._lock:
+            self.queue._tally["moved_items"] += item._moved
+
+    def park(self, item: StoreItem[T]) -> None:
+        """Set an item in hand aside, among the dead letters, where no sweep drops it. Durability
+        and errors as of requeue()."""
+        self._bury(_checked(item), PARKED)
+
+    def unpark(self, select: Select | None = None, *, timeout: float | None = 0) -> int:
+        """Put parked items back at the end, with their attempts; returns how many. select, timeout
+        (seconds) and errors as for `queue.dead.redrive()`."""
+        return self.queue.dead.redrive(parked(select), timeout=timeout)
+
     def _bury(self, item: StoreItem[T], reason: str) -> None:
         """Moves an item in hand to the dead letters; it stays in hand where that fails."""
         more = {
@@ -490,7 +557,10 @@ class StoreConsumer(Loops[T], Generic[T]):
         self, items: tuple[StoreItem[T], ...], queue: StoreQueue[Any], timeout: float | None
     ) -> int:
         """Moves the first dead letter back; returns how many went."""
-        self._move(items[0], queue, timeout)
+        said = extension(items[0]._extension)
+        was_parked = said.get(layout.EXT_REASON) == PARKED.encode()
+        kept = {"attempts": said[layout.EXT_ATTEMPTS]} if was_parked else {}
+        self._move(items[0], queue, timeout, **kept)
         return 1
 
     def _stays(self, item: StoreItem[T]) -> None:
@@ -512,7 +582,8 @@ class StoreConsumer(Loops[T], Generic[T]):
         identity, epoch, seq = item.id.split(":")
         origin = struct.pack("<16sQQ", bytes.fromhex(identity), int(epoch), int(seq))
         moved: Entry = entries.moved(item._entry, origin, **more)
-        to._append([(moved.body, moved.extension)], timeout, also=self._removal(item.seq))
+        within = moved if to is self.queue else None
+        to._append([(moved.body, moved.extension)], timeout, self._removal(item.seq), within)
         item._told = item._moved = True
         self._forget([item.seq])
 
@@ -542,6 +613,12 @@ class StoreConsumer(Loops[T], Generic[T]):
 
     def __repr__(self) -> str:
         return f"<mpqueue.stores.StoreConsumer of {self.queue.path!r}{' closed' * self.closed}>"
+
+
+def _checked(item: StoreItem[T]) -> StoreItem[T]:
+    if not isinstance(item, StoreItem):
+        raise TypeError(f"an item of this queue is wanted, not {type(item).__name__}")
+    return item
 
 
 def _cut(text: str) -> bytes:

@@ -386,10 +386,11 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         bodies: Sequence[tuple[bytes, bytes]],
         timeout: float | None,
         also: Sequence[Op] = (),
-        enqueued_at: int | None = None,
+        moved: Entry | None = None,
     ) -> range:
-        """Puts bodies with their extensions, and does `also` in the same commit."""
-        put = self._put(bodies, timeout, also, enqueued_at)
+        """Puts bodies with their extensions, and does `also` in the same commit. moved: the item
+        of this lane that it replaces; it keeps its time, and no bound holds it back."""
+        put = self._put(bodies, timeout, also, moved)
         return range(put.first, put.first + put.count)
 
     def _put(
@@ -397,7 +398,7 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         bodies: Sequence[tuple[bytes, bytes]],
         timeout: float | None,
         also: Sequence[Op] = (),
-        enqueued_at: int | None = None,
+        moved: Entry | None = None,
         hashes: Sequence[bytes | None] = (),
     ) -> _Put:
         if len(bodies) > min(self.capacity or layout.BATCH_MAX, layout.BATCH_MAX):
@@ -408,9 +409,9 @@ class StoreQueue(StdlibNames[T], Generic[T]):
                     f"{self.path}: an item of {len(body)} bytes is larger than max_item "
                     f"({self.max_item}); nothing was put"
                 )
-        now = time.time_ns() if enqueued_at is None else enqueued_at
+        now = time.time_ns() if moved is None else moved.enqueued_at
         values = [entries.pack(Entry(now, self.epoch, ext, body)) for body, ext in bodies]
-        put = self._claim(values, also, _deadline(timeout), hashes)
+        put = self._claim(values, also, _deadline(timeout), hashes, moved is None)
         try:
             self._finish(put)
         except BaseException as interrupt:  # of a signal handler: what is claimed is put
@@ -428,6 +429,7 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         also: Sequence[Op],
         deadline: float | None,
         hashes: Sequence[bytes | None],
+        bounded: bool,
     ) -> _Put:
         given, full = values, False
         with self._lock_state:
@@ -436,6 +438,8 @@ class StoreQueue(StdlibNames[T], Generic[T]):
                     fresh = self._remembered.fresh(hashes)
                     values = [given[at] for at in fresh]
                 self._check(writes=True)
+                if not bounded:
+                    break
                 if self._sealed:
                     raise Sealed(f"{self.path}: the queue is sealed; nothing was put")
                 if self._shut:

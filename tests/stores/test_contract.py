@@ -507,3 +507,24 @@ def test_a_shutdown_ends_what_waits_and_drops_nothing(open_one: Open, immediate:
     q = open_one(capacity=2)
     q.put(b"next")
     assert q.get() == (b"1" if immediate else b"next")
+
+
+def test_items_are_looked_at_moved_and_dropped(open_one: Open) -> None:
+    q = open_one(capacity=6)
+    q.put(b"later", delay=3600)
+    seqs = put(q, 5)
+    with q.consumer() as c:
+        assert bodies(c.peek_many(3)) == [b"0", b"1", b"2"]
+        first = c.reserve()
+        c.requeue(first)
+        with pytest.raises(mpqueue.StaleItem):
+            first.ack()
+        c.park(c.reserve())
+        with c.reserve():
+            assert c.discard_until(seqs[4]) == q.stats().items_skipped == 2
+        assert c.unpark() == 1
+    with open_one(capacity=6).consumer() as c:
+        left = list(c.drain())
+        assert [(item.body, item.attempts) for item in left] == [(b"4", 1), (b"0", 2), (b"1", 2)]
+        assert (left[1].id, left[1].enqueued_at) == (first.id, first.enqueued_at)
+        assert len(c.queue) == 0

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -11,8 +12,8 @@ import pytest
 from test_contract import STORES
 
 import mpqueue
-from conftest import RunPython
-from mpqueue.stores import LmdbStore, RocksdbStore, SqliteStore, StoreQueue
+from conftest import OpenQueue, RunPython
+from mpqueue.stores import LmdbStore, MemoryStore, RocksdbStore, SqliteStore, StoreQueue
 
 ON_DISK = {"sqlite": SqliteStore, "lmdb": LmdbStore, "rocksdb": RocksdbStore}
 
@@ -131,3 +132,16 @@ def test_options_are_checked() -> None:
             queue.put(b"1234")
         with pytest.raises(mpqueue.OptionsMismatch), queue.batch() as batch:
             batch.append(b"", key="k")
+
+
+def test_all_that_only_the_ring_has_is_named_on_the_page(open_queue: OpenQueue) -> None:
+    def names(queue: Any) -> set[str]:
+        queue.put(b"")
+        with queue, queue.consumer() as consumer, consumer.reserve() as item:
+            return {
+                name for each in (queue, consumer, item) for name in dir(each) if name[0] != "_"
+            }
+
+    page = (Path(__file__).resolve().parents[2] / "docs/stores.md").read_text()
+    named = re.findall(r"`(\w+)", page.partition("## What is not")[2].partition("##")[0])
+    assert names(open_queue()) - names(StoreQueue(MemoryStore())) <= set(named)
