@@ -200,7 +200,7 @@ class DeadLetters(Generic[T]):
         _check(older=older)
         _check_count(keep=keep)
         if older is None and keep is None:
-            older = self._queue.options.dead_retain
+            older = self._retain()
         dropped = 0
         if keep is not None:
             # By a moment: what others drop meanwhile must not make newer ones take its place.
@@ -213,10 +213,13 @@ class DeadLetters(Generic[T]):
             dropped += self.drop(lambda letter: _given_up(letter) and letter.dead_at < before)
         return dropped
 
+    def _retain(self) -> float | None:
+        return self._queue.options.dead_retain
+
     def _sweep_quietly(self) -> None:
         """sweep(), whose failure is a WARNING."""
         try:
-            if self._queue.options.dead_retain is not None and len(self):
+            if self._retain() is not None and len(self):
                 self.sweep()
         except Exception as error:
             _log.warn("%s: old dead letters could not be dropped: %s", self.path, error)

@@ -56,3 +56,7 @@ class StoreDeadLetters(DeadLetters[T], Generic[T]):
 
     def _bounds(self, queue: Any) -> tuple[int, int]:
         return queue._next, sys.maxsize
+
+    def _retain(self) -> float | None:
+        seconds: float | None = self._letters.dead_retain
+        return seconds

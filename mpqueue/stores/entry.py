@@ -25,6 +25,9 @@ KEYS = b"\4"
 CIPHERS = META + b"\1"
 """The key of what tells a wrong encryption key from the right one."""
 
+FLUSHED = META + b"\2"
+"""Gets another value at each flush: a store need not sync for a commit that changes nothing."""
+
 EXTENSION_MAX = 61_440
 _OF_LETTERS = (
     layout.EXT_ATTEMPTS,

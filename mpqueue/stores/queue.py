@@ -40,7 +40,7 @@ from mpqueue.options import to_native
 from mpqueue.stdlib import StdlibNames, check_timeout
 from mpqueue.stores import entry as entries
 from mpqueue.stores.consumer import SLICE_S, StoreConsumer
-from mpqueue.stores.entry import CIPHERS, ITEMS, KEYS, LETTERS, META, Entry, key_of, seq_of
+from mpqueue.stores.entry import CIPHERS, FLUSHED, ITEMS, KEYS, LETTERS, META, Entry, key_of, seq_of
 from mpqueue.stores.keys import Keys, checked
 from mpqueue.stores.stats import Tally, stats_of
 
@@ -633,11 +633,13 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         with self._committing:
             if self._waiting:
                 self._write_waiting()
-            self._write_meta()
+            self._commit_or_raise([(FLUSHED, os.urandom(8))], durable=True)
 
     def checkpoint(self) -> None:
-        """flush(); for code that is written for `mpqueue.Queue`."""
+        """flush(); with dead_retain, old dead letters are dropped, whose failure is a WARNING."""
         self.flush()
+        if self._lane == ITEMS:
+            self.dead._sweep_quietly()
 
     def _write_meta(self) -> None:
         identity = uuid.UUID(self.uuid).bytes

@@ -528,3 +528,15 @@ def test_items_are_looked_at_moved_and_dropped(open_one: Open) -> None:
         assert [(item.body, item.attempts) for item in left] == [(b"4", 1), (b"0", 2), (b"1", 2)]
         assert (left[1].id, left[1].enqueued_at) == (first.id, first.enqueued_at)
         assert len(c.queue) == 0
+
+
+def test_a_checkpoint_drops_old_dead_letters(open_one: Open) -> None:
+    q = open_one(dead_retain=0.001)
+    put(q, 2)
+    with q.consumer() as c:
+        c.reserve().dead()
+        c.park(c.reserve())
+    time.sleep(0.002)
+    q.checkpoint()
+    assert bodies(list(q.dead)) == [b"1"]
+    assert q.dead.sweep() == 0

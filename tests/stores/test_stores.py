@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from faulty import FaultyStore
 from test_contract import STORES
 
 import mpqueue
@@ -145,3 +146,11 @@ def test_all_that_only_the_ring_has_is_named_on_the_page(open_queue: OpenQueue) 
     page = (Path(__file__).resolve().parents[2] / "docs/stores.md").read_text()
     named = re.findall(r"`(\w+)", page.partition("## What is not")[2].partition("##")[0])
     assert names(open_queue()) - names(StoreQueue(MemoryStore())) <= set(named)
+
+
+def test_work_on_dead_letters_leaves_the_seal() -> None:
+    store = FaultyStore()
+    with StoreQueue(store) as queue:
+        queue.seal()
+        queue.dead.purge()
+        assert StoreQueue(store.survivor(0)).stats().sealed
