@@ -78,9 +78,9 @@ class SqliteStore:
             except BaseException as error:
                 if writer.in_transaction:
                     writer.execute("ROLLBACK")
-                    if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_FULL:
-                        text = f"{self.path}: the disk is full: nothing was written"
-                        raise NoSpace(errno.ENOSPC, text) from error
+                if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_FULL:
+                    text = f"{self.path}: the disk is full: nothing was written"
+                    raise NoSpace(errno.ENOSPC, text) from error
                 raise
 
     def close(self) -> None:

@@ -68,11 +68,16 @@ def test_a_killed_process_leaves_all_and_keeps_nobody_out(kind: str, tmp_path: P
     store.close()
 
 
-def test_a_full_store_takes_nothing_and_goes_on(tmp_path: Path) -> None:
-    store = LmdbStore(tmp_path / "store", map_size=1 << 18)
+@pytest.mark.parametrize("kind", ["lmdb", "sqlite"])
+def test_a_full_store_takes_nothing_and_goes_on(tmp_path: Path, kind: str) -> None:
+    if kind == "lmdb":
+        store = LmdbStore(tmp_path / "store", map_size=1 << 18)
+    else:
+        store = SqliteStore(tmp_path / "store")
+        store._writer.execute("PRAGMA max_page_count = 64")
     with StoreQueue(store) as queue:
         count = 0
-        with pytest.raises(mpqueue.NoSpace, match="map_size"):
+        with pytest.raises(mpqueue.NoSpace, match=r"map_size|is full"):
             while True:
                 queue.put(bytes(20000))
                 count += 1
