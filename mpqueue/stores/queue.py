@@ -21,6 +21,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import copy
 from itertools import repeat
 from typing import TYPE_CHECKING, Any, Generic, Literal, Self, overload
+from weakref import WeakValueDictionary
 
 from mpqueue import layout
 from mpqueue.batch import Batch
@@ -33,6 +34,7 @@ from mpqueue.exceptions import (
     NoSpace,
     OptionsMismatch,
     Poisoned,
+    QueueInUse,
     Sealed,
     TooLarge,
 )
@@ -65,6 +67,7 @@ Durability = Literal["sync", "group", "none"]
 FORMAT = 1
 _META = struct.Struct("<IIQ16s")  # format, sealed, epoch, uuid
 _CIPHER = struct.Struct("<I16s")  # id, check value
+_OPEN: WeakValueDictionary[int, StoreQueue[Any]] = WeakValueDictionary()  # by the id of the store
 
 
 class _Put:
@@ -111,7 +114,7 @@ class StoreQueue(StdlibNames[T], Generic[T]):
 
         Raises FormatError for a store of something else or of a newer version, KeyMismatch,
         OptionsMismatch where items are encrypted and this codec does not, or the other way round,
-        what the store raises, ValueError.
+        QueueInUse, what the store raises, ValueError.
         """
         if durability not in ("sync", "group", "none"):
             raise ValueError(f"durability is {durability!r}: it is sync, group or none")
@@ -131,6 +134,9 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         self.lease_timeout = lease_timeout
         self.max_attempts = max_attempts
         self.dead_retain = dead_retain
+        other = _OPEN.get(id(store))
+        if other is not None and not (other._closed or other._poison or other._letters._poison):
+            raise QueueInUse(errno.EAGAIN, f"{self.path}: has an open queue: share or close that")
         self.uuid, self.epoch, self._sealed = _begin(store)
         self._start(ITEMS)
         self._remembered = Keys(store, key_window)
@@ -141,6 +147,7 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         self._letters._encode = self._letters._decode = None
         self._letters._sealed = False
         self._letters._start(LETTERS)
+        _OPEN[id(store)] = self
 
     def _set_codec(self, codec: Codec[T] | str | None) -> None:
         self._encode: Any = None

@@ -159,3 +159,9 @@ def test_work_on_dead_letters_leaves_the_seal() -> None:
         queue.seal()
         queue.dead.purge()
         assert StoreQueue(store.survivor(0)).stats().sealed
+
+
+def test_a_second_queue_over_one_store_is_refused() -> None:
+    store = MemoryStore()
+    with StoreQueue(store), pytest.raises(mpqueue.QueueInUse):
+        StoreQueue(store)
