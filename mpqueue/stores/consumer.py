@@ -23,7 +23,7 @@ from mpqueue.dead import PARKED, parked
 from mpqueue.exceptions import Closed, OutOfRange, Poisoned, Sealed, StaleItem
 from mpqueue.loops import Loops
 from mpqueue.reader.inspect import extension
-from mpqueue.stdlib import check_timeout
+from mpqueue.stdlib import check_delay, check_timeout
 from mpqueue.stores import entry as entries
 from mpqueue.stores.entry import ATTEMPTS, ITEMS, Entry, key_of, seq_of
 from mpqueue.stores.item import StoreItem
@@ -385,7 +385,7 @@ class StoreConsumer(Loops[T], Generic[T]):
 
     def _removal(self, seq: int) -> list[Op]:
         ops: list[Op] = [(key_of(self.queue._lane, seq), None)]
-        if self.queue.max_attempts is not None:
+        if self.queue._has_counts:
             ops.append((key_of(ATTEMPTS, seq), None))
         return ops
 
@@ -429,9 +429,15 @@ class StoreConsumer(Loops[T], Generic[T]):
             self._refuse(item)
 
     def _release(self, item: StoreItem[T], delay: float) -> None:
+        check_delay(delay)
+        queue = self.queue
         with self._lock:
-            if self._has(item):
-                self.queue._counts[item.seq] -= 1
+            self._check()
+            if mine := self._has(item):
+                queue._counts[item.seq] -= 1
+        if mine and queue.max_attempts is not None:
+            count = (item.attempts - 1).to_bytes(4, "little")
+            queue._commit_or_raise([(key_of(ATTEMPTS, item.seq), count)], False)
         self._nack(item, delay, None)
 
     def _unreserve(self, item: StoreItem[T]) -> None:

@@ -42,7 +42,18 @@ from mpqueue.options import to_native
 from mpqueue.stdlib import StdlibNames, check_timeout
 from mpqueue.stores import entry as entries
 from mpqueue.stores.consumer import SLICE_S, StoreConsumer
-from mpqueue.stores.entry import CIPHERS, FLUSHED, ITEMS, KEYS, LETTERS, META, Entry, key_of, seq_of
+from mpqueue.stores.entry import (
+    ATTEMPTS,
+    CIPHERS,
+    FLUSHED,
+    ITEMS,
+    KEYS,
+    LETTERS,
+    META,
+    Entry,
+    key_of,
+    seq_of,
+)
 from mpqueue.stores.keys import Keys, checked
 from mpqueue.stores.stats import Tally, stats_of
 
@@ -192,6 +203,9 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         self._waiting: list[_Put] = []
         self._consumer: StoreConsumer[T] | None = None
         self._counts: dict[int, int] = {}  # hand-outs of items that were handed out
+        counts = self.store.seek(ATTEMPTS) if lane == ITEMS else None
+        # What an earlier opening counted has to go with its item, as seqs may begin anew.
+        self._has_counts = bool(self.max_attempts or (counts and counts[0][:1] == ATTEMPTS))
         self._tally = Tally()
         self._undone, self._get_consumer, self._get_pid, self._role_locks = {}, None, -1, {}
         last = self.store.seek_back(key_of(lane, (1 << 64) - 1))

@@ -540,3 +540,11 @@ def test_a_checkpoint_drops_old_dead_letters(open_one: Open) -> None:
     q.checkpoint()
     assert bodies(list(q.dead)) == [b"1"]
     assert q.dead.sweep() == 0
+
+
+def test_a_release_is_no_attempt_for_the_next_queue_either(open_one: Open) -> None:
+    q = open_one(max_attempts=1)
+    q.put(b"1")
+    with q.consumer() as c:
+        c.reserve().release()
+    assert open_one(max_attempts=1).get_nowait() == b"1"

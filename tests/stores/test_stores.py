@@ -165,3 +165,16 @@ def test_a_second_queue_over_one_store_is_refused() -> None:
     store = MemoryStore()
     with StoreQueue(store), pytest.raises(mpqueue.QueueInUse):
         StoreQueue(store)
+
+
+def test_a_new_item_does_not_inherit_the_attempts_of_its_seq() -> None:
+    store = MemoryStore()
+    with StoreQueue(store, max_attempts=1) as queue:
+        queue.put(b"old")
+        queue.get()
+    with StoreQueue(store) as queue:
+        queue.get()
+        queue.task_done()
+    with StoreQueue(store, max_attempts=1) as queue:
+        queue.put(b"new")
+        assert queue.get_nowait() == b"new"
