@@ -50,10 +50,11 @@ SLICE_S = 1.0  # the garbage collector and signal handlers may wake nobody
 class _Held:
     """A hand-out."""
 
-    __slots__ = ("due", "size", "token")
+    __slots__ = ("due", "leaving", "size", "token")
 
     def __init__(self, token: int) -> None:
         self.token, self.size, self.due = token, 0, 0.0
+        self.leaving = False  # its commit is under way: neither lease nor rewind takes it back
 
 
 class StoreConsumer(Loops[T], Generic[T]):
@@ -88,7 +89,7 @@ class StoreConsumer(Loops[T], Generic[T]):
         while self._leases and self._leases[0][0] <= time.monotonic():
             due, seq, token = heapq.heappop(self._leases)
             held = self._held.get(seq)
-            if held is not None and (held.token, held.due) == (token, due):
+            if held is not None and (held.token, held.due) == (token, due) and not held.leaving:
                 self._failed(seq, "the lease ran out")
                 self._return(seq)
                 self.queue._tally["expired_leases"] += 1
@@ -347,6 +348,7 @@ class StoreConsumer(Loops[T], Generic[T]):
         with self._lock:
             self._check()
             mine = [item.seq for item in items if self._has(item)]
+            self._leave(mine)
             others = [item for item in items if not self._has(item)]
         self._settle(mine, durable)
         for item in items:
@@ -361,6 +363,7 @@ class StoreConsumer(Loops[T], Generic[T]):
             if seq > self._cursor:
                 raise OutOfRange(f"{self.queue.path}: {seq} was not delivered; nothing was acked")
             below = [each for each in self._held if each < seq]
+            self._leave(below)
         self._settle(below)
         return len(below)
 
@@ -369,6 +372,7 @@ class StoreConsumer(Loops[T], Generic[T]):
         if not seqs:
             return
         if durable and queue._poison is not None:
+            self._keep(seqs)
             raise Poisoned(errno.EIO, queue._poison)
         durable = durable or queue.durability == "sync"
         failures: list[Exception] = []
@@ -377,6 +381,7 @@ class StoreConsumer(Loops[T], Generic[T]):
             if error is None:
                 self._forget(seqs)
             else:
+                self._keep(seqs)
                 failures.append(error)
 
         queue._commit([op for seq in seqs for op in self._removal(seq)], tell, durable)
@@ -421,8 +426,14 @@ class StoreConsumer(Loops[T], Generic[T]):
                 queue._tally["nacked_items"] += 1
                 if later is None:
                     self._return(item.seq)
+                else:
+                    self._leave([item.seq])
         if mine and delay and later is not None:
-            queue._commit_or_raise([(key_of(queue._lane, item.seq), entries.pack(later))])
+            try:
+                queue._commit_or_raise([(key_of(queue._lane, item.seq), entries.pack(later))])
+            except BaseException:
+                self._keep([item.seq])
+                raise
             self._postpone(item.seq, delay)
         item._told = True
         if not mine:
@@ -451,8 +462,8 @@ class StoreConsumer(Loops[T], Generic[T]):
         """Give back all that is in hand: how many items, and bytes of their bodies."""
         with self._lock:
             self._check()
-            size = sum(held.size for held in self._held.values())
-            seqs = list(self._held)
+            seqs = [seq for seq, held in self._held.items() if not held.leaving]
+            size = sum(self._held[seq].size for seq in seqs)
             for seq in seqs:
                 self._return(seq)
         return len(seqs), size
@@ -475,6 +486,20 @@ class StoreConsumer(Loops[T], Generic[T]):
         del self._held[seq]
         heapq.heappush(self._again, seq)
         self.queue._items.notify_all()
+
+    def _leave(self, seqs: Iterable[int]) -> None:
+        """Lock held: a commit is about to take them out of the hand."""
+        for seq in seqs:
+            self._held[seq].leaving = True
+
+    def _keep(self, seqs: Iterable[int]) -> None:
+        """That commit has failed: their leases count again."""
+        with self._lock:
+            for seq in seqs:
+                if (held := self._held.get(seq)) is not None:
+                    held.leaving = False
+                    if held.due:
+                        self._lease(seq, held, held.due - time.monotonic())
 
     def _return_held(self, seqs: Iterable[int]) -> None:
         with self._lock:
@@ -581,7 +606,8 @@ class StoreConsumer(Loops[T], Generic[T]):
         """In one commit, so that it is in one of the two, and never in both."""
         with self._lock:
             self._check()
-            mine = self._has(item)
+            if mine := self._has(item):
+                self._leave([item.seq])
         if not mine:
             self._refuse(item)
             return
@@ -589,7 +615,11 @@ class StoreConsumer(Loops[T], Generic[T]):
         origin = struct.pack("<16sQQ", bytes.fromhex(identity), int(epoch), int(seq))
         moved: Entry = entries.moved(item._entry, origin, **more)
         within = moved if to is self.queue else None
-        to._append([(moved.body, moved.extension)], timeout, self._removal(item.seq), within)
+        try:
+            to._append([(moved.body, moved.extension)], timeout, self._removal(item.seq), within)
+        except BaseException:
+            self._keep([item.seq])
+            raise
         item._told = item._moved = True
         self._forget([item.seq])
 

@@ -178,3 +178,19 @@ def test_a_new_item_does_not_inherit_the_attempts_of_its_seq() -> None:
     with StoreQueue(store, max_attempts=1) as queue:
         queue.put(b"new")
         assert queue.get_nowait() == b"new"
+
+
+@pytest.mark.parametrize("verb", ["ack", "dead"])
+def test_an_item_is_not_taken_back_during_the_commit_that_settles_it(verb: str) -> None:
+    class Slow(MemoryStore):
+        def commit(self, ops: Any, durable: bool) -> None:
+            if any(value is None for _, value in ops):  # as another thread would, meanwhile
+                item.extend(0)
+                consumer.rewind()
+            super().commit(ops, durable)
+
+    with StoreQueue(Slow(), lease_timeout=3600) as queue, queue.consumer() as consumer:
+        queue.put(b"1")
+        item = consumer.reserve()
+        getattr(item, verb)()
+        assert len(queue) == 0
