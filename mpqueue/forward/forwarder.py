@@ -134,7 +134,7 @@ class Forwarder:
         any moment: what was not acked comes again, and is not sent twice.
 
         Raises ConsumerBusy, SinkUnavailable when patience is at its end, SinkRefused, SinkLost,
-        and what reserve and ack raise.
+        Poisoned once all is sent that a poisoned queue hands out, and what reserve and ack raise.
         """
         with self._queue.consumer(wait=self._wait) as consumer:
             feed = Feed(consumer, self._records, self._batch, self._batch_bytes)
@@ -192,9 +192,12 @@ class Forwarder:
                 continue
             if batch is not None:
                 self._deliver(feed.consumer, confirmed, batch)
-            elif once:
+                continue
+            if self._queue.stats().poisoned:  # which lasts for as long as anybody has it open
+                self._queue.flush()  # raises Poisoned, with the reason
+            if once:
                 return
-            elif time.monotonic() - asked >= _ASK_S:
+            if time.monotonic() - asked >= _ASK_S:
                 asked = time.monotonic()
                 if self._sink.high_water() != self._there:
                     raise SinkUnavailable("its last record is not the one that it had confirmed")

@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 import mpqueue
+from mpqueue.cli import main
 from rig import Child, drain, load_shim, no_rig, run, small_ext4, until
 
 PUT = """
@@ -68,6 +69,21 @@ def test_one_failed_write_back_holds_for_who_comes_later(tmp_path: Path, durabil
     with mpqueue.Queue(path) as q:
         q.put(b"next")
     assert [body for body in drain(path) if body != b"unknown"] == [b"kept"] * 3 + [b"next"]
+
+
+@pytest.mark.parametrize("durability", ["group", "sync"])
+def test_a_forwarder_leaves_a_poisoned_queue(tmp_path: Path, durability: str) -> None:
+    words, environment = load_shim(tmp_path)
+    with Child(PUT, tmp_path / "spool", durability, env=environment) as child:
+        assert child.hear() == "open"
+        child.tell("kept")
+        assert child.hear() == "1"
+        with words.open("r+b") as file:
+            file.write(struct.pack("<qqqq", 0, -1, 0, errno.EIO))
+        child.tell("unknown")
+        assert child.hear() == f"FlushFailed {errno.EIO}"
+        assert main(["forward", str(tmp_path / "spool"), "exec:cat", "--once"]) == 74
+        child.kill()
 
 
 def _break(target: Path) -> None:
