@@ -252,3 +252,19 @@ def test_what_is_too_large_for_its_stream_is_a_dead_letter(
         assert "max_msg_size" in once(server.url, "--patience", "0s")
         assert [record.body for record in server.stored(q.uuid)] == [b"1", b"2"]
     assert len(q.dead) == 1
+
+
+def test_readers_of_postgres_take_turns_as_the_page_says(
+    postgres: Postgres, open_queue: OpenQueue, once: Once
+) -> None:
+    page = (Path(__file__).resolve().parents[2] / "docs/forward.md").read_text()
+    query = page.partition("BEGIN;")[2].partition(";")[0]
+    open_queue().put_many([b"%d" % number for number in range(20)])
+    with postgres.client() as first, postgres.client() as second:
+        first.execute("DELETE FROM mpq_message")
+        once(postgres.url, "--create")
+        with first.transaction(), second.transaction():
+            rows = [*first.execute(query), *second.execute(query)]
+        assert [int(row[-1]) for row in rows] == list(range(20))
+        first.execute("DELETE FROM mpq_message")
+    assert "0 sent again, 0 lost" in once(postgres.url)
