@@ -1,0 +1,28 @@
+"""Goal: every version opens what a StoreQueue of each released format left in its store.
+
+Method: stores/vN.json has all pairs of such a store, in hexadecimal, and is never written again.
+"""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from mpqueue.stores import MemoryStore, StoreQueue
+from mpqueue.stores.queue import FORMAT
+
+
+@pytest.mark.parametrize("version", range(1, FORMAT + 1))
+def test_items_attempts_keys_letters_and_seal_are_there(version: int) -> None:
+    pairs = json.loads((Path(__file__).parent / f"stores/v{version}.json").read_text())
+    store = MemoryStore()
+    store.commit([(bytes.fromhex(key), bytes.fromhex("".join(pairs[key]))) for key in pairs], True)
+    with StoreQueue(store, max_attempts=5, key_window=8) as queue, queue.consumer() as consumer:
+        assert [(letter.body, letter.reason) for letter in queue.dead] == [(b"dead", "broken")]
+        found = [(item.body, item.attempts, item.headers) for item in consumer.drain()]
+        assert found == [(b"tried", 2, {}), (b"new", 1, {"a": "b"})]
+        assert queue.stats().sealed
+        queue.seal(undo=True)
+        assert queue.put(b"again", key="k") == 1
