@@ -15,6 +15,7 @@
 #include "aside.h"
 
 #define PATIENCE_NS (500 * MPQ_MS)
+#define BACKLOG_SEGMENTS 16u
 
 void mpq_segment_name(uint64_t generation, char name[MPQ_NAME_MAX])
 {
@@ -227,6 +228,12 @@ static mpq_status map_file(struct mpq_queue *queue, uint64_t generation, int fd,
         if (status != MPQ_OK)
             return status;
     }
+    /* Pages that went to the disk since they were made ready fault at the next store again: by a
+     * flush, or by the system while they lay in a backlog. */
+    if (again &&
+        (MPQ_POSITION_GEN(mpq_load(queue->control->durable_position)) >= segment->generation ||
+         generation - segment->generation > BACKLOG_SEGMENTS))
+        memset(segment->touched, 0, sizeof segment->touched);
     segment->generation = generation;
     segment->flushed_before = false;
     segment->read_ahead = again ? segment->bytes : 0;
