@@ -6,6 +6,7 @@ the first, so 1 is flat.
 
 from __future__ import annotations
 
+import statistics
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
@@ -19,6 +20,7 @@ from systems import BODY, FRAME_BYTES, load
 BACKLOGS = (1_000, 100_000, 10_000_000)
 MEMBERS = (1, 16, 256)
 PRODUCERS = (1, 8, 64)
+TURN_S = 0.05  # short, so that a slow moment of the machine meets every case
 CHUNK = 4_000
 SEGMENT = 16 << 20  # the default
 
@@ -53,8 +55,12 @@ def _in_turn(options: harness.Options, queues: dict[str, Any]) -> list[harness.R
         for name, q in queues.items():
             _cycles(q, consumers[name], options.seconds / 4)
         for _ in range(options.rounds):
-            for name, q in queues.items():
-                rows[name].rates.append(_cycles(q, consumers[name], options.seconds / 2))
+            turns = [
+                [_cycles(q, consumers[name], TURN_S) for name, q in queues.items()]
+                for _ in range(max(1, int(options.seconds / 2 / TURN_S)))
+            ]
+            for row, rates in zip(rows.values(), zip(*turns, strict=True), strict=True):
+                row.rates.append(statistics.mean(rates))
     return [*rows.values()]
 
 
