@@ -18,6 +18,7 @@
 
 #define PATIENCE_MIN_NS (50 * MPQ_MS)
 #define CROWD_PUTS 64
+#define CROWD_THREADS 3 /* calls inside a handle: two that put, and a consumer's wait */
 #define GATHER_FROM_NS 100000u /* for a shorter flush a timer's slack, 50 us, is too much */
 #define GATHER_MAX_NS 200000u
 
@@ -385,11 +386,15 @@ static mpq_status lead_flush(struct mpq_queue *queue, uint64_t ticket, struct mp
 }
 
 /* Are more than two processes pushing? Two flush side by side faster than in turns; from three
- * on, one that flushes for all is. Racing stores only blur the estimate. */
+ * on, one that flushes for all is. Racing stores only blur the estimate. Many threads of this one
+ * are a crowd too: in line for flush_mutex, each would have to pass it to learn that it is served.
+ */
 static bool crowded(struct mpq_queue *queue)
 {
     struct mpq_control *control = queue->control;
     const uint64_t me = queue->incarnation;
+    if (mpq_load(queue->inflight) > CROWD_THREADS)
+        return true;
     if (mpq_load(control->flush_pair[0]) != me && mpq_load(control->flush_pair[1]) != me) {
         mpq_store(control->flush_pair[mpq_load(control->flush_started) & 1], me);
         mpq_store(control->flush_crowd, CROWD_PUTS);
