@@ -1,0 +1,56 @@
+"""Where a machine has promised all that the tests need, a test that is skipped has failed.
+
+MPQ_REQUIRE_RIG=1 is that promise; .ci/run makes it. EXCUSED has the reasons that hold even there.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from collections.abc import Generator
+from typing import TypeVar
+
+import pytest
+
+EXCUSED = (
+    "3.12 on",  # the newest interpreter runs these
+    "the format cannot hold it",
+    "basedpyright is not installed",  # a second opinion beside mypy's
+    # No package can bring these about, and no promise rests on them.
+    "no IPv6 here",
+    "systemd does not boot in a container here",
+    "needs the right to make networks",
+)
+Report = TypeVar("Report", pytest.TestReport, pytest.CollectReport)
+
+
+def _promised() -> bool:
+    return os.environ.get("MPQ_REQUIRE_RIG") == "1"
+
+
+def _judged(report: Report) -> Report:
+    if report.skipped and _promised():
+        reason = str(vars(report).pop("wasxfail", report.longrepr))
+        if not any(excuse in reason for excuse in EXCUSED):
+            report.outcome = "failed"
+            report.longrepr = f"MPQ_REQUIRE_RIG=1, but {reason}"
+    return report
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    return _judged((yield))
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_make_collect_report() -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
+    return _judged((yield))
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _on_a_disk(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """In memory a flush does nothing: every test of one would be skipped without a word."""
+    if _promised():
+        where = tmp_path_factory.getbasetemp()
+        kind = subprocess.check_output(["stat", "-f", "-c", "%T", where], text=True).strip()
+        assert kind not in ("tmpfs", "ramfs"), f"{where} is no disk: name one in TMPDIR"
