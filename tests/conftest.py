@@ -20,7 +20,7 @@ from mpqueue import semaphore
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
-pytest_plugins = ["databases", "skips"]
+pytest_plugins = ["databases", "instruments", "skips"]
 
 OpenQueue = Callable[..., mpqueue.Queue]
 RunPython = Callable[..., str]

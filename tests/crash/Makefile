@@ -2,34 +2,20 @@
 #
 #   make            all of them, optimised, and under the address sanitizer those that can be
 #   make check      runs each for a few seconds; tests/crash/test_instruments.py has the full counts
-#
-# NATIVE names the core's sources (another tree: tests/crash/seeded.py), BUILD what is built.
-NATIVE := ../../mpqueue/native
 BUILD ?= ../../build/crash
-CC ?= cc
-WERROR ?= -Werror
-CORE := $(filter-out $(wildcard $(NATIVE)/module*.c),$(wildcard $(NATIVE)/*.c))
+include ../core.mk
 POWER := power power_letters power_moves shadow
 ROT := rot rot_store rot_look rot_keys memory
-HEADERS := $(wildcard $(NATIVE)/*.h) $(wildcard *.h)
-FLAGS := -std=c11 -D_GNU_SOURCE -Wall -Wextra -Wconversion -Wshadow -Wstrict-prototypes \
-         -Wcast-qual -Wvla $(WERROR) -I$(NATIVE) -I. -pthread
-FAST := -O2 -g
-ASAN := -O1 -g -fno-omit-frame-pointer -fsanitize=address,undefined -fno-sanitize-recover=all
+HEADERS := $(CORE_HEADERS) $(wildcard *.h)
 
 .PHONY: all check clean
 all: $(BUILD)/power $(BUILD)/steps $(BUILD)/nth $(BUILD)/rot $(BUILD)/rot-asan
 
 define objects # name, flags
-$(BUILD)/$(1)/%.o: $(NATIVE)/%.c $(HEADERS)
-	@mkdir -p $$(@D)
-	$$(CC) $(FLAGS) $(2) -c $$< -o $$@
 $(BUILD)/$(1)/test-%.o: %.c $(HEADERS)
 	@mkdir -p $$(@D)
 	$$(CC) $(FLAGS) $(2) -c $$< -o $$@
 $(1)_workers := $(BUILD)/$(1)/test-workers.o
-$(1)_core := $(patsubst $(NATIVE)/%.c,$(BUILD)/$(1)/%.o,$(CORE))
-.SECONDARY:
 endef
 $(eval $(call objects,fast,$(FAST)))
 $(eval $(call objects,asan,$(ASAN)))

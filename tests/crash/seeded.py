@@ -397,7 +397,9 @@ class Rig:
         native, build = self.directory / "native", self.directory / "build"
         try:
             shutil.copytree(NATIVE, native)  # with its times, as make wants them
-            shutil.copytree(self.built, build)
+            kind = "asan" if bug.command[0] == "nth" else "fast"
+            others = shutil.ignore_patterns("test_*", "canary", "*.so")  # of tests/native
+            shutil.copytree(self.built / kind, build / kind, ignore=others)
             path = native / bug.file
             whole = path.read_text()
             if whole.count(bug.search) != 1:

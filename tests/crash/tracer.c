@@ -14,6 +14,8 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
+#define UNTRACEABLE 77 /* a child's exit code */
+
 __attribute__((noinline)) void tracer_perform(void (*op)(void *arg), void *arg)
 {
     op(arg);
@@ -31,11 +33,15 @@ pid_t tracer_start(void (*setup)(void *arg), void (*op)(void *arg), void *arg)
         if (setup != NULL)
             setup(arg);
         if (ptrace(PTRACE_TRACEME, 0, NULL, NULL) != 0)
-            _exit(4);
+            _exit(UNTRACEABLE);
         raise(SIGSTOP);
         tracer_perform(op, arg);
     }
-    if (waitpid(child, &status, 0) != child || !WIFSTOPPED(status))
+    if (waitpid(child, &status, 0) != child)
+        tracer_failed("a child vanished: errno", errno);
+    if (WIFEXITED(status) && WEXITSTATUS(status) == UNTRACEABLE)
+        tracer_failed("ptrace is not permitted here: wait status", status);
+    if (!WIFSTOPPED(status))
         tracer_failed("a child does not start: wait status", status);
     if (ptrace(PTRACE_SETOPTIONS, child, NULL, PTRACE_O_TRACESYSGOOD | PTRACE_O_EXITKILL) != 0)
         tracer_failed("ptrace is not permitted here: errno", errno);

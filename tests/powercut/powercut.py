@@ -65,7 +65,7 @@ def main(arguments: list[str] | None = None) -> int:
     work = Path(tempfile.mkdtemp(prefix="powercut-", dir=_memory()))
     try:
         _need(args.filesystems)
-        program = _build(work, args.native)
+        program = _build((args.build or work / "build").resolve(), args.native)
         if args.replay is not None:
             return _replay(program, work, args)
         return _run(program, work, args)
@@ -91,6 +91,7 @@ def _parse(arguments: list[str] | None) -> argparse.Namespace:
     parser.add_argument("--policies", type=lambda s: s.split(","), default=POLICIES)
     parser.add_argument("--verify-every", type=int, default=10, help="points; 0: never")
     parser.add_argument("--native", type=Path, default=NATIVE, help="the core's sources")
+    parser.add_argument("--build", type=Path, default=None, help="keeps what is built")
     parser.add_argument("--keep", type=Path, default=None, help="where a failed recording goes")
     parser.add_argument("--replay", type=Path, default=None, help="a kept recording")
     parser.add_argument("--point", type=int, default=0)
@@ -123,8 +124,7 @@ def _need(kinds: list[str]) -> None:
             raise Missing(f"there is no {tool}")
 
 
-def _build(work: Path, native: Path) -> Path:
-    build = work / "build"
+def _build(build: Path, native: Path) -> Path:
     done = subprocess.run(
         ["make", "-s", "-j2", "-C", str(HERE), f"NATIVE={native.resolve()}", f"BUILD={build}"],
         capture_output=True,

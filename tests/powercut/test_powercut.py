@@ -1,13 +1,14 @@
 """Goal: what was promised before a power cut holds after it. Method: powercut.py, a short run.
 
 MPQ_POWERCUT_POINTS sets the number of crash points. Skipped, with the reason, where the machine
-cannot cut power (no root, FUSE or loop devices); under CI=true or MPQ_REQUIRE_RIG=1 that fails.
+cannot cut power (no root, FUSE or loop devices); in CI that fails (skips.py).
 """
 
 from __future__ import annotations
 
 import os
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -20,28 +21,26 @@ IMPOSSIBLE = 3
 LOSS = re.compile(r"FAILED .*: (item \d+, seq \d+, is lost|reserve: .* lost|verify: .* lost)")
 
 
-def _powercut(*arguments: str) -> subprocess.CompletedProcess[str]:
+def _powercut(build: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        [sys.executable, "-P", str(HERE / "powercut.py"), *arguments],
+        [sys.executable, "-P", str(HERE / "powercut.py"), "--build", str(build), *arguments],
         capture_output=True,
         text=True,
     )
 
 
 def _possible(done: subprocess.CompletedProcess[str]) -> None:
-    if done.returncode != IMPOSSIBLE:
-        return
-    reason = done.stdout.strip().splitlines()[-1]
-    if os.environ.get("CI") == "true" or os.environ.get("MPQ_REQUIRE_RIG") == "1":
-        pytest.fail(reason)
-    pytest.skip(reason)
+    if done.returncode == IMPOSSIBLE:
+        pytest.skip(done.stdout.strip().splitlines()[-1])
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
-def test_promises_hold_after_power_cuts() -> None:
+def test_promises_hold_after_power_cuts(build: Path) -> None:
     every_flush = POINTS >= 1000  # else a few of each recording, so that all kinds have some
-    done = _powercut("--points", str(POINTS), "--per-recording", "0" if every_flush else "10")
+    done = _powercut(
+        build, "--points", str(POINTS), "--per-recording", "0" if every_flush else "10"
+    )
     _possible(done)
     assert done.returncode == 0, done.stdout + done.stderr
     count = re.search(r" (\d+) crash points and", done.stdout)
@@ -51,33 +50,25 @@ def test_promises_hold_after_power_cuts() -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_a_skipped_flush_is_noticed(tmp_path: Path) -> None:
+def test_a_skipped_flush_is_noticed(build: Path, tmp_path: Path) -> None:
     """The instrument bites: a core whose msync does nothing loses items, and a kept recording
     shows the loss again."""
-    native = tmp_path / "native"
-    native.mkdir()
-    for source in (HERE.parent.parent / "mpqueue" / "native").glob("*.[ch]"):
-        text = source.read_text()
-        if source.name == "io.c":
-            assert text.count("return msync(address, bytes, MS_SYNC);") == 1
-            text = text.replace("return msync(address, bytes, MS_SYNC);", "return 0;")
-            text = text.replace("sys_msync(mpq_io *io, void *address, size_t bytes)\n{", _UNUSED)
-        (native / source.name).write_text(text)
+    native, own = tmp_path / "native", tmp_path / "build"
+    shutil.copytree(HERE.parent.parent / "mpqueue" / "native", native)  # with its times, for make
+    if (build / "fast/core").exists():
+        shutil.copytree(build / "fast/core", own / "fast/core")
+    text, flush = (native / "io.c").read_text(), "return msync(address, bytes, MS_SYNC);"
+    assert text.count(flush) == 1
+    (native / "io.c").write_text(text.replace(flush, "return (void)address, (void)bytes, 0;"))
     keep = tmp_path / "kept"
     broken = ("--native", str(native), "--policies", "sync", "--filesystems", "ext4")
-    done = _powercut(*broken, "--points", "200", "--keep", str(keep))
+    done = _powercut(own, *broken, "--points", "200", "--keep", str(keep))
     _possible(done)
     assert done.returncode == 1 and LOSS.search(done.stderr), done.stdout + done.stderr
     assert "ONLY 0 of 200" in done.stdout
     point = done.stderr.rstrip().rpartition(" ")[2]
     for number in range(int(point), 200, 15):  # a cut amid recovery comes but once like that
-        again = _powercut(*broken, "--replay", str(keep), "--point", str(number))
+        again = _powercut(own, *broken, "--replay", str(keep), "--point", str(number))
         if again.returncode != 0:
             break
     assert again.returncode == 1 and LOSS.search(again.stdout), again.stdout + again.stderr
-
-
-_UNUSED = """sys_msync(mpq_io *io, void *address, size_t bytes)
-{
-    (void)address;
-    (void)bytes;"""

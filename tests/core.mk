@@ -1,0 +1,24 @@
+# The core as the C tests and the instruments link it: optimised, and under each sanitizer.
+#
+# NATIVE names its sources (another tree: a seeded bug), BUILD what is built. Makefiles that are
+# given the same BUILD share the objects.
+NATIVE := ../../mpqueue/native
+WERROR ?= -Werror
+CORE := $(filter-out $(wildcard $(NATIVE)/module*.c),$(wildcard $(NATIVE)/*.c))
+CORE_HEADERS := $(wildcard $(NATIVE)/*.h)
+FLAGS := -std=c11 -D_GNU_SOURCE -Wall -Wextra -Wconversion -Wshadow -Wstrict-prototypes \
+         -Wcast-qual -Wvla $(WERROR) -I$(NATIVE) -pthread
+FAST := -O2 -g
+ASAN := -O1 -g -fno-omit-frame-pointer -fsanitize=address,undefined -fno-sanitize-recover=all
+TSAN := -O1 -g -fsanitize=thread
+
+define core # kind, its flags
+$(BUILD)/$(1)/core/%.o: $(NATIVE)/%.c $(CORE_HEADERS)
+	@mkdir -p $$(@D)
+	$$(CC) $(FLAGS) $(2) -c $$< -o $$@
+$(1)_core := $(patsubst $(NATIVE)/%.c,$(BUILD)/$(1)/core/%.o,$(CORE))
+endef
+$(eval $(call core,fast,$(FAST)))
+$(eval $(call core,asan,$(ASAN) -fPIC))
+$(eval $(call core,tsan,$(TSAN)))
+.SECONDARY:
