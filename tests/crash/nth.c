@@ -39,14 +39,12 @@ static uint64_t violations;
 
 void failed(const char *what, const char *detail, uint64_t a, uint64_t b)
 {
-    const struct run *run = current;
-    const struct faulty *f = run->f;
-    fprintf(stderr, "FAILED at %s: %s%s%s (%llu, %llu)\nreplay: nth %u %s %d %llu %s\n", run->step,
-            what, detail[0] != '\0' ? ": " : "", detail, (unsigned long long)a,
-            (unsigned long long)b, run->policy, faulty_names[f->kind], f->error,
-            (unsigned long long)run->n, f->always ? "always" : "once");
+    fprintf(stderr, "FAILED at %s: %s%s%s (%llu, %llu)\n",
+            current != NULL ? current->step : "the end", what, detail[0] != '\0' ? ": " : "",
+            detail, (unsigned long long)a, (unsigned long long)b);
+    workers_tell();
     violations++;
-    if (survey)
+    if (survey && current != NULL)
         longjmp(next_one, 1);
     exit(1);
 }
@@ -364,6 +362,9 @@ static bool one(uint32_t policy, enum kind kind, int error, uint64_t n, bool alw
     run->policy = policy;
     run->n = n;
     current = run;
+    workers_replay("nth %u %s %d %llu %s", policy, faulty_names[kind], error, (unsigned long long)n,
+                   always ? "always" : "once");
+    alarm(120);
     if (setjmp(next_one) != 0)
         return true;
     for (size_t i = 0; i < sizeof script / sizeof *script && !run->over; i++)
@@ -373,6 +374,7 @@ static bool one(uint32_t policy, enum kind kind, int error, uint64_t n, bool alw
     memory_end(&f->world);
     free(f);
     free(run);
+    current = NULL;
     return met;
 }
 

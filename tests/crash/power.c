@@ -45,10 +45,9 @@ static struct figures counted; /* crash states, letters in them, those beside th
 
 void fail(const struct run *run, int state, const char *what, uint64_t a, uint64_t b)
 {
-    fprintf(stderr,
-            "FAILED seed %llu state %d policy %u: %s (%llu, %llu)\nreplay: power %llu 1 %d v\n",
+    fprintf(stderr, "FAILED seed %llu state %d policy %u: %s (%llu, %llu)\n",
             (unsigned long long)run->seed, state, run->durability, what, (unsigned long long)a,
-            (unsigned long long)b, (unsigned long long)run->seed, state + 1);
+            (unsigned long long)b);
     exit(1);
 }
 
@@ -575,7 +574,9 @@ static void one(uint64_t seed)
     char path[256], image[256];
     if (run == NULL || world == NULL)
         exit(2);
+    workers_replay("power %llu 1 %d v", (unsigned long long)seed, images);
     wipe("live", path);
+    alarm(120);
     shadow_start(world, path, seed);
     shadow_adopt(world);
     run->world = world;
@@ -600,6 +601,7 @@ static void one(uint64_t seed)
     for (int state = 0; state < images; state++) {
         unsigned percent = state == 0 ? 0 : percents[shadow_random(world) % 5];
         unsigned unit = shadow_random(world) % 3 == 0 ? 512 : 4096;
+        alarm(120);
         wipe("state", image);
         shadow_crash(world, image, percent, unit);
         if (verbose)

@@ -43,7 +43,6 @@
 
 uint64_t run_seed;
 struct where now;
-static char current[160];
 static bool survey; /* go on after a violation */
 static const char *part; /* flip bits of this file only, or "harm"; NULL: all */
 static uint64_t violations;
@@ -52,19 +51,17 @@ static jmp_buf next_one;
 static void describe(const struct where *where)
 {
     if (where->harm >= 0)
-        snprintf(current, sizeof current, "rot replay %llu %u harm %d",
-                 (unsigned long long)run_seed, where->how, where->harm);
+        workers_replay("rot replay %llu %u harm %d", (unsigned long long)run_seed, where->how,
+                       where->harm);
     else
-        snprintf(current, sizeof current, "rot replay %llu %u %s %llu %u",
-                 (unsigned long long)run_seed, where->how, where->file,
-                 (unsigned long long)where->offset, where->bit);
+        workers_replay("rot replay %llu %u %s %llu %u", (unsigned long long)run_seed, where->how,
+                       where->file, (unsigned long long)where->offset, where->bit);
 }
 
 void failed(const char *what, uint64_t a, uint64_t b)
 {
-    describe(&now);
-    fprintf(stderr, "FAILED %s (%llu, %llu)\nreplay: %s\n", what, (unsigned long long)a,
-            (unsigned long long)b, current);
+    fprintf(stderr, "FAILED %s (%llu, %llu)\n", what, (unsigned long long)a, (unsigned long long)b);
+    workers_tell();
     violations++;
     if (survey)
         longjmp(next_one, 1);
@@ -79,13 +76,13 @@ static void on_complaint(const char *what)
 static void on_alarm(int number)
 {
     (void)number;
-    describe(&now);
-    fprintf(stderr, "FAILED hangs\nreplay: %s\n", current);
+    fprintf(stderr, "FAILED hangs\n");
     _exit(1);
 }
 
 static void probe(struct store *store)
 {
+    describe(&now);
     if (setjmp(next_one) == 0) {
         look(store);
         return;

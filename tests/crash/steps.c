@@ -30,7 +30,7 @@
  *
  * The figures at the end show that it bites: lock takeovers, gaps, children that were killed with
  * the operation half done. Missed are instructions that no child met in some tries: not all go the
- * same way. A failure prints its scenario and point, which replay it. */
+ * same way. A failure prints its instruction, and the command that repeats its path. */
 #include <fcntl.h>
 #include <signal.h>
 #include <stdarg.h>
@@ -50,6 +50,7 @@
 static uint64_t seed_given, random_state;
 static uint64_t stride, points; /* every STRIDE-th instruction, at most so many of a path */
 static bool copying;
+static const char *points_given;
 static const char *scenario_given; /* NULL: all */
 static char **rest_given; /* what follows it */
 static struct run *current;
@@ -63,27 +64,15 @@ static uint64_t dice(void)
     return z ^ (z >> 31);
 }
 
-static void replay_line(void)
-{
-    if (copying) {
-        fprintf(stderr, "replay: steps %llu %llu copies %s %llu\n", (unsigned long long)seed_given,
-                (unsigned long long)stride, current->scenario->name,
-                (unsigned long long)current->instructions);
-        return;
-    }
-    fprintf(stderr, "replay: steps %llu 1 %llu %s %llu\n", (unsigned long long)seed_given,
-            (unsigned long long)points, current->scenario->name, (unsigned long long)current->at);
-}
-
 __attribute__((format(printf, 1, 2), noreturn)) void failed(const char *format, ...)
 {
     va_list arguments;
     va_start(arguments, format);
-    fprintf(stderr, "FAILED ");
+    fprintf(stderr, "FAILED at instruction %llu: ",
+            (unsigned long long)(copying ? current->instructions : current->at));
     vfprintf(stderr, format, arguments);
     fprintf(stderr, "\n");
     va_end(arguments);
-    replay_line();
     exit(1);
 }
 
@@ -96,7 +85,6 @@ static void on_alarm(int number)
 {
     (void)number;
     fprintf(stderr, "FAILED the survivor hangs\n");
-    replay_line();
     _exit(1);
 }
 
@@ -484,6 +472,9 @@ static void begin(struct run *run, const struct scenario *scenario, const char *
     run->instructions = 0;
     random_state = seed_given * 1000003 + (uint64_t)(scenario - scenarios);
     current = run;
+    /* The whole path: the dice and the queue at an instruction depend on those before it. */
+    workers_replay("steps %llu %llu %s %s", (unsigned long long)seed_given,
+                   (unsigned long long)stride, points_given, scenario->name);
     setenv("MPQ_BOOT_ID", "boot-0", 1);
     snprintf(run->path, sizeof run->path, "%s/queue", base);
 }
@@ -669,6 +660,7 @@ int main(int argc, char **argv)
     stride = strtoull(argv[2], NULL, 10);
     copying = strcmp(argv[3], "copies") == 0;
     points = strtoull(argv[3], NULL, 10);
+    points_given = argv[3];
     scenario_given = argv[4];
     rest_given = argc > 4 ? argv + 5 : argv + argc;
     steps_begin();

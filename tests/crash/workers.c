@@ -2,11 +2,33 @@
 #include "workers.h"
 
 #include <signal.h>
+#include <stdarg.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <sys/mman.h>
 #include <sys/prctl.h>
 #include <sys/wait.h>
 #include <unistd.h>
+
+#define LINE 256
+
+static char alone[LINE];
+static char *replay = alone; /* a worker's is shared with its parent */
+
+void workers_replay(const char *format, ...)
+{
+    va_list arguments;
+    va_start(arguments, format);
+    vsnprintf(replay, LINE, format, arguments);
+    va_end(arguments);
+}
+
+void workers_tell(void)
+{
+    if (replay[0] != '\0')
+        fprintf(stderr, "replay: %s\n", replay);
+    replay[0] = '\0';
+}
 
 static void child(int (*work)(unsigned, struct figures *), unsigned worker, int out)
 {
@@ -21,9 +43,12 @@ int workers_run(int (*work)(unsigned worker, struct figures *figures), struct fi
     pid_t pids[WORKERS];
     int pipes[2], rc = 0;
     *total = (struct figures){{0}, 0};
-    if (pipe(pipes) != 0)
+    char *lines =
+        mmap(NULL, WORKERS * LINE, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
+    if (lines == MAP_FAILED || pipe(pipes) != 0)
         return 2;
     for (unsigned worker = 0; worker < WORKERS; worker++) {
+        replay = lines + worker * LINE;
         pids[worker] = fork();
         if (pids[worker] < 0)
             return 2;
@@ -34,12 +59,15 @@ int workers_run(int (*work)(unsigned worker, struct figures *figures), struct fi
         int status = 0;
         const pid_t pid = wait(&status);
         for (unsigned worker = 0; worker < WORKERS; worker++)
-            if (pids[worker] == pid)
+            if (pids[worker] == pid) {
                 pids[worker] = 0;
+                replay = lines + worker * LINE;
+            }
         if (WIFEXITED(status) && WEXITSTATUS(status) == 0)
             continue;
         if (rc == 0) {
             fprintf(stderr, "a worker ended with wait status %x\n", (unsigned)status);
+            workers_tell();
             for (unsigned worker = 0; worker < WORKERS; worker++)
                 if (pids[worker] > 0)
                     kill(pids[worker], SIGKILL);

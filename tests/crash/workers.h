@@ -5,7 +5,7 @@
 #include <stdint.h>
 
 #define WORKERS 2
-#define FIGURES 6
+#define FIGURES 8
 
 /* What a worker counted; `most` is a maximum over them, the others are sums. */
 struct figures {
@@ -16,5 +16,11 @@ struct figures {
 /* Forks WORKERS processes that run `work` (0 = no violation) and adds up what they counted; the
  * first that ends otherwise ends the others. 0 when all found nothing. */
 int workers_run(int (*work)(unsigned worker, struct figures *figures), struct figures *total);
+
+/* The command that repeats what this process does from now on. It is printed when a worker fails,
+ * however that ends: by a signal or a sanitizer too. */
+__attribute__((format(printf, 1, 2))) void workers_replay(const char *format, ...);
+/* Prints it now, and no more. */
+void workers_tell(void);
 
 #endif

@@ -6,7 +6,7 @@ BUILD ?= ../../build/interleave
 include ../core.mk
 CRASH := ../crash
 SEED ?= 1
-SOURCES := $(wildcard *.c) $(CRASH)/tracer.c
+SOURCES := $(wildcard *.c) $(CRASH)/tracer.c $(CRASH)/workers.c
 HEADERS := $(CORE_HEADERS) $(wildcard $(CRASH)/*.h) $(wildcard *.h)
 
 .PHONY: all check every clean

@@ -20,20 +20,20 @@
 #include <stdlib.h>
 #include <sys/mman.h>
 #include <sys/stat.h>
-#include <sys/wait.h>
 #include <unistd.h>
 
 #include "referee.h"
 #include "tracer.h"
+#include "workers.h"
 
-#define WORKERS 2
 #define PATIENCE 12 /* sleeps of B beside an A that stands still ... */
 #define LONG_PATIENCE 400 /* ... where B loses patience with A before it is through */
 #define SPANS 256
 
 static uint64_t seed_given, random_state;
 static struct referee referee;
-static char replay[120];
+static int word_count;
+static char **words; /* of the command line */
 
 static uint64_t dice(void)
 {
@@ -55,7 +55,7 @@ void failed(const char *format, ...)
         if (referee.shared->actor[i].failure[0] != '\0')
             fprintf(stderr, "\n  %s says %s", referee.led[i].actor.program,
                     referee.shared->actor[i].failure);
-    fprintf(stderr, "\nreplay: interleave %llu 1 1 %s\n", (unsigned long long)seed_given, replay);
+    fprintf(stderr, "\n");
     exit(1);
 }
 
@@ -185,7 +185,8 @@ static void lead_to(unsigned index, uint32_t calls, uint32_t steps)
 
 static void pair_at(const struct pair *pair, uint32_t calls, uint32_t steps)
 {
-    snprintf(replay, sizeof replay, "%s %u %u", pair->name, calls, steps);
+    workers_replay("interleave %llu 1 1 %s %u %u", (unsigned long long)seed_given, pair->name,
+                   calls, steps);
     random_state = seed_given + calls * 7919 + steps;
     start_pair(pair);
     lead_to(0, calls, steps);
@@ -205,7 +206,7 @@ static uint32_t measure(const struct pair *pair, uint32_t spans[SPANS], uint32_t
 {
     uint32_t count = 0;
     bool going = true;
-    snprintf(replay, sizeof replay, "%s 0 0", pair->name);
+    workers_replay("interleave %llu 1 1 %s 0 0", (unsigned long long)seed_given, pair->name);
     start_pair(pair);
     while (going && count < SPANS) {
         uint32_t *span = &spans[count++];
@@ -225,7 +226,7 @@ static uint32_t measure(const struct pair *pair, uint32_t spans[SPANS], uint32_t
 static void whole_pair(const struct pair *pair, uint64_t stride, uint64_t points)
 {
     static uint32_t spans[SPANS];
-    const struct figures was = referee.figures;
+    const struct tally was = referee.figures;
     const uint32_t count = measure(pair, spans, 3000);
     uint64_t total = 0, done = 0;
     for (uint32_t i = 0; i < count; i++)
@@ -285,7 +286,8 @@ static bool one_turn(unsigned index)
 
 static void round_of(uint64_t round)
 {
-    snprintf(replay, sizeof replay, "random %llu", (unsigned long long)round);
+    workers_replay("interleave %llu 1 1 random %llu", (unsigned long long)seed_given,
+                   (unsigned long long)round);
     random_state = seed_given * 0x9E3779B1ULL + round * 0xC2B2AE3DULL;
     const struct cast *cast = &casts[dice() % CASTS];
     const unsigned count = 2 + (unsigned)(dice() % 2);
@@ -315,7 +317,7 @@ static void round_of(uint64_t round)
 
 /* ---- the runs */
 
-static int worker_main(unsigned worker, int argc, char **argv, int out)
+static int work(unsigned worker, struct figures *figures)
 {
     const char *root = getenv("MPQ_CRASH_DIR");
     snprintf(referee.base, sizeof referee.base, "%s/mpq-interleave-%d",
@@ -325,14 +327,14 @@ static int worker_main(unsigned worker, int argc, char **argv, int out)
     if (mkdir(referee.base, 0700) != 0 || referee.shared == MAP_FAILED)
         return 2;
     tracer_pin(worker);
-    const uint64_t rounds = strtoull(argv[2], NULL, 10), stride = strtoull(argv[3], NULL, 10);
-    const bool named = argc > 5;
-    if (named && worker == 0 && strcmp(argv[4], "random") == 0)
-        round_of(strtoull(argv[5], NULL, 10));
+    const uint64_t rounds = strtoull(words[2], NULL, 10), stride = strtoull(words[3], NULL, 10);
+    const bool named = word_count > 5;
+    if (named && worker == 0 && strcmp(words[4], "random") == 0)
+        round_of(strtoull(words[5], NULL, 10));
     for (size_t i = 0; i < PAIRS; i++) {
-        if (named && argc > 6 && worker == 0 && strcmp(argv[4], pairs[i].name) == 0)
-            pair_at(&pairs[i], (uint32_t)strtoul(argv[5], NULL, 10),
-                    (uint32_t)strtoul(argv[6], NULL, 10));
+        if (named && word_count > 6 && worker == 0 && strcmp(words[4], pairs[i].name) == 0)
+            pair_at(&pairs[i], (uint32_t)strtoul(words[5], NULL, 10),
+                    (uint32_t)strtoul(words[6], NULL, 10));
         else if (!named && i % WORKERS == worker)
             whole_pair(&pairs[i], stride, 60);
         fflush(stdout);
@@ -340,7 +342,9 @@ static int worker_main(unsigned worker, int argc, char **argv, int out)
     for (uint64_t round = worker; !named && round < rounds; round += WORKERS)
         round_of(round);
     (void)rmdir(referee.base);
-    return write(out, &referee.figures, sizeof referee.figures) == sizeof referee.figures ? 0 : 2;
+    _Static_assert(sizeof referee.figures == sizeof figures->sum, "a sum for each");
+    memcpy(figures->sum, &referee.figures, sizeof referee.figures);
+    return 0;
 }
 
 int main(int argc, char **argv)
@@ -350,25 +354,12 @@ int main(int argc, char **argv)
         return 2;
     }
     seed_given = strtoull(argv[1], NULL, 10);
-    int pipes[2], rc = 0;
-    if (pipe(pipes) != 0)
-        return 2;
-    for (unsigned worker = 0; worker < WORKERS; worker++)
-        if (fork() == 0)
-            exit(worker_main(worker, argc, argv, pipes[1]));
-    for (unsigned worker = 0; worker < WORKERS; worker++) {
-        int status = 0;
-        if (wait(&status) < 0 || !WIFEXITED(status) || WEXITSTATUS(status) != 0)
-            rc = 1;
-    }
-    close(pipes[1]);
-    struct figures sum = {0};
-    for (struct figures one; read(pipes[0], &one, sizeof one) == sizeof one;) {
-        const uint64_t *from = (const void *)&one;
-        uint64_t *to = (void *)&sum;
-        for (size_t i = 0; i < sizeof sum / sizeof *to; i++)
-            to[i] += from[i];
-    }
+    word_count = argc;
+    words = argv;
+    struct figures total;
+    struct tally sum;
+    const int rc = workers_run(work, &total);
+    memcpy(&sum, total.sum, sizeof sum);
     printf("interleave: seed %llu, %llu runs, %llu turns, %llu steps, %llu kills, %llu takeovers, "
            "%llu gaps, %llu write-backs, %llu puts unfinished, %s\n",
            (unsigned long long)seed_given, (unsigned long long)sum.runs,

@@ -12,7 +12,7 @@ struct led {
     uint64_t copied; /* ... and when it was made, in order */
 };
 
-struct figures {
+struct tally {
     uint64_t runs, turns, steps, kills, takeovers, gaps, flushes, unfinished;
 };
 
@@ -24,7 +24,7 @@ struct referee {
     uint32_t durability;
     uint32_t checked; /* ids below it were there before */
     uint64_t serial;
-    struct figures figures;
+    struct tally figures;
 };
 
 /* The user's: prints how to replay, ends the program. */

@@ -149,6 +149,8 @@ def main(arguments: list[str]) -> int:
                 f"{states} states, {verdict}",
                 flush=True,
             )
+            if unexpected:
+                print(f"replay: python {__file__} {'--full ' if full else ''}{model}")
     print(f"spin: {runs} runs, {total} states, {bad} not as they must be")
     return 1 if bad else 0
 

@@ -121,6 +121,7 @@ def drain(path: Path) -> tuple[list[tuple[int, bytes]], int]:
 
 @settings(
     max_examples=100,
+    print_blob=True,
     deadline=None,
     phases=(Phase.explicit, Phase.reuse, Phase.generate, Phase.shrink),
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],

@@ -185,6 +185,7 @@ def check(
 
 @settings(
     max_examples=100,
+    print_blob=True,
     deadline=None,
     phases=(Phase.explicit, Phase.reuse, Phase.generate, Phase.shrink),
     suppress_health_check=[HealthCheck.too_slow],
