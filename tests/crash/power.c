@@ -41,7 +41,8 @@ static const struct mpq_call hasty = {0, NULL, NULL};
 static char base[200];
 static int verbose, images; /* a seed */
 static uint64_t first_seed, seeds;
-static struct figures counted; /* crash states, letters in them, those beside their items */
+enum { STATES, LETTERS, BESIDE, RECUTS, UNDECIDED };
+static struct figures counted;
 
 void fail(const struct run *run, int state, const char *what, uint64_t a, uint64_t b)
 {
@@ -494,8 +495,8 @@ static void drain(const struct run *run, struct shadow *after, int state)
     }
     letters_drain(run, after, state, queue, consumer, letters);
     for (uint32_t id = 0; id < oracle->items; id++) {
-        counted.sum[1] += letters[id];
-        counted.sum[2] += letters[id] != 0 && seen[id];
+        counted.sum[LETTERS] += letters[id];
+        counted.sum[BESIDE] += letters[id] != 0 && seen[id];
         if (oracle->put[id] == DURABLE && oracle->ack[id] == NOTHING && !oracle->dropped[id] &&
             !seen[id] && letters[id] == 0)
             fail(run, state, "lost", id, oracle->seq[id]);
@@ -545,7 +546,7 @@ static void verify(const struct run *run, int state, char path[256])
         if (after == NULL)
             exit(2);
         shadow_start(after, path, run->seed * 7919 + (uint64_t)state * 31 + (uint64_t)depth);
-        counted.sum[0]++;
+        counted.sum[STATES]++;
         if (depth < 3 && shadow_random(after) % 3 == 0)
             after->crash_at = 1 + shadow_random(after) % 40;
         shadow_adopt(after);
@@ -556,6 +557,7 @@ static void verify(const struct run *run, int state, char path[256])
             return;
         }
         mpq_guard_top = NULL;
+        counted.sum[RECUTS]++;
         char name[32], next[256];
         snprintf(name, sizeof name, "again%d", depth);
         wipe(name, next);
@@ -610,6 +612,7 @@ static void one(uint64_t seed)
                     run->oracle.items, (unsigned long long)world->calls);
         verify(run, state, image);
     }
+    counted.sum[UNDECIDED] += world->undecided;
     shadow_end(world);
     free(world);
     free(run);
@@ -631,7 +634,7 @@ static int some(uint64_t from, uint64_t to, struct figures *figures)
     close(counts[1]);
     struct figures theirs;
     if (read(counts[0], &theirs, sizeof theirs) == sizeof theirs)
-        for (int i = 0; i < 3; i++)
+        for (int i = 0; i < FIGURES; i++)
             figures->sum[i] += theirs.sum[i];
     close(counts[0]);
     if (waitpid(child, &status, 0) == child && WIFEXITED(status) && WEXITSTATUS(status) == 0)
@@ -674,9 +677,10 @@ int main(int argc, char **argv)
     struct figures total;
     const int rc = workers_run(work, &total);
     printf("power: seeds %llu..%llu, %llu crash states, %llu dead letters, %llu of them beside "
-           "their items, %s\n",
+           "their items, %llu cuts inside recovery, %llu pieces old or new, %s\n",
            (unsigned long long)first_seed, (unsigned long long)(first_seed + seeds - 1),
-           (unsigned long long)total.sum[0], (unsigned long long)total.sum[1],
-           (unsigned long long)total.sum[2], rc == 0 ? "0 violations" : "FAILED");
+           (unsigned long long)total.sum[STATES], (unsigned long long)total.sum[LETTERS],
+           (unsigned long long)total.sum[BESIDE], (unsigned long long)total.sum[RECUTS],
+           (unsigned long long)total.sum[UNDECIDED], rc == 0 ? "0 violations" : "FAILED");
     return rc;
 }

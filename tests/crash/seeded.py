@@ -18,6 +18,7 @@ from __future__ import annotations
 import argparse
 import multiprocessing
 import os
+import shlex
 import shutil
 import subprocess
 import sys
@@ -448,15 +449,18 @@ def _catches(bug: Bug) -> bool:
     began = time.monotonic()
     try:
         done = _rig.with_bug(bug)
-        seen = done.returncode != 0
-        what = _reason(done) if seen else "NOT CAUGHT"
+        # An instrument that cannot even start has caught nothing.
+        seen = "replay: " in done.stderr and "is not permitted here" not in done.stderr
+        what = _reason(done) if seen else f"NOT CAUGHT, {_reason(done)}"
     except subprocess.TimeoutExpired:
-        seen, what = True, f"hangs for {TIMEOUT_S} s"
+        seen, what = False, f"the instrument hangs for {TIMEOUT_S} s"
     print(
         f"{'caught' if seen else 'MISSED'} by {bug.command[0]:5} in "
         f"{time.monotonic() - began:5.1f} s  {bug.name}: {what}",
         flush=True,
     )
+    if not seen:
+        print(f"replay: python {__file__} --only {shlex.quote(bug.name)}", flush=True)
     return seen
 
 
@@ -487,6 +491,8 @@ def main() -> int:
     parser.add_argument("--trust", action="store_true", help="no runs without a bug")
     options = parser.parse_args()
     bugs = [b for b in BUGS if not options.only or any(part in b.name for part in options.only)]
+    if not bugs:
+        parser.error("no bug has such a name")
     bugs.sort(key=lambda bug: bug.file not in EVERYWHERE)  # the longest builds first
     with tempfile.TemporaryDirectory(prefix="mpq-seeded-") as directory:
         caught = run(bugs, Path(directory), options.built, trust=options.trust)

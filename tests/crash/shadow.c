@@ -537,7 +537,9 @@ static void write_file(struct shadow *s, const char *root, const char *name, uin
         const uint8_t *old = at + span <= file->durable_bytes ? file->durable + at : zeros;
         const uint8_t *now = at + span <= file->live_bytes ? file->live + at : zeros;
         const uint8_t *pick = old;
-        if (memcmp(old, now, span) != 0 && from_live(s, percent))
+        const bool differs = memcmp(old, now, span) != 0;
+        s->undecided += differs;
+        if (differs && from_live(s, percent))
             pick = now;
         if (memcmp(pick, zeros, span) != 0) {
             memcpy(image + at, pick, span);

@@ -54,6 +54,7 @@ struct shadow {
     struct mpq_io io; /* first: the table is the shadow */
     uint64_t random;
     uint64_t calls; /* made so far */
+    uint64_t undecided; /* pages and sectors of its crash states that could be old or new */
     uint64_t crash_at; /* 0 = never: then nobody notes what is durable */
     jmp_buf crash;
     char boot_id[40];

@@ -51,6 +51,8 @@ def _count(pattern: str, text: str) -> int:
 def test_power_cuts_take_nothing_that_was_promised(built: Path) -> None:
     out = run(built / "power", 1, POWER_SEEDS, 20)
     assert _count(r"(\d+) crash states", out) >= POWER_STATES
+    assert _count(r"(\d+) cuts inside recovery", out) >= POWER_STATES // 25
+    assert _count(r"(\d+) pieces old or new", out) > 0
     assert _count(r"(\d+) dead letters", out) > 0
     assert _count(r"(\d+) of them beside their items", out) > 0
 

@@ -14,7 +14,8 @@ struct figures {
 };
 
 /* Forks WORKERS processes that run `work` (0 = no violation) and adds up what they counted; the
- * first that ends otherwise ends the others. 0 when all found nothing. */
+ * first that ends otherwise ends the others. 0 when all found nothing, and the first sum, which
+ * counts what was tried, is not 0. */
 int workers_run(int (*work)(unsigned worker, struct figures *figures), struct figures *total);
 
 /* The command that repeats what this process does from now on. It is printed when a worker fails,

@@ -37,16 +37,22 @@ $(BUILD)/%.o: $(NATIVE)/%.c $(HEADERS)
 	$(CC) $(FLAGS) -c $< -o $@
 $(BUILD)/fuzz: fuzz.c ../crash/memory.c $(patsubst $(NATIVE)/%.c,$(BUILD)/%.o,$(CORE))
 	$(CC) $(FLAGS) $^ $(LINK) -o $@
-$(BUILD)/images:
+$(BUILD)/images: images.py $(wildcard ../format/v1/*.tar.xz)
+	rm -rf $@
 	$(PYTHON) images.py $(BUILD)
 
 check: all
-	@cd $(BUILD) && rm -f failed-* && for seed in $(SEED) $$(($(SEED) + 1)); do \
+	@cd $(BUILD) && rm -f failed-* log-* && for seed in $(SEED) $$(($(SEED) + 1)); do \
 		{ $(COMMAND) >log-$$seed 2>&1 || touch failed-$$seed; } & done; wait; \
 	for seed in $(SEED) $$(($(SEED) + 1)); do \
 		if [ -e failed-$$seed ]; then cat log-$$seed; \
-			echo "FAILED; replay: make -C tests/fuzz replay INPUT=FILE"; exit 1; fi; done
-	@echo "fuzz: seeds $(SEED)..$$(($(SEED) + 1)), $$((2 * $(RUNS))) inputs, 0 violations"
+			input=$$(ls -t | grep -m1 -E '^(crash|timeout|oom|leak)-'); \
+			echo "replay: make -C tests/fuzz replay INPUT=$$PWD/$$input"; \
+			echo "fuzz: seed $$seed, 0 inputs, FAILED"; exit 1; fi; done
+	@awk '/^tried / {all += $$2; some += $$4} END {bites = some * 10 > all; \
+		printf "fuzz: seeds %d..%d, %d inputs, %d edited ones gave items, %s\n", $(SEED), \
+			$(SEED) + 1, all, some, bites ? "0 violations" : "FAILED: too few"; \
+		exit !bites}' $(BUILD)/log-*
 
 replay: all
 	cd $(BUILD) && ./fuzz $(abspath $(INPUT))

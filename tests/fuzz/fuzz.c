@@ -38,6 +38,7 @@ struct image {
 };
 static struct image images[16];
 static int image_count;
+static unsigned long long inputs, fruitful, items; /* fruitful: edited, and items came out */
 
 int LLVMFuzzerInitialize(int *argc, char ***argv);
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
@@ -305,6 +306,7 @@ static void drain(struct mpq_consumer *consumer)
             if (sum > item.length * 255 || item.seq <= last)
                 broken("out of order", item.seq);
             last = item.seq;
+            items++;
             mpq_segment_release(item.segment);
             expect(mpq_ack(consumer, item.seq, item.token, &error), "ack", &error);
         } else if (status == MPQ_EMPTY || status == MPQ_AGAIN) {
@@ -355,12 +357,18 @@ static void use(void)
     mpq_free(queue);
 }
 
+static void tell(void)
+{
+    printf("tried %llu inputs, %llu edited ones gave items\n", inputs, fruitful);
+}
+
 int LLVMFuzzerInitialize(int *argc, char ***argv)
 {
     (void)argc;
     (void)argv;
     const char *root = getenv("MPQ_FUZZ_IMAGES");
     memory_complaint = on_complaint;
+    atexit(tell);
     load(root != NULL ? root : IMAGES);
     return 0;
 }
@@ -393,8 +401,11 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
         expect(mpq_repair_queue(MEMORY_ROOT, &world->io, false, &call, &report, &error), "repair",
                &error);
     }
+    const unsigned long long before = items;
     use();
     use();
+    inputs++;
+    fruitful += size > EDIT && items != before;
     if (memory_leaks(world) != 0)
         broken("something stays open", memory_leaks(world));
     memory_end(world);

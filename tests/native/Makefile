@@ -15,24 +15,35 @@ check: check-asan check-tsan
 define rules # sanitizer, its flags
 $(BUILD)/$(1)/test_%: test_%.c $(HEADERS) $($(1)_core)
 	$$(CC) $(FLAGS) $(2) $$< $($(1)_core) -o $$@
+$(BUILD)/$(1)/canary: canary.c
+	@mkdir -p $$(@D)
+	$$(CC) $(FLAGS) $(2) $$< -o $$@
 endef
 $(eval $(call rules,asan,$(ASAN)))
 $(eval $(call rules,tsan,$(TSAN)))
 $(eval $(call rules,fast,$(FAST)))
 
-check-asan: $(TESTS:%=$(BUILD)/asan/test_%)
+# command, words: it has to fail with them
+reports = ! said=$$($(1) 2>&1) && echo "$$said" | grep -q '$(2)'
+VALGRIND := valgrind -q --error-exitcode=9 --leak-check=full --track-origins=yes
+
+check-asan: $(TESTS:%=$(BUILD)/asan/test_%) | $(BUILD)/asan/canary
+	$(call reports,$| stray,heap-buffer-overflow)
+	$(call reports,$| overflow,signed integer overflow)
 	@set -e; for test in $^; do echo "== $$test"; $$test; done
 
-check-tsan: $(BUILD)/tsan/test_threads $(BUILD)/tsan/test_bell
+check-tsan: $(BUILD)/tsan/test_threads $(BUILD)/tsan/test_bell | $(BUILD)/tsan/canary
+	$(call reports,$| race,data race)
 	TSAN_OPTIONS="halt_on_error=1 suppressions=$(CURDIR)/fresh.supp" $< fresh
 	TSAN_OPTIONS="halt_on_error=1 suppressions=$(CURDIR)/reused.supp" $< reused
 	TSAN_OPTIONS="halt_on_error=1 suppressions=$(CURDIR)/fresh.supp" $(BUILD)/tsan/test_bell
 
 # valgrind takes too long for threads, and does not go on exactly where a load had faulted (once)
-check-memcheck: $(TESTS:%=$(BUILD)/fast/test_%)
+check-memcheck: $(TESTS:%=$(BUILD)/fast/test_%) | $(BUILD)/fast/canary
+	$(call reports,$(VALGRIND) $| stray,Invalid read)
 	@set -e; for test in $(filter-out %/test_threads %/test_bell %/test_once,$^); do \
 		echo "== $$test"; \
-		valgrind -q --error-exitcode=9 --leak-check=full --track-origins=yes $$test; done
+		$(VALGRIND) $$test; done
 
 objects:
 	@mkdir -p $(BUILD)/objects

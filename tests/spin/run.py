@@ -117,14 +117,16 @@ def search(model: str, definitions: str, how: str) -> tuple[int, str]:
         call("spin", "-a", *flags, str(HERE / f"{model}.pml"))
         call(*CC, *how.split(), "-o", "pan", "pan.c")
         output = call("./pan", "-n", "-m400000", "-w22")
-    states = re.search(r"(\d+) states, stored", output)
+    states = re.search(r"([\d.e+]+) states, stored", output)
     errors = re.search(r"errors: (\d+)", output)
     if states is None or errors is None or "max search depth too small" in output:
         raise SystemExit(f"{model} {definitions}: the search is not complete\n{output}")
+    if errors[1] == "0" and "Search not completed" in output:  # out of memory
+        raise SystemExit(f"{model} {definitions}: the search was given up\n{output}")
     wrong = re.search(r"pan:1: (.*?) \(at depth", output)
     if errors[1] != "0" and wrong is None:
         raise SystemExit(f"{model} {definitions}: not understood\n{output}")
-    return int(states[1]), wrong[1] if wrong else ""
+    return int(float(states[1])), wrong[1] if wrong else ""
 
 
 def main(arguments: list[str]) -> int:

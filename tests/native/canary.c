@@ -1,0 +1,40 @@
+/* canary.c - faults that a sanitizer has to report: one that misses them proves nothing.
+ *
+ * usage: canary stray | overflow | race */
+#include <limits.h>
+#include <pthread.h>
+#include <sched.h>
+#include <stdatomic.h>
+#include <stdlib.h>
+#include <string.h>
+
+static volatile _Alignas(64) int plain;
+static _Alignas(64) atomic_int written;
+
+static void *write_it(void *unused)
+{
+    plain = 1;
+    atomic_store_explicit(&written, 1, memory_order_relaxed); /* orders nothing */
+    return unused;
+}
+
+int main(int argc, char **argv)
+{
+    pthread_t thread;
+    if (argc != 2)
+        return 2;
+    if (strcmp(argv[1], "stray") == 0) {
+        char *volatile block = calloc(1, 8);
+        plain = block[8];
+        free(block);
+    } else if (strcmp(argv[1], "overflow") == 0) {
+        plain = INT_MAX;
+        plain = plain + 1;
+    } else if (pthread_create(&thread, NULL, write_it, NULL) == 0) {
+        while (atomic_load_explicit(&written, memory_order_relaxed) == 0)
+            sched_yield();
+        plain = 2;
+        pthread_join(thread, NULL);
+    }
+    return 0;
+}
