@@ -1,8 +1,9 @@
 /* rot.c - damage: one flipped bit anywhere, and coarser harm, in a small closed queue and in its
  * dead letters.
  *
- * usage: rot SEED STRIDE [all | PART]     every bit of what is used, every STRIDE-th of the rest;
+ * usage: rot SEED STRIDE [all | PART]     every bit of what is used; STRIDE thins the rest;
  *                                         all: goes on after a violation; PART: a file or "harm"
+ *        rot SEED every [all | PART]      as 1, and all padding and room of the first store
  *        rot replay SEED HOW FILE OFFSET BIT   HOW: the sum of 1 under another boot id, 2 repaired
  *                                              first, 4 what was handed out twice moves to dead/,
  *                                              8 the store that has keys
@@ -43,6 +44,7 @@
 
 uint64_t run_seed;
 struct where now;
+static bool every;
 static bool survey; /* go on after a violation */
 static const char *part; /* flip bits of this file only, or "harm"; NULL: all */
 static uint64_t violations;
@@ -225,6 +227,17 @@ static uint32_t key_regions(struct store *store, struct region *regions, unsigne
     return add(regions, n, "control", slots, used, dense);
 }
 
+static uint32_t whole_files(struct store *store, struct region *regions)
+{
+    uint32_t n = 0;
+    for (int i = 0; i < MEMORY_FILES; i++) {
+        const struct memory_file *file = &store->world.files[i];
+        if (file->base != NULL)
+            n = add(regions, n, file->base_name, 0, file->base_bytes, 1);
+    }
+    return n;
+}
+
 static void flip(struct store *store, const char *file, uint64_t offset, unsigned bit, unsigned how)
 {
     memory_restore(&store->world);
@@ -245,7 +258,9 @@ static uint64_t flips(struct store *store, unsigned stride, unsigned worker)
     static struct region regions[128];
     const unsigned how = store->keyed ? KEYED : 0;
     uint32_t count;
-    if (store->keyed) {
+    if (every && !store->keyed) {
+        count = whole_files(store, regions);
+    } else if (store->keyed) {
         count = key_regions(store, regions, stride);
     } else {
         count = side_regions(store, QUEUE, regions, 0, stride);
@@ -462,7 +477,7 @@ static int work(unsigned worker, struct figures *figures)
 int main(int argc, char **argv)
 {
     if (argc < 3) {
-        fprintf(stderr, "usage: rot SEED STRIDE | rot replay SEED HOW FILE OFFSET BIT\n");
+        fprintf(stderr, "usage: rot SEED STRIDE|every | rot replay SEED HOW FILE OFFSET BIT\n");
         return 2;
     }
     signal(SIGALRM, on_alarm);
@@ -470,7 +485,8 @@ int main(int argc, char **argv)
     if (strcmp(argv[1], "replay") == 0)
         return replay(argc, argv);
     run_seed = strtoull(argv[1], NULL, 10);
-    stride = (unsigned)atoi(argv[2]);
+    every = strcmp(argv[2], "every") == 0;
+    stride = every ? 1 : (unsigned)atoi(argv[2]);
     survey = argc > 3 && strcmp(argv[3], "all") == 0;
     part = argc > 3 && !survey ? argv[3] : NULL;
     struct figures total;
