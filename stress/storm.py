@@ -47,6 +47,7 @@ RINGS = (5, 12)  # segments at most, by turns; the larger items need segments of
 PRODUCERS = 4
 CONSUMERS = 2  # one of them waits for the role
 KILLS_A_BOOT = 40
+FULL_KILLS = 3000
 BITING_KILLS = 400  # a storm of so many has to hit somebody inside the header lock
 WATCH_SECONDS = 0.05
 STOPPED_SECONDS = 0.2
@@ -397,6 +398,8 @@ def several(total: int, seed: int, arguments: argparse.Namespace) -> int:
     if kills >= BITING_KILLS and not failed and not takeovers:
         print("  VIOLATION: nobody was killed inside the header lock: this storm proved too little")
         failed = True
+    if kills < FULL_KILLS:
+        print(f"a short run: {kills} kills, a full check has {FULL_KILLS}")
     outcome = "FAILED" if failed else "0 violations"
     print(f"storm: {kills} kills, {takeovers} lock takeovers, {outcome} (seed {seed})")
     return 1 if failed else 0

@@ -15,6 +15,14 @@ import pytest
 TESTS = Path(__file__).resolve().parent
 
 
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """What a test prints is not shown when it passes; that it proved less than it could is."""
+    for report in terminalreporter.getreports("passed"):
+        for line in report.capstdout.splitlines():
+            if line.startswith("a short run: "):
+                terminalreporter.line(f"{report.head_line}: {line} (.ci/run proof)")
+
+
 def need(*tools: str) -> None:
     """Skips the test without them."""
     missing = [tool for tool in tools if shutil.which(tool) is None]

@@ -437,6 +437,7 @@ int main(int argc, char **argv)
     only = argc > 1 && !all && strcmp(argv[1], "group") != 0 ? argv[1] : NULL;
     struct figures total;
     const int rc = workers_run(work, &total);
+    workers_compare(total.sum[0], 3000, "runs");
     printf("nth: %llu runs, up to %llu calls of a kind, %s\n", (unsigned long long)total.sum[0],
            (unsigned long long)total.most, rc == 0 ? "0 violations" : "FAILED");
     return rc;

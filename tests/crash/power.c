@@ -676,6 +676,7 @@ int main(int argc, char **argv)
     verbose = argc > 4;
     struct figures total;
     const int rc = workers_run(work, &total);
+    workers_compare(total.sum[STATES], 50000, "crash states");
     printf("power: seeds %llu..%llu, %llu crash states, %llu dead letters, %llu of them beside "
            "their items, %llu cuts inside recovery, %llu pieces old or new, %s\n",
            (unsigned long long)first_seed, (unsigned long long)(first_seed + seeds - 1),

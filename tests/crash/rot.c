@@ -493,6 +493,7 @@ int main(int argc, char **argv)
     if (stride == 0)
         return 2;
     const int rc = workers_run(work, &total);
+    workers_compare(total.sum[0], 160000, "bits flipped");
     printf("rot: seed %llu, %llu bits flipped, %llu other kinds of damage, %s\n",
            (unsigned long long)run_seed, (unsigned long long)total.sum[0],
            (unsigned long long)total.sum[1], rc == 0 ? "0 violations" : "FAILED");

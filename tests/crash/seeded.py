@@ -496,6 +496,8 @@ def main() -> int:
     bugs.sort(key=lambda bug: bug.file not in EVERYWHERE)  # the longest builds first
     with tempfile.TemporaryDirectory(prefix="mpq-seeded-") as directory:
         caught = run(bugs, Path(directory), options.built, trust=options.trust)
+    if len(bugs) < len(BUGS):
+        print(f"a short run: {len(bugs)} bugs, a full check has {len(BUGS)}")
     print(f"seeded bugs: caught {caught} of {len(bugs)}")
     return 0 if caught == len(bugs) else 1
 

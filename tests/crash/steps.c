@@ -667,6 +667,8 @@ int main(int argc, char **argv)
     signal(SIGALRM, on_alarm);
     struct figures total;
     const int rc = workers_run(work, &total);
+    workers_compare(total.sum[KILLS] + total.sum[SAME], copying ? 150000 : 1200,
+                    copying ? "deaths" : "kills");
     printf("steps: seed %llu, %llu instructions, %llu %s, %llu of them differ, %llu half done, "
            "%llu takeovers, %llu gaps, %s\n",
            (unsigned long long)seed_given, (unsigned long long)total.sum[INSTRUCTIONS],

@@ -30,6 +30,13 @@ void workers_tell(void)
     replay[0] = '\0';
 }
 
+void workers_compare(uint64_t count, uint64_t least, const char *unit)
+{
+    if (count < least)
+        printf("a short run: %llu %s, a full check has %llu\n", (unsigned long long)count, unit,
+               (unsigned long long)least);
+}
+
 static void child(int (*work)(unsigned, struct figures *), unsigned worker, int out)
 {
     struct figures mine = {{0}, 0};

@@ -24,4 +24,7 @@ __attribute__((format(printf, 1, 2))) void workers_replay(const char *format, ..
 /* Prints it now, and no more. */
 void workers_tell(void);
 
+/* Says so when a run did less than `least`, the count of a full check. */
+void workers_compare(uint64_t count, uint64_t least, const char *unit);
+
 #endif

@@ -359,6 +359,7 @@ int main(int argc, char **argv)
     struct figures total;
     struct tally sum;
     const int rc = workers_run(work, &total);
+    workers_compare(total.sum[0], 1000, "runs");
     memcpy(&sum, total.sum, sizeof sum);
     printf("interleave: seed %llu, %llu runs, %llu turns, %llu steps, %llu kills, %llu takeovers, "
            "%llu gaps, %llu write-backs, %llu puts unfinished, %s\n",

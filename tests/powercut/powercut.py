@@ -41,6 +41,7 @@ IMAGES = {
 }
 """Kind of filesystem: MiB, and the command that makes it in a file."""
 
+FULL_POINTS = 3000
 DEFAULT = ["ext4", "ext4-4k", "ext4-writeback", "ext4-journal"]
 POLICIES = ["group", "sync", "interval", "none"]
 BITES = ["pending", "torn", "unpromised", "again", "acks", "verified", "fscked"]
@@ -81,7 +82,9 @@ def main(arguments: list[str] | None = None) -> int:
 
 def _parse(arguments: list[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
-    parser.add_argument("--points", type=int, default=3000, help="crash points, recuts not counted")
+    parser.add_argument(
+        "--points", type=int, default=FULL_POINTS, help="crash points, recuts not counted"
+    )
     parser.add_argument(
         "--per-recording", type=int, default=0, help="points; 0: every flush, and others"
     )
@@ -293,6 +296,8 @@ def _run(program: Path, work: Path, args: argparse.Namespace) -> int:
 
 
 def _summarise(total: Counter[str], args: argparse.Namespace, seconds: float) -> None:
+    if total["points"] < FULL_POINTS:
+        print(f"a short run: {total['points']} crash points, a full check has {FULL_POINTS}")
     images = total["points"] + total["again"]
     count = f"{total['points']}"
     if total["points"] < args.points:
