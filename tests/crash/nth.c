@@ -322,7 +322,7 @@ static void perform(struct run *run, const struct step *step)
     struct mpq_error error;
     run->step = step->name;
     for (int attempt = 0;; attempt++) {
-        const struct image before = image_of(run);
+        const struct image before = is_opening(step) ? image_of(run) : (struct image){0, 0};
         const uint64_t fired = run->f->fired;
         mpq_status status = step->call(run, &error);
         if (status == MPQ_OK)
