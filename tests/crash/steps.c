@@ -1,6 +1,6 @@
 /* steps.c - SIGKILL at every instruction of an operation, on a real queue with real processes.
  *
- * usage: steps SEED STRIDE POINTS|copies [SCENARIO [INSTRUCTION]]
+ * usage: steps SEED STRIDE POINTS|copies [SCENARIO,... [INSTRUCTION]]
  *
  * A child attaches to the queue and does one operation. First one is stepped through it under
  * ptrace, to learn its way (trail.h). Then, for every STRIDE-th instruction (from a phase that SEED
@@ -53,6 +53,7 @@ static bool copying;
 static const char *points_given;
 static const char *scenario_given; /* NULL: all */
 static char **rest_given; /* what follows it */
+static _Atomic unsigned *next_scenario; /* shared: paths differ too much in length to be dealt */
 static struct run *current;
 
 static uint64_t dice(void)
@@ -618,7 +619,19 @@ static void play(struct run *run, const struct scenario *scenario, const char *b
     }
 }
 
-enum { KILLS, SAME, HALF, TAKEOVERS, GAPS, INSTRUCTIONS };
+enum { KILLS, SAME, HALF, TAKEOVERS, GAPS, INSTRUCTIONS, MISSED };
+
+static bool is_wanted(const struct scenario *scenario)
+{
+    char list[512], name[64];
+    if (copying && scenario->stops)
+        return false; /* a stopped process is no copy: it lives */
+    if (scenario_given == NULL)
+        return true;
+    snprintf(list, sizeof list, ",%s,", scenario_given);
+    snprintf(name, sizeof name, ",%s,", scenario->name);
+    return strstr(list, name) != NULL;
+}
 
 static int work(unsigned worker, struct figures *figures)
 {
@@ -631,15 +644,13 @@ static int work(unsigned worker, struct figures *figures)
     if (mkdir(base, 0700) != 0 || run.shared == MAP_FAILED)
         return 2;
     tracer_pin(worker);
-    for (size_t i = 0; i < SCENARIOS; i++) {
-        if (scenario_given != NULL ? worker != 0 || strcmp(scenario_given, scenarios[i].name) != 0
-                                   : i % WORKERS != worker)
+    for (unsigned i; (i = atomic_fetch_add(next_scenario, 1)) < SCENARIOS;) {
+        if (!is_wanted(&scenarios[i]))
             continue;
-        if (copying && scenarios[i].stops)
-            continue; /* a stopped process is no copy: it lives */
         play(&run, &scenarios[i], base);
         fflush(stdout);
         figures->sum[KILLS] += run.kills;
+        figures->sum[MISSED] += run.missed;
         figures->sum[SAME] += run.same;
         figures->sum[HALF] += run.half;
         figures->sum[TAKEOVERS] += run.takeovers;
@@ -663,6 +674,10 @@ int main(int argc, char **argv)
     points_given = argv[3];
     scenario_given = argv[4];
     rest_given = argc > 4 ? argv + 5 : argv + argc;
+    next_scenario = mmap(NULL, sizeof *next_scenario, PROT_READ | PROT_WRITE,
+                         MAP_SHARED | MAP_ANONYMOUS, -1, 0);
+    if (next_scenario == MAP_FAILED)
+        return 2;
     steps_begin();
     signal(SIGALRM, on_alarm);
     struct figures total;
@@ -670,11 +685,11 @@ int main(int argc, char **argv)
     workers_compare(total.sum[KILLS] + total.sum[SAME], copying ? 150000 : 1200,
                     copying ? "deaths" : "kills");
     printf("steps: seed %llu, %llu instructions, %llu %s, %llu of them differ, %llu half done, "
-           "%llu takeovers, %llu gaps, %s\n",
+           "%llu takeovers, %llu gaps, %llu missed, %s\n",
            (unsigned long long)seed_given, (unsigned long long)total.sum[INSTRUCTIONS],
            (unsigned long long)(total.sum[KILLS] + total.sum[SAME]), copying ? "deaths" : "kills",
            (unsigned long long)total.sum[KILLS], (unsigned long long)total.sum[HALF],
            (unsigned long long)total.sum[TAKEOVERS], (unsigned long long)total.sum[GAPS],
-           rc == 0 ? "0 violations" : "FAILED");
+           (unsigned long long)total.sum[MISSED], rc == 0 ? "0 violations" : "FAILED");
     return rc;
 }

@@ -26,6 +26,10 @@ POWER_SEEDS, POWER_STATES = (2_100, 50_000) if PROOF else (60, 1_000)  # 20 stat
 # the crashes inside their recoveries
 APART, DEATHS = (7, 150_000) if PROOF else (700, 1_500)  # instructions
 KILLS_A_PATH, KILLS = (60, 1_200) if PROOF else (4, 60)
+SHORT_PATHS = (
+    *("put-none", "put-interval", "put-group", "put-sync", "put-forked", "roll"),
+    *("takeover", "ack", "sync", "join"),
+)
 NTH, FAILURES = ((), 3_000) if PROOF else (("msync",), 20)
 ROT_APART, FLIPS, HARMS = (36, 160_000, 450) if PROOF else (8_000, 10_000, 50)  # bits
 
@@ -72,6 +76,13 @@ def test_a_kill_at_any_instruction_stops_nobody(built: Path) -> None:
     assert _count(r"(\d+) kills", total) >= KILLS
     assert _count(r"(\d+) half done", total) > 0
     assert _count(r"(\d+) takeovers", total) > 0
+
+
+@pytest.mark.skipif(not PROOF, reason="the same at every 7th instruction: .ci/run proof")
+def test_a_kill_at_every_seventh_instruction_stops_nobody(built: Path) -> None:
+    *paths, total = run(built / "steps", 2, 7, 0, ",".join(SHORT_PATHS)).splitlines()
+    assert sorted(line.split()[1] for line in paths) == sorted(SHORT_PATHS)
+    assert _count(r"(\d+) kills", total) >= _count(r"(\d+) instructions", total) // 7
 
 
 def test_any_failing_call_is_told_and_survived(built: Path) -> None:
