@@ -78,9 +78,11 @@ static mpq_status at_home(struct mpq_queue *queue, struct mpq_error *error)
     char name[4096];
     struct stat now;
     const int length = snprintf(name, sizeof name, "%s/meta", queue->path);
-    if (length < 0 || (size_t)length >= sizeof name ||
-        queue->io->stat(queue->io, AT_FDCWD, name, &now) != 0 || now.st_ino != queue->meta_inode ||
-        now.st_dev != queue->meta_device)
+    const bool fits = length >= 0 && (size_t)length < sizeof name;
+    const bool there = fits && queue->io->stat(queue->io, AT_FDCWD, name, &now) == 0;
+    if (fits && !there && errno != ENOENT && errno != ENOTDIR)
+        return mpq_fail_errno(error, "%s: cannot look at meta", queue->path);
+    if (!there || now.st_ino != queue->meta_inode || now.st_dev != queue->meta_device)
         return mpq_fail(error, MPQ_REMOVED,
                         "%s: the queue is not at this path any more, so its dead letters cannot be "
                         "kept beside it; open it anew where it is now",
