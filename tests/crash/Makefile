@@ -33,7 +33,7 @@ $(BUILD)/rot: $(patsubst %,$(BUILD)/fast/test-%.o,$(ROT)) $(fast_workers) $(fast
 $(BUILD)/rot-asan: $(patsubst %,$(BUILD)/asan/test-%.o,$(ROT)) $(asan_workers) $(asan_core)
 	$(CC) $(ASAN) $^ -pthread -o $@
 $(BUILD)/nth: $(BUILD)/asan/test-nth.o $(BUILD)/asan/test-nth_calls.o \
-		$(BUILD)/asan/test-faulty.o $(BUILD)/asan/test-memory.o \
+		$(BUILD)/asan/test-nth_letters.o $(BUILD)/asan/test-faulty.o $(BUILD)/asan/test-memory.o \
 		$(asan_workers) $(asan_core)
 	$(CC) $(ASAN) $^ -pthread -o $@
 

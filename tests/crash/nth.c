@@ -2,12 +2,12 @@
  *
  * usage: nth [group | all | KIND] [on]    all policies, or group, or one kind under group;
  *                                         on: goes on after a violation
- *        nth POLICY KIND ERRNO N once|always
+ *        nth POLICY KIND ERRNO N once|always SCRIPT
  *
  * One script (create, put, batch, roll, flush, consume, ack, checkpoint with reclaim, a second
  * handle, set, seal, key, close, reopen, reopen under another boot id) runs over an I/O table in
  * memory whose N-th call of one kind fails with one errno, once or from then on. Then the fault is
- * lifted.
+ * lifted. A second script makes dead letters and brings them back.
  *
  *   - The call that met it returns an error of a documented class or hides it (a retry, work done
  *     ahead of need); a failed write-back of something published is never hidden.
@@ -75,10 +75,10 @@ bool is_poisoned(const struct mpq_queue *queue)
 }
 
 /* ... or says so to the next opener. */
-static bool is_latched(const struct run *run)
+static bool is_latched(const struct run *run, const char *name)
 {
     struct memory *world = &run->f->world;
-    const struct memory_file *meta = memory_find(world, "meta");
+    const struct memory_file *meta = memory_find(world, name);
     for (uint64_t i = 0; meta != NULL && (i + 1) * MPQ_PAGE <= meta->bytes; i++) {
         const struct mpq_meta_slot *slot = (const void *)(meta->data + i * MPQ_PAGE);
         if (slot->poison_errno != 0)
@@ -97,7 +97,7 @@ struct step {
     step_call *call;
 };
 
-static const struct step script[] = {
+static const struct step life[] = {
     {"create", open_a},
     {"put", put_a},
     {"put", put_a},
@@ -162,7 +162,20 @@ static const struct step script[] = {
     {"reopen", open_a},
     {"put", put_a},
     {"close", close_a},
+    {NULL, NULL},
 };
+
+static const struct step letters[] = {
+    {"create", open_a},    {"batch", put_batch},       {"put large", put_large},
+    {"consumer", consume}, {"reserve", reserve},       {"bury", bury},
+    {"bury", bury},        {"bring back", bring_back}, {"bury", bury},
+    {"leave", leave_role}, {"close", close_a},         {"reboot", reboot},
+    {"rebuild", open_a},   {"bring back", bring_back}, {"close", close_a},
+    {NULL, NULL},
+};
+
+static const struct step *const scripts[] = {life, letters};
+#define SCRIPTS (sizeof scripts / sizeof *scripts)
 
 /* ---- openings that fail */
 
@@ -307,13 +320,14 @@ static void afterwards(struct run *run)
         failed("a sole opener leaves the poison", "", 0, 0);
     must(mpq_seal(run->a, true, &patient, &error), &error, "lifting the seal");
     must(put(run, run->a, 1, false, &error), &error, "the next put");
+    must(bring_back(run, &error), &error, "the way back of dead letters");
     must(consume(run, &error), &error, "the next consumer");
     drain(run);
     must(leave_role(run, &error), &error, "leaving");
     must(close_a(run, &error), &error, "closing");
     if (memory_leaks(&run->f->world) != 0)
         failed("something stays open at the end", "", memory_leaks(&run->f->world), 0);
-    if (run->f->world.directories[MEMORY_SHELF])
+    if (run->f->world.directories[MEMORY_SHELF] || run->f->world.directories[MEMORY_DEAD_SHELF])
         failed("something was put aside as corrupt", "", 0, 0);
 }
 
@@ -331,7 +345,8 @@ static void perform(struct run *run, const struct step *step)
             failed("without any fault", error.message, status, 0);
         if (!documented(run->f, status))
             failed("an error of another class", error.message, status, 0);
-        if (status == MPQ_FLUSH_FAILED && write_back(run->f->kind) && !is_latched(run))
+        if (status == MPQ_FLUSH_FAILED && write_back(run->f->kind) && !is_latched(run, "meta") &&
+            !is_latched(run, "dead/meta"))
             failed("a failed write-back is not latched", error.message, 0, 0);
         if (is_opening(step))
             check_failed_opening(run, step, &before);
@@ -347,7 +362,8 @@ static void perform(struct run *run, const struct step *step)
 }
 
 /* True when the fault was met. */
-static bool one(uint32_t policy, enum kind kind, int error, uint64_t n, bool always)
+static bool one(unsigned script, uint32_t policy, enum kind kind, int error, uint64_t n,
+                bool always)
 {
     struct faulty *f = calloc(1, sizeof *f);
     struct run *run = calloc(1, sizeof *run);
@@ -362,13 +378,13 @@ static bool one(uint32_t policy, enum kind kind, int error, uint64_t n, bool alw
     run->policy = policy;
     run->n = n;
     current = run;
-    workers_replay("nth %u %s %d %llu %s", policy, faulty_names[kind], error, (unsigned long long)n,
-                   always ? "always" : "once");
+    workers_replay("nth %u %s %d %llu %s %u", policy, faulty_names[kind], error,
+                   (unsigned long long)n, always ? "always" : "once", script);
     alarm(120);
     if (setjmp(next_one) != 0)
         return true;
-    for (size_t i = 0; i < sizeof script / sizeof *script && !run->over; i++)
-        perform(run, &script[i]);
+    for (const struct step *step = scripts[script]; step->name != NULL && !run->over; step++)
+        perform(run, step);
     const bool met = f->fired != 0;
     afterwards(run);
     memory_end(&f->world);
@@ -381,7 +397,7 @@ static bool one(uint32_t policy, enum kind kind, int error, uint64_t n, bool alw
 static bool all;
 static const char *only; /* kind */
 
-static uint64_t all_of(uint32_t policy, unsigned worker, uint64_t *most)
+static uint64_t all_of(unsigned script, uint32_t policy, unsigned worker, uint64_t *most)
 {
     uint64_t runs = 0;
     unsigned job = 0;
@@ -396,11 +412,11 @@ static uint64_t all_of(uint32_t policy, unsigned worker, uint64_t *most)
                     (kind == KIND_pread || kind == KIND_pwrite))
                     continue;
                 uint64_t n = 1;
-                while (one(policy, (enum kind)kind, faulty_errnos[kind][i], n, always))
+                while (one(script, policy, (enum kind)kind, faulty_errnos[kind][i], n, always))
                     n++;
                 runs += n;
                 *most = mpq_max64(*most, n);
-                if (n == 1 && kind != KIND_mkdir)
+                if (n == 1 && scripts[script] == life)
                     failed("no call of this kind was met", faulty_names[kind], 0, 0);
             }
     return runs;
@@ -411,9 +427,10 @@ static int replay(char **argv)
     int kind = 0;
     while (kind < KIND_COUNT && strcmp(faulty_names[kind], argv[2]) != 0)
         kind++;
-    if (kind == KIND_COUNT)
+    const unsigned script = (unsigned)atoi(argv[6]);
+    if (kind == KIND_COUNT || script >= SCRIPTS)
         return 2;
-    bool met = one((uint32_t)atoi(argv[1]), (enum kind)kind, atoi(argv[3]),
+    bool met = one(script, (uint32_t)atoi(argv[1]), (enum kind)kind, atoi(argv[3]),
                    strtoull(argv[4], NULL, 10), strcmp(argv[5], "always") == 0);
     printf("nth: the fault was %s, 0 violations\n", met ? "met" : "not met");
     return 0;
@@ -423,14 +440,15 @@ static int work(unsigned worker, struct figures *figures)
 {
     for (uint32_t policy = 0; policy < 4; policy++)
         if (all || policy == MPQ_DURABILITY_GROUP)
-            figures->sum[0] += all_of(policy, worker, &figures->most);
+            for (unsigned script = 0; script < SCRIPTS; script++)
+                figures->sum[0] += all_of(script, policy, worker, &figures->most);
     return violations == 0 ? 0 : 1;
 }
 
 int main(int argc, char **argv)
 {
     memory_complaint = on_complaint;
-    if (argc > 5)
+    if (argc > 6)
         return replay(argv);
     survey = argc > 2;
     all = argc > 1 && strcmp(argv[1], "all") == 0;

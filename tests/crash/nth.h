@@ -1,4 +1,4 @@
-/* nth.h - a run of nth.c, and the calls that its script makes. */
+/* nth.h - a run of nth.c, and the calls that its scripts make. */
 #ifndef NTH_H
 #define NTH_H
 
@@ -49,6 +49,7 @@ void check_item(struct run *run, const struct mpq_item *item);
 mpq_status reserve(struct run *run, struct mpq_error *error);
 mpq_status ack_some(struct run *run, struct mpq_error *error);
 mpq_status ack_rest(struct run *run, struct mpq_error *error);
+void let_go(struct run *run, uint32_t at);
 mpq_status requeue(struct run *run, struct mpq_error *error);
 mpq_status retry(struct run *run, struct mpq_error *error);
 mpq_status sync_acks(struct run *run, struct mpq_error *error);
@@ -64,5 +65,8 @@ mpq_status close_b(struct run *run, struct mpq_error *error);
 mpq_status reboot(struct run *run, struct mpq_error *error);
 mpq_status repair(struct run *run, struct mpq_error *error);
 mpq_status repair_dry(struct run *run, struct mpq_error *error);
+
+/* nth_letters.c */
+step_call bury, bring_back;
 
 #endif

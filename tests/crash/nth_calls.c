@@ -228,7 +228,7 @@ mpq_status ack_rest(struct run *run, struct mpq_error *error)
 }
 
 /* The item is not in hand any more: of those that are left the last takes its place. */
-static void let_go(struct run *run, uint32_t at)
+void let_go(struct run *run, uint32_t at)
 {
     mpq_segment_release(run->out[at].segment);
     run->out[at] = run->out[--run->out_count];

@@ -1,0 +1,62 @@
+/* nth_letters.c - the calls that make dead letters and bring them back. Whichever fails, the item
+ * is in the queue or in dead/: when all letters were brought back, the drain misses nothing. */
+#include "nth.h"
+
+#define LETTERS 16
+
+mpq_status bury(struct run *run, struct mpq_error *error)
+{
+    uint32_t id;
+    if (run->out_count == 0)
+        return MPQ_OK;
+    const struct mpq_item *item = &run->out[0];
+    memcpy(&id, item->body, 4);
+    const mpq_status status =
+        mpq_dead_letter(run->consumer, item->seq, item->token, "nth", 3, error);
+    run->moved[id] = true;
+    if (status == MPQ_OK)
+        let_go(run, 0);
+    return status;
+}
+
+static mpq_status send_all(struct run *run, struct mpq_consumer *consumer, struct mpq_error *error)
+{
+    struct mpq_item letters[LETTERS];
+    uint64_t seqs[LETTERS], tokens[LETTERS];
+    uint32_t count = 0, moved = 0;
+    mpq_status status = mpq_reserve_many_try(consumer, letters, LETTERS, 0, &count, error);
+    for (uint32_t i = 0; i < count; i++) {
+        check_item(run, &letters[i]);
+        seqs[i] = letters[i].seq;
+        tokens[i] = letters[i].token;
+        mpq_segment_release(letters[i].segment);
+    }
+    for (uint32_t at = 0; at < count && status == MPQ_OK; at += moved)
+        status = mpq_redrive(consumer, seqs + at, tokens + at, count - at, run->a, &patient, &moved,
+                             error);
+    if (status == MPQ_AGAIN && (status = mpq_reserve_wait(consumer, &patient, error)) == MPQ_OK)
+        return send_all(run, consumer, error);
+    return status == MPQ_EMPTY ? MPQ_OK : status;
+}
+
+mpq_status bring_back(struct run *run, struct mpq_error *error)
+{
+    const struct mpq_open_args args = {.path = MEMORY_ROOT "/dead", .io = &run->f->io};
+    struct mpq_queue *dead;
+    struct mpq_consumer *consumer;
+    struct mpq_error closing; /* acks that it loses leave letters twice, which is allowed */
+    if (memory_find(&run->f->world, "dead/meta") == NULL)
+        return MPQ_OK;
+    mpq_status status = mpq_open(&args, &patient, &dead, error);
+    if (status != MPQ_OK)
+        return status;
+    mpq_open_gate(dead, NULL);
+    status = mpq_consumer_open(dead, &patient, &consumer, error);
+    if (status == MPQ_OK) {
+        status = send_all(run, consumer, error);
+        (void)mpq_consumer_close(consumer, &closing);
+        mpq_consumer_free(consumer);
+    }
+    (void)close_handle(&dead, &closing);
+    return status;
+}
