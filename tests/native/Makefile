@@ -41,7 +41,7 @@ check-tsan: $(BUILD)/tsan/test_threads $(BUILD)/tsan/test_bell | $(BUILD)/tsan/c
 # valgrind takes too long for threads, and does not go on exactly where a load had faulted (once)
 check-memcheck: $(TESTS:%=$(BUILD)/fast/test_%) | $(BUILD)/fast/canary
 	$(call reports,$(VALGRIND) $| stray,Invalid read)
-	@set -e; for test in $(filter-out %/test_threads %/test_bell %/test_once,$^); do \
+	@set -e; for test in $(filter-out %/test_threads %/test_bell %/test_wake %/test_once,$^); do \
 		echo "== $$test"; \
 		$(VALGRIND) $$test; done
 

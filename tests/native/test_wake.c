@@ -1,0 +1,79 @@
+/* Goal: no wake-up of a waiting consumer is lost.
+ * Method: ping-pong between two processes. Waits end in slices, which would hide a loss behind a
+ * delay: here they have no end, so that one lost wake-up stops the game, and the alarm tells.
+ * The short slices stay, in which a consumer looks again at a frame that it found claimed. */
+#include <signal.h>
+#include <sys/prctl.h>
+#include <sys/wait.h>
+
+#include "fixture.h"
+#include "internal.h"
+
+#define ROUNDS 10000
+
+static _Atomic uint32_t *items_event;
+static unsigned sleeps;
+
+static int wait_for_good(mpq_io *io, _Atomic uint32_t *word, uint32_t value, uint64_t ns)
+{
+    if (word == items_event && ns == MPQ_SLICE_NS) {
+        sleeps++;
+        ns = 3600000 * MPQ_MS;
+    }
+    return mpq_io_system.futex_wait(io, word, value, ns);
+}
+
+/* At moments around the one at which the consumer falls asleep. */
+static void produce(const struct mpq_open_args *args, int answers)
+{
+    prctl(PR_SET_PDEATHSIG, SIGKILL);
+    struct mpq_queue *queue = open_queue(args);
+    char answer;
+    for (uint32_t round = 0; round < ROUNDS; round++) {
+        while (round % 8 == 0 && atomic_load(&queue->control->items_waiting) == 0)
+            mpq_io_system.pause(&mpq_io_system, 1000);
+        const uint64_t until = mpq_monotonic_ns() + round * 7919 % 50000;
+        while (mpq_monotonic_ns() < until)
+            ;
+        put_ok(queue, &round, sizeof round);
+        CHECK(read(answers, &answer, 1) == 1);
+    }
+    close_queue(queue);
+    _exit(0);
+}
+
+static void test_no_wakeup_is_lost(void)
+{
+    struct fixture fixture;
+    struct mpq_io io = mpq_io_system;
+    int answers[2], status;
+    fixture_make(&fixture);
+    struct mpq_open_args args = fixture_args(&fixture, MPQ_DURABILITY_NONE);
+    CHECK(pipe(answers) == 0);
+    const pid_t child = fork();
+    if (child == 0)
+        produce(&args, answers[0]);
+    io.futex_wait = wait_for_good;
+    args.io = &io;
+    struct mpq_queue *queue = open_queue(&args);
+    items_event = &queue->control->items_event;
+    struct mpq_consumer *consumer = open_consumer(queue);
+    for (uint32_t round = 0; round < ROUNDS; round++) {
+        alarm(120);
+        const struct mpq_item item = reserve_ok(consumer);
+        CHECK(memcmp(item.body, &round, sizeof round) == 0);
+        ack_ok(consumer, &item);
+        CHECK(write(answers[1], ".", 1) == 1);
+    }
+    CHECK(waitpid(child, &status, 0) == child && status == 0);
+    CHECK(sleeps > 0);
+    close_consumer(consumer);
+    close_queue(queue);
+    fixture_remove(&fixture);
+}
+
+int main(void)
+{
+    RUN(test_no_wakeup_is_lost);
+    return 0;
+}
