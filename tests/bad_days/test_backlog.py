@@ -1,0 +1,40 @@
+"""Goal: a million waiting items cost who opens the queue no memory, and no walk but after a reboot.
+
+Method: a process tells what it has resident, of its own and of files, before and after.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+import mpqueue
+from rig import run
+
+ITEMS = 1_000_000
+OPEN = """
+def resident():
+    with open("/proc/self/status") as status:
+        return [int(line.split()[1]) for line in status if line.startswith(("VmHWM", "RssAnon"))]
+mpqueue.Queue(args[0] + b"-empty", segment_size=65536).close()
+before = resident()
+with mpqueue.Queue(args[0]) as q, q.consumer() as c:
+    q.put(b"next")
+    c.take()
+    say(len(q), *((now - then) * 1024 for now, then in zip(resident(), before)))
+"""
+
+
+@pytest.mark.parametrize("reboot", [False, True])
+def test_opening_does_not_grow_with_the_backlog(spool: Path, reboot: bool) -> None:
+    with mpqueue.Queue(spool, durability="none", segment_size=4 << 20) as q:
+        for _ in range(ITEMS // 1000):
+            q.put_many([b"item"] * 1000)
+        q.checkpoint()
+        backlog = sum(file.stat().st_size for file in spool.glob("segment-*"))
+    (said,) = run(OPEN, spool, env={"MPQ_BOOT_ID": "another"} if reboot else {})
+    depth, peak, own = map(int, said.split())
+    assert depth == ITEMS
+    assert own < 4 * ITEMS
+    assert reboot or peak < backlog / 3
