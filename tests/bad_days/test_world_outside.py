@@ -7,6 +7,7 @@ stands still (shim.c is loaded into children for the last two).
 
 from __future__ import annotations
 
+import errno
 import os
 import signal
 import struct
@@ -170,6 +171,7 @@ def test_a_device_that_takes_no_more_poisons_for_all_and_loses_nothing(tmp_path:
         with Child(FILL, path) as child:
             words = child.hear().split()
             assert words[0] == "refused"
+            assert int(words[2]) in (errno.EIO, errno.ENOSPC)
             accepted = int(words[1])
             assert accepted > 100
             assert child.hear() == "poisoned"

@@ -41,8 +41,11 @@ os.waitpid(pid, 0)
 """
 
 
+@pytest.mark.parametrize("number", [errno.EIO, errno.ENOSPC])
 @pytest.mark.parametrize("durability", ["sync", "group", "interval"])
-def test_one_failed_write_back_holds_for_who_comes_later(tmp_path: Path, durability: str) -> None:
+def test_one_failed_write_back_holds_for_who_comes_later(
+    tmp_path: Path, durability: str, number: int
+) -> None:
     words, environment = load_shim(tmp_path)
     path = tmp_path / "spool"
     if durability == "interval":  # every second put flushes, so the fourth does
@@ -53,17 +56,17 @@ def test_one_failed_write_back_holds_for_who_comes_later(tmp_path: Path, durabil
             who.tell("kept")
             assert who.hear() == str(n)
         with words.open("r+b") as file:  # one call; whatever comes after it succeeds
-            file.write(struct.pack("<qqqq", 0, -1, 0, errno.EIO))
+            file.write(struct.pack("<qqqq", 0, -1, 0, number))
         child.tell("unknown")
         told = [child.hear()]
         for who in (child, b, child):
             who.tell("never")
             told.append(who.hear())
-        poisoned = f"Poisoned {errno.EIO}"
-        assert told == [f"FlushFailed {errno.EIO}", *[poisoned] * 3]
-        assert run(FORKED, path) == [str(errno.EIO)] * 2
+        poisoned = f"Poisoned {number}"
+        assert told == [f"FlushFailed {number}", *[poisoned] * 3]
+        assert run(FORKED, path) == [str(number)] * 2
         child.kill()
-        assert run(FORKED, path) == [str(errno.EIO)] * 2
+        assert run(FORKED, path) == [str(number)] * 2
         b.tell()
         b.ends()
     with mpqueue.Queue(path) as q:
