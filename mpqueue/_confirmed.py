@@ -82,14 +82,27 @@ def _read(directory: str | os.PathLike[str]) -> State | None:
         return None
 
 
+def _open(directory: str) -> int:
+    """What root makes in somebody's queue is that somebody's."""
+    path, flags = os.path.join(directory, NAME), os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW
+    try:
+        fd = os.open(path, flags | os.O_CREAT | os.O_EXCL, 0o600)
+    except FileExistsError:
+        return os.open(path, flags)
+    with contextlib.suppress(OSError):
+        owner = os.stat(directory)
+        if os.geteuid() == 0 != owner.st_uid:
+            os.fchown(fd, owner.st_uid, owner.st_gid)
+    return fd
+
+
 class Confirmed:
     """The file, open for the one that forwards: the consumer role keeps others out."""
 
     def __init__(self, queue: Queue[Any]) -> None:
         """Open it, make it if needed. Raises OSError."""
         self.state = read(queue.path, queue._files_uuid) or State(queue._files_uuid)
-        flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW
-        self._fd = os.open(os.path.join(queue.path, NAME), flags, 0o600)
+        self._fd = _open(queue.path)
         with contextlib.suppress(PermissionError):  # of another user of the queue's group
             os.fchmod(self._fd, queue.options.mode)
         self._synced = time.monotonic()

@@ -79,6 +79,12 @@ struct mpq_io {
 /* The real one. */
 extern const struct mpq_io mpq_io_system;
 
+/* Who may read the files may enter their directory. */
+static inline mode_t mpq_directory_mode(mode_t files)
+{
+    return files | ((files & 0444) >> 2);
+}
+
 /* Whole transfers: retries short ones and EINTR. 0 or -1 and errno; a read past the end is EIO. */
 int mpq_io_read(mpq_io *io, int fd, void *data, size_t bytes, uint64_t offset);
 int mpq_io_write(mpq_io *io, int fd, const void *data, size_t bytes, uint64_t offset);

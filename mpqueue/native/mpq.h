@@ -124,6 +124,7 @@ struct mpq_open_args {
     const char *path; /* absolute, NUL-terminated bytes */
     bool create; /* make the directory and the queue when missing */
     bool inner; /* the path ends in a name that others may have made: no link is followed there */
+    int outer; /* with inner and create: descriptor of the directory in which that name lies */
     uint32_t given; /* MPQ_GIVEN_* */
     struct mpq_options options; /* start from mpq_options_default() */
     const char *allow_filesystem; /* comma-separated type names that may be used anyway, or NULL */

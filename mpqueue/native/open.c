@@ -107,9 +107,11 @@ static mpq_status open_directory(struct mpq_queue *queue, const struct mpq_open_
         mpq_status status = mpq_options_check(&args->options, error);
         if (status != MPQ_OK)
             return status; /* not even the directory is made */
-        const mode_t files = args->options.file_mode;
-        const mode_t mode = files | ((files & 0444) >> 2);
-        if (io->mkdir(io, AT_FDCWD, queue->path, 0700) != 0 && errno != EEXIST)
+        const mode_t mode = mpq_directory_mode(args->options.file_mode);
+        /* What root makes below a descriptor is given to the owner of that directory. */
+        const int rc = args->inner ? io->mkdir(io, args->outer, strrchr(queue->path, '/') + 1, 0700)
+                                   : io->mkdir(io, AT_FDCWD, queue->path, 0700);
+        if (rc != 0 && errno != EEXIST)
             return mpq_fail_errno(error,
                                   errno == ENOENT
                                       ? "%s: cannot make the directory, as its parent is not there"

@@ -28,7 +28,13 @@ bool mpq_saved_make(struct mpq_queue *queue)
 {
     mpq_io *io = queue->io;
     struct stat now;
-    (void)io->mkdir(io, queue->dirfd, MPQ_SAVED, 0700);
+    if (io->mkdir(io, queue->dirfd, MPQ_SAVED, 0700) == 0) {
+        const int fd = io->open(io, queue->dirfd, MPQ_SAVED, O_RDONLY | O_DIRECTORY, 0);
+        if (fd >= 0) {
+            (void)io->chmod(io, fd, mpq_directory_mode(queue->created.file_mode));
+            io->close(io, fd);
+        }
+    }
     return io->stat(io, queue->dirfd, MPQ_SAVED, &now) == 0 && S_ISDIR(now.st_mode);
 }
 

@@ -201,3 +201,46 @@ def test_what_root_makes_in_a_queue_is_its_owners(
         found = semaphore.inspect(gate)
         assert found is None or found.uid in (-1, NOBODY)
         assert run(OWNER, path) == ["10"]
+
+
+# Makes every kind of file that a queue in use has, under a umask that would let nobody else in.
+USER = """
+import fcntl, glob, logging, posix_ipc
+import mpqueue._confirmed, mpqueue.dead, mpqueue.reader, mpqueue.stats
+os.umask(0o077)
+os.setgid(65534)
+os.setuid(int(args[1]))
+with mpqueue.Queue(args[0], segment_size=65536, key_window=8, mode=int(args[2])) as q:
+    if args[3] == b"works":
+        mpqueue._confirmed.Confirmed(q).close()
+        with q.consumer(on_loss=lambda loss: None) as c:
+            for n in range(20):
+                q.put(bytes(9000), key=os.urandom(8))
+            q.put(spoiled := os.urandom(16))
+            for name in glob.glob(q.path + "/segment-*"):
+                with open(name, "r+b") as file:
+                    if (at := file.read().find(spoiled)) >= 0:
+                        os.pwrite(file.fileno(), bytes(16), at)
+            c.reserve().dead("no use")
+            say(len(list(c.drain())), len(q.dead))
+            c.checkpoint()
+"""
+
+
+@pytest.mark.parametrize(
+    ("other", "mode"), [(0, 0o600), (NOBODY - 1, 0o660)], ids=["root", "group"]
+)
+def test_two_users_take_turns_whatever_their_umask(
+    spool: Path, tmp_path: Path, other: int, mode: int
+) -> None:
+    home = tmp_path / "home"
+    home.mkdir()
+    os.chown(home, NOBODY, NOBODY)
+    home.chmod(0o750)
+    path = home / "spool"
+    run(USER, path, NOBODY, mode, "creates")
+    for turn, user in enumerate((other, NOBODY) * 2, 1):
+        boot = {"MPQ_BOOT_ID": f"boot {turn // 3}"}
+        assert run(USER, path, user, mode, "works", env=boot) == [f"19 {turn}"]
+    assert len(list(path.glob("corrupt/*-offset-*"))) == 4
+    assert {file.stat().st_mode & 0o666 for file in path.rglob("*")} == {mode}
