@@ -1,6 +1,6 @@
-"""A soak by hand: many items through one queue, and nothing may grow.
+"""A soak: many items through one queue, and nothing may grow.
 
-Usage: python stress/soak.py [ITEMS]      default 10,000,000: some minutes
+Usage: python stress/soak.py [ITEMS]      default 10,000,000
 
 A producer and a consumer live from the first item to the last; both, and the queue's directory, are
 sampled on the way (flat.py). Every item is checked to arrive once and in order.
@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import signal
 import struct
 import sys
 import tempfile
@@ -20,7 +21,7 @@ import mpqueue
 from flat import Flatness, sample, sample_queue
 
 BATCH = 1_000
-SAMPLES = 200
+ITEMS = 10_000_000
 NUMBER = struct.Struct("<Q")
 
 
@@ -76,13 +77,12 @@ def main(items: int) -> int:
         for pid, flatness in living.items():
             flatness.add(sample(pid))
         flat[-1].add(sample_queue(path))
-        for sampled in flat:
-            if len(sampled.samples) > SAMPLES:
-                del sampled.samples[1::2]  # thinner, over the whole time
         pid, status = os.waitpid(-1, os.WNOHANG)
         if pid:
             failed |= status != 0
             del living[pid]
+            for other in living if failed else ():  # it would wait for ever
+                os.kill(other, signal.SIGKILL)
         time.sleep(0.01)
     complaints = [text for sampled in flat for text in sampled.complaints()]
     print("\n".join(f"  {sampled}" for sampled in flat))
@@ -92,9 +92,13 @@ def main(items: int) -> int:
     shutil.rmtree(directory)
     failed = failed or bool(complaints)
     seconds = time.monotonic() - begun
+    if failed:
+        print(f"replay: python stress/soak.py {items}")
+    if items < ITEMS:
+        print(f"a short run: {items} items, a full check has {ITEMS}")
     print(f"soak: {items} items in {seconds:.0f} s, {'FAILED' if failed else '0 violations'}")
     return 1 if failed else 0
 
 
 if __name__ == "__main__":
-    sys.exit(main(int(sys.argv[1]) if len(sys.argv) > 1 else 10_000_000))
+    sys.exit(main(int(sys.argv[1]) if len(sys.argv) > 1 else ITEMS))
