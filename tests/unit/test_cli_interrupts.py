@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 import resource
+import select
 import signal
 import subprocess
 import sys
@@ -127,7 +128,7 @@ def test_a_signal_to_the_whole_group_is_silent(
     A second one does not wait until everything is tidy, but no child outlives it.
     """
     words = [path if word == "PATH" else word for word in words]
-    for later in (0, 800, 6000):
+    for later in (0, 50, 400):
         reading, writing = os.pipe()
         process = subprocess.Popen(
             [*MPQUEUE, *words],
@@ -140,8 +141,9 @@ def test_a_signal_to_the_whole_group_is_silent(
         os.close(writing)
         while not _guarded(process.pid):
             assert process.poll() is None
-        for _ in range(later):  # spreads the moments; any will do
-            _guarded(process.pid)
+        ended = select.poll()
+        ended.register(process.stderr, select.POLLHUP)
+        ended.poll(later)  # milliseconds; spreads the moments, any will do
         os.killpg(process.pid, number)
         if again:
             with contextlib.suppress(ProcessLookupError):

@@ -19,6 +19,7 @@ from pathlib import Path
 import pytest
 
 import mpqueue
+from cli_forks import Run, forks
 from mpqueue.cli import VERBS, build_parser, common
 
 MPQUEUE = [sys.executable, "-P", "-m", "mpqueue"]
@@ -67,15 +68,10 @@ def source(tmp_path: Path) -> Path:
     return path
 
 
-def _run(words: list[str], where: Path) -> subprocess.CompletedProcess[bytes]:
-    environment = {k: v for k, v in os.environ.items() if not k.startswith("MPQUEUE_")}
-    return subprocess.run(
-        [*MPQUEUE, *words],
-        stdin=subprocess.DEVNULL,
-        capture_output=True,
-        cwd=where,
-        env={**environment, "TMPDIR": str(where)},
-    )
+@pytest.fixture(scope="module")
+def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
+    with forks(tmp_path_factory.mktemp("output")) as runner:
+        yield runner
 
 
 def _values(convert: Callable[[str], object]) -> list[str]:
@@ -100,7 +96,7 @@ def _converter(action: argparse.Action) -> Callable[[str], object]:
     ("verb", "action"), OPTIONS, ids=[f"{verb} {_name(action)}" for verb, action in OPTIONS]
 )
 def test_an_odd_value_is_answered_by_an_exit_code(
-    verb: str, action: argparse.Action, source: Path, tmp_path: Path
+    verb: str, action: argparse.Action, source: Path, tmp_path: Path, run: Run
 ) -> None:
     name = _name(action)
     accepted = _values(_converter(action))
@@ -113,8 +109,8 @@ def test_an_odd_value_is_answered_by_an_exit_code(
         if verb in ("get", "peek", "export"):
             shutil.copytree(source, path)
         words = [verb, str(path)]
-        if verb == "set":
-            mpqueue.Queue(path).close()
+        if verb in ("set", "put"):
+            mpqueue.Queue(path, segment_size=1 << 16).close()
         if verb == "bench":
             words += [] if name == "--seconds" else ["--seconds", "10ms"]
         if verb == "top":
@@ -124,7 +120,7 @@ def test_an_odd_value_is_answered_by_an_exit_code(
         if verb == "demo":
             words = [verb, "--path", str(path)] if name == "files" else [verb, __file__]
         words += [f"{name}={value}"] if action.option_strings else [value]
-        done = _run(words, where)
+        done = run(words, where)
         said = (words, done.returncode, done.stdout[-300:], done.stderr)
         assert b"Traceback" not in done.stderr, said
         assert done.returncode in CODES, said
@@ -136,19 +132,21 @@ def test_an_odd_value_is_answered_by_an_exit_code(
     # Refused by argparse: a few stand for all, because the converter has answered already.
     for value in [value for value in VALUES if value not in accepted][:2]:
         words = [verb, str(tmp_path / "none"), f"{name}={value}"]
-        done = _run(words if action.option_strings else [verb, value], tmp_path)
+        done = run(words if action.option_strings else [verb, value], tmp_path)
         assert done.returncode in ((2, 7) if action.option_strings else CODES), (words, done.stderr)
         assert b"Traceback" not in done.stderr
 
 
 @pytest.mark.parametrize("name", common.OPTIONS)
-def test_an_odd_change_of_an_option_is_answered_by_an_exit_code(name: str, tmp_path: Path) -> None:
+def test_an_odd_change_of_an_option_is_answered_by_an_exit_code(
+    name: str, tmp_path: Path, run: Run
+) -> None:
     path = tmp_path / "queue"
     mpqueue.Queue(path).close()
     for value in _values(common.OPTIONS[name][0]):
         with mpqueue.inspect(path) as view:
             before = dict(view.options)
-        done = _run(["set", str(path), f"{name}={value}"], tmp_path)
+        done = run(["set", str(path), f"{name}={value}"], tmp_path)
         assert b"Traceback" not in done.stderr, (value, done.stderr)
         assert done.returncode in (0, 2), (value, done.stderr)
         with mpqueue.inspect(path) as view:
@@ -159,10 +157,10 @@ def test_an_odd_change_of_an_option_is_answered_by_an_exit_code(name: str, tmp_p
                 assert {k for k in before if view.options[k] != before[k]} <= {name, "interval"}
 
 
-def test_an_empty_path_is_refused_by_every_verb(tmp_path: Path) -> None:
+def test_an_empty_path_is_refused_by_every_verb(tmp_path: Path, run: Run) -> None:
     for verb in VERBS:
         if verb not in ("bench", "demo"):
-            done = _run([verb, "", *(["retain=1s"] if verb == "set" else [])], tmp_path)
+            done = run([verb, "", *(["retain=1s"] if verb == "set" else [])], tmp_path)
             assert done.returncode == 2, (verb, done.stderr)
     assert os.listdir(tmp_path) == []
 
