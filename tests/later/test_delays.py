@@ -142,7 +142,8 @@ def test_keys_headers_and_delays_go_together(open_queue: OpenQueue) -> None:
     assert q.put(b"b", key="k", delay=3600) == 1
     assert q.put_many([b"c", b"d", b"e"], keys=["k", "l", None], delay=0.001) == [1, 2, 3]
     with q.consumer() as c:
-        items = [c.reserve() for _ in range(3)]
+        # What falls due just as the consumer meets it passes what it has put aside before.
+        items = sorted((c.reserve() for _ in range(3)), key=lambda item: item.body)
         assert [(item.key, item.headers) for item in items] == [
             (b"k", {"h": "v"}),
             (b"l", {}),
