@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 import mpqueue
-from mpqueue import semaphore
+from mpqueue import layout, semaphore
 
 # A shell that runs this in the background has interrupts ignored, and children inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
@@ -27,16 +27,22 @@ RunPython = Callable[..., str]
 
 
 @pytest.fixture
-def spool(tmp_path: Path) -> Iterator[Path]:
-    """A path for a queue in a fresh directory; the queue itself is the test's to make.
+def tmp_path(tmp_path: Path) -> Iterator[Path]:
+    """That of pytest. The semaphores of queues in it, which lie outside, go when the test ends."""
+    yield tmp_path
+    for folder, _, files in os.walk(tmp_path):
+        meta = Path(folder, "meta")
+        with contextlib.suppress(OSError):
+            if "meta" in files and meta.is_file():
+                with meta.open("rb") as file:
+                    file.seek(layout.META_SLOT.offset("uuid"))
+                    semaphore.unlink(f"/mpq-{file.read(16).hex()}")
 
-    Its semaphore, which lies outside the directory, goes when the test ends.
-    """
-    path = tmp_path / "spool"
-    yield path
-    if (path / "meta").exists():
-        with contextlib.suppress(mpqueue.MpqueueError), mpqueue.inspect(path) as view:
-            semaphore.unlink(f"/mpq-{view.meta.uuid}")
+
+@pytest.fixture
+def spool(tmp_path: Path) -> Path:
+    """A path for a queue in a fresh directory; the queue itself is the test's to make."""
+    return tmp_path / "spool"
 
 
 @pytest.fixture
