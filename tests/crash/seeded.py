@@ -399,7 +399,7 @@ class Rig:
         try:
             shutil.copytree(NATIVE, native)  # with its times, as make wants them
             kind = "asan" if bug.command[0] == "nth" else "fast"
-            others = shutil.ignore_patterns("test_*", "canary", "*.so")  # of tests/native
+            others = shutil.ignore_patterns("test_*", "canary")  # of tests/native
             shutil.copytree(self.built / kind, build / kind, ignore=others)
             path = native / bug.file
             whole = path.read_text()

@@ -3,13 +3,15 @@
 #   make check            every test under AddressSanitizer and UBSan, threads under TSan
 #   make check-asan       make check-tsan
 #   make check-memcheck   the same under valgrind: also reads and writes of what was never set
+#   make binding          the extension module under AddressSanitizer and UBSan, for PYTHON
 #   make objects CC=...   compiles the core alone, for cross compilers
 BUILD ?= ../../build/native
 include ../core.mk
+PYTHON ?= python3
 TESTS := $(patsubst test_%.c,%,$(wildcard test_*.c))
 HEADERS := $(CORE_HEADERS) $(wildcard *.h)
 
-.PHONY: check check-asan check-tsan check-memcheck objects clean
+.PHONY: check check-asan check-tsan check-memcheck binding objects clean
 check: check-asan check-tsan
 
 define rules # sanitizer, its flags
@@ -44,6 +46,15 @@ check-memcheck: $(TESTS:%=$(BUILD)/fast/test_%) | $(BUILD)/fast/canary
 	@set -e; for test in $(filter-out %/test_threads %/test_bell %/test_wake %/test_once,$^); do \
 		echo "== $$test"; \
 		$(VALGRIND) $$test; done
+
+BINDING := $(patsubst $(NATIVE)/%.c,$(BUILD)/binding/%.o,$(wildcard $(NATIVE)/module*.c))
+PYTHON_HEADERS = $(shell $(PYTHON) -c 'import sysconfig; print(sysconfig.get_path("include"))')
+binding: $(BUILD)/binding/_native.abi3.so
+$(BUILD)/binding/%.o: $(NATIVE)/%.c $(CORE_HEADERS)
+	@mkdir -p $(@D)
+	$(CC) $(FLAGS) $(ASAN) -fPIC -DPy_LIMITED_API=0x030b0000 -isystem $(PYTHON_HEADERS) -c $< -o $@
+$(BUILD)/binding/_native.abi3.so: $(BINDING) $(asan_core)
+	$(CC) $(ASAN) -shared -pthread $^ -o $@
 
 objects:
 	@mkdir -p $(BUILD)/objects

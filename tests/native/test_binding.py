@@ -1,0 +1,49 @@
+"""Goal: the binding makes no stray access and does nothing undefined.
+
+Method: tests of the API run on a copy of the package whose extension module is sanitized, with
+Python's objects from malloc, where the sanitizer sees them.
+"""
+
+from __future__ import annotations
+
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+
+import mpqueue
+from instruments import TESTS, make, need_sanitizer, run
+
+SUITES = (
+    "unit/test_arguments.py",
+    "unit/test_consumer_api.py",
+    "unit/test_headers.py",
+    "unit/test_queue_api.py",
+    "unit/test_reserved.py",
+    "keys/test_keys.py",
+    "later/test_retries.py",
+    "leases/test_leases.py",
+)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_the_api_under_sanitizers(build: Path, tmp_path: Path) -> None:
+    need_sanitizer("address,undefined", build)
+    make("native", build, f"PYTHON={sys.executable}", "binding")
+    package = shutil.copytree(Path(mpqueue.__file__).parent, tmp_path / "mpqueue")
+    module = shutil.copy(build / "binding/_native.abi3.so", package)
+    python = (
+        "env",
+        f"LD_PRELOAD={run('cc', '-print-file-name=libasan.so').strip()}",
+        "ASAN_OPTIONS=detect_leaks=0:allocator_may_return_null=1:malloc_context_size=2",
+        "PYTHONMALLOC=malloc",
+        f"PYTHONPATH={tmp_path}",
+        *(sys.executable, "-P"),
+    )
+    if run(*python, "-c", "import mpqueue._native as m; print(m.__file__)").strip() != module:
+        pytest.skip("an editable installation comes before the copy")
+    # A report ends the process: captured by descriptor, it would be lost.
+    options = ("-q", "--capture=sys", "--assert=plain", "-p", "no:cacheprovider")
+    run(*python, "-m", "pytest", *options, *(TESTS / suite for suite in SUITES))
