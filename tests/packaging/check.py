@@ -2,7 +2,7 @@
 
 Usage: python tests/packaging/check.py OUT [PYTHON ...]
 
-OUT receives the sdist and the wheel that was built from the sdist. Every PYTHON (default: this one)
+OUT has, or else receives, the sdist and the wheel built from it. Every PYTHON (default: this one)
 gets an empty environment in which PATH leads to no compiler and no cmake; there the wheel is
 installed and smoke.py run with no environment variables at all. Needs the package `build`.
 """
@@ -47,13 +47,13 @@ def install_and_smoke(python: str, wheel: Path) -> None:
     """An empty environment, no tools on PATH, no variables when it runs."""
     with tempfile.TemporaryDirectory() as directory:
         venv = Path(directory) / "venv"
-        subprocess.run([python, "-m", "venv", str(venv)], check=True)
+        subprocess.run([python, "-m", "venv", "--without-pip", str(venv)], check=True)
         tools = Path(directory) / "no-tools"
         tools.mkdir()
         environment = {**os.environ, "PATH": str(tools)}
         environment.pop("CC", None)
         subprocess.run(
-            [str(venv / "bin/python"), "-m", "pip", "install", "--quiet", str(wheel)],
+            [sys.executable, "-m", "pip", "--python", venv, "install", "-q", "--no-compile", wheel],
             check=True,
             env=environment,
         )
@@ -70,7 +70,8 @@ def main() -> None:
     out = Path(sys.argv[1])
     pythons = sys.argv[2:] or [sys.executable]
     front_end = [sys.executable, "-m", "build", "--outdir", str(out), str(ROOT)]
-    subprocess.run(front_end, check=True, stdout=subprocess.DEVNULL)
+    if not any(out.glob("*.whl")):
+        subprocess.run(front_end, check=True, stdout=subprocess.DEVNULL)
     sdist, wheel = only(out, "*.tar.gz"), only(out, "*.whl")  # this one was made from that
     look_inside(sdist, wheel)
     for python in pythons:
