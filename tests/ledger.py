@@ -1,11 +1,12 @@
 """Keeps the table of long runs in docs/reliability.md.
 
 Usage: python tests/ledger.py COMMAND...   runs an instrument and appends a row about it
-       python tests/ledger.py              prints the sums of all rows, by instrument
+       python tests/ledger.py              prints the sums of the rows without a violation
 
 An instrument's last line says its name, seed, count and outcome; that is what a row holds, with the
 core's tree id (`git rev-parse COMMIT:mpqueue/native`), which also names the core of commits that
-were rebased, and the day. A tree with changes that are not committed is refused.
+were rebased, and the day. A tree with changes that are not committed is refused. Where the README
+quotes a sum with its unit, that grows with it.
 """
 
 from __future__ import annotations
@@ -19,16 +20,18 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 PAGE = ROOT / "docs" / "reliability.md"
+README = ROOT / "README.md"
 CORE = "mpqueue/native"
 LINE = re.compile(
-    r"^(?P<name>power|powercut|steps|nth|rot|storm|fuzz|soak): .*violations|^\w+: .*FAILED"
+    r"^(?:power|powercut|steps|nth|rot|storm|fuzz|soak|interleave): .*violations|^\w+: .*FAILED"
 )
 COUNT = re.compile(
     r"(\d+) ([a-z0-9 -]*crash points|crash states|deaths|kills|runs|bits flipped|inputs|items)\b",
     re.ASCII,
 )
+EXT4 = re.compile(r"ext4[\w-]*( and ext4[\w-]*)*")  # its kinds count as one
 SEEDS = re.compile(r"\bseeds? (\d+(?:\.\.\d+)?)")
-ROW = re.compile(r"^\| (\w+) \| ([\d,]+) ([a-z0-9 -]+) \|.*\| ([\d,]+|some) \|$", re.MULTILINE)
+ROW = re.compile(r"^\| (\w+) \| ([\d,]+) ([a-z0-9 -]+) \|.*\| 0 \|$", re.MULTILINE)
 
 
 def git(*words: str) -> str:
@@ -47,7 +50,7 @@ def row(output: str, failed: bool) -> str:
         raise SystemExit(f"no count in: {line}")
     cells = (
         line.partition(":")[0],
-        f"{int(count[1]):,} {count[2]}",
+        f"{int(count[1]):,} {EXT4.sub('ext4', count[2])}",
         seeds[1] if seeds else "-",
         git("rev-parse", "--short=10", f"HEAD:{CORE}"),
         time.strftime("%Y-%m-%d", time.gmtime()),
@@ -60,24 +63,33 @@ def run(command: list[str]) -> int:
     """Runs it, shows what it prints, appends its row."""
     if git("status", "--porcelain", "--", CORE):
         raise SystemExit(f"{CORE} has changes that are not committed")
-    process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
-    assert process.stdout is not None
     lines = []
-    for line in process.stdout:
-        print(line, end="", flush=True)
-        lines.append(line)
-    failed = process.wait() != 0
-    text = PAGE.read_text()
-    PAGE.write_text(text + row("".join(lines), failed))
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        assert process.stdout is not None
+        for line in process.stdout:
+            print(line, end="", flush=True)
+            lines.append(line)
+    failed = process.returncode != 0
+    before = totals()
+    PAGE.write_text(PAGE.read_text() + row("".join(lines), failed))
+    text = README.read_text()
+    for (name, unit), count in totals().items():
+        text = text.replace(f" {before[name, unit]:,} {unit}", f" {count:,} {unit}")
+    README.write_text(text)
     return 1 if failed else 0
 
 
+def totals() -> Counter[tuple[str, str]]:
+    """The cumulative counts by instrument and unit. A run that failed has proved nothing."""
+    found: Counter[tuple[str, str]] = Counter()
+    for name, count, unit in ROW.findall(PAGE.read_text()):
+        found[name, unit] += int(count.replace(",", ""))
+    return found
+
+
 def sums() -> int:
-    """Prints the cumulative counts."""
-    totals: Counter[tuple[str, str]] = Counter()
-    for name, count, unit, _ in ROW.findall(PAGE.read_text()):
-        totals[name, unit] += int(count.replace(",", ""))
-    for (name, unit), count in sorted(totals.items()):
+    """Prints them."""
+    for (name, unit), count in sorted(totals().items()):
         print(f"{name}: {count:,} {unit}")
     return 0
 
