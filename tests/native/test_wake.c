@@ -1,7 +1,6 @@
 /* Goal: no wake-up of a waiting consumer is lost.
  * Method: ping-pong between two processes. Waits end in slices, which would hide a loss behind a
- * delay: here they have no end, so that one lost wake-up stops the game, and the alarm tells.
- * The short slices stay, in which a consumer looks again at a frame that it found claimed. */
+ * delay: here they have no end, so that one lost wake-up stops the game, and the alarm tells. */
 #include <signal.h>
 #include <sys/prctl.h>
 #include <sys/wait.h>
@@ -16,7 +15,7 @@ static unsigned sleeps;
 
 static int wait_for_good(mpq_io *io, _Atomic uint32_t *word, uint32_t value, uint64_t ns)
 {
-    if (word == items_event && ns == MPQ_SLICE_NS) {
+    if (word == items_event) {
         sleeps++;
         ns = 3600000 * MPQ_MS;
     }
