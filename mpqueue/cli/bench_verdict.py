@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
-_PAGE = 4096
+_RECORD = 256  # most fall into a page that is in use: a new one costs the filesystem more
 _PROBES = 200
 _PROBE_SECONDS = 0.5
 _INSTANT_US = 30.0  # no medium that keeps its bytes without power is known to answer faster
@@ -22,16 +22,16 @@ _PROMISE = {
 
 
 def flush_us(directory: str) -> float:
-    """Median time that the disk takes to confirm one written page, microseconds."""
+    """Median time that the disk takes to confirm one small write, microseconds."""
     path = os.path.join(directory, f".mpqueue-bench-{os.getpid()}")
     times: list[float] = []
     fd = os.open(path, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o600)
     try:
-        os.posix_fallocate(fd, 0, _PAGE * _PROBES)
+        os.posix_fallocate(fd, 0, _RECORD * _PROBES)
         os.fsync(fd)
         end = time.perf_counter() + _PROBE_SECONDS
         while len(times) < _PROBES and (begun := time.perf_counter()) < end:
-            os.pwrite(fd, b"\1" * _PAGE, _PAGE * len(times))
+            os.pwrite(fd, b"\1" * _RECORD, _RECORD * len(times))
             os.fdatasync(fd)
             times.append(time.perf_counter() - begun)
     finally:
@@ -75,7 +75,9 @@ def _disk(flush: float) -> str:
 
 def _limit(found: dict[str, Any]) -> str:
     waits = found["durability"] in ("sync", "group")
-    if waits and found["put_p50_us"] > found["flush_us"] / 2:
+    # The probe may have met a slow moment of the disk; far more than copying takes is waiting, too.
+    copying_us = _INSTANT_US + found["batch"] * (1 + found["size"] / 500)
+    if waits and found["put_p50_us"] > min(found["flush_us"] / 2, 2 * copying_us):
         if found["durability"] == "sync":
             return "The disk is the limit: under group, the default, producers share its flushes."
         more, larger = 4 * found["producers"], max(100, 10 * found["batch"])

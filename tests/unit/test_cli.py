@@ -330,6 +330,7 @@ BENCHED = {
     [
         ({}, r"2,000 .* on the disk when put returned: 172 million a day, 172 GB"),
         ({}, r"in 800 us, .*The disk is the limit.*--producers 8, or --batch 100"),
+        ({"flush_us": 4000.0, "put_p50_us": 300.0}, "The disk is the limit"),
         ({"durability": "sync"}, "disk is the limit: under group"),
         ({"filesystem": "tmpfs"}, r"in memory only.*tmpfs is no disk.* use\.$"),
         ({"flush_us": 4.0, "put_p50_us": 1.0}, "faster than a medium can"),
