@@ -136,7 +136,7 @@ struct mpq_queue {
     int dirfd;
     int checker; /* meta: probes of lock bytes, reads, writes; owns no lock */
     struct mpq_file_id directory_id;
-    uint64_t meta_inode, meta_device;
+    uint64_t meta_inode, meta_device, meta_born;
     uint8_t uuid[16]; /* of its files */
     uint8_t own_uuid[16];
     uint32_t lives_count;

@@ -124,14 +124,14 @@ static int sys_list(mpq_io *io, int dirfd, int (*each)(void *arg, const char *na
     return rc;
 }
 
-/* Never asks for times: whoever reads the times of a file makes the next store to it move them, and
- * every flush after that writes the inode as well, another 4 KiB (kernels from 6.13 on). */
+/* Never asks for times that move: who reads those of a file makes the next store to it move them,
+ * and every flush after that writes the inode as well, another 4 KiB (kernels from 6.13 on). */
 static int look(int fd, const char *name, int flags, struct stat *out)
 {
 #ifdef SYS_statx
     struct statx now;
     const unsigned mask =
-        STATX_TYPE | STATX_MODE | STATX_NLINK | STATX_INO | STATX_SIZE | STATX_BLOCKS;
+        STATX_TYPE | STATX_MODE | STATX_NLINK | STATX_INO | STATX_SIZE | STATX_BLOCKS | STATX_BTIME;
     if (syscall(SYS_statx, fd, name, flags, mask, &now) == 0) {
         memset(out, 0, sizeof *out);
         out->st_dev = makedev(now.stx_dev_major, now.stx_dev_minor);
@@ -140,12 +140,16 @@ static int look(int fd, const char *name, int flags, struct stat *out)
         out->st_nlink = now.stx_nlink;
         out->st_size = (off_t)now.stx_size;
         out->st_blocks = (blkcnt_t)now.stx_blocks;
+        if ((now.stx_mask & STATX_BTIME) != 0)
+            out->st_ctim = (struct timespec){now.stx_btime.tv_sec, now.stx_btime.tv_nsec};
         return 0;
     }
     if (errno != ENOSYS && errno != EPERM) /* EPERM: a sandbox older than the call */
         return -1;
 #endif
-    return fstatat(fd, name, out, flags);
+    const int rc = fstatat(fd, name, out, flags);
+    out->st_ctim = (struct timespec){0, 0};
+    return rc;
 }
 
 static int sys_stat(mpq_io *io, int dirfd, const char *name, struct stat *out)

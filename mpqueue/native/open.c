@@ -228,6 +228,7 @@ static mpq_status open_meta(struct mpq_queue *queue, struct mpq_error *error)
     if (io->fstat(io, queue->checker, &now) != 0)
         return mpq_fail_errno(error, "%s: cannot look at meta", queue->path);
     queue->meta_inode = now.st_ino;
+    queue->meta_born = (uint64_t)now.st_ctim.tv_sec * 1000 * MPQ_MS + (uint64_t)now.st_ctim.tv_nsec;
     queue->meta_device = now.st_dev;
     struct mpq_meta_slot meta;
     mpq_status status = mpq_meta_read(queue, &meta, error);

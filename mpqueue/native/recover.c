@@ -102,6 +102,7 @@ static bool identity_holds(const struct mpq_queue *queue, const struct mpq_meta_
            memcmp(head->uuid, meta->uuid, 16) == 0 && head->meta_inode == queue->meta_inode &&
            head->meta_device == queue->meta_device && meta->inode == queue->meta_inode &&
            meta->device == queue->meta_device &&
+           (head->meta_born == queue->meta_born || head->meta_born == 0 || queue->meta_born == 0) &&
            strncmp(head->boot_id, boot_id, sizeof head->boot_id) == 0 &&
            head->total_bytes == mpq_control_bytes(&meta->options) &&
            head->total_bytes <= file_bytes && head->ring_entries == MPQ_RING &&

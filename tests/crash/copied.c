@@ -30,8 +30,10 @@ static void die(const char *what)
 static int as_original(int rc, struct stat *out)
 {
     for (int i = 0; rc == 0 && i < 2; i++)
-        if (metas[i].copy != 0 && out->st_ino == metas[i].copy)
+        if (metas[i].copy != 0 && out->st_ino == metas[i].copy) {
             out->st_ino = metas[i].original;
+            out->st_ctim = (struct timespec){0, 0};
+        }
     return rc;
 }
 
