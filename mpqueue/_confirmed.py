@@ -8,6 +8,8 @@ I1  It is written after the sink has confirmed and before the items are acked. S
     queue no longer hands out is covered by it.
 I2  It is one sector, written in place. It outlives the death of the process at once; the disk has
     it at most `SYNC_S` seconds later, and when the forwarder ends.
+I3  What is offered to a sink is noted before it is sent, so no sink has more of the current epoch
+    from this directory. That needs no sync: after a power cut the epoch is another.
 
 It lies with the queue because a copy of the one without the other would raise false alarms.
 """
@@ -50,6 +52,16 @@ class State(NamedTuple):
     """Records that sinks have confirmed, in the life of the queue."""
     lost: int = 0
     """Records that sinks have lost after that, and that could not be sent again."""
+    offered_epoch: int = 0
+    offered_seq: int = 0
+    """With `offered_epoch`, the highest mark that any sink was given, whatever it answered."""
+    offered_time: float = 0.0
+    """The latest `enqueued_at` of all that they were given."""
+
+    @property
+    def offered(self) -> Mark:
+        """No record above it has left this directory."""
+        return max((self.offered_epoch, self.offered_seq), (self.epoch, self.seq))
 
     @property
     def mark(self) -> Mark | None:

@@ -18,7 +18,7 @@ import re
 import socket
 import time
 from bisect import bisect_right
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from typing import TYPE_CHECKING, Any
 
 from mpqueue import _log, _native
@@ -231,11 +231,14 @@ class Forwarder:
         items, records = batch
         done = bisect_right(records, self._last, key=itemgetter(0))
         if done:
+            reconcile.judge_skipped(self._queue, records[:done], confirmed.state)
             self.skipped += done
             known = bisect_right(records, confirmed.state.mark or _NOTHING, key=itemgetter(0))
             if known < done:
                 self._confirm(confirmed, records[known:done])
             consumer.ack_up_to(items[done - 1].seq + 1)
+        if done < len(items):
+            self._offer(confirmed, records)
         try:
             while done < len(items):
                 taken = self._write(records[done:] if done else records)
@@ -265,6 +268,12 @@ class Forwarder:
         self._last = self._there = records[taken - 1].mark
         self._works()
         return taken
+
+    def _offer(self, confirmed: Confirmed, records: Sequence[Record]) -> None:
+        state = confirmed.state
+        epoch, seq = max(state.offered, records[-1].mark)
+        latest = max(state.offered_time, *map(attrgetter("enqueued_at"), records))
+        confirmed.save(state._replace(offered_epoch=epoch, offered_seq=seq, offered_time=latest))
 
     def _confirm(self, confirmed: Confirmed, records: Sequence[Record]) -> None:
         state = confirmed.state
@@ -302,7 +311,7 @@ class Forwarder:
         if last is None and self._marks.lives:
             last = self._last_of_original(state)
         if last is not None:
-            reconcile.judge(self._queue, self._marks, last, state.mark)
+            reconcile.judge(self._queue, self._marks, last, state)
         return last
 
     def _ask(self, uuid: str, state: State) -> Mark | None:

@@ -5,7 +5,8 @@ The sink's last record is
 - the confirmed one, or a later one: what is not above it is acked without being sent;
 - an older one than the confirmed, or none any more: the sink has lost what lies between, which is
   sent again where the queue's files still have it, and else booked as lost;
-- one that this queue cannot have sent, but a copy of it: refused.
+- one that this queue cannot have sent, but a copy of it, or the directory before an older copy was
+  put in its place: refused.
 """
 
 from __future__ import annotations
@@ -20,13 +21,14 @@ from mpqueue.pipeline import ONCE_ID
 from mpqueue.reader.segment import list_segments, open_segment
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
 
+    from mpqueue._confirmed import State
     from mpqueue._marks import Mark, Marks
     from mpqueue.queue import Queue
 
 
-def judge(queue: Queue[Any], marks: Marks, last: Mark, confirmed: Mark | None) -> None:
+def judge(queue: Queue[Any], marks: Marks, last: Mark, state: State) -> None:
     """SinkRefused when the sink's last record cannot be one of this queue."""
     stats = queue.stats()
     epoch, seq = last
@@ -34,14 +36,35 @@ def judge(queue: Queue[Any], marks: Marks, last: Mark, confirmed: Mark | None) -
         why = "of a later life of this queue: a copy of it forwards there, or this is an old copy"
     elif epoch == stats.epoch and seq >= stats.next_seq:
         why = "beyond the newest item of this queue"
+    elif epoch == stats.epoch and last > state.offered and seq >= stats.floor:
+        raise _never_sent(queue, last)
     else:
         known = [*marks.epochs(), stats.epoch]
-        if epoch in known or epoch < known[0] or (confirmed is not None and epoch == confirmed[0]):
+        if epoch in known or epoch < known[0] or epoch == state.epoch:
             return
         why = "of a life that this queue never had: a copy of it forwards there"
     raise SinkRefused(
         f"{queue.path}: the sink has a record {epoch}:{seq}, which is {why}; nothing was sent or "
         "acked. Forward the two under different names, or to different places"
+    )
+
+
+def judge_skipped(queue: Queue[Any], records: Sequence[Record], state: State) -> None:
+    """SinkRefused when one of the records that the sink seems to have is newer than all offered.
+
+    Marks do not show that where a copy was put back and the file `forward` was not part of it.
+    """
+    epoch = queue.stats().epoch
+    for record in records:
+        if record.mark[0] == epoch and record.enqueued_at > state.offered_time > 0:
+            raise _never_sent(queue, record.mark)
+
+
+def _never_sent(queue: Queue[Any], mark: Mark) -> SinkRefused:
+    return SinkRefused(
+        f"{queue.path}: the sink has a record {mark[0]}:{mark[1]}, but the item of that number was "
+        "never sent from here: an older copy was put in this directory's place, or its file "
+        "`forward` is gone; the items stay. Forward under another --name, or to another file"
     )
 
 

@@ -5,6 +5,7 @@ Method: a sink in memory that keeps the contract of `Sink`, and fails when it is
 
 from __future__ import annotations
 
+import shutil
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -270,6 +271,41 @@ def test_a_sink_ahead_of_the_queue_is_refused(open_queue: OpenQueue) -> None:
         with pytest.raises(forward.SinkRefused, match=why):
             run(q, sink)
         assert len(q) == 1
+
+
+@pytest.mark.parametrize("forwarded", [True, False], ids=["mark put back", "mark left"])
+def test_a_directory_that_was_put_back_in_place_is_refused(
+    open_queue: OpenQueue, spool: Path, tmp_path: Path, forwarded: bool
+) -> None:
+    """It has the same epoch, and gives seqs that the sink has to other items."""
+    sink = Memory()
+    with open_queue() as q:
+        q.put(b"1")
+        if forwarded:
+            run(q, sink)
+    shutil.copytree(spool, tmp_path / "copy")
+    with open_queue() as q:
+        q.put_many([b"2", b"3"])
+        run(q, sink)
+    shutil.copytree(tmp_path / "copy", spool, dirs_exist_ok=True)
+    q = open_queue()
+    q.put_many([b"A", b"B", b"C"])
+    with pytest.raises(forward.SinkRefused, match="never sent"):
+        run(q, sink)
+    run(q, elsewhere := Memory(), name="anew")
+    assert elsewhere.bodies()[-3:] == [b"A", b"B", b"C"]
+
+
+def test_it_goes_on_without_its_file_where_nothing_is_in_doubt(
+    open_queue: OpenQueue, spool: Path
+) -> None:
+    q, sink = open_queue(), Memory()
+    q.put(b"1")
+    run(q, sink)
+    (spool / "forward").unlink()
+    q.put(b"2")
+    run(q, sink)
+    assert sink.bodies() == [b"1", b"2"]
 
 
 def test_its_numbers_are_among_the_metrics(open_queue: OpenQueue, spool: Path) -> None:
