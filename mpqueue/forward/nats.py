@@ -46,6 +46,8 @@ AFTER = "Mpq-After"
 
 _FAR_BACK = 8192  # messages among which a gap is looked for: a batch has to be shorter
 _OVERHEAD = 512
+_HEADERS_MAX = 65_535
+_NEVER = (10054, 10097)  # the server's codes for a message, and for headers, that are too large
 _FIRST: Mark = (0, 0)
 
 
@@ -69,6 +71,7 @@ class NatsSubject:
         self._subject = ""
         self._uuid = ""
         self._confirmed: Mark | None = None
+        self._had: Mark = _FIRST  # confirmed before this connection: what is below is sent again
         self._last: Mark = _FIRST
         self._inbox = ""
         self._turn = 0
@@ -81,6 +84,7 @@ class NatsSubject:
         """See Sink."""
         self.close()
         self._uuid, self._confirmed = source.uuid, source.confirmed
+        self._had = source.confirmed or _FIRST
         self._subject = f"mpq.{source.name}.{source.uuid}"
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
@@ -204,10 +208,14 @@ class NatsSubject:
                 )
                 links[self._after(message)] = self._mark(message)
                 at = message.seq + 1
-        end = self._confirmed if self._confirmed in links.values() else min(links)
+        end = self._confirmed or _FIRST
+        # The oldest message names one that nobody has seen here, and that may have been refused:
+        # unless it was confirmed, or lies further back than a batch is long.
+        if end not in links.values() and (min(links) < end or len(links) >= _FAR_BACK):
+            end = min(links)
         while end in links:
             end = links[end]
-        return end
+        return None if end == _FIRST else end
 
     def _mark(self, message: Any) -> Mark:
         uuid, *mark = (message.headers or {}).get("Nats-Msg-Id", "").split(":")
@@ -222,6 +230,10 @@ class NatsSubject:
 
     async def _publish(self, batch: Sequence[Record]) -> int:
         batch = self._possible(batch)
+        if batch[0].mark < self._had:
+            # A gap before the first message, or before the confirmed one, would not be looked for.
+            below = [record for record in batch if record.mark < self._had]
+            batch = below[:1] if self._last == _FIRST else below
         if self._bounded and not await self._has_room(batch):
             batch = batch[:1]
         self._turn += 1
@@ -242,20 +254,38 @@ class NatsSubject:
         await self._settled.wait()
         if len(self._acks) < self._wanted:
             raise SinkUnavailable("the connection was cut")
-        for answer in self._acks.values():
-            if "error" in answer:
-                raise SinkUnavailable(answer["error"].get("description", "refused"))
-        self._last = self._confirmed = before
-        return len(batch)
+        taken = self._taken()
+        self._last = self._confirmed = batch[taken - 1].mark
+        return taken
+
+    def _taken(self) -> int:
+        """How many of the batch are stored, from the first on, by the server's answers."""
+        for number in range(self._wanted):
+            error = self._acks[str(number)].get("error")
+            if error is None:
+                continue
+            text = error.get("description", "refused")
+            if error.get("err_code") not in _NEVER:
+                raise SinkUnavailable(text)
+            if number:
+                return number
+            raise RecordRefused(text)
+        return self._wanted
 
     def _possible(self, batch: Sequence[Record]) -> Sequence[Record]:
         """Those before the first one that the server would never take."""
         most, bound = self._size_max
         for number, record in enumerate(batch):
-            if _size(record) > most:
-                if number:
-                    return batch[:number]
-                raise RecordRefused(f"{len(record.body)} bytes and headers exceed {bound}, {most}")
+            size = _size(record)
+            if size > most:
+                why = f"{len(record.body)} bytes and headers exceed {bound}, {most}"
+            elif size - len(record.body) > _HEADERS_MAX:
+                why = "its headers exceed 64 KiB as JSON: put large values into the body"
+            else:
+                continue
+            if number:
+                return batch[:number]
+            raise RecordRefused(why)
         return batch
 
     async def _has_room(self, batch: Sequence[Record]) -> bool:

@@ -87,3 +87,52 @@ def test_what_is_missing_among_others_is_sent_again(nats: Nats, open_queue: Open
     forwarder.run(once=True)
     assert (forwarder.skipped, forwarder.sent) == (2, 4)
     assert {record.body for record in nats.stored(q.uuid)} == {b"%d" % n for n in range(9)}
+
+
+def test_what_the_server_never_takes_is_a_dead_letter(nats: Nats, open_queue: OpenQueue) -> None:
+    """Whether that can be foreseen, or it says so in the middle of a batch."""
+
+    def narrow() -> None:
+        nats.ask(lambda js: js.update_stream(name="mpq", subjects=["mpq.>"], max_msg_size=4096))
+
+    q = open_queue()
+    for body in (b"1", b"2"):
+        q.put(b"wordy", headers={"a": "\u00e9" * 11000})
+        q.put(body)
+    Forwarder(q, open_sink(nats.url), patience=0).run(once=True)
+    q.put_many([b"3", bytes(5000), b"4"])
+    Forwarder(q, open_sink(nats.url), patience=0).run(once=True, alive=narrow)
+    assert bodies(nats, q) == [b"1", b"2", b"3", b"4"]
+    assert [letter.body for letter in q.dead] == [b"wordy", b"wordy", bytes(5000)]
+
+
+@pytest.mark.parametrize(
+    ("before", "refused"), [("nothing", b"1"), ("expired", b"1"), ("lost", b"1"), ("lost", b"2")]
+)
+def test_later_messages_do_not_stand_for_one_that_was_refused(
+    nats: Nats, open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, before: str, refused: bytes
+) -> None:
+    from nats.aio.client import Client
+
+    def run() -> None:
+        Forwarder(q, open_sink(nats.url, create=True), patience=0).run(once=True)
+
+    async def spoil(client: Any, subject: str, body: bytes, **options: Any) -> None:
+        if body == refused:
+            options["headers"]["Nats-Expected-Stream"] = "another"
+        await publish(client, subject, body, **options)
+
+    q, publish = open_queue(), Client.publish
+    if before == "expired":
+        q.put(b"0")
+        run()
+        nats.ask(lambda js: js.purge_stream("mpq"))
+    q.put_many([b"1", b"2", b"3"])
+    if before == "lost":
+        run()
+        nats.ask(lambda js: js.delete_stream("mpq"))
+    with monkeypatch.context() as patch, pytest.raises(SinkUnavailable, match="expected stream"):
+        patch.setattr(Client, "publish", spoil)
+        run()
+    run()
+    assert {record.body for record in nats.stored(q.uuid)} == {b"1", b"2", b"3"}
