@@ -19,7 +19,7 @@ class RocksdbStore:
     def __init__(self, path: str | os.PathLike[str]) -> None:
         """Opens or makes the database. Raises ImportError, QueueInUse, OSError, Exception."""
         self._rocks: Any = library("rocksdict", "rocksdb", "RocksdbStore")
-        self.path = os.path.abspath(path)
+        self.path = os.path.realpath(path)  # one lock, by whatever link it is reached
         self._held = hold(f"{self.path}-lock")
         try:
             self._db = self._rocks.Rdict(self.path, self._rocks.Options(raw_mode=True))

@@ -24,7 +24,7 @@ class SqliteStore:
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
         """Opens or makes the database. Raises QueueInUse, OSError, sqlite3.Error."""
-        self.path = os.path.abspath(path)
+        self.path = os.path.realpath(path)  # one lock, by whatever link it is reached
         self._held = hold(f"{self.path}-lock")
         try:
             self._writer = self._connect()

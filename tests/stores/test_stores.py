@@ -194,3 +194,12 @@ def test_an_item_is_not_taken_back_during_the_commit_that_settles_it(verb: str) 
         item = consumer.reserve()
         getattr(item, verb)()
         assert len(queue) == 0
+
+
+@pytest.mark.parametrize("kind", ON_DISK)
+def test_a_link_is_no_way_into_a_store_that_is_open(kind: str, tmp_path: Path) -> None:
+    (tmp_path / "link").symlink_to("store")
+    store = ON_DISK[kind](tmp_path / "store")
+    with pytest.raises(mpqueue.QueueInUse):
+        ON_DISK[kind](tmp_path / "link")
+    store.close()
