@@ -203,3 +203,22 @@ def test_a_link_is_no_way_into_a_store_that_is_open(kind: str, tmp_path: Path) -
     with pytest.raises(mpqueue.QueueInUse):
         ON_DISK[kind](tmp_path / "link")
     store.close()
+
+
+def test_a_full_lmdb_can_be_opened_and_drained_in_every_way(tmp_path: Path) -> None:
+    store = LmdbStore(tmp_path / "store", map_size=1 << 17)
+    with StoreQueue(store) as queue:
+        for together in (20, 1):
+            with pytest.raises(mpqueue.NoSpace):
+                while True:
+                    queue.put_many([bytes(500)] * together)
+    with StoreQueue(store, max_attempts=5) as queue, queue.consumer() as consumer:
+        items = consumer.reserve_many(len(queue))
+        items.pop().dead()
+        items.pop().nack(3600)
+        consumer.requeue(items.pop())
+        consumer.ack_many(items[::2])  # which copies every page
+        consumer.ack_many(items[1::2])
+        queue.put(b"fits")
+        assert (len(queue), len(queue.dead)) == (3, 1)
+    store.close()
