@@ -22,6 +22,8 @@ KEY_WINDOW = 100_000
 TOGETHER = 1000
 """Items of another package's queue that one flush serves."""
 
+_REPEATED = ", so a repeated import puts items twice; --skip N goes on behind those that were put"
+
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Adds arguments."""
@@ -74,6 +76,8 @@ class _Importer:
         self._owners: OrderedDict[bytes, bytes] = OrderedDict()  # key: origin of who had it first
         self._left_out = skip
         self._done = 0
+        self._uuid = bytes.fromhex(queue.uuid)
+        self._warned: set[str] = set()
 
     def put(self, entries: Sequence[records.Entry]) -> None:
         """Returns when they are as durable as the queue's policy has it."""
@@ -98,9 +102,26 @@ class _Importer:
                     ) from None
                 newest = put[1] if put[1] is not None else newest
                 self._done += 1
+                self._warn_of_repeats(entry, key)
         finally:
             if newest is not None:
                 self._queue._await_flush(newest)
+
+    def _warn_of_repeats(self, entry: records.Entry, key: bytes | None) -> None:
+        """At once: an import that is killed is the one that will be repeated."""
+        if self._window is None:
+            self._warn("it has no key_window" + _REPEATED)
+        elif key is None:
+            self._warn("there are items without a key or an id that serves as one" + _REPEATED)
+        elif self._done > self._window:
+            self._warn(f"these are more items than its key_window, {self._window}" + _REPEATED)
+        if entry.past is not None and entry.past.origin.startswith(self._uuid):
+            self._warn("items were exported from this queue: those not acked may be there twice")
+
+    def _warn(self, text: str) -> None:
+        if text not in self._warned:
+            self._warned.add(text)
+            common.say(f"{self._queue.path}: {text}")
 
     def _key_of(self, entry: records.Entry) -> bytes | None:
         """Items have one key where their queue had forgotten it in between: all of them count."""
@@ -152,7 +173,8 @@ def _stored(value: Any, codec: str, number: int) -> bytes:
     if name == "bytes" and not isinstance(value, bytes):
         raise common.UsageError(
             f"item {number} is a {type(value).__name__}, and the queue takes bytes: make one with "
-            "`mpqueue init --codec json` first; the items before it were put"
+            f"`mpqueue init --codec json --key-window {KEY_WINDOW}` first; the items before it "
+            "were put"
         )
     try:
         return bytes(lookup(name).encode(value))

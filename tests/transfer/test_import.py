@@ -380,3 +380,32 @@ def test_a_frame_with_what_no_item_has_is_named(run: Run, spool: Path) -> None:
         frame = struct.pack("<II", 4 + len(entry), len(entry)) + entry
         code, _, said = run("import", spool, "--frame", "full", stdin=frame)
         assert (code, "item 1 cannot be put" in said) == (2, True), said
+
+
+@pytest.mark.parametrize(
+    ("window", "form", "why"),
+    [
+        (3, "full", None),
+        (2, "full", "more items than"),
+        (None, "full", "no key_window"),
+        (3, "u32", "without a key"),
+    ],
+)
+def test_an_import_that_cannot_be_repeated_says_so(
+    run: Run, spool: Path, tmp_path: Path, window: int | None, form: str, why: str | None
+) -> None:
+    with mpqueue.Queue(spool) as queue:
+        queue.put_many([b"1", b"2", b"3"])
+    data = run("export", spool, "--frame", form)[1]
+    with mpqueue.Queue(tmp_path / "other", key_window=window) as other:
+        for _ in range(2):
+            said = run("import", other.path, "--frame", form, stdin=data)[2]
+            assert said.count("twice") == (why is not None)
+            assert (why or "") in said
+        assert len(other) == (6 if why else 3)
+
+
+def test_an_import_into_the_queue_that_was_exported_says_so(run: Run, spool: Path) -> None:
+    with mpqueue.Queue(spool, key_window=8) as queue:
+        queue.put(b"1")
+    assert "twice" in run("import", spool, stdin=run("export", spool)[1])[2]
