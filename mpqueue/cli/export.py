@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import shlex
 import sys
 
 from mpqueue._words import count
@@ -30,6 +31,13 @@ def run(args: argparse.Namespace) -> int:
     code = common.OK
     with inspect(args.path) as view:
         codec = keys.reader(view, args.key_file)
+        name = view.meta.options["codec"].removesuffix("+aes")
+        if name != "bytes":  # not for an input to choose: a codec may run code
+            common.say(
+                f"{args.path}: its codec is not exported; before an import, make the queue with "
+                f"`mpqueue init OTHER --codec {shlex.quote(name)} "
+                f"--key-window {exported.KEY_WINDOW}`"
+            )
         for record in view.items(args.start, unacked_only=not args.settled):
             try:
                 body = keys.decrypted(record, codec)

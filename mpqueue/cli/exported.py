@@ -18,6 +18,9 @@ from mpqueue.cli import records
 from mpqueue.cli.common import UsageError
 from mpqueue.reader.inspect import Record, extension, headers
 
+KEY_WINDOW = 100_000
+"""Of a queue that `import` makes, unless the environment says otherwise."""
+
 EXTENSION_MAX = 1 << 16
 _ID = re.compile(r"([0-9a-f]{32}):(\d{1,19}):(\d{1,19})")
 _NS_MAX = 1 << 63

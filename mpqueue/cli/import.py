@@ -16,9 +16,6 @@ from mpqueue.exceptions import MpqueueError
 if TYPE_CHECKING:
     import mpqueue
 
-KEY_WINDOW = 100_000
-"""Of a queue that is made here, unless the environment says otherwise."""
-
 TOGETHER = 1000
 """Items of another package's queue that one flush serves."""
 
@@ -52,7 +49,7 @@ def run(args: argparse.Namespace) -> int:
     if args.table is not None and args.source is None:
         raise common.UsageError("--table is of a queue that --from names")
     found = None if args.source is None else foreign.read(args.source, args.table)
-    with keys.open_or_make(args.path, args.key_file, key_window=KEY_WINDOW) as queue:
+    with keys.open_or_make(args.path, args.key_file, key_window=exported.KEY_WINDOW) as queue:
         if found is None:
             most = queue.options.max_item
             batches = exported.read(sys.stdin.fileno(), args.format, most)
@@ -91,21 +88,33 @@ class _Importer:
             for entry, key in keyed[first:]:
                 body = entry.body if encode is None else encode(entry.body)
                 try:
-                    put = self._queue._claim(
-                        body, entry.headers, common.DURATION_MAX, key, None, entry.past
-                    )
+                    flush, used = self._claim(body, entry, key)
                 except MpqueueError:
                     raise
                 except ValueError as error:
                     raise common.UsageError(
                         f"item {self._done + 1} cannot be put: {error}; those before it were"
                     ) from None
-                newest = put[1] if put[1] is not None else newest
+                newest = flush if flush is not None else newest
                 self._done += 1
-                self._warn_of_repeats(entry, key)
+                self._warn_of_repeats(entry, used)
         finally:
             if newest is not None:
                 self._queue._await_flush(newest)
+
+    def _claim(
+        self, body: Any, entry: records.Entry, key: bytes | None
+    ) -> tuple[int | None, bytes | None]:
+        """Puts one; returns the flush to wait for, and the key that it got."""
+        past = entry.past
+        try:
+            put = self._queue._claim(body, entry.headers, common.DURATION_MAX, key, None, past)
+        except ValueError:
+            if past is None or not past.origin or key != exported.id_as_key(past.origin):
+                raise
+            # Its headers may leave no room for a key that it did not have when it was first put.
+            return self._claim(body, entry, None)
+        return put[1], key
 
     def _warn_of_repeats(self, entry: records.Entry, key: bytes | None) -> None:
         """At once: an import that is killed is the one that will be repeated."""
@@ -173,8 +182,8 @@ def _stored(value: Any, codec: str, number: int) -> bytes:
     if name == "bytes" and not isinstance(value, bytes):
         raise common.UsageError(
             f"item {number} is a {type(value).__name__}, and the queue takes bytes: make one with "
-            f"`mpqueue init --codec json --key-window {KEY_WINDOW}` first; the items before it "
-            "were put"
+            f"`mpqueue init --codec json --key-window {exported.KEY_WINDOW}` first; the items "
+            "before it were put"
         )
     try:
         return bytes(lookup(name).encode(value))

@@ -409,3 +409,25 @@ def test_an_import_into_the_queue_that_was_exported_says_so(run: Run, spool: Pat
     with mpqueue.Queue(spool, key_window=8) as queue:
         queue.put(b"1")
     assert "twice" in run("import", spool, stdin=run("export", spool)[1])[2]
+
+
+@FORMS
+def test_the_largest_headers_are_imported(
+    run: Run, spool: Path, tmp_path: Path, form: list[str]
+) -> None:
+    with mpqueue.Queue(spool) as queue:
+        queue.put(b"1", headers={"a": "b" * 61431})
+    code, _, said = run("import", tmp_path / "other", *form, stdin=run("export", spool, *form)[1])
+    assert (code, "twice" in said) == (0, True), said
+    assert facts(tmp_path / "other") == facts(spool)
+
+
+def test_export_names_the_codec_that_its_items_need(run: Run, spool: Path, tmp_path: Path) -> None:
+    with mpqueue.Queue(spool, codec="json") as queue:
+        queue.put({"a": 1})
+    _, data, said = run("export", spool)
+    other = tmp_path / "other"
+    run(*(other if word == "OTHER" else word for word in said.split("`")[1].split()[1:]))
+    assert "twice" not in run("import", other, stdin=data)[2]
+    with mpqueue.Queue(other) as queue, queue.consumer() as consumer:
+        assert consumer.take().value == {"a": 1}
