@@ -9,8 +9,8 @@ import argparse
 import selectors
 import shutil
 
+from mpqueue._guard import Guard
 from mpqueue.cli import common, keys, records
-from mpqueue.cli.exec_command import Guard
 from mpqueue.cli.exec_signals import Signals
 from mpqueue.cli.exec_worker import ATTEMPTS, BATCH_MAX, Worker
 from mpqueue.cli.manager import Manager

@@ -26,9 +26,10 @@ from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
+from mpqueue._guard import Guard
 from mpqueue._words import count as count_of
 from mpqueue.cli import common, keys, records
-from mpqueue.cli.exec_command import Command, Guard, about, outside
+from mpqueue.cli.exec_command import Command, about, outside
 from mpqueue.cli.exec_signals import Signals
 from mpqueue.cli.exec_talk import Talk
 from mpqueue.cli.manager import Manager

@@ -18,6 +18,7 @@ import signal
 import subprocess
 from typing import TYPE_CHECKING
 
+from mpqueue._guard import MARK, Guard
 from mpqueue.forward.lines import line
 from mpqueue.forward.sink import RecordRefused, SinkRefused, SinkUnavailable
 
@@ -45,6 +46,7 @@ class Command:
         self._timeout_s = terms.timeout_s
         self._queue = ""
         self._confirmed: Mark | None = None
+        self._guard: Guard | None = None
 
     def open(self, source: Source) -> None:
         """See Sink."""
@@ -72,12 +74,21 @@ class Command:
 
     def close(self) -> None:
         """See Sink."""
+        guard, self._guard = self._guard, None
+        if guard is not None:
+            guard.close()
 
     def _run(self, data: bytes) -> int:
+        guard = self._guard = self._guard or Guard()
         process = subprocess.Popen(
-            ["/bin/sh", "-c", self._command], stdin=subprocess.PIPE, process_group=0
+            ["/bin/sh", "-c", self._command],
+            stdin=subprocess.PIPE,
+            env={**os.environb, MARK: guard.mark},
+            process_group=0,
+            close_fds=False,  # what is our own closes itself, the guard's pipe not too early
         )
         try:
+            guard.tell(process.pid)
             process.communicate(data, timeout=self._timeout_s)
         except subprocess.TimeoutExpired:
             raise SinkUnavailable("took longer than --timeout") from None
@@ -85,6 +96,7 @@ class Command:
             if process.poll() is None:
                 os.killpg(process.pid, signal.SIGKILL)
                 process.wait()
+            guard.tell(process.pid)
         return process.returncode
 
 

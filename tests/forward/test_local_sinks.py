@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+import select
 import signal
 import subprocess
 import sys
@@ -134,3 +135,18 @@ def test_a_command_does_not_outlive_its_time(
         if "Z" in Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2]:
             break
         time.sleep(0.01)
+
+
+def test_a_command_does_not_outlive_a_killed_forwarder(
+    open_queue: OpenQueue, forward: Forward
+) -> None:
+    """It would deliver its batch behind those of the next one."""
+    open_queue().put(b"1")
+    process = forward("exec:sleep 1000 & echo $$; wait", "--timeout", "1h", stdout=subprocess.PIPE)
+    assert process.stdout is not None
+    with process.stdout as output:
+        group = int(output.readline())
+        process.kill()
+        if not select.select([output], [], [], 30)[0]:  # it ends with the last who has it open
+            os.killpg(group, signal.SIGKILL)
+            pytest.fail("the command goes on")
