@@ -5,6 +5,7 @@ How it has each record once, through deaths and rotations, is told in `mpqueue.l
 
 from __future__ import annotations
 
+import errno
 import os
 from typing import TYPE_CHECKING
 from urllib.parse import parse_qsl, unquote, urlsplit
@@ -45,31 +46,44 @@ class LinesFile:
         self.close()
         self._queue = source.line or source.uuid  # one file goes on with the backup of its queue
         try:
-            if os.path.exists(self._path) and not os.path.isfile(self._path):
-                raise SinkRefused("is no regular file, which alone can be marked")
-            if written_from(self._path) not in (None, self._queue):
-                raise SinkRefused("has the items of another queue")
-            self._file = MarkedFile(
-                self._path,
-                self._queue,
-                synced=True,
-                max_bytes=self._max_bytes,
-                backups=self._backups,
-                say=self._say,
-            )
+            if self._is_marked():
+                self._take()
+            else:  # it is left alone until there is a record for it: this may be a mere check
+                _check_writable(os.path.realpath(self._path))
         except OSError as error:
             raise SinkUnavailable(str(error)) from error
 
+    def _is_marked(self) -> bool:
+        """As this queue's. Raises SinkRefused where it cannot become that, OSError."""
+        if os.path.exists(self._path) and not os.path.isfile(self._path):
+            raise SinkRefused("is no regular file, which alone can be marked")
+        queue = written_from(self._path)
+        if queue not in (None, self._queue):
+            raise SinkRefused("has the items of another queue")
+        return queue is not None
+
+    def _take(self) -> MarkedFile:
+        self._file = MarkedFile(
+            self._path,
+            self._queue,
+            synced=True,
+            max_bytes=self._max_bytes,
+            backups=self._backups,
+            say=self._say,
+        )
+        return self._file
+
     def high_water(self) -> Mark | None:
         """See Sink."""
-        assert self._file is not None
-        return self._file.position
+        return None if self._file is None else self._file.position
 
     def write(self, batch: Sequence[Record]) -> int:
         """See Sink."""
-        assert self._file is not None
         try:
-            self._file.write((record.mark, line(self._queue, record)) for record in batch)
+            if self._file is None and self._is_marked():
+                raise SinkUnavailable("a copy of this queue has written there meanwhile")
+            file = self._file or self._take()
+            file.write((record.mark, line(self._queue, record)) for record in batch)
         except OSError as error:
             raise SinkUnavailable(str(error)) from error
         return len(batch)
@@ -79,6 +93,19 @@ class LinesFile:
         if self._file is not None:
             self._file.close()
             self._file = None
+
+
+def _check_writable(path: str) -> None:
+    """Raises OSError unless the file, and its mark beside it, can be written or made."""
+    for name in (path, f"{path}.mark"):
+        try:
+            os.close(os.open(name, os.O_RDWR | os.O_CLOEXEC))
+        except FileNotFoundError:
+            directory = os.path.dirname(path)
+            if not os.path.isdir(directory):
+                raise
+            if not os.access(directory, os.W_OK, effective_ids=True):
+                raise OSError(errno.EACCES, os.strerror(errno.EACCES), name) from None
 
 
 make = LinesFile

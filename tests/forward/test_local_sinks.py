@@ -19,6 +19,7 @@ import pytest
 import mpqueue
 from conftest import OpenQueue
 from forward_rig import Forward, Once, forward, once
+from mpqueue.cli import main
 
 __all__ = ["forward", "once"]  # fixtures
 
@@ -150,3 +151,11 @@ def test_a_command_does_not_outlive_a_killed_forwarder(
         if not select.select([output], [], [], 30)[0]:  # it ends with the last who has it open
             os.killpg(group, signal.SIGKILL)
             pytest.fail("the command goes on")
+
+
+def test_a_check_neither_changes_nor_makes_a_file(open_queue: OpenQueue, tmp_path: Path) -> None:
+    q = open_queue()
+    (tmp_path / "out").write_text("no line end")
+    for name, code in (("out", 0), ("out-new", 0), ("out-none/file", 74), ("out/file", 74)):
+        assert main(["forward", q.path, f"file:{tmp_path}/{name}", "--check"]) == code
+    assert [path.read_text() for path in tmp_path.glob("out*")] == ["no line end"]
