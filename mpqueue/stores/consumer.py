@@ -50,10 +50,11 @@ SLICE_S = 1.0  # the garbage collector and signal handlers may wake nobody
 class _Held:
     """A hand-out."""
 
-    __slots__ = ("due", "leaving", "size", "token")
+    __slots__ = ("acked", "due", "leaving", "size", "token")
 
     def __init__(self, token: int) -> None:
         self.token, self.size, self.due = token, 0, 0.0
+        self.acked = False  # here, as ack_up_to() does not have the items to tell them
         self.leaving = False  # its commit is under way: neither lease nor rewind takes it back
 
 
@@ -213,6 +214,7 @@ class StoreConsumer(Loops[T], Generic[T]):
 
     def _begin(self, item: StoreItem[T], held: _Held) -> StoreItem[T]:
         """Counts before anybody sees it: a handler that kills its process is counted, too."""
+        item._hand_out = held
         queue = self.queue
         if queue.max_attempts is not None:
             count = item.attempts.to_bytes(4, "little")
@@ -354,7 +356,8 @@ class StoreConsumer(Loops[T], Generic[T]):
         for item in items:
             item._told = True
         for item in others:
-            self._refuse(item)
+            if item._hand_out is None or not item._hand_out.acked:
+                self._refuse(item)
 
     def ack_up_to(self, seq: int) -> int:
         """Everything in hand below seq; returns how many. Raises OutOfRange."""
@@ -379,7 +382,7 @@ class StoreConsumer(Loops[T], Generic[T]):
 
         def tell(error: Exception | None) -> None:
             if error is None:
-                self._forget(seqs)
+                self._forget(seqs, acked=True)
             else:
                 self._keep(seqs)
                 failures.append(error)
@@ -394,12 +397,13 @@ class StoreConsumer(Loops[T], Generic[T]):
             ops.append((key_of(ATTEMPTS, seq), None))
         return ops
 
-    def _forget(self, seqs: Iterable[int]) -> None:
+    def _forget(self, seqs: Iterable[int], acked: bool = False) -> None:
         """They are gone, so there is room."""
         queue = self.queue
         with self._lock:
             for seq in seqs:
-                if self._held.pop(seq, None) is not None:
+                if (held := self._held.pop(seq, None)) is not None:
+                    held.acked = acked
                     queue._depth -= 1
                     queue._tally["acked_items"] += 1
                 queue._counts.pop(seq, None)
@@ -520,13 +524,11 @@ class StoreConsumer(Loops[T], Generic[T]):
                 self._lock.release()
         return True
 
-    def _refuse(self, item: StoreItem[T]) -> None:
-        """StaleItem, unless the item was acked."""
-        if item._moved or self.queue.store.get(key_of(self.queue._lane, item.seq)) is not None:
-            raise StaleItem(
-                f"{self.queue.path}: item {item.seq} is not in hand any more: it was given back, "
-                "moved, its lease ran out, or it was handed out anew; nothing was settled"
-            )
+    def _refuse(self, item: StoreItem[T]) -> NoReturn:
+        raise StaleItem(
+            f"{self.queue.path}: item {item.seq} is not in hand any more: it was settled, given "
+            "back, moved, its lease ran out, or it was handed out anew; nothing was done"
+        )
 
     # ---- leases, failures, dead letters
 
@@ -610,7 +612,6 @@ class StoreConsumer(Loops[T], Generic[T]):
                 self._leave([item.seq])
         if not mine:
             self._refuse(item)
-            return
         identity, epoch, seq = item.id.split(":")
         origin = struct.pack("<16sQQ", bytes.fromhex(identity), int(epoch), int(seq))
         moved: Entry = entries.moved(item._entry, origin, **more)

@@ -13,7 +13,7 @@ from mpqueue.stores.entry import Entry
 if TYPE_CHECKING:
     from typing_extensions import TypeVar
 
-    from mpqueue.stores.consumer import StoreConsumer
+    from mpqueue.stores.consumer import StoreConsumer, _Held
 
     T = TypeVar("T", default=bytes)
 else:
@@ -34,6 +34,7 @@ class StoreItem(Generic[T]):
         self._entry = entry
         self._token = token
         self._told = token == 0  # what became of it; 0: it was only looked at
+        self._hand_out: _Held | None = None
         self._moved = False  # to or from the dead letters
         self._value: tuple[T] | None = None
         self.seq = seq

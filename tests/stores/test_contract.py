@@ -10,6 +10,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -548,3 +549,24 @@ def test_a_release_is_no_attempt_for_the_next_queue_either(open_one: Open) -> No
     with q.consumer() as c:
         c.reserve().release()
     assert open_one(max_attempts=1).get_nowait() == b"1"
+
+
+def test_of_a_settled_item_only_its_own_ack_can_be_repeated(open_one: Open) -> None:
+    q = open_one()
+    put(q, 4)
+    with q.consumer() as c:
+        together, acked, skipped, overtaken = items = c.reserve_many(4)
+        c.ack_up_to(acked.seq)
+        acked.ack()
+        c.rewind()
+        c.skip()
+        c.reserve().ack()
+        stale = [skipped.ack, overtaken.ack]
+        for item in items:
+            stale += [item.nack, item.release, item.dead]
+            stale += [partial(item.extend, 1), partial(c.requeue, item)]
+        for call in stale:
+            with pytest.raises(mpqueue.StaleItem):
+                call()
+        c.ack_many([together, acked])
+    assert len(q) == len(q.dead) == 0
