@@ -437,7 +437,7 @@ class Proxy:
                         return
                     if one is client and self.cut_after:
                         asked += data
-                        if self.cut_after[0] in asked:
+                        while self.cut_after and self.cut_after[0] in asked:
                             asked = asked.partition(self.cut_after.pop(0))[2]
-                            deaf = not self.cut_after or self.cut_after[0] in asked
+                            deaf = not self.cut_after
                     (server if one is client else client).sendall(data)
