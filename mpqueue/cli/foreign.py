@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple, NoReturn
 from urllib.parse import quote
 
+from mpqueue._words import count
 from mpqueue.cli.common import UsageError
 
 ACKED = 5
@@ -114,7 +115,9 @@ def _persistqueue(path: Path) -> Iterator[Found]:
             yield Found(load(chunk), is_object=True)
             left -= 1
     if left:
-        raise UsageError(f"{path}: is damaged: its files lack {left} of {info['size']} items")
+        raise UsageError(
+            f"{path}: is damaged: its files lack {left} of {count(info['size'], 'item')}"
+        )
 
 
 def _loader(start: bytes, path: Path) -> Callable[[BinaryIO], Any]:
