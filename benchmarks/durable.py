@@ -31,13 +31,6 @@ def _producers(options: harness.Options, producers: int) -> harness.Report:
         "mpqueue group",
         "mpqueue sync",
     )
-    for way in ("preallocated", "growing file"):
-        report.ratio(
-            f"bare/{way}",
-            f"time of sync against pwrite + fdatasync, {way}",
-            f"pwrite + fdatasync, {way}",  # rates: theirs / ours is the ratio of times
-            "mpqueue sync",
-        )
     return report
 
 
@@ -108,12 +101,6 @@ def _cycle(options: harness.Options) -> harness.Report:
             f"mpqueue {policy}",
             "persist-queue SQLiteAckQueue",
         )
-    report.ratio(
-        "bare/cycle",
-        "time of sync against pwrite + fdatasync twice",
-        "pwrite + fdatasync, preallocated",
-        "mpqueue sync",
-    )
     return report
 
 

@@ -33,6 +33,7 @@ import memory
 import one_process
 import open_time
 import outstanding
+import pairs
 import plot
 import records
 import sides
@@ -48,6 +49,7 @@ MODULES = (
     large,
     latency,
     growth,
+    pairs,
     durable,
     device,
     open_time,
