@@ -345,12 +345,13 @@ static uint64_t number_of(struct mpq_queue *queue, uint64_t seq)
 }
 
 /* Whoever stores the slot anew meanwhile has brought it beyond the window, and gives it another
- * position. */
+ * position. A key that a rebuild proved stays: a power cut made a gap of an item that had moved,
+ * and left its copy. */
 void mpq_keys_void(struct mpq_queue *queue, uint64_t seq)
 {
     struct mpq_key_slot *at = mpq_key_at(queue, number_of(queue, seq));
     uint64_t position = atomic_load(&at->position);
-    if (mpq_load(at->seq) == seq)
+    if (mpq_load(at->seq) == seq && position != MPQ_KEY_PROVED)
         (void)atomic_compare_exchange_strong(&at->position, &position, MPQ_KEY_VOID);
 }
 

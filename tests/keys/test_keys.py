@@ -236,6 +236,27 @@ def test_keys_outlive_their_frames(
     assert q.put(b"", key="k14") > max(later.values())
 
 
+def test_a_moved_item_keeps_its_key_when_a_power_cut_tears_the_original(
+    open_queue: OpenQueue, spool: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    q = open_queue(key_window=50, segment_size=65536, durability="none")
+    q.put(b"before")
+    first = q.put(b"original", key="k")
+    with q.consumer() as consumer:
+        cursor = (spool / "cursor").read_bytes()
+        before, moved = consumer.reserve_many(2)
+        consumer.requeue(moved)
+        before.nack()
+    q.close()
+    (spool / "cursor").write_bytes(cursor)
+    segment = min(spool.glob("segment-*"))
+    segment.write_bytes(segment.read_bytes().replace(b"original", bytes(8), 1))
+    reboot(monkeypatch, "second")
+    q = open_queue()
+    assert drain(q) == [b"before", b"original"]
+    assert q.put(b"again", key="k") == first
+
+
 def test_the_same_boot_trusts_control(open_queue: OpenQueue) -> None:
     q = open_queue(key_window=50)
     first = q.put(b"", key="k")
