@@ -59,9 +59,9 @@ def reserve(
     if n < 1:
         raise ValueError("reserve_array() wants n >= 1")
     found = consumer._reserve_run(ReservedArray, min(n, _ROWS_MAX), kind.itemsize, timeout)
-    base, shape = kind.subdtype or (kind, ())
-    strides = (found._stride, *numpy.empty((1, *shape), base).strides[1:])
-    found.array = numpy.ndarray((len(found), *shape), base, found._data, 0, strides)
+    row = numpy.empty(1, kind)  # numpy unfolds the dimensions of a dtype, however they are nested
+    shape, strides = (len(found), *row.shape[1:]), (found._stride, *row.strides[1:])
+    found.array = numpy.ndarray(shape, row.dtype, found._data, 0, strides)
     return found
 
 

@@ -6,6 +6,7 @@ import os
 import warnings
 
 from mpqueue._begun import refuse_again
+from mpqueue._native import body_of
 from mpqueue.exceptions import Closed, Full, LockTimeout, NoSpace, Sealed, TooLarge
 from mpqueue.stdlib import check_delay
 
@@ -69,14 +70,7 @@ class Batch(Generic[T]):
         """
         self._check_process()
         encode = self._queue._encode
-        body: Any = item if encode is None else encode(item)
-        try:
-            body = body if type(body) is bytes else bytes(memoryview(body))
-        except TypeError:
-            raise TypeError(
-                f"an item is bytes or another bytes-like object, not {type(body).__name__}: "
-                "encode it first, or give the queue a codec"
-            ) from None
+        body = body_of(item if encode is None else encode(item))
         if key is not None:
             self._queue._check_key(key)
         check_delay(delay)

@@ -88,7 +88,8 @@ class Consumer(_native.Consumer[T], Loops[T]):
 
         if n < 1 or (max_bytes is not None and max_bytes < 1):
             raise ValueError("reserve_batch() wants n >= 1 and max_bytes >= 1")
-        return self._reserve_batch(ReservedBatch, n, max_bytes or 0, linger, timeout)
+        n, max_bytes = min(n, 2**63), min(max_bytes or 0, 2**63)
+        return self._reserve_batch(ReservedBatch, n, max_bytes, linger, timeout)
 
     def reserve_array(
         self, n: int, dtype: DTypeLike, *, timeout: float | None = None

@@ -367,6 +367,8 @@ static PyMethodDef functions[] = {
      "quarantined, cleared_poison, rebuilt"},
     {"look", module_look, METH_O,
      "look(path, /) -> uuid, codec, keys: what a queue says of itself, which is not joined"},
+    {"body_of", module_body_of, METH_O,
+     "body_of(item, /) -> its bytes as they are now, for a put that comes later"},
     {"xxh64", module_xxh64, METH_VARARGS,
      "xxh64(data, seed=0, /) -> int: the hash of the file format"},
     {NULL, NULL, 0, NULL},

@@ -222,6 +222,7 @@ PyObject *queue_await_flush(PyObject *object, PyObject *number);
 mpq_status flush_wait(struct queue_object *self, uint64_t ticket, struct mpq_error *error);
 /* Raises what is set, which did not come from the core, and says by it what went in before. */
 PyObject *accepted_raise(uint64_t accepted);
+PyObject *module_body_of(PyObject *module, PyObject *object);
 /* Adds to the error of a put_many in parts how much of it went in before. */
 void accepted_say(mpq_status status, struct mpq_error *error, uint32_t done, uint32_t count);
 

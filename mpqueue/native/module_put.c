@@ -9,6 +9,55 @@
 
 /* ---- payloads ------------------------------------------------------------------------------- */
 
+/* The bytes of an array of objects are addresses, which mean nothing to a consumer. In a format
+ * (PEP 3118) O is an object, but between two colons part of a field's name. */
+static bool holds_objects(PyObject *object)
+{
+    Py_buffer view;
+    bool found = false, name = false;
+    if (PyObject_GetBuffer(object, &view, PyBUF_FULL_RO) < 0) {
+        PyErr_Clear(); /* numpy's times have no format */
+        return false;
+    }
+    for (const char *at = view.format; at && *at && !found; at++) {
+        name ^= *at == ':';
+        found = *at == 'O' && !name;
+    }
+    PyBuffer_Release(&view);
+    return found;
+}
+
+/* PyObject_GetBuffer of what may be an item. */
+static int view_take(PyObject *object, Py_buffer *view, int flags)
+{
+    const bool buffer = PyObject_CheckBuffer(object);
+    if (buffer) {
+        if (PyObject_GetBuffer(object, view, flags) < 0)
+            return -1;
+        if (view->itemsize < (Py_ssize_t)sizeof(PyObject *) || !holds_objects(object))
+            return 0;
+        PyBuffer_Release(view);
+    }
+    PyObject *name = PyType_GetName(Py_TYPE(object));
+    if (name)
+        PyErr_Format(PyExc_TypeError,
+                     "an item is bytes or another bytes-like object, not %U%s: encode it first, "
+                     "or give the queue a codec",
+                     name, buffer ? " that holds objects" : "");
+    Py_XDECREF(name);
+    return -1;
+}
+
+PyObject *module_body_of(PyObject *module, PyObject *object)
+{
+    (void)module;
+    Py_buffer view;
+    if (view_take(object, &view, PyBUF_FULL_RO) < 0)
+        return NULL;
+    PyBuffer_Release(&view);
+    return PyBytes_FromObject(object);
+}
+
 /* The bytes of one object; view->obj is NULL when they need no release. */
 static inline __attribute__((always_inline)) int bytes_take(struct state *state, PyObject *object,
                                                             struct mpq_item_in *in, Py_buffer *view)
@@ -23,17 +72,7 @@ static inline __attribute__((always_inline)) int bytes_take(struct state *state,
         in->body = PyBytes_AsString(object);
         size = Py_SIZE(object);
     } else {
-        if (!PyObject_CheckBuffer(object)) {
-            PyObject *name = PyType_GetName(Py_TYPE(object));
-            if (name)
-                PyErr_Format(PyExc_TypeError,
-                             "an item is bytes or another bytes-like object, not %U: encode it "
-                             "first, or give the queue a codec",
-                             name);
-            Py_XDECREF(name);
-            return -1;
-        }
-        if (PyObject_GetBuffer(object, view, PyBUF_SIMPLE) < 0) {
+        if (view_take(object, view, PyBUF_SIMPLE) < 0) {
             view->obj = NULL;
             return -1;
         }

@@ -393,6 +393,10 @@ static PyObject *reserved_item(PyObject *object, Py_ssize_t index)
         return NULL;
     }
     if (self->marks) {
+        if ((size_t)PyByteArray_Size(self->data) < self->used) { /* memoryview.obj leads to it */
+            PyErr_SetString(PyExc_BufferError, "the buffer of this batch was cut short");
+            return NULL;
+        }
         const uint64_t from = index ? self->marks[index - 1].end : 0;
         return PyBytes_FromStringAndSize(PyByteArray_AsString(self->data) + from,
                                          (Py_ssize_t)(self->marks[index].end - from));

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, Self, overload
 from weakref import WeakValueDictionary
 
 from mpqueue import layout
+from mpqueue._native import body_of
 from mpqueue.batch import Batch
 from mpqueue.exceptions import (
     Closed,
@@ -273,7 +274,7 @@ class StoreQueue(StdlibNames[T], Generic[T]):
             raise ValueError("on_full is 'raise' or 'drop'")
         drop = on_full == "drop"
         wait = timeout if block and not (drop and timeout is None) else 0
-        body = _bytes(item if self._encode is None else self._encode(item))
+        body = body_of(item if self._encode is None else self._encode(item))
         try:
             extension = entries.pack_headers(headers) + entries.pack_delay(delay)
             if key is not None:
@@ -339,7 +340,7 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         check_timeout(timeout)
         delays = delay if isinstance(delay, tuple) else repeat(delay, len(items))
         bodies = [
-            (_bytes(item), entries.pack_delay(each))
+            (body_of(item), entries.pack_delay(each))
             for item, each in zip(items, delays, strict=True)
         ]
         names = None if keys is None else [None if key is None else checked(key) for key in keys]
@@ -739,18 +740,6 @@ def _begin(store: Store) -> tuple[str, int, bool]:
     epoch = max(before + 1, time.time_ns() // 1000)
     store.commit([(META, _META.pack(FORMAT, sealed, epoch, identity))], value is None)
     return identity.hex(), epoch, bool(sealed)
-
-
-def _bytes(item: Any) -> bytes:
-    if type(item) is bytes:
-        return item
-    try:
-        return bytes(memoryview(item))
-    except TypeError:
-        raise TypeError(
-            f"an item is bytes or another bytes-like object, not {type(item).__name__}: encode it "
-            "first, or give the queue a codec"
-        ) from None
 
 
 def _deadline(timeout: float | None) -> float | None:

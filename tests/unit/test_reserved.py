@@ -359,3 +359,38 @@ def test_every_way_to_take_finds_the_same_items(
             c.ack_many(items)
     assert found == bodies
     assert len(q) == 0
+
+
+def test_limits_beyond_a_word_are_no_limits(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:
+    q.put_many([b"one", b"two"])
+    with c.reserve_batch(2**70, max_bytes=2**70 + 1) as batch:
+        assert [*batch] == [b"one", b"two"]
+
+
+def test_a_buffer_that_was_cut_short_is_not_read(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:
+    q.put_many([b"one", b"two"])
+    with c.reserve_batch(2) as batch:
+        batch.data.obj.clear()
+        with pytest.raises(BufferError):
+            batch[1]
+
+
+def test_nested_dimensions_of_a_dtype(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:
+    rows = np.arange(18, dtype="f4").reshape(3, 2, 3)
+    q.put_array(rows)
+    with c.reserve_array(9, (("f4", 3), 2)) as found:
+        assert np.array_equal(found.array, rows)
+
+
+@pytest.mark.parametrize("dtype", ["O", [("count", "i4"), ("what", "O")]])
+def test_addresses_of_objects_are_no_item(q: mpqueue.Queue, dtype: Any) -> None:
+    def in_a_batch(array: Any) -> None:
+        with q.batch() as batch:
+            batch.append(array)
+
+    for put in (q.put, lambda array: q.put_many([array]), in_a_batch):
+        with pytest.raises(TypeError, match="holds objects"):
+            put(np.zeros(2, dtype))
+    assert len(q) == 0
+    q.put_many([np.zeros(2, [("Order", "i8")]), np.zeros(2, "M8[s]")])
+    assert len(q) == 2
