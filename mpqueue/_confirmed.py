@@ -39,7 +39,7 @@ class State(NamedTuple):
     """uuid of its files: what one that was destroyed has left means nothing, and a backup goes on
     where its original was."""
     sink: str = ""
-    """Hash of where it forwards to: marks of another sink do not count. "" = nowhere so far."""
+    """Hash of where it forwards to. "" = nowhere so far."""
     name: str = ""
     """What the queue is called there."""
     epoch: int = 0
@@ -57,6 +57,8 @@ class State(NamedTuple):
     """With `offered_epoch`, the highest mark that any sink was given, whatever it answered."""
     offered_time: float = 0.0
     """The latest `enqueued_at` of all that they were given."""
+    receipt: int = 0
+    """Where the sink has put the confirmed record: see `Source.receipt`."""
 
     @property
     def offered(self) -> Mark:

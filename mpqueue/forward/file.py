@@ -47,6 +47,11 @@ class LinesFile:
         self._queue = source.line or source.uuid  # one file goes on with the backup of its queue
         try:
             if self._is_marked():
+                if source.renamed:
+                    raise SinkRefused(
+                        "has one mark, whatever the name: forward to another file to begin anew, "
+                        "or without --name to go on"
+                    )
                 self._take()
             else:  # it is left alone until there is a record for it: this may be a mere check
                 _check_writable(os.path.realpath(self._path))

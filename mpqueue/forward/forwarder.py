@@ -85,8 +85,9 @@ class Forwarder:
         linger: seconds to wait for more once there is one. patience: seconds to go on trying while
         the sink does not work; None is for ever once it was reached, and not at all before.
         wait: seconds to stand by while another process is the consumer. strict: raise SinkLost
-        instead of going on when the sink has lost records for good. say: gets what an operator
-        should know; None is the log.
+        instead of going on when the sink has lost records for good, and expect all that was
+        confirmed of a sink at another address, too. say: gets what an operator should know;
+        None is the log.
 
         Raises ValueError.
         """
@@ -115,6 +116,8 @@ class Forwarder:
         self._stuck = False  # it can be reached, but takes nothing
         self._last: Mark = _NOTHING
         self._there: Mark | None = None  # as `_last`, but never of the original of a backup
+        self._receipt = 0  # of `_last`
+        self._renamed = False
 
     # ---- the loop
 
@@ -165,7 +168,7 @@ class Forwarder:
         with self._queue.consumer(wait=self._wait):
             confirmed = Confirmed(self._queue)
             try:
-                return self._open(self._for_this_sink(confirmed.state))
+                return self._meet(confirmed.state)[1]
             finally:
                 self._sink.close()
                 confirmed.close()
@@ -266,6 +269,7 @@ class Forwarder:
         if taken < 1:
             raise SinkUnavailable("it took nothing")
         self._last = self._there = records[taken - 1].mark
+        self._receipt = getattr(self._sink, "receipt", 0)
         self._works()
         return taken
 
@@ -280,13 +284,17 @@ class Forwarder:
         epoch, seq = records[-1].mark
         since = state.since if state.seq else records[0].mark[1] - 1
         sent = state.sent + len(records)
-        confirmed.save(state._replace(epoch=epoch, seq=seq, since=since, sent=sent))
+        confirmed.save(
+            state._replace(epoch=epoch, seq=seq, since=since, sent=sent, receipt=self._receipt)
+        )
 
     # ---- connecting
 
     def _connect(self, confirmed: Confirmed) -> None:
-        state = self._for_this_sink(confirmed.state)
-        last = self._open(state)
+        state, last = self._meet(confirmed.state)
+        if state.mark is not None:
+            # A loss is noted at once: what others write there may cover its traces.
+            state = state._replace(receipt=self._receipt if last and last >= state.mark else -1)
         if state != confirmed.state:  # only now: a wrong URL must not cost what is known
             confirmed.save(state)
             confirmed.sync()
@@ -298,41 +306,62 @@ class Forwarder:
         if expected is not None and self._last < expected:
             self._mend(confirmed, expected)
 
-    def _for_this_sink(self, state: State) -> State:
+    def _meet(self, before: State) -> tuple[State, Mark | None]:
+        """Opens the sink: what is to be expected of it, and its last record."""
         where = f"{_native.xxh64(self._sink.name.encode()):016x}"
-        before = state.name if state.sink in ("", where) else ""
-        name = self._name or before or name_of(self._queue.path)
-        if (state.sink, state.name) == (where, name):
-            return state
-        return state._replace(sink=where, name=name, epoch=0, seq=0, since=0)
+        name = self._name or before.name or name_of(self._queue.path)
+        self._renamed = before.name not in ("", name)
+        same = before._replace(sink=where, name=name)
+        if same == before:
+            return same, self._open(same)
+        anew = same._replace(epoch=0, seq=0, since=0, receipt=0)
+        if self._renamed or before.mark is None:
+            return anew, self._open(anew)
+        # An address does not tell a replica from another engine; records of this queue do.
+        if self._strict or self._find(anew) is not None:
+            self._sink.close()
+            return same, self._open(same)
+        self._say(
+            f"{self._sink.name}: has nothing of this queue, and is taken for another engine: items "
+            f"up to {before.seq} went elsewhere and, without --strict, are not sent again"
+        )
+        return anew, None
 
     def _open(self, state: State) -> Mark | None:
-        last = self._ask(self._queue.uuid, state)
-        if last is None and self._marks.lives:
-            last = self._last_of_original(state)
+        last = self._find(state)
         if last is not None:
             reconcile.judge(self._queue, self._marks, last, state)
         return last
 
-    def _ask(self, uuid: str, state: State) -> Mark | None:
-        line = self._queue._files_uuid
-        self._sink.open(Source(uuid, state.name, socket.gethostname(), state.mark, line))
-        self._there = self._sink.high_water()
-        return self._there
+    def _find(self, state: State) -> Mark | None:
+        last, self._receipt = self._ask(self._queue.uuid, state)
+        # A sink that shows nothing may answer with the mark that a backup has from its original.
+        inherited = last is None or (last == state.mark and last[0] < self._marks.born)
+        if inherited and self._marks.lives:
+            original, receipt = self._last_of_original(state)
+            self._sink.close()
+            last, self._receipt = self._ask(self._queue.uuid, state)
+            if original > (last or _NOTHING):
+                last, self._receipt = original, receipt
+        return last
 
-    def _last_of_original(self, state: State) -> Mark | None:
-        """Nothing is there of this queue, but it is a backup: what was sent before it was made, and
-        after that by the original, is known to be there."""
-        last = None
+    def _ask(self, uuid: str, state: State) -> tuple[Mark | None, int]:
+        """The sink's last record of a queue, and its receipt."""
+        host, line = socket.gethostname(), self._queue._files_uuid
+        source = Source(uuid, state.name, host, state.mark, line, state.receipt, self._renamed)
+        self._sink.open(source)
+        self._there = self._sink.high_water()
+        return self._there, getattr(self._sink, "receipt", 0)
+
+    def _last_of_original(self, state: State) -> tuple[Mark, int]:
+        """Of a backup: what was sent before it was made, and after that by the original, is known
+        to be there."""
         for uuid, epoch in reversed(self._marks.lives):
             self._sink.close()
-            last = self._ask(uuid, state)
-            if last is not None:
-                last = min(last, (epoch, self._marks.first_own() - 1))  # not what it put later
-                break
-        self._sink.close()
-        self._ask(self._queue.uuid, state)
-        return last
+            last, receipt = self._ask(uuid, state)
+            if last is not None:  # without what it put later
+                return min(last, (epoch, self._marks.first_own() - 1)), receipt
+        return _NOTHING, 0
 
     def _mend(self, confirmed: Confirmed, expected: Mark) -> None:
         """The sink has forgotten what it had confirmed: sends it again, as far as it is there."""
@@ -359,7 +388,7 @@ class Forwarder:
             text = count(self.resent - before, "record", "were")
             self._say(f"{self._sink.name}: {text} lost there and sent again")
         epoch, seq = self._last
-        confirmed.save(confirmed.state._replace(epoch=epoch, seq=seq))
+        confirmed.save(confirmed.state._replace(epoch=epoch, seq=seq, receipt=self._receipt))
 
     def _resend(self, batch: Sequence[Record]) -> None:
         while batch:

@@ -1,13 +1,20 @@
 """NATS JetStream: `nats://HOST`, `tls://HOST`.
 
 The records of a queue are the messages of the subject `mpq.NAME.UUID`, in whatever stream takes it.
-Their id is UUID:EPOCH:SEQ, so that the server drops what a connection that was given up sends late.
+Their id is UUID:EPOCH:SEQ:HASH, so that the server drops what a connection that was given up sends
+late. It confirms what it drops, and compares ids across subjects: the hash of subject, time and
+body keeps it from dropping another item of the same number. Ids without a hash are read as well.
 
 A batch is published without waiting in between, and a message may then be missing among others:
 while a cluster chooses a leader, or where a smaller one still had room. So each names the one
 before it, and the mark is where this chain ends, not simply the last message. What lies behind a
 gap is sent again; the server drops it by its id, within the stream's `duplicate_window`. Near the
 bounds of a stream, messages are sent one by one, which leaves no gaps.
+
+Limits and readers remove messages, which breaks the chain, too. Two things tell that from a loss.
+The first and the last message of a batch are sent when all before them is confirmed, and say so.
+And the receipt is the stream's own number of the confirmed message: a stream that has not come so
+far, or has another message there, was set back.
 """
 
 from __future__ import annotations
@@ -17,10 +24,10 @@ import contextlib
 import json
 import threading
 from typing import TYPE_CHECKING, Any, TypeVar
-from urllib.parse import urlsplit
 
+from mpqueue._native import xxh64
 from mpqueue.forward.sink import RecordRefused, SinkRefused, SinkUnavailable, missing
-from mpqueue.forward.url import check, shown
+from mpqueue.forward.url import shown, split
 
 try:
     from nats import errors
@@ -43,6 +50,7 @@ STREAM = "mpq"
 """What --create calls the stream that it makes for all queues."""
 HEADERS = "Mpq-Headers"
 AFTER = "Mpq-After"
+WHOLE = "Mpq-Whole"
 
 _FAR_BACK = 8192  # messages among which a gap is looked for: a batch has to be shorter
 _OVERHEAD = 512
@@ -56,12 +64,12 @@ class NatsSubject:
 
     def __init__(self, url: str, terms: Terms) -> None:
         """Raises ValueError for a URL that cannot be."""
-        check(url)
-        parts = urlsplit(url)
+        parts = split(url)
         if not parts.hostname or parts.port == 0:
             raise ValueError(f"{shown(url)!r} names no host: nats://HOST")
         # What stands alone before the @ is a token, no user.
         self.name = shown(url if parts.password else url.replace(f"{parts.username}@", "", 1))
+        self.receipt = 0
         self._url = url
         self._terms = terms
         self._loop: asyncio.AbstractEventLoop
@@ -73,6 +81,7 @@ class NatsSubject:
         self._confirmed: Mark | None = None
         self._had: Mark = _FIRST  # confirmed before this connection: what is below is sent again
         self._last: Mark = _FIRST
+        self._asked = False  # in this connection
         self._inbox = ""
         self._turn = 0
         self._acks: dict[str, Any] = {}
@@ -84,6 +93,7 @@ class NatsSubject:
         """See Sink."""
         self.close()
         self._uuid, self._confirmed = source.uuid, source.confirmed
+        self.receipt, self._asked = source.receipt, False
         self._had = source.confirmed or _FIRST
         self._subject = f"mpq.{source.name}.{source.uuid}"
         self._loop = asyncio.new_event_loop()
@@ -93,9 +103,9 @@ class NatsSubject:
 
     def high_water(self) -> Mark | None:
         """See Sink."""
-        found = self._run(self._find_last())
+        found, self.receipt = self._run(self._find_last())
         self._last = found or _FIRST
-        self._confirmed = found or self._confirmed
+        self._confirmed, self._asked = found, True
         return found
 
     def write(self, batch: Sequence[Record]) -> int:
@@ -168,7 +178,15 @@ class NatsSubject:
             )
             await self._js.add_stream(config)
             self._stream = STREAM
-        config = (await self._js.stream_info(self._stream)).config
+        found = await self._js.stream_info(self._stream)
+        config = found.config
+        self._readers_remove = config.retention != api.RetentionPolicy.LIMITS
+        unread = config.retention == api.RetentionPolicy.INTEREST and not found.state.consumer_count
+        if unread and not self._terms.allow_weak:
+            raise SinkUnavailable(
+                f"the stream {self._stream} keeps messages only for its consumers, and has none: "
+                "add one, or allow it with --allow-weak"
+            )
         self._bounded = config.discard == api.DiscardPolicy.NEW and (
             (config.max_bytes or -1) > 0 or (config.max_msgs or -1) > 0
         )
@@ -189,40 +207,81 @@ class NatsSubject:
             task.cancel()
         await asyncio.gather(*others, return_exceptions=True)
 
-    async def _find_last(self) -> Mark | None:
-        try:
-            last = await self._js.get_last_msg(self._stream, self._subject)
-        except js_errors.NotFoundError:
-            state = (await self._js.stream_info(self._stream)).state
-            # Old messages go by the stream's own rules: then only the queue knows.
-            return self._confirmed if state.first_seq > 1 else None
-        if self._mark(last) == self._confirmed:
-            return self._confirmed
-        back, seq, links = 64, last.seq, {self._after(last): self._mark(last)}
-        while seq > 1 and self._confirmed not in links.values() and len(links) < _FAR_BACK:
-            until, seq = seq, max(1, last.seq - back)
-            at, back = seq, back * 4
-            while at < until:
-                message = await self._js.get_msg(
-                    self._stream, seq=at, subject=self._subject, next=True
-                )
-                links[self._after(message)] = self._mark(message)
-                at = message.seq + 1
+    async def _find_last(self) -> tuple[Mark | None, int]:
+        """With its receipt."""
+        last = await self._message(subject=self._subject)
+        if last is not None and self._mark(last) == self._confirmed:
+            return self._confirmed, last.seq
         end = self._confirmed or _FIRST
+        stands = await self._stands(last)
+        links, receipts, whole = await self._chain(last)
+        if stands:
+            whole = max(whole, end)
+            receipts.setdefault(end, self.receipt)
         # The oldest message names one that nobody has seen here, and that may have been refused:
         # unless it was confirmed, or lies further back than a batch is long.
-        if end not in links.values() and (min(links) < end or len(links) >= _FAR_BACK):
-            end = min(links)
-        while end in links:
-            end = links[end]
-        return None if end == _FIRST else end
+        if end in links.values():
+            whole = max(whole, end)
+        elif links and (min(links) < end or len(links) >= _FAR_BACK):
+            whole = max(whole, min(links))
+        while whole in links:
+            whole = links[whole]
+        return (None, 0) if whole == _FIRST else (whole, receipts[whole])
+
+    async def _chain(self, last: Any) -> tuple[dict[Mark, Mark], dict[Mark, int], Mark]:
+        """Of the newest messages: which follows which, their receipts, and the highest one that
+        stands for all before it."""
+        links: dict[Mark, Mark] = {}
+        receipts: dict[Mark, int] = {}
+        whole = _FIRST
+        seq, until, back = (last.seq, last.seq + 1, 64) if last else (0, 0, 0)
+        while seq < until and whole == _FIRST and self._confirmed not in receipts:
+            at = seq
+            while at < until and (
+                message := await self._message(seq=at, subject=self._subject, next=True)
+            ):
+                mark = self._mark(message)
+                links[self._after(message)], receipts[mark] = mark, message.seq
+                if WHOLE in message.headers:
+                    whole = max(whole, mark)
+                at = message.seq + 1
+            if len(links) >= _FAR_BACK:
+                break
+            seq, until, back = max(1, last.seq - back), seq, back * 4
+        return links, receipts, whole
+
+    async def _stands(self, last: Any = None) -> bool:
+        """The confirmed message is there, or was removed in the ordinary way.
+
+        last: the newest message of the subject.
+        """
+        if self._confirmed is None or self.receipt < 0:
+            return False
+        if self.receipt and (message := await self._message(seq=self.receipt)):
+            return message.subject == self._subject and self._mark(message) >= self._confirmed
+        # Limits take the oldest first; a server that has crashed may keep the numbers it has lost.
+        older = last is not None and self._mark(last) < self._confirmed
+        if older and not self._readers_remove and not self._asked:
+            return False
+        state = (await self._js.stream_info(self._stream)).state
+        return bool(self.receipt <= state.last_seq and state.messages < state.last_seq)
+
+    async def _message(self, **which: Any) -> Any:
+        try:
+            return await self._js.get_msg(self._stream, **which)
+        except js_errors.NotFoundError:
+            return None
+
+    def _id(self, record: Record) -> str:
+        (epoch, seq), body, _, enqueued_at = record
+        which = xxh64(f"{self._subject}{enqueued_at:.3f}".encode()) ^ xxh64(body)
+        return f"{self._uuid}:{epoch}:{seq}:{which:x}"
 
     def _mark(self, message: Any) -> Mark:
         uuid, *mark = (message.headers or {}).get("Nats-Msg-Id", "").split(":")
-        if uuid != self._uuid or len(mark) != 2:
+        if uuid != self._uuid or len(mark) not in (2, 3):
             raise SinkRefused(f"the subject {self._subject} has messages of somebody else")
-        epoch, seq = mark
-        return int(epoch), int(seq)
+        return int(mark[0]), int(mark[1])
 
     def _after(self, message: Any) -> Mark:
         epoch, _, seq = message.headers[AFTER].partition(":")
@@ -236,16 +295,25 @@ class NatsSubject:
             batch = below[:1] if self._last == _FIRST else below
         if self._bounded and not await self._has_room(batch):
             batch = batch[:1]
+        if self.receipt and not await self._stands():  # restoring a stream cuts no connection
+            raise SinkUnavailable("its last record is not the one that it had confirmed")
+        taken = await self._send(batch[:-1] or batch)
+        if taken == len(batch) - 1:
+            with contextlib.suppress(RecordRefused):  # which is told when it is the first
+                taken += await self._send(batch[-1:])
+        return taken
+
+    async def _send(self, batch: Sequence[Record]) -> int:
         self._turn += 1
         self._acks = {}
         self._settled.clear()
         self._wanted = len(batch)
         before = self._last
-        for number, (mark, body, headers, _) in enumerate(batch):
-            fields = {
-                "Nats-Msg-Id": f"{self._uuid}:{mark[0]}:{mark[1]}",
-                AFTER: f"{before[0]}:{before[1]}",
-            }
+        for number, record in enumerate(batch):
+            mark, body, headers, _ = record
+            fields = {"Nats-Msg-Id": self._id(record), AFTER: f"{before[0]}:{before[1]}"}
+            if not number:
+                fields[WHOLE] = "1"
             if headers:
                 fields[HEADERS] = json.dumps(dict(headers))
             reply = f"{self._inbox}.{self._turn}.{number}"
@@ -256,15 +324,17 @@ class NatsSubject:
             raise SinkUnavailable("the connection was cut")
         taken = self._taken()
         self._last = self._confirmed = batch[taken - 1].mark
+        self.receipt = self._acks[str(taken - 1)]["seq"]
         return taken
 
     def _taken(self) -> int:
         """How many of the batch are stored, from the first on, by the server's answers."""
         for number in range(self._wanted):
-            error = self._acks[str(number)].get("error")
-            if error is None:
+            answer = self._acks[str(number)]
+            error = answer.get("error", {})
+            if not error and answer.get("seq"):  # without one, it has no place in the stream
                 continue
-            text = error.get("description", "refused")
+            text = error.get("description", "a message was not stored")
             if error.get("err_code") not in _NEVER:
                 raise SinkUnavailable(text)
             if number:

@@ -5,6 +5,9 @@ change in one transaction, so readers may delete what they have done, and the ma
 
 The row is taken by its old mark: a transaction of a connection that was given up, and is done after
 all, makes the next one find another mark, and then the forwarder asks again.
+
+Both tables have the uuid for a key. It belongs to the first name under which the queue has sent
+something; any other name is a source of its own, with a uuid that is made of both.
 """
 
 from __future__ import annotations
@@ -12,21 +15,22 @@ from __future__ import annotations
 import contextlib
 import json
 import math
+import re
 import struct
 import uuid
 from itertools import takewhile
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
-from mpqueue._database import Postgres, WeakDurability, require_durable
+from mpqueue._database import Postgres
 from mpqueue.forward.sink import RecordRefused, SinkRefused, SinkUnavailable, missing
 from mpqueue.forward.url import check
 from mpqueue.forward.watch import Watch
 
 try:
     import psycopg
-    from psycopg import errors, sql
-    from psycopg.conninfo import conninfo_to_dict
+    from psycopg import errors, pq, sql
+    from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
     from mpqueue.forward.postgres_copy import Copy
 except ImportError as error:
@@ -52,7 +56,12 @@ _COLUMNS = "mpq_message (queue, epoch, seq, payload, headers, enqueued_at)"
 _COPY = f"COPY {_COLUMNS} FROM STDIN (FORMAT BINARY)".encode()
 _MOVE = (
     b"UPDATE mpq_source SET epoch = %d, next_seq = %d "
-    b"WHERE epoch = %d AND next_seq = %d AND queue = '%b'; %b; "
+    b"WHERE epoch = %d AND next_seq = %d AND queue = '%b' AND name = %b; NOTIFY %b, %b; "
+)
+_CLAIM = (
+    "INSERT INTO mpq_source AS old (queue, name, host) VALUES (%s, %s, %s) "
+    "ON CONFLICT (queue) DO UPDATE SET name = EXCLUDED.name, host = EXCLUDED.host "
+    "WHERE old.name = EXCLUDED.name OR old.epoch = 0"
 )
 _MOVED = "somebody else has moved the mark of this queue"
 
@@ -68,7 +77,9 @@ _CHUNK = 256
 _BODY = attrgetter("body")
 _BODY_MAX = (1 << 30) - (1 << 20)
 
-_OF_A_ROW = (errors.DataError, errors.IntegrityError, errors.RaiseException)
+_NOT_OF_A_ROW = re.compile("0[38ABFLPZ]|2[4568BD]|3[4BDF]|4[02]|5[3578]|72|F0|HV|XX")
+"""Classes of SQLSTATE that speak of server, session or schema. A trigger may make up any other."""
+_NOWHERE = "/dev/null/nowhere"
 _REFUSALS = (
     "authentication failed",
     "no password supplied",
@@ -85,15 +96,7 @@ class PostgresTables:
 
     def __init__(self, url: str, terms: Terms) -> None:
         """Raises ValueError for a URL that cannot be."""
-        check(url)
-        try:
-            given = conninfo_to_dict(url)
-        except psycopg.ProgrammingError as error:
-            raise ValueError(_line(error).replace(url, "...")) from None
-        if not all(port.isdecimal() for port in str(given.get("port") or 0).split(",")):
-            raise ValueError(f"port {given['port']!r} is no number")
-        if "@" in str(given.get("host"))[1:] and "/" not in str(given["host"]):
-            raise ValueError("in the password of a URL, write @ as %40")
+        given = _parse(url)
         place = {key: given.get(key) for key in ("user", "host", "port", "dbname", "options")}
         self.name = "postgresql " + " ".join(f"{k}={v}" for k, v in place.items() if v is not None)
         self.meanwhile: Callable[[], None] = lambda: None
@@ -101,13 +104,14 @@ class PostgresTables:
         self._terms = terms
         self._session: Any = None
         self._watch: Watch
-        self._queue, self._notify = uuid.UUID(int=0), b""
+        self._queue, self._called = uuid.UUID(int=0), ""
+        self._warned = False
         self._mark: Mark = (0, 0)  # as mpq_source has it: epoch and next seq
 
     def open(self, source: Source) -> None:
         """See Sink."""
         self.close()
-        self._queue = uuid.UUID(source.uuid)
+        self._called = source.name
         with self._errors():
             self._session = psycopg.connect(
                 self._url,
@@ -117,25 +121,36 @@ class PostgresTables:
             )
         self._watch = Watch(self._session.fileno(), self._terms.timeout_s)
         with self._errors(), self._watch.limit():
-            notify = sql.SQL("NOTIFY {}, {}").format(sql.Identifier(CHANNEL), source.name)
-            self._notify = notify.as_bytes(self._session)
+            self._quoted = sql.Literal(source.name).as_bytes(self._session)
             database = Postgres(self._session)
-            require_durable(database, self._terms.allow_weak)
+            _, weakness = database.settings()
+            if weakness and not self._terms.allow_weak:
+                raise SinkRefused(
+                    f"a commit there may be gone after a power cut: {weakness}; or allow it with "
+                    "--allow-weak"
+                )
             for table, columns in _TABLES.items():
                 if self._terms.create:
                     database.create(table, f"CREATE TABLE {table} ({columns})")
-            self._session.execute(
-                "INSERT INTO mpq_source (queue, name, host) VALUES (%s, %s, %s) "
-                "ON CONFLICT (queue) DO UPDATE SET name = EXCLUDED.name, host = EXCLUDED.host",
-                [self._queue, source.name, source.host],
-            )
+            self._queue = self._claim(source)
+
+    def _claim(self, source: Source) -> uuid.UUID:
+        """The key of this queue under this name; it has a row then."""
+        execute = self._session.execute
+        own = uuid.UUID(source.uuid)
+        other = uuid.uuid5(own, source.name)
+        known = execute("SELECT 1 FROM mpq_source WHERE queue = %s", [other]).rowcount
+        for key in (other,) if known else (own, other):
+            if execute(_CLAIM, [key, source.name, source.host]).rowcount:
+                return key
+        raise SinkRefused(f"the row {other} of mpq_source is not called {source.name}")
 
     def high_water(self) -> Mark | None:
         """See Sink."""
-        query = "SELECT epoch, next_seq FROM mpq_source WHERE queue = %s"
+        query = "SELECT epoch, next_seq FROM mpq_source WHERE queue = %s AND name = %s"
         with self._errors(), self._watch.limit():
-            self._mark = self._session.execute(query, [self._queue]).fetchone() or (0, 0)
-        epoch, next_seq = self._mark
+            row = self._session.execute(query, [self._queue, self._called]).fetchone()
+        epoch, next_seq = self._mark = row or (0, 0)
         return (epoch, next_seq - 1) if epoch else None
 
     def write(self, batch: Sequence[Record]) -> int:
@@ -144,22 +159,26 @@ class PostgresTables:
             batch = list(takewhile(lambda record: len(record.body) <= _BODY_MAX, batch))
             if not batch:
                 raise RecordRefused(f"a field of PostgreSQL holds {_BODY_MAX} bytes at most")
-        put = self._copy
-        while True:
-            epoch, seq = batch[-1].mark
-            move = _MOVE % (epoch, seq + 1, *self._mark, self._queue.hex.encode(), self._notify)
-            try:
-                with self._errors(*_OF_A_ROW), self._watch.limit():
-                    put(move, batch)
-                self._mark = (epoch, seq + 1)
-                return len(batch)
-            except _OF_A_ROW as error:
-                if isinstance(error, errors.UniqueViolation) and put == self._copy:
-                    put = self._insert  # where mpq_source was changed by hand, what is there stays
-                    continue
-                if len(batch) == 1:
-                    raise RecordRefused(_line(error)) from error
-                batch = batch[: len(batch) // 2]  # down to the one, or to those before it
+        there: set[Mark] | None = None
+        with self._errors():
+            while True:
+                epoch, seq = batch[-1].mark
+                new = [record for record in batch if record.mark not in there] if there else batch
+                try:
+                    with self._watch.limit():
+                        self._copy((epoch, seq + 1), new)
+                    return len(batch)
+                except psycopg.Error as error:
+                    if not error.sqlstate or _NOT_OF_A_ROW.match(error.sqlstate):
+                        raise
+                    if isinstance(error, errors.UniqueViolation) and there is None:
+                        there = self._there(batch)
+                    elif len(batch) > 1:
+                        batch = batch[: len(batch) // 2]  # down to the one, or to those before it
+                    else:
+                        with self._watch.limit():
+                            self._copy(self._mark, [])  # fails, too, where the row is not at fault
+                        raise RecordRefused(_line(error)) from error
 
     def close(self) -> None:
         """See Sink."""
@@ -168,7 +187,9 @@ class PostgresTables:
             self._session.close()
             self._session = None
 
-    def _copy(self, move: bytes, batch: Sequence[Record]) -> None:
+    def _copy(self, mark: Mark, batch: Sequence[Record]) -> None:
+        key, name = self._queue.hex.encode(), self._quoted
+        move = _MOVE % (*mark, *self._mark, key, name, CHANNEL.encode(), name)
         copy = Copy(self._session.pgconn, move + _COPY)
         first = _BEGIN + self._rows(batch[:_CHUNK])
         if copy.begun() != 1:
@@ -180,7 +201,14 @@ class PostgresTables:
             copy.write(_END)
             copy.end()
             self.meanwhile()
-        copy.committed()
+        absent = len(batch) - copy.committed()
+        self._mark = mark
+        if absent and not self._warned:
+            self._warned = True
+            self._terms.say(
+                f"{self.name}: a trigger keeps rows out of mpq_message, {absent} so far. They "
+                "count as sent: one that does not store them elsewhere has to RAISE"
+            )
 
     def _rows(self, batch: Sequence[Record]) -> bytes:
         middle, end = _SEQ_AND_SIZE.pack, _END_OF_ROW.pack
@@ -199,35 +227,62 @@ class PostgresTables:
             add((begin, middle(seq, len(body)), body, last))
         return b"".join(parts)
 
-    def _insert(self, move: bytes, batch: Sequence[Record]) -> None:
-        with self._session.transaction(), self._session.cursor() as cursor:
-            if cursor.execute(move, prepare=False).rowcount != 1:
-                raise SinkUnavailable(_MOVED)
-            cursor.executemany(
-                f"INSERT INTO {_COLUMNS} VALUES (%s, %s, %s, %s, %s, to_timestamp(%s)) "
-                "ON CONFLICT (queue, epoch, seq) DO NOTHING",
-                [
-                    (self._queue, *mark, body, json.dumps(dict(headers)) if headers else None, when)
-                    for mark, body, headers, when in batch
-                ],
+    def _there(self, batch: Sequence[Record]) -> set[Mark]:
+        """Those that the table has above its mark, as after mpq_source was changed by hand."""
+        with self._watch.limit():
+            rows = self._session.execute(
+                "SELECT epoch, seq, payload, extract(epoch FROM enqueued_at)::float8 "
+                "FROM mpq_message WHERE queue = %s AND (epoch, seq) BETWEEN (%s, %s) AND (%s, %s)",
+                [self._queue, *batch[0].mark, *batch[-1].mark],
             )
+        found = {(epoch, seq): (payload, when) for epoch, seq, payload, when in rows}
+        for mark, body, _, enqueued_at in batch:
+            payload, when = found.get(mark, (body, enqueued_at))
+            if payload != body or abs(when - enqueued_at) > 1e-3:
+                raise SinkRefused(
+                    f"mpq_message has another item as {mark[0]}:{mark[1]} of {self._queue}: take "
+                    "the rows of that queue out of it"
+                )
+        return set(found)
 
     @contextlib.contextmanager
-    def _errors(self, *passing: type[Exception]) -> Iterator[None]:
+    def _errors(self) -> Iterator[None]:
         """What errors of PostgreSQL are to the forwarder."""
         try:
             yield
-        except passing:
-            raise
         except errors.UndefinedTable as error:
             raise SinkRefused(f"{_line(error)}; --create makes the tables") from error
-        except (errors.ProgrammingError, errors.IntegrityError, WeakDurability) as error:
+        except (errors.ProgrammingError, errors.IntegrityError) as error:
             raise SinkRefused(_line(error)) from error
         except psycopg.Error as error:
             text = _line(error)
             if any(words in text for words in _REFUSALS):
                 raise SinkRefused(text) from error
             raise SinkUnavailable(text) from error
+
+
+def _parse(url: str) -> dict[str, Any]:
+    """Its parameters. Raises ValueError, which quotes no password."""
+    check(url)
+    try:
+        given = conninfo_to_dict(url)
+    except psycopg.ProgrammingError as error:
+        secret = "@" in url or "password" in url
+        raise ValueError(re.sub('".*"', "...", _line(error)) if secret else _line(error)) from None
+    if "@" in str(given.get("host"))[1:] and "/" not in str(given["host"]):
+        raise ValueError("in the password of a URL, write @ as %40")
+    for key, value in given.items():
+        numeric = key.startswith(("port", "keepalives", "tcp_user_timeout"))
+        if numeric and not re.fullmatch("[0-9,]*", str(value)):
+            raise ValueError(f"its {key} is no number")
+    # libpq judges values only when it connects, and before it looks for the server.
+    nowhere = make_conninfo(url, host=_NOWHERE, hostaddr="", port=1)
+    trial = pq.PGconn.connect_start(nowhere.encode())
+    complaint = trial.error_message.decode(errors="replace").strip()
+    trial.finish()
+    if complaint and _NOWHERE not in complaint:
+        raise ValueError(complaint)
+    return given
 
 
 def _line(error: Exception) -> str:

@@ -7,6 +7,7 @@ caller may work during both. Waits have no limit here: see `watch`.
 
 from __future__ import annotations
 
+import contextlib
 import select
 from typing import TYPE_CHECKING
 
@@ -46,9 +47,9 @@ class Copy:
             self._flush()
         self._flush()
 
-    def committed(self) -> None:
-        """Waits until it has."""
-        self._results()
+    def committed(self) -> int:
+        """Waits until it has; returns the rows that went into the table."""
+        return self._results()[-1].command_tuples or 0
 
     def _results(self) -> list[PGresult]:
         found: list[PGresult] = []
@@ -78,9 +79,10 @@ class Copy:
 def _error_of(result: PGresult) -> Exception:
     text = result.error_field(DiagnosticField.MESSAGE_PRIMARY) or result.error_message
     state = (result.error_field(DiagnosticField.SQLSTATE) or b"").decode()
-    for code in (state, f"{state[:2]}000"):  # a code of the user's own counts as its class
-        try:
-            return errors.lookup(code)(text.decode(errors="replace"))
-        except KeyError:
-            continue
-    return OperationalError(text.decode(errors="replace"))
+    kind: type[errors.Error] = OperationalError
+    for code in (f"{state[:2]}000", state):  # a code of the user's own counts as its class
+        with contextlib.suppress(KeyError):
+            kind = errors.lookup(code)
+    error = kind(text.decode(errors="replace"))
+    error.sqlstate = state
+    return error

@@ -45,7 +45,7 @@ def judge(queue: Queue[Any], marks: Marks, last: Mark, state: State) -> None:
         why = "of a life that this queue never had: a copy of it forwards there"
     raise SinkRefused(
         f"{queue.path}: the sink has a record {epoch}:{seq}, which is {why}; nothing was sent or "
-        "acked. Forward the two under different names, or to different places"
+        "acked. Forward this one under another --name or, where the sink is a file, to another one"
     )
 
 
@@ -64,7 +64,8 @@ def _never_sent(queue: Queue[Any], mark: Mark) -> SinkRefused:
     return SinkRefused(
         f"{queue.path}: the sink has a record {mark[0]}:{mark[1]}, but the item of that number was "
         "never sent from here: an older copy was put in this directory's place, or its file "
-        "`forward` is gone; the items stay. Forward under another --name, or to another file"
+        "`forward` is gone; the items stay. Forward under another --name or, where the sink is a "
+        "file, to another one"
     )
 
 

@@ -46,6 +46,11 @@ class Source(NamedTuple):
     """The last record that this sink is known to have had; None when nothing is known."""
     line: str = ""
     """The uuid of the first queue of a line of backups: the same in all of them."""
+    receipt: int = 0
+    """The sink's attribute `receipt` as it was for `confirmed`; 0 when there is none, -1 when that
+    record was found to be lost."""
+    renamed: bool = False
+    """It had another name so far: what was sent under that one is not to count."""
 
 
 class Records:

@@ -16,11 +16,12 @@ without any error, and the next id would cover the loss.
 from __future__ import annotations
 
 import json
+import re
 from typing import TYPE_CHECKING, Any
-from urllib.parse import urlsplit
+from urllib.parse import parse_qsl
 
 from mpqueue.forward.sink import RecordRefused, SinkRefused, SinkUnavailable, missing
-from mpqueue.forward.url import check, shown
+from mpqueue.forward.url import shown, split
 
 try:
     import redis
@@ -40,6 +41,14 @@ if TYPE_CHECKING:
 _OVERHEAD = 1 << 16
 _NO_ID = "0-0"
 _REFUSALS = ("WRONGTYPE", "NOAUTH", "WRONGPASS", "DB index")
+_OPTIONS = re.compile(
+    r"(db|port|protocol|max_connections|health_check_interval|ssl_min_version)=\d{1,9}"
+    r"|socket_(timeout|connect_timeout|read_size)=(?=.*[1-9])\d{0,9}(\.\d*)?"
+    r"|encoding=(?i:utf-?8|ascii|latin-?1)"
+    r"|(host|username|password|client_name|lib_name|lib_version|socket_keepalive|retry_on_timeout"
+    r"|(decode|legacy)_responses|encoding_errors|ssl_(?!min_version)\w+)=(?s:.*)"
+)
+"""The client takes any text for any of its parameters, and trips over it when it connects."""
 
 _ADD = """
 local last = '0-0'
@@ -68,11 +77,13 @@ class RedisStream:
 
     def __init__(self, url: str, terms: Terms) -> None:
         """Raises ValueError for a URL that cannot be."""
-        check(url)
+        parts = split(url)
         self.name = shown(url)
-        parts = urlsplit(url)
         if parts.scheme != "redis+unix" and not (parts.path.strip("/") or "0").isdecimal():
             raise ValueError(f"{self.name}: a database is a number: redis://HOST/0")
+        for option, value in parse_qsl(parts.query):
+            if not _OPTIONS.fullmatch(f"{option}={value}"):
+                raise ValueError(f"{self.name}: the option {option}, or its value, cannot be")
         self._terms = terms
         self._client: Any = redis.Redis.from_url(
             url.replace("redis+unix:", "unix:", 1),
@@ -81,6 +92,7 @@ class RedisStream:
             retry=Retry(NoBackoff(), 0),  # the forwarder asks for the last record before it repeats
         )
         pool = self._client.connection_pool
+        pool.connection_kwargs["decode_responses"] = False  # XINFO shows bodies, which are no text
         try:
             pool.connection_class(**pool.connection_kwargs)  # which does not connect yet
         except (TypeError, errors.RedisError) as error:

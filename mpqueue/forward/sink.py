@@ -61,6 +61,9 @@ class Sink(Protocol):
 
     Where it has an attribute `meanwhile`, the forwarder sets that to a function without arguments,
     which write() may call before it waits for the engine: the next batch is then made in that time.
+
+    Where it has an attribute `receipt`, a number that says where the engine has put the last record
+    that high_water() or write() told of, that is kept with the mark and comes back in `Source`.
     """
 
     name: str

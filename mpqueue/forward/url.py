@@ -3,7 +3,12 @@
 from __future__ import annotations
 
 import re
-from urllib.parse import urlsplit, urlunsplit
+from urllib.parse import SplitResult, urlsplit, urlunsplit
+
+_QUOTE = (
+    "in the password of a URL, write / as %2F, ? as %3F, # as %23, % as %25, and so all that is no "
+    "letter or digit of ASCII"
+)
 
 
 def check(url: str) -> None:
@@ -13,7 +18,7 @@ def check(url: str) -> None:
     if (at and ":" in secret and re.search("[/#]", secret)) or re.search(
         "%(?![0-9a-fA-F]{2})", url
     ):
-        raise ValueError("in the password of a URL, write / as %2F, # as %23 and % as %25")
+        raise ValueError(_QUOTE)
     place = re.split("[/?]", rest[len(secret + at) :])[0]
     if place.count("[") != place.count("]"):
         raise ValueError(f"{place!r} is no host: an address of IPv6 stands between [ and ]")
@@ -22,6 +27,21 @@ def check(url: str) -> None:
             host.partition(":")[0].partition("%")[0].encode("idna")
         except UnicodeError:
             raise ValueError(f"{host!r} is no host: a part of it is empty or too long") from None
+
+
+def split(url: str) -> SplitResult:
+    """As check(), for clients that read a URL with urllib, which ends a password at a ?, too."""
+    try:
+        parts = urlsplit(url)
+    except ValueError:
+        if "@" in url:
+            raise ValueError(f"{_QUOTE}; an address of IPv6 stands between [ and ]") from None
+        raise
+    query = re.sub(r"(^|&)(password|username|client_name|ssl_\w+)=[^&]*", "", parts.query)
+    if parts.netloc and "@" in parts.path + query + parts.fragment:
+        raise ValueError(_QUOTE)
+    check(url)
+    return parts
 
 
 def shown(url: str) -> str:

@@ -22,6 +22,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
+from uuid import UUID, uuid5
 
 import databases
 
@@ -236,11 +237,15 @@ class Postgres(Engine):
         return f"postgresql://tester@127.0.0.1:{port}/postgres?sslmode=disable&gssencmode=disable"
 
     def stored(self, uuid: str) -> list[Stored]:
-        query = "SELECT epoch, seq, payload, headers FROM mpq_message WHERE queue = %s ORDER BY n"
+        query = (
+            "SELECT epoch, seq, payload, headers FROM mpq_message WHERE queue = ANY(%s) ORDER BY n"
+        )
         with self.client() as client:
+            names = client.execute("SELECT DISTINCT name FROM mpq_source")
+            keys = [UUID(uuid), *(uuid5(UUID(uuid), name) for (name,) in names)]
             return [
                 Stored((epoch, seq), bytes(payload), headers or {})
-                for epoch, seq, payload, headers in client.execute(query, [uuid])
+                for epoch, seq, payload, headers in client.execute(query, [keys])
             ]
 
     def snapshot(self) -> None:
@@ -333,7 +338,7 @@ class Nats(Engine):
             left = 1
             while left:
                 message = await subscription.next_msg(timeout=30)
-                _, epoch, seq = message.headers["Nats-Msg-Id"].split(":")
+                epoch, seq = message.headers["Nats-Msg-Id"].split(":")[1:3]
                 headers = json.loads(message.headers.get("Mpq-Headers", "{}"))
                 found.append(Stored((int(epoch), int(seq)), message.data, headers))
                 left = message.metadata.num_pending

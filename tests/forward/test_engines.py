@@ -347,3 +347,51 @@ def test_a_second_forwarder_is_turned_away(
     once("exec:cat", code=4)
     first.send_signal(signal.SIGTERM)
     said(first)
+
+
+def test_another_name_saves_the_items_of_a_queue_that_was_written_over(
+    engine: Engine, open_queue: OpenQueue, once: Once, spool: Path, tmp_path: Path
+) -> None:
+    with open_queue() as q:
+        q.put(b"1")
+        once(engine.url, *engine.extra)
+    shutil.copytree(spool, tmp_path / "copy")
+    with open_queue() as q:
+        q.put(b"2")
+        once(engine.url)
+    shutil.copytree(tmp_path / "copy", spool, dirs_exist_ok=True)
+    q = open_queue()
+    q.put_many([b"A", b"B"])
+    assert "another --name" in once(engine.url, code=7)
+    once(engine.url, "--name", "other")
+    assert "0 sent again" in once(engine.url)
+    assert sorted(record.body for record in engine.stored(q.uuid)) == [b"1", b"2", b"A", b"B"]
+
+
+def test_under_another_name_all_of_a_backup_is_sent(
+    engine: Engine, open_queue: OpenQueue, once: Once, tmp_path: Path
+) -> None:
+    q = open_queue()
+    q.put_many([b"1", b"2"])
+    mpqueue.backup(q.path, tmp_path / "copy")
+    once(engine.url, *engine.extra)
+    once(engine.url, "--name", "other", path=tmp_path / "copy")
+    with mpqueue.Queue(tmp_path / "copy") as restored:
+        assert bodies(engine, restored) == [b"1", b"2"]
+    assert "0 sent again" in once(engine.url)
+
+
+def test_a_replica_at_another_address_gets_what_it_lacks(
+    engine: Engine, open_queue: OpenQueue, once: Once
+) -> None:
+    q = open_queue()
+    q.put(b"1")
+    once(engine.url, *engine.extra, "--name", "orders")
+    engine.snapshot()
+    q.put(b"2")
+    once(engine.url)
+    engine.roll_back()
+    q.put(b"3")
+    with contextlib.closing(Proxy(engine.upstream())) as proxy:
+        assert "1 sent again" in once(engine.through(proxy.port))
+    assert bodies(engine, q) == [b"1", b"2", b"3"]

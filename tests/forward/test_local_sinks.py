@@ -159,3 +159,32 @@ def test_a_check_neither_changes_nor_makes_a_file(open_queue: OpenQueue, tmp_pat
     for name, code in (("out", 0), ("out-new", 0), ("out-none/file", 74), ("out/file", 74)):
         assert main(["forward", q.path, f"file:{tmp_path}/{name}", "--check"]) == code
     assert [path.read_text() for path in tmp_path.glob("out*")] == ["no line end"]
+
+
+def test_an_empty_place_is_told_of_or_gets_all(
+    open_queue: OpenQueue, once: Once, tmp_path: Path
+) -> None:
+    q = open_queue()
+    q.put(b"1")
+    once(f"file:{tmp_path}/first")
+    assert "1 sent again" in once(f"file:{tmp_path}/second", "--strict")
+    q.put(b"2")
+    assert "taken for another engine" in once(f"file:{tmp_path}/third")
+    assert [line["body"] for line in lines(tmp_path / "third")] == ["2"]
+
+
+def test_a_backup_takes_the_file_over_whatever_the_name(
+    open_queue: OpenQueue, once: Once, tmp_path: Path
+) -> None:
+    q, url, copy = open_queue(), f"file:{tmp_path}/out", tmp_path / "copy"
+    q.put(b"1")
+    mpqueue.backup(q.path, copy)
+    once(url)
+    assert "another file" in once(url, "--name", "other", path=copy, code=7)
+    with mpqueue.Queue(copy) as restored:
+        restored.put(b"new")
+    assert "1 sent, 1 there before" in once(url, path=copy)
+    q.put(b"2")
+    assert "a file, to another one" in once(url, code=7)
+    once(f"{url}2")
+    assert [line["body"] for line in lines(tmp_path / "out2")] == ["2"]

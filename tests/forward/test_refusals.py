@@ -45,6 +45,17 @@ def q(open_queue: OpenQueue) -> Iterator[mpqueue.Queue]:
         ("redis://:secret#1@h", "%23"),
         ("redis://127.0.0.1:1?colour=red", "colour"),
         ("redis://127.0.0.1:1/orders", "is a number"),
+        ("redis://:secret?1@h", "%3F"),
+        ("redis://:secret?a=b@h", "%3F"),
+        ("redis://:[secret]#@h", "%23"),
+        ("nats://me:secret?1@h", "%3F"),
+        ("nats://secret/1@h", "%2F"),
+        ("postgresql://me:secret%00@h/db", "forbidden"),
+        ("postgresql://me:secret@h/db?sslmode=zz", "sslmode"),
+        ("postgresql://h/db?keepalives=zz", "keepalives"),
+        ("redis://h?retry=3", "retry"),
+        ("redis://h?socket_timeout=-1", "socket_timeout"),
+        ("redis://h?encoding=zz", "encoding"),
         ("file:a%00b", "no file"),
         *[(f"{scheme}://me:secret/1@h", "%2F") for scheme in ("redis", "nats", "postgres")],
         *[(f"{scheme}://a..b", "no host") for scheme in ("redis", "nats", "postgres")],
@@ -54,6 +65,14 @@ def test_a_url_that_cannot_be(q: mpqueue.Queue, once: Once, url: str, why: str) 
     text = once(url, code=2)
     assert why in text
     assert "secret" not in text
+
+
+def test_urls_that_can_be() -> None:
+    for url in (
+        "postgresql://me:secret?@h1:5433,h2/db?sslmode=verify-full",
+        "rediss://h/0?password=secret@1&socket_timeout=0.5&ssl_cert_reqs=none",
+    ):
+        assert "secret" not in open_sink(url).name
 
 
 def test_redis_that_cannot_be_reached(q: mpqueue.Queue, once: Once) -> None:
@@ -129,7 +148,9 @@ def test_postgres_that_does_not_wait_for_its_disk(
     postgres: Postgres, q: mpqueue.Queue, once: Once
 ) -> None:
     url = postgres.url + "&options=-csynchronous_commit%3Doff"
-    assert "synchronous_commit is off" in once(url, "--create", code=7)
+    text = once(url, "--create", code=7)
+    assert "synchronous_commit is off" in text
+    assert "--allow-weak" in text
 
 
 def test_postgres_with_something_else_in_the_place(
@@ -214,32 +235,79 @@ def test_a_writer_that_was_overtaken_writes_nothing(
         sink.close()
 
 
-@pytest.mark.parametrize(
-    "rule",
-    [
-        "CREATE UNIQUE INDEX ON mpq_message (payload)",
-        "ALTER TABLE mpq_message ADD UNIQUE (payload) DEFERRABLE INITIALLY DEFERRED",
-        "CREATE FUNCTION no() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'no'; END $$; "
-        "CREATE TRIGGER no BEFORE INSERT ON mpq_message FOR EACH ROW WHEN (NEW.seq = 2) "
-        "EXECUTE FUNCTION no()",
-    ],
-    ids=["index", "deferred", "trigger"],
-)
-def test_a_row_that_a_rule_of_the_user_refuses_is_a_dead_letter(
-    postgres: Postgres, open_queue: OpenQueue, once: Once, rule: str
-) -> None:
+def trigger(does: str, each: str = "ROW WHEN (NEW.seq = 2)") -> str:
+    return (
+        f"CREATE FUNCTION no() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN {does}; END $$; "
+        f"CREATE TRIGGER no BEFORE INSERT ON mpq_message FOR EACH {each} EXECUTE FUNCTION no()"
+    )
+
+
+Schema = tuple[mpqueue.Queue, str, Any]
+
+
+@pytest.fixture
+def schema(postgres: Postgres, open_queue: OpenQueue, once: Once) -> Iterator[Schema]:
+    """A queue, the URL of tables of its own, and a client for these."""
     q = open_queue()
     url = f"{postgres.url}&options=-csearch_path%3Dof_{q.uuid}"
     with postgres.client() as client:
         client.execute(f"CREATE SCHEMA of_{q.uuid}; SET search_path = of_{q.uuid}")
         once(url, "--create")
-        client.execute(rule)
-        q.put_many([b"same", b"same", b"other"])
-        once(url)
-        assert [letter.body for letter in q.dead] == [b"same"]
-        client.execute("DELETE FROM mpq_source")  # all is sent again, and meets itself
-        once(url)
-        assert client.execute("SELECT seq FROM mpq_message ORDER BY 1").fetchall() == [(1,), (3,)]
+        yield q, url, client
+
+
+@pytest.mark.parametrize(
+    "rule",
+    [
+        "CREATE UNIQUE INDEX ON mpq_message (md5(payload))",
+        "ALTER TABLE mpq_message ADD hash text GENERATED ALWAYS AS (md5(payload)) STORED "
+        "UNIQUE DEFERRABLE INITIALLY DEFERRED",
+        "CREATE INDEX ON mpq_message (payload) WHERE seq = 2",
+        trigger("RAISE 'no'"),
+        trigger("RAISE 'no' USING ERRCODE = 'U0001'"),
+        trigger("ASSERT false"),
+    ],
+    ids=["index", "deferred", "too large", "trigger", "own code", "assert"],
+)
+def test_a_row_that_a_rule_of_the_user_refuses_is_a_dead_letter(
+    schema: Schema, once: Once, rule: str
+) -> None:
+    q, url, client = schema
+    client.execute(rule)
+    same = secrets.token_bytes(5000)
+    q.put_many([same, same, b"other"])
+    once(url, "--patience", "0s")
+    assert [letter.body for letter in q.dead] == [same]
+    client.execute("DELETE FROM mpq_source")  # all is sent again, and meets itself
+    once(url)
+    assert client.execute("SELECT seq FROM mpq_message ORDER BY 1").fetchall() == [(1,), (3,)]
+
+
+def test_what_fails_without_a_row_makes_no_dead_letter(schema: Schema, once: Once) -> None:
+    q, url, client = schema
+    client.execute(trigger("RAISE 'closed today'", "STATEMENT"))
+    q.put(b"1")
+    assert "closed today" in once(url, code=7)
+    assert len(q) == 1
+
+
+def test_rows_that_a_trigger_takes_away_are_told_of(schema: Schema, once: Once) -> None:
+    q, url, client = schema
+    client.execute(trigger("RETURN NULL"))
+    q.put_many([b"1", b"2", b"3"])
+    assert "keeps rows out of mpq_message, 1 so far" in once(url)
+
+
+def test_another_row_of_the_same_number_does_not_stand_for_an_item(
+    schema: Schema, once: Once
+) -> None:
+    q, url, client = schema
+    q.put(b"1")
+    row = "INSERT INTO mpq_message VALUES (%s, %s, 1, 'other', NULL, now())"
+    client.execute(row, [q.uuid, q.stats().epoch])
+    assert "another item" in once(url, code=7)
+    client.execute("DELETE FROM mpq_message")
+    assert "1 sent" in once(url)
 
 
 def test_what_is_too_large_for_its_stream_is_a_dead_letter(
