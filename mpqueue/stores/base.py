@@ -35,8 +35,9 @@ class Store(Protocol):
         """Do all of it or nothing. durable: with all commits before it, it survives a power cut
         when this returns; else at least the end of the process.
 
-        Raises NoSpace when there was no room and nothing was done. After any other exception
-        nobody knows what was done, and the queue takes nothing more until it is opened anew.
+        Raises NoSpace when there was no room, LockTimeout when somebody else was writing: nothing
+        was done then. After any other exception nobody knows what was done, and the queue takes
+        nothing more until it is opened anew.
         """
 
     def close(self) -> None:

@@ -448,11 +448,13 @@ class StoreConsumer(Loops[T], Generic[T]):
         queue = self.queue
         with self._lock:
             self._check()
-            if mine := self._has(item):
-                queue._counts[item.seq] -= 1
+            mine = self._has(item)
         if mine and queue.max_attempts is not None:
             count = (item.attempts - 1).to_bytes(4, "little")
             queue._commit_or_raise([(key_of(ATTEMPTS, item.seq), count)], False)
+        with self._lock:
+            if self._has(item):
+                queue._counts[item.seq] = item.attempts - 1
         self._nack(item, delay, None)
 
     def _unreserve(self, item: StoreItem[T]) -> None:

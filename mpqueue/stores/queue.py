@@ -32,6 +32,7 @@ from mpqueue.exceptions import (
     FlushFailed,
     FormatError,
     Full,
+    LockTimeout,
     NoSpace,
     OptionsMismatch,
     Poisoned,
@@ -77,6 +78,7 @@ __all__ = ["StoreQueue"]
 Durability = Literal["sync", "group", "none"]
 
 FORMAT = 1
+_NOT_DONE = (NoSpace, LockTimeout)
 _META = struct.Struct("<IIQ16s")  # format, sealed, epoch, uuid
 _CIPHER = struct.Struct("<I16s")  # id, check value
 _OPEN: WeakValueDictionary[int, StoreQueue[Any]] = WeakValueDictionary()  # by the id of the store
@@ -267,7 +269,8 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         """Put one item; returns its seq. delay: seconds before which nobody gets it. key: with a
         key_window, an item whose key was accepted before is not put again. See `mpqueue.Queue.put`.
 
-        Raises Full, Sealed, TooLarge, Closed, NoSpace, FlushFailed, Poisoned, OptionsMismatch.
+        Raises Full, Sealed, TooLarge, Closed, NoSpace, LockTimeout, FlushFailed, Poisoned,
+        OptionsMismatch.
         """
         check_timeout(timeout)
         if on_full not in ("raise", "drop"):
@@ -393,7 +396,7 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         again = []
         for at, other in put.before.items():
             self._finish(other)
-            if isinstance(other.error, NoSpace):
+            if isinstance(other.error, _NOT_DONE):
                 again.append(at)  # it was not accepted then
             elif other.error is not None:
                 raise other.error
@@ -523,8 +526,8 @@ class StoreQueue(StdlibNames[T], Generic[T]):
                     put.done = True
                     self._written = put.first + put.count
                     if put.names:
-                        self._remembered.written(put.names, not isinstance(error, NoSpace))
-                    if isinstance(error, NoSpace):
+                        self._remembered.written(put.names, not isinstance(error, _NOT_DONE))
+                    if isinstance(error, _NOT_DONE):
                         self._depth -= put.count
                         self._space.notify_all()
                     else:
@@ -553,7 +556,7 @@ class StoreQueue(StdlibNames[T], Generic[T]):
                     with self._lock_state:
                         self._tally.flushed(time.monotonic() - began)
                 break
-            except NoSpace as error:
+            except _NOT_DONE as error:
                 failure = error
                 break
             except Exception as error:
@@ -672,11 +675,15 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         """No more puts, also after it is opened anew; the consumer drains, then gets Sealed."""
         with self._lock_state:
             self._check(writes=True)
-            self._sealed = not undo
+            before, self._sealed = self._sealed, not undo
             self._items.notify_all()
             self._space.notify_all()
         with self._committing:
-            self._write_meta()
+            try:
+                self._write_meta()
+            except _NOT_DONE:
+                self._sealed = before
+                raise
 
     def shutdown(self, immediate: bool = False) -> None:
         """From now on put() raises Sealed, and get() once nothing is left or, with `immediate`, at

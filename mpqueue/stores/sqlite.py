@@ -8,7 +8,7 @@ import sqlite3
 import threading
 from collections.abc import Sequence
 
-from mpqueue.exceptions import NoSpace
+from mpqueue.exceptions import LockTimeout, NoSpace
 from mpqueue.stores.base import Op, hold
 
 __all__ = ["SqliteStore"]
@@ -67,8 +67,8 @@ class SqliteStore:
             if durable != self._durable:
                 writer.execute(f"PRAGMA synchronous = {'FULL' if durable else 'NORMAL'}")
                 self._durable = durable
-            writer.execute("BEGIN IMMEDIATE")
             try:
+                writer.execute("BEGIN IMMEDIATE")
                 for key, value in ops:
                     if value is None:
                         writer.execute("DELETE FROM pairs WHERE key = ?", (key,))
@@ -78,7 +78,11 @@ class SqliteStore:
             except BaseException as error:
                 if writer.in_transaction:
                     writer.execute("ROLLBACK")
-                if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_FULL:
+                code = getattr(error, "sqlite_errorcode", 0) & 0xFF  # without its extension
+                if code == sqlite3.SQLITE_BUSY:
+                    text = f"{self.path}: another connection keeps it locked: nothing was written"
+                    raise LockTimeout(errno.ETIMEDOUT, text) from error
+                if code == sqlite3.SQLITE_FULL:
                     text = f"{self.path}: the disk is full: nothing was written"
                     raise NoSpace(errno.ENOSPC, text) from error
                 raise

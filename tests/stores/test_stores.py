@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import sqlite3
 import subprocess
 import sys
 from pathlib import Path
@@ -221,4 +222,25 @@ def test_a_full_lmdb_can_be_opened_and_drained_in_every_way(tmp_path: Path) -> N
         consumer.ack_many(items[1::2])
         queue.put(b"fits")
         assert (len(queue), len(queue.dead)) == (3, 1)
+    store.close()
+
+
+def test_a_locked_database_takes_nothing_and_goes_on(tmp_path: Path) -> None:
+    store = SqliteStore(tmp_path / "store")
+    store._writer.execute("PRAGMA busy_timeout = 0")
+    other = sqlite3.connect(store.path, isolation_level=None)
+    with StoreQueue(store, key_window=9, max_attempts=9) as queue, queue.consumer() as consumer:
+        queue.put_many([b"1", b"2"])
+        item = consumer.reserve()
+        other.execute("BEGIN IMMEDIATE")
+        calls = (item.ack, item.dead, item.release, consumer.reserve, queue.flush, queue.seal)
+        for call in (lambda: queue.put(b"no", key="k"), *calls):
+            with pytest.raises(mpqueue.LockTimeout, match="nothing was written"):
+                call()
+        other.close()
+        item.release()
+        queue.put(b"3", key="k")
+        found = [(item.body, item.attempts) for item in consumer.drain()]
+        assert found == [(b"1", 1), (b"2", 1), (b"3", 1)]
+        assert len(queue) == len(queue.dead) == 0
     store.close()
