@@ -111,21 +111,19 @@ def test_another_item_of_the_same_number_is_no_repetition(
     nats: Nats, open_queue: OpenQueue, once: Once, spool: Path, tmp_path: Path
 ) -> None:
     """No message is left to show that the queue was written over; the server knows their ids."""
-
-    async def consume(js: Any) -> None:
-        await js.delete_msg("mpq", 1)
-
-    open_queue().close()
-    once(nats.url, "--create")
+    with open_queue() as q:
+        q.put(b"first")
+        once(nats.url, "--create")
     shutil.copytree(spool, tmp_path / "copy")
     with open_queue() as q:
         q.put(b"old")
         once(nats.url)
-    nats.ask(consume)
+    nats.ask(lambda js: js.delete_msg("mpq", 1))
+    nats.ask(lambda js: js.delete_msg("mpq", 2))
     shutil.copytree(tmp_path / "copy", spool, dirs_exist_ok=True)
     open_queue().put(b"new")
     once(nats.url)
-    assert nats.ask(lambda js: js.get_msg("mpq", 2)).data == b"new"
+    assert nats.ask(lambda js: js.get_msg("mpq", 3)).data == b"new"
 
 
 def test_a_stream_that_would_drop_all_gets_nothing(
