@@ -23,6 +23,7 @@ import asyncio
 import contextlib
 import json
 import threading
+from concurrent.futures import CancelledError
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from mpqueue._native import xxh64
@@ -84,6 +85,7 @@ class NatsSubject:
         self._asked = False  # in this connection
         self._inbox = ""
         self._turn = 0
+        self._writing: asyncio.Task[Any] | None = None
         self._acks: dict[str, Any] = {}
         self._settled: asyncio.Event
 
@@ -126,6 +128,8 @@ class NatsSubject:
         future = asyncio.run_coroutine_threadsafe(work, self._loop)
         try:
             return future.result(timeout_s)
+        except CancelledError:
+            raise SinkUnavailable("the connection was cut") from None
         except TimeoutError as error:
             raise SinkUnavailable("no answer in time") from error
         except (errors.MaxPayloadError, js_errors.APIError, errors.Error, OSError) as error:
@@ -146,7 +150,8 @@ class NatsSubject:
             complaints.append(error)
 
         async def cut() -> None:
-            self._settled.set()
+            if self._writing is not None:  # the client would let a request wait for all its time
+                self._writing.cancel()
 
         self._settled = asyncio.Event()
         self._client = Client()  # kept before it is connected, so that close() ends it either way
@@ -288,6 +293,7 @@ class NatsSubject:
         return int(epoch), int(seq)
 
     async def _publish(self, batch: Sequence[Record]) -> int:
+        self._writing = asyncio.current_task()
         batch = self._possible(batch)
         if batch[0].mark < self._had:
             # A gap before the first message, or before the confirmed one, would not be looked for.
@@ -320,8 +326,6 @@ class NatsSubject:
             await self._client.publish(self._subject, body, reply=reply, headers=fields)
             before = mark
         await self._settled.wait()
-        if len(self._acks) < self._wanted:
-            raise SinkUnavailable("the connection was cut")
         taken = self._taken()
         self._last = self._confirmed = batch[taken - 1].mark
         self.receipt = self._acks[str(taken - 1)]["seq"]

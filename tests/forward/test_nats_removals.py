@@ -14,9 +14,9 @@ import pytest
 
 import mpqueue
 from conftest import OpenQueue
-from engines import Nats
+from engines import Nats, Proxy
 from forward_rig import Once, bodies, once, server_of
-from mpqueue.forward import Forwarder, Source, open_sink
+from mpqueue.forward import Forwarder, SinkUnavailable, Source, open_sink
 
 __all__ = ["once"]  # a fixture
 
@@ -154,3 +154,15 @@ def test_ids_without_a_hash_and_marks_without_a_receipt(nats: Nats) -> None:
     assert last(None) == last((1, 1)) == last((1, 5)) == (1, 2)
     nats.ask(lambda js: js.purge_stream("mpq"))
     assert last((1, 2)) == (1, 2)
+
+
+def test_a_cut_ends_the_look_before_a_batch(nats: Nats, open_queue: OpenQueue) -> None:
+    def between() -> None:
+        proxy.cut_after = [b"MSG.GET"]
+
+    q, proxy = open_queue(), Proxy(nats.upstream())
+    q.put_many([b"1", b"2"])
+    sink = open_sink(nats.through(proxy.port), create=True, timeout=60)
+    with pytest.raises(SinkUnavailable, match="was cut"):
+        Forwarder(q, sink, batch=1, patience=0).run(once=True, alive=between)
+    proxy.close()
