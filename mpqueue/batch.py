@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 import warnings
 
+from mpqueue import _native
 from mpqueue._begun import refuse_again
-from mpqueue._native import body_of
 from mpqueue.exceptions import Closed, Full, LockTimeout, NoSpace, Sealed, TooLarge
 from mpqueue.stdlib import check_delay
 
@@ -70,7 +70,7 @@ class Batch(Generic[T]):
         """
         self._check_process()
         encode = self._queue._encode
-        body = body_of(item if encode is None else encode(item))
+        body = _native.body_of(item if encode is None else encode(item))
         if key is not None:
             self._queue._check_key(key)
         check_delay(delay)

@@ -19,10 +19,9 @@ import json
 import time
 from typing import TYPE_CHECKING, Any
 
-from mpqueue import _database, _log
+from mpqueue import _database, _log, _native
 from mpqueue._begun import refuse_again
 from mpqueue._database import TransactionError, WeakDurability
-from mpqueue._native import body_of
 from mpqueue.exceptions import Full, LockTimeout, MpqueueError, TooLarge
 from mpqueue.pipeline import claim_once
 
@@ -94,7 +93,7 @@ class Outbox:
         self._database.require_transaction()
         self._database.run(
             f"INSERT INTO {self._table} (body, headers) VALUES (?, ?)",
-            [body_of(body), json.dumps(dict(headers)) if headers else None],
+            [_native.body_of(body), json.dumps(dict(headers)) if headers else None],
         )
 
     def watch(self, table: str) -> None:

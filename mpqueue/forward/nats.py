@@ -26,7 +26,7 @@ import threading
 from concurrent.futures import CancelledError
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from mpqueue._native import xxh64
+from mpqueue import _native
 from mpqueue.forward.sink import RecordRefused, SinkRefused, SinkUnavailable, missing
 from mpqueue.forward.url import shown, split
 
@@ -279,7 +279,7 @@ class NatsSubject:
 
     def _id(self, record: Record) -> str:
         (epoch, seq), body, _, enqueued_at = record
-        which = xxh64(f"{self._subject}{enqueued_at:.3f}".encode()) ^ xxh64(body)
+        which = _native.xxh64(f"{self._subject}{enqueued_at:.3f}".encode()) ^ _native.xxh64(body)
         return f"{self._uuid}:{epoch}:{seq}:{which:x}"
 
     def _mark(self, message: Any) -> Mark:

@@ -23,8 +23,7 @@ from itertools import repeat
 from typing import TYPE_CHECKING, Any, Generic, Literal, Self, overload
 from weakref import WeakValueDictionary
 
-from mpqueue import layout
-from mpqueue._native import body_of
+from mpqueue import _native, layout
 from mpqueue.batch import Batch
 from mpqueue.exceptions import (
     Closed,
@@ -277,7 +276,7 @@ class StoreQueue(StdlibNames[T], Generic[T]):
             raise ValueError("on_full is 'raise' or 'drop'")
         drop = on_full == "drop"
         wait = timeout if block and not (drop and timeout is None) else 0
-        body = body_of(item if self._encode is None else self._encode(item))
+        body = _native.body_of(item if self._encode is None else self._encode(item))
         try:
             extension = entries.pack_headers(headers) + entries.pack_delay(delay)
             if key is not None:
@@ -343,7 +342,7 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         check_timeout(timeout)
         delays = delay if isinstance(delay, tuple) else repeat(delay, len(items))
         bodies = [
-            (body_of(item), entries.pack_delay(each))
+            (_native.body_of(item), entries.pack_delay(each))
             for item, each in zip(items, delays, strict=True)
         ]
         names = None if keys is None else [None if key is None else checked(key) for key in keys]
