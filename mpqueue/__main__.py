@@ -8,6 +8,7 @@ but the program imports it.
 from __future__ import annotations
 
 import _signal  # what `signal` is made of; that one imports more before it can be used
+import io
 import os
 import sys
 
@@ -24,6 +25,12 @@ for _number in (_signal.SIGINT, _signal.SIGTERM):
 def main() -> int:
     """Runs the command line and returns its exit code."""
     _open_missing()
+    if isinstance(getattr(sys.stdout, "buffer", None), io.RawIOBase):
+        # With PYTHONUNBUFFERED, a short write would silently truncate an item.
+        sys.stdout = open(1, "w", buffering=1, encoding=sys.stdout.encoding, closefd=False)
+    # A thread that is blocked on a buffered stderr holds a lock that no signal can interrupt.
+    raw = io.FileIO(2, "w", closefd=False)
+    sys.stderr = io.TextIOWrapper(raw, sys.stderr.encoding, "backslashreplace", line_buffering=True)
     if hasattr(sys.stdout, "reconfigure"):
         sys.stdout.reconfigure(errors="backslashreplace")  # paths and bodies may hold anything
     from mpqueue import cli

@@ -15,6 +15,8 @@ from collections.abc import Sequence
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
+from mpqueue.cli.watchdog import watchdog
+
 if TYPE_CHECKING:
     from _typeshed import SupportsWrite
 
@@ -106,16 +108,16 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Runs one command and returns its exit code; argparse's own exits raise SystemExit."""
     from mpqueue.cli import common
 
-    number = 0
+    signals = _Signals()
     try:
-        with _Signals():
-            return _run(list(sys.argv[1:] if argv is None else argv))
-    except KeyboardInterrupt:
-        number = signal.SIGINT
-    except common.Terminated:
-        number = signal.SIGTERM
-    _drop_output()  # of an interrupted command; a reader that stands still must not hold it up
-    return 128 + number
+        with signals:
+            code = _run(list(sys.argv[1:] if argv is None else argv))
+        return 128 + signals.number if signals.number and watchdog.stdout_stalled else code
+    except (KeyboardInterrupt, common.Terminated) as interrupt:
+        _drop_output()
+        return 128 + (signal.SIGTERM if isinstance(interrupt, common.Terminated) else signal.SIGINT)
+    finally:
+        watchdog.stop()
 
 
 def _run(words: list[str]) -> int:
@@ -180,6 +182,8 @@ class _Signals:
     `timeout` signals its child and then the group: what comes within `ECHO_S` is the same signal.
     """
 
+    number = 0
+
     def __enter__(self) -> None:
         self._hook = sys.unraisablehook
         self._previous = {
@@ -202,6 +206,8 @@ class _Signals:
         self._raised = time.monotonic()
         for other in self._previous:
             signal.signal(other, self._again)
+        self.number = number
+        watchdog.start()
         raise KeyboardInterrupt if number == signal.SIGINT else common.Terminated
 
     def _again(self, number: int, frame: FrameType | None) -> None:

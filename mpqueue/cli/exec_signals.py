@@ -9,6 +9,7 @@ import time
 from types import FrameType
 
 from mpqueue.cli import ECHO_S
+from mpqueue.cli.watchdog import watchdog
 
 _ENDING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
@@ -60,3 +61,4 @@ class Signals:
         elif now - self._since > ECHO_S:  # else it is the same one, sent to the group as well
             self.again = True
         self.number = number
+        watchdog.start()

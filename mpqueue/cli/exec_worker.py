@@ -33,6 +33,7 @@ from mpqueue.cli.exec_command import Command, about, outside
 from mpqueue.cli.exec_signals import Signals
 from mpqueue.cli.exec_talk import Talk
 from mpqueue.cli.manager import Manager
+from mpqueue.cli.watchdog import watchdog
 
 if TYPE_CHECKING:
     import mpqueue
@@ -161,6 +162,8 @@ class Worker:
             if self._args.grace is not None:
                 self._grace_ends = time.monotonic() + self._args.grace
             self._stop()
+        if watchdog.stdout_stalled and self._args.grace is None:
+            self._grace_ends = 0.0  # The commands share stdout, so they might never finish.
         if self._signals.again:
             self._cancel()
 

@@ -1,0 +1,69 @@
+"""Keep a blocked stdout or stderr from delaying the exit after a termination signal.
+
+A signal interrupts only the write that is in progress. Cleanup code writes again (a summary,
+buffered output) and would block on the same full pipe. After the signal, a timer therefore samples
+both streams and disconnects one that stays full. SIGALRM interrupts the blocked write, and Python
+retries it on the replacement descriptor.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import signal
+from types import FrameType
+from typing import Any
+
+STDOUT = 1
+STDERR = 2
+SAMPLE_S = 0.05
+STALLED_SAMPLES = 20
+
+
+class OutputWatchdog:
+    """Disconnects each standard output stream that stays full for one second."""
+
+    def __init__(self) -> None:
+        self._full_samples: dict[int, int] = {}
+        self._previous: Any = None
+
+    @property
+    def stdout_stalled(self) -> bool:
+        """Whether stdout has been disconnected."""
+        return self._full_samples.get(STDOUT, 0) >= STALLED_SAMPLES
+
+    def start(self) -> None:
+        """Start sampling. Idempotent, and safe to call from a signal handler."""
+        if not self._full_samples:
+            self._full_samples = {STDOUT: 0, STDERR: 0}
+            self._previous = signal.signal(signal.SIGALRM, self._sample)
+            signal.setitimer(signal.ITIMER_REAL, SAMPLE_S, SAMPLE_S)
+
+    def stop(self) -> None:
+        """Stop sampling and restore the previous SIGALRM handler."""
+        if self._full_samples:
+            signal.setitimer(signal.ITIMER_REAL, 0)
+            signal.signal(signal.SIGALRM, self._previous)
+            self._full_samples = {}
+
+    def _sample(self, number: int, frame: FrameType | None) -> None:
+        for descriptor, samples in self._full_samples.items():
+            if samples < STALLED_SAMPLES:
+                writable = select.select([], [descriptor], [], 0)[1]
+                self._full_samples[descriptor] = 0 if writable else samples + 1
+                if self._full_samples[descriptor] == STALLED_SAMPLES:
+                    _disconnect(descriptor)
+
+
+def _disconnect(descriptor: int) -> None:
+    if descriptor == STDOUT:
+        # Writes must fail rather than vanish, or an unwritten item could be acked.
+        reading, replacement = os.pipe()
+        os.close(reading)
+    else:
+        replacement = os.open(os.devnull, os.O_WRONLY)
+    os.dup2(replacement, descriptor)
+    os.close(replacement)
+
+
+watchdog = OutputWatchdog()

@@ -1,0 +1,103 @@
+"""Goal: one signal ends every subcommand whose output is a full pipe, and no item is lost.
+
+Method: real processes with default buffering write to a pipe that is already full. Each receives
+the signal once it is asleep.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import signal
+import sqlite3
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import mpqueue
+from mpqueue.cli import VERBS
+
+MPQUEUE = [sys.executable, "-P", "-m", "mpqueue"]
+ITEMS = 200
+ARGUMENTS = {
+    "put": "q --print-seq",
+    "get": "q -n all",
+    "exec": "q -- cat",
+    "set": "q capacity=1000",
+    "destroy": "missing",
+    "backup": "q copy",
+    "dead": "retry q --all",
+    "forward": "q exec:cat",
+    "relay": "q --sqlite db",
+    "logd": "missing/q missing/log",
+    "bench": "--seconds 50ms --durability none",
+    "demo": "",
+}
+
+
+@pytest.fixture
+def full_pipe(tmp_path: Path) -> Iterator[int]:
+    with mpqueue.Queue(tmp_path / "q") as queue:
+        queue.put_many([b"x" * 100] * ITEMS)
+    sqlite3.connect(tmp_path / "db").close()
+    reading, writing = os.pipe()
+    os.write(writing, bytes(fcntl.fcntl(writing, fcntl.F_GETPIPE_SZ)))
+    yield writing
+    os.close(reading)
+    os.close(writing)
+    for meta in tmp_path.glob("*/meta"):
+        mpqueue.destroy(meta.parent)
+
+
+def _wait_until_asleep(process: subprocess.Popen[bytes]) -> None:
+    samples = 0
+    while samples < 5:
+        assert process.poll() is None, "the subcommand did not block"
+        state = Path(f"/proc/{process.pid}/stat").read_text().rpartition(")")[2].split()[0]
+        samples = samples + 1 if state == "S" else 0
+        time.sleep(0.01)
+
+
+@pytest.mark.parametrize(
+    ("name", "number"),
+    [(name, signal.SIGTERM) for name in VERBS]
+    + [(name, signal.SIGINT) for name in ("get", "put", "exec")],
+)
+def test_one_signal_is_enough(tmp_path: Path, full_pipe: int, name: str, number: int) -> None:
+    with subprocess.Popen(
+        [*MPQUEUE, name, *ARGUMENTS.get(name, "q").split()],
+        cwd=tmp_path,
+        env={**os.environ, "PYTHONUNBUFFERED": "", "TMPDIR": str(tmp_path)},
+        stdin=subprocess.PIPE,
+        stdout=full_pipe,
+        stderr=full_pipe,
+        start_new_session=True,
+        preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
+    ) as process:
+        try:
+            _wait_until_asleep(process)
+            process.send_signal(number)
+            # SIGTERM is the normal way to stop a forwarder.
+            assert process.wait(60) in (128 + number, 0 if name == "forward" else None)
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+    with mpqueue.Queue(tmp_path / "q") as queue:
+        assert len(queue) == ITEMS
+
+
+@pytest.mark.parametrize("unbuffered", ["", "1"])
+def test_a_short_write_is_not_acked(tmp_path: Path, full_pipe: int, unbuffered: str) -> None:
+    os.set_blocking(full_pipe, False)
+    done = subprocess.run(
+        [*MPQUEUE, "get", tmp_path / "q", "-n", "all"],
+        env={**os.environ, "PYTHONUNBUFFERED": unbuffered},
+        stdout=full_pipe,
+    )
+    with mpqueue.Queue(tmp_path / "q") as queue:
+        assert (done.returncode, len(queue)) == (74, ITEMS)
