@@ -28,7 +28,8 @@ ARGUMENTS = {
     "put": "q --print-seq",
     "get": "q -n all",
     "exec": "q -- cat",
-    "set": "q capacity=1000",
+    "set": "missing capacity=1000",  # Some subcommands print nothing unless they fail.
+    "seal": "missing",
     "destroy": "missing",
     "backup": "q copy",
     "dead": "retry q --all",
