@@ -5,8 +5,9 @@ Any process opens the directory and puts; one process at a time consumes:
 >>> q = mpqueue.Queue("spool")  # doctest: +SKIP
 >>> seq = q.put(b"hello")  # doctest: +SKIP
 >>> with q.consumer() as c:  # doctest: +SKIP
-...     for item in c:  # acked when the next one is asked for
-...         handle(item.body)
+...     for item in c:
+...         with item:  # acks on success, nacks on an exception
+...             handle(item.body)
 """
 
 from __future__ import annotations
@@ -41,6 +42,7 @@ if TYPE_CHECKING:
         Sealed,
         StaleItem,
         TooLarge,
+        UnsettledItem,
         UnsupportedFilesystem,
     )
     from mpqueue.options import Options
@@ -86,6 +88,7 @@ __all__ = [
     "StaleItem",
     "Stats",
     "TooLarge",
+    "UnsettledItem",
     "UnsupportedFilesystem",
     "backup",
     "destroy",

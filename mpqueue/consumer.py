@@ -1,7 +1,6 @@
 """Consumer: the role that takes items out, one process at a time, any number of threads in it.
 
-The native half reserves and settles; here are the loops. An item leaves the queue only by ack:
-whatever ends a loop early gives the item in hand back.
+The C extension reserves and settles items; `mpqueue.loops` provides iteration.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ from mpqueue.loops import Loops
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
-    from typing import Literal, NoReturn
+    from typing import NoReturn
 
     from numpy.typing import DTypeLike
     from typing_extensions import TypeVar
@@ -23,7 +22,6 @@ if TYPE_CHECKING:
     from mpqueue.queue import Queue
     from mpqueue.reserved import ReservedArray, ReservedBatch
 
-    AckWhen = Literal["after", "on_read"]
     T = TypeVar("T", default=bytes)
 else:
     T = "T"  # subscripts the base class without the cost of importing typing
@@ -34,9 +32,8 @@ __all__ = ["Consumer", "Item"]
 class Consumer(_native.Consumer[T], Loops[T]):
     """The consumer role of a queue, held until close(), the end of `with`, or the process.
 
-    Iterating blocks for items until the queue is sealed and drained. Item i is acked when item
-    i + 1 is asked for, unless the body of the loop settled it; `break`, an exception and close()
-    give it back.
+    Iterating blocks for items until the queue is sealed and drained. It never acks: write
+    `for item in consumer: with item: ...`, or keep the item and ack it later from any thread.
 
     Durability: an ack survives the consumer's death at once, and a power cut within `ack_linger`,
     at flush(), checkpoint() and close(), or when `ack(durable=True)` returns (always under the

@@ -9,6 +9,7 @@
       ConsumerBusy (BlockingIOError)     another process has the role; .pid
       StaleItem                          settled through an earlier hand-out
         ConsumerGone (Closed)            the item's consumer was closed, or is a parent process's
+      UnsettledItem (RuntimeError)       a loop left an item unsettled; it is still queued
       OutOfRange (ValueError)            ack_up_to() beyond what was delivered
       Corrupt                            damage was met and passed, once a loss; .segment .offset
                                          .lost_items .lost_bytes
@@ -73,6 +74,7 @@ __all__ = [
     "Sealed",
     "StaleItem",
     "TooLarge",
+    "UnsettledItem",
     "UnsupportedFilesystem",
 ]
 
@@ -123,12 +125,16 @@ class ConsumerBusy(_SystemError, BlockingIOError):
 
 
 class StaleItem(MpqueueError):
-    """The item was handed out anew, moved, or is another consumer's; nothing was settled."""
+    """The item is no longer in flight, or belongs to another consumer. Nothing was changed."""
 
 
 class ConsumerGone(StaleItem, Closed):
     """Of an item's calls: its consumer was closed, or belongs to a parent process. Nothing was
     settled; the item of a closed consumer is ready again."""
+
+
+class UnsettledItem(MpqueueError, RuntimeError):
+    """A loop cannot continue because it left an item unsettled. The item is still queued."""
 
 
 class OutOfRange(MpqueueError, ValueError):

@@ -155,6 +155,7 @@ class Traced:
         Its span `process NAME` is a child of the span of the put, in the same trace, with links to
         that and to the span that is current here. The ack or nack has a span of its own in it.
         """
+        item.__enter__()  # raises StaleItem if it is already settled
         attributes = self._attributes("process", "process")
         with self._tracer.start_as_current_span(
             f"process {self.name}",

@@ -19,7 +19,7 @@ class ReservedBatch(_native.Reserved):
     `len(batch)`, `batch[i]` (one body, as new bytes) and iteration work; `batch.seqs` has the seqs.
     `ack()` and `nack()` settle all that is still in hand, or with positions only those. In a `with`
     block a normal end acks and an exception nacks. Dropped unsettled, the items are ready again,
-    with a ResourceWarning. Headers, keys and attempts are not kept: reserve_many() has them.
+    with a RuntimeWarning. Headers, keys and attempts are not kept: reserve_many() has them.
 
     Bodies are the stored bytes, as `item.body`, also where the queue has a codec.
     """

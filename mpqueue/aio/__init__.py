@@ -4,8 +4,9 @@
 ...     async with AsyncQueue(mpqueue.Queue("spool")) as q:
 ...         await q.put(b"hello")
 ...         async with q.consumer() as consumer:
-...             async for item in consumer:  # acked when the next one is asked for
-...                 await handle(item.body)
+...             async for item in consumer:
+...                 with item:  # acks on success, nacks on an exception
+...                     await handle(item.body)
 
 A reserve costs no thread: the loop watches `Consumer.fileno()`, and one callback hands what is
 ready to the tasks that wait, first come, first served. Puts try at once and go to a few threads

@@ -15,10 +15,11 @@ from typing import TYPE_CHECKING, Generic
 
 from mpqueue._begun import refuse_again
 from mpqueue.aio.threads import Ending, deadline_of, slice_of
-from mpqueue.exceptions import Closed, ConsumerBusy, Corrupt, MpqueueError, Sealed
+from mpqueue.exceptions import Closed, ConsumerBusy, Corrupt, Sealed
+from mpqueue.loops import LoopState
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Coroutine, Iterable
     from types import TracebackType
     from typing import Any, Self, TypeAlias, overload
 
@@ -51,12 +52,9 @@ class AsyncConsumer(Generic[T]):
     nacks with a delay or in a queue with the option backoff, which wait for the disk: await
     `consumer.ack(item, durable=True)` and `consumer.nack(item)` instead.
 
-    `async for item in consumer` yields items until the queue is sealed and drained. Item i is acked
-    when item i + 1 is asked for, unless the body settled it. When the loop is left by `break`,
-    `return` or an exception of its body, which the cancellation of its task is, the item in hand is
-    nacked at that moment if it was neither acked nor nacked: it is ready again in its place, and
-    that hand-out counts as an attempt. Each loop holds one item at most; other tasks may run loops
-    over the same consumer.
+    `async for item in consumer` yields items until the queue is sealed and drained. It never acks:
+    use `with item:` or `await consumer.ack(item)`. If the loop drops an unsettled item, the item
+    stays queued and the next step raises UnsettledItem. Several tasks may loop over one consumer.
 
     A reserve that is cancelled takes nothing: an item that had been taken for it already is ready
     again in its place, and is not counted as an attempt.
@@ -335,37 +333,33 @@ class AsyncConsumer(Generic[T]):
         return f"<mpqueue.aio.AsyncConsumer of {self._queue.path!r}{state}>"
 
 
-class _Items(Generic[T]):
-    """One `async for`. It is dropped when the loop is left, and gives back what it holds then.
+class _Items(LoopState[T]):
+    """The iterator of one `async for` statement."""
 
-    An asynchronous generator would be closed by the event loop, at some later time.
-    """
+    _statement = "async for"
 
     def __init__(self, consumer: AsyncConsumer[T]) -> None:
+        super().__init__(consumer._queue.path)
         self._consumer = consumer
-        self._item: Item[T] | None = None
 
     def __aiter__(self) -> Self:
         return self
 
-    async def __anext__(self) -> Item[T]:
-        item = self._item
-        if item is not None and not item.settled:
-            await self._consumer.ack(item)
-        self._item = item = None
-        try:
-            while item is None:
-                item = await self._consumer.reserve()
-        except Sealed:
-            raise StopAsyncIteration from None
-        self._item = item
-        return item
+    def __anext__(self) -> Coroutine[Any, Any, Item[T]]:
+        self._begin_step()
+        return self._next()
 
-    def __del__(self) -> None:
-        item = self._item
-        if item is not None and not item.settled:
-            with contextlib.suppress(MpqueueError):
-                item.nack(0)
+    async def _next(self) -> Item[T]:
+        with contextlib.suppress(Sealed):
+            while not self._finished:
+                item = await self._consumer.reserve(self._timeout)
+                self._end_step(item)
+                if item is not None:
+                    return item
+                self._finished = self._consumer.consumer._at_end()
+        self._end_step(None)
+        self._finished = True
+        raise StopAsyncIteration
 
 
 def _expire(future: asyncio.Future[R | None]) -> None:

@@ -138,10 +138,8 @@ class _Taker:
         return error is None
 
     def _skip(self) -> None:
-        """Everything before it is in hand or acked, so each is what comes next once it is back."""
         for item in self._kept:
-            item.nack(0)
-            self._consumer.skip()
+            item._skip()
         self._kept = []
 
     def end(self, nothing: int) -> int:

@@ -281,6 +281,21 @@ mpq_status mpq_ack_up_to(struct mpq_consumer *consumer, uint64_t seq, uint64_t *
     return MPQ_OK;
 }
 
+mpq_status mpq_skip_reserved(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
+                             struct mpq_error *error)
+{
+    MPQ_CONSUMER_INSIDE(consumer, guard, error);
+    const struct mpq_entry *entry = mpq_entry_of(consumer, seq);
+    if (mpq_entry_held(consumer, entry, seq, token)) {
+        mpq_settle(consumer, seq, entry->extent, MPQ_SETTLE_SKIP);
+        mpq_settle_commit(consumer);
+    } else {
+        status = MPQ_STALE;
+    }
+    MPQ_CONSUMER_OUTSIDE(consumer, guard);
+    return status == MPQ_STALE ? mpq_stale(consumer, seq, false, error) : status;
+}
+
 bool mpq_ack_needs_sync(struct mpq_consumer *consumer)
 {
     return mpq_load(consumer->queue->control->durability) == MPQ_DURABILITY_SYNC;

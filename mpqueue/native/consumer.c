@@ -77,6 +77,19 @@ uint64_t mpq_again_pop(struct mpq_consumer *consumer)
     return lowest;
 }
 
+void mpq_again_remove(struct mpq_consumer *consumer, uint64_t seq)
+{
+    uint64_t *heap = consumer->again;
+    uint32_t at = 0;
+    while (at < consumer->again_count && heap[at] != seq)
+        at++;
+    if (at == consumer->again_count)
+        return;
+    for (; at > 0; at = (at - 1) / 2) /* shift its ancestors down, which frees the root */
+        heap[at] = heap[(at - 1) / 2];
+    (void)mpq_again_pop(consumer);
+}
+
 static bool window_disagrees(const struct mpq_queue *queue)
 {
     for (uint32_t i = 0; i < queue->window_words; i++) {

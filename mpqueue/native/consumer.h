@@ -154,6 +154,7 @@ mpq_status mpq_stale(struct mpq_consumer *consumer, uint64_t seq, bool acked,
                      struct mpq_error *error);
 bool mpq_again_push(struct mpq_consumer *consumer, uint64_t seq);
 uint64_t mpq_again_pop(struct mpq_consumer *consumer);
+void mpq_again_remove(struct mpq_consumer *consumer, uint64_t seq);
 /* A dead claimant's frame, and the rest of its batch, become gaps: last to first. False: it had
  * published them, and nothing was changed. */
 bool mpq_gap_frames(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t offset,

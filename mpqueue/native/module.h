@@ -110,6 +110,7 @@ struct item_object {
     PyObject_HEAD struct role *role;
     PyObject *body;
     PyObject *ext; /* NULL or bytes: the frame's extension */
+    PyObject *on_drop; /* NULL or a callable: seq -> whether a loop reports the drop */
     uint64_t seq, epoch, origin_seq, enqueued_at, token;
     uint32_t attempts;
     char settled;

@@ -13,8 +13,8 @@
 
 enum act { ACT_RESERVE, ACT_PEEK, ACT_WAIT, ACT_SKIP };
 
-static mpq_status act_try(struct role *role, enum act act, struct mpq_room *room,
-                          struct mpq_item *item, struct mpq_error *error)
+static mpq_status act_try(struct role *role, enum act act, struct mpq_range *range,
+                          struct mpq_room *room, struct mpq_item *item, struct mpq_error *error)
 {
     if (UNLIKELY(role_check(role, error) != MPQ_OK))
         return MPQ_CLOSED;
@@ -22,7 +22,7 @@ static mpq_status act_try(struct role *role, enum act act, struct mpq_room *room
     case ACT_PEEK:
     case ACT_WAIT: return mpq_consumer_peek(role->consumer, item, error);
     case ACT_SKIP: return mpq_skip(role->consumer, &item->seq, error);
-    default: return mpq_reserve_into(role->consumer, room, item, error);
+    default: return mpq_reserve_into(role->consumer, range, room, item, error);
     }
 }
 
@@ -46,18 +46,18 @@ int slice_wait(struct consumer_object *self, uint64_t deadline)
 
 /* 1: *item is filled; 2: the room is to grow; 0: nothing came in time; -1: an exception is set. */
 static int act_wait(struct consumer_object *self, enum act act, uint64_t timeout,
-                    struct mpq_room *room, struct mpq_item *item)
+                    struct mpq_range *range, struct mpq_room *room, struct mpq_item *item)
 {
     struct role *role = self->role ? self->role : role_of(self);
     if (UNLIKELY(!role || loss_raise(self) < 0))
         return -1;
     struct mpq_error error;
-    mpq_status status = act_try(role, act, room, item, &error);
+    mpq_status status = act_try(role, act, range, room, item, &error);
     if (LIKELY(status == MPQ_OK))
         return 1;
     uint64_t deadline = deadline_after(timeout);
     bool last = false; /* the deadline has passed; look once more and then stop */
-    for (;; status = act_try(role, act, room, item, &error)) {
+    for (;; status = act_try(role, act, range, room, item, &error)) {
         switch (status) {
         case MPQ_OK: return 1;
         case MPQ_TOO_LARGE: return 2;
@@ -92,7 +92,8 @@ static int act_wait(struct consumer_object *self, enum act act, uint64_t timeout
 
 /* An Item; None when nothing came in time. Small bodies go by way of the stack, others straight
  * into their bytes. */
-static inline PyObject *item_next(struct consumer_object *self, uint64_t timeout)
+static inline PyObject *item_next(struct consumer_object *self, uint64_t timeout,
+                                  struct mpq_range *range)
 {
     for (;;) {
         struct mpq_item item;
@@ -103,14 +104,14 @@ static inline PyObject *item_next(struct consumer_object *self, uint64_t timeout
             room.grows_to = ONE_PASS_BYTES;
         }
         PyObject *body = NULL, *wrapped = NULL;
-        int found = act_wait(self, ACT_RESERVE, timeout, &room, &item);
+        int found = act_wait(self, ACT_RESERVE, timeout, range, &room, &item);
         if (found == 0)
             Py_RETURN_NONE;
         if (found == 2) {
             if (!(body = PyBytes_FromStringAndSize(NULL, room.lacks)))
                 return NULL;
             room = (struct mpq_room){.to = (uint8_t *)PyBytes_AsString(body), .bytes = room.lacks};
-            found = act_wait(self, ACT_RESERVE, 0, &room, &item);
+            found = act_wait(self, ACT_RESERVE, 0, range, &room, &item);
         }
         if (LIKELY(found > 0)) { /* it is another one where the one that lacked room was damaged */
             const bool filled = body && !item.segment && item.length == Py_SIZE(body);
@@ -133,7 +134,44 @@ static PyObject *consumer_reserve(PyObject *object, PyObject *const *args, Py_ss
             timeout_parse(given[0], &timeout) < 0)
             return NULL;
     }
-    return item_next(self, timeout);
+    return item_next(self, timeout, NULL);
+}
+
+static PyObject *consumer_reserve_range(PyObject *object, PyObject *args)
+{
+    static const char *const obstacles[] = {[MPQ_OBSTACLE_PUT] = "put",
+                                            [MPQ_OBSTACLE_WINDOW] = "window"};
+    unsigned long long first, end;
+    if (!PyArg_ParseTuple(args, "KK:_reserve_range", &first, &end))
+        return NULL;
+    struct mpq_range range = {.first = first, .end = end};
+    PyObject *item = item_next((struct consumer_object *)object, 0, &range);
+    return item ? Py_BuildValue("(Nz)", item, obstacles[range.obstacle]) : NULL;
+}
+
+static PyObject *consumer_end_seq(PyObject *object, PyObject *ignored)
+{
+    (void)ignored;
+    struct role *role = role_of((struct consumer_object *)object);
+    if (!role)
+        return NULL;
+    uint64_t seq = 0;
+    struct mpq_error error;
+    const mpq_status status = mpq_end_seq(role->consumer, &seq, &error);
+    return status == MPQ_OK ? PyLong_FromUnsignedLongLong(seq)
+                            : error_raise(role->state, status, &error);
+}
+
+static PyObject *consumer_at_end(PyObject *object, PyObject *ignored)
+{
+    (void)ignored;
+    struct role *role = role_of((struct consumer_object *)object);
+    if (!role)
+        return NULL;
+    bool at_end;
+    struct mpq_error error;
+    const mpq_status status = mpq_consumer_at_end(role->consumer, &at_end, &error);
+    return status == MPQ_OK ? PyBool_FromLong(at_end) : error_raise(role->state, status, &error);
 }
 
 static PyObject *consumer_take(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
@@ -145,14 +183,14 @@ static PyObject *consumer_take(PyObject *object, PyObject *const *args, Py_ssize
     if (arguments_parse(self->state, SIGNATURE_TAKE, args, nargs, kwnames, given) < 0 ||
         timeout_parse(given[0], &timeout) < 0)
         return NULL;
-    PyObject *item = item_next(self, timeout);
+    PyObject *item = item_next(self, timeout, NULL);
     if (item == Py_None)
         return item;
     if (item && self->typed && typed_decode((struct typed_object *)item) < 0)
         Py_CLEAR(item); /* before the ack: what cannot be decoded stays */
-    if (!item || item_ack((struct item_object *)item, false) == 0)
+    if (!item || (item_ack((struct item_object *)item, false) == 0 && PyErr_CheckSignals() == 0))
         return item;
-    /* The ack's sync failed, the item is in hand all the same: let the caller have it. */
+    /* The sync failed or a signal handler raised. The item is acked, so the caller must get it. */
     PyObject *type, *value, *traceback;
     PyErr_Fetch(&type, &value, &traceback);
     PyErr_NormalizeException(&type, &value, &traceback);
@@ -169,7 +207,7 @@ static PyObject *consumer_peek(PyObject *object, PyObject *ignored)
     struct consumer_object *self = (struct consumer_object *)object;
     struct mpq_item item;
     int found;
-    while ((found = act_wait(self, ACT_PEEK, 0, NULL, &item)) > 0) {
+    while ((found = act_wait(self, ACT_PEEK, 0, NULL, NULL, &item)) > 0) {
         PyObject *wrapped = item_wrap(self, &item, NULL, true);
         if (wrapped || PyErr_Occurred())
             return wrapped;
@@ -189,7 +227,7 @@ static PyObject *consumer_wait(PyObject *object, PyObject *const *args, Py_ssize
         timeout_parse(given[0], &timeout) < 0)
         return NULL;
     struct mpq_item item = {.segment = NULL};
-    int found = act_wait(self, ACT_WAIT, timeout, NULL, &item);
+    int found = act_wait(self, ACT_WAIT, timeout, NULL, NULL, &item);
     if (found < 0)
         return NULL;
     if (found > 0)
@@ -201,7 +239,7 @@ static PyObject *consumer_skip(PyObject *object, PyObject *ignored)
 {
     (void)ignored;
     struct mpq_item item;
-    int found = act_wait((struct consumer_object *)object, ACT_SKIP, 0, NULL, &item);
+    int found = act_wait((struct consumer_object *)object, ACT_SKIP, 0, NULL, NULL, &item);
     if (found > 0)
         return PyLong_FromUnsignedLongLong(item.seq);
     if (found < 0)
@@ -583,9 +621,18 @@ static PyMethodDef consumer_methods[] = {
      "_reserve_run($self, type, n, length, timeout, /)\n--\n\nUp to n items of `length` bytes, one "
      "behind "
      "the other; None when nothing came."},
+    {"_reserve_range", consumer_reserve_range, METH_VARARGS,
+     "_reserve_range($self, first, end, /)\n--\n\nReserve the lowest ready item in a range of seqs "
+     "without waiting. Returns (item, obstacle)."},
+    {"_end_seq", consumer_end_seq, METH_NOARGS,
+     "_end_seq($self, /)\n--\n\nReturn the seq that the next put will get."},
+    {"_at_end", consumer_at_end, METH_NOARGS,
+     "_at_end($self, /)\n--\n\nReturn whether input has ended and every remaining item is in "
+     "flight."},
     {"take", FAST(consumer_take),
      "take($self, /, timeout=None)\n--\n\nreserve and ack in one step: at most once. When the "
-     "ack's sync fails the exception has `.item`. What cannot be decoded is not acked."},
+     "ack's sync fails or is interrupted, the exception has `.item`. What cannot be decoded is not "
+     "acked."},
     {"peek", consumer_peek, METH_NOARGS,
      "peek($self, /)\n--\n\nThe item that reserve would hand out now, neither taken nor "
      "counted. Corrupt, also with\non_loss, when damage lies ahead of it."},

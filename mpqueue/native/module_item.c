@@ -81,19 +81,39 @@ void item_return(struct item_object *item)
     item->settled = 1;
 }
 
-/* The last reference is gone and nobody acked or nacked: the item is ready again, and somebody
- * should know. Silent where there is nothing to give back: after close, in a forked child. */
-static void item_abandon(struct item_object *item)
+static bool item_in_flight(const struct item_object *item)
 {
-    if (role_check(item->role, NULL) != MPQ_OK ||
-        mpq_nack(item->role->consumer, item->seq, item->token, NULL) != MPQ_OK)
-        return;
+    return !item->settled && role_check(item->role, NULL) == MPQ_OK &&
+           !mpq_consumer_is_closed(item->role->consumer) &&
+           mpq_handed_out(item->role->consumer, item->seq, item->token);
+}
+
+static bool item_abandon(struct item_object *item)
+{
+    return role_check(item->role, NULL) == MPQ_OK &&
+           mpq_abandon(item->role->consumer, item->seq, item->token, item->attempts, NULL) ==
+               MPQ_OK;
+}
+
+/* Returns an unsettled item to the queue when its last reference is gone. The loop that delivered
+ * it is notified first, so that the loop raises instead of delivering it again. */
+static void item_dropped(struct item_object *item)
+{
     PyObject *type, *value, *traceback;
     PyErr_Fetch(&type, &value, &traceback);
-    if (PyErr_WarnFormat(PyExc_ResourceWarning, 1,
-                         "item %llu of %s was dropped without ack or nack: it is ready again; "
-                         "use `with item:` or call one of them",
-                         (unsigned long long)item->seq, mpq_path(item->role->handle->queue)) < 0)
+    bool reported = type != NULL; /* a propagating exception, such as Ctrl-C, needs no warning */
+    if (item->on_drop && item_in_flight(item)) {
+        PyObject *result = PyObject_CallFunction(item->on_drop, "K", (unsigned long long)item->seq);
+        if (!result)
+            PyErr_WriteUnraisable(item->on_drop);
+        reported |= result == Py_True;
+        Py_XDECREF(result);
+    }
+    if (item_abandon(item) && !reported &&
+        PyErr_WarnFormat(PyExc_RuntimeWarning, 1,
+                         "%s: an item was dropped without ack or nack and will be delivered again; "
+                         "use `with item:`, or call item.ack() or item.release()",
+                         mpq_path(item->role->handle->queue)) < 0)
         PyErr_WriteUnraisable((PyObject *)Py_TYPE((PyObject *)item));
     PyErr_Restore(type, value, traceback);
 }
@@ -219,7 +239,7 @@ PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *ite
     self->attempts = item->attempts;
     self->settled = peeked;
     self->acked = 0;
-    self->ext = NULL;
+    self->ext = self->on_drop = NULL;
     if (UNLIKELY(consumer->typed))
         ((struct typed_object *)self)->decode =
             Py_XNewRef(((struct queue_object *)consumer->queue)->decode);
@@ -248,7 +268,8 @@ static void item_dealloc(PyObject *object)
     struct item_object *self = (struct item_object *)object;
     struct state *state = self->role->state;
     if (!self->settled)
-        item_abandon(self);
+        item_dropped(self);
+    Py_XDECREF(self->on_drop);
     Py_XDECREF(self->body);
     Py_XDECREF(self->ext);
     role_drop(self->role);
@@ -319,10 +340,35 @@ static PyObject *item_method_unreserve(PyObject *object, PyObject *args)
     Py_RETURN_NONE;
 }
 
+static PyObject *item_skip(PyObject *object, PyObject *ignored)
+{
+    (void)ignored;
+    struct item_object *self = (struct item_object *)object;
+    struct mpq_error error;
+    mpq_status status = role_check(self->role, &error);
+    if (status == MPQ_OK)
+        status = mpq_skip_reserved(self->role->consumer, self->seq, self->token, &error);
+    if (status != MPQ_OK)
+        return error_raise_item(self->role->state, status, &error);
+    self->settled = 1;
+    Py_RETURN_NONE;
+}
+
 static PyObject *item_enter(PyObject *object, PyObject *ignored)
 {
     (void)ignored;
-    return Py_NewRef(object);
+    struct item_object *self = (struct item_object *)object;
+    if (LIKELY(item_in_flight(self)))
+        return Py_NewRef(object);
+    struct mpq_error error = {.pid = -1};
+    (void)snprintf(error.message, sizeof error.message,
+                   "%s: cannot enter item %llu because it is %s; use `with item:` once, on an item "
+                   "that is still reserved",
+                   mpq_path(self->role->handle->queue), (unsigned long long)self->seq,
+                   self->acked ? "already acked" : "not in flight");
+    const bool gone =
+        role_check(self->role, &error) != MPQ_OK || mpq_consumer_is_closed(self->role->consumer);
+    return error_raise_item(self->role->state, gone ? MPQ_CLOSED : MPQ_STALE, &error);
 }
 
 static PyObject *item_exit(PyObject *object, PyObject *args)
@@ -332,11 +378,15 @@ static PyObject *item_exit(PyObject *object, PyObject *args)
         Py_RETURN_FALSE;
     if (PyTuple_Size(args) > 0 && PyTuple_GetItem(args, 0) != Py_None) {
         item_failed(self, PyTuple_GetItem(args, 0), PyTuple_GetItem(args, 1));
-        /* What ends the program, or a loop, is not the item's fault. */
-        const bool failure = PyObject_IsSubclass(PyTuple_GetItem(args, 0), PyExc_Exception) == 1;
-        /* The exception of the block matters more than a consumer that was closed inside it. */
-        if (item_nack(self, failure ? BY_BACKOFF : 0) < 0)
-            PyErr_Clear();
+        PyObject *kind = PyTuple_GetItem(args, 0);
+        const bool exiting = PyErr_GivenExceptionMatches(kind, PyExc_KeyboardInterrupt) ||
+                             PyErr_GivenExceptionMatches(kind, PyExc_SystemExit);
+        /* GeneratorExit and cancellation can hide a failure or a timeout, so the backoff applies.
+         */
+        if (!exiting && !PyErr_GivenExceptionMatches(kind, PyExc_Exception))
+            (void)item_abandon(self);
+        else if (item_nack(self, exiting ? 0 : BY_BACKOFF) < 0)
+            PyErr_Clear(); /* the exception of the block matters more */
         self->settled = 1;
         Py_RETURN_FALSE;
     }
@@ -435,7 +485,7 @@ static PyObject *item_get_settled(PyObject *object, void *closure)
     (void)closure;
     struct item_object *self = (struct item_object *)object;
     if (!self->settled && role_check(self->role, NULL) == MPQ_OK) /* by ack_up_to, rewind */
-        self->settled = !mpq_handed_out(self->role->consumer, self->seq, self->token);
+        return PyBool_FromLong(!mpq_handed_out(self->role->consumer, self->seq, self->token));
     return PyBool_FromLong(self->settled);
 }
 
@@ -527,6 +577,8 @@ static PyMethodDef item_methods[] = {
      "StaleItem as for ack()."},
     {"_unreserve", item_method_unreserve, METH_VARARGS,
      "_unreserve($self, delay=0, /)\n--\n\nrelease(delay), but a stale one is silent."},
+    {"_skip", item_skip, METH_NOARGS,
+     "_skip($self, /)\n--\n\nRemove the item from the queue and count it as skipped."},
     {"__enter__", item_enter, METH_NOARGS, NULL},
     {"__exit__", item_exit, METH_VARARGS, NULL},
     {"__reduce__", item_reduce, METH_NOARGS, NULL},
@@ -542,6 +594,8 @@ static PyMemberDef item_members[] = {
     {"seq", T_ULONGLONG, offsetof(struct item_object, seq), READONLY, "Its number in the queue."},
     {"attempts", T_UINT, offsetof(struct item_object, attempts), READONLY,
      "How often it was handed out, this time included; of a peeked item: so far."},
+    {"_on_drop", T_OBJECT_EX, offsetof(struct item_object, on_drop), 0,
+     "Called with the seq if the item is dropped unsettled. It must not refer to the item."},
     {NULL, 0, 0, 0, NULL},
 };
 

@@ -239,6 +239,33 @@ static Py_ssize_t *positions_of(struct reserved_object *self, PyObject *which, P
     return found;
 }
 
+/* How many of them are in hand, or with `any` whether one is. */
+static size_t in_hand(const struct reserved_object *self, bool any)
+{
+    size_t held = 0;
+    if (self->settled || role_check(self->role, NULL) != MPQ_OK)
+        return 0;
+    for (size_t i = 0; i < self->count && !(any && held); i++)
+        if (!self->done || !self->done[i])
+            held += mpq_handed_out(self->role->consumer, seq_of(self, i), token_of(self, i));
+    return held;
+}
+
+/* Raises StaleItem and returns true if the batch has items and none of them is in flight. */
+static bool refuse_settled(const struct reserved_object *self, const char *action)
+{
+    if (self->count == 0 || in_hand(self, true))
+        return false;
+    struct mpq_error error = {.pid = -1};
+    (void)snprintf(
+        error.message, sizeof error.message,
+        "%s: cannot %s a batch whose %zu items are already settled; settle each batch once",
+        mpq_path(self->role->handle->queue), action, self->count);
+    const mpq_status status = role_check(self->role, &error);
+    error_raise_item(self->role->state, status == MPQ_OK ? MPQ_STALE : status, &error);
+    return true;
+}
+
 static int settle(struct reserved_object *self, PyObject *which, enum way way, bool durable)
 {
     struct settling settling = {.way = way, .status = MPQ_OK, .count = 0};
@@ -255,6 +282,8 @@ static int settle(struct reserved_object *self, PyObject *which, enum way way, b
         error_raise_item(self->role->state, status, &error);
         return -1;
     }
+    if (whole && way == WAY_NACK && self->settled && refuse_settled(self, "nack"))
+        return -1;
     if (whole)
         settle_all(self, &settling);
     for (Py_ssize_t i = 0; i < count; i++) {
@@ -287,18 +316,6 @@ void reserved_return(struct reserved_object *self)
     self->settled = 1;
 }
 
-/* How many of them are in hand, or with `any` whether one is. */
-static size_t in_hand(const struct reserved_object *self, bool any)
-{
-    size_t held = 0;
-    if (self->settled || role_check(self->role, NULL) != MPQ_OK)
-        return 0;
-    for (size_t i = 0; i < self->count && !(any && held); i++)
-        if (!self->done || !self->done[i])
-            held += mpq_handed_out(self->role->consumer, seq_of(self, i), token_of(self, i));
-    return held;
-}
-
 static void reserved_dealloc(PyObject *object)
 {
     PyTypeObject *type = Py_TYPE(object);
@@ -308,7 +325,7 @@ static void reserved_dealloc(PyObject *object)
         reserved_return(self);
         PyObject *kind, *value, *traceback;
         PyErr_Fetch(&kind, &value, &traceback);
-        if (PyErr_WarnFormat(PyExc_ResourceWarning, 1,
+        if (PyErr_WarnFormat(PyExc_RuntimeWarning, 1,
                              "%zu reserved items of %s were dropped without ack or nack: they are "
                              "ready again; use a `with` block or call one of them",
                              dropped, mpq_path(self->role->handle->queue)) < 0)
@@ -349,7 +366,7 @@ static PyObject *reserved_nack(PyObject *object, PyObject *args)
 static PyObject *reserved_enter(PyObject *object, PyObject *ignored)
 {
     (void)ignored;
-    return Py_NewRef(object);
+    return refuse_settled((struct reserved_object *)object, "enter") ? NULL : Py_NewRef(object);
 }
 
 static PyObject *reserved_exit(PyObject *object, PyObject *args)

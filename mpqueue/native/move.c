@@ -225,6 +225,26 @@ mpq_status mpq_nack_later(struct mpq_consumer *consumer, uint64_t seq, uint64_t 
     return status;
 }
 
+mpq_status mpq_abandon(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
+                       uint32_t attempts, struct mpq_error *error)
+{
+    MPQ_CONSUMER_INSIDE(consumer, guard, error);
+    struct mpq_entry *entry = mpq_entry_of(consumer, seq);
+    const uint64_t delay_ns =
+        spent(consumer, attempts) ? 0 : mpq_backoff(consumer->queue, attempts);
+    const bool delayed =
+        delay_ns != 0 && mpq_entry_held(consumer, entry, seq, token) && mpq_timers_make(consumer);
+    if (delayed) {
+        if (entry->timer != 0)
+            mpq_timer_stop(consumer, entry);
+        mpq_count_out(consumer, -1, -(int64_t)entry->extent);
+        mpq_later_begin(consumer, entry, delay_ns);
+        mpq_bump(consumer->queue->control->nacked_items, 1);
+    }
+    MPQ_CONSUMER_OUTSIDE(consumer, guard);
+    return delayed ? MPQ_OK : mpq_nack(consumer, seq, token, error);
+}
+
 uint64_t mpq_backoff(struct mpq_queue *queue, uint32_t attempts)
 {
     struct mpq_control *control = queue->control;

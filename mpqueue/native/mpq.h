@@ -352,8 +352,19 @@ bool mpq_consumer_is_closed(const struct mpq_consumer *consumer);
  */
 MPQ_CHECKED mpq_status mpq_reserve_try(struct mpq_consumer *consumer, struct mpq_item *item,
                                        struct mpq_error *error);
-MPQ_CHECKED mpq_status mpq_reserve_into(struct mpq_consumer *consumer, struct mpq_room *room,
-                                        struct mpq_item *item, struct mpq_error *error);
+/* Restricts a reserve to the seqs from `first` up to, but not including, `end`. */
+struct mpq_range {
+    uint64_t first, end;
+    /* Set with MPQ_EMPTY: why the scan has not reached `end`. */
+    enum { MPQ_OBSTACLE_NONE, MPQ_OBSTACLE_PUT, MPQ_OBSTACLE_WINDOW } obstacle;
+};
+/* Like mpq_reserve_try. `first` is 0 or follows a delivered seq. A NULL range allows any seq. */
+MPQ_CHECKED mpq_status mpq_reserve_into(struct mpq_consumer *consumer, struct mpq_range *range,
+                                        struct mpq_room *room, struct mpq_item *item,
+                                        struct mpq_error *error);
+/* Stores the seq that the next put will get. */
+MPQ_CHECKED mpq_status mpq_end_seq(struct mpq_consumer *consumer, uint64_t *seq,
+                                   struct mpq_error *error);
 /* Up to `count` items of at most max_bytes payload together (the first always fits; 0 = no bound).
  * MPQ_OK when *taken > 0. */
 MPQ_CHECKED mpq_status mpq_reserve_many_try(struct mpq_consumer *consumer, struct mpq_item *items,
@@ -376,6 +387,13 @@ struct mpq_run {
  * length, and was not taken. */
 MPQ_CHECKED mpq_status mpq_reserve_run(struct mpq_consumer *consumer, struct mpq_run *run,
                                        struct mpq_error *error);
+/* Nacks with the queue's backoff but without I/O, so that a finalizer can call it. The item waits
+ * in place, and the delay ends when the consumer closes. */
+MPQ_CHECKED mpq_status mpq_abandon(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
+                                   uint32_t attempts, struct mpq_error *error);
+/* Removes an item that is in flight and counts it as skipped. */
+MPQ_CHECKED mpq_status mpq_skip_reserved(struct mpq_consumer *consumer, uint64_t seq,
+                                         uint64_t token, struct mpq_error *error);
 /* Whether the queue is sealed and nothing is left but what is reserved: no wait can bring more. */
 MPQ_CHECKED mpq_status mpq_consumer_at_end(struct mpq_consumer *consumer, bool *at_end,
                                            struct mpq_error *error);

@@ -140,25 +140,46 @@ mpq_status mpq_item_again(struct mpq_consumer *consumer, uint64_t seq, uint64_t 
     return status == MPQ_STALE ? mpq_stale(consumer, seq, acked, error) : status;
 }
 
-/* The lowest one that was returned. */
-static mpq_status next_again(struct mpq_consumer *consumer, struct mpq_met *out,
+/* Reads an item that is ready for redelivery. */
+static mpq_status next_again(struct mpq_consumer *consumer, uint64_t seq, struct mpq_met *out,
                              struct mpq_error *error)
 {
-    struct mpq_entry *entry = mpq_entry_of(consumer, consumer->again[0]);
+    struct mpq_entry *entry = mpq_entry_of(consumer, seq);
     mpq_status status = see_again(consumer, entry, out, error);
     if (status != MPQ_CORRUPT)
         return status;
     if (consumer->peeking)
         return mpq_damage_ahead(consumer->queue, error);
-    (void)mpq_again_pop(consumer);
+    mpq_again_remove(consumer, seq);
     return mpq_entry_lost(consumer, entry, error);
 }
 
-static inline mpq_status next_met(struct mpq_consumer *consumer, struct mpq_met *out,
-                                  struct mpq_error *error)
+static mpq_status next_in_range(struct mpq_consumer *consumer, const struct mpq_range *range,
+                                struct mpq_met *out, struct mpq_error *error)
 {
-    return MPQ_UNLIKELY(consumer->again_count != 0) ? next_again(consumer, out, error)
-                                                    : mpq_walk(consumer, out, error);
+    if (consumer->again_count != 0) {
+        /* The heap cannot be searched in order, but the entry table can. */
+        const uint64_t lowest = consumer->again[0];
+        const uint64_t end =
+            mpq_min64(mpq_min64(range->end, consumer->read_seq), lowest + consumer->entry_mask + 1);
+        for (uint64_t seq = mpq_max64(range->first, lowest); seq < end; seq++) {
+            const struct mpq_entry *entry = mpq_entry_of(consumer, seq);
+            if (entry->seq == seq && entry->state == MPQ_ENTRY_AGAIN)
+                return next_again(consumer, seq, out, error);
+        }
+    }
+    const mpq_status status = mpq_walk(consumer, out, error);
+    return status == MPQ_OK && out->seen.header.seq >= range->end ? MPQ_EMPTY : status;
+}
+
+static inline mpq_status next_met(struct mpq_consumer *consumer, const struct mpq_range *range,
+                                  struct mpq_met *out, struct mpq_error *error)
+{
+    if (range != NULL)
+        return next_in_range(consumer, range, out, error);
+    return MPQ_UNLIKELY(consumer->again_count != 0)
+               ? next_again(consumer, consumer->again[0], out, error)
+               : mpq_walk(consumer, out, error);
 }
 
 mpq_status mpq_walk_ahead(struct mpq_consumer *consumer, struct mpq_error *error)
@@ -176,14 +197,14 @@ mpq_status mpq_walk_ahead(struct mpq_consumer *consumer, struct mpq_error *error
 }
 
 /* The first one, from *out on, that may be handed out once more; the others are doomed. */
-static mpq_status next_bearable(struct mpq_consumer *consumer, struct mpq_met *out,
-                                struct mpq_error *error)
+static mpq_status next_bearable(struct mpq_consumer *consumer, const struct mpq_range *range,
+                                struct mpq_met *out, struct mpq_error *error)
 {
     const uint32_t most = mpq_load(consumer->queue->control->max_attempts);
     while (mpq_attempts_before(consumer, out->segment, out->offset, &out->seen.header) >= most) {
         const uint64_t seq = out->seen.header.seq;
         if (seq < consumer->read_seq)
-            (void)mpq_again_pop(consumer);
+            mpq_again_remove(consumer, seq);
         else
             mpq_entry_walked(consumer, seq, consumer->read_position, out->seen.extent,
                              out->seen.header.flags, MPQ_ENTRY_AGAIN);
@@ -193,7 +214,7 @@ static mpq_status next_bearable(struct mpq_consumer *consumer, struct mpq_met *o
         }
         if (mpq_dead_due(consumer))
             return MPQ_AGAIN;
-        mpq_status status = next_met(consumer, out, error);
+        mpq_status status = next_met(consumer, range, out, error);
         if (status != MPQ_OK)
             return status;
     }
@@ -201,17 +222,17 @@ static mpq_status next_bearable(struct mpq_consumer *consumer, struct mpq_met *o
 }
 
 /* What reserve would hand out: what is past max_attempts is set aside for dead/. */
-static inline mpq_status next_ready(struct mpq_consumer *consumer, struct mpq_met *out,
-                                    struct mpq_error *error)
+static inline mpq_status next_ready(struct mpq_consumer *consumer, const struct mpq_range *range,
+                                    struct mpq_met *out, struct mpq_error *error)
 {
     if (MPQ_UNLIKELY(mpq_load(consumer->queue->shut) == MPQ_SHUT_AT_ONCE))
         return MPQ_EMPTY;
     if (mpq_dead_due(consumer) || mpq_unpin_due(consumer))
         return MPQ_AGAIN;
-    mpq_status status = next_met(consumer, out, error);
+    mpq_status status = next_met(consumer, range, out, error);
     if (MPQ_LIKELY(mpq_load(consumer->queue->control->max_attempts) == 0) || status != MPQ_OK)
         return status;
-    return next_bearable(consumer, out, error);
+    return next_bearable(consumer, range, out, error);
 }
 
 /* What stands before any look at what is ready. True, with *error: what is overdue or due could not
@@ -237,7 +258,7 @@ static inline void take(struct mpq_consumer *consumer, const struct mpq_met *out
 {
     const uint64_t seq = out->seen.header.seq;
     if (MPQ_UNLIKELY(seq < consumer->read_seq))
-        (void)mpq_again_pop(consumer);
+        mpq_again_remove(consumer, seq);
     else
         mpq_entry_walked(consumer, seq, consumer->read_position, out->seen.extent,
                          out->seen.header.flags, MPQ_ENTRY_OUT);
@@ -245,13 +266,14 @@ static inline void take(struct mpq_consumer *consumer, const struct mpq_met *out
 }
 
 /* MPQ_EMPTY also when the next item is larger than `most` payload bytes. */
-static mpq_status reserve_one(struct mpq_consumer *consumer, struct mpq_item *item, uint64_t most,
-                              struct mpq_room *room, struct mpq_error *error)
+static mpq_status reserve_one(struct mpq_consumer *consumer, const struct mpq_range *range,
+                              struct mpq_item *item, uint64_t most, struct mpq_room *room,
+                              struct mpq_error *error)
 {
     struct mpq_met out;
     if (untold(consumer, error))
         return error->status;
-    mpq_status status = next_ready(consumer, &out, error);
+    mpq_status status = next_ready(consumer, range, &out, error);
     if (status != MPQ_OK)
         return status;
     if (out.seen.header.length > most)
@@ -292,31 +314,50 @@ static mpq_status empty_or_sealed(struct mpq_consumer *consumer, struct mpq_erro
                                                           : "this handle was shut down");
 }
 
-static mpq_status reserve_inside(struct mpq_consumer *consumer, struct mpq_room *room,
-                                 struct mpq_item *item, struct mpq_error *error)
+static void find_obstacle(const struct mpq_consumer *consumer, struct mpq_range *range)
+{
+    const struct mpq_queue *queue = consumer->queue;
+    const bool unflushed = consumer->read_position >= consumer->limit &&
+                           consumer->read_position < mpq_tail_position(queue->control) &&
+                           mpq_load(queue->control->poison_errno) == 0;
+    range->obstacle = MPQ_OBSTACLE_NONE;
+    if (consumer->read_seq >= range->end)
+        return;
+    if (consumer->blocked_on_window)
+        range->obstacle = MPQ_OBSTACLE_WINDOW;
+    else if (consumer->blocked_on_claim || unflushed)
+        range->obstacle = MPQ_OBSTACLE_PUT;
+}
+
+static mpq_status reserve_inside(struct mpq_consumer *consumer, struct mpq_range *range,
+                                 struct mpq_room *room, struct mpq_item *item,
+                                 struct mpq_error *error)
 {
     MPQ_CONSUMER_INSIDE(consumer, guard, error);
-    if (MPQ_UNLIKELY(!mpq_streak_one(consumer, room, item)))
+    const bool past_end = range != NULL && consumer->read_seq >= range->end;
+    if (MPQ_UNLIKELY(past_end || !mpq_streak_one(consumer, room, item)))
         status = room != NULL && room->lacks != 0 && room->lacks <= room->grows_to
                      ? MPQ_TOO_LARGE
-                     : reserve_one(consumer, item, UINT64_MAX, room, error);
+                     : reserve_one(consumer, range, item, UINT64_MAX, room, error);
+    if (status == MPQ_EMPTY && range != NULL)
+        find_obstacle(consumer, range);
     if (status == MPQ_EMPTY)
         status = empty_or_sealed(consumer, error);
     MPQ_CONSUMER_OUTSIDE(consumer, guard);
     return status;
 }
 
-mpq_status mpq_reserve_into(struct mpq_consumer *consumer, struct mpq_room *room,
-                            struct mpq_item *item, struct mpq_error *told)
+mpq_status mpq_reserve_into(struct mpq_consumer *consumer, struct mpq_range *range,
+                            struct mpq_room *room, struct mpq_item *item, struct mpq_error *told)
 {
     struct mpq_error local;
-    return reserve_inside(consumer, room, item, told != NULL ? told : &local);
+    return reserve_inside(consumer, range, room, item, told != NULL ? told : &local);
 }
 
 mpq_status mpq_reserve_try(struct mpq_consumer *consumer, struct mpq_item *item,
                            struct mpq_error *told)
 {
-    return mpq_reserve_into(consumer, NULL, item, told);
+    return mpq_reserve_into(consumer, NULL, NULL, item, told);
 }
 
 static mpq_status many_inside(struct mpq_consumer *consumer, struct mpq_room *room,
@@ -337,7 +378,7 @@ static mpq_status many_inside(struct mpq_consumer *consumer, struct mpq_room *ro
         uint32_t more = mpq_streak_many(consumer, room, next, count - *taken,
                                         max_bytes != 0 ? max_bytes - bytes : UINT64_MAX);
         if (more == 0) {
-            status = reserve_one(consumer, next, most, room, error);
+            status = reserve_one(consumer, NULL, next, most, room, error);
             if (status != MPQ_OK)
                 break;
             more = 1;
@@ -378,7 +419,7 @@ static mpq_status run_more(struct mpq_consumer *consumer, struct mpq_run *run,
     struct mpq_met out;
     if (untold(consumer, error))
         return error->status;
-    mpq_status status = next_ready(consumer, &out, error);
+    mpq_status status = next_ready(consumer, NULL, &out, error);
     if (MPQ_UNLIKELY(status != MPQ_OK))
         return status;
     const struct mpq_frame *header = &out.seen.header;
@@ -434,6 +475,14 @@ mpq_status mpq_reserve_run(struct mpq_consumer *consumer, struct mpq_run *run,
     return run_inside(consumer, run, told != NULL ? told : &local);
 }
 
+mpq_status mpq_end_seq(struct mpq_consumer *consumer, uint64_t *seq, struct mpq_error *error)
+{
+    MPQ_CONSUMER_INSIDE(consumer, guard, error);
+    *seq = mpq_tail_read(consumer->queue->control).next_seq;
+    MPQ_CONSUMER_OUTSIDE(consumer, guard);
+    return status;
+}
+
 mpq_status mpq_consumer_at_end(struct mpq_consumer *consumer, bool *at_end, struct mpq_error *error)
 {
     *at_end = false;
@@ -452,7 +501,7 @@ static mpq_status peek_inside(struct mpq_consumer *consumer, struct mpq_item *it
     if (untold(consumer, error))
         status = error->status;
     else
-        status = next_ready(consumer, &out, error);
+        status = next_ready(consumer, NULL, &out, error);
     consumer->peeking = false;
     if (status == MPQ_OK) {
         memset(item, 0, sizeof *item);

@@ -1,12 +1,13 @@
 """The consumer of a StoreQueue.
 
-What may be handed out lies behind the cursor, in the order of the store, or was given back and lies
-in a heap: the lowest seq goes first. What is in hand is known in memory alone, each hand-out by its
-token, so that an old one of the same item settles nothing.
+Ready items are either at or after the cursor, or in a sorted list of returned items. The lowest seq
+is delivered first. Deliveries are tracked in memory by token, so a stale one cannot settle an item.
 """
 
 from __future__ import annotations
 
+import bisect
+import contextlib
 import errno
 import heapq
 import itertools
@@ -16,12 +17,12 @@ import threading
 import time
 from collections import deque
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Any, Generic, NoReturn
+from typing import TYPE_CHECKING, Any, Generic, NoReturn, cast
 
 from mpqueue import layout
 from mpqueue.dead import PARKED, parked
 from mpqueue.exceptions import Closed, OutOfRange, Poisoned, Sealed, StaleItem
-from mpqueue.loops import Loops
+from mpqueue.loops import Loops, ack_on_read
 from mpqueue.reader.inspect import extension
 from mpqueue.stdlib import check_delay, check_timeout
 from mpqueue.stores import entry as entries
@@ -84,9 +85,12 @@ class StoreConsumer(Loops[T], Generic[T]):
         while self._garbage:
             dropped = self._garbage.popleft()
             if self._has(dropped):
-                self._return(dropped.seq)
+                del self._held[dropped.seq]
+                due = time.monotonic() + self._backoff(dropped)
+                heapq.heappush(self._later, (due, dropped.seq))
+                self.queue._items.notify_all()
         while self._later and self._later[0][0] <= time.monotonic():
-            heapq.heappush(self._again, heapq.heappop(self._later)[1])
+            bisect.insort(self._again, heapq.heappop(self._later)[1])
         while self._leases and self._leases[0][0] <= time.monotonic():
             due, seq, token = heapq.heappop(self._leases)
             held = self._held.get(seq)
@@ -106,6 +110,21 @@ class StoreConsumer(Loops[T], Generic[T]):
             item = self._next(hand_out=True)
             if item is not None or not self._wait_for_more(deadline):
                 return item
+
+    def _reserve_range(self, first: int, end: int, /) -> tuple[StoreItem[T] | None, None]:
+        return self._next(hand_out=True, seqs=range(first, end)), None
+
+    def _end_seq(self) -> int:
+        with self._lock:
+            self._check()
+            return self.queue._written
+
+    def _at_end(self) -> bool:
+        """Return whether input has ended and every remaining item is in flight."""
+        queue = self.queue
+        with self._choosing, self._lock:
+            self._check()
+            return (queue._sealed or queue._shut) and queue._depth == len(self._held)
 
     def _wait_for_more(self, deadline: float | None) -> bool:
         """False when the time is up. Raises Sealed, Closed."""
@@ -130,7 +149,17 @@ class StoreConsumer(Loops[T], Generic[T]):
                     ends.append(deadline)
                 queue._items.wait(max(0.0, min(ends) - now))
 
-    def _next(self, hand_out: bool) -> StoreItem[T] | None:
+    def _pop_ready(self, seqs: range) -> int | None:
+        """Remove and return the lowest ready seq in `seqs`. The caller holds the lock."""
+        index = bisect.bisect_left(self._again, seqs.start)
+        if index < len(self._again):
+            return self._again.pop(index) if self._again[index] in seqs else None
+        if self._cursor >= min(self.queue._written, seqs.stop):
+            return None
+        self._cursor += 1
+        return self._cursor - 1
+
+    def _next(self, hand_out: bool, seqs: range = range(2**64)) -> StoreItem[T] | None:
         """The lowest ready item, held also for a look; those past max_attempts are buried."""
         with self._choosing:
             while True:
@@ -138,13 +167,8 @@ class StoreConsumer(Loops[T], Generic[T]):
                     self._check()
                     if self.queue._shut_at_once:
                         return None
-                    if not self._again and self._cursor >= self.queue._written:
+                    if (seq := self._pop_ready(seqs)) is None:
                         return None
-                    if self._again:
-                        seq = heapq.heappop(self._again)
-                    else:
-                        seq = self._cursor
-                        self._cursor += 1
                     held = self._held[seq] = _Held(next(self._tokens))
                 try:
                     item = self._read(seq, held, hand_out)
@@ -266,8 +290,7 @@ class StoreConsumer(Loops[T], Generic[T]):
         """reserve() and ack at once: at most once. What cannot be decoded is not acked."""
         item = self.reserve(timeout)
         if item is not None:
-            with item:
-                _ = item.value
+            ack_on_read(cast("Any", item))
         return item
 
     def peek(self) -> StoreItem[T] | None:
@@ -416,11 +439,17 @@ class StoreConsumer(Loops[T], Generic[T]):
         """See `StoreItem.nack`."""
         self._nack(_checked(item), delay, None)
 
+    def _backoff(self, item: StoreItem[T]) -> float:
+        queue = self.queue
+        if not queue.backoff:
+            return 0.0
+        step = queue.backoff[min(item.attempts, len(queue.backoff)) - 1]
+        return step * (1 - queue.backoff_jitter * random.random())
+
     def _nack(self, item: StoreItem[T], delay: float | None, reason: str | None) -> None:
         queue = self.queue
-        if delay is None and queue.backoff:
-            step = queue.backoff[min(item.attempts, len(queue.backoff)) - 1]
-            delay = step * (1 - queue.backoff_jitter * random.random())
+        if delay is None:
+            delay = self._backoff(item)
         later = entries.delayed(item._entry, delay) if delay else None
         with self._lock:
             self._check()
@@ -458,10 +487,8 @@ class StoreConsumer(Loops[T], Generic[T]):
         self._nack(item, delay, None)
 
     def _unreserve(self, item: StoreItem[T]) -> None:
-        with self._lock:
-            if self._has(item):
-                self.queue._counts[item.seq] -= 1
-                self._return(item.seq)
+        with contextlib.suppress(StaleItem, Closed):
+            self._release(item, 0)
         item._told = True
 
     def rewind(self) -> tuple[int, int]:
@@ -490,7 +517,7 @@ class StoreConsumer(Loops[T], Generic[T]):
     def _return(self, seq: int) -> None:
         """Lock held: it is ready again."""
         del self._held[seq]
-        heapq.heappush(self._again, seq)
+        bisect.insort(self._again, seq)
         self.queue._items.notify_all()
 
     def _leave(self, seqs: Iterable[int]) -> None:
@@ -513,18 +540,23 @@ class StoreConsumer(Loops[T], Generic[T]):
                 if seq in self._held:
                     self._return(seq)
 
-    def _collected(self, item: StoreItem[T]) -> bool:
-        """Whether it was in hand. This thread may hold the lock already: the next call does it."""
-        if self.closed or self.queue._closed or not self._has(item):
-            return False
-        self._garbage.append(StoreItem(self, item.seq, item._entry, 0, 0))
-        self._garbage[-1]._token = item._token
+    def _abandon(self, item: StoreItem[T]) -> None:
+        """Return a dropped item. A finalizer can run under the lock; the next call then does it."""
+        copy = StoreItem(self, item.seq, item._entry, item.attempts, 0)
+        copy._token = item._token
+        self._garbage.append(copy)
         if self._lock.acquire(blocking=False):
             try:
                 self._check()
             finally:
                 self._lock.release()
-        return True
+
+    def _require(self, item: StoreItem[T]) -> None:
+        """Raise StaleItem unless the item is in flight."""
+        with self._lock:
+            self._check()
+            if not self._has(item):
+                self._refuse(item)
 
     def _refuse(self, item: StoreItem[T]) -> NoReturn:
         raise StaleItem(

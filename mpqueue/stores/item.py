@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import struct
 import warnings
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Generic, Self
 
 from mpqueue import layout
@@ -35,6 +36,7 @@ class StoreItem(Generic[T]):
         self._token = token
         self._told = token == 0  # what became of it; 0: it was only looked at
         self._hand_out: _Held | None = None
+        self._on_drop: Callable[[int], bool] | None = None
         self._moved = False  # to or from the dead letters
         self._value: tuple[T] | None = None
         self.seq = seq
@@ -117,6 +119,7 @@ class StoreItem(Generic[T]):
         self._consumer._unreserve(self)
 
     def __enter__(self) -> Self:
+        self._consumer._require(self)
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: object, _: object) -> None:
@@ -125,16 +128,23 @@ class StoreItem(Generic[T]):
         if kind is None:
             self.ack()
         elif self._consumer._holds(self):
-            self.nack(reason=f"{kind.__name__}: {error}")
+            exiting = issubclass(kind, KeyboardInterrupt | SystemExit)
+            self.nack(0 if exiting else None, reason=f"{kind.__name__}: {error}")
 
     def __del__(self) -> None:
-        if not getattr(self, "_told", True) and self._consumer._collected(self):
+        if getattr(self, "_told", True):
+            return
+        consumer = self._consumer
+        if consumer.closed or consumer.queue._closed or not consumer._has(self):
+            return
+        reported = self._on_drop is not None and self._on_drop(self.seq)
+        consumer._abandon(self)
+        if not reported:
             warnings.warn(
-                f"{self._consumer.queue.path}: item {self.seq} was dropped without ack or nack: it "
-                "is ready again",
-                ResourceWarning,
+                f"{consumer.queue.path}: an item was dropped without ack or nack and will be "
+                "delivered again; use `with item:`, or call item.ack() or item.release()",
+                RuntimeWarning,
                 stacklevel=2,
-                source=self,
             )
 
     def __repr__(self) -> str:

@@ -193,7 +193,7 @@ def test_puts_that_wait_for_the_disk_when_the_queue_is_closed_return(
         assert {type(result) for result in results} <= {int, mpqueue.Closed}
         assert len(returned) == 7 or len(body) > 1
         with open_queue().consumer() as c:
-            assert [item.seq for item in c.drain()] == [1, *returned]
+            assert [item.seq for item in c.drain(ack="on_read")] == [1, *returned]
 
     asyncio.run(main())
 

@@ -1,4 +1,4 @@
-"""Goal: `async for` acks what its body finished and gives back, at once, what it did not.
+"""Goal: `async for` never acks, and `with item:` settles the item however its block ends.
 
 Method: every way to leave the body, then a look at the counters before the loop runs again.
 """
@@ -25,20 +25,23 @@ async def leave_by_break(c: AsyncConsumer) -> None:
     async for item in c:
         if item.body == b"b":
             break
+        item.ack()
+    with pytest.warns(RuntimeWarning, match="without ack or nack"):
+        del item
 
 
-async def leave_by_return(c: AsyncConsumer) -> bytes | None:
-    async for item in c:
-        if item.body == b"b":
-            return item.body
-    return None
+async def collect(c: AsyncConsumer) -> list[mpqueue.Item]:
+    items = [item async for item in c]
+    await c.ack_many(items)
+    return items
 
 
 async def leave_by_exception(c: AsyncConsumer) -> None:
     try:
         async for item in c:
-            if item.body == b"b":
-                raise Oops
+            with item:
+                if item.body == b"b":
+                    raise Oops
     except Oops:
         pass
 
@@ -46,9 +49,10 @@ async def leave_by_exception(c: AsyncConsumer) -> None:
 async def leave_by_cancellation(c: AsyncConsumer) -> None:
     async def body(reached: asyncio.Event) -> None:
         async for item in c:
-            if item.body == b"b":
-                reached.set()
-                await asyncio.Event().wait()
+            with item:
+                if item.body == b"b":
+                    reached.set()
+                    await asyncio.Event().wait()
 
     reached = asyncio.Event()
     try:
@@ -60,7 +64,7 @@ async def leave_by_cancellation(c: AsyncConsumer) -> None:
         pass
 
 
-LEAVE = [leave_by_break, leave_by_return, leave_by_exception, leave_by_cancellation]
+LEAVE = [leave_by_break, leave_by_exception, leave_by_cancellation]
 
 
 @pytest.mark.parametrize("durability", ["none", "sync"])
@@ -88,11 +92,12 @@ def test_what_the_body_settled_stays_settled(open_queue: OpenQueue) -> None:
             await q.seal()
             seen = []
             async for item in c:
-                seen.append((item.body, item.attempts))
-                if item.body == b"a":
-                    item.ack()
-                elif item.body == b"b" and item.attempts == 1:
-                    item.nack()
+                with item:
+                    seen.append((item.body, item.attempts))
+                    if item.body == b"a":
+                        item.ack()
+                    elif item.body == b"b" and item.attempts == 1:
+                        item.nack()
             assert seen == [(b"a", 1), (b"b", 1), (b"b", 2), (b"c", 1)]
             assert len(q.queue) == 0
             with pytest.raises(mpqueue.Sealed):
@@ -101,24 +106,16 @@ def test_what_the_body_settled_stays_settled(open_queue: OpenQueue) -> None:
     asyncio.run(main())
 
 
-def test_an_item_is_acked_when_the_next_one_is_asked_for(open_queue: OpenQueue) -> None:
+@pytest.mark.parametrize("count", [1, 3])
+def test_a_loop_that_does_not_settle_raises(open_queue: OpenQueue, count: int) -> None:
     async def main() -> None:
         async with AsyncQueue(open_queue()) as q, q.consumer() as c:
-            await q.put(b"a")
-            items = aiter(c)
-            await anext(items)
-            assert len(q.queue) == 1
-            asking = asyncio.create_task(anext(items))
-            await asyncio.sleep(0)
-            assert len(q.queue) == 0, "before the next one is there"
-            asking.cancel()
-            await asyncio.wait([asking])
-            await q.put(b"b")
-            assert (await anext(items)).attempts == 1
-            del items, asking  # a task keeps the traceback of how it ended
-            item = await c.reserve()
-            assert item.attempts == 2
-            item.ack()
+            await q.put_many([b"a"] * count)
+            seen = []
+            with pytest.raises(mpqueue.UnsettledItem, match="async for item in consumer"):
+                async for item in c:
+                    seen.append(item.seq)
+            assert (seen, q.queue.qsize()) == ([1], count)
 
     asyncio.run(main())
 
@@ -137,10 +134,11 @@ def test_any_number_of_tasks_share_a_consumer_until_it_is_sealed(
 
             async def work() -> None:
                 async for item in c:
-                    seen.append(item.seq)
-                    if len(seen) == min(tasks, items):
-                        together.set()
-                    await together.wait()  # for ever, if they were not all at work at once
+                    with item:
+                        seen.append(item.seq)
+                        if len(seen) == min(tasks, items):
+                            together.set()
+                        await together.wait()  # for ever, if they were not all at work at once
 
             async with asyncio.TaskGroup() as group:
                 for _ in range(tasks):
@@ -178,7 +176,7 @@ def test_codecs_decode_the_items(open_queue: OpenQueue) -> None:
             await q.put_many([[1], [2]])
             q.put_nowait("three")
             await q.seal()
-            seen = [(item.value, item.headers) async for item in c]
+            seen = [(item.value, item.headers) for item in await collect(c)]
             assert seen == [({"a": 1}, {"k": "v"}), ([1], {}), ([2], {}), ("three", {})]
 
     asyncio.run(main())
@@ -194,7 +192,8 @@ def test_a_shutdown_of_the_handle_ends_loops_and_puts(
 
             async def work() -> None:
                 async for item in c:
-                    seen.append(item.body)
+                    with item:
+                        seen.append(item.body)
 
             idle = asyncio.create_task(work())
             await asyncio.sleep(0)
@@ -211,7 +210,7 @@ def test_a_shutdown_of_the_handle_ends_loops_and_puts(
             with pytest.raises(mpqueue.Sealed):
                 await waits
             async with q.consumer() as c:
-                bodies = [item.body async for item in c]
+                bodies = [item.body for item in await collect(c)]
             assert bodies == ([] if immediate else [b"1", b"2", b"3"])
         assert len(open_queue()) == (3 if immediate else 0)
 

@@ -59,10 +59,11 @@ def test_puts_go_in_in_the_order_of_their_calls(open_queue: OpenQueue, durabilit
             async with q.consumer() as c:
                 seen = []
                 async for item in c:
-                    seen.append(item.body)
-                    if len(seen) == 200:
-                        item.ack()
-                        break
+                    with item:
+                        seen.append(item.body)
+                        if len(seen) == 200:
+                            item.ack()
+                            break
             seqs = await asyncio.gather(*puts)
             assert seqs == sorted(seqs)
             assert seen == bodies

@@ -196,11 +196,12 @@ def test_a_thousand_tasks_share_what_other_processes_put(open_queue: OpenQueue) 
         async def worker(c: AsyncConsumer) -> None:
             nonlocal in_hand, most
             async for item in c:
-                in_hand += 1
-                most = max(most, in_hand)
-                await asyncio.sleep(0)
-                in_hand -= 1
-                got.append(item.body)
+                with item:
+                    in_hand += 1
+                    most = max(most, in_hand)
+                    await asyncio.sleep(0)
+                    in_hand -= 1
+                    got.append(item.body)
 
         async with AsyncQueue(open_queue()) as aq, aq.consumer() as c:
             async with asyncio.TaskGroup() as group:

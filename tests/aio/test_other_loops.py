@@ -90,11 +90,12 @@ def test_uvloop(open_queue: OpenQueue) -> None:
         async with AsyncQueue(open_queue()) as aq, aq.consumer() as c:
             number = 0
             async for item in c:
-                assert item.body == b"%d" % number
-                number += 1
-                if number == ROUNDS:
-                    item.ack()
-                    break
+                with item:
+                    assert item.body == b"%d" % number
+                    number += 1
+                    if number == ROUNDS:
+                        item.ack()
+                        break
             await aq.put(b"x", float("inf"))
             waiting = [asyncio.create_task(c.reserve(float("inf"))) for _ in range(2)]
             (await waiting[0]).ack()

@@ -62,7 +62,7 @@ def make(path: Path, bodies: list[bytes], **options: object) -> None:
 def drain(path: Path) -> list[bytes]:
     """Opens the queue, takes and acks everything that is ready, and closes it."""
     with mpqueue.Queue(path, create=False) as q, q.consumer() as c:
-        return [item.body for item in c.drain()]
+        return [item.body for item in c.drain(ack="on_read")]
 
 
 def advises(error: BaseException, path: Path | None, *words: str) -> None:

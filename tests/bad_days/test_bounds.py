@@ -109,7 +109,7 @@ def test_item_larger_than_a_segment_gets_its_own(open_queue: OpenQueue) -> None:
     q.put(body)
     q.put(b"after")
     with q.consumer() as c:
-        assert [item.body for item in c.drain()] == [b"before", body, b"after"]
+        assert [item.body for item in c.drain(ack="on_read")] == [b"before", body, b"after"]
 
 
 def test_empty_item_is_an_item(open_queue: OpenQueue) -> None:
@@ -122,7 +122,7 @@ def test_empty_item_is_an_item(open_queue: OpenQueue) -> None:
         assert [item.body for item in items] == [b""] * 3
         items[0].nack()
         c.rewind()
-        assert [item.body for item in c.drain()] == [b""] * 3
+        assert [item.body for item in c.drain(ack="on_read")] == [b""] * 3
     assert (len(q), q.stats().items_acked) == (0, 3)
 
 
@@ -295,6 +295,6 @@ def test_large_items_fill_the_ring_and_again_after_a_drain(tmp_path: Path) -> No
                     q.put(bytes(70_000), block=False)
                     count += 1
             fitted.append(count)
-            assert len(list(c.drain())) == count
+            assert len(list(c.drain(ack="on_read"))) == count
             c.checkpoint()
         assert min(fitted) >= 6

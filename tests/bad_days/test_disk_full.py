@@ -106,7 +106,7 @@ for _ in range(200):
 assert seqs == list(range(1, len(seqs) + 1))
 assert len(q) == len(seqs) - 10
 q.flush()
-left = [item.body for item in c.drain()]
+left = [item.body for item in c.drain(ack="on_read")]
 assert left[:10] == [b"%d" % n * 100 for n in range(10, 20)], len(left)
 assert len(left) == len(seqs) - 10
 s = q.stats()
@@ -139,13 +139,13 @@ for round in range(5):
     except mpqueue.NoSpace:
         pass
     assert put or round == 0 or count
-    got = [item.body for item in c.drain()]
+    got = [item.body for item in c.drain(ack="on_read")]
     c.checkpoint()
     if round == 0:
         free()
         for _ in range(200):
             q.put(bytes(1000))
-            next(iter(c.drain()))
+            next(iter(c.drain(ack="on_read")))
         c.checkpoint()
 assert count > 100 and q.stats().lost_items == 0
 q.close()
@@ -183,7 +183,7 @@ for left in range(0, 1_300_000, 1 << 15):
         free()
     q.put(b"works")
     with q.consumer() as c:
-        got = [item.body for item in c.drain()]
+        got = [item.body for item in c.drain(ack="on_read")]
     assert got[-1] == b"works" and len(got) <= 2
     q.close()
     mpqueue.destroy(args[0])

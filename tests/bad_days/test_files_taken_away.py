@@ -119,7 +119,7 @@ def test_deleted_segments_are_told_and_refuse_puts(
         assert len(q) == 101
     told: list[mpqueue.Corrupt] = []
     with mpqueue.Queue(path, on_loss=told.append) as q, q.consumer() as c:
-        got = [item.body for item in c.drain()]
+        got = [item.body for item in c.drain(ack="on_read")]
         lost = q.stats().lost_items
         assert lost == sum(loss.lost_items for loss in told) == 101 - len(got)
         assert lost == (101 if how == "deleted" else 1)
@@ -222,7 +222,7 @@ def test_renamed_directory_goes_on(tmp_path: Path) -> None:
         (tmp_path / "a").rename(tmp_path / "b")
         for _ in range(300):
             q.put(bytes(1000))
-        assert len(list(c.drain())) == 300
+        assert len(list(c.drain(ack="on_read"))) == 300
         c.checkpoint()
     make(tmp_path / "b", [b"x"])
     assert drain(tmp_path / "b") == [b"x"]
@@ -271,7 +271,7 @@ ALLOWED = {"fine", "OSError", "Corrupt", "InternalError", "QueueRemoved", "Close
            "FlushFailed", "Full", "StaleItem", "NoSpace", "ConsumerBusy",
            "FormatError", "NotAQueue"}
 import warnings
-warnings.simplefilter("ignore", ResourceWarning)
+warnings.simplefilter("ignore", RuntimeWarning)
 q = mpqueue.Queue(args[0], segment_size=65536, durability=args[1].decode())
 other = mpqueue.Queue(args[0])
 c = q.consumer()
@@ -370,7 +370,7 @@ def test_control_overwritten_under_a_live_process(tmp_path: Path, garbage: str, 
     with mpqueue.Queue(path) as q:
         assert q.put(b"next") < 1 << 40, "a seq out of garbage"
         with q.consumer() as c:
-            assert [item.body for item in c.drain()][-1] == b"next"
+            assert [item.body for item in c.drain(ack="on_read")][-1] == b"next"
 
 
 def _spoil(control: Path, garbage: str, dice: random.Random) -> None:
@@ -467,7 +467,7 @@ def test_truncated_segment_keeps_its_survivors(tmp_path: Path, left: int) -> Non
     with mpqueue.Queue(path, on_loss=losses.append) as q:
         q.put(b"after")
         with q.consumer() as c:
-            got = [item.body for item in c.drain()]
+            got = [item.body for item in c.drain(ack="on_read")]
         now = q.stats()
         assert len(q) == 0
     whole = max(0, min(51, (left - 16384) // 960))

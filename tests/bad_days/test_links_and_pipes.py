@@ -153,7 +153,7 @@ def test_damage_is_saved_through_no_link(spool: Path, outside: Path) -> None:
     losses: list[mpqueue.Corrupt] = []
     with mpqueue.Queue(spool) as q:
         with q.consumer(on_loss=losses.append) as consumer:
-            assert [item.body for item in consumer.drain()] == [b"1"]
+            assert [item.body for item in consumer.drain(ack="on_read")] == [b"1"]
         assert q.stats().corrupt_saved == 0
     assert len(losses) == 1
     assert fingerprint(outside) == before

@@ -73,7 +73,7 @@ calls = {
     "durable": lambda: items[1].ack(durable=True),
     "reserve": lambda: c.reserve(0),
     "peek": c.peek,
-    "drain": lambda: list(c.drain()),
+    "drain": lambda: list(c.drain(ack="on_read")),
     "len": lambda: len(q),
     "stats": q.stats,
     "checkpoint": c.checkpoint,

@@ -72,7 +72,7 @@ def _take_all(path: Path) -> tuple[set[int], int, mpqueue.Stats]:
     """What is delivered, how many losses were told, and the counters afterwards."""
     told: list[mpqueue.Corrupt] = []
     with mpqueue.Queue(path, on_loss=told.append) as q, q.consumer() as c:
-        got = {int(item.body[:6]) for item in c.drain()}
+        got = {int(item.body[:6]) for item in c.drain(ack="on_read")}
         now = q.stats()
         assert len(q) == 0
     return got, sum(loss.lost_items for loss in told), now
@@ -102,7 +102,7 @@ def test_files_taken_away_are_counted_exactly_and_once(
 def _take_more(path: Path) -> tuple[list[bytes], int, mpqueue.Stats]:
     told: list[mpqueue.Corrupt] = []
     with mpqueue.Queue(path, on_loss=told.append) as q, q.consumer() as c:
-        got = [item.body for item in c.drain()]
+        got = [item.body for item in c.drain(ack="on_read")]
         return got, sum(loss.lost_items for loss in told), q.stats()
 
 
@@ -170,7 +170,7 @@ def test_nothing_is_charged_when_all_was_acked(
     path = tmp_path / "spool"
     with mpqueue.Queue(path, segment_size=1 << 16, durability=durability) as q, q.consumer() as c:
         q.put_many(b"%06d" % n for n in range(COUNT))
-        assert len(list(c.drain())) == COUNT
+        assert len(list(c.drain(ack="on_read"))) == COUNT
         c.checkpoint()
     for file in path.glob("segment-*"):
         file.unlink()

@@ -34,7 +34,7 @@ while True:
         say("done")
     elif word == "consume":
         with q.consumer() as c:
-            say(*(item.body.split()[0].decode() for item in c.drain()))
+            say(*(item.body.split()[0].decode() for item in c.drain(ack="on_read")))
             listen()
     else:
         break
@@ -196,7 +196,7 @@ def test_relative_path_survives_a_change_of_directory(
         for _ in range(200):
             q.put(bytes(1000))
         with q.consumer() as c:
-            assert len(list(c.drain())) == 200
+            assert len(list(c.drain(ack="on_read"))) == 200
     assert (tmp_path / "spool" / "meta").exists()
 
 

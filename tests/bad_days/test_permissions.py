@@ -222,7 +222,7 @@ with mpqueue.Queue(args[0], segment_size=65536, key_window=8, mode=int(args[2]))
                     if (at := file.read().find(spoiled)) >= 0:
                         os.pwrite(file.fileno(), bytes(16), at)
             c.reserve().dead("no use")
-            say(len(list(c.drain())), len(q.dead))
+            say(len(list(c.drain(ack="on_read"))), len(q.dead))
             c.checkpoint()
 """
 

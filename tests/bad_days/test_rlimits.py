@@ -101,7 +101,7 @@ with q.consumer() as c:
         attempt(q.seal)
         got = [c.reserve(0).body]
     for _ in range(2):
-        got.extend(item.body for item in c.drain())
+        got.extend(item.body for item in c.drain(ack="on_read"))
 c = None
 assert not q.stats().sealed
 q.close()

@@ -115,7 +115,7 @@ def test_abused_semaphore_costs_no_item(
             while child.hear() != "done":
                 abuse(name)
         with q.consumer() as c:
-            _check([item.body for item in c.drain()])
+            _check([item.body for item in c.drain(ack="on_read")])
         for child in children:
             child.tell()
             child.ends()

@@ -59,7 +59,7 @@ def test_processes_of_several_namespaces_share_a_queue(tmp_path: Path) -> None:
             a.kill()
             b.kill()
         got: dict[bytes, list[int]] = {b"a": [], b"b": [], b"c": []}
-        for item in c.drain():
+        for item in c.drain(ack="on_read"):
             name, number = item.body.split()
             got[name].append(int(number))
         for name, numbers in got.items():
@@ -217,7 +217,7 @@ for days in (0, 3, -3, 1, -30, 0):
                 item = c.reserve(timeout=60)
                 assert abs(item.enqueued_at - now) < 60, item.enqueued_at
                 item.ack(durable=True)
-                bodies.append([item.body, *(item.body for item in c.drain())])
+                bodies.append([item.body, *(item.body for item in c.drain(ack="on_read"))])
                 assert c.reserve(timeout=0.01) is None
                 step(days)
             q.set_options(durability="group")

@@ -161,7 +161,7 @@ def test_a_backup_and_its_dead_letters_are_read_with_the_same_key(
     with mpqueue.Queue(tmp_path / "copy", codec=aes(1)) as copy:
         copy.put("new")
         with copy.consumer() as c:
-            assert [item.value for item in c.drain()] == [SECRET, "new"]
+            assert [item.value for item in c.drain(ack="on_read")] == [SECRET, "new"]
         assert [copy.dead.value(letter) for letter in copy.dead] == ["dead"]
 
 

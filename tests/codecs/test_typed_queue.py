@@ -78,7 +78,7 @@ def test_every_put_encodes_and_every_take_decodes(open_queue: OpenQueue) -> None
         assert items[0].body == b'{"a":[1,null]}'
         assert isinstance(items[0], mpqueue.Item)
         c.rewind()
-        assert [item.value for item in c.drain()] == wanted
+        assert [item.value for item in c.drain(ack="on_read")] == wanted
     assert len(q) == 0
 
 
@@ -297,18 +297,20 @@ def test_a_loop_can_pass_it_by_ack_inside_or_skip_outside(open_queue: OpenQueue)
     seen: list[object] = []
     with q.consumer() as c:
         for item in c.drain():
-            try:
-                seen.append(item.value)
-            except mpqueue.CodecError as error:
-                seen.append(error.id.rpartition(":")[2])
-                item.ack()
-            if len(seen) == 3:
-                break
+            with item:
+                try:
+                    seen.append(item.value)
+                except mpqueue.CodecError as error:
+                    seen.append(error.id.rpartition(":")[2])
+                    item.ack()
+                if len(seen) == 3:
+                    break
         with pytest.raises(mpqueue.CodecError):
             for item in c.drain():
-                seen.append(item.value)
+                with item:
+                    seen.append(item.value)
         c.skip()
-        seen += [item.value for item in c.drain()]
+        seen += [item.value for item in c.drain(ack="on_read")]
     assert seen == [1, "2", 3, 3, 5]
     assert len(q) == 0
 
@@ -351,7 +353,7 @@ def test_unheeded_it_is_ready_again(open_queue: OpenQueue) -> None:
     with q.consumer() as c:
         with pytest.raises(mpqueue.CodecError) as raised:
             c.take()
-        with pytest.warns(ResourceWarning, match="ready again"):
+        with pytest.warns(RuntimeWarning, match="without ack or nack"):
             del raised
         assert c.skip() == 1
 
@@ -394,7 +396,7 @@ def test_an_item_in_a_cycle_with_its_value_is_collected_and_given_back(
         item = c.reserve()
         item.value.append(item)
         del item
-        with pytest.warns(ResourceWarning, match="ready again"):
+        with pytest.warns(RuntimeWarning, match="without ack or nack"):
             gc.collect()
         with c.reserve() as item:
             assert item.value == []
@@ -545,7 +547,7 @@ def test_a_planted_pickle_is_never_loaded(open_queue: OpenQueue, tmp_path: Path,
     reader = q if name == "msgspec" else open_queue()
     with reader.consumer() as c:
         for item in c.drain():
-            with pytest.raises(mpqueue.CodecError):
+            with item, pytest.raises(mpqueue.CodecError):
                 _ = item.value
     assert not mark.exists()
 

@@ -37,7 +37,8 @@ def _rest(q: mpqueue.Queue[Any]) -> list[bytes]:
 
 def _loop(consumer: mpqueue.Consumer[Any]) -> None:
     for item in consumer.drain():
-        _ = item.value
+        with item:
+            _ = item.value
 
 
 def _on_read(consumer: mpqueue.Consumer[Any]) -> None:
@@ -104,7 +105,7 @@ def test_peek_shows_it_and_says_that_it_is_not_in_hand(planted: mpqueue.Queue[An
         with pytest.raises(mpqueue.CodecError, match=r"not in hand: skip\(\)"):
             _ = peeked.value
         assert consumer.skip() == peeked.seq
-        assert [item.value for item in consumer.drain()] == [3]
+        assert [item.value for item in consumer.drain(ack="on_read")] == [3]
 
 
 def test_async_for_gives_it_back_and_ack_drops_it(planted: mpqueue.Queue[Any]) -> None:
@@ -113,7 +114,8 @@ def test_async_for_gives_it_back_and_ack_drops_it(planted: mpqueue.Queue[Any]) -
         async with AsyncQueue(planted) as q, q.consumer() as consumer:
             with pytest.raises(mpqueue.CodecError):
                 async for item in consumer:
-                    _ = item.value
+                    with item:
+                        _ = item.value
             assert _rest(planted) == [b"not JSON", b"3"]
             again = await consumer.reserve(0)
             assert again is not None
@@ -121,7 +123,8 @@ def test_async_for_gives_it_back_and_ack_drops_it(planted: mpqueue.Queue[Any]) -
             await consumer.ack(again)
             planted.seal()
             async for item in consumer:
-                values.append(item.value)
+                with item:
+                    values.append(item.value)
         return values
 
     assert asyncio.run(main()) == [3]

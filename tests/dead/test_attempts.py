@@ -62,9 +62,10 @@ def test_a_handler_that_kills_its_process_is_dead_after_exactly_n(spool: Path) -
         import mpqueue, os, signal, sys
         with mpqueue.Queue(sys.argv[1]) as q, q.consumer() as c:
             for item in c.drain():
-                os.write(1, b"%s %d\\n" % (item.body, item.attempts))
-                if item.body == b"kills":
-                    os.kill(os.getpid(), signal.SIGKILL)
+                with item:
+                    os.write(1, b"%s %d\\n" % (item.body, item.attempts))
+                    if item.body == b"kills":
+                        os.kill(os.getpid(), signal.SIGKILL)
     """
     script = "\n".join(line[8:] for line in script.splitlines())
     seen = []

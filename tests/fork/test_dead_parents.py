@@ -125,7 +125,7 @@ def test_standby_gets_the_role_of_a_dead_parent(
 
 
 def _drain(consumer: mpqueue.Consumer) -> None:
-    for _ in consumer.drain():
+    for _ in consumer.drain(ack="on_read"):
         pass
 
 

@@ -72,7 +72,7 @@ def test_preloaded_handle_serves_eight_workers(run_script: Script, method: str) 
             q = preload.queue
             seen = [0] * 9
             with q.consumer() as c:
-                for item in c.drain():
+                for item in c.drain(ack="on_read"):
                     index, number = map(int, item.body.split(b":"))
                     if index:
                         assert number == seen[index]
@@ -110,7 +110,7 @@ def test_pools_carry_handles_and_results(run_script: Script, method: str) -> Non
                     seqs += pool.map(work.put_opened, bodies)
                 assert sorted(seqs) == list(range(1, 161))
                 with q.consumer() as c:
-                    taken = {item.seq: item.body for item in c.drain()}
+                    taken = {item.seq: item.body for item in c.drain(ack="on_read")}
                 assert taken == dict(zip(seqs, bodies * 4))
         """,
         method,
@@ -190,7 +190,7 @@ def test_each_generation_of_a_family_joins_anew(run_script: Script) -> None:
         with Queue(path, segment_size=65536) as q:
             descend(0)
             with q.consumer() as c:
-                assert [int(item.body) for item in c.drain()] == list(range(6))
+                assert [int(item.body) for item in c.drain(ack="on_read")] == list(range(6))
             assert q.stats().members_alive == 1
         """
     )

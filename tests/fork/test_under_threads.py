@@ -103,7 +103,7 @@ def test_fork_under_busy_threads(run_script: Script, durability: str) -> None:
             stop.set()
             for thread in threads:
                 thread.join()
-        for item in c.drain():
+        for item in c.drain(ack="on_read"):
             pass
         stats = q.stats()
         assert (stats.depth, stats.claim_gaps, stats.items_redelivered) == (0, 0, 0)
@@ -136,7 +136,7 @@ def test_first_calls_of_a_child_in_several_threads(run_script: Script) -> None:
                 sys.exit(0 if len(set(seqs)) == 8 and alive == 2 else 1)
             assert os.waitpid(pid, 0)[1] == 0
         with q.consumer() as c:
-            assert [item.body for item in c.drain()] == [b"parent"] + [b"child"] * 80
+            assert [item.body for item in c.drain(ack="on_read")] == [b"parent"] + [b"child"] * 80
         q.close()
         """
     )

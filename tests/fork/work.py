@@ -59,7 +59,7 @@ def check_numbers(queue: mpqueue.Queue, number: int, count: int) -> None:
     """All of them are there, each process's in order, and the counters know it."""
     expected = [0] * number
     with queue.consumer() as consumer:
-        for item in consumer.drain():
+        for item in consumer.drain(ack="on_read"):
             index, value = map(int, item.body.split(b":"))
             assert value == expected[index], f"process {index}: {value} came, {expected[index]} due"
             assert item.attempts == 1

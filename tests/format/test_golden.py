@@ -115,7 +115,7 @@ def test_the_keys_of_old_read_what_was_encrypted(
         mpqueue.Queue(path, codec=codecs.Aes("json", keys=keys, current=2)) as queue,
         queue.consumer() as consumer,
     ):
-        assert [item.value for item in consumer.drain()] == [{"key": 1}, {"key": 2}]
+        assert [item.value for item in consumer.drain(ack="on_read")] == [{"key": 1}, {"key": 2}]
 
 
 @pytest.mark.parametrize("case", ["v1/plain"])

@@ -21,7 +21,7 @@ def test_items_attempts_keys_letters_and_seal_are_there(version: int) -> None:
     store.commit([(bytes.fromhex(key), bytes.fromhex("".join(pairs[key]))) for key in pairs], True)
     with StoreQueue(store, max_attempts=5, key_window=8) as queue, queue.consumer() as consumer:
         assert [(letter.body, letter.reason) for letter in queue.dead] == [(b"dead", "broken")]
-        found = [(item.body, item.attempts, item.headers) for item in consumer.drain()]
+        found = [(item.body, item.attempts, item.headers) for item in consumer.drain(ack="on_read")]
         assert found == [(b"tried", 2, {}), (b"new", 1, {"a": "b"})]
         assert queue.stats().sealed
         queue.seal(undo=True)

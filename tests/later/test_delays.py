@@ -202,7 +202,7 @@ def test_a_seal_waits_for_what_is_due_later(open_queue: OpenQueue) -> None:
     q.put(b"x", delay=0.02)
     q.seal()
     with q.consumer() as c:
-        assert [item.body for item in c] == [b"x"]
+        assert [item.body for item in c.follow(ack="on_read")] == [b"x"]
         with pytest.raises(mpqueue.Sealed):
             c.next_delay()
 

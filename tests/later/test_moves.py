@@ -12,7 +12,7 @@ from conftest import OpenQueue
 
 
 def names(c: mpqueue.Consumer) -> list[bytes]:
-    return [item.body for item in c.drain()]
+    return [item.body for item in c.drain(ack="on_read")]
 
 
 def test_requeue_goes_behind_the_others_and_keeps_what_it_is(open_queue: OpenQueue) -> None:
@@ -75,7 +75,10 @@ def test_parked_items_cost_nothing_and_come_back_with_their_attempts(
         assert (again.id, again.attempts, again.enqueued_at) == (a.id, 2, a.enqueued_at)
         c.park(again)
         assert c.unpark() == 2
-        assert {(item.body, item.attempts) for item in c.drain()} == {(b"a", 3), (b"b", 2)}
+        assert {(item.body, item.attempts) for item in c.drain(ack="on_read")} == {
+            (b"a", 3),
+            (b"b", 2),
+        }
         assert c.unpark() == 0
 
 

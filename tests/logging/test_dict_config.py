@@ -45,7 +45,9 @@ logging.getLogger("app").info("this")
 """
     )
     with mpqueue.Queue("spool") as q, q.consumer() as consumer:
-        assert [decode(item.body).getMessage() for item in consumer.drain()] == ["this"]
+        assert [decode(item.body).getMessage() for item in consumer.drain(ack="on_read")] == [
+            "this"
+        ]
         assert q.options.durability == "interval"
     mpqueue.destroy("spool")
 

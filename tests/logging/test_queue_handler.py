@@ -40,7 +40,7 @@ def logger(spool: Path) -> Iterator[Logger]:
 
 def _messages(q: mpqueue.Queue) -> list[str]:
     with q.consumer() as consumer:
-        return [decode(item.body).getMessage() for item in consumer.drain()]
+        return [decode(item.body).getMessage() for item in consumer.drain(ack="on_read")]
 
 
 def test_records_are_in_the_queue_in_order(logger: Logger, open_queue: OpenQueue) -> None:
@@ -240,7 +240,7 @@ def test_forked_children_log_at_once(spool: Path, run_python: RunPython) -> None
             thread.join()
         assert handler.dropped == 5
         with handler.queue.consumer() as consumer:
-            records = [decode(item.body) for item in consumer.drain()]
+            records = [decode(item.body) for item in consumer.drain(ack="on_read")]
         children_said = sorted(r.getMessage() for r in records if r.getMessage() != "parent")
         assert children_said == [f"child {number}" for number in range(8)], children_said
         assert {r.process for r in records} == {os.getpid(), *children}

@@ -387,7 +387,7 @@ class Machine(RuleBasedStateMachine):
         self.model.give_back([item.seq])
         del self.held[item.seq]
         if how == "drop":
-            with pytest.warns(ResourceWarning, match="dropped without ack"):
+            with pytest.warns(RuntimeWarning, match="dropped without ack"):
                 del item
 
     @precondition(lambda self: self.stale)

@@ -107,7 +107,7 @@ def test_a_put_beside_a_close_returns_or_is_absent(tmp_path: Path) -> None:
         assert [type(error) for error in errors] == [mpqueue.Closed] * 2
         absent += len(errors)
         with mpqueue.Queue(tmp_path / str(number)) as again, again.consumer() as c:
-            assert [item.seq for item in c.drain()] == sorted(seqs)
+            assert [item.seq for item in c.drain(ack="on_read")] == sorted(seqs)
         present += len(seqs)
     assert absent == 40 and present >= 20
 

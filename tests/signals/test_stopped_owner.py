@@ -154,7 +154,7 @@ def test_a_call_that_must_not_wait_lets_a_slow_owner_finish(
     assert caller.wait() == 0
     owner.kill()
     with q.consumer() as c:
-        assert [item.body for item in c.drain() if item.body] == [b"now"]
+        assert [item.body for item in c.drain(ack="on_read") if item.body] == [b"now"]
 
 
 @pytest.mark.crash
@@ -180,7 +180,7 @@ def test_ctrl_c_and_sigcont_while_the_lock_is_held(
             assert victim.wait() == 0
     q.put(b"end")
     with q.consumer() as c:
-        bodies = [item.body for item in c.drain() if item.body]
+        bodies = [item.body for item in c.drain(ack="on_read") if item.body]
     assert bodies == [b"victim", b"end"]
 
 
@@ -198,7 +198,7 @@ def test_lock_of_a_killed_owner_is_taken_over_and_told_once(
     assert told == [f"{q.path}: the header lock was taken over from a dead process"]
     assert [record.levelname for record in caplog.records] == ["WARNING"]
     with q.consumer() as c:
-        assert [item.body for item in c.drain() if item.body] == [b"x", b"y"]
+        assert [item.body for item in c.drain(ack="on_read") if item.body] == [b"x", b"y"]
     assert len(q) == 0
 
 

@@ -285,7 +285,7 @@ while True:
 signal.pthread_sigmask(signal.SIG_BLOCK, [name])  # the end of the interpreter resets handlers
 q.close()
 """
-    command = [sys.executable, "-P", "-W", "ignore::ResourceWarning", "-c", code, q.path, number]
+    command = [sys.executable, "-P", "-W", "ignore::RuntimeWarning", "-c", code, q.path, number]
     producers = [subprocess.Popen([*command, name], stdout=subprocess.PIPE) for name in "pq"]
     consumer = subprocess.Popen([*command, "consumer"], stdout=subprocess.PIPE)
     workers = [*producers, consumer]
@@ -337,7 +337,9 @@ def test_a_handler_may_close_what_the_call_works_on(
     if keep is not None:
         keep.close()
     with q.consumer() as c:
-        assert [item.body for item in c.drain()] == ([b"a", b"b"] if state == "full" else [])
+        assert [item.body for item in c.drain(ack="on_read")] == (
+            [b"a", b"b"] if state == "full" else []
+        )
 
 
 def test_a_handler_may_get_while_its_thread_takes_the_role(tmp_path: Path) -> None:

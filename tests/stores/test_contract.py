@@ -106,7 +106,7 @@ def test_acks_in_any_order_outlive_the_queue(open_one: Open) -> None:
     assert len(q) == 3
     q.put(b"new")
     with q.consumer() as c:
-        assert [item.body for item in c.drain()] == [b"1", b"4", b"5", b"new"]
+        assert [item.body for item in c.drain(ack="on_read")] == [b"1", b"4", b"5", b"new"]
 
 
 def test_what_is_given_back_comes_first_and_stale_items_settle_nothing(open_one: Open) -> None:
@@ -148,7 +148,7 @@ def test_a_with_block_acks_or_gives_back(open_one: Open) -> None:
             assert item.attempts == 3
         assert len(q) == 0
         put(q, 1)
-        with pytest.warns(ResourceWarning, match="without ack or nack"):
+        with pytest.warns(RuntimeWarning, match="without ack or nack"):
             c.reserve()
         assert q.qsize() == 1
         item = c.reserve()
@@ -164,12 +164,14 @@ def test_loops(open_one: Open) -> None:
         for item in c:
             depths.append(len(q))
             if item.body == b"1":
+                item.release()
                 break
+            item.ack()
         for item in c.drain(ack="on_read"):
             assert item.settled
             break
         q.seal()
-        assert bodies(list(c)) == [b"2", b"3"]
+        assert bodies(list(c.follow(ack="on_read"))) == [b"2", b"3"]
         with pytest.raises(mpqueue.Sealed):
             c.reserve(0)
     with pytest.raises(mpqueue.Sealed):
@@ -215,7 +217,7 @@ def test_capacity_counts_what_is_in_hand(open_one: Open) -> None:
         assert len(q) == 3
         item.ack()
         waiting.join()
-        assert [item.body for item in c.drain()] == [b"1", b"2", b"waited"]
+        assert [item.body for item in c.drain(ack="on_read")] == [b"1", b"2", b"waited"]
 
 
 def test_waits_end_with_what_they_wait_for(open_one: Open) -> None:
@@ -337,7 +339,7 @@ def test_a_key_is_put_once_while_it_is_remembered(open_one: Open) -> None:
         batch.append(b"2", key="c")
     assert batch.seqs == [2, 4]
     with q.consumer() as c:
-        assert [(item.body, item.key) for item in c.drain()] == [
+        assert [(item.body, item.key) for item in c.drain(ack="on_read")] == [
             (b"first", b"a"),
             (b"x", b"b"),
             (b"-", None),
@@ -525,7 +527,7 @@ def test_items_are_looked_at_moved_and_dropped(open_one: Open) -> None:
             assert c.discard_until(seqs[4]) == q.stats().items_skipped == 2
         assert c.unpark() == 1
     with open_one(capacity=6).consumer() as c:
-        left = list(c.drain())
+        left = list(c.drain(ack="on_read"))
         assert [(item.body, item.attempts) for item in left] == [(b"4", 1), (b"0", 2), (b"1", 2)]
         assert (left[1].id, left[1].enqueued_at) == (first.id, first.enqueued_at)
         assert len(c.queue) == 0

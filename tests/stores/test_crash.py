@@ -94,7 +94,7 @@ def test_it_dies_at_any_commit(
     forgotten = len(store.log) - lost
     again = StoreQueue(left, durability=durability)
     with again.consumer() as consumer:
-        found = [item.body for item in consumer.drain()]
+        found = [item.body for item in consumer.drain(ack="on_read")]
     dead = [letter.body for letter in again.dead]
     there = found + dead
     assert len(there) == len(set(there)), "an item is in one place"
@@ -110,7 +110,7 @@ def test_it_dies_at_any_commit(
             assert not returned
     seq = again.put(b"new")
     with again.consumer() as consumer:
-        assert [item.seq for item in consumer.drain()] == [seq]
+        assert [item.seq for item in consumer.drain(ack="on_read")] == [seq]
 
 
 @given(
@@ -136,7 +136,7 @@ def test_a_producer_that_repeats_after_a_crash_has_put_once(
         for body, seq in zip(bodies, again.put_many(bodies, keys=bodies), strict=True):
             assert seqs.setdefault(body, seq) == seq
     with again.consumer() as consumer:
-        assert {item.body: item.seq for item in consumer.drain()} == seqs
+        assert {item.body: item.seq for item in consumer.drain(ack="on_read")} == seqs
 
 
 @pytest.mark.parametrize("durability", ["sync", "group"])
@@ -179,6 +179,6 @@ def test_it_dies_under_many_threads(durability: Any, dies_at: int) -> None:
         thread.join()
     again = StoreQueue(store.survivor(0))
     with again.consumer() as consumer:
-        found = {item.body for item in consumer.drain()}
+        found = {item.body for item in consumer.drain(ack="on_read")}
     assert accepted - doubtful <= found
     assert found.isdisjoint(acked)

@@ -65,7 +65,10 @@ def test_a_killed_process_leaves_all_and_keeps_nobody_out(kind: str, tmp_path: P
         child.communicate(b"!")
     store = ON_DISK[kind](path)
     with StoreQueue(store, max_attempts=9) as queue, queue.consumer() as consumer:
-        assert [(item.body, item.attempts) for item in consumer.drain()] == [(b"b", 2), (b"c", 1)]
+        assert [(item.body, item.attempts) for item in consumer.drain(ack="on_read")] == [
+            (b"b", 2),
+            (b"c", 1),
+        ]
     store.close()
 
 
@@ -240,7 +243,7 @@ def test_a_locked_database_takes_nothing_and_goes_on(tmp_path: Path) -> None:
         other.close()
         item.release()
         queue.put(b"3", key="k")
-        found = [(item.body, item.attempts) for item in consumer.drain()]
+        found = [(item.body, item.attempts) for item in consumer.drain(ack="on_read")]
         assert found == [(b"1", 1), (b"2", 1), (b"3", 1)]
         assert len(queue) == len(queue.dead) == 0
     store.close()

@@ -29,7 +29,7 @@ def q(open_queue: OpenQueue) -> mpqueue.Queue:
 
 def _taken(q: mpqueue.Queue) -> list[bytes]:
     with q.consumer() as c:
-        return [item.body for item in c.drain()]
+        return [item.body for item in c.drain(ack="on_read")]
 
 
 def _relayed(backend: Backend, q: mpqueue.Queue, **options: Any) -> list[bytes]:
@@ -197,7 +197,7 @@ def test_a_full_queue_is_waited_for(sqlite: Backend, open_queue: OpenQueue) -> N
     with Relay(sqlite.connect(), q) as relay, q.consumer() as c:
         while relay.pending():
             assert relay.step(timeout=0) <= 2
-            got += [item.body for item in c.drain()]
+            got += [item.body for item in c.drain(ack="on_read")]
     assert got == [b"0", b"1", b"2", b"3", b"4"]
 
 

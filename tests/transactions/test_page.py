@@ -41,7 +41,7 @@ def _run(found: dict[str, Any], of_postgres: bool = False) -> None:
 
 def _bodies(queue: mpqueue.Queue) -> list[bytes]:
     with queue.consumer() as consumer:
-        return [item.body for item in consumer.drain()]
+        return [item.body for item in consumer.drain(ack="on_read")]
 
 
 @pytest.mark.filterwarnings("ignore:unclosed database:ResourceWarning")

@@ -48,7 +48,7 @@ def test_until_empty(backend: Backend, q: mpqueue.Queue) -> None:
         "mpqueue: 3 relayed, 0 skipped, 0 refused\n",
     )
     with q.consumer() as c:
-        assert [item.body for item in c.drain()] == [b"0", b"1", b"2"]
+        assert [item.body for item in c.drain(ack="on_read")] == [b"0", b"1", b"2"]
 
 
 def test_it_goes_on_until_a_signal(sqlite: Backend, q: mpqueue.Queue) -> None:

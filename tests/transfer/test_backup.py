@@ -52,7 +52,7 @@ def contents(path: Path) -> list[tuple[Any, ...]]:
     with mpqueue.Queue(path, create=False, raw=True) as queue, queue.consumer() as consumer:
         return [
             (item.seq, item.id, item.body, item.headers, item.key, item.attempts)
-            for item in consumer.drain()
+            for item in consumer.drain(ack="on_read")
         ]
 
 
@@ -340,7 +340,7 @@ def test_what_is_missing_in_the_queue_is_counted_in_the_copy(spool: Path, tmp_pa
         mpqueue.Queue(tmp_path / "copy") as copy,
         copy.consumer(on_loss=losses.append) as consumer,
     ):
-        found = len(list(consumer.drain()))
+        found = len(list(consumer.drain(ack="on_read")))
     assert found + sum(loss.lost_items for loss in losses) == 30
 
 

@@ -47,7 +47,7 @@ def run(
 
 def drained(path: Path) -> list[Any]:
     with mpqueue.Queue(path, create=False, raw=True) as queue, queue.consumer() as consumer:
-        return [(item.body, item.headers, item.key) for item in consumer.drain()]
+        return [(item.body, item.headers, item.key) for item in consumer.drain(ack="on_read")]
 
 
 @pytest.fixture

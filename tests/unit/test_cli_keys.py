@@ -80,7 +80,7 @@ def test_lines_go_in_and_come_out_and_lie_there_encrypted(run: Run, path: str, k
     rest = run("get", path, "-n", "all", "--jsonl", MPQUEUE_KEY_FILE=keys).stdout
     run("put", path, "--jsonl", "--key-file", keys, stdin=rest)
     with mpqueue.Queue(path, codec=codecs.Aes(key_file=keys)) as queue, queue.consumer() as c:
-        items = [(item.value, item.headers) for item in c.drain()]
+        items = [(item.value, item.headers) for item in c.drain(ack="on_read")]
     assert items == [(b"second secret", {}), (b"third secret", {"k": "v"})]
 
 

@@ -238,13 +238,13 @@ def test_collected_item_is_given_back_with_a_warning(q: mpqueue.Queue, c: mpqueu
         warnings.simplefilter("ignore")
         gc.collect()  # what other tests left behind is theirs
     q.put(b"x")
-    with pytest.warns(ResourceWarning, match="without ack or nack"):
+    with pytest.warns(RuntimeWarning, match="without ack or nack"):
         c.reserve()
     assert q.qsize() == 1
     cycle: list[object] = [c.reserve()]
     cycle.append(cycle)
     del cycle
-    with pytest.warns(ResourceWarning, match=str(q.path)):
+    with pytest.warns(RuntimeWarning, match=str(q.path)):
         gc.collect()
     assert q.qsize() == 1
     item = c.reserve()
@@ -258,47 +258,11 @@ def test_collected_item_is_given_back_with_a_warning(q: mpqueue.Queue, c: mpqueu
 # ---- loops
 
 
-def test_iteration_acks_when_the_next_is_asked_for(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:
-    _put(q, 3)
-    depths = []
-    for item in c:
-        depths.append(len(q))
-        if item.body == b"1":
-            item.nack()
-            item = c.reserve()
-            item.ack()
-        if item.body == b"2":
-            q.seal()
-    assert depths == [3, 2, 1]
-    assert len(q) == 0
-
-
-@pytest.mark.parametrize("leave", ["break", "raise", "close"])
-def test_leaving_a_loop_gives_the_item_back(
-    q: mpqueue.Queue, c: mpqueue.Consumer, leave: str
-) -> None:
-    _put(q, 2)
-    if leave == "close":
-        items = iter(c)
-        next(items)
-        items.close()
-    else:
-        try:
-            for _ in c.follow():
-                if leave == "break":
-                    break
-                raise KeyError
-        except KeyError:
-            pass
-    with c.reserve() as item:
-        assert (item.body, item.attempts) == (b"0", 2)
-
-
 def test_drain_stops_when_nothing_is_ready(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:
     _put(q, 5)
-    assert [item.body for item in c.drain()] == [b"0", b"1", b"2", b"3", b"4"]
+    assert [item.body for item in c.drain(ack="on_read")] == [b"0", b"1", b"2", b"3", b"4"]
     assert len(q) == 0
-    assert list(c.drain()) == []
+    assert list(c.drain(ack="on_read")) == []
     _put(q, 2)
     for item in c.drain(ack="on_read"):
         assert item.settled
@@ -324,7 +288,7 @@ def test_views_outlive_ack_consumer_queue_and_files(open_queue: OpenQueue, spool
         for _ in range(8):
             for _ in range(3):
                 q.put(bytes(16000))
-            for item in c.drain():
+            for item in c.drain(ack="on_read"):
                 assert bytes(item.body) == bytes(16000)
             c.checkpoint()
     del c, item
@@ -389,7 +353,7 @@ def test_killed_consumer_loses_nothing(run_python: RunPython, spool: Path) -> No
             os.kill(os.getpid(), signal.SIGKILL)
         os.waitpid(pid, 0)
         with q.consumer(wait=60) as c:
-            bodies = [(item.body, item.attempts) for item in c.drain()]
+            bodies = [(item.body, item.attempts) for item in c.drain(ack="on_read")]
         assert bodies == [(b"in hand", 2), (b"waiting", 1)], bodies
         """,
         spool,
@@ -563,7 +527,7 @@ def test_on_loss_is_called_instead(open_queue: OpenQueue, spool: Path) -> None:
     _flip(spool, b"damaged item")
     with q.consumer(on_loss=losses.append) as c:
         assert c.on_loss is not None
-        assert [item.body for item in c.drain()] == [b"whole"]
+        assert [item.body for item in c.drain(ack="on_read")] == [b"whole"]
     assert [loss.lost_items for loss in losses] == [1]
 
 
@@ -762,7 +726,7 @@ def test_ack_up_to_leaves_what_it_did_not_find_in_hand(open_queue: OpenQueue) ->
         assert [item.settled for item in others] == [True, True]
         again = c.reserve(0)
         assert (again.body, again.settled) == (b"a", False)
-        with pytest.warns(ResourceWarning):
+        with pytest.warns(RuntimeWarning):
             del again
         with c.reserve(0) as item:
             assert (item.body, item.attempts) == (b"a", 3)

@@ -80,7 +80,7 @@ def test_headers_arrive_as_they_were_put(open_queue: OpenQueue, way: str) -> Non
         assert [record.headers for record in view.items()] == wanted
     q.close()
     with open_queue() as again, again.consumer() as consumer:
-        assert [item.headers for item in consumer.drain()] == wanted
+        assert [item.headers for item in consumer.drain(ack="on_read")] == wanted
 
 
 @pytest.mark.parametrize("way", WAYS)

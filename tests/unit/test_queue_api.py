@@ -621,7 +621,7 @@ def test_handle_travels_to_spawned_processes(run_python: RunPython, spool: Path)
                     child.join()
                     assert child.exitcode == 0
                 with q.consumer() as c:
-                    print(*(item.body.decode() for item in c.drain()))
+                    print(*(item.body.decode() for item in c.drain(ack="on_read")))
         """,
         spool,
     )
@@ -661,4 +661,4 @@ def test_items_of_a_laxer_policy_are_visible_after_a_change(
         q.set_options(durability=durability)
     held = None
     with q.consumer() as c:
-        assert [item.body for item in c.drain()] == [b"a", b"b"]
+        assert [item.body for item in c.drain(ack="on_read")] == [b"a", b"b"]

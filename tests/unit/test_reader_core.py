@@ -268,5 +268,5 @@ def test_bytes_behind_a_segment_harm_nothing(tmp_path: Path) -> None:
     assert {finding.severity for finding in report.findings} == {"warning"}
     assert len({finding.file for finding in report.findings}) == len(report.findings)
     with mpqueue.Queue(path) as queue, queue.consumer() as consumer:
-        assert len(list(consumer.drain())) == 20
+        assert len(list(consumer.drain(ack="on_read"))) == 20
         assert queue.stats().lost_items == 0

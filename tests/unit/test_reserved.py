@@ -298,7 +298,7 @@ def test_dropped_ones_are_ready_again_with_a_warning(q: mpqueue.Queue, c: mpqueu
     for take in (c.reserve_batch, lambda n: c.reserve_array(n, "i8")):
         taken = take(10)
         taken.ack(9 if len(q) == 10 else 8)
-        with pytest.warns(ResourceWarning, match=r"^[89] reserved items of"):
+        with pytest.warns(RuntimeWarning, match=r"^[89] reserved items of"):
             del taken
     assert (len(q), q.stats().reserved_items) == (8, 0)
     taken = c.reserve_batch(10)

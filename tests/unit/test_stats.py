@@ -238,7 +238,7 @@ def test_segments_and_their_bytes_agree_with_the_directory(
         assert stats.segments_reused > 0
         assert stats.unreclaimed == 0
         assert stats.capacity_bytes == 5 * (SEGMENT - layout.SEGMENT_FIRST)
-        for item in c.drain():
+        for item in c.drain(ack="on_read"):
             assert item.body == body
     assert q.stats().blocked_on_window is False
 
@@ -286,7 +286,7 @@ def _use(q: mpqueue.Queue) -> None:
         del held
 
 
-@pytest.mark.filterwarnings("ignore::ResourceWarning")
+@pytest.mark.filterwarnings("ignore::RuntimeWarning")
 def test_numbers_outlive_reclaim_reopen_and_reboot(
     open_queue: OpenQueue, spool: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -617,7 +617,7 @@ def test_recovery_with_torn_items_is_told_once(
     monkeypatch.setenv("MPQ_BOOT_ID", "boot-1")
     q = open_queue()
     with q.consumer() as c:
-        assert [item.body for item in c.drain()] == [b"whole", b"behind"]
+        assert [item.body for item in c.drain(ack="on_read")] == [b"whole", b"behind"]
     q.flush()
     stats = q.stats()
     assert (stats.recoveries, stats.torn_items, stats.recovered_at_most) == (1, 1, 1)

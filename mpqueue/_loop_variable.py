@@ -1,0 +1,38 @@
+"""Find the variable that a running `for` statement is about to overwrite.
+
+A loop variable keeps its value until the iterator returns the next one. A finalizer therefore
+cannot report an abandoned item while the loop is blocked, or when the item was the last one.
+"""
+
+from __future__ import annotations
+
+import dis
+from functools import lru_cache
+from types import CodeType, FrameType
+
+__all__ = ["is_loop_variable"]
+
+_STEPS = ("FOR_ITER", "GET_ANEXT")
+_STORES = ("STORE_FAST", "STORE_NAME", "STORE_DEREF")
+
+
+def is_loop_variable(frame: FrameType, value: object) -> bool:
+    """Return whether `frame` is advancing a loop whose variable refers to `value`.
+
+    The result is False for bytecode that is not recognized.
+    """
+    name = _target(frame.f_code, frame.f_lasti)
+    return name is not None and frame.f_locals.get(name) is value
+
+
+@lru_cache(maxsize=128)
+def _target(code: CodeType, offset: int) -> str | None:
+    rest = (each for each in dis.get_instructions(code) if each.offset >= offset)
+    step = next(rest, None)
+    if step is None or step.offset != offset or step.opname not in _STEPS:
+        return None
+    store = next((each for each in rest if each.opname.startswith("STORE_")), None)
+    if store is None or not store.opname.startswith(_STORES):
+        return None
+    # Python 3.13 can combine the store with the next instruction, which adds a second name.
+    return str(store.argval[0] if isinstance(store.argval, tuple) else store.argval)

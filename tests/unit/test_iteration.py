@@ -1,0 +1,171 @@
+"""Iterating never acks, a dropped item is reported, and drain() makes exactly one pass."""
+
+from __future__ import annotations
+
+import itertools
+import random
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from multiprocessing.pool import ThreadPool
+from typing import Any
+
+import pytest
+
+import mpqueue
+from conftest import OpenQueue
+from mpqueue.stores import MemoryStore, StoreQueue
+
+Filled = Callable[..., tuple[Any, Any]]
+both_loops = pytest.mark.parametrize("loop", ["follow", "drain"])
+
+
+@pytest.fixture(params=["files", "store"])
+def filled(request: pytest.FixtureRequest, open_queue: OpenQueue) -> Iterator[Filled]:
+    """Return a function that opens a queue with `count` items, and its consumer."""
+    with ExitStack() as stack:
+
+        def fill(count: int, **options: Any) -> tuple[Any, Any]:
+            if request.param == "files":
+                q = open_queue(**options)
+            else:
+                q = stack.enter_context(StoreQueue(MemoryStore(), **options))
+            q.put_many([b"%d" % number for number in range(count)])
+            return q, stack.enter_context(q.consumer())
+
+        yield fill
+
+
+@both_loops
+@pytest.mark.parametrize("count", [1, 3])
+def test_a_loop_that_does_not_settle_raises(filled: Filled, loop: str, count: int) -> None:
+    q, c = filled(count, max_attempts=1)
+    seen = []
+    for _ in range(3):
+        with pytest.raises(mpqueue.UnsettledItem, match="with item:"):
+            for item in getattr(c, loop)():
+                seen.append(item.body)
+    assert (seen, q.qsize(), len(q.dead)) == ([b"0"] * 3, count, 0)
+
+
+def test_passing_only_values_to_a_pool_raises(filled: Filled) -> None:
+    q, c = filled(10)
+    with ThreadPool(2) as pool, pytest.raises(mpqueue.UnsettledItem):
+        list(pool.imap_unordered(len, (item.value for item in c)))
+    assert q.qsize() == 10
+
+
+@both_loops
+def test_an_item_that_is_dropped_later_is_reported(filled: Filled, loop: str) -> None:
+    q, c = filled(3)
+    items = getattr(c, loop)()
+    first = next(items)
+    next(items).ack()
+    del first
+    with pytest.raises(mpqueue.UnsettledItem, match="item 1 "):
+        next(items)
+    assert q.qsize() == 2
+
+
+@both_loops
+@pytest.mark.parametrize(
+    "collect",
+    [
+        list,
+        lambda items: [item for item in items if item.body],
+        lambda items: [x[0] for x in zip(items)],
+    ],
+)
+def test_items_can_be_acked_later_by_other_threads(filled: Filled, loop: str, collect: Any) -> None:
+    q, c = filled(5)
+    q.seal()
+    items = collect(getattr(c, loop)())
+    assert len(items) == len(q) == 5
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(c.ack, items))
+    assert len(q) == 0
+
+
+def test_an_item_kept_in_another_variable_is_not_dropped(filled: Filled) -> None:
+    q, c = filled(1)
+    for item in c.drain():
+        kept = item
+        del item
+    kept.ack()
+    assert len(q) == 0
+
+
+def test_backoff_applies_to_dropped_items_and_closed_generators(filled: Filled) -> None:
+    q, c = filled(3, backoff=(3600,), lease_timeout=60)
+
+    def values() -> Iterator[bytes]:
+        for item in c:
+            with item:
+                yield item.value
+
+    assert next(values()) == b"0"
+    with pytest.warns(RuntimeWarning, match="without ack or nack"):
+        assert next(iter(c)).body == b"1"
+    with pytest.warns(RuntimeWarning, match="without ack or nack"):
+        assert c.reserve().body == b"2"
+    assert (c.reserve(0), len(q)) == (None, 3)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_drain_delivers_each_item_once(filled: Filled, seed: int) -> None:
+    q, c = filled(30)
+    choose = random.Random(seed).choice
+    present = {b"%d" % number for number in range(30)}
+    new = (b"%d" % number for number in itertools.count(30))
+    retry = [c.nack, c.requeue, lambda item: item.release(), lambda item: item.nack(1e-9)]
+    for _ in range(3):
+        items, expected, seen = c.drain(), sorted(present), []
+        q.put(body := next(new))
+        present.add(body)
+        for item in itertools.islice(items, len(expected) + 1):
+            seen.append(item.body)
+            settle = choose([c.ack, *retry])
+            settle(item)
+            if settle == c.ack:
+                present.remove(item.body)
+        assert sorted(seen) == expected
+    assert len(q) == len(present)
+
+
+def test_drain_relocates_a_delayed_item_to_reach_the_rest(open_queue: OpenQueue) -> None:
+    q = open_queue(ack_window=1024)
+    q.put(b"delayed", delay=3600)
+    seqs = [seq for _ in range(6) for seq in q.put_many([b"x"] * 400)]
+    with q.consumer() as c:
+        assert [item.seq for item in c.drain(ack="on_read")] == seqs
+
+
+def test_drain_raises_when_the_ack_window_is_full(open_queue: OpenQueue) -> None:
+    q = open_queue(ack_window=1024)
+    for _ in range(3):
+        q.put_many([b"x"] * 400)
+    with q.consumer() as c, pytest.raises(mpqueue.UnsettledItem, match="ack_window"):
+        for item in c.drain():
+            item.nack()
+
+
+@pytest.mark.parametrize("call", ["__enter__", "nack", "dead", "release"])
+def test_an_acked_item_cannot_be_used(filled: Filled, call: str) -> None:
+    q, c = filled(3)
+    items = [c.take(), next(c.drain(ack="on_read")), c.reserve()]
+    c.ack_up_to(4)
+    for item in items:
+        with pytest.raises(mpqueue.StaleItem):
+            getattr(item, call)()
+    assert len(q) == len(q.dead) == 0
+
+
+@pytest.mark.parametrize("call", ["__enter__", "nack"])
+def test_an_acked_batch_cannot_be_used(open_queue: OpenQueue, call: str) -> None:
+    q = open_queue()
+    q.put(b"x")
+    with q.consumer() as c:
+        batch = c.reserve_batch(1)
+        batch.ack()
+        with pytest.raises(mpqueue.StaleItem):
+            getattr(batch, call)()
