@@ -142,11 +142,3 @@ class Confirmed:
         with contextlib.suppress(OSError):
             self.sync()
         os.close(self._fd)
-
-
-def forget(directory: str) -> None:
-    """Remove the file of a queue that was destroyed, and the directory if that is then empty."""
-    if _read(directory) is not None:
-        with contextlib.suppress(OSError):
-            os.unlink(os.path.join(directory, NAME))
-            os.rmdir(directory)

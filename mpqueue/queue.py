@@ -563,10 +563,6 @@ def destroy(path: Path) -> None:
     name = _native.destroy(where)
     if name:
         semaphore.unlink(name)
-        if os.path.isdir(where):
-            from mpqueue import _confirmed
-
-            _confirmed.forget(os.fsdecode(where))
 
 
 def inspect(path: Path) -> Inspection:

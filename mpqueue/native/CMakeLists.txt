@@ -19,6 +19,7 @@ if(MPQ_IPO AND CMAKE_BUILD_TYPE STREQUAL "Release")
 endif()
 
 add_library(mpqcore STATIC
+  descriptor.c names.c
   io.c checksum.c error.c guard.c mutex.c wait.c member.c lock.c meta.c control.c segment.c
   view.c frame.c claim.c put.c once.c once_file.c flush.c consumer.c watch.c bell.c timer.c
   lease.c later.c attempts.c walk.c streak.c reserve.c ahead.c damage.c ack.c cursor.c failure.c

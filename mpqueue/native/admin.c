@@ -57,7 +57,7 @@ struct alone {
 static int64_t somebody(struct mpq_queue *queue)
 {
     struct mpq_control head;
-    int fd = queue->io->open(queue->io, queue->dirfd, "control", O_RDWR, 0);
+    int fd = queue->io->open(queue->io, mpq_dir_fd(queue), "control", O_RDWR, 0);
     int64_t pid = -1;
     if (fd < 0)
         return pid;
@@ -90,8 +90,8 @@ static mpq_status attached(struct mpq_queue *queue, const char *what, struct mpq
 static mpq_status take_alone(struct alone *alone, const struct mpq_open_args *args,
                              const struct mpq_call *call, const char *what, struct mpq_error *error)
 {
-    alone->gate = (struct mpq_pin){NULL, -1};
-    alone->range = (struct mpq_pin){NULL, -1};
+    alone->gate = MPQ_NO_PIN;
+    alone->range = MPQ_NO_PIN;
     mpq_guard_install();
     mpq_status status = mpq_handle_open(args, false, &alone->queue, error);
     if (status != MPQ_OK)
@@ -195,11 +195,8 @@ struct shelf {
 static int remove_ours(void *argument, const char *name)
 {
     struct shelf *shelf = argument;
-    uint64_t generation;
-    if (mpq_segment_parse(name, &generation) || strncmp(name, "preparing-", 10) == 0 ||
-        strncmp(name, "making-", 7) == 0 || strcmp(name, "control") == 0 ||
-        strcmp(name, "control-new") == 0 || strcmp(name, "cursor") == 0 ||
-        strcmp(name, "keys") == 0 || strcmp(name, "keys-new") == 0)
+    const enum mpq_name_kind kind = mpq_name_kind(name);
+    if (kind != MPQ_NAME_FOREIGN && kind != MPQ_NAME_META)
         (void)shelf->io->unlink(shelf->io, shelf->dirfd, name);
     return 0;
 }
@@ -207,7 +204,7 @@ static int remove_ours(void *argument, const char *name)
 static int remove_saved(void *argument, const char *name)
 {
     struct shelf *shelf = argument;
-    if (mpq_saved_parse(name))
+    if (mpq_name_is_quarantined(name))
         (void)shelf->io->unlink(shelf->io, shelf->dirfd, name);
     return 0;
 }
@@ -236,7 +233,7 @@ static bool dead_path(struct mpq_queue *queue, char name[PATH_MAX])
     struct stat now;
     const int length = snprintf(name, PATH_MAX, "%s/" MPQ_DEAD, queue->path);
     return length > 0 && length < PATH_MAX &&
-           queue->io->stat(queue->io, queue->dirfd, MPQ_DEAD, &now) == 0;
+           queue->io->stat(queue->io, mpq_dir_fd(queue), MPQ_DEAD, &now) == 0;
 }
 
 /* The dead letters can be destroyed: nobody has them open. Something else of that name is no
@@ -266,7 +263,7 @@ static mpq_status destroy_dead(struct mpq_queue *queue, struct mpq_error *error)
     mpq_status status = destroy(&args, no_gate, error);
     if (status != MPQ_NOT_A_QUEUE)
         return status;
-    remove_shelf(queue->io, queue->dirfd, MPQ_DEAD, remove_ours); /* it was never made whole */
+    remove_shelf(queue->io, mpq_dir_fd(queue), MPQ_DEAD, remove_ours); /* it was never made whole */
     return MPQ_OK;
 }
 
@@ -276,41 +273,49 @@ static mpq_status remove_files(struct mpq_queue *queue, struct mpq_error *error)
     mpq_status status = destroy_dead(queue, error);
     if (status != MPQ_OK)
         return status;
-    struct shelf shelf = {io, queue->dirfd};
-    remove_shelf(io, queue->dirfd, MPQ_SAVED, remove_saved);
-    if (io->list(io, queue->dirfd, remove_ours, &shelf) != 0)
+    struct shelf shelf = {io, mpq_dir_fd(queue)};
+    remove_shelf(io, mpq_dir_fd(queue), MPQ_SAVED, remove_saved);
+    if (io->list(io, mpq_dir_fd(queue), remove_ours, &shelf) != 0)
         return mpq_fail_errno(error, "%s: cannot list the directory", queue->path);
-    if (io->unlink(io, queue->dirfd, DESTROYED) != 0)
+    if (io->unlink(io, mpq_dir_fd(queue), DESTROYED) != 0)
         return mpq_fail_errno(error, "%s: cannot remove what was meta", queue->path);
-    if (io->sync(io, queue->dirfd) != 0)
+    if (io->sync(io, mpq_dir_fd(queue)) != 0)
         return mpq_fail_errno(error, "%s: cannot sync the directory", queue->path);
     return MPQ_OK;
 }
 
-static void name_gate(mpq_io *io, int fd, char gate_name[48])
+/* Reads a slot of a renamed meta file. Returns MPQ_EMPTY for an unrelated file of the same name. */
+static mpq_status read_destroyed(struct mpq_queue *queue, int fd, struct mpq_meta_slot *slot,
+                                 struct mpq_error *error)
 {
-    struct mpq_meta_slot slot;
-    if (mpq_io_read(io, fd, &slot, sizeof slot, 0) == 0 && slot.magic == MPQ_META_MAGIC)
-        mpq_gate_of(&slot, gate_name);
+    for (uint64_t i = 0; i < 2; i++) {
+        const ssize_t got = queue->io->pread(queue->io, fd, slot, sizeof *slot, i * MPQ_PAGE);
+        if (got < 0)
+            return mpq_fail_errno(error, "%s: cannot read the file `" DESTROYED "`", queue->path);
+        if ((size_t)got == sizeof *slot && slot->magic == MPQ_META_MAGIC)
+            return MPQ_OK;
+    }
+    return MPQ_EMPTY;
 }
 
 mpq_status mpq_destroy_rest(struct mpq_queue *queue, const struct mpq_call *call,
                             char gate_name[48], struct mpq_error *error)
 {
     mpq_io *io = queue->io;
-    int fd = io->open(io, queue->dirfd, DESTROYED, O_RDWR, 0);
+    int fd = io->open(io, mpq_dir_fd(queue), DESTROYED, O_RDWR, 0);
     if (fd < 0)
-        return errno == ENOENT
+        return errno == ENOENT || errno == EISDIR || errno == ELOOP
                    ? MPQ_EMPTY
                    : mpq_fail_errno(error, "%s: cannot open what was meta", queue->path);
-    mpq_status status = MPQ_OK;
+    struct mpq_meta_slot slot;
+    mpq_status status = read_destroyed(queue, fd, &slot, error);
     struct stat now;
     while (status == MPQ_OK && io->lock(io, fd, F_WRLCK, MPQ_BYTE_GATE, 1) != 0)
         status = errno == EAGAIN || errno == EACCES
                      ? mpq_pause(queue, call, MPQ_MS, error)
                      : mpq_fail_errno(error, "%s: cannot lock what was meta", queue->path);
-    if (status == MPQ_OK && io->stat(io, queue->dirfd, DESTROYED, &now) == 0) {
-        name_gate(io, fd, gate_name);
+    if (status == MPQ_OK && io->stat(io, mpq_dir_fd(queue), DESTROYED, &now) == 0) {
+        mpq_gate_of(&slot, gate_name);
         status = remove_files(queue, error);
     }
     io->close(io, fd);
@@ -344,10 +349,11 @@ static mpq_status destroy(const struct mpq_open_args *args, char gate_name[48],
         struct mpq_queue *queue = alone.queue;
         memcpy(gate_name, queue->gate_name, sizeof queue->gate_name);
         status = dead_is_free(queue, error);
-        if (status == MPQ_OK && queue->io->rename(queue->io, queue->dirfd, "meta", DESTROYED) != 0)
+        if (status == MPQ_OK &&
+            queue->io->rename(queue->io, mpq_dir_fd(queue), "meta", DESTROYED) != 0)
             status = mpq_fail_errno(error, "%s: cannot rename meta", args->path);
-        else if (status == MPQ_OK &&
-                 queue->io->sync(queue->io, queue->dirfd) != 0) /* no file goes before the name */
+        else if (status == MPQ_OK && queue->io->sync(queue->io, mpq_dir_fd(queue)) !=
+                                         0) /* no file goes before the name */
             status = mpq_fail_errno(error, "%s: cannot sync the directory", args->path);
         else if (status == MPQ_OK)
             status = remove_files(queue, error);

@@ -17,11 +17,11 @@ enum mpq_intact mpq_segment_intact(struct mpq_queue *queue, uint64_t generation)
     char name[MPQ_NAME_MAX];
     mpq_segment_name(generation, name);
     struct stat now;
-    if (io->stat(io, queue->dirfd, name, &now) != 0)
+    if (io->stat(io, mpq_dir_fd(queue), name, &now) != 0)
         return MPQ_INTACT_UNKNOWN;
     if (!S_ISREG(now.st_mode) || (uint64_t)now.st_size < MPQ_SEGMENT_FIRST)
         return MPQ_INTACT_NO;
-    int fd = io->open(io, queue->dirfd, name, O_RDWR, 0);
+    int fd = io->open(io, mpq_dir_fd(queue), name, O_RDWR, 0);
     if (fd < 0)
         return MPQ_INTACT_UNKNOWN;
     uint8_t head[MPQ_SEGMENT_HEADER_B + sizeof(struct mpq_segment_header)];
@@ -40,12 +40,12 @@ bool mpq_set_aside(struct mpq_queue *queue, uint64_t generation)
     char name[MPQ_NAME_MAX], kept[96];
     struct stat now;
     mpq_segment_name(generation, name);
-    if (io->stat(io, queue->dirfd, name, &now) != 0)
+    if (io->stat(io, mpq_dir_fd(queue), name, &now) != 0)
         return errno == ENOENT;
     if (S_ISREG(now.st_mode) && now.st_size == 0)
-        return io->unlink(io, queue->dirfd, name) == 0;
+        return io->unlink(io, mpq_dir_fd(queue), name) == 0;
     snprintf(kept, sizeof kept, MPQ_SAVED "/%020llu-%s", (unsigned long long)io->wall_ns(io), name);
-    if (!mpq_saved_make(queue) || io->rename(io, queue->dirfd, name, kept) != 0)
+    if (!mpq_saved_make(queue) || io->rename(io, mpq_dir_fd(queue), name, kept) != 0)
         return false;
     mpq_bump(queue->control->corrupt_saved, 1);
     return true;

@@ -21,8 +21,6 @@ bool mpq_set_aside(struct mpq_queue *queue, uint64_t generation);
 
 /* ---- quarantine.c */
 #define MPQ_SAVED "corrupt"
-/* Is that a name which something that is saved gets? */
-bool mpq_saved_parse(const char *name);
 /* The directory is there, and is one. */
 bool mpq_saved_make(struct mpq_queue *queue);
 

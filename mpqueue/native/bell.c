@@ -27,8 +27,9 @@ static bool due(const struct mpq_consumer *consumer)
 
 static void ring(struct mpq_consumer *consumer)
 {
+    mpq_io *io = consumer->queue->io;
     consumer->bell_armed = false;
-    (void)consumer->queue->io->event_set(consumer->queue->io, consumer->bell_fd);
+    (void)io->event_set(io, mpq_descriptor_get(io, &consumer->bell_file));
 }
 
 void mpq_bell_arm(struct mpq_consumer *consumer)
@@ -36,7 +37,7 @@ void mpq_bell_arm(struct mpq_consumer *consumer)
     mpq_io *io = consumer->queue->io;
     if (consumer->bell_armed || atomic_load(&consumer->closing) != 0)
         return;
-    (void)io->event_clear(io, consumer->bell_fd);
+    (void)io->event_clear(io, mpq_descriptor_get(io, &consumer->bell_file));
     consumer->bell_armed = true;
     mpq_bump(consumer->bell_event, 1);
     (void)io->futex_wake(io, &consumer->bell_event, 1);
@@ -86,7 +87,12 @@ static mpq_status make(struct mpq_consumer *consumer, struct mpq_error *error)
     const int fd = io->event_make(io);
     if (fd < 0)
         return mpq_fail_errno(error, "%s: cannot make an eventfd for fileno()", queue->path);
-    consumer->bell_fd = fd;
+    mpq_descriptor_adopt(io, &consumer->bell_file, fd);
+    if (consumer
+            ->bell_made) { /* other code closed the previous descriptor; the thread still runs */
+        ring(consumer);
+        return MPQ_OK;
+    }
     consumer->bell_armed = true;
     if (now)
         ring(consumer);
@@ -95,8 +101,7 @@ static mpq_status make(struct mpq_consumer *consumer, struct mpq_error *error)
         consumer->bell_made = true;
         return MPQ_OK;
     }
-    consumer->bell_fd = -1;
-    io->close(io, fd);
+    mpq_descriptor_close(io, &consumer->bell_file);
     errno = failed;
     return mpq_fail_errno(error, "%s: cannot start the thread behind fileno()", queue->path);
 }
@@ -106,9 +111,9 @@ mpq_status mpq_consumer_fd(struct mpq_consumer *consumer, int *fd, struct mpq_er
     MPQ_CONSUMER_INSIDE(consumer, guard, error);
     if (atomic_load(&consumer->closing) != 0)
         status = mpq_fail(error, MPQ_CLOSED, "%s: this consumer was closed", consumer->queue->path);
-    else if (!consumer->bell_made)
+    else if (mpq_descriptor_get(consumer->queue->io, &consumer->bell_file) < 0)
         status = make(consumer, error);
-    *fd = consumer->bell_fd;
+    *fd = consumer->bell_file.number;
     MPQ_CONSUMER_OUTSIDE(consumer, guard);
     return status;
 }

@@ -165,10 +165,8 @@ static void let_go(struct mpq_consumer *consumer)
 static void discard(struct mpq_consumer *consumer)
 {
     mpq_io *io = consumer->queue->io;
-    mpq_fd_close(io, consumer->cursor_fd, &consumer->cursor_id);
-    if (consumer->bell_fd >= 0)
-        io->close(io, consumer->bell_fd);
-    consumer->cursor_fd = consumer->bell_fd = -1;
+    mpq_descriptor_close(io, &consumer->cursor_file);
+    mpq_descriptor_close(io, &consumer->bell_file);
     let_go(consumer);
     io->free(io, consumer->entries);
     io->free(io, consumer->timers);
@@ -209,7 +207,7 @@ static mpq_status open_inside(struct mpq_queue *queue, const struct mpq_call *ca
                               struct mpq_consumer **out, struct mpq_error *error)
 {
     mpq_io *io = queue->io;
-    struct mpq_pin pin = {NULL, -1};
+    struct mpq_pin pin = MPQ_NO_PIN;
     mpq_status status =
         mpq_pin_wait(queue, MPQ_BYTE_CONSUMER, call, &pin, "the consumer role", error);
     if (status == MPQ_TIMEOUT)
@@ -223,7 +221,7 @@ static mpq_status open_inside(struct mpq_queue *queue, const struct mpq_call *ca
     if (consumer != NULL) {
         consumer->queue = queue;
         atomic_store(&consumer->references, 1);
-        consumer->cursor_fd = consumer->bell_fd = -1;
+        consumer->cursor_file.number = consumer->bell_file.number = -1;
         consumer->entry_mask = table - 1;
         consumer->entries = io->alloc(io, table * sizeof *consumer->entries);
         consumer->cursor_bytes = MPQ_CURSOR_SLOT_BYTES(queue->created.ack_window);
@@ -321,8 +319,7 @@ static mpq_status give_up_role(struct mpq_consumer *consumer, struct mpq_error *
     let_go(consumer);
     mpq_mutex_unlock(&consumer->mutex);
     pthread_mutex_lock(&consumer->cursor_mutex);
-    mpq_fd_close(queue->io, consumer->cursor_fd, &consumer->cursor_id);
-    consumer->cursor_fd = -1;
+    mpq_descriptor_close(queue->io, &consumer->cursor_file);
     pthread_mutex_unlock(&consumer->cursor_mutex);
     mpq_store(queue->control->consumer, 0);
     if (!queue->me_shared)

@@ -76,8 +76,7 @@ struct mpq_consumer {
     struct mpq_error untold;
 
     /* cursor */
-    int cursor_fd;
-    struct mpq_file_id cursor_id;
+    struct mpq_descriptor cursor_file;
     uint64_t cursor_bytes;
     uint8_t *cursor_buffer;
     uint64_t cursor_number;
@@ -97,7 +96,7 @@ struct mpq_consumer {
 
     /* bell.c */
     pthread_t bell;
-    int bell_fd; /* -1 until it is asked for; then open as long as the consumer is allocated */
+    struct mpq_descriptor bell_file; /* opened on demand, closed when the consumer is freed */
     bool bell_made, bell_armed;
     _Atomic uint32_t bell_event; /* moves when it is armed or stopped; the idle thread's word */
 };

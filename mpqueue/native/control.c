@@ -64,8 +64,8 @@ mpq_status mpq_control_make(struct mpq_queue *queue, const struct mpq_meta_slot 
     mpq_io *io = queue->io;
     const struct mpq_options *options = &meta->options;
     const struct offsets at = offsets_of(options);
-    (void)io->unlink(io, queue->dirfd, "control-new");
-    int fd = io->open(io, queue->dirfd, "control-new", O_RDWR | O_CREAT | O_EXCL, 0600);
+    (void)io->unlink(io, mpq_dir_fd(queue), "control-new");
+    int fd = io->open(io, mpq_dir_fd(queue), "control-new", O_RDWR | O_CREAT | O_EXCL, 0600);
     if (fd < 0)
         return mpq_fail_errno(error, "%s: cannot make the control file", queue->path);
     mpq_status status = MPQ_OK;
@@ -103,7 +103,7 @@ mpq_status mpq_control_make(struct mpq_queue *queue, const struct mpq_meta_slot 
         status = mpq_control_map(queue, fd, at.total, error);
     if (status != MPQ_OK) {
         io->close(io, fd);
-        (void)io->unlink(io, queue->dirfd, "control-new");
+        (void)io->unlink(io, mpq_dir_fd(queue), "control-new");
         return status;
     }
     *out_fd = fd;

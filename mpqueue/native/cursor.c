@@ -60,17 +60,20 @@ mpq_status mpq_cursor_open(struct mpq_queue *queue, int *out, struct mpq_error *
 {
     mpq_io *io = queue->io;
     const uint64_t bytes = 2 * slot_bytes(queue);
-    int fd = io->open(io, queue->dirfd, "cursor", O_RDWR, 0);
+    int fd = io->open(io, mpq_dir_fd(queue), "cursor", O_RDWR, 0);
     if (fd < 0 && errno == ENOENT) /* only who has the role, or is alone, makes it */
-        fd = io->open(io, queue->dirfd, "cursor", O_RDWR | O_CREAT | O_EXCL, 0600);
+        fd = io->open(io, mpq_dir_fd(queue), "cursor", O_RDWR | O_CREAT | O_EXCL, 0600);
     if (fd < 0)
         return mpq_fail_errno(error, "%s: cannot open the cursor file", queue->path);
     struct stat now;
     if (io->fstat(io, fd, &now) != 0)
         goto failed;
     if ((uint64_t)now.st_size < bytes) {
-        if (io->chmod(io, fd, queue->created.file_mode) != 0 || io->allocate(io, fd, bytes) != 0 ||
-            io->sync(io, fd) != 0 || io->sync(io, queue->dirfd) != 0)
+        /* Only the owner may call chmod, and another user may have created the file. */
+        const mode_t mode = queue->created.file_mode;
+        if (((now.st_mode & 0777) != mode && io->chmod(io, fd, mode) != 0) ||
+            io->allocate(io, fd, bytes) != 0 || io->sync(io, fd) != 0 ||
+            io->sync(io, mpq_dir_fd(queue)) != 0)
             goto failed;
     } else if (io->datasync(io, fd) != 0) {
         goto failed;
@@ -86,14 +89,15 @@ failed:;
 mpq_status mpq_cursor_attach(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     struct mpq_queue *queue = consumer->queue;
-    mpq_status status = mpq_cursor_open(queue, &consumer->cursor_fd, error);
+    int fd = -1;
+    mpq_status status = mpq_cursor_open(queue, &fd, error);
     if (status != MPQ_OK)
         return status;
-    consumer->cursor_id = mpq_fd_id(queue->io, consumer->cursor_fd);
+    mpq_descriptor_adopt(queue->io, &consumer->cursor_file, fd);
     const struct mpq_cursor_slot *head = (void *)consumer->cursor_buffer;
     int newest = 1;
     for (int i = 0; i < 2; i++) {
-        int rc = mpq_cursor_read(queue, consumer->cursor_fd, i, consumer->cursor_buffer);
+        int rc = mpq_cursor_read(queue, fd, i, consumer->cursor_buffer);
         if (rc < 0)
             return mpq_fail_errno(error, "%s: cannot read the cursor file", queue->path);
         if (rc != 0)
@@ -200,7 +204,7 @@ static mpq_status write_slot(struct mpq_consumer *consumer, struct mpq_error *er
 {
     struct mpq_queue *queue = consumer->queue;
     mpq_io *io = queue->io;
-    if (consumer->cursor_fd < 0) /* the role was given back by another thread */
+    if (consumer->cursor_file.number < 0) /* the role was given back by another thread */
         return mpq_fail(error, MPQ_CLOSED, "%s: this consumer was closed", queue->path);
     if (mpq_load(queue->control->poison_errno) != 0)
         return mpq_poisoned(queue, error);
@@ -211,14 +215,15 @@ static mpq_status write_slot(struct mpq_consumer *consumer, struct mpq_error *er
         return status;
     const struct mpq_cursor_slot *head = (void *)consumer->cursor_buffer;
     const int slot = consumer->cursor_next;
-    if (!mpq_fd_is(io, consumer->cursor_fd, &consumer->cursor_id)) {
+    const int fd = mpq_file_fd(queue, &consumer->cursor_file, "cursor");
+    if (fd < 0) {
         consumer->cursor_dirty = true;
         errno = EBADF;
         return mpq_fail_errno(error,
                               "%s: cannot write the cursor (acks hold while this machine is up)",
                               queue->path);
     }
-    if (mpq_io_write(io, consumer->cursor_fd, consumer->cursor_buffer, consumer->cursor_bytes,
+    if (mpq_io_write(io, fd, consumer->cursor_buffer, consumer->cursor_bytes,
                      (uint64_t)slot * consumer->cursor_bytes) != 0) {
         /* The other slot stands, and the next write takes this one again: nothing is in doubt. */
         consumer->cursor_dirty = true;
@@ -227,7 +232,7 @@ static mpq_status write_slot(struct mpq_consumer *consumer, struct mpq_error *er
                               "and the next write tries again",
                               queue->path);
     }
-    if (io->datasync(io, consumer->cursor_fd) != 0) {
+    if (io->datasync(io, fd) != 0) {
         int failed = errno;
         consumer->cursor_dirty = true;
         mpq_poison(queue, failed, MPQ_STAGE_CURSOR);

@@ -103,7 +103,7 @@ static mpq_status open_dead(struct mpq_consumer *consumer, struct mpq_error *err
     struct mpq_open_args args = {.path = name,
                                  .create = true,
                                  .inner = true,
-                                 .outer = queue->dirfd,
+                                 .outer = mpq_dir_fd(queue),
                                  .io = io,
                                  .allow_filesystem = "*"};
     mpq_options_default(&args.options);

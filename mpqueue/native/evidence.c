@@ -60,7 +60,7 @@ static mpq_status open_older(struct mpq_queue *queue, const struct mpq_meta_slot
     mpq_io *io = queue->io;
     struct stat now;
     *out = -1;
-    int fd = io->open(io, queue->dirfd, "control", O_RDWR, 0);
+    int fd = io->open(io, mpq_dir_fd(queue), "control", O_RDWR, 0);
     if (fd < 0)
         return errno == ENOENT ? MPQ_OK
                                : mpq_fail_errno(error, "%s: cannot open control", queue->path);

@@ -197,7 +197,7 @@ static mpq_status still_named(struct mpq_queue *queue, const struct mpq_segment 
     char name[MPQ_NAME_MAX];
     struct stat now;
     mpq_segment_name(segment->generation, name);
-    const bool there = queue->io->stat(queue->io, queue->dirfd, name, &now) == 0;
+    const bool there = queue->io->stat(queue->io, mpq_dir_fd(queue), name, &now) == 0;
     if (!there && errno != ENOENT)
         return mpq_fail_errno(error, "%s: cannot look at %s", queue->path, name);
     if (there && now.st_ino == segment->inode && (uint64_t)now.st_size >= segment->bytes)

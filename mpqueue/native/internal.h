@@ -15,7 +15,9 @@
 #include <string.h>
 
 #include "checksum.h"
+#include "descriptor.h"
 #include "io.h"
+#include "names.h"
 #include "mpq.h"
 #include "mutex.h"
 
@@ -118,24 +120,20 @@ struct mpq_segment {
 
 struct mpq_pin { /* a kernel lock kept by a mapping of its description */
     void *map;
-    int fd; /* -1, or kept open where a mapping does not pin */
+    struct mpq_descriptor file; /* open only where a mapping does not keep the lock */
 };
+#define MPQ_NO_PIN ((struct mpq_pin){.file.number = -1})
 
 struct mpq_fork_page { /* wiped in a forked child */
     _Atomic uint64_t incarnation; /* 0 = not joined in this process */
     _Atomic uint64_t joining;
 };
 
-struct mpq_file_id { /* 0, 0 = unknown */
-    uint64_t inode, device;
-};
-
 struct mpq_queue {
     const struct mpq_io *io;
     char *path;
-    int dirfd;
-    int checker; /* meta: probes of lock bytes, reads, writes; owns no lock */
-    struct mpq_file_id directory_id;
+    struct mpq_descriptor directory; /* use mpq_dir_fd */
+    struct mpq_descriptor meta_file; /* use mpq_meta_fd; holds no lock, so it can probe all locks */
     uint64_t meta_inode, meta_device, meta_born;
     uint8_t uuid[16]; /* of its files */
     uint8_t own_uuid[16];
@@ -322,7 +320,7 @@ mpq_status mpq_meta_update(struct mpq_queue *queue,
                            const struct mpq_call *call, struct mpq_error *error);
 /* errno is left alone. */
 int mpq_uuid_make(mpq_io *io, uint8_t uuid[16]); /* 0, or -1 and errno */
-bool mpq_meta_exists(const struct mpq_queue *queue);
+bool mpq_meta_exists(struct mpq_queue *queue);
 mpq_status mpq_meta_create(struct mpq_queue *queue, const struct mpq_options *options,
                            struct mpq_error *error);
 /* Latches a failed flush for every process, present and future. */

@@ -24,12 +24,43 @@
 
 #define NS 1000000000ULL
 
-/* What root makes in somebody's directory is that somebody's: an operator's look at a queue must
- * not lock its owner out. */
-static bool owner_is_served(int dirfd, struct stat *directory)
+/* Opens /dev/null on any of descriptors 0 to 2 that is closed, so that output meant for a standard
+ * stream cannot reach a queue file. Moving the descriptor after the open would leave a window in
+ * which another thread could write to it. */
+static int reserve_standard_streams(void)
 {
-    return geteuid() == 0 && dirfd != AT_FDCWD && fstat(dirfd, directory) == 0 &&
-           directory->st_uid != 0;
+    for (int stream = 0; stream <= STDERR_FILENO; stream++) {
+        if (fcntl(stream, F_GETFD) >= 0)
+            continue;
+        int fd = open("/dev/null", O_RDWR);
+        if (fd < 0) /* a chroot may have no /dev */
+            fd = open("/", O_PATH | O_CLOEXEC);
+        if (fd < 0)
+            return -1;
+        if (fd > STDERR_FILENO) /* another thread was faster */
+            close(fd);
+    }
+    return 0;
+}
+
+/* Gives a new file the owner and group of the queue, so that its creator does not lock out the
+ * other users. They are those of meta or, where there is no meta, of the directory. Only root can
+ * change the owner, and other users can only choose a group that they belong to. */
+static void inherit_owner(int fd, int dirfd, bool inside_queue)
+{
+    struct stat model;
+    const bool root = geteuid() == 0;
+    if (!inside_queue || fstatat(dirfd, "meta", &model, AT_SYMLINK_NOFOLLOW) != 0) {
+        if (fstat(dirfd, &model) != 0)
+            return;
+        /* The group of a public directory, or of a parent that the group cannot write to, says
+         * nothing about who shares the queue. */
+        const bool shared =
+            (model.st_mode & S_IWOTH) == 0 && (inside_queue || (model.st_mode & S_IWGRP) != 0);
+        if (!shared && !(root && model.st_uid != 0))
+            return;
+    }
+    (void)!fchown(fd, root ? model.st_uid : (uid_t)-1, model.st_gid);
 }
 
 /* Who may write in the directory must not lead others, root for one, to a file elsewhere, nor into
@@ -39,6 +70,8 @@ static int sys_open(mpq_io *io, int dirfd, const char *name, int flags, mode_t m
     (void)io;
     const bool below = dirfd != AT_FDCWD;
     struct stat now;
+    if (reserve_standard_streams() != 0)
+        return -1;
     int fd = openat(dirfd, name, flags | O_CLOEXEC | (below ? O_NOFOLLOW | O_NONBLOCK : 0), mode);
     if (fd < 0 || !below)
         return fd;
@@ -48,8 +81,8 @@ static int sys_open(mpq_io *io, int dirfd, const char *name, int flags, mode_t m
         errno = ELOOP;
         return -1;
     }
-    if ((flags & O_EXCL) != 0 && owner_is_served(dirfd, &now)) /* made here and now */
-        (void)!fchown(fd, now.st_uid, now.st_gid);
+    if ((flags & O_EXCL) != 0)
+        inherit_owner(fd, dirfd, true);
     return fd;
 }
 
@@ -59,14 +92,13 @@ static int sys_close(mpq_io *io, int fd)
     return close(fd);
 }
 
-static int sys_mkdir(mpq_io *io, int dirfd, const char *name, mode_t mode)
+/* The tag is the description's I/O signal number, which has no effect without O_ASYNC. */
+static int sys_tag(mpq_io *io, int fd, int value)
 {
     (void)io;
-    struct stat directory;
-    int rc = mkdirat(dirfd, name, mode);
-    if (rc == 0 && owner_is_served(dirfd, &directory))
-        (void)!fchownat(dirfd, name, directory.st_uid, directory.st_gid, AT_SYMLINK_NOFOLLOW);
-    return rc;
+    if (value > 0)
+        (void)fcntl(fd, F_SETSIG, value);
+    return fcntl(fd, F_GETSIG);
 }
 
 static int sys_rmdir(mpq_io *io, int dirfd, const char *name)
@@ -95,8 +127,7 @@ static int sys_unlink(mpq_io *io, int dirfd, const char *name)
 
 static int sys_list(mpq_io *io, int dirfd, int (*each)(void *arg, const char *name), void *arg)
 {
-    (void)io;
-    int fd = openat(dirfd, ".", O_RDONLY | O_DIRECTORY | O_CLOEXEC);
+    int fd = sys_open(io, dirfd, ".", O_RDONLY | O_DIRECTORY, 0);
     if (fd < 0)
         return -1;
     DIR *dir = fdopendir(fd);
@@ -122,6 +153,32 @@ static int sys_list(mpq_io *io, int dirfd, int (*each)(void *arg, const char *na
     closedir(dir);
     errno = saved;
     return rc;
+}
+
+static int stop_at_first(void *arg, const char *name)
+{
+    (void)arg;
+    (void)name;
+    return 1;
+}
+
+static int sys_mkdir(mpq_io *io, int dirfd, const char *name, mode_t mode)
+{
+    if (mkdirat(dirfd, name, mode) != 0)
+        return -1;
+    const int fd = sys_open(io, dirfd, name, O_RDONLY | O_DIRECTORY | O_NOFOLLOW, 0);
+    if (fd < 0)
+        return 0; /* the caller's own open reports the error */
+    const int parent = sys_open(io, fd, "..", O_PATH | O_DIRECTORY, 0);
+    if (parent >= 0) {
+        /* The parent's owner could have renamed another directory to this name. Root must not give
+         * away its contents. */
+        if (sys_list(io, fd, stop_at_first, NULL) == 0)
+            inherit_owner(fd, parent, dirfd != AT_FDCWD);
+        close(parent);
+    }
+    close(fd);
+    return 0;
 }
 
 /* Never asks for times that move: who reads those of a file makes the next store to it move them,
@@ -360,6 +417,8 @@ static void sys_pause(mpq_io *io, uint64_t ns)
 static int sys_event_make(mpq_io *io)
 {
     (void)io;
+    if (reserve_standard_streams() != 0)
+        return -1;
     return eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
 }
 
@@ -431,6 +490,7 @@ static int sys_spawn(mpq_io *io, pthread_t *thread, void *(*run)(void *), void *
 const struct mpq_io mpq_io_system = {
     .open = sys_open,
     .close = sys_close,
+    .tag = sys_tag,
     .mkdir = sys_mkdir,
     .rmdir = sys_rmdir,
     .rename = sys_rename,

@@ -16,6 +16,8 @@
 #include <sys/types.h>
 #include <sys/vfs.h>
 
+#define MPQ_TAG_MAX 61
+
 struct mpq_io;
 typedef const struct mpq_io mpq_io;
 
@@ -25,6 +27,9 @@ struct mpq_io {
      * link or another kind of file is ELOOP. */
     int (*open)(mpq_io *io, int dirfd, const char *name, int flags, mode_t mode);
     int (*close)(mpq_io *io, int fd);
+    /* Returns the tag of an open file description, 0 if it has none. A value from 1 to MPQ_TAG_MAX
+     * is stored first. */
+    int (*tag)(mpq_io *io, int fd, int value);
     int (*mkdir)(mpq_io *io, int dirfd, const char *name, mode_t mode);
     int (*rmdir)(mpq_io *io, int dirfd, const char *name);
     int (*rename)(mpq_io *io, int dirfd, const char *from, const char *to);

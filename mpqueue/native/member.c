@@ -18,7 +18,7 @@
 static int meta_open(struct mpq_queue *queue)
 {
     mpq_io *io = queue->io;
-    int fd = io->open(io, queue->dirfd, "meta", O_RDWR, 0);
+    int fd = io->open(io, mpq_dir_fd(queue), "meta", O_RDWR, 0);
     if (fd < 0)
         return -1;
     struct stat now;
@@ -37,8 +37,7 @@ static int meta_open(struct mpq_queue *queue)
 int mpq_pin_take(struct mpq_queue *queue, uint64_t offset, uint64_t bytes, struct mpq_pin *pin)
 {
     mpq_io *io = queue->io;
-    pin->map = NULL;
-    pin->fd = -1;
+    *pin = MPQ_NO_PIN;
     int fd = meta_open(queue);
     if (fd < 0)
         return -1;
@@ -58,7 +57,7 @@ int mpq_pin_take(struct mpq_queue *queue, uint64_t offset, uint64_t bytes, struc
     (void)io->advise(io, map, MPQ_PAGE, MADV_DONTFORK);
     io->close(io, fd);
     pin->map = map;
-    if (io->locked(io, queue->checker, offset) == 1)
+    if (io->locked(io, mpq_meta_fd(queue), offset) == 1)
         return 0;
     /* The mapping does not pin here (overlayfs maps another description): keep the descriptor. */
     io->unmap(io, map, MPQ_PAGE);
@@ -72,12 +71,12 @@ int mpq_pin_take(struct mpq_queue *queue, uint64_t offset, uint64_t bytes, struc
         errno = saved;
         return saved == EAGAIN || saved == EACCES ? 1 : -1;
     }
-    if (io->locked(io, queue->checker, offset) != 1) {
+    if (io->locked(io, mpq_meta_fd(queue), offset) != 1) {
         io->close(io, fd);
         errno = ENOLCK;
         return -1;
     }
-    pin->fd = fd;
+    mpq_descriptor_adopt(io, &pin->file, fd);
     return 0;
 }
 
@@ -85,10 +84,8 @@ void mpq_pin_drop(struct mpq_queue *queue, struct mpq_pin *pin)
 {
     if (pin->map != NULL)
         queue->io->unmap(queue->io, pin->map, MPQ_PAGE);
-    if (pin->fd >= 0)
-        queue->io->close(queue->io, pin->fd);
+    mpq_descriptor_close(queue->io, &pin->file);
     pin->map = NULL;
-    pin->fd = -1;
 }
 
 mpq_status mpq_pin_wait(struct mpq_queue *queue, uint64_t offset, const struct mpq_call *call,
@@ -198,12 +195,8 @@ bool mpq_dead(struct mpq_queue *queue, uint64_t incarnation)
     if (incarnation == 0 || incarnation > MPQ_INCARNATION_MAX ||
         incarnation > mpq_load(queue->control->next_incarnation))
         return true; /* never given out: damage, nobody will ever store under it */
-    if (io->locked(io, queue->checker, MPQ_BYTE_MEMBERS + incarnation) != 0)
+    if (io->locked(io, mpq_meta_fd(queue), MPQ_BYTE_MEMBERS + incarnation) != 0)
         return false;
-    struct stat now;
-    if (io->fstat(io, queue->checker, &now) != 0 || now.st_ino != queue->meta_inode ||
-        now.st_dev != queue->meta_device)
-        return false; /* somebody closed our descriptor and its number was reused */
     if (weak_but_alive(queue, incarnation))
         return false;
     atomic_thread_fence(memory_order_seq_cst);
@@ -354,7 +347,7 @@ mpq_status mpq_join(struct mpq_queue *queue, struct mpq_error *error)
         return mpq_fail_errno(error, "%s: cannot take a member's lock byte", queue->path);
     }
     queue->incarnation = incarnation;
-    queue->weak = queue->pin.fd >= 0;
+    queue->weak = queue->pin.file.number >= 0;
     member_enter(queue);
     if (queue->weak)
         mpq_event(queue, MPQ_EVENT_WEAK);
@@ -379,7 +372,7 @@ void mpq_leave(struct mpq_queue *queue)
 static mpq_status same_control(struct mpq_queue *queue, struct mpq_error *error)
 {
     struct stat now;
-    const int rc = queue->io->stat(queue->io, queue->dirfd, "control", &now);
+    const int rc = queue->io->stat(queue->io, mpq_dir_fd(queue), "control", &now);
     if (rc != 0 && errno != ENOENT)
         return mpq_fail_errno(error, "%s: cannot look at control", queue->path);
     if (rc == 0 && now.st_ino == queue->control_inode)
@@ -430,11 +423,8 @@ mpq_status mpq_rejoin(struct mpq_queue *queue, const struct mpq_call *call, stru
     pthread_mutex_init(&queue->flush_mutex, NULL);
     mpq_store(queue->inflight, visit(queue, 0));
     mpq_store(queue->events, 0);
-    if (queue->pin.fd >= 0)
-        queue->io->close(queue->io,
-                         queue->pin.fd); /* weak mode: only close, the lock is the parent's */
+    mpq_descriptor_close(queue->io, &queue->pin.file); /* the parent keeps its lock */
     queue->pin.map = NULL; /* not inherited */
-    queue->pin.fd = -1;
     queue->consumer = NULL; /* the role stays with the parent, as does a close that it was in */
     atomic_store(&queue->leaving, 0);
     queue->published = false;
@@ -442,7 +432,7 @@ mpq_status mpq_rejoin(struct mpq_queue *queue, const struct mpq_call *call, stru
     for (unsigned i = 0; i < MPQ_MAPS; i++)
         if (queue->maps[i] != NULL)
             queue->maps[i]->flushed_before = false;
-    struct mpq_pin gate = {NULL, -1};
+    struct mpq_pin gate = MPQ_NO_PIN;
     mpq_status status = mpq_pin_wait(queue, MPQ_BYTE_GATE, call, &gate, "the gate", error);
     if (status == MPQ_OK) {
         status = same_control(queue, error);
@@ -464,13 +454,13 @@ mpq_status mpq_still_there(struct mpq_queue *queue, struct mpq_error *error)
     mpq_status status = mpq_control_ours(queue, error);
     if (status != MPQ_OK)
         return status;
-    if (queue->io->fstat(queue->io, queue->checker, &now) != 0)
+    if (queue->io->fstat(queue->io, mpq_meta_fd(queue), &now) != 0)
         return mpq_fail_errno(error, "%s: cannot look at meta", queue->path);
     const bool meta = now.st_nlink > 0 && now.st_ino == queue->meta_inode;
     if (meta && queue->incarnation == 0)
         return MPQ_OK; /* opening: control may not have its name yet */
     if (meta) {
-        if (queue->io->stat(queue->io, queue->dirfd, "control", &now) == 0) {
+        if (queue->io->stat(queue->io, mpq_dir_fd(queue), "control", &now) == 0) {
             if (now.st_ino == queue->control_inode)
                 return MPQ_OK;
         } else if (errno != ENOENT) {
@@ -538,26 +528,19 @@ void mpq_exit(struct mpq_queue *queue)
 
 /* ---- descriptors */
 
-struct mpq_file_id mpq_fd_id(mpq_io *io, int fd)
+int mpq_dir_fd(struct mpq_queue *queue)
 {
-    struct stat now;
-    if (io->fstat(io, fd, &now) != 0)
-        return (struct mpq_file_id){0, 0};
-    return (struct mpq_file_id){now.st_ino, now.st_dev};
+    return mpq_descriptor_reopen(queue->io, &queue->directory, AT_FDCWD, queue->path,
+                                 O_RDONLY | O_DIRECTORY);
 }
 
-bool mpq_fd_is(mpq_io *io, int fd, const struct mpq_file_id *id)
+int mpq_file_fd(struct mpq_queue *queue, struct mpq_descriptor *file, const char *name)
 {
-    struct stat now;
-    if (id->inode == 0)
-        return true;
-    if (io->fstat(io, fd, &now) != 0)
-        return errno != EBADF; /* what comes next will tell */
-    return now.st_ino == id->inode && now.st_dev == id->device;
+    const int fd = mpq_descriptor_get(queue->io, file);
+    return fd >= 0 ? fd : mpq_descriptor_reopen(queue->io, file, mpq_dir_fd(queue), name, O_RDWR);
 }
 
-void mpq_fd_close(mpq_io *io, int fd, const struct mpq_file_id *id)
+int mpq_meta_fd(struct mpq_queue *queue)
 {
-    if (fd >= 0 && mpq_fd_is(io, fd, id))
-        io->close(io, fd);
+    return mpq_file_fd(queue, &queue->meta_file, "meta");
 }

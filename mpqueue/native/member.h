@@ -46,10 +46,10 @@ mpq_status mpq_call_check(struct mpq_queue *queue, const struct mpq_call *call,
                           struct mpq_error *error);
 void mpq_exit(struct mpq_queue *queue);
 
-/* Descriptors that are kept: other code of the process may close numbers that it does not own, and
- * have them for files of its own then, which must not be written to, nor closed. */
-struct mpq_file_id mpq_fd_id(const struct mpq_io *io, int fd);
-bool mpq_fd_is(const struct mpq_io *io, int fd, const struct mpq_file_id *id);
-void mpq_fd_close(const struct mpq_io *io, int fd, const struct mpq_file_id *id);
+/* These return a verified descriptor, reopened if other code closed it. If that is impossible they
+ * return -1, so the system call that receives the result fails with EBADF. */
+int mpq_dir_fd(struct mpq_queue *queue);
+int mpq_meta_fd(struct mpq_queue *queue);
+int mpq_file_fd(struct mpq_queue *queue, struct mpq_descriptor *file, const char *name);
 
 #endif

@@ -33,13 +33,13 @@ mpq_status mpq_meta_read(struct mpq_queue *queue, struct mpq_meta_slot *meta,
 {
     struct mpq_meta_slot slots[2];
     struct stat now;
-    if (queue->io->fstat(queue->io, queue->checker, &now) != 0)
+    if (queue->io->fstat(queue->io, mpq_meta_fd(queue), &now) != 0)
         return mpq_fail_errno(error, "%s: cannot look at meta", queue->path);
     memset(slots, 0, sizeof slots);
     for (int i = 0; i < 2; i++)
         if ((uint64_t)now.st_size >= (uint64_t)(i + 1) * MPQ_PAGE &&
-            mpq_io_read(queue->io, queue->checker, &slots[i], MPQ_PAGE, (uint64_t)i * MPQ_PAGE) !=
-                0)
+            mpq_io_read(queue->io, mpq_meta_fd(queue), &slots[i], MPQ_PAGE,
+                        (uint64_t)i * MPQ_PAGE) != 0)
             return mpq_fail_errno(error, "%s: cannot read meta", queue->path);
     const bool holds[2] = {slot_holds(&slots[0]), slot_holds(&slots[1])};
     if (!holds[0] && !holds[1]) {
@@ -78,7 +78,7 @@ static int write_slots(struct mpq_queue *queue, int fd, struct mpq_meta_slot *me
 mpq_status mpq_meta_write(struct mpq_queue *queue, struct mpq_meta_slot *meta,
                           struct mpq_error *error)
 {
-    if (write_slots(queue, queue->checker, meta) == 0)
+    if (write_slots(queue, mpq_meta_fd(queue), meta) == 0)
         return MPQ_OK;
     if (queue->control != NULL && mpq_load(queue->control->poison_errno) == 0) {
         uint32_t none = 0;
@@ -92,7 +92,7 @@ mpq_status mpq_meta_update(struct mpq_queue *queue,
                            void (*change)(struct mpq_meta_slot *meta, void *arg), void *arg,
                            const struct mpq_call *call, struct mpq_error *error)
 {
-    struct mpq_pin pin = {NULL, -1};
+    struct mpq_pin pin = MPQ_NO_PIN;
     mpq_status status = mpq_pin_wait(queue, MPQ_BYTE_META, call, &pin, "meta", error);
     if (status != MPQ_OK)
         return status;
@@ -106,11 +106,11 @@ mpq_status mpq_meta_update(struct mpq_queue *queue,
     return status;
 }
 
-bool mpq_meta_exists(const struct mpq_queue *queue)
+bool mpq_meta_exists(struct mpq_queue *queue)
 {
     const int saved = errno;
     struct stat now;
-    const bool exists = queue->io->stat(queue->io, queue->dirfd, "meta", &now) == 0;
+    const bool exists = queue->io->stat(queue->io, mpq_dir_fd(queue), "meta", &now) == 0;
     errno = saved;
     return exists;
 }
@@ -142,7 +142,7 @@ mpq_status mpq_meta_create(struct mpq_queue *queue, const struct mpq_options *op
     meta.generation_mark = 1;
     meta.options = *options;
     snprintf(name, sizeof name, "making-%016llx", (unsigned long long)nonce);
-    int fd = io->open(io, queue->dirfd, name, O_RDWR | O_CREAT | O_EXCL, 0600);
+    int fd = io->open(io, mpq_dir_fd(queue), name, O_RDWR | O_CREAT | O_EXCL, 0600);
     if (fd < 0)
         return mpq_fail_errno(error, "%s: cannot make a queue in this directory", queue->path);
     struct stat now;
@@ -156,13 +156,13 @@ mpq_status mpq_meta_create(struct mpq_queue *queue, const struct mpq_options *op
         meta.device = now.st_dev;
         if (write_slots(queue, fd, &meta) != 0 || io->sync(io, fd) != 0)
             status = mpq_fail_errno(error, "%s: cannot write meta", queue->path);
-        else if (io->link(io, queue->dirfd, name, "meta") != 0 && !mpq_meta_exists(queue))
+        else if (io->link(io, mpq_dir_fd(queue), name, "meta") != 0 && !mpq_meta_exists(queue))
             status = mpq_fail_errno(error, "%s: cannot name meta", queue->path);
-        else if (io->sync(io, queue->dirfd) != 0)
+        else if (io->sync(io, mpq_dir_fd(queue)) != 0)
             status = mpq_fail_errno(error, "%s: cannot sync the directory", queue->path);
     }
     io->close(io, fd);
-    (void)io->unlink(io, queue->dirfd, name);
+    (void)io->unlink(io, mpq_dir_fd(queue), name);
     return status;
 }
 

@@ -85,8 +85,8 @@ static mpq_status write_file(struct mpq_queue *queue, uint64_t first, uint64_t e
                              struct mpq_error *error)
 {
     mpq_io *io = queue->io;
-    (void)io->unlink(io, queue->dirfd, "keys-new");
-    const int fd = io->open(io, queue->dirfd, "keys-new", O_RDWR | O_CREAT | O_EXCL, 0600);
+    (void)io->unlink(io, mpq_dir_fd(queue), "keys-new");
+    const int fd = io->open(io, mpq_dir_fd(queue), "keys-new", O_RDWR | O_CREAT | O_EXCL, 0600);
     if (fd < 0)
         return mpq_fail_errno(error, "%s: cannot make the file of keys", queue->path);
     mpq_status status = MPQ_OK;
@@ -95,11 +95,11 @@ static mpq_status write_file(struct mpq_queue *queue, uint64_t first, uint64_t e
         status = mpq_fail_errno(error, "%s: cannot allocate the file of keys (%llu bytes)",
                                 queue->path, (unsigned long long)file_bytes(queue));
     else if (write_slots(queue, fd, first, end) != 0 || io->sync(io, fd) != 0 ||
-             io->rename(io, queue->dirfd, "keys-new", "keys") != 0)
+             io->rename(io, mpq_dir_fd(queue), "keys-new", "keys") != 0)
         status = mpq_fail_errno(error, "%s: cannot write the file of keys", queue->path);
     io->close(io, fd);
     if (status != MPQ_OK)
-        (void)io->unlink(io, queue->dirfd, "keys-new");
+        (void)io->unlink(io, mpq_dir_fd(queue), "keys-new");
     return status;
 }
 
@@ -120,7 +120,7 @@ mpq_status mpq_keys_save(struct mpq_queue *queue, struct mpq_error *error)
     } while (atomic_load(&keys->count) - count >= MPQ_BATCH_MAX / 2); /* some stored anew */
     if (end <= first)
         return MPQ_OK;
-    const int fd = io->open(io, queue->dirfd, "keys", O_RDWR, 0);
+    const int fd = io->open(io, mpq_dir_fd(queue), "keys", O_RDWR, 0);
     struct stat now;
     mpq_status status = MPQ_OK;
     if (fd < 0 && errno != ENOENT)
@@ -128,7 +128,7 @@ mpq_status mpq_keys_save(struct mpq_queue *queue, struct mpq_error *error)
     if (fd < 0 || io->fstat(io, fd, &now) != 0 || (uint64_t)now.st_size != file_bytes(queue)) {
         const uint64_t window = queue->created.key_window;
         status = write_file(queue, end > window ? end - window : 1, end, error);
-        if (status == MPQ_OK && flush(queue, io->sync(io, queue->dirfd)) != 0)
+        if (status == MPQ_OK && flush(queue, io->sync(io, mpq_dir_fd(queue))) != 0)
             status = mpq_fail_errno(error, "%s: cannot sync the directory", queue->path);
     } else if (write_slots(queue, fd, first, end) != 0 || flush(queue, io->datasync(io, fd)) != 0) {
         status = mpq_fail_errno(error, "%s: cannot write the file of keys", queue->path);
@@ -188,7 +188,7 @@ static mpq_status read_file(struct rebuild *r, struct shelf *shelf,
     struct mpq_queue *queue = r->queue;
     mpq_io *io = queue->io;
     const uint64_t slots = MPQ_KEY_SLOTS(queue->created.key_window);
-    const int fd = io->open(io, queue->dirfd, "keys", O_RDWR, 0);
+    const int fd = io->open(io, mpq_dir_fd(queue), "keys", O_RDWR, 0);
     if (fd < 0 && errno != ENOENT)
         return mpq_fail_errno(error, "%s: cannot open the file of keys", queue->path);
     if (fd < 0) {
@@ -302,7 +302,7 @@ mpq_status mpq_keys_rebuild(struct rebuild *r, const struct mpq_generations *fou
     mpq_store(queue->keys->damaged, shelf.damaged);
     const uint64_t end = end_below(queue, 1, r->floor);
     status = write_file(queue, 1, end, error);
-    if (status == MPQ_OK && queue->io->sync(queue->io, queue->dirfd) != 0)
+    if (status == MPQ_OK && queue->io->sync(queue->io, mpq_dir_fd(queue)) != 0)
         status = mpq_fail_errno(error, "%s: cannot sync the directory", queue->path);
     mpq_store(queue->keys->saved, end - 1);
     return status;

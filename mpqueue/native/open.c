@@ -4,6 +4,7 @@
  * of all members' bytes; granted means that nobody lives, so check or rebuild control and drop
  * the range; refused means that a member lives, so control is the truth. Then join. */
 #include <fcntl.h>
+#include <limits.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <sys/mman.h>
@@ -72,7 +73,7 @@ static mpq_status check_filesystem(struct mpq_queue *queue, const char *allowed,
                                    struct mpq_error *error)
 {
     struct statfs now;
-    if (queue->io->statfs(queue->io, queue->dirfd, &now) != 0)
+    if (queue->io->statfs(queue->io, mpq_dir_fd(queue), &now) != 0)
         return mpq_fail_errno(error, "%s: cannot tell its filesystem", queue->path);
     const uint32_t magic = (uint32_t)now.f_type;
     for (size_t i = 0; i < sizeof refused_types / sizeof *refused_types; i++)
@@ -102,13 +103,11 @@ static mpq_status open_directory(struct mpq_queue *queue, const struct mpq_open_
     mpq_io *io = queue->io;
     const int flags = O_RDONLY | O_DIRECTORY | (args->inner ? O_NOFOLLOW : 0);
     *made = false;
-    queue->dirfd = io->open(io, AT_FDCWD, queue->path, flags, 0);
-    if (queue->dirfd < 0 && errno == ENOENT && args->create) {
+    int fd = io->open(io, AT_FDCWD, queue->path, flags, 0);
+    if (fd < 0 && errno == ENOENT && args->create) {
         mpq_status status = mpq_options_check(&args->options, error);
         if (status != MPQ_OK)
             return status; /* not even the directory is made */
-        const mode_t mode = mpq_directory_mode(args->options.file_mode);
-        /* What root makes below a descriptor is given to the owner of that directory. */
         const int rc = args->inner ? io->mkdir(io, args->outer, strrchr(queue->path, '/') + 1, 0700)
                                    : io->mkdir(io, AT_FDCWD, queue->path, 0700);
         if (rc != 0 && errno != EEXIST)
@@ -117,15 +116,11 @@ static mpq_status open_directory(struct mpq_queue *queue, const struct mpq_open_
                                       ? "%s: cannot make the directory, as its parent is not there"
                                       : "%s: cannot make the directory",
                                   queue->path);
-        queue->dirfd = io->open(io, AT_FDCWD, queue->path, flags, 0);
+        fd = io->open(io, AT_FDCWD, queue->path, flags, 0);
         *made = true;
-        if (queue->dirfd >= 0 && io->chmod(io, queue->dirfd, mode) != 0)
-            return mpq_fail_errno(error, "%s: cannot set the directory's mode", queue->path);
     }
-    if (queue->dirfd >= 0) {
-        queue->directory_id = mpq_fd_id(io, queue->dirfd);
+    if (mpq_descriptor_adopt(io, &queue->directory, fd) >= 0)
         return MPQ_OK;
-    }
     if (errno == ENOENT && *made)
         return mpq_fail(error, MPQ_REMOVED, "%s: the directory was removed while it was made",
                         queue->path);
@@ -138,21 +133,47 @@ static mpq_status open_directory(struct mpq_queue *queue, const struct mpq_open_
     return mpq_fail_errno(error, "%s: cannot open the directory", queue->path);
 }
 
-static int ours(void *argument, const char *name)
+struct contents {
+    bool allow_foreign;
+    bool has_queue_files;
+    char obstacle[NAME_MAX + 1]; /* an entry that prevents creation, or empty */
+};
+
+static int find_obstacle(void *argument, const char *name)
 {
-    uint64_t generation;
-    bool *found = argument;
-    if (strcmp(name, "control") == 0 || strcmp(name, "cursor") == 0 ||
-        mpq_segment_parse(name, &generation))
-        *found = true;
+    struct contents *contents = argument;
+    const enum mpq_name_kind kind = mpq_name_kind(name);
+    /* A temporary meta file belongs to a concurrent or crashed creation. */
+    if (name[0] == '.' || strcmp(name, "lost+found") == 0 || kind == MPQ_NAME_NEW_META ||
+        (kind == MPQ_NAME_FOREIGN && contents->allow_foreign))
+        return 0;
+    contents->has_queue_files |= kind == MPQ_NAME_DATA;
+    snprintf(contents->obstacle, sizeof contents->obstacle, "%s", name);
     return 0;
+}
+
+/* Lets every user who may use the files use the directory too. Never removes a permission. */
+static mpq_status share_directory(struct mpq_queue *queue, mode_t file_mode,
+                                  struct mpq_error *error)
+{
+    mpq_io *io = queue->io;
+    const int fd = mpq_dir_fd(queue);
+    const mode_t needed = mpq_directory_mode(file_mode) & (S_IRWXG | S_IRWXO);
+    struct stat now;
+    if (io->fstat(io, fd, &now) != 0)
+        return mpq_fail_errno(error, "%s: cannot read the directory's mode", queue->path);
+    /* EPERM means that the directory belongs to another user, who decides its mode. */
+    if ((now.st_mode & needed) != needed &&
+        io->chmod(io, fd, (now.st_mode & 07777) | needed) != 0 && errno != EPERM)
+        return mpq_fail_errno(error, "%s: cannot set the directory's mode", queue->path);
+    return MPQ_OK;
 }
 
 mpq_status mpq_sync_parent(struct mpq_queue *queue, struct mpq_error *error)
 {
     mpq_io *io = queue->io;
     mpq_status status = MPQ_OK;
-    int parent = io->open(io, queue->dirfd, "..", O_RDONLY | O_DIRECTORY, 0);
+    int parent = io->open(io, mpq_dir_fd(queue), "..", O_RDONLY | O_DIRECTORY, 0);
     if (parent < 0) /* of another user: whoever made the directory there has synced it */
         return MPQ_OK;
     if (io->sync(io, parent) != 0)
@@ -172,19 +193,37 @@ static mpq_status make_queue(struct mpq_queue *queue, const struct mpq_open_args
         status = mpq_destroy_rest(queue, call, before, error);
     if (status != MPQ_OK && status != MPQ_EMPTY)
         return status;
-    bool remains = false;
-    if (io->list(io, queue->dirfd, ours, &remains) != 0)
+    /* A stray file in dead/ must not stop the consumer from dead-lettering items. */
+    struct contents contents = {.allow_foreign = args->inner};
+    if (io->list(io, mpq_dir_fd(queue), find_obstacle, &contents) != 0)
         return mpq_fail_errno(error, "%s: cannot list the directory", queue->path);
-    /* Another process may have made the queue just now. */
-    if (remains && !mpq_meta_exists(queue))
+    /* Another process may have created the queue just now, and may even be destroying it. */
+    const bool occupied = contents.obstacle[0] != '\0' && !mpq_meta_exists(queue);
+    struct stat now;
+    if (occupied &&
+        (mpq_destroy_rest(queue, call, before, NULL) == MPQ_OK ||
+         (io->stat(io, mpq_dir_fd(queue), contents.obstacle, &now) != 0 && errno == ENOENT)))
+        return mpq_fail(error, MPQ_REMOVED, "%s: the queue was destroyed during creation",
+                        queue->path);
+    if (occupied && contents.has_queue_files)
         return mpq_fail(
             error, MPQ_NOT_A_QUEUE,
             "%s: there are files of a queue but no `meta`; nothing was touched. Restore meta, or "
             "move them away",
             queue->path);
+    if (occupied)
+        return mpq_fail(error, MPQ_NOT_A_QUEUE,
+                        "%s: cannot create a queue in a directory that contains other files "
+                        "('%s'); use a new or empty directory",
+                        queue->path, contents.obstacle);
+    if (contents.obstacle[0] == '\0') {
+        status = share_directory(queue, args->options.file_mode, error);
+        if (status != MPQ_OK)
+            return status;
+    }
     struct statfs fs;
-    if (io->statfs(io, queue->dirfd, &fs) == 0 && (uint32_t)fs.f_type == BTRFS_MAGIC &&
-        io->no_cow(io, queue->dirfd) != 0) {
+    if (io->statfs(io, mpq_dir_fd(queue), &fs) == 0 && (uint32_t)fs.f_type == BTRFS_MAGIC &&
+        io->no_cow(io, mpq_dir_fd(queue)) != 0) {
         mpq_fail(error, MPQ_FILESYSTEM,
                  "%s: btrfs without NOCOW copies on write, so a full disk would kill processes; "
                  "make the directory with chattr +C",
@@ -221,11 +260,11 @@ static mpq_status open_meta(struct mpq_queue *queue, struct mpq_error *error)
 {
     mpq_io *io = queue->io;
     struct stat now;
-    queue->checker = io->open(io, queue->dirfd, "meta", O_RDWR, 0);
-    if (queue->checker < 0)
+    const int fd = io->open(io, mpq_dir_fd(queue), "meta", O_RDWR, 0);
+    if (mpq_descriptor_adopt(io, &queue->meta_file, fd) < 0)
         return errno == ENOENT ? MPQ_EMPTY
                                : mpq_fail_errno(error, "%s: cannot open meta", queue->path);
-    if (io->fstat(io, queue->checker, &now) != 0)
+    if (io->fstat(io, fd, &now) != 0)
         return mpq_fail_errno(error, "%s: cannot look at meta", queue->path);
     queue->meta_inode = now.st_ino;
     queue->meta_born = (uint64_t)now.st_ctim.tv_sec * 1000 * MPQ_MS + (uint64_t)now.st_ctim.tv_nsec;
@@ -247,7 +286,7 @@ static mpq_status open_meta(struct mpq_queue *queue, struct mpq_error *error)
 static mpq_status join_living(struct mpq_queue *queue, struct mpq_error *error)
 {
     mpq_io *io = queue->io;
-    int fd = io->open(io, queue->dirfd, "control", O_RDWR, 0);
+    int fd = io->open(io, mpq_dir_fd(queue), "control", O_RDWR, 0);
     if (fd < 0 && errno == ENOENT)
         return mpq_fail(error, MPQ_REMOVED,
                         "%s: control is missing while other processes have the queue open; close "
@@ -287,7 +326,7 @@ static mpq_status join_living(struct mpq_queue *queue, struct mpq_error *error)
 
 mpq_status mpq_attach(struct mpq_queue *queue, const struct mpq_call *call, struct mpq_error *error)
 {
-    struct mpq_pin gate = {NULL, -1}, range = {NULL, -1};
+    struct mpq_pin gate = MPQ_NO_PIN, range = MPQ_NO_PIN;
     mpq_status status = mpq_pin_wait(queue, MPQ_BYTE_GATE, call, &gate, "the gate", error);
     if (status != MPQ_OK)
         return status;
@@ -313,8 +352,8 @@ static struct mpq_queue *handle_new(const struct mpq_open_args *args)
     if (queue == NULL)
         return NULL;
     queue->io = io;
-    queue->dirfd = queue->checker = -1;
-    queue->pin.fd = -1;
+    queue->directory.number = queue->meta_file.number = -1;
+    queue->pin = MPQ_NO_PIN;
     queue->path = io->alloc(io, strlen(args->path) + 1);
     queue->fork = mmap(NULL, MPQ_PAGE, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
     if (queue->path == NULL || queue->fork == MAP_FAILED ||
@@ -353,11 +392,11 @@ mpq_status mpq_handle_open(const struct mpq_open_args *args, bool half, struct m
 }
 
 /* Files that were not found are no error of the system when their directory itself is gone. */
-static bool directory_is_gone(const struct mpq_queue *queue)
+static bool directory_is_gone(struct mpq_queue *queue)
 {
     struct stat now;
-    return queue->dirfd >= 0 && queue->io->fstat(queue->io, queue->dirfd, &now) == 0 &&
-           now.st_nlink == 0;
+    const int fd = mpq_dir_fd(queue);
+    return fd >= 0 && queue->io->fstat(queue->io, fd, &now) == 0 && now.st_nlink == 0;
 }
 
 static mpq_status open_inside(struct mpq_queue *queue, const struct mpq_open_args *args,
@@ -520,11 +559,9 @@ static void release(struct mpq_queue *queue)
     mpq_pin_drop(queue, &queue->pin);
     if (queue->gate != NULL)
         io->sem_close(io, queue->gate);
-    const struct mpq_file_id meta = {queue->meta_inode, queue->meta_device};
-    mpq_fd_close(io, queue->checker, &meta);
-    mpq_fd_close(io, queue->dirfd, &queue->directory_id);
+    mpq_descriptor_close(io, &queue->meta_file);
+    mpq_descriptor_close(io, &queue->directory);
     queue->gate = NULL;
-    queue->checker = queue->dirfd = -1;
 }
 
 mpq_status mpq_close(struct mpq_queue *queue, const struct mpq_call *call, struct mpq_error *error)

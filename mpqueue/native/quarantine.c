@@ -9,33 +9,19 @@
 
 #define SAVED_FILES_MAX 64
 #define SAVED_BYTES_MAX (64u << 20)
-#define STAMP_DIGITS 20
-
-bool mpq_saved_parse(const char *name)
-{
-    uint64_t generation;
-    char segment[MPQ_NAME_MAX];
-    if (strspn(name, "0123456789") != STAMP_DIGITS || name[STAMP_DIGITS] != '-')
-        return false;
-    snprintf(segment, sizeof segment, "%.20s", name + STAMP_DIGITS + 1);
-    if (!mpq_segment_parse(segment, &generation))
-        return false;
-    const char *rest = name + STAMP_DIGITS + 1 + strlen(segment);
-    return *rest == '\0' || strncmp(rest, "-offset-", 8) == 0;
-}
 
 bool mpq_saved_make(struct mpq_queue *queue)
 {
     mpq_io *io = queue->io;
     struct stat now;
-    if (io->mkdir(io, queue->dirfd, MPQ_SAVED, 0700) == 0) {
-        const int fd = io->open(io, queue->dirfd, MPQ_SAVED, O_RDONLY | O_DIRECTORY, 0);
+    if (io->mkdir(io, mpq_dir_fd(queue), MPQ_SAVED, 0700) == 0) {
+        const int fd = io->open(io, mpq_dir_fd(queue), MPQ_SAVED, O_RDONLY | O_DIRECTORY, 0);
         if (fd >= 0) {
             (void)io->chmod(io, fd, mpq_directory_mode(queue->created.file_mode));
             io->close(io, fd);
         }
     }
-    return io->stat(io, queue->dirfd, MPQ_SAVED, &now) == 0 && S_ISDIR(now.st_mode);
+    return io->stat(io, mpq_dir_fd(queue), MPQ_SAVED, &now) == 0 && S_ISDIR(now.st_mode);
 }
 
 struct shelf {
@@ -50,7 +36,7 @@ static int look_at(void *argument, const char *name)
 {
     struct shelf *shelf = argument;
     struct stat now;
-    if (!mpq_saved_parse(name) || strlen(name) >= sizeof shelf->oldest ||
+    if (!mpq_name_is_quarantined(name) || strlen(name) >= sizeof shelf->oldest ||
         shelf->io->stat(shelf->io, shelf->dirfd, name, &now) != 0)
         return 0;
     shelf->files++;
@@ -85,7 +71,7 @@ void mpq_quarantine(struct mpq_queue *queue, const struct mpq_segment *segment, 
     bool saved = false;
     int dirfd = -1;
     if (mpq_saved_make(queue))
-        dirfd = io->open(io, queue->dirfd, MPQ_SAVED, O_RDONLY | O_DIRECTORY, 0);
+        dirfd = io->open(io, mpq_dir_fd(queue), MPQ_SAVED, O_RDONLY | O_DIRECTORY, 0);
     if (dirfd >= 0 && bytes <= SAVED_BYTES_MAX && make_room(queue, dirfd, bytes)) {
         char name[96];
         snprintf(name, sizeof name, "%020llu-segment-%012llu-offset-%010llu",

@@ -32,7 +32,7 @@ static mpq_status load_cursor(struct rebuild *r, struct mpq_error *error)
     struct mpq_queue *queue = r->queue;
     mpq_status status = MPQ_OK;
     if (r->how->dry) { /* as it is: missing or short is not made good */
-        r->cursor_fd = queue->io->open(queue->io, queue->dirfd, "cursor", O_RDWR, 0);
+        r->cursor_fd = queue->io->open(queue->io, mpq_dir_fd(queue), "cursor", O_RDWR, 0);
         if (r->cursor_fd < 0 && errno != ENOENT)
             status = mpq_fail_errno(error, "%s: cannot open the cursor file", queue->path);
     } else {
@@ -124,10 +124,10 @@ static mpq_status fill_holes(struct mpq_queue *queue, const struct mpq_generatio
         char name[MPQ_NAME_MAX];
         struct stat now;
         mpq_segment_name(found->list[i], name);
-        if (io->stat(io, queue->dirfd, name, &now) != 0 || !S_ISREG(now.st_mode) ||
+        if (io->stat(io, mpq_dir_fd(queue), name, &now) != 0 || !S_ISREG(now.st_mode) ||
             (uint64_t)now.st_blocks * 512 >= (uint64_t)now.st_size)
             continue;
-        const int fd = io->open(io, queue->dirfd, name, O_RDWR, 0);
+        const int fd = io->open(io, mpq_dir_fd(queue), name, O_RDWR, 0);
         if (fd < 0)
             continue; /* the walk tells */
         const bool full = io->allocate(io, fd, (uint64_t)now.st_size) != 0 && errno == ENOSPC;
@@ -186,7 +186,7 @@ mpq_status mpq_rebuild(struct mpq_queue *queue, struct mpq_meta_slot *meta, cons
     if (status != MPQ_OK || how->dry) {
         mpq_segments_forget(queue);
         mpq_control_unmap(queue);
-        (void)io->unlink(io, queue->dirfd, "control-new");
+        (void)io->unlink(io, mpq_dir_fd(queue), "control-new");
     }
     if (control_fd >= 0)
         io->close(io, control_fd);

@@ -160,7 +160,8 @@ static void clear_behind(struct rebuild *r, const struct mpq_generations *found,
         mpq_segment_name(generation, name);
         struct mpq_segment *segment = mpq_segment_map(queue, generation, NULL);
         struct stat now;
-        bool empty = segment == NULL && queue->io->stat(queue->io, queue->dirfd, name, &now) == 0 &&
+        bool empty = segment == NULL &&
+                     queue->io->stat(queue->io, mpq_dir_fd(queue), name, &now) == 0 &&
                      S_ISREG(now.st_mode) && now.st_size == 0;
         bool formed =
             segment != NULL && r->missing_end == 0 &&
@@ -171,7 +172,7 @@ static void clear_behind(struct rebuild *r, const struct mpq_generations *found,
             continue;
         }
         if (formed || empty)
-            (void)queue->io->unlink(queue->io, queue->dirfd, name);
+            (void)queue->io->unlink(queue->io, mpq_dir_fd(queue), name);
         else
             r->report->quarantined += mpq_set_aside(queue, generation);
     }
@@ -188,7 +189,7 @@ static void ring_from(struct rebuild *r, const struct mpq_generations *found, ui
         char name[MPQ_NAME_MAX];
         mpq_segment_name(generation, name);
         if (generation < oldest || generation > tail_generation ||
-            queue->io->stat(queue->io, queue->dirfd, name, &now) != 0)
+            queue->io->stat(queue->io, mpq_dir_fd(queue), name, &now) != 0)
             continue;
         struct mpq_ring_entry *entry = mpq_ring_at(queue, generation);
         mpq_store(entry->generation, generation);
@@ -247,8 +248,8 @@ mpq_status mpq_rebuild_finish(struct rebuild *r, struct mpq_meta_slot *meta,
     status = mpq_sync_parent(queue, error);
     if (status != MPQ_OK)
         return status;
-    if (io->rename(io, queue->dirfd, "control-new", "control") != 0 ||
-        io->sync(io, queue->dirfd) != 0)
+    if (io->rename(io, mpq_dir_fd(queue), "control-new", "control") != 0 ||
+        io->sync(io, mpq_dir_fd(queue)) != 0)
         return mpq_fail_errno(error, "%s: cannot name the control file", queue->path);
     r->report->torn_items = r->torn;
     r->report->lost_items = r->lost;

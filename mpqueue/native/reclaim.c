@@ -45,7 +45,7 @@ static bool free_segment(struct mpq_queue *queue, uint64_t generation, bool *kep
     }
     char name[MPQ_NAME_MAX];
     mpq_segment_name(generation, name);
-    if (queue->io->unlink(queue->io, queue->dirfd, name) != 0 && errno != ENOENT &&
+    if (queue->io->unlink(queue->io, mpq_dir_fd(queue), name) != 0 && errno != ENOENT &&
         (errno != EISDIR || !mpq_set_aside(queue, generation)))
         return false;
     if (known) {
@@ -62,7 +62,7 @@ static void free_name_again(struct mpq_queue *queue, uint64_t generation)
 {
     char name[MPQ_NAME_MAX];
     mpq_segment_name(generation, name);
-    (void)queue->io->unlink(queue->io, queue->dirfd, name);
+    (void)queue->io->unlink(queue->io, mpq_dir_fd(queue), name);
 }
 
 /* retain: acked segments stay for a while, but never make a producer wait. */
@@ -86,7 +86,7 @@ static void reclaim_inside(struct mpq_consumer *consumer, bool pressed)
 {
     struct mpq_queue *queue = consumer->queue;
     struct mpq_control *control = queue->control;
-    if (consumer->cursor_fd < 0)
+    if (consumer->cursor_file.number < 0)
         return; /* another thread gave the role back: it may be another process's by now */
     uint64_t durable =
         mpq_min64(consumer->slot_floor_position[0], consumer->slot_floor_position[1]);

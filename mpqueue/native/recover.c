@@ -48,7 +48,7 @@ mpq_status mpq_generations_find(struct mpq_queue *queue, struct mpq_generations 
 {
     memset(found, 0, sizeof *found);
     found->io = queue->io;
-    int rc = queue->io->list(queue->io, queue->dirfd, collect, found);
+    int rc = queue->io->list(queue->io, mpq_dir_fd(queue), collect, found);
     if (found->failed)
         return mpq_fail(error, MPQ_MEMORY, "%s: out of memory", queue->path);
     if (rc != 0)
@@ -61,9 +61,9 @@ mpq_status mpq_generations_find(struct mpq_queue *queue, struct mpq_generations 
 static int sweep_name(void *argument, const char *name)
 {
     struct mpq_queue *queue = argument;
-    if (strncmp(name, "preparing-", 10) == 0 || strncmp(name, "making-", 7) == 0 ||
-        strcmp(name, "keys-new") == 0)
-        (void)queue->io->unlink(queue->io, queue->dirfd, name);
+    const enum mpq_name_kind kind = mpq_name_kind(name);
+    if (kind == MPQ_NAME_NEW_META || kind == MPQ_NAME_NEW_SEGMENT || kind == MPQ_NAME_NEW_DATA)
+        (void)queue->io->unlink(queue->io, mpq_dir_fd(queue), name);
     return 0;
 }
 
@@ -79,14 +79,14 @@ void mpq_sweep_segments(struct mpq_queue *queue, const struct mpq_generations *f
         mpq_segment_name(generation, name);
         struct stat now;
         if (keep > 0 && oldest - generation <= 64 &&
-            queue->io->stat(queue->io, queue->dirfd, name, &now) == 0 &&
+            queue->io->stat(queue->io, mpq_dir_fd(queue), name, &now) == 0 &&
             (uint64_t)now.st_size == queue->segment_size) {
             struct mpq_ring_entry *entry = mpq_ring_at(queue, generation);
             mpq_store(entry->generation, generation);
             mpq_store(entry->bytes, queue->segment_size);
             atomic_store(&entry->state, MPQ_STATE(0, MPQ_RING_KEPT));
             keep--;
-        } else if (queue->io->unlink(queue->io, queue->dirfd, name) != 0) {
+        } else if (queue->io->unlink(queue->io, mpq_dir_fd(queue), name) != 0) {
             (void)mpq_set_aside(queue, generation);
         }
     }
@@ -115,7 +115,7 @@ static uint64_t data_end(struct mpq_queue *queue, uint64_t generation, uint64_t 
     mpq_io *io = queue->io;
     char name[MPQ_NAME_MAX];
     mpq_segment_name(generation, name);
-    const int fd = io->open(io, queue->dirfd, name, O_RDONLY, 0);
+    const int fd = io->open(io, mpq_dir_fd(queue), name, O_RDONLY, 0);
     if (fd < 0)
         return UINT64_MAX;
     const uint64_t end = io->data_end(io, fd, from);
@@ -180,7 +180,7 @@ static uint64_t oldest_needed(struct mpq_queue *queue, const struct mpq_generati
     uint64_t oldest = MPQ_POSITION_GEN(mpq_consumer_read(queue->control).floor_position);
     uint64_t newest = 0;
     uint8_t *slot = queue->io->alloc(queue->io, MPQ_CURSOR_SLOT_BYTES(queue->created.ack_window));
-    int fd = queue->io->open(queue->io, queue->dirfd, "cursor", O_RDWR, 0);
+    int fd = queue->io->open(queue->io, mpq_dir_fd(queue), "cursor", O_RDWR, 0);
     if (slot == NULL || (fd < 0 && errno != ENOENT))
         *status = mpq_fail_errno(error, "%s: cannot open the cursor file", queue->path);
     for (int i = 0; i < 2 && *status == MPQ_OK; i++) {
@@ -229,7 +229,7 @@ static void restore_ring(struct mpq_queue *queue, const struct mpq_generations *
         struct stat now;
         char name[MPQ_NAME_MAX];
         mpq_segment_name(generation, name);
-        if (generation < oldest || queue->io->stat(queue->io, queue->dirfd, name, &now) != 0)
+        if (generation < oldest || queue->io->stat(queue->io, mpq_dir_fd(queue), name, &now) != 0)
             continue;
         uint64_t bytes = (uint64_t)now.st_size;
         for (uint32_t k = 0; k < damaged_count; k++)
@@ -286,7 +286,7 @@ static void pass_active(struct mpq_queue *queue, const struct mpq_generations *f
         if (found->list[i] > active) { /* prepared, never entered */
             char name[MPQ_NAME_MAX];
             mpq_segment_name(found->list[i], name);
-            if (queue->io->unlink(queue->io, queue->dirfd, name) != 0)
+            if (queue->io->unlink(queue->io, mpq_dir_fd(queue), name) != 0)
                 (void)mpq_set_aside(queue, found->list[i]);
         }
     mpq_segments_forget(queue);
@@ -360,7 +360,7 @@ static mpq_status open_control(struct mpq_queue *queue, const struct mpq_meta_sl
 {
     mpq_io *io = queue->io;
     *usable = false;
-    int fd = io->open(io, queue->dirfd, "control", O_RDWR, 0);
+    int fd = io->open(io, mpq_dir_fd(queue), "control", O_RDWR, 0);
     if (fd < 0)
         return errno == ENOENT ? MPQ_OK
                                : mpq_fail_errno(error, "%s: cannot open control", queue->path);
@@ -393,7 +393,7 @@ static mpq_status decide(struct mpq_queue *queue, struct mpq_meta_slot *meta, co
         how.poisoned |= mpq_load(queue->control->poison_errno) != 0;
     bool active_gone = false;
     const bool fresh = usable && proved_fresh(queue, found, &active_gone);
-    (void)queue->io->list(queue->io, queue->dirfd, sweep_name, queue);
+    (void)queue->io->list(queue->io, mpq_dir_fd(queue), sweep_name, queue);
     if (fresh && !how.poisoned)
         return trust(queue, meta, found, active_gone, error);
     mpq_segments_forget(queue);

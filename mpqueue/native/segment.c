@@ -259,7 +259,7 @@ struct mpq_segment *mpq_segment_map(struct mpq_queue *queue, uint64_t generation
     mpq_io *io = queue->io;
     char name[MPQ_NAME_MAX];
     mpq_segment_name(generation, name);
-    int fd = io->open(io, queue->dirfd, name, O_RDWR, 0);
+    int fd = io->open(io, mpq_dir_fd(queue), name, O_RDWR, 0);
     if (fd < 0) {
         const int saved = errno;
         const bool owes = queue->incarnation == 0 || owes_items(queue, generation);
@@ -324,8 +324,9 @@ static int sweep_dead(void *argument, const char *name)
 {
     struct mpq_queue *queue = argument;
     unsigned long long incarnation;
-    if (sscanf(name, "preparing-%llu-", &incarnation) == 1 && mpq_dead(queue, incarnation))
-        (void)queue->io->unlink(queue->io, queue->dirfd, name);
+    if (sscanf(name, "preparing-%llu-", &incarnation) == 1 &&
+        mpq_name_kind(name) == MPQ_NAME_NEW_SEGMENT && mpq_dead(queue, incarnation))
+        (void)queue->io->unlink(queue->io, mpq_dir_fd(queue), name);
     return 0;
 }
 
@@ -347,9 +348,9 @@ static int take_kept(struct mpq_queue *queue, uint64_t bytes, const char *name)
             continue;
         char kept[MPQ_NAME_MAX];
         mpq_segment_name(generation, kept);
-        if (io->rename(io, queue->dirfd, kept, name) != 0)
+        if (io->rename(io, mpq_dir_fd(queue), kept, name) != 0)
             continue;
-        int fd = io->open(io, queue->dirfd, name, O_RDWR, 0);
+        int fd = io->open(io, mpq_dir_fd(queue), name, O_RDWR, 0);
         struct stat now;
         /* Views of it may live in a forked child: the exclusive lock proves that none do. */
         if (fd >= 0 && io->lock(io, fd, F_WRLCK, MPQ_BYTE_VIEWS, 1) == 0 &&
@@ -358,7 +359,7 @@ static int take_kept(struct mpq_queue *queue, uint64_t bytes, const char *name)
             return fd;
         if (fd >= 0)
             io->close(io, fd);
-        (void)io->unlink(io, queue->dirfd, name);
+        (void)io->unlink(io, mpq_dir_fd(queue), name);
         mpq_store(entry->bytes, 0);
     }
     return -1;
@@ -368,7 +369,7 @@ static mpq_status make_file(struct mpq_queue *queue, uint64_t bytes, const char 
                             struct mpq_error *error)
 {
     mpq_io *io = queue->io;
-    int fd = io->open(io, queue->dirfd, name, O_RDWR | O_CREAT | O_EXCL, 0600);
+    int fd = io->open(io, mpq_dir_fd(queue), name, O_RDWR | O_CREAT | O_EXCL, 0600);
     if (fd < 0)
         return mpq_fail_errno(error, "%s: cannot make a segment file", queue->path);
     struct stat now;
@@ -385,7 +386,7 @@ failed:;
     mpq_status status = mpq_fail_errno(error, "%s: cannot allocate a segment of %llu bytes",
                                        queue->path, (unsigned long long)bytes);
     io->close(io, fd);
-    (void)io->unlink(io, queue->dirfd, name);
+    (void)io->unlink(io, mpq_dir_fd(queue), name);
     return status;
 }
 
@@ -427,23 +428,23 @@ static mpq_status name_file(struct mpq_queue *queue, int fd, uint64_t generation
     if (store_header(io, fd, &header) != 0)
         return mpq_fail_errno(error, "%s: cannot write the header of segment %llu", queue->path,
                               (unsigned long long)generation);
-    const bool linked = io->link(io, queue->dirfd, name, final) == 0;
+    const bool linked = io->link(io, mpq_dir_fd(queue), name, final) == 0;
     if (!linked && errno != EEXIST)
         return mpq_fail_errno(error, "%s: cannot name segment %llu", queue->path,
                               (unsigned long long)generation);
     if (generation < atomic_load(&queue->control->oldest_generation)) {
         if (linked)
-            (void)io->unlink(io, queue->dirfd, final);
+            (void)io->unlink(io, mpq_dir_fd(queue), final);
         *named_bytes = 0;
         return MPQ_OK;
     }
-    if (io->stat(io, queue->dirfd, final, &now) != 0) {
+    if (io->stat(io, mpq_dir_fd(queue), final, &now) != 0) {
         *named_bytes = 0;
         if (errno == ENOENT) /* somebody else's, and freed just now */
             return MPQ_OK;
         return mpq_fail_errno(error, "%s: cannot look at %s", queue->path, final);
     }
-    if (io->sync(io, queue->dirfd) != 0) {
+    if (io->sync(io, mpq_dir_fd(queue)) != 0) {
         int saved = errno;
         mpq_poison(queue, saved, MPQ_STAGE_DIRECTORY);
         errno = saved;
@@ -482,7 +483,7 @@ static mpq_status build(struct mpq_queue *queue, uint64_t generation, uint64_t b
     mpq_status status = mpq_still_there(queue, error);
     if (status != MPQ_OK)
         return status;
-    (void)io->list(io, queue->dirfd, sweep_dead, queue); /* while others keep the queue open */
+    (void)io->list(io, mpq_dir_fd(queue), sweep_dead, queue); /* while others keep the queue open */
     int fd = take_kept(queue, bytes, name);
     bool reused = fd >= 0;
     if (!reused)
@@ -492,7 +493,7 @@ static mpq_status build(struct mpq_queue *queue, uint64_t generation, uint64_t b
     uint64_t named_bytes = bytes;
     status = name_file(queue, fd, generation, bytes, name, &named_bytes, error);
     io->close(io, fd);
-    (void)io->unlink(io, queue->dirfd, name);
+    (void)io->unlink(io, mpq_dir_fd(queue), name);
     if (status == MPQ_OK && named_bytes != 0)
         status = raise_marks(queue, generation, call, error);
     if (status != MPQ_OK || named_bytes == 0)

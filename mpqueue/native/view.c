@@ -43,7 +43,7 @@ struct mpq_segment *mpq_item_view(struct mpq_consumer *consumer, const struct mp
         char name[MPQ_NAME_MAX];
         mpq_segment_name(item->segment->generation, name);
         view = io->alloc(io, sizeof *view);
-        int fd = io->open(io, queue->dirfd, name, O_RDONLY, 0);
+        int fd = io->open(io, mpq_dir_fd(queue), name, O_RDONLY, 0);
         if (view == NULL || fd < 0 || io->lock(io, fd, F_RDLCK, MPQ_BYTE_VIEWS, 1) != 0 ||
             (view->base = io->map(io, fd, item->segment->bytes, false)) == NULL) {
             if (fd >= 0)

@@ -23,7 +23,7 @@ def _half_destroyed(path: Path, gone: int) -> None:
     make(path, [b"1", b"2"])
     (path / "corrupt").mkdir()
     (path / "corrupt" / "00000000000000000007-segment-000000000001").write_bytes(b"x")
-    (path / "foreign").write_bytes(b"somebody's")
+    (path / ".foreign").write_bytes(b"somebody's")
     os.rename(path / "meta", path / "destroyed")
     for file in sorted(path.glob("[cs]*[lrt0-9]"))[:gone]:
         if file.is_file():
@@ -37,7 +37,7 @@ def test_a_killed_destroy_is_finished_by_the_next(tmp_path: Path, gone: int) -> 
     with pytest.raises(mpqueue.NotAQueue):
         mpqueue.Queue(path, create=False)
     mpqueue.destroy(path)
-    assert [file.name for file in path.iterdir()] == ["foreign"]
+    assert [file.name for file in path.iterdir()] == [".foreign"]
     with pytest.raises(mpqueue.NotAQueue):
         mpqueue.destroy(path)
 
@@ -49,7 +49,7 @@ def test_a_killed_destroy_is_in_nobodys_way(tmp_path: Path, gone: int) -> None:
     with mpqueue.Queue(path) as q:
         assert len(q) == 0
         assert q.put(b"new") == 1
-    assert (path / "foreign").read_bytes() == b"somebody's"
+    assert (path / ".foreign").read_bytes() == b"somebody's"
     assert not (path / "destroyed").exists()
     assert not (path / "corrupt").exists()
     assert drain(path) == [b"new"]

@@ -72,7 +72,7 @@ def test_empty_directory_is_not_a_queue(tmp_path: Path, act: Act) -> None:
     advises(refused.value, tmp_path, "meta")
 
 
-@look
+@act
 def test_foreign_files_are_not_a_queue(tmp_path: Path, act: Act) -> None:
     (tmp_path / "report.csv").write_text("1,2\n")
     (tmp_path / "sub").mkdir()
@@ -82,10 +82,10 @@ def test_foreign_files_are_not_a_queue(tmp_path: Path, act: Act) -> None:
 
 
 def test_queue_among_foreign_files_leaves_them_alone(tmp_path: Path) -> None:
+    make(tmp_path, [b"x"] * 3)
     (tmp_path / "report.csv").write_text("1,2\n")
     (tmp_path / "segment-1").write_text("not ours")
     (tmp_path / "data.7").symlink_to("report.csv")
-    make(tmp_path, [b"x"] * 3)
     assert drain(tmp_path) == [b"x"] * 3
     mpqueue.destroy(tmp_path)
     assert sorted(os.listdir(tmp_path)) == ["data.7", "report.csv", "segment-1"]

@@ -431,9 +431,13 @@ static int memory_statfs(mpq_io *io, int fd, struct statfs *out)
 
 static int memory_chmod(mpq_io *io, int fd, mode_t mode)
 {
-    (void)io;
-    (void)fd;
-    (void)mode;
+    (void)io, (void)fd, (void)mode;
+    return 0;
+}
+
+static int memory_tag(mpq_io *io, int fd, int value)
+{
+    (void)io, (void)fd, (void)value;
     return 0;
 }
 
@@ -687,6 +691,7 @@ void memory_start(struct memory *w, uint64_t seed)
     w->io = (struct mpq_io){
         .open = memory_open,
         .close = memory_close,
+        .tag = memory_tag,
         .mkdir = memory_mkdir,
         .rmdir = memory_rmdir,
         .rename = memory_rename,

@@ -80,7 +80,7 @@ BUGS = (
     Bug(
         "a new segment's name is not synced",
         "segment.c",
-        "    if (io->sync(io, queue->dirfd) != 0) {\n        int saved = errno;\n",
+        "    if (io->sync(io, mpq_dir_fd(queue)) != 0) {\n        int saved = errno;\n",
         "    if (0) {\n        int saved = errno;\n",
         POWER,
     ),
@@ -131,7 +131,7 @@ BUGS = (
     Bug(
         "who is dead is told by pid",
         "member.c",
-        "    if (io->locked(io, queue->checker, MPQ_BYTE_MEMBERS + incarnation) != 0)",
+        "    if (io->locked(io, mpq_meta_fd(queue), MPQ_BYTE_MEMBERS + incarnation) != 0)",
         "    char entry[32];\n"
         '    snprintf(entry, sizeof entry, "/proc/%d", (int)mpq_pid_of(queue, incarnation));\n'
         "    if (access(entry, F_OK) == 0)",
@@ -214,7 +214,7 @@ BUGS = (
     Bug(
         "a cursor write is not synced",
         "cursor.c",
-        "    if (io->datasync(io, consumer->cursor_fd) != 0) {",
+        "    if (io->datasync(io, fd) != 0) {",
         "    if (0) {",
         POWER,
     ),

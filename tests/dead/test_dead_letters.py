@@ -233,7 +233,7 @@ def test_destroy_takes_the_dead_letters_along(spool: Path) -> None:
     assert [uuid for uuid in uuids if os.path.exists(f"/dev/shm/sem.mpq-{uuid}")] == []
 
 
-@pytest.mark.parametrize("left", ["nothing", "making-1-2", "meta"])
+@pytest.mark.parametrize("left", ["nothing", "making-0123456789abcdef", "meta"])
 def test_destroy_takes_what_was_half_made(spool: Path, left: str) -> None:
     mpqueue.Queue(spool).close()
     (spool / "dead").mkdir()

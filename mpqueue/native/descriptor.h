@@ -1,0 +1,26 @@
+/* descriptor.h - file descriptors that stay open between calls.
+ *
+ * A process that daemonizes closes every descriptor and reuses the numbers for its own files. A
+ * stored number is therefore verified before each use and before it is closed. */
+#ifndef MPQ_DESCRIPTOR_H
+#define MPQ_DESCRIPTOR_H
+
+#include "io.h"
+
+struct mpq_descriptor {
+    _Atomic int number; /* -1 when not open */
+    int tag; /* distinguishes our open file description from others of the same file */
+    uint64_t inode, device; /* 0 if unknown */
+};
+
+/* Takes ownership of fd, which may be -1, and returns it. */
+int mpq_descriptor_adopt(mpq_io *io, struct mpq_descriptor *descriptor, int fd);
+/* Returns the number, or -1 if the descriptor is not open or no longer ours. */
+int mpq_descriptor_get(mpq_io *io, const struct mpq_descriptor *descriptor);
+/* Replaces a descriptor that other code closed. Returns -1 unless `name` is still the same file.
+ * Thread-safe. */
+int mpq_descriptor_reopen(mpq_io *io, struct mpq_descriptor *descriptor, int dirfd,
+                          const char *name, int flags);
+void mpq_descriptor_close(mpq_io *io, struct mpq_descriptor *descriptor);
+
+#endif

@@ -1,0 +1,23 @@
+/* names.h - the exact names of the files in a queue directory.
+ *
+ * Code that deletes or counts directory entries must classify them here. */
+#ifndef MPQ_NAMES_H
+#define MPQ_NAMES_H
+
+#include <stdbool.h>
+
+enum mpq_name_kind {
+    MPQ_NAME_FOREIGN,
+    MPQ_NAME_META,
+    MPQ_NAME_DATA, /* a segment, control, cursor or keys */
+    MPQ_NAME_FORWARD, /* the forwarder's state, which Python writes */
+    MPQ_NAME_NEW_META, /* making-<16 hexadecimal digits> */
+    MPQ_NAME_NEW_SEGMENT, /* preparing-<incarnation>-<serial> */
+    MPQ_NAME_NEW_DATA, /* control-new or keys-new */
+};
+
+enum mpq_name_kind mpq_name_kind(const char *name);
+/* True for the name of a file that the core saves in corrupt/. */
+bool mpq_name_is_quarantined(const char *name);
+
+#endif
