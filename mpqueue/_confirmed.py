@@ -22,7 +22,7 @@ import re
 import time
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from mpqueue import _slot
+from mpqueue import _files, _slot
 
 if TYPE_CHECKING:
     from mpqueue._marks import Mark
@@ -96,35 +96,21 @@ def _read(directory: str | os.PathLike[str]) -> State | None:
         return None
 
 
-def _open(directory: str) -> int:
-    """What root makes in somebody's queue is that somebody's."""
-    path, flags = os.path.join(directory, NAME), os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW
-    try:
-        fd = os.open(path, flags | os.O_CREAT | os.O_EXCL, 0o600)
-    except FileExistsError:
-        return os.open(path, flags)
-    with contextlib.suppress(OSError):
-        owner = os.stat(directory)
-        if os.geteuid() == 0 != owner.st_uid:
-            os.fchown(fd, owner.st_uid, owner.st_gid)
-    return fd
-
-
 class Confirmed:
     """The file, open for the one that forwards: the consumer role keeps others out."""
 
     def __init__(self, queue: Queue[Any]) -> None:
         """Open it, make it if needed. Raises OSError."""
         self.state = read(queue.path, queue._files_uuid) or State(queue._files_uuid)
-        self._fd = _open(queue.path)
-        with contextlib.suppress(PermissionError):  # of another user of the queue's group
-            os.fchmod(self._fd, queue.options.mode)
+        self._file = _files.open_like(
+            os.path.join(queue.path, NAME), os.path.join(queue.path, "meta")
+        )
         self._synced = time.monotonic()
         self._changed = False
 
     def save(self, state: State) -> None:
         """Remember it from now on. Raises OSError."""
-        os.pwrite(self._fd, _slot.pack(state._asdict()), 0)
+        os.pwrite(self._file.fileno(), _slot.pack(state._asdict()), 0)
         self.state = state
         self._changed = True
         if time.monotonic() - self._synced >= SYNC_S:
@@ -133,7 +119,7 @@ class Confirmed:
     def sync(self) -> None:
         """It is on the disk when this returns. Raises OSError."""
         if self._changed:
-            os.fdatasync(self._fd)
+            os.fdatasync(self._file.fileno())
             self._changed = False
         self._synced = time.monotonic()
 
@@ -141,4 +127,4 @@ class Confirmed:
         """Syncs, as far as that is possible, and lets go of the file."""
         with contextlib.suppress(OSError):
             self.sync()
-        os.close(self._fd)
+        self._file.close()

@@ -13,13 +13,12 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
-import functools
-import os
 import re
 import sqlite3
 import sys
 from typing import TYPE_CHECKING, Any, Protocol
 
+from mpqueue import _files
 from mpqueue.exceptions import MpqueueError
 
 if TYPE_CHECKING:
@@ -246,14 +245,13 @@ class Sqlite:
         file = self._file()
         if not file:
             return lambda: None  # of this connection alone
-        flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
-        descriptor = os.open(f"{file}-{table}-relay", flags, 0o600)
+        descriptor = _files.open_like(f"{file}-{table}-relay", file)
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            os.close(descriptor)
+            descriptor.close()
             return None
-        return functools.partial(os.close, descriptor)
+        return descriptor.close
 
     def settings(self) -> tuple[dict[str, str], str]:
         """See Database."""

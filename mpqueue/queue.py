@@ -597,7 +597,7 @@ def backup(path: Path, destination: Path) -> Backup:
     not acked, with seqs, ids, headers and attempts, remembered keys, options and dead letters. It
     can be opened where it lies, or moved and copied to where it is needed.
 
-    It is on the disk when this returns. Until then it is named `destination` with ".unfinished"
+    It is on the disk when this returns. Until then it is named `destination` with ".mpqueue-tmp"
     behind it and is no queue; the next backup there removes what a killed one left. It needs room
     for every segment that holds such an item.
 

@@ -41,21 +41,20 @@ def _file(name: str) -> str:
 
 
 def _set_mode(name: str, mode: int, directory: str) -> None:
-    """The umask narrowed the mode at creation; only the owner can and needs to widen it.
-
-    What root made for somebody's queue is that somebody's.
-    """
+    """Give the semaphore the queue's mode, owner and group. Only its creator can do so."""
     path = _file(name)
     if not path:
         return
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
     try:
         found = os.fstat(fd)
-        if found.st_uid == os.geteuid() and found.st_mode & 0o777 != mode:
+        if found.st_uid == os.geteuid():
             os.fchmod(fd, mode)
-        owner = os.stat(directory)
-        if found.st_uid == os.geteuid() == 0 != owner.st_uid:
-            os.fchown(fd, owner.st_uid, owner.st_gid)
+            meta = os.stat(os.path.join(directory, "meta"))
+            if (found.st_uid, found.st_gid) != (meta.st_uid, meta.st_gid):
+                from mpqueue import _files
+
+                _files.inherit_owner(fd, meta)
     finally:
         os.close(fd)
 

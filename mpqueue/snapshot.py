@@ -23,7 +23,7 @@ from operator import itemgetter
 from pathlib import Path
 from uuid import uuid4
 
-from mpqueue import _confirmed, layout
+from mpqueue import _confirmed, _files, layout
 from mpqueue.dead import DIRECTORY
 from mpqueue.exceptions import InternalError
 from mpqueue.reader.acks import Acks
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 CHUNK = 1 << 20
 TRIES = 1000
-UNFINISHED = ".unfinished"
+UNFINISHED = ".mpqueue-tmp"
 MAKING_META = "making-meta"
 FILES = ("meta", MAKING_META, "cursor", "keys", _confirmed.NAME)
 COUNTERS = (
@@ -75,7 +75,7 @@ def backup(path: AnyPath, destination: AnyPath) -> Backup:
                 letters.write(directory / DIRECTORY, False)
             moment.write(directory, True)
             size = sum(file.stat().st_size for file in directory.rglob("*") if file.is_file())
-            directory.rename(target)
+            _publish(directory, target, moment.owner)
             _sync(target.parent)
     return Backup(
         path=str(target),
@@ -166,6 +166,11 @@ class _Moment:
 
     # ---- writing
 
+    @property
+    def owner(self) -> os.stat_result:
+        """The status of meta, whose owner and group the copy keeps."""
+        return (self._directory / "meta").stat()
+
     def write(self, target: Path, forwards: bool) -> None:
         """Writes all files, each synced, `meta` last. forwards: it may. Raises OSError."""
         os.chmod(target, self._directory.stat().st_mode & 0o7777)
@@ -200,6 +205,7 @@ class _Moment:
     def _file(self, path: Path) -> Iterator[int]:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         try:
+            _files.inherit_owner(descriptor, self.owner)
             os.fchmod(descriptor, self._meta.options["mode"])
             yield descriptor
             os.fsync(descriptor)
@@ -321,6 +327,21 @@ def _unfinished(target: Path) -> Iterator[Path]:
             raise
     finally:
         os.close(lock)
+
+
+def _publish(directory: Path, target: Path, owner: os.stat_result) -> None:
+    """Rename a finished backup and give its directories to the queue's owner.
+
+    The owner changes last, so that root never writes into a directory of another user.
+    """
+    with contextlib.ExitStack() as stack:
+        descriptors = []
+        for path in filter(Path.exists, (directory / DIRECTORY, directory)):
+            descriptors.append(os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW))
+            stack.callback(os.close, descriptors[-1])
+        directory.rename(target)
+        for descriptor in descriptors:
+            _files.inherit_owner(descriptor, owner)
 
 
 def _is_leftover(path: Path) -> bool:

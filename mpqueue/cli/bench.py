@@ -77,6 +77,8 @@ def run(args: argparse.Namespace) -> int:
         path = args.path or str(Path(name) / "queue")
         if os.path.exists(os.path.join(path, "meta")):
             raise common.UsageError(f"{path} is a queue already: bench wants one of its own")
+        if os.path.isdir(path):  # Keep the directory itself, and whatever it contains.
+            path = tempfile.mkdtemp(prefix="mpqueue-bench-", dir=path)
         with common.make_queue(path, {"durability": args.durability}) as queue:
             most = queue.options.max_item
         try:

@@ -138,6 +138,9 @@ def naming(name: str) -> Iterator[None]:
 
 def replace_file(path: str, text: str) -> None:
     """Writes beside the file and renames: a reader has the old text or the new, never a part."""
+    from mpqueue.reader.segment import refuse_queue_file
+
+    refuse_queue_file(path)
     if os.path.exists(path) and not os.path.isfile(path):  # root would replace even /dev/null
         raise UsageError(f"{path} is no regular file, which alone can be replaced")
     directory, name = os.path.split(path)

@@ -21,7 +21,7 @@ from bisect import bisect_right
 from operator import attrgetter, itemgetter
 from typing import TYPE_CHECKING, Any
 
-from mpqueue import _log, _native
+from mpqueue import _files, _log, _native
 from mpqueue._confirmed import Confirmed, name_of
 from mpqueue._marks import Marks
 from mpqueue._words import count
@@ -349,6 +349,7 @@ class Forwarder:
         """The sink's last record of a queue, and its receipt."""
         host, line = socket.gethostname(), self._queue._files_uuid
         source = Source(uuid, state.name, host, state.mark, line, state.receipt, self._renamed)
+        _files.reserve_standard_streams()
         self._sink.open(source)
         self._there = self._sink.high_water()
         return self._there, getattr(self._sink, "receipt", 0)

@@ -41,8 +41,9 @@ import os
 import time
 from typing import TYPE_CHECKING, NamedTuple
 
-from mpqueue import _native, _slot
+from mpqueue import _files, _native, _slot
 from mpqueue.reader.control import boot_id
+from mpqueue.reader.segment import refuse_queue_file
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -100,14 +101,17 @@ class MarkedFile:
         self._boot = boot_id()
         self._position: Position = (0, 0)
         self._turn = 0
-        self._fd = -1
+        self._file: _files.Descriptor | None = None
         self._inode = self._size = 0
         self._tail = b""
-        flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
+        refuse_queue_file(self.path)
+        _files.reserve_standard_streams()
+        flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW
         try:
-            self._mark_fd = os.open(self.path + ".mark", flags, 0o666)
+            fd = os.open(self.path + ".mark", flags, 0o666)
         except (FileNotFoundError, NotADirectoryError) as error:  # as true of the file itself
             raise OSError(error.errno, error.strerror, self.path) from error
+        self._mark = _files.Descriptor(fd, self.path + ".mark")
         try:
             self._lock()
             self._recover()
@@ -117,10 +121,14 @@ class MarkedFile:
 
     def close(self) -> None:
         """Let go of the file. What is written is marked already."""
-        for fd in (self._fd, self._mark_fd):
-            if fd >= 0:
-                os.close(fd)
-        self._fd = self._mark_fd = -1
+        if self._file is not None:
+            self._file.close()
+        self._mark.close()
+
+    @property
+    def _fd(self) -> int:
+        assert self._file is not None
+        return self._file.fileno()
 
     def __enter__(self) -> Self:
         return self
@@ -143,6 +151,7 @@ class MarkedFile:
         An entry, however many lines it has, lies in one file. On an OSError nothing of what was not
         marked is left in the file, as far as that can be, and everything may be written again.
         """
+        self._mark.fileno()  # Raises if the descriptor, and with it the lock, was lost.
         self._follow()
         lines: list[bytes] = []
         size = self._size
@@ -221,10 +230,11 @@ class MarkedFile:
     def _open(self) -> None:
         """Takes the file that has the name now, or makes it, as it is."""
         flags = os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC
+        _files.reserve_standard_streams()
         fd = os.open(self.path, flags, 0o666)
-        if self._fd >= 0:
-            os.close(self._fd)
-        self._fd = fd
+        if self._file is not None:
+            self._file.close()
+        self._file = _files.Descriptor(fd, self.path)
         found = os.fstat(fd)
         self._inode = found.st_ino
         self._adopt(found.st_size)
@@ -247,7 +257,7 @@ class MarkedFile:
         end = time.monotonic() + _LOCK_WAIT_S
         while True:
             try:
-                fcntl.flock(self._mark_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                fcntl.flock(self._mark.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB)
                 return
             except BlockingIOError:
                 if time.monotonic() >= end:
@@ -269,7 +279,7 @@ class MarkedFile:
         # unsynced one writes and acks (it would cut that away after a power cut).
         self._write_mark()
         self._write_mark()
-        os.fdatasync(self._mark_fd)
+        os.fdatasync(self._mark.fileno())
 
     def _cut(self, mark: Mark) -> None:
         """Takes away what lies behind the mark, in the file that it speaks of (I1)."""
@@ -304,8 +314,11 @@ class MarkedFile:
         return None
 
     def _read_mark(self) -> Mark | None:
-        mark = _newest(self._mark_fd)
-        if mark is None and os.fstat(self._mark_fd).st_size:
+        mark = _newest(self._mark.fileno())
+        if mark is None and (data := os.pread(self._mark.fileno(), 2 * SLOT + 1, 0)):
+            if not _is_damaged_mark(data):
+                text = "mpqueue needs this name for its offset file; move the existing file away"
+                raise FileExistsError(errno.EEXIST, text, f"{self.path}.mark")
             self._say(f"{self.path}.mark: is damaged: the last lines may come twice")
         return mark
 
@@ -322,10 +335,17 @@ class MarkedFile:
             self._boot,
         )
         try:
-            os.pwrite(self._mark_fd, _slot.pack(mark._asdict()), SLOT * (self._turn % 2))
-            self._flush(self._mark_fd)
+            os.pwrite(self._mark.fileno(), _slot.pack(mark._asdict()), SLOT * (self._turn % 2))
+            self._flush(self._mark.fileno())
         except OSError as error:
             raise OSError(error.errno, error.strerror, f"{self.path}.mark") from error
+
+
+def _is_damaged_mark(data: bytes) -> bool:
+    """Whether contents without a valid slot have a mark's size, or are a torn first write."""
+    start = b'{"turn"'
+    torn = len(data) < 2 * SLOT and start.startswith(data.strip(b"\0")[: len(start)])
+    return torn or len(data) == 2 * SLOT
 
 
 def _bytes_before(fd: int, size: int) -> bytes:

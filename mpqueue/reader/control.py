@@ -9,12 +9,11 @@ from __future__ import annotations
 import fcntl
 import os
 import struct
-import weakref
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from mpqueue import layout
+from mpqueue import _files, layout
 from mpqueue.exceptions import Closed
 from mpqueue.reader.files import Meta, open_file, xxh64
 
@@ -159,21 +158,20 @@ class Liveness:
     def __init__(self, directory: Path) -> None:
         """Raises OSError when meta cannot be opened for reading."""
         self._path = directory
-        self._descriptor = open_file(directory / "meta")
-        self._closer = weakref.finalize(self, os.close, self._descriptor)
+        self._file = _files.Descriptor(open_file(directory / "meta"), directory / "meta")
 
     def close(self) -> None:
         """Closes the descriptor. Idempotent."""
-        self._closer()
+        self._file.close()
 
     def held(self, byte: int) -> bool:
         """Whether somebody holds that lock byte; any error means yes. Raises Closed."""
-        if not self._closer.alive:
+        if self._file.closed or self._file.lost:
             raise Closed(f"{self._path}: this inspection was closed; call inspect() again")
         probe = struct.pack("hhqqi", fcntl.F_WRLCK, os.SEEK_SET, byte, 1, 0)
         probe += bytes(-len(probe) % 8)
         try:
-            answer = fcntl.fcntl(self._descriptor, fcntl.F_OFD_GETLK, probe)
+            answer = fcntl.fcntl(self._file.fileno(), fcntl.F_OFD_GETLK, probe)
         except OSError:
             return True
         kind = struct.unpack_from("h", answer)[0]

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 import xxhash
 
-from mpqueue import layout
+from mpqueue import _files, layout
 from mpqueue.exceptions import FormatError, NotAQueue
 
 
@@ -101,6 +101,7 @@ def open_file(path: Path) -> int:
     Raises FormatError for what is something else, which may never answer, or lead elsewhere;
     OSError, with advice where it is forbidden.
     """
+    _files.reserve_standard_streams()
     flags = os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK
     try:
         descriptor = os.open(path, flags)

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 import stat
-import weakref
 from pathlib import Path
 from typing import NamedTuple
 
-from mpqueue import layout
+from mpqueue import _files, layout
 from mpqueue.reader.files import Finding, Meta, open_file, xxh64
 
-SEGMENT_NAME = re.compile(r"segment-(\d{12})")
+SEGMENT_NAME = re.compile(r"segment-([0-9]{12})")
+QUEUE_FILE_NAME = re.compile(
+    r"meta|cursor|forward|(control|keys)(-new)?|segment-[0-9]{12}|making-[0-9a-f]{16}"
+    r"|preparing(-(0|[1-9][0-9]*)){2}"
+)
 
 
 class Roll(NamedTuple):
@@ -48,12 +52,11 @@ class SegmentFile:
         """Opens the file and reads its headers; raises OSError (FileNotFoundError: reclaimed)."""
         self.generation = generation
         self.name = layout.segment_name(generation)
-        self._descriptor = open_file(directory / self.name)
-        self._closer = weakref.finalize(self, os.close, self._descriptor)
+        self._file = _files.Descriptor(open_file(directory / self.name), directory / self.name)
         # Read-ahead would leave large folios behind in the page cache of a live segment, and every
         # later flush of a small item would write such a folio whole.
-        os.posix_fadvise(self._descriptor, 0, 0, os.POSIX_FADV_RANDOM)
-        self.size = os.fstat(self._descriptor).st_size
+        os.posix_fadvise(self._file.fileno(), 0, 0, os.POSIX_FADV_RANDOM)
+        self.size = os.fstat(self._file.fileno()).st_size
         self._start = 0
         self._data = b""
         head = self._pread(0, layout.SEGMENT_FIRST)
@@ -65,7 +68,7 @@ class SegmentFile:
 
     def close(self) -> None:
         """Closes the file. Idempotent."""
-        self._closer()
+        self._file.close()
 
     def window(self, offset: int, length: int) -> tuple[bytes, int]:
         """A buffer that holds bytes `offset`..`offset + length` of the file, and where it starts.
@@ -89,7 +92,7 @@ class SegmentFile:
     def _pread(self, offset: int, length: int) -> bytes:
         parts = []
         while length > 0:
-            part = os.pread(self._descriptor, length, offset)
+            part = os.pread(self._file.fileno(), length, offset)
             if not part:
                 break
             parts.append(part)
@@ -155,3 +158,11 @@ def open_segment(directory: Path, generation: int, meta: Meta) -> SegmentFile | 
         return SegmentFile(directory, generation, meta)
     except FileNotFoundError:
         return None
+
+
+def refuse_queue_file(path: str) -> None:
+    """Raise FileExistsError if output written to `path` would replace a file of a queue."""
+    directory, name = os.path.split(os.path.realpath(path))
+    if QUEUE_FILE_NAME.fullmatch(name) and os.path.isfile(os.path.join(directory, "meta")):
+        text = "this name belongs to the queue in that directory; choose another output file"
+        raise FileExistsError(errno.EEXIST, text, path)

@@ -19,11 +19,11 @@ from typing import Any, NamedTuple
 from mpqueue import layout, stats
 from mpqueue.reader.files import xxh64
 from mpqueue.reader.inspect import Inspection, extension
-from mpqueue.reader.segment import SEGMENT_NAME, SegmentFile, open_segment
+from mpqueue.reader.segment import QUEUE_FILE_NAME, SegmentFile, open_segment
 
 _DAMAGED = 1  # bit of a ring entry's bytes: the file is never used again
 _KEPT_MAX = 64
-_OWN = {"meta", "control", "control-new", "cursor", "keys", "keys-new"}
+
 _SUMMED = (
     "full",
     "waits",
@@ -257,8 +257,7 @@ def _disk_bytes(path: Path) -> int:
     with os.scandir(path) as entries:
         for entry in entries:
             preparing = entry.name.startswith("preparing-")
-            own = entry.name in _OWN or entry.name.startswith("making-") or preparing
-            if not own and not SEGMENT_NAME.fullmatch(entry.name):
+            if entry.name == "forward" or not QUEUE_FILE_NAME.fullmatch(entry.name):
                 continue
             with contextlib.suppress(FileNotFoundError):
                 found = entry.stat(follow_symlinks=False)

@@ -18,12 +18,9 @@ from mpqueue.reader.acks import Acks
 from mpqueue.reader.files import Finding, check_keys
 from mpqueue.reader.frame import DAMAGED, GAP, LOST, TORN, Frame
 from mpqueue.reader.inspect import Counts, Inspection, Tally, unsettled
-from mpqueue.reader.segment import SEGMENT_NAME, list_segments, open_segment
+from mpqueue.reader.segment import QUEUE_FILE_NAME, SEGMENT_NAME, list_segments, open_segment
 from mpqueue.reader.walk import Walk
 
-# What may lie in a queue directory besides segments.
-_KNOWN = {"meta", "control", "cursor", "keys", "corrupt", "dead", "forward"}
-_TEMPORARY = ("preparing-", "making-")
 _AHEAD = (
     "it was prepared for the next items and nothing in it is owed: puts pass it, or the next open "
     "sets it aside in corrupt/ and it is made anew"
@@ -226,7 +223,7 @@ def _structure(inspection: Inspection) -> list[Finding]:
         )
         findings.append(Finding("error", "meta", -1, -1, text))
     for name in sorted(os.listdir(inspection.path)):
-        if name in _KNOWN or SEGMENT_NAME.fullmatch(name) or name.startswith(_TEMPORARY):
+        if name in ("corrupt", "dead") or QUEUE_FILE_NAME.fullmatch(name):
             continue
         findings.append(Finding("note", name, -1, -1, "is no file of the queue; it is left alone"))
     saved = _saved(inspection.path / "corrupt")

@@ -8,6 +8,7 @@ import os
 from collections.abc import Sequence
 from typing import Protocol, TypeAlias
 
+from mpqueue import _files
 from mpqueue.exceptions import QueueInUse
 
 __all__ = ["Op", "Store", "hold"]
@@ -44,19 +45,34 @@ class Store(Protocol):
         """Give back what it has open. Idempotent."""
 
 
-def hold(path: str) -> int:
+def hold(path: str) -> _files.Descriptor:
     """A descriptor that keeps other processes, and other stores of this one, out of `path`.
 
     Raises QueueInUse, OSError.
     """
-    descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    _files.reserve_standard_streams()
+    descriptor = _files.Descriptor(os.open(path, os.O_RDWR | os.O_CREAT, 0o600), path)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
-        os.close(descriptor)
+        descriptor.close()
         raise QueueInUse(
             errno.EAGAIN,
             f"{path}: the store is open already, here or in another process, and it is for one: "
             "close it there, or use mpqueue.Queue, which any number of processes share",
         ) from None
     return descriptor
+
+
+def abandon_if_lost(lock: _files.Descriptor, *handles: object) -> bool:
+    """Leak the database handles and return True if other code closed the store's descriptors.
+
+    The database library still has the old numbers. Closing or collecting its handles, even at
+    exit, would write to and close whichever files have those numbers now.
+    """
+    if not lock.lost:
+        return False
+    import ctypes
+
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(handles))
+    return True

@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import errno
 import os
+import weakref
 from collections.abc import Sequence
 from typing import Any
 
 from mpqueue.codecs.base import library
 from mpqueue.exceptions import NoSpace
-from mpqueue.stores.base import Op, hold
+from mpqueue.stores.base import Op, abandon_if_lost, hold
 from mpqueue.stores.entry import ITEMS, LETTERS
 
 __all__ = ["LmdbStore"]
@@ -38,8 +39,9 @@ class LmdbStore:
         try:
             self._env = self._lmdb.open(self.path, map_size=4 * map_size + _SPARE)
         except BaseException:
-            os.close(self._held)
+            self._held.close()
             raise
+        weakref.finalize(self, abandon_if_lost, self._held, self._env)
 
     def get(self, key: bytes) -> bytes | None:
         """See Store."""
@@ -62,6 +64,7 @@ class LmdbStore:
 
     def commit(self, ops: Sequence[Op], durable: bool) -> None:
         """See Store."""
+        self._held.fileno()  # Raises if other code closed the store's descriptors.
         try:
             with self._env.begin(write=True) as transaction:
                 written = removed = 0
@@ -90,10 +93,9 @@ class LmdbStore:
 
     def close(self) -> None:
         """See Store."""
-        self._env.close()
-        if self._held >= 0:
-            os.close(self._held)
-            self._held = -1
+        if not self._held.closed and not abandon_if_lost(self._held, self._env):
+            self._env.close()
+            self._held.close()
 
     def __repr__(self) -> str:
         return f"<LmdbStore {self.path!r}>"

@@ -6,10 +6,11 @@ import errno
 import os
 import sqlite3
 import threading
+import weakref
 from collections.abc import Sequence
 
 from mpqueue.exceptions import LockTimeout, NoSpace
-from mpqueue.stores.base import Op, hold
+from mpqueue.stores.base import Op, abandon_if_lost, hold
 
 __all__ = ["SqliteStore"]
 
@@ -34,8 +35,9 @@ class SqliteStore:
             )
             self._reader = self._connect()
         except BaseException:
-            os.close(self._held)
+            self._held.close()
             raise
+        weakref.finalize(self, abandon_if_lost, self._held, self._reader, self._writer)
         self._writing, self._reading = threading.Lock(), threading.Lock()
         self._durable: bool | None = None
 
@@ -62,6 +64,7 @@ class SqliteStore:
 
     def commit(self, ops: Sequence[Op], durable: bool) -> None:
         """See Store."""
+        self._held.fileno()  # Raises if other code closed the store's descriptors.
         with self._writing:
             writer = self._writer
             if durable != self._durable:
@@ -90,11 +93,12 @@ class SqliteStore:
     def close(self) -> None:
         """See Store."""
         with self._writing, self._reading:
-            self._reader.close()
-            self._writer.close()
-            if self._held >= 0:
-                os.close(self._held)
-                self._held = -1
+            if not self._held.closed and not abandon_if_lost(
+                self._held, self._reader, self._writer
+            ):
+                self._reader.close()
+                self._writer.close()
+                self._held.close()
 
     def __repr__(self) -> str:
         return f"<SqliteStore {self.path!r}>"

@@ -1,8 +1,4 @@
-"""Goal: other code that closes descriptors it does not own costs that code nothing, and no item.
-
-Method: a process closes the descriptors that its open queue keeps, as daemon libraries close all
-that they find, and gets the numbers back for files of its own.
-"""
+"""A process may close descriptors that mpqueue holds, or run without standard streams."""
 
 from __future__ import annotations
 
@@ -10,47 +6,149 @@ from pathlib import Path
 
 import pytest
 
-from rig import drain, run
+from rig import run
 
-SCRIPT = """
-q = mpqueue.Queue(args[0], segment_size=65536)
-q.put_many([b"%d" % number for number in range(5)])
-consumer = q.consumer()
-consumer.reserve().ack(durable=True)
-for number in os.listdir("/proc/self/fd"):
-    try:
-        if os.readlink(f"/proc/self/fd/{number}").startswith(os.fsdecode(args[0])):
-            os.close(int(number))
-    except FileNotFoundError:
-        pass
-files = [open(os.path.join(os.fsdecode(args[1]), str(number)), "w+") for number in range(40)]
-for file in files:
-    file.write("precious")
-    file.flush()
-item = consumer.reserve()
-try:
-    item.ack(durable=True)
-except OSError as error:
-    say(error)
-for close in (consumer.close, q.close):
-    try:
-        close()
-    except OSError:
-        pass
-for file in files:
-    file.seek(0)
-    say(file.read())
+# The script reports through a high descriptor, because it closes all the low ones.
+PRELUDE = """
+import contextlib, gc, select
+path = os.fsdecode(args[0])
+os.dup2(1, 200)
+sys.stderr = open(200, "w", closefd=False)
+
+def say(*words):
+    print(*words, file=sys.stderr, flush=True)
+
+def reuse_descriptors():
+    os.closerange(0, 200)
+    return [os.open(f"{path}-{n}", os.O_RDWR | os.O_CREAT) for n in range(30)]
+
+def intact(files):
+    gc.collect()
+    return all(
+        os.path.samestat(os.fstat(fd), os.stat(f"{path}-{fd}")) and os.fstat(fd).st_size == 0
+        for fd in files
+    )
 """
 
 
-@pytest.mark.parametrize("durability", ["none", "group"])
-def test_descriptors_that_others_closed_are_not_ours(tmp_path: Path, durability: str) -> None:
-    own = tmp_path / "own"
-    own.mkdir()
-    path = tmp_path / "spool"
-    script = SCRIPT.replace("segment_size", f"durability={durability!r}, segment_size")
-    error, *found = run(script, path, own)
-    assert "closed a descriptor" in error
-    assert str(path) in error
-    assert found == ["precious"] * 40
-    assert drain(path) == [b"2", b"3", b"4"]
+@pytest.mark.parametrize("forks", [0, 2])
+def test_queue_survives_daemonization(spool: Path, forks: int) -> None:
+    script = f"""
+os.chdir(os.path.dirname(path))
+q = mpqueue.Queue("spool", segment_size=65536, key_window=8)
+q.put(b"before")
+for _ in range({forks}):
+    if os.fork():
+        os._exit(os.waitstatus_to_exitcode(os.wait()[1]))
+os.chdir("/")
+os.umask(0)
+files = reuse_descriptors()
+for n in range(20):
+    q.put(bytes(9000), key=str(n))
+with q.consumer() as consumer:
+    consumer.reserve().dead()
+    consumer.ack_many(consumer.reserve_many(15))
+q.seal()
+say(len(q), len(q.dead))
+q.close()
+say(intact(files))
+"""
+    assert run(PRELUDE + script, spool) == ["5 1", "True"]
+    assert {file.stat().st_mode & 0o077 for file in spool.rglob("*")} == {0}
+
+
+def test_consumer_survives_closed_descriptors(spool: Path) -> None:
+    script = """
+with mpqueue.Queue(path) as q, q.consumer() as consumer:
+    consumer.fileno()
+    files = reuse_descriptors()
+    q.put_many([b"a", b"b"])
+    consumer.reserve().ack(durable=True)
+    say(select.select([consumer.fileno()], [], [])[0][0] in files)
+del q, consumer
+os.environ["MPQ_BOOT_ID"] = "after a reboot"
+with mpqueue.Queue(path) as q:
+    say(len(q), intact(files))
+"""
+    assert run(PRELUDE + script, spool) == ["False", "1 True"]
+
+
+def test_applications_descriptor_of_the_same_file_is_not_closed(spool: Path) -> None:
+    script = """
+q = mpqueue.Queue(path)
+os.closerange(3, 200)
+files = [os.open(path, os.O_RDONLY) for _ in range(30)]
+q.close()
+say(all(os.fstat(fd) for fd in files))
+"""
+    assert run(PRELUDE + script, spool) == ["True"]
+
+
+def test_another_queue_at_the_same_path_is_not_adopted(spool: Path) -> None:
+    script = """
+q = mpqueue.Queue(path)
+os.rename(path, path + "-moved")
+os.closerange(3, 200)
+with mpqueue.Queue(path) as other:
+    try:
+        q.seal()
+    except OSError as error:
+        say("closed a descriptor" in str(error), other.put(b"x"))
+with contextlib.suppress(OSError):
+    q.close()
+"""
+    assert run(PRELUDE + script, spool) == ["True 1"]
+
+
+# How to open each kind of Python handle, and a call that uses its descriptors.
+COMMIT = "handle.commit([(b'k', b'v')], True)"
+HANDLES = {
+    "log": (
+        "from mpqueue.logging.marked import MarkedFile\n"
+        "handle = MarkedFile(path, 'q', synced=False)",
+        "handle.write([((1, 1), b'line')])",
+    ),
+    "forward": (
+        "from mpqueue._confirmed import Confirmed\n"
+        "with mpqueue.Queue(path) as q: handle = Confirmed(q)",
+        "handle.save(handle.state)",
+    ),
+    "sqlite": ("from mpqueue.stores import SqliteStore\nhandle = SqliteStore(path)", COMMIT),
+    "lmdb": ("from mpqueue.stores import LmdbStore\nhandle = LmdbStore(path)", COMMIT),
+}
+
+
+@pytest.mark.parametrize("kind", HANDLES)
+def test_python_writer_never_uses_a_reused_descriptor(spool: Path, kind: str) -> None:
+    if kind == "lmdb":
+        pytest.importorskip("lmdb")
+    create, use = HANDLES[kind]
+    script = f"""
+os.closerange(0, 3)
+{create}
+say(*(os.readlink(f"/proc/self/fd/{{fd}}") for fd in range(3)))
+{use}
+files = reuse_descriptors()
+try:
+    {use}
+except OSError as error:
+    say(errno.errorcode[error.errno])
+handle.close()
+del handle
+say(intact(files))
+"""
+    assert run(PRELUDE + script, spool) == ["/dev/null /dev/null /dev/null", "EBADF", "True"]
+
+
+def test_core_never_takes_the_number_of_a_standard_stream(spool: Path) -> None:
+    script = """
+def without_streams(create):
+    os.closerange(0, 3)
+    result = create()
+    say(*{os.readlink(f"/proc/self/fd/{fd}") for fd in range(3)})
+    return result
+
+with without_streams(lambda: mpqueue.Queue(path)) as q, without_streams(q.consumer) as consumer:
+    without_streams(consumer.fileno)
+"""
+    assert run(PRELUDE + script, spool) == ["/dev/null"] * 3

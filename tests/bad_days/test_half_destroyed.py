@@ -9,6 +9,7 @@ import contextlib
 import fcntl
 import os
 import select
+import shutil
 from pathlib import Path
 
 import pytest
@@ -63,7 +64,8 @@ def test_a_new_queue_waits_for_a_living_destroyer(tmp_path: Path) -> None:
         with Child("say('here'); q = mpqueue.Queue(args[0]); say(q.put(b'new'))", path) as child:
             assert child.hear() == "here"
             until(lambda: Path(f"/proc/{child.pid}/stat").read_text().split()[2] == "S")
-            for file in path.iterdir():
+            shutil.rmtree(path / "corrupt")
+            for file in sorted(path.iterdir(), key=lambda file: file.name == "destroyed"):
                 assert file.name != "meta"
                 if file.is_file():
                     file.unlink()

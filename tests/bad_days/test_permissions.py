@@ -208,7 +208,8 @@ USER = """
 import fcntl, glob, logging, posix_ipc
 import mpqueue._confirmed, mpqueue.dead, mpqueue.reader, mpqueue.stats
 os.umask(0o077)
-os.setgid(65534)
+os.setgroups([65534])
+os.setgid(int(args[1]))
 os.setuid(int(args[1]))
 with mpqueue.Queue(args[0], segment_size=65536, key_window=8, mode=int(args[2])) as q:
     if args[3] == b"works":
@@ -230,17 +231,49 @@ with mpqueue.Queue(args[0], segment_size=65536, key_window=8, mode=int(args[2]))
 @pytest.mark.parametrize(
     ("other", "mode"), [(0, 0o600), (NOBODY - 1, 0o660)], ids=["root", "group"]
 )
+@pytest.mark.parametrize(
+    "existing", [None, (NOBODY, 0o755), (0, 0o777)], ids=["new", "own", "public"]
+)
 def test_two_users_take_turns_whatever_their_umask(
-    spool: Path, tmp_path: Path, other: int, mode: int
+    spool: Path, tmp_path: Path, other: int, mode: int, existing: tuple[int, int] | None
 ) -> None:
     home = tmp_path / "home"
     home.mkdir()
     os.chown(home, NOBODY, NOBODY)
     home.chmod(0o750)
     path = home / "spool"
+    if existing is not None:
+        path.mkdir()
+        os.chown(path, existing[0], existing[0])
+        path.chmod(existing[1])
     run(USER, path, NOBODY, mode, "creates")
     for turn, user in enumerate((other, NOBODY) * 2, 1):
         boot = {"MPQ_BOOT_ID": f"boot {turn // 3}"}
         assert run(USER, path, user, mode, "works", env=boot) == [f"19 {turn}"]
     assert len(list(path.glob("corrupt/*-offset-*"))) == 4
     assert {file.stat().st_mode & 0o666 for file in path.rglob("*")} == {mode}
+    assert {file.stat().st_gid for file in path.rglob("*")} == {NOBODY}
+
+
+def test_semaphore_recreated_by_another_user_has_the_queues_group(spool: Path) -> None:
+    os.chown(spool.parent, NOBODY, NOBODY)
+    with mpqueue.Queue(
+        spool.parent / "shared", segment_size=65536, key_window=8, mode=0o660
+    ) as queue:
+        path, name = queue.path, queue.gate_name
+    semaphore.unlink(name)
+    run(USER, path, NOBODY - 1, 0o660, "opens")
+    found = semaphore.inspect(name)
+    assert found is not None
+    assert (os.stat(found.file).st_gid, found.mode) == (NOBODY, 0o660)
+
+
+def test_queue_and_backup_created_by_root_belong_to_the_service_user(spool: Path) -> None:
+    home, backup = spool.parent / "home", spool.parent / "backup"
+    home.mkdir()
+    os.chown(home, NOBODY, NOBODY)
+    work = "for _ in range(20): q.put(bytes(9000))\nq.consumer().reserve().dead()\nsay(len(q))"
+    script = "q = mpqueue.Queue(args[0], segment_size=65536)" + DROP + work
+    assert run(script, home / "spool") == ["19"]
+    mpqueue.backup(home / "spool", backup)
+    assert {file.stat().st_uid for file in (backup, *backup.rglob("*"))} == {NOBODY}

@@ -297,7 +297,7 @@ def test_killed_anywhere_it_leaves_no_half_queue_and_the_next_one_works(
         queue.put_many([b"a" * 30000, b"b" * 30000, b"c" * 30000], atomic=False)
         with queue.consumer() as consumer:
             consumer.reserve().dead()
-    copy, partial = tmp_path / "copy", tmp_path / "copy.unfinished"
+    copy, partial = tmp_path / "copy", tmp_path / "copy.mpqueue-tmp"
     step = 0
     while killed_at(step, spool, copy):
         step += 1
@@ -363,12 +363,12 @@ def test_its_place_must_be_free(
 def test_no_queue_is_taken_for_what_a_killed_backup_has_left(spool: Path, tmp_path: Path) -> None:
     with mpqueue.Queue(spool, **SMALL) as queue:
         queue.put(b"stays")
-    older, used = tmp_path / "older", tmp_path / "a.unfinished"
+    older, used = tmp_path / "older", tmp_path / "a.mpqueue-tmp"
     mpqueue.backup(spool, older)
     shutil.copytree(spool, used)
-    (tmp_path / "b.unfinished").symlink_to(older)
-    (tmp_path / "c.unfinished").mkdir()
-    (tmp_path / "c.unfinished" / "dead").symlink_to(older)
+    (tmp_path / "b.mpqueue-tmp").symlink_to(older)
+    (tmp_path / "c.mpqueue-tmp").mkdir()
+    (tmp_path / "c.mpqueue-tmp" / "dead").symlink_to(older)
     for place in (*(tmp_path / name for name in "abc"), spool / "dead"):
         with pytest.raises(FileExistsError):
             mpqueue.backup(spool, place)

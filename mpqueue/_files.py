@@ -1,0 +1,101 @@
+"""File descriptors and file ownership, under the same rules as in the C core."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import itertools
+import os
+import weakref
+
+_TAGS = itertools.cycle(range(1, 62))
+
+
+def reserve_standard_streams() -> None:
+    """Open /dev/null on any of descriptors 0 to 2 that is closed.
+
+    Call this before opening a file or a connection. Otherwise it could get the number of a
+    standard stream and receive the application's output.
+    """
+    for stream in range(3):
+        try:
+            fcntl.fcntl(stream, fcntl.F_GETFD)
+        except OSError:
+            fd = os.open(os.devnull, os.O_RDWR)
+            if fd > 2:  # Another thread was faster.
+                os.close(fd)
+            else:
+                os.set_inheritable(fd, True)
+
+
+def inherit_owner(fd: int, model: os.stat_result) -> None:
+    """Give a new file the owner and group of `model`, as far as this user is allowed to."""
+    with contextlib.suppress(OSError):
+        os.fchown(fd, model.st_uid if os.geteuid() == 0 else -1, model.st_gid)
+
+
+def open_like(path: str, model: str) -> Descriptor:
+    """Open `path` for update. A new file gets the owner, group and mode of the file `model`."""
+    reserve_standard_streams()
+    flags = os.O_RDWR | os.O_NOFOLLOW
+    found = os.stat(model)
+    try:
+        file = Descriptor(os.open(path, flags | os.O_CREAT | os.O_EXCL, 0o600), path)
+    except FileExistsError:
+        return Descriptor(os.open(path, flags), path)
+    inherit_owner(file.fileno(), found)
+    os.fchmod(file.fileno(), found.st_mode & 0o666)
+    return file
+
+
+class Descriptor:
+    """Owns a descriptor that stays open between calls, and closes it when it is collected.
+
+    A process that daemonizes closes every descriptor and reuses the numbers, so the number is
+    verified before each use and before it is closed.
+    """
+
+    def __init__(self, fd: int, path: str | os.PathLike[str]) -> None:
+        """Take ownership of `fd`. `path` is used in error messages."""
+        # The I/O signal number has no effect without O_ASYNC. It serves as a tag that
+        # distinguishes this open file description from others of the same file.
+        fcntl.fcntl(fd, fcntl.F_SETSIG, next(_TAGS))
+        self._fd, self._path, self._identity = fd, path, _identify(fd)
+        self._closer = weakref.finalize(self, _close, fd, self._identity)
+        self._closer.atexit = False  # Other exit handlers may still use the file.
+
+    @property
+    def closed(self) -> bool:
+        """Whether `close()` was called."""
+        return not self._closer.alive
+
+    @property
+    def lost(self) -> bool:
+        """Whether other code closed the descriptor."""
+        return not self.closed and _identify(self._fd) != self._identity
+
+    def fileno(self) -> int:
+        """Return the descriptor's number, or raise OSError if it is closed or lost."""
+        if self.closed or self.lost:
+            who = "" if self.closed else " by other code in this process"
+            text = f"the file was closed{who}; open it again"
+            raise OSError(errno.EBADF, text, os.fspath(self._path))
+        return self._fd
+
+    def close(self) -> None:
+        """Close the descriptor unless it is lost. Idempotent."""
+        self._closer()
+
+
+def _identify(fd: int) -> tuple[int, int, int] | None:
+    try:
+        found = os.fstat(fd)
+        return found.st_dev, found.st_ino, fcntl.fcntl(fd, fcntl.F_GETSIG)
+    except OSError:
+        return None
+
+
+def _close(fd: int, identity: tuple[int, int, int] | None) -> None:
+    if _identify(fd) == identity:
+        os.close(fd)

@@ -1,0 +1,78 @@
+"""mpqueue never deletes or overwrites a file whose name only resembles one of its own."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+import mpqueue
+from mpqueue.cli.common import replace_file
+from mpqueue.logging.marked import MarkedFile
+from rig import make, untouched
+
+SIMILAR = [
+    "making-of.mp4",
+    "making-0123456789abcdef.bak",
+    "preparing-dinner.txt",
+    "preparing-2024-taxes",
+    "preparing-2024-01",
+    "segment-000000000001.bak",
+    "keys.txt",
+]
+
+
+@pytest.mark.parametrize("name", [*SIMILAR, "keys", "keys-new", "forward", "destroyed"])
+def test_directory_with_another_file_is_refused(tmp_path: Path, name: str) -> None:
+    (tmp_path / name).write_bytes(b"precious" * 2000)
+    for operation in (mpqueue.Queue, mpqueue.destroy, mpqueue.repair):
+        with untouched(tmp_path), pytest.raises(mpqueue.NotAQueue):
+            operation(tmp_path)
+
+
+def test_creation_ignores_hidden_files_and_a_crashed_creation(tmp_path: Path) -> None:
+    (tmp_path / "lost+found").mkdir()
+    (tmp_path / ".gitkeep").touch()
+    (tmp_path / "making-0123456789abcdef").touch()
+    make(tmp_path, [b"item"])
+    mpqueue.destroy(tmp_path)
+    assert sorted(os.listdir(tmp_path)) == [".gitkeep", "lost+found"]
+
+
+def test_similar_names_outlive_the_queue(spool: Path) -> None:
+    make(spool, [])
+    saved = f"corrupt/{7:020}-segment-{1:012}-offset-{0:010}.notes"
+    files = [spool / name for name in (*SIMILAR, saved, "../copy.unfinished/keys")]
+    for file in files:
+        file.parent.mkdir(exist_ok=True)
+        file.write_text("precious")
+    make(spool, [bytes(30_000)] * 5)
+    mpqueue.repair(spool)
+    mpqueue.backup(spool, spool.parent / "copy")
+    mpqueue.destroy(spool)
+    assert {file.read_text() for file in files} == {"precious"}
+
+
+def test_log_writer_keeps_an_unrelated_mark_file(tmp_path: Path) -> None:
+    (tmp_path / "notes.mark").write_text("precious")
+    with untouched(tmp_path), pytest.raises(FileExistsError):
+        MarkedFile(tmp_path / "notes", "queue", synced=False)
+
+
+def test_output_cannot_replace_a_queue_file(spool: Path) -> None:
+    make(spool, [b"item"])
+    with untouched(spool):
+        with pytest.raises(FileExistsError):
+            replace_file(str(spool / "meta"), "metrics")
+        with pytest.raises(FileExistsError):
+            MarkedFile(spool / "cursor", "queue", synced=False)
+
+
+def test_rocksdb_refuses_a_directory_with_other_files(tmp_path: Path) -> None:
+    pytest.importorskip("rocksdict")
+    from mpqueue.stores import RocksdbStore
+
+    (tmp_path / "000001.sst").write_text("precious")
+    with untouched(tmp_path), pytest.raises(mpqueue.NotAQueue, match=r"000001\.sst"):
+        RocksdbStore(tmp_path)
