@@ -16,7 +16,8 @@ __all__ = ["RocksdbStore"]
 
 # Entries that an empty directory may have, and those of an interrupted creation.
 _ALLOWED = re.compile(
-    r"\..*|lost\+found|LOCK|LOG(\.old\.\d+)?|IDENTITY|MANIFEST-\d+|\d+\.dbtmp|rocksdict-config\.json"
+    r"\..*|lost\+found|LOCK|LOG(\.old\.\d+)?"
+    r"|IDENTITY|MANIFEST-\d+|\d+\.dbtmp|rocksdict-config\.json"
 )
 
 
