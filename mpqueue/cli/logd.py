@@ -20,10 +20,13 @@ from mpqueue.cli.manager import Manager
 
 if TYPE_CHECKING:
     import mpqueue
+    from mpqueue._marks import Marks
+    from mpqueue.logging.marked import MarkedFile
 
 BATCH = 1024
 BATCH_BYTES = 8 << 20
 DEFAULT = "%(asctime)s %(levelname)s %(name)s[%(process)s] %(message)s"
+_LEASE_S = 86_400.0
 _ESCAPES = str.maketrans({"\\": "\\\\", "\n": "\\n", "\r": "\\r"})
 
 
@@ -65,7 +68,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Ends with 0 when the queue is sealed and drained, or empty with --until-empty."""
-    from mpqueue._marks import Marks, in_order
+    from mpqueue._marks import Marks
     from mpqueue.exceptions import Corrupt, Sealed
     from mpqueue.logging.marked import MarkedFile
 
@@ -80,13 +83,13 @@ def run(args: argparse.Namespace) -> int:
     code = common.OK
     with (
         _deaf_to_hangups(),
-        keys.open_queue(args.path, None) as queue,
+        _open(args.path) as queue,
         queue.consumer(wait=args.wait) as consumer,
     ):
         try:
             file = MarkedFile(
                 args.file,
-                queue._files_uuid,
+                queue.uuid,
                 synced=queue.options.durability in ("sync", "group"),
                 max_bytes=args.max_bytes,
                 backups=args.backups,
@@ -97,6 +100,8 @@ def run(args: argparse.Namespace) -> int:
             return common.BUSY
         marks = Marks(queue)
         with file:
+            if not _last_written_is_unacked(queue, file):
+                file.forget_position()
             manager.tell("READY=1")
             timeout = 0.0 if args.until_empty else manager.interval
             while True:
@@ -114,14 +119,70 @@ def run(args: argparse.Namespace) -> int:
                     if args.until_empty:
                         return code
                     continue
-                items = in_order(consumer, items)
-                positions = [marks.of(item) for item in items]
-                file.write(
-                    (position, line(item))
-                    for position, item in zip(positions, items, strict=True)
-                    if not file.holds(position)
-                )
-                consumer.ack_many(items)
+                if not _write(consumer, items, marks, file, line):
+                    code = code or common.UNDECODABLE
+
+
+def _open(path: str) -> mpqueue.Queue:
+    """Open the queue with its codec if the stored bodies are not text."""
+    import mpqueue
+
+    codec = keys.recorded(path)
+    if codec in ("bytes", "json") or keys.is_encrypted(codec):
+        return keys.open_queue(path, None)
+    return mpqueue.Queue(path, create=False)
+
+
+def _last_written_is_unacked(queue: mpqueue.Queue, file: MarkedFile) -> bool:
+    """Return whether the last item in the file is still in the queue.
+
+    Only then can written items be redelivered, because they are acked in order. Otherwise the
+    position must not be used to skip items: it may come from a copy of the queue, or from before
+    the queue's files were rolled back.
+    """
+    from mpqueue import reader
+
+    if file.position is None:
+        return False
+    with reader.inspect(queue.path) as view:
+        for found in view.items(file.position[1]):
+            return (found.epoch, found.seq, found.enqueued_at) == (*file.position, file.enqueued_at)
+    return False
+
+
+def _write(
+    consumer: mpqueue.Consumer,
+    reserved: list[mpqueue.Item],
+    marks: Marks,
+    file: MarkedFile,
+    line: Callable[[mpqueue.Item], bytes],
+) -> bool:
+    """Write and ack a batch. Returns False if an undecodable item was dead-lettered."""
+    from mpqueue._marks import in_order
+    from mpqueue.exceptions import CodecError
+
+    try:
+        for item in reserved:
+            item.extend(_LEASE_S)
+        items = in_order(consumer, reserved)
+        entries, times, done = [], {}, []
+        for item in items:
+            position = marks.of(item)
+            try:
+                if not file.holds(position):
+                    entries.append((position, line(item)))
+                    times[position] = item.enqueued_at
+                done.append(item)
+            except CodecError:
+                item.dead("cannot be decoded")
+                common.say(f"item {item.id} cannot be decoded and was dead-lettered")
+        file.write(entries, times)
+        consumer.ack_many(done)
+    except BaseException:
+        for item in reserved:  # A full disk must not count towards the queue's max_attempts.
+            item._unreserve()
+        raise
+    return len(done) == len(items)
 
 
 @contextlib.contextmanager
@@ -144,7 +205,7 @@ def _deaf_to_hangups() -> Iterator[None]:
 
 
 def _liner(args: argparse.Namespace) -> Callable[[mpqueue.Item], bytes]:
-    """What makes an item the bytes of its entry; it never fails for what an item may hold."""
+    """Return a function that formats an item, and raises only CodecError."""
     from mpqueue.logging import record as records
 
     try:
@@ -155,10 +216,14 @@ def _liner(args: argparse.Namespace) -> Callable[[mpqueue.Item], bytes]:
 
     def text_of(item: mpqueue.Item) -> str:
         if args.raw:
-            return bytes(item.body).decode("utf-8", "backslashreplace")
+            return records.payload(item).decode("utf-8", "surrogateescape")
         record = records.from_item(item)
         if args.jsonl:
-            return records.encode(record).decode("ascii")
+            try:
+                return records.encode(record).decode("ascii")
+            except Exception as error:  # An extra field can shadow a method of the record.
+                why = f"cannot be encoded ({type(error).__name__}: {error})"
+                return records.encode(records.stand_in(item, why)).decode("ascii")
         try:
             return formatter.format(record)
         except Exception as error:  # a field that it lacks, say: it must not hold up the others
@@ -169,6 +234,6 @@ def _liner(args: argparse.Namespace) -> Callable[[mpqueue.Item], bytes]:
         text = text_of(item)
         if args.one_line and not args.jsonl:  # JSON has escaped them already
             text = text.translate(_ESCAPES)
-        return text.encode("utf-8", "backslashreplace") + b"\n"
+        return text.encode("utf-8", "surrogateescape" if args.raw else "backslashreplace") + b"\n"
 
     return line

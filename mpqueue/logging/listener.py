@@ -2,12 +2,13 @@
 
 A record is handled when every handler has taken it and was flushed without an error. Handlers hide
 their errors in `handleError`, so while the listener runs each one's is replaced by one that also
-tells the listener. A record that is not handled is given back and comes again, to the handlers that
-failed only, after a pause; records behind it wait, so the order holds.
+tells the listener. A record that fails stays reserved and is retried on the handlers that failed.
+This preserves the order, and an outage does not count towards the queue's `max_attempts`.
 """
 
 from __future__ import annotations
 
+import errno
 import functools
 import logging
 import logging.handlers
@@ -33,6 +34,8 @@ __all__ = ["QueueListener"]
 LOOK_S = 0.1  # how often a waiting listener looks whether it is to stop
 PAUSE_S = 0.1  # before a record comes again, doubled each time
 PAUSE_MAX_S = 5.0
+_LEASE_S = 86_400.0
+_DISK_FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 
 class QueueListener(logging.handlers.QueueListener):
@@ -42,16 +45,14 @@ class QueueListener(logging.handlers.QueueListener):
     waits for the next listener. A record is handled at least once: after a crash between a write
     and its ack it comes again. `mpqueue logd` writes each once.
 
-    A failing handler holds the records up, for as long as it fails with an OSError: a full disk, a
-    lost connection. After any other error at the record's hand-out number `max_attempts` (restarts
-    count too) the record itself is to blame, for example because it lacks a field that the format
-    names: it is acked, counted in `given_up`, and all that is left of it is what `handleError`
-    printed. An item that is no record is given to the handlers as a record of `mpqueue.logging`
-    that shows it.
+    During an outage, such as a full disk or a lost connection, a record is retried indefinitely.
+    A record that is itself unwritable, for example because it is too long or lacks a field of the
+    format, is dead-lettered after `max_attempts` attempts and reported to the handlers. An item
+    that is not a log record is shown in a record of the logger `mpqueue.logging`.
     """
 
     given_up: int
-    """Records that no handler could take, in this listener."""
+    """The number of records that this listener has dead-lettered."""
 
     def __init__(
         self,
@@ -100,7 +101,7 @@ class QueueListener(logging.handlers.QueueListener):
         self._limit = 0  # when stopping: seqs below it are still handled
         self._took: set[int] = set()  # handlers that have taken the record in hand
         self._errors: list[BaseException] = []
-        self._failures = 0
+        self._previous_failed = False
         self._thread = threading.Thread(target=self._monitor, name="mpqueue-log", daemon=True)
         self._thread.start()
 
@@ -161,22 +162,16 @@ class QueueListener(logging.handlers.QueueListener):
         except mpqueue.Sealed:
             return False
         except mpqueue.Corrupt as error:
-            took, self._took = self._took, set()  # of a record that is to come again
-            self._offer(records.notice(logging.ERROR, f"log records were lost: {error}"))
-            self._took = took
+            self._offer(records.notice(logging.ERROR, f"log records were lost: {error}"), set())
             return True
         if item is None:
             return not stopping
-        if stopping and item.seq >= self._limit:
-            item.nack(0)
-            return False
-        if self._settle(item):
-            self._failures = 0
-            self._took.clear()
+        try:
+            return not (stopping and item.seq >= self._limit) and self._deliver(item)
+        except mpqueue.StaleItem:  # The lease expired, so the record is redelivered.
             return True
-        self._failures += 1
-        self._stopping.wait(min(PAUSE_MAX_S, PAUSE_S * 2 ** min(self._failures - 1, 10)))
-        return not self._stopping.is_set()
+        finally:
+            item._unreserve()
 
     def _next(self, seconds: float) -> mpqueue.Item | None:
         if self._is_greenlet:  # a wait in the core would hold up all others, and so would no wait
@@ -188,21 +183,73 @@ class QueueListener(logging.handlers.QueueListener):
             seconds = 0
         return self._consumer.reserve(seconds)
 
-    def _settle(self, item: mpqueue.Item) -> bool:
-        """Acks after the handlers wrote, nacks when one failed."""
-        errors = self._offer(records.from_item(item))
-        passing = any(isinstance(error, OSError) for error in errors)
-        if errors and not passing and item.attempts >= self._max_attempts:
-            self.given_up += 1
-            errors = []
-        if errors:
-            item.nack(0)
+    def _deliver(self, item: mpqueue.Item) -> bool:
+        """Retry a record until it is settled. Returns False if the listener must stop first."""
+        written: set[int] = set()
+        attempts = 0
+        while True:
+            item.extend(_LEASE_S)
+            attempts += 1
+            errors = self._write(item, written)
+            stopping = self._stopping.is_set()
+            # There are no pauses while stopping, so an outage could dead-letter the whole backlog.
+            exhausted = not self._previous_failed if stopping else attempts >= self._max_attempts
+            if errors and exhausted and not self._is_outage(item, errors, written):
+                if any(map(_may_be_outage, errors)):  # The outage may have just ended.
+                    errors = self._write(item, written)
+                if errors and self._dead_letter(item, errors[0]):
+                    return True
+            if not errors:
+                item.ack()
+                self._previous_failed = False
+                return True
+            if stopping:
+                return False
+            self._stopping.wait(min(PAUSE_MAX_S, PAUSE_S * 2 ** min(attempts - 1, 10)))
+
+    def _write(self, item: mpqueue.Item, written: set[int]) -> list[BaseException]:
+        try:
+            return self._offer(records.from_item(item), written)
+        except mpqueue.CodecError as error:
+            return [error]
+
+    def _is_outage(
+        self, item: mpqueue.Item, errors: list[BaseException], written: set[int]
+    ) -> bool:
+        """Return whether a handler is at fault rather than the record.
+
+        A server that rejects one record raises OSError just as an unreachable server does, so the
+        failing handlers are probed with a short message.
+        """
+        if not any(map(_may_be_outage, errors)):
             return False
-        item.ack()
+        if any(isinstance(error, OSError) and error.errno in _DISK_FULL for error in errors):
+            return True
+        probe = records.from_item(item)  # Keeps the fields that formatters and filters need.
+        probe.msg = probe.message = f"mpqueue is retrying log record {item.id}"
+        probe.exc_text = probe.stack_info = None
+        return any(map(_may_be_outage, self._offer(probe, set(written))))
+
+    def _dead_letter(self, item: mpqueue.Item, error: BaseException) -> bool:
+        """Dead-letter a record and report it. Returns False if it could not be moved."""
+        # The error text may quote the record, and reasons are stored unencrypted.
+        reason = f"cannot be logged: {type(error).__name__}"
+        try:
+            item.dead(reason)
+        except (mpqueue.MpqueueError, OSError):
+            return False
+        self.given_up += 1
+        self._previous_failed = True
+        text = (
+            f"log record {item.id} {reason}: {str(error)[:200]}; it was dead-lettered, see "
+            f"`mpqueue dead show {self._consumer.queue.path}`"
+        )
+        self._offer(records.notice(logging.ERROR, text), set())
         return True
 
-    def _offer(self, record: logging.LogRecord) -> list[BaseException]:
-        """Gives a record to the handlers; returns what went wrong."""
+    def _offer(self, record: logging.LogRecord, written: set[int]) -> list[BaseException]:
+        """Pass a record to the handlers not in `written`, update it, and return the errors."""
+        self._took = written
         self._errors = []
         try:
             self.handle(record)
@@ -220,7 +267,9 @@ class QueueListener(logging.handlers.QueueListener):
                 continue
             before = len(self._errors)
             try:
-                handler.handle(record)
+                emitted = handler.handle(record)
+                if emitted and len(self._errors) == before and _is_disconnected(handler):
+                    raise ConnectionError(f"{handler!r} is not connected")
                 handler.flush()
             except Exception:
                 handler.handleError(record)
@@ -249,3 +298,15 @@ class QueueListener(logging.handlers.QueueListener):
         if threading.current_thread() is self._thread:
             self._errors.append(sys.exc_info()[1] or RuntimeError("a handler failed"))
         say(record)
+
+
+def _may_be_outage(error: BaseException) -> bool:
+    return isinstance(error, OSError) and error.errno != errno.EMSGSIZE
+
+
+def _is_disconnected(handler: logging.Handler) -> bool:
+    """SocketHandler drops records without reporting an error while its peer is unreachable."""
+    base = logging.handlers.SocketHandler
+    if not isinstance(handler, base):
+        return False
+    return type(handler).emit is base.emit and type(handler).send is base.send and not handler.sock

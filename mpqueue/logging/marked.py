@@ -46,7 +46,7 @@ from mpqueue.reader.control import boot_id
 from mpqueue.reader.segment import refuse_queue_file
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Mapping
     from typing import Self
 
     Position = tuple[int, int]
@@ -68,6 +68,7 @@ class Mark(NamedTuple):
     tail: int  # hash of the last 64 bytes before size
     synced: bool
     boot: str
+    enqueued_at: float = 0.0  # of the item at (epoch, seq); 0 if unknown
 
 
 class MarkedFile:
@@ -100,6 +101,8 @@ class MarkedFile:
         self._say = say
         self._boot = boot_id()
         self._position: Position = (0, 0)
+        self.enqueued_at = 0.0
+        """The enqueue time of the item at `position`, or 0 if it is unknown."""
         self._turn = 0
         self._file: _files.Descriptor | None = None
         self._inode = self._size = 0
@@ -145,30 +148,40 @@ class MarkedFile:
         """The item at this position is in the file, or in one that was rotated."""
         return position <= self._position
 
-    def write(self, entries: Iterable[tuple[Position, bytes]]) -> None:
+    def forget_position(self) -> None:
+        """Treat every item as unwritten. The next write stores a new position."""
+        self._position, self.enqueued_at = (0, 0), 0.0
+
+    def write(
+        self,
+        entries: Iterable[tuple[Position, bytes]],
+        times: Mapping[Position, float] | None = None,
+    ) -> None:
         """Append lines, in the order of their positions, and mark them; then their items be acked.
 
         An entry, however many lines it has, lies in one file. On an OSError nothing of what was not
         marked is left in the file, as far as that can be, and everything may be written again.
+        `times` maps positions to the enqueue times of their items.
         """
         self._mark.fileno()  # Raises if the descriptor, and with it the lock, was lost.
+        times = times or {}
         self._follow()
         lines: list[bytes] = []
         size = self._size
         last = self._position
         for position, data in entries:
             if self._max_bytes is not None and size and size + len(data) > self._max_bytes:
-                self._append(lines, last)
+                self._append(lines, last, times.get(last, 0.0))
                 self._rotate()
                 lines, size = [], self._size
             lines.append(data)
             size += len(data)
             last = position
-        self._append(lines, last)
+        self._append(lines, last, times.get(last, 0.0))
 
     # ---- the file
 
-    def _append(self, lines: list[bytes], last: Position) -> None:
+    def _append(self, lines: list[bytes], last: Position, enqueued_at: float) -> None:
         if not lines:
             return
         data = b"".join(lines)
@@ -181,7 +194,7 @@ class MarkedFile:
             raise OSError(error.errno, error.strerror, self.path) from error
         self._size += len(data)
         self._tail = (self._tail + data[-_TAIL:])[-_TAIL:]
-        self._position = last
+        self._position, self.enqueued_at = last, enqueued_at
         self._write_mark()
 
     def _write_all(self, data: bytes) -> None:
@@ -270,7 +283,7 @@ class MarkedFile:
         if mark is not None:
             self._turn = mark.turn
             if mark.queue == self._queue:
-                self._position = (mark.epoch, mark.seq)
+                self._position, self.enqueued_at = (mark.epoch, mark.seq), mark.enqueued_at
                 self._cut(mark)
             else:
                 self._say(f"{self.path}: was written from another queue, {mark.queue}")
@@ -333,6 +346,7 @@ class MarkedFile:
             _hash(self._tail),
             self._synced,
             self._boot,
+            self.enqueued_at,
         )
         try:
             os.pwrite(self._mark.fileno(), _slot.pack(mark._asdict()), SLOT * (self._turn % 2))

@@ -152,16 +152,25 @@ def notice(level: int, message: str, created: float | None = None) -> logging.Lo
     return record
 
 
+def payload(item: Item[Any]) -> bytes:
+    """Return the decoded body of an item, as JSON if it is not bytes. Raises CodecError."""
+    value = item.value
+    if isinstance(value, (bytes, bytearray, memoryview)):
+        return bytes(value)
+    return _encoder.encode(_safe(value, False)).encode("ascii")
+
+
 def stand_in(item: Item, why: str) -> logging.LogRecord:
     """What is written in the place of an item that cannot be: it shows the whole body."""
-    text = bytes(item.body).decode("utf-8", "backslashreplace")
+    text = payload(item).decode("utf-8", "backslashreplace")
     created = item.enqueued_at if 0 <= item.enqueued_at <= _CREATED_MAX else time.time()
     return notice(logging.ERROR, f"item {item.id} {why}: {text}", created)
 
 
 def from_item(item: Item) -> logging.LogRecord:
     """The record in an item, or one that shows what is there instead."""
+    body = payload(item)
     try:
-        return decode(bytes(item.body))
+        return decode(body)
     except ValueError as error:
         return stand_in(item, f"is no log record ({error})")

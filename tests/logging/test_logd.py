@@ -12,6 +12,7 @@ import logging
 import os
 import random
 import re
+import shutil
 import signal
 import struct
 import subprocess
@@ -347,7 +348,8 @@ def test_items_of_before_a_reboot_are_recognised(spool: Path, tmp_path: Path) ->
         items = consumer.reserve_many(3)
         marks = Marks(q)
         with MarkedFile(file, q.uuid, synced=True) as marked:
-            marked.write((marks.of(item), b"%d\n" % n) for n, item in enumerate(items))
+            times = {marks.of(item): item.enqueued_at for item in items}
+            marked.write([(mark, b"%d\n" % n) for n, mark in enumerate(times)], times)
     (spool / "control").unlink()
     log("5", "6")
     with mpqueue.inspect(spool) as view:
@@ -372,3 +374,50 @@ def test_what_was_put_off_or_put_back_is_written(spool: Path, tmp_path: Path) ->
         q.seal()
     assert main(["logd", str(spool), "--file", str(file), "--raw"]) == common.OK
     assert sorted(_lines(file)) == ["dead letter", "last", "plain", "put off"]
+
+
+@pytest.mark.parametrize("copy", [mpqueue.backup, shutil.copytree])
+def test_copies_of_a_queue_can_share_a_file(
+    spool: Path, tmp_path: Path, copy: Callable[..., object]
+) -> None:
+    mpqueue.Queue(spool, segment_size=1 << 20).close()
+    copy(spool, tmp_path / "copy")
+    for number, path in enumerate([spool, tmp_path / "copy"] * 2):
+        with mpqueue.Queue(path) as q:
+            q.put(b"%d" % number)
+        assert _run(path, tmp_path / "out", "--raw") == common.OK
+    assert list(_lines(tmp_path / "out")) == list("0123")
+
+
+def test_items_put_after_a_rollback_are_written(spool: Path, tmp_path: Path) -> None:
+    mpqueue.Queue(spool, segment_size=1 << 20).close()
+    shutil.copytree(spool, tmp_path / "old")
+    for body in (b"before", b"after"):
+        with mpqueue.Queue(spool) as q:
+            q.put(body)
+        assert _run(spool, tmp_path / "out", "--raw") == common.OK
+        shutil.copytree(tmp_path / "old", spool, dirs_exist_ok=True)
+    assert list(_lines(tmp_path / "out")) == ["before", "after"]
+
+
+def test_a_full_disk_uses_no_attempts(
+    open_queue: OpenQueue, spool: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def full(*_: object) -> None:
+        raise OSError(28, "No space left on device")
+
+    open_queue(max_attempts=1).put(b"kept")
+    with monkeypatch.context() as patch:
+        patch.setattr("mpqueue.logging.marked.MarkedFile._write_all", full)
+        assert _run(spool, tmp_path / "out", "--raw") == common.IO_ERROR
+    assert _run(spool, tmp_path / "out", "--raw") == common.OK
+    assert list(_lines(tmp_path / "out")) == ["kept"]
+
+
+def test_compressed_bodies_are_decoded(open_queue: OpenQueue, spool: Path, tmp_path: Path) -> None:
+    q = open_queue(codec="bytes+zstd")
+    open_queue(raw=True).put(b"not compressed")
+    q.put(b"\xff" * 1000)
+    assert _run(spool, tmp_path / "out", "--raw") == common.UNDECODABLE
+    assert (tmp_path / "out").read_bytes() == b"\xff" * 1000 + b"\n"
+    assert (len(q), len(q.dead)) == (0, 1)

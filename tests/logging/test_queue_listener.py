@@ -5,6 +5,7 @@ Method: handlers that fail as told. Waiting is for events and counters, not for 
 
 from __future__ import annotations
 
+import errno
 import io
 import logging
 import logging.handlers
@@ -145,7 +146,7 @@ def test_a_failing_handler_gives_the_record_back(open_queue: OpenQueue) -> None:
     assert handler.got == ["first", "second"], "in order"
     assert other.got == ["first", "second"], "what it has taken does not come to it again"
     assert handler.told == 2, "its own handleError still tells"
-    assert (stats.items_nacked, stats.items_acked) == (2, 2)
+    assert (stats.dead_items, stats.items_acked) == (0, 2)
 
 
 def test_a_failing_handler_does_not_hold_up_stop(open_queue: OpenQueue) -> None:
@@ -191,7 +192,7 @@ def test_every_way_to_fail_is_noticed(open_queue: OpenQueue, where: str) -> None
     with QueueListener(q, handler):
         _log(q, "message")
         inner.came.acquire()
-    assert q.stats().items_nacked == 1
+    assert inner.got.count("message") == (2 if where == "flush raises" else 1)
     assert inner.got[-1] == "message" and len(q) == 0
 
 
@@ -227,7 +228,8 @@ def test_a_record_that_no_format_fits_is_given_up(open_queue: OpenQueue) -> None
         while len(q):  # stop() would leave a failing record to the next listener
             pass
     assert stream.getvalue() == "r1 with\n"
-    assert listener.given_up == 1 and len(told) == 3 and len(q) == 0
+    assert listener.given_up == 1 and len(q.dead) == 1 and len(q) == 0
+    assert [record.name for record in told] == ["app"] * 3 + ["mpqueue.logging"]
     assert handler.handleError == told.append, "what was the handler's own is put back"
 
 
@@ -379,3 +381,48 @@ def test_greenlets_go_on_beside_a_listener(spool: Path, run_python: RunPython) -
         """,
         spool,
     )
+
+
+@pytest.mark.parametrize("wait", [True, False], ids=["running", "stopping"])
+@pytest.mark.parametrize(
+    "error", [OSError(errno.EMSGSIZE, "too long"), OSError("HTTP 413"), ValueError("bad")], ids=str
+)
+def test_an_unwritable_record_is_dead_lettered(
+    open_queue: OpenQueue, error: Exception, wait: bool
+) -> None:
+    class Rejects(Collector):
+        def emit(self, record: logging.LogRecord) -> None:
+            if not wait:
+                listener._stopping.wait()
+            if record.getMessage() == "unwritable":
+                raise error
+            super().emit(record)
+
+    q, handler, other = open_queue(), Rejects(), Collector()
+    _log(q, "unwritable", "next")
+    listener = QueueListener(q, handler, other)
+    with listener:
+        if wait:
+            q.join()
+    assert "dead-lettered" in handler.got[-2] and handler.got[-1] == "next"
+    assert other.got == ["unwritable", *handler.got[-2:]]
+    assert [mpqueue.logging.decode(each.body).msg for each in q.dead] == ["unwritable"]
+
+
+@pytest.mark.parametrize("code", [errno.ENOSPC, errno.ECONNREFUSED])
+@pytest.mark.parametrize("failures", [20, 21])
+def test_an_outage_dead_letters_nothing(open_queue: OpenQueue, code: int, failures: int) -> None:
+    q = open_queue(max_attempts=2, codec="bytes+zstd")
+    handler = Collector(*[OSError(code, "outage")] * failures)
+    _log(q, "first", "second")
+    with QueueListener(q, handler):
+        q.join()
+    assert (handler.got[-2:], len(q.dead)) == (["first", "second"], 0)
+
+
+def test_a_disconnected_socket_handler_loses_nothing(open_queue: OpenQueue) -> None:
+    q = open_queue()
+    _log(q, "kept")
+    with QueueListener(q, logging.handlers.SocketHandler("/nonexistent", None)):
+        pass
+    assert len(q) == 1
