@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from mpqueue._words import count
 from mpqueue.cli import common, keys
+from mpqueue.exceptions import CodecError, Full
 
 if TYPE_CHECKING:
     from mpqueue.dead import DeadLetter
@@ -73,15 +74,16 @@ class _Choice:
         """None, which is faster, where all are."""
         return self if self._seqs or self._reason is not None else None
 
-    def tell_missing(self) -> None:
+    def exit_code(self, code: int) -> int:
+        """Report the requested seqs that do not exist, which turn success into exit code 1."""
         for seq in sorted(self._missing):
             common.say(f"there is no dead letter {seq}")
+        return code or (common.EMPTY if self._missing else common.OK)
 
 
 def _each(args: argparse.Namespace, show: Callable[[DeadLetter], None]) -> int:
     """Shows those that are asked for, read from the files: nothing is joined."""
     from mpqueue.dead import letters_of
-    from mpqueue.exceptions import CodecError
     from mpqueue.reader import inspect
 
     choice = _Choice(args)
@@ -89,8 +91,7 @@ def _each(args: argparse.Namespace, show: Callable[[DeadLetter], None]) -> int:
     with inspect(args.path) as view:
         dead = view.path / "dead"
         if not (dead / "meta").exists():
-            choice.tell_missing()
-            return code
+            return choice.exit_code(code)
         codec = keys.reader(view, args.key_file)
     with inspect(dead) as view:
         for letter in islice(filter(choice, letters_of(view)), args.count):
@@ -102,8 +103,7 @@ def _each(args: argparse.Namespace, show: Callable[[DeadLetter], None]) -> int:
                 continue
             show(type(letter)(**{**letter._asdict(), "body": body}))
             code = common.OK if code == common.EMPTY else code
-    choice.tell_missing()
-    return code
+    return choice.exit_code(code)
 
 
 def _list(args: argparse.Namespace) -> int:
@@ -143,24 +143,31 @@ def _retry(args: argparse.Namespace) -> int:
     _check_chosen(args, bool(args.seqs or args.reason is not None or args.all or args.count))
     choice = _Choice(args)
     with common.open_queue(args.path) as queue:
-        number = queue.dead.redrive(choice.or_all(), limit=args.count)
-    choice.tell_missing()
-    return _report(args, "put back", number)
+        before = len(queue.dead)
+        try:
+            number = queue.dead.redrive(choice.or_all(), limit=args.count)
+        except Full:
+            common.say(f"the queue is full; {len(queue.dead)} of {before} dead letters remain")
+            raise
+    return choice.exit_code(_report(args, "put back", number))
 
 
 def _drop(args: argparse.Namespace) -> int:
     by_age = args.older is not None or args.keep is not None
     by_choice = bool(args.seqs or args.reason is not None or args.all or args.count)
     _check_chosen(args, by_age or by_choice)
-    number = 0
+    if by_age and by_choice:
+        raise common.UsageError(
+            "dead drop: --older and --keep cannot be combined with SEQ, --reason, -n or --all; "
+            "use one kind of selection"
+        )
     choice = _Choice(args)
     with common.open_queue(args.path) as queue:
-        if by_choice:
-            number += queue.dead.drop(choice.or_all(), limit=args.count)
-            choice.tell_missing()
         if by_age:
-            number += queue.dead.sweep(older=args.older, keep=args.keep)
-    return _report(args, "dropped", number)
+            number = queue.dead.sweep(older=args.older, keep=args.keep)
+        else:
+            number = queue.dead.drop(choice.or_all(), limit=args.count)
+    return choice.exit_code(_report(args, "dropped", number))
 
 
 def _check_chosen(args: argparse.Namespace, chosen: bool) -> None:

@@ -83,6 +83,7 @@ class Worker:
         self._error: Exception | None = None
         self._damage = self._undecodable = False
         self._done = self._failed = self._dead = 0
+        self._dead_before = queue.stats().dead_items
         selector.register(signals.descriptor, selectors.EVENT_READ, signals.hear)
 
     # ---- the loop
@@ -104,11 +105,19 @@ class Worker:
                 break
             self._sleep(self._next())
         self._listen(False)
+        self._recount_dead()
         self._talk.say(self._sum())
         while self._talk.pending:  # after a second signal it is tried once more, without waiting
             self._sleep(0.0 if self._signals.again else math.inf)
             if self._signals.again:
                 break
+
+    def _recount_dead(self) -> None:
+        """Include the items that the queue dead-lettered by itself, for example after a crash."""
+        from mpqueue.exceptions import MpqueueError
+
+        with contextlib.suppress(MpqueueError):
+            self._dead = max(self._dead, self._queue.stats().dead_items - self._dead_before)
 
     def _is_empty(self) -> bool:
         """Nothing is there that waits for its time either."""

@@ -133,21 +133,24 @@ def _forward(forwarder: Forwarder, once: bool) -> int:
             ready = True
         manager.live(f"{forwarder.sent} sent")
 
-    failed = True
+    failed, stopped = True, False
     try:
         forwarder.run(once=once, alive=alive, interval=manager.interval)
         failed = False
     except common.Terminated:
         if once:  # whose 0 says that all was sent
             raise
-        failed = False
+        failed, stopped = False, True
     finally:
-        if forwarder.sent or not failed:
+        counts = forwarder.sent, forwarder.skipped, forwarder.resent, forwarder.lost, forwarder.dead
+        if any(counts) or not failed:
             common.say(
                 f"{forwarder.sent} sent, {forwarder.skipped} there before, {forwarder.resent} sent "
                 f"again, {forwarder.lost} lost there, {count(forwarder.dead, 'dead letter')}"
             )
-    return common.DAMAGE if forwarder.damaged else common.OK
+    if forwarder.damaged:
+        return common.DAMAGE
+    return common.DEAD if forwarder.dead and not stopped else common.OK
 
 
 def _sink(args: argparse.Namespace) -> Sink:

@@ -62,7 +62,7 @@ def _conninfo(text: str) -> str:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Ends with 0 when no row is left with --until-empty; says how many it put in any case."""
+    """Relay rows and print a summary. The exit code is 9 if the queue refused a row."""
     from mpqueue.outbox import Relay
 
     with _connection(args) as connection, keys.open_queue(args.path, None) as queue:
@@ -80,7 +80,7 @@ def run(args: argparse.Namespace) -> int:
                 common.say(
                     f"{relay.relayed} relayed, {relay.skipped} skipped, {relay.refused} refused"
                 )
-    return common.OK
+    return common.DEAD if relay.refused else common.OK
 
 
 @contextlib.contextmanager

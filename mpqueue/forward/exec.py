@@ -14,6 +14,7 @@ and a batch may come twice; the `id` in each line is then the same.
 from __future__ import annotations
 
 import os
+import shlex
 import signal
 import subprocess
 from typing import TYPE_CHECKING
@@ -42,7 +43,7 @@ class Command:
         self._command = url.partition(":")[2]
         if not self._command.strip():
             raise ValueError("exec: there is no command: exec:COMMAND ARG ...")
-        self.name = f"exec {self._command.split()[0]}"
+        self.name = f"exec {_program(self._command)}"
         self._timeout_s = terms.timeout_s
         self._queue = ""
         self._confirmed: Mark | None = None
@@ -98,6 +99,19 @@ class Command:
                 process.wait()
             guard.tell(process.pid)
         return process.returncode
+
+
+def _program(command: str) -> str:
+    """Return the program name without the variable assignments, which may contain secrets."""
+    first = command.split()[0]
+    if "=" not in first:
+        return first
+    if "$" in command or "`" in command:  # shlex would split a substitution into words.
+        return "sh"
+    try:
+        return next((word for word in shlex.split(command) if "=" not in word), "sh")
+    except ValueError:
+        return "sh"
 
 
 make = Command

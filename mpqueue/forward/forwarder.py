@@ -13,6 +13,7 @@ sink's last record, so they are acked without being sent.
 
 from __future__ import annotations
 
+import contextlib
 import math
 import re
 import socket
@@ -25,7 +26,7 @@ from mpqueue import _files, _log, _native
 from mpqueue._confirmed import Confirmed, name_of
 from mpqueue._marks import Marks
 from mpqueue._words import count
-from mpqueue.exceptions import Corrupt, Sealed
+from mpqueue.exceptions import Corrupt, MpqueueError, Sealed
 from mpqueue.forward import reconcile
 from mpqueue.forward.backoff import Backoff
 from mpqueue.forward.feed import Batch, Feed
@@ -144,6 +145,7 @@ class Forwarder:
             if hasattr(self._sink, "meanwhile"):
                 self._sink.meanwhile = feed.look_ahead
             confirmed = Confirmed(self._queue)
+            dead_before = self._queue.stats().dead_items - self.dead
             try:
                 while True:
                     try:
@@ -159,6 +161,9 @@ class Forwarder:
                 self._sink.close()
                 confirmed.close()
                 feed.give_back()
+                # The queue dead-letters items by itself when they exceed max_attempts.
+                with contextlib.suppress(MpqueueError):
+                    self.dead = self._queue.stats().dead_items - dead_before
 
     def check(self) -> Mark | None:
         """Connect, compare and leave; returns the mark of the sink's last record of this queue.
@@ -368,28 +373,38 @@ class Forwarder:
         """The sink has forgotten what it had confirmed: sends it again, as far as it is there."""
         state = confirmed.state
         from_seq = max(self._last[1], state.since)
-        gone = reconcile.oldest_kept(self._queue) - 1
-        lost = max(0, min(gone, expected[1]) - from_seq)
-        if lost:
-            text = (
-                f"{self._sink.name}: lost at most {count(lost, 'record')} that it had confirmed, "
-                "and the queue no longer has them; the option retain keeps them for a while"
-            )
-            if self._strict:
-                raise SinkLost(text)
-            self._say(text)
-            self.lost += lost
-            confirmed.save(state._replace(since=gone, lost=state.lost + lost))
-            confirmed.sync()
+        after = max(self._last, (0, from_seq))
+        available = sum(1 for _ in reconcile.kept(self._queue, after, expected))
+        gone = min(reconcile.oldest_kept(self._queue) - 1, expected[1])
+        lost = max(0, gone - from_seq)
+        lost += reconcile.missing(self._queue, max(gone, from_seq), expected[1])
+        self._report_loss(confirmed, lost, gone if gone > from_seq else state.since)
         before = self.resent
-        records = reconcile.kept(self._queue, max(self._last, (0, from_seq)), expected)
+        records = reconcile.kept(self._queue, after, expected)
         for batch in _batches(records, self._batch, self._batch_bytes):
             self._resend(batch)
+            available -= len(batch)
+        # Producers may have reused spare segments in the meantime.
+        self._report_loss(confirmed, available, confirmed.state.since)
         if self.resent > before:
             text = count(self.resent - before, "record", "were")
             self._say(f"{self._sink.name}: {text} lost there and sent again")
         epoch, seq = self._last
         confirmed.save(confirmed.state._replace(epoch=epoch, seq=seq, receipt=self._receipt))
+
+    def _report_loss(self, confirmed: Confirmed, lost: int, since: int) -> None:
+        if lost <= 0:
+            return
+        text = (
+            f"{self._sink.name}: lost at most {count(lost, 'record')} that it had confirmed, "
+            "and the queue no longer has them; the option retain keeps them for a while"
+        )
+        if self._strict:
+            raise SinkLost(text)
+        self._say(text)
+        self.lost += lost
+        confirmed.save(confirmed.state._replace(since=since, lost=confirmed.state.lost + lost))
+        confirmed.sync()
 
     def _resend(self, batch: Sequence[Record]) -> None:
         while batch:

@@ -68,8 +68,7 @@ class NatsSubject:
         parts = split(url)
         if not parts.hostname or parts.port == 0:
             raise ValueError(f"{shown(url)!r} names no host: nats://HOST")
-        # What stands alone before the @ is a token, no user.
-        self.name = shown(url if parts.password else url.replace(f"{parts.username}@", "", 1))
+        self.name = shown(url)
         self.receipt = 0
         self._url = url
         self._terms = terms
@@ -191,6 +190,11 @@ class NatsSubject:
             raise SinkUnavailable(
                 f"the stream {self._stream} keeps messages only for its consumers, and has none: "
                 "add one, or allow it with --allow-weak"
+            )
+        if (limit := _discarding_limit(config)) and not self._terms.allow_weak:
+            raise SinkRefused(
+                f"the stream {self._stream} discards unread messages when it reaches {limit}; "
+                "configure it to discard new messages, remove the limit, or pass --allow-weak"
             )
         self._bounded = config.discard == api.DiscardPolicy.NEW and (
             (config.max_bytes or -1) > 0 or (config.max_msgs or -1) > 0
@@ -385,6 +389,17 @@ class NatsSubject:
             self._acks[number] = json.loads(message.data)
         if len(self._acks) == self._wanted:
             self._settled.set()
+
+
+def _discarding_limit(config: api.StreamConfig) -> str | None:
+    """Return the size limit at which the stream drops its oldest messages, if it has one."""
+    names = [] if config.discard == api.DiscardPolicy.NEW else ["max_msgs", "max_bytes"]
+    if not config.discard_new_per_subject:
+        names.append("max_msgs_per_subject")
+    for name in names:
+        if (getattr(config, name) or -1) > 0:
+            return f"{name}={getattr(config, name)}"
+    return None
 
 
 def _size(record: Record) -> int:

@@ -18,6 +18,7 @@ from mpqueue import layout
 from mpqueue.forward.record import Record
 from mpqueue.forward.sink import SinkRefused
 from mpqueue.pipeline import ONCE_ID
+from mpqueue.reader.frame import DAMAGED, LOST
 from mpqueue.reader.segment import list_segments, open_segment
 
 if TYPE_CHECKING:
@@ -82,6 +83,23 @@ def oldest_kept(queue: Queue[Any]) -> int:
                 if segment.roll is not None:
                     return min(segment.roll.base_seq, max(1, segment.roll.previous_seq))
     return queue.stats().next_seq
+
+
+def missing(queue: Queue[Any], after: int, until: int) -> int:
+    """Count the seqs in (after, until] that are corrupt or absent between the remaining segments.
+
+    Spare segments keep their old contents, so the files are not a contiguous history.
+    """
+    from mpqueue import reader
+
+    total = 0
+    with reader.inspect(queue.path) as view:
+        for frame in view.walk(deep=True, settled=True):
+            if frame.seq > until:
+                break
+            if frame.kind in (DAMAGED, LOST):
+                total += max(0, min(frame.seq + frame.span, until + 1) - max(frame.seq, after + 1))
+    return total
 
 
 def kept(queue: Queue[Any], after: Mark, until: Mark) -> Iterator[Record]:

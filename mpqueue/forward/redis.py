@@ -160,13 +160,25 @@ class RedisStream:
         except errors.ResponseError:  # not everybody may ask
             pass
         self._body_max = int(settings.get("proto-max-bulk-len", 512 << 20)) - _OVERHEAD
-        policy = settings.get("maxmemory-policy", "")
+        try:
+            info = self._client.info()  # Managed servers often forbid CONFIG but allow INFO.
+        except errors.ResponseError:
+            info = {}
+        if info.get("role") == "slave":  # A failover may promote it, so this is retried.
+            raise SinkUnavailable("the server is a replica; forward to the primary")
+        policy = settings.get("maxmemory-policy") or info.get("maxmemory_policy", "")
+        if not policy and not self._terms.allow_weak:
+            raise SinkRefused(
+                "cannot read maxmemory-policy to check that the server does not evict keys; "
+                "permit the INFO command, or pass --allow-weak"
+            )
         if policy.startswith("allkeys") and not self._terms.allow_weak:
             raise SinkRefused(
                 f"its maxmemory-policy is {policy}: it would drop the stream when memory runs "
                 "short; CONFIG SET maxmemory-policy noeviction, or allow it with --allow-weak"
             )
-        if settings.get("appendonly") == "no" and not self._warned:
+        volatile = settings.get("appendonly") == "no" or info.get("aof_enabled") == 0
+        if volatile and not self._warned:
             self._warned = True
             self._terms.say(
                 f"{self.name}: has no append-only file, and forgets what came after its last "

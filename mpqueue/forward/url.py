@@ -48,6 +48,6 @@ def shown(url: str) -> str:
     """A URL without its password and its query, which may hold one: for messages and for a file."""
     parts = urlsplit(url)
     place = parts.netloc.rpartition("@")
-    user = place[0].partition(":")[0]
-    netloc = f"{user}@{place[2]}" if user else place[2]
+    user, _, password = place[0].partition(":")  # A user without a password may be a token.
+    netloc = f"{user}@{place[2]}" if user and password else place[2]
     return urlunsplit((parts.scheme, netloc, parts.path, "", ""))

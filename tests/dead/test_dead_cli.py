@@ -60,10 +60,10 @@ def test_list_and_show(graves: Path) -> None:
 
 
 def test_letters_that_nobody_has_are_named(graves: Path) -> None:
-    for action, code in (("show", 1), ("retry", 1), ("drop", 0)):
+    for action in ("show", "retry", "drop"):
         command = [sys.executable, "-P", "-m", "mpqueue", "dead", action, str(graves), "99"]
-        done = subprocess.run([*command, "3"] if code == 0 else command, capture_output=True)
-        assert (done.returncode, b"there is no dead letter 99" in done.stderr) == (code, True)
+        done = subprocess.run([*command, "3"] if action == "drop" else command, capture_output=True)
+        assert (done.returncode, b"there is no dead letter 99" in done.stderr) == (1, True)
 
 
 def test_letters_of_an_encrypted_queue(spool: Path, tmp_path: Path) -> None:
@@ -87,6 +87,7 @@ def test_retry_and_drop(graves: Path) -> None:
     for action in ("retry", "drop"):
         run(action, graves, code=common.USAGE)
         run(action, graves, "--reason", "unknown", code=common.EMPTY)
+    run("drop", graves, "--reason", "rejected", "--older", "1h", code=common.USAGE)
     run("retry", graves, "--all", "--older", "1s", code=common.USAGE)
     assert json.loads(run("retry", graves, 1, "--json")) == {"put_back": 1}
     assert json.loads(run("drop", graves, "--keep", 1, "--json")) == {"dropped": 1}

@@ -9,11 +9,13 @@ import contextlib
 import os
 import selectors
 import signal
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
-from exec_rig import Gate, Rig, alive, await_end_of, gate, rig, signal_until_ended, until_said
+from exec_rig import EXEC, Gate, Rig, alive, await_end_of, gate, rig, signal_until_ended, until_said
 from mpqueue.cli import main
 
 __all__ = ["gate", "rig"]
@@ -182,3 +184,13 @@ def test_it_sleeps_while_everything_waits(rig: Rig, monkeypatch: pytest.MonkeyPa
     assert order == [1, 2, 3, 4] * 2
     assert _Counting.waits < 200, "thousands, if it did not sleep"
     assert signal.getsignal(signal.SIGCHLD) is signal.SIG_DFL
+
+
+def test_items_dead_lettered_by_the_queue_are_reported(rig: Rig) -> None:
+    rig.q.set_options(max_attempts=1)
+    rig.q.put(b"job")
+    crash = "import mpqueue, os, sys; c = mpqueue.Queue(sys.argv[1]).consumer(); i = c.reserve()"
+    subprocess.run([sys.executable, "-P", "-c", f"{crash}; os._exit(0)", rig.q.path], check=True)
+    done = subprocess.run([*EXEC, rig.q.path, "--until-empty", "--", "true"], capture_output=True)
+    assert (done.returncode, len(rig.q.dead)) == (9, 1)
+    assert b"1 dead letter" in done.stderr

@@ -306,7 +306,7 @@ def test_a_record_that_is_too_large_is_a_dead_letter_and_holds_up_nothing(
     q.put_many([b"1", b"2"])
     q.put(b"." * engine.too_large)
     q.put(b"3")
-    assert "3 sent" in once(engine.url, *engine.extra)
+    assert "3 sent" in once(engine.url, *engine.extra, code=9)
     assert bodies(engine, q) == [b"1", b"2", b"3"]
     assert len(q) == 0
     assert [len(letter.body) for letter in q.dead] == [engine.too_large]

@@ -426,3 +426,21 @@ def test_a_missing_client_package_is_named_with_its_extra(
         scheme,
         extra,
     )
+
+
+@pytest.mark.parametrize("reboot", [False, True])
+def test_losses_after_spare_segments_are_counted(open_queue: OpenQueue, reboot: bool) -> None:
+    q, sink = open_queue(segment_size=1 << 18), Memory()
+    for _ in range(20):
+        q.put_many([bytes(20_000)] * 5)
+    run(q, sink)
+    if reboot:
+        q.close()
+        Path(q.path, "control").unlink()
+        q = open_queue()
+    sink.records.clear()
+    with pytest.raises(forward.SinkLost):
+        run(q, sink, strict=True)
+    forwarder = run(q, sink)
+    assert forwarder.resent == len(sink.records) == 100 - forwarder.lost
+    assert run(q, sink).lost == 0

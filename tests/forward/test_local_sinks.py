@@ -107,7 +107,7 @@ def test_a_command_decides_by_its_exit_status(
     bodies = [b"%d" % n for n in range(20)]
     q.put_many([*bodies[:10], b"unwanted", *bodies[10:], b"later"])
     command = COMMAND.replace("\n", "\nrm -f batch\n", 1)
-    text = once(command, "--patience", "60s")
+    text = once(command, "--patience", "60s", code=9)
     assert "21 sent" in text
     assert "ended with exit status 1" in text
     assert [line["body"] for line in lines(tmp_path / "got")] == [

@@ -166,3 +166,13 @@ def test_a_cut_ends_the_look_before_a_batch(nats: Nats, open_queue: OpenQueue) -
     with pytest.raises(SinkUnavailable, match="was cut"):
         Forwarder(q, sink, batch=1, patience=0).run(once=True, alive=between)
     proxy.close()
+
+
+@pytest.mark.parametrize("limit", ["max_msgs", "max_bytes", "max_msgs_per_subject"])
+def test_a_stream_that_discards_old_messages_is_refused(
+    nats: Nats, open_queue: OpenQueue, once: Once, limit: str
+) -> None:
+    make(nats, **{limit: 10_000})
+    open_queue().put(b"1")
+    assert f"{limit}=10000" in once(nats.url, code=7)
+    assert "1 sent" in once(nats.url, "--allow-weak")

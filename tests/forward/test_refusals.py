@@ -16,6 +16,7 @@ import mpqueue
 from conftest import OpenQueue
 from engines import Postgres, Redis
 from forward_rig import Once, once, server_of
+from mpqueue.cli import main
 from mpqueue.forward import Record, SinkUnavailable, Source, open_sink
 
 __all__ = ["once"]  # a fixture
@@ -71,6 +72,10 @@ def test_urls_that_can_be() -> None:
     for url in (
         "postgresql://me:secret?@h1:5433,h2/db?sslmode=verify-full",
         "rediss://h/0?password=secret@1&socket_timeout=0.5&ssl_cert_reqs=none",
+        "redis://secret@h/0",
+        "nats://secret@h",
+        "exec:A=secret B='a secret' send",
+        "exec:A=$(echo secret) send",
     ):
         assert "secret" not in open_sink(url).name
 
@@ -89,6 +94,27 @@ def test_redis_with_something_else_in_the_place(redis: Redis, q: mpqueue.Queue, 
     with redis.client() as client:
         client.set(f"mpq:spool:{q.uuid}", "no stream")
     assert "WRONGTYPE" in once(redis.url, code=7)
+
+
+def test_redis_that_hides_its_settings(redis: Redis, q: mpqueue.Queue, once: Once) -> None:
+    url = redis.url.replace("//", "//limited:word@")
+    with redis.client() as client:
+        client.execute_command("ACL SETUSER limited on >word ~* +@all -config")
+        once(url)
+        q.put(b"stays")
+        client.config_set("maxmemory-policy", "allkeys-lru")
+        assert "noeviction" in once(url, code=7)
+        client.config_set("maxmemory-policy", "noeviction")
+        client.execute_command("ACL SETUSER limited -info")
+        assert "permit the INFO command" in once(url, code=7)
+
+
+def test_check_fails_on_a_redis_replica(redis: Redis, q: mpqueue.Queue) -> None:
+    with redis.client() as client:
+        client.replicaof("127.0.0.1", 1)
+        code = main(["forward", q.path, redis.url, "--check"])
+        client.replicaof("NO", "ONE")
+    assert code == 74
 
 
 def test_redis_that_evicts(redis: Redis, q: mpqueue.Queue, once: Once) -> None:
@@ -276,7 +302,7 @@ def test_a_row_that_a_rule_of_the_user_refuses_is_a_dead_letter(
     client.execute(rule)
     same = secrets.token_bytes(5000)
     q.put_many([same, same, b"other"])
-    once(url, "--patience", "0s")
+    once(url, "--patience", "0s", code=9)
     assert [letter.body for letter in q.dead] == [same]
     client.execute("DELETE FROM mpq_source")  # all is sent again, and meets itself
     once(url)
@@ -317,7 +343,7 @@ def test_what_is_too_large_for_its_stream_is_a_dead_letter(
     q.put_many([b"1", bytes(5000), b"2"])
     for server in server_of("nats"):
         server.ask(lambda js: js.add_stream(name="mpq", subjects=["mpq.>"], max_msg_size=4096))
-        assert "max_msg_size" in once(server.url, "--patience", "0s")
+        assert "max_msg_size" in once(server.url, "--patience", "0s", code=9)
         assert [record.body for record in server.stored(q.uuid)] == [b"1", b"2"]
     assert len(q.dead) == 1
 

@@ -88,3 +88,10 @@ def test_exit_codes(sqlite: Backend, q: mpqueue.Queue, tmp_path: Path) -> None:
 def test_a_server_that_is_not_there(postgres: Backend, q: mpqueue.Queue, tmp_path: Path) -> None:
     code, _, said = _relay(q.path, "--postgres", f"host={tmp_path}")
     assert (code, "PostgreSQL: " in said, "Traceback" in said) == (74, True, False)
+
+
+def test_a_refused_row_is_a_failure(sqlite: Backend, open_queue: OpenQueue) -> None:
+    _fill(sqlite, 11)
+    code, _, text = _relay(open_queue(max_item=1).path, "--sqlite", sqlite.place, "--until-empty")
+    assert code == 9
+    assert "10 relayed, 0 skipped, 1 refused" in text
