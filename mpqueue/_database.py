@@ -55,8 +55,12 @@ class Database(Protocol):
     kind: str
     """ "sqlite" or "postgres"."""
 
-    def transaction(self) -> contextlib.AbstractContextManager[None]:
+    def transaction(
+        self, before_commit: Callable[[], None] = ...
+    ) -> contextlib.AbstractContextManager[None]:
         """A transaction of its own: committed at the end, rolled back on any exception.
+
+        `before_commit` runs after the block, and only if the transaction is still intact.
 
         Raises TransactionError when the connection is in one already, and at the end when the
         block ended it.
@@ -128,7 +132,7 @@ def require_durable(database: Database, allow_weak: bool) -> None:
 
 
 def text(value: Any) -> str:
-    """TEXT of SQLite, whatever the text_factory of the connection."""
+    """Decode a text column, which is bytes under a text_factory or the SQL_ASCII encoding."""
     return value.decode() if isinstance(value, bytes) else str(value)
 
 
@@ -151,7 +155,7 @@ class Sqlite:
         return getattr(self._connection, "autocommit", None) is False
 
     @contextlib.contextmanager
-    def transaction(self) -> Iterator[None]:
+    def transaction(self, before_commit: Callable[[], None] = lambda: None) -> Iterator[None]:
         """See Database. IMMEDIATE: it waits for its turn now, and no deadlock comes later."""
         if not self._always_open:
             if self._connection.in_transaction:
@@ -168,6 +172,7 @@ class Sqlite:
                 self.run(f"RELEASE {_POINT}")
             except sqlite3.OperationalError as error:
                 raise _ended_inside() from error
+            before_commit()
             if self._always_open:
                 self._connection.commit()
             else:
@@ -305,7 +310,7 @@ class Postgres:
         return self._psycopg.Cursor(self._connection, row_factory=self._psycopg.rows.tuple_row)
 
     @contextlib.contextmanager
-    def transaction(self) -> Iterator[None]:
+    def transaction(self, before_commit: Callable[[], None] = lambda: None) -> Iterator[None]:
         """See Database."""
         self._require_idle()
         try:
@@ -318,6 +323,7 @@ class Postgres:
                 self.run(f"RELEASE SAVEPOINT {_POINT}")
             except (errors.InvalidSavepointSpecification, errors.NoActiveSqlTransaction) as error:
                 raise _ended_inside() from error
+            before_commit()
             self._connection.commit()
         except BaseException:
             with contextlib.suppress(self._psycopg.Error):
@@ -363,7 +369,7 @@ class Postgres:
         """See Database. Asks first: who may write there need not be allowed to create."""
         query = "SELECT relpersistence::text FROM pg_class WHERE oid = to_regclass(?)"
         found = self.read(query, [self.table(table)])
-        if found and found[0][0] != "p":
+        if found and text(found[0][0]) != "p":
             raise WeakDurability(f"{table} is UNLOGGED or TEMPORARY: a crash empties it")
         if found:
             return
@@ -390,7 +396,7 @@ class Postgres:
         """See Database."""
         names = ("synchronous_commit", "fsync", "full_page_writes")
         query = ", ".join(f"current_setting('{name}')" for name in names)
-        found = dict(zip(names, self.read(f"SELECT {query}")[0], strict=True))
+        found = dict(zip(names, map(text, self.read(f"SELECT {query}")[0]), strict=True))
         weak = [name for name in names if found[name] == "off"]
         if weak:
             return found, f"{' and '.join(weak)} is off; SET it on, or in postgresql.conf"

@@ -12,6 +12,8 @@ I3  A mark goes only when its item can no longer come: this inbox acked the item
     a dead-letter queue may have made included, has been settled. Where that is not known, it stays
     for `keep` seconds, and while its item has not been settled where it lay: so do the marks of
     items that may be put twice (header `once-id`), and the newest ones of a consumer that died.
+I4  A mark is inserted as incomplete and completed just before the commit. A committed incomplete
+    mark means that the block called commit() itself, so the effect may be partial.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ import contextlib
 import time
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from mpqueue import _database
+from mpqueue import _database, _log
 from mpqueue._begun import refuse_again
 from mpqueue._database import TransactionError, WeakDurability
 from mpqueue.exceptions import Closed, Poisoned, StaleItem
@@ -40,6 +42,7 @@ T = TypeVar("T")
 
 _KEEP_S = 7 * 86400.0
 _PRUNE_EVERY = 1000
+_INCOMPLETE = -1  # Stored in the seq column (I4).
 
 
 class Inbox:
@@ -105,15 +108,21 @@ class Inbox:
 
     @contextlib.contextmanager
     def once(self, item: Item[Any]) -> Iterator[bool]:
-        """A transaction for the effect of `item`; True when it has to be done, False when it was.
+        """Run the block in a transaction, commit it, and then ack the item.
 
-        At its end the transaction is committed, then the item acked: do neither inside. On an
-        exception all is rolled back and the item given back.
+        If the block raises, the transaction is rolled back and the item is nacked.
 
-        Raises TransactionError when the connection is in a transaction already, when the block
-        ended this one (what it committed then stays, with the mark, and is not done again), or
-        when it settled the item; what the database raises; and, after the commit, what the ack
-        raises: the item comes again and is dropped.
+        Args:
+            item: A reserved item.
+
+        Yields:
+            True if the block must apply the item's effect, False if it must not.
+
+        Raises:
+            TransactionError: The connection is already in a transaction, or the block settled the
+                item or ended the transaction. A nack or dead letter rolls the transaction back.
+                After a commit inside the block the effect may be partial, so the item is
+                dead-lettered on its next delivery.
         """
         with self.once_many([item]) as fresh:
             yield bool(fresh)
@@ -122,40 +131,90 @@ class Inbox:
     def once_many(self, items: Iterable[Item[T]]) -> Iterator[list[Item[T]]]:
         """once() for several items in one transaction; gives those whose effect has to be done."""
         held = list(items)
+        fresh: dict[str, Item[T]] = {}
         try:
             if any(item.settled for item in held):
                 raise TransactionError("an item was settled before its effect: reserve it again")
             if len(self._acked) >= _PRUNE_EVERY:
                 with contextlib.suppress(Poisoned):  # no ack can be made durable; the marks wait
                     self.prune()
-            with self._database.transaction():
-                fresh = [item for item in held if self._mark(item)]
-                yield list(fresh)
+            with self._database.transaction(lambda: self._complete(held, fresh)):
+                for item in list(held):
+                    if identity(item) in fresh:
+                        continue
+                    if self._mark(item):
+                        fresh[identity(item)] = item
+                    elif self._is_incomplete(item):
+                        self._dead_letter(item)
+                        held.remove(item)
+                yield list(fresh.values())
         except BaseException:
             for item in held:
                 if not item.settled:
                     with contextlib.suppress(StaleItem, Closed):
                         item.nack()
             raise
-        self.fresh += len(fresh)
+        self.fresh += sum(not item._rejected for item in fresh.values())
         self.repeats += len(held) - len(fresh)
         settled = [item.seq for item in held if item.settled]
         for item in held:
-            self._ack(item)
+            if not item._rejected:
+                self._ack(item)
         if settled:
             raise TransactionError(
-                f"the item of seq {settled[0]} was settled inside the block. Its effect is "
-                "committed; had the process died before that, it would be lost: leave the ack to "
-                "the block, and raise an exception to give the item back"
+                f"item {settled[0]} was settled inside the block or its lease expired; the "
+                "transaction was committed. Extend the lease if necessary, and leave the ack to "
+                "the block"
             )
 
+    def _key(self, item: Item[Any]) -> tuple[str, str]:
+        return self._consumer.queue._files_uuid, identity(item)
+
     def _mark(self, item: Item[Any]) -> bool:
+        # Ids are reused after the queue's files are rolled back. A mark is never older than its
+        # item, so an older one belongs to a previous holder of the id and is replaced.
+        enqueued_at = item.enqueued_at if identity(item) == item.id else 0.0
         sql = (
-            f"INSERT INTO {self._table} (queue, id, seq, marked_at) VALUES (?, ?, ?, ?) "
-            "ON CONFLICT (queue, id) DO NOTHING"
+            f"INSERT INTO {self._table} AS mark (queue, id, seq, marked_at) VALUES (?, ?, ?, ?) "
+            "ON CONFLICT (queue, id) DO UPDATE SET seq = excluded.seq, "
+            "marked_at = excluded.marked_at, settled_below = NULL WHERE mark.marked_at < ?"
         )
-        arguments = [self._consumer.queue._files_uuid, identity(item), item.seq, time.time()]
-        return self._database.run(sql, arguments) == 1
+        marked_at = max(time.time(), enqueued_at)
+        return self._database.run(sql, [*self._key(item), _INCOMPLETE, marked_at, enqueued_at]) == 1
+
+    def _unmark(self, item: Item[Any]) -> None:
+        self._database.run(f"DELETE FROM {self._table} WHERE queue = ? AND id = ?", self._key(item))
+
+    def _is_incomplete(self, item: Item[Any]) -> bool:
+        sql = f"SELECT 1 FROM {self._table} WHERE queue = ? AND id = ? AND seq = ?"
+        return bool(self._database.read(sql, [*self._key(item), _INCOMPLETE]))
+
+    def _dead_letter(self, item: Item[Any]) -> None:
+        """Neither skipping nor repeating a partial effect is safe, so an operator must decide."""
+        reason = "its inbox transaction was committed before the end of the block"
+        item.dead(reason)
+        self._unmark(item)
+        _log.warn(
+            "item %s was dead-lettered because %s; check its effect, then redrive or drop it",
+            item.id,
+            reason,
+        )
+
+    def _complete(self, held: list[Item[T]], fresh: dict[str, Item[T]]) -> None:
+        """Complete the marks, or raise to roll back if the block rejected an item."""
+        rejected = [item for item in held if item._rejected]
+        # An item acked inside the block is never redelivered, so its effect must be committed.
+        if rejected and not any(item.settled and not item._rejected for item in held):
+            raise TransactionError(
+                f"item {rejected[0].seq} was nacked or dead-lettered inside the block, so the "
+                "transaction was rolled back; raise an exception to retry an item, or dead-letter "
+                "it before entering the block"
+            )
+        sql = f"UPDATE {self._table} SET seq = ? WHERE queue = ? AND id = ?"
+        self._database.run_many(sql, [(item.seq, *self._key(item)) for item in fresh.values()])
+        for item in fresh.values():
+            if item._rejected:
+                self._unmark(item)
 
     def _ack(self, item: Item[Any]) -> None:
         try:

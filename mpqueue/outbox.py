@@ -23,7 +23,7 @@ from mpqueue import _database, _log, _native
 from mpqueue._begun import refuse_again
 from mpqueue._database import TransactionError, WeakDurability
 from mpqueue.exceptions import Full, LockTimeout, MpqueueError, TooLarge
-from mpqueue.pipeline import claim_once
+from mpqueue.pipeline import ONCE_ID
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -122,9 +122,13 @@ class Outbox:
             )
             name = self._name.rpartition(".")[2] + "_watch"
             # Whatever the search_path of those who fire it.
-            outbox, function = self._database.read(query, [name, self._table])[0]
+            outbox, function = map(
+                _database.text, self._database.read(query, [name, self._table])[0]
+            )
             return [
-                f"CREATE OR REPLACE FUNCTION {function}() RETURNS trigger LANGUAGE plpgsql AS $$ "
+                f"CREATE OR REPLACE FUNCTION {function}() RETURNS trigger LANGUAGE plpgsql "
+                # The writer's session settings must not round or reformat values.
+                "SET extra_float_digits = 3 SET bytea_output = hex AS $$ "
                 f"BEGIN INSERT INTO {outbox} (body) VALUES (convert_to(json_build_object("
                 "'op', lower(TG_OP), 'table', TG_TABLE_NAME, 'row', CASE TG_OP WHEN 'DELETE' THEN "
                 "to_json(OLD) ELSE to_json(NEW) END)::text, 'UTF8')); RETURN NULL; END $$",
@@ -134,26 +138,45 @@ class Outbox:
             ]
         statements = []
         columns = [
-            _database.text(row[1]) for row in self._database.read(f'PRAGMA table_info("{table}")')
+            _database.text(row[1])
+            for row in self._database.read(f'PRAGMA main.table_xinfo("{table}")')
         ]
         if not columns:
             raise ValueError(f"there is no table {table} to watch")
+        # A cast to BLOB uses the database encoding, whereas the relay encodes TEXT as UTF-8.
+        encoding = _database.text(self._database.read("PRAGMA encoding")[0][0])
+        body_type = "BLOB" if encoding == "UTF-8" else "TEXT"
         for operation, row in (("insert", "NEW"), ("update", "NEW"), ("delete", "OLD")):
-            pairs = ", ".join(_json_pair(row, column) for column in columns)
+            head = f'{{"op":"{operation}","table":"{table}","row":{{'
+            body = f"'{head}' || {_json_members(row, columns)} || '}}}}'"
             statements += [
                 f'DROP TRIGGER IF EXISTS main."{prefix}_{operation}"',
                 f'CREATE TRIGGER main."{prefix}_{operation}" AFTER {operation.upper()} '
-                f'ON "{table}" BEGIN INSERT INTO "{self._name}" (body) VALUES (CAST(json_object('
-                f"'op', '{operation}', 'table', '{table}', 'row', json_object({pairs})) AS BLOB)); "
-                "END",
+                f'ON "{table}" BEGIN INSERT INTO "{self._name}" (body) '
+                f"VALUES (CAST({body} AS {body_type})); END",
             ]
         return statements
 
 
-def _json_pair(row: str, column: str) -> str:
-    name = column.replace("'", "''")
-    value = f'{row}."' + column.replace('"', '""') + '"'
-    return f"'{name}', CASE typeof({value}) WHEN 'blob' THEN hex({value}) ELSE {value} END"
+def _json_members(row: str, columns: list[str]) -> str:
+    """Return a SQLite expression that formats the columns of `row` as JSON object members.
+
+    json_object() is unsuitable: it rounds floats to 15 digits, writes infinities as invalid JSON,
+    and accepts only 63 members.
+    """
+    if len(columns) > 1:  # A balanced tree stays below the limit on expression depth.
+        half = len(columns) // 2
+        left, right = _json_members(row, columns[:half]), _json_members(row, columns[half:])
+        return f"({left} || ',' || {right})"
+    name = json.dumps(columns[0]).replace("'", "''")
+    value = f'{row}."' + columns[0].replace('"', '""') + '"'
+    return (
+        f"('{name}:' || CASE typeof({value}) WHEN 'blob' THEN json_quote(hex({value})) "
+        # SQLite's conversion is inexact, so 17 digits are not enough for large exponents.
+        f"WHEN 'real' THEN replace(printf('%!.20g', {value}), 'Inf', '9e999') "
+        # Concatenation clears the JSON subtype, which would leave the text unquoted.
+        f"WHEN 'text' THEN json_quote({value} || '') ELSE json_quote({value}) END)"
+    )
 
 
 def _check(name: str, seconds: float) -> None:
@@ -260,11 +283,12 @@ class Relay:
             return
         stored = json.loads(headers) if headers else {}
         data = body.encode() if isinstance(body, str) else body
-        if claim_once(self._queue, data, stored, key, timeout):
-            self.relayed += 1
-        else:
-            self.skipped += 1
+        # The claim does not wait for the disk, because _finish() flushes the whole batch.
+        ticket = self._queue._claim(data, {**stored, ONCE_ID: key}, timeout)[1]
+        self.relayed += 1
         self._put.add(key)
+        if ticket == 0:  # The next segment must be prepared.
+            self._queue._await_flush(0)
 
     def _finish(self, done: dict[str, int], refused: list[tuple[str, int]]) -> None:
         if not (done or refused):

@@ -1,12 +1,15 @@
-"""From one queue into the next, each item once: what is put carries whom it was made of.
+"""Move items between queues so that the receiver can detect duplicates.
 
-A step takes an item of A, puts into B, acks in A. Killed between the two, it does so again, and B
-holds the item twice. Both have the same `identity`, from A's item, in the header `once-id`, by
-which the reader of B drops the second: `mpqueue.inbox` does, and a further step hands it on.
+A step that is killed between its put and its ack repeats the put. Both copies carry the same
+`once-id` header, which `mpqueue.inbox` uses to drop the second. The header is derived from the
+input's identity, the destination and the part name. Outputs that reach a queue by different routes
+therefore differ, and are not mistaken for duplicates.
 """
 
 from __future__ import annotations
 
+import hashlib
+import json
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -30,63 +33,53 @@ def identity(item: Item[Any]) -> str:
 def put(
     item: Item[Any],
     queue: Queue[Any],
-    body: Any = None,
+    body: Any = ...,
     *,
-    part: str = "",
+    part: str,
     headers: Mapping[str, str] | None = None,
     timeout: float | None = None,
 ) -> None:
-    """Put into `queue` what was made of `item`, which stays reserved; ack it when all is put.
+    """Put one output of `item` into `queue`. The output is durable on return.
 
-    body: what to put; None puts `item.value` as it is.
-    part: tells apart several items that one is made into, "1", "2" and so on. The same item has to
-    be made into the same parts each time.
-    headers: beside `once-id`; None carries over those of the item.
+    Args:
+        item: The input. It stays reserved; ack it after its last output.
+        queue: The destination.
+        body: The value to put. Defaults to `item.value`.
+        part: A name that is unique among the item's outputs and the same on every delivery.
+        headers: Headers to send in addition to `once-id`. Defaults to the item's headers.
+        timeout: Seconds to wait for free space, as for `Queue.put()`.
 
-    Durability: as of `queue.put()`. Raises what that raises.
+    Raises:
+        MpqueueError: The put or the flush failed.
     """
-    key = identity(item) + ("/" + part if part else "")
+    # A restored backup has a new uuid, but must keep deriving the same identities.
+    destination = getattr(queue, "_files_uuid", None) or queue.uuid
+    # The time distinguishes items that share an id because the queue's files were rolled back.
+    source = item.headers.get(ONCE_ID) or f"{item.id}@{item.enqueued_at:.3f}"
+    route = json.dumps([source, destination, part]).encode()
+    key = hashlib.sha256(route).hexdigest()[:32]
     carried = item.headers if headers is None else headers
-    put_once(queue, item.value if body is None else body, carried, key, timeout)
+    queue.put(
+        item.value if body is ... else body, timeout=timeout, headers={**carried, ONCE_ID: key}
+    )
+    if queue.options.durability not in ("sync", "group"):
+        queue.flush()
 
 
 def forward(
     item: Item[Any],
     queue: Queue[Any],
-    body: Any = None,
+    body: Any = ...,
     *,
     headers: Mapping[str, str] | None = None,
     timeout: float | None = None,
 ) -> None:
-    """put(), then ack the item.
+    """Put the only output of `item` into `queue` durably, and then ack the item.
 
-    Durability: the copy is on the disk of `queue` before the ack, under every policy: a power cut
-    leaves the item in one of the two or in both. Raises what put, flush and ack raise; the item is
-    then still reserved, or comes again.
+    The arguments are those of `put()`.
+
+    Raises:
+        MpqueueError: The put, the flush or the ack failed. The item stays in its queue.
     """
-    put(item, queue, body, headers=headers, timeout=timeout)
-    if queue.options.durability not in ("sync", "group"):  # a put there has waited
-        queue.flush()
+    put(item, queue, body, part="", headers=headers, timeout=timeout)
     item.ack()
-
-
-def put_once(
-    queue: Queue[Any],
-    body: Any,
-    headers: Mapping[str, str],
-    key: str,
-    timeout: float | None,
-) -> bool:
-    """Put with an identity. False when the queue knew it and took nothing, which none does yet."""
-    queue.put(body, timeout=timeout, headers={**headers, ONCE_ID: key})
-    return True
-
-
-def claim_once(
-    queue: Queue[Any], body: bytes, headers: Mapping[str, str], key: str, timeout: float
-) -> bool:
-    """put_once() of stored bytes that does not wait for the disk, which flush() has to follow."""
-    ticket = queue._claim(body, {**headers, ONCE_ID: key}, timeout)[1]
-    if ticket == 0:  # nothing to wait for: the next segment is to be prepared
-        queue._await_flush(0)
-    return True

@@ -114,6 +114,7 @@ struct item_object {
     uint64_t seq, epoch, origin_seq, enqueued_at, token;
     uint32_t attempts;
     char settled;
+    char rejected; /* The caller nacked, released, requeued or dead-lettered the item. */
     char acked; /* here: what the core has forgotten since is a repeat, not stale */
 };
 

@@ -100,6 +100,7 @@ PyObject *item_method_dead(PyObject *object, PyObject *const *args, Py_ssize_t n
     struct mpq_error error;
     mpq_status status = role_check(self->role, &error);
     if (status == MPQ_OK) {
+        self->rejected = 1;
         PyThreadState *thread = PyEval_SaveThread();
         status = mpq_dead_letter(self->role->consumer, self->seq, self->token, reason,
                                  (size_t)length, &error);

@@ -51,6 +51,7 @@ int item_ack(struct item_object *item, bool durable)
 
 int item_nack(struct item_object *item, uint64_t delay_ns)
 {
+    item->rejected = 1;
     struct mpq_error error;
     mpq_status status = role_check(item->role, &error);
     if (LIKELY(status == MPQ_OK)) {
@@ -240,6 +241,7 @@ PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *ite
     self->settled = peeked;
     self->acked = 0;
     self->ext = self->on_drop = NULL;
+    self->rejected = 0;
     if (UNLIKELY(consumer->typed))
         ((struct typed_object *)self)->decode =
             Py_XNewRef(((struct queue_object *)consumer->queue)->decode);
@@ -318,6 +320,7 @@ static PyObject *item_release(PyObject *object, PyObject *args)
     uint64_t delay_ns;
     if (!PyArg_ParseTuple(args, "|O:release", &delay) || delay_parse(delay, 0, &delay_ns) < 0)
         return NULL;
+    self->rejected = 1;
     const mpq_status status = unreserve(self, delay_ns, &error);
     if (status == MPQ_OK || status == MPQ_STALE)
         self->settled = 1;
@@ -473,6 +476,13 @@ static PyObject *item_get_headers(PyObject *object, void *closure)
                           (size_t)PyBytes_Size(self->ext));
 }
 
+static PyObject *item_get_rejected(PyObject *object, void *closure)
+{
+    (void)closure;
+    const struct item_object *self = (struct item_object *)object;
+    return PyBool_FromLong(self->rejected && !self->acked);
+}
+
 static PyObject *item_get_extension(PyObject *object, void *closure)
 {
     (void)closure;
@@ -605,6 +615,8 @@ static PyGetSetDef item_attributes[] = {
      "Wall clock of the first put, seconds; in a burst of puts up to some 10 us old.", NULL},
     {"key", item_get_key, NULL, "The key that it was put with, as bytes; None without one.", NULL},
     {"headers", item_get_headers, NULL, "A new dict of its headers; {} when there are none.", NULL},
+    {"_rejected", item_get_rejected, NULL,
+     "Whether the caller tried to nack, release, requeue or dead-letter the item.", NULL},
     {"_extension", item_get_extension, NULL, "Extension of its frame, bytes.", NULL},
     {"settled", item_get_settled, NULL, "True once acked, nacked or found stale here.", NULL},
     {NULL, NULL, NULL, NULL, NULL},

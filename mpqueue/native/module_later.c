@@ -120,6 +120,7 @@ PyObject *consumer_requeue(PyObject *object, PyObject *one)
     struct mpq_error error;
     mpq_status status = role_check(item->role, &error);
     if (status == MPQ_OK) {
+        item->rejected = 1;
         PyThreadState *thread = PyEval_SaveThread();
         status = mpq_requeue(item->role->consumer, item->seq, item->token, &error);
         PyEval_RestoreThread(thread);

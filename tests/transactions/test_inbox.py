@@ -5,9 +5,11 @@ Method: real databases, each mode of their connections; marks counted from anoth
 
 from __future__ import annotations
 
+import shutil
 import sqlite3
 import sys
 import threading
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -152,7 +154,9 @@ def test_a_transaction_that_is_ended_inside_is_noticed(
                 connection.execute("INSERT INTO effects VALUES (9)")
         committed = end in ("commit", "again")
         assert _drain(connection, c, inbox) == [not committed]
-    assert backend.effects() == [1]
+        assert backend.effects() == [1]
+        assert q.dead.redrive() == committed, "a possibly partial effect is dead-lettered"
+        assert _drain(connection, c, inbox) == [True] * committed
 
 
 def test_an_item_that_is_settled_inside_is_noticed(backend: Backend, q: mpqueue.Queue) -> None:
@@ -212,7 +216,7 @@ def test_two_threads_with_one_item_do_its_effect_once(backend: Backend, q: mpque
             seen.append(fresh)
             if fresh:
                 _effect(connection, item)
-            item.nack()
+            c.rewind()
             thread.start()
             entered.wait()
         thread.join()
@@ -301,7 +305,7 @@ def test_marks_of_which_nothing_is_known_stay_for_a_time(
     backend: Backend, q: mpqueue.Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Those of keys that may be put again; those of a process that died; never a pending item's."""
-    now = 1e9
+    now = 1e10
     monkeypatch.setattr(module.time, "time", lambda: now)
     connection = backend.connect()
     q.put(b"1", headers={"once-id": "one"})
@@ -361,3 +365,55 @@ def test_a_table_in_a_schema(postgres: Backend, q: mpqueue.Queue) -> None:
     with q.consumer() as c, Inbox(connection, c, table=f"{schema}.marks") as inbox:
         assert _drain(connection, c, inbox) == [True]
         assert postgres.count(f"{schema}.marks") == 1
+
+
+@pytest.mark.parametrize("how", ["nack", "release", "dead", "park", "requeue"])
+def test_rejecting_an_item_rolls_back(backend: Backend, q: mpqueue.Queue, how: str) -> None:
+    connection = backend.connect()
+    q.put_many([b"1", b"2"])
+    with q.consumer() as c, Inbox(connection, c) as inbox:
+        first, second = items = c.reserve_many(2)
+        with pytest.raises(TransactionError, match="rolled back"), inbox.once_many(items):
+            _effect(connection, first)
+            getattr(second, how, lambda: getattr(c, how)(second))()
+        assert backend.effects() == []
+        q.dead.redrive()
+        assert _drain(connection, c, inbox) == [True, True]
+    assert backend.effects() == [1, 2]
+
+
+def test_a_batch_with_an_ack_and_a_nack_loses_neither(backend: Backend, q: mpqueue.Queue) -> None:
+    connection = backend.connect()
+    q.put_many([b"1", b"2"])
+    with q.consumer() as c, Inbox(connection, c) as inbox:
+        first, second = items = c.reserve_many(2)
+        with pytest.raises(TransactionError, match="was committed"), inbox.once_many(items):
+            _effect(connection, first)
+            first.ack()
+            second.nack()
+        assert _drain(connection, c, inbox) == [True]
+    assert backend.effects() == [1, 2]
+
+
+def test_an_id_reused_after_a_rollback_is_fresh(backend: Backend, spool: Path) -> None:
+    connection, snapshot = backend.connect(), spool.with_name("snapshot")
+    mpqueue.Queue(spool, segment_size=1 << 20).close()
+    shutil.copytree(spool, snapshot)
+    for body in (b"1", b"2"):
+        with mpqueue.Queue(spool) as q, q.consumer() as c:
+            q.put(body)
+            _drain(connection, c, Inbox(connection, c))
+        shutil.copytree(snapshot, spool, dirs_exist_ok=True)
+    assert backend.effects() == [1, 2]
+
+
+def test_a_redriven_item_that_was_applied_is_a_repeat(backend: Backend, q: mpqueue.Queue) -> None:
+    connection = backend.connect()
+    q.put(b"1")
+    with q.consumer() as c, Inbox(connection, c) as inbox:
+        with pytest.raises(TransactionError, match="was committed"), inbox.once(c.reserve()):
+            c.rewind()
+        c.reserve().nack(0.001)
+        c.reserve().dead()
+        q.dead.redrive()
+        assert _drain(connection, c, inbox) == [False]

@@ -47,11 +47,12 @@ def test_forward_carries_identity_and_headers(pair: Pair) -> None:
     assert (len(a.queue), b.queue.stats().unsynced_items) == (0, 0)
     copy = _one(b)
     assert copy.body == b"1"
-    assert copy.headers == {"trace": "t", "once-id": item.id}
-    assert pipeline.identity(copy) == pipeline.identity(item) == item.id
+    assert copy.headers == {"trace": "t", "once-id": pipeline.identity(copy)}
+    assert pipeline.identity(item) == item.id
     pipeline.forward(copy, a.queue, b"back", headers={})
     again = _one(a)
-    assert (again.body, again.headers) == (b"back", {"once-id": item.id})
+    assert (again.body, again.headers) == (b"back", {"once-id": pipeline.identity(again)})
+    assert len(set(map(pipeline.identity, (item, copy, again)))) == 3
     again.ack()
 
 
@@ -64,7 +65,8 @@ def test_parts_of_an_item_are_told_apart(pair: Pair) -> None:
     assert not item.settled
     item.ack()
     parts = b.reserve_many(2)
-    assert [pipeline.identity(part) for part in parts] == [f"{item.id}/0", f"{item.id}/1"]
+    assert len(set(map(pipeline.identity, parts))) == 2
+    assert b.queue.stats().unsynced_items == 0
     b.ack_many(parts)
 
 
@@ -83,7 +85,7 @@ def test_what_was_forwarded_twice_is_done_once(pair: Pair, sqlite: Backend) -> N
     a, b = pair
     a.queue.put(b"1")
     item = _one(a)
-    pipeline.put(item, b.queue)
+    pipeline.put(item, b.queue, part="")
     item.nack()
     pipeline.forward(_one(a), b.queue)
     connection = sqlite.connect()
@@ -107,7 +109,7 @@ def test_each_step_has_its_own_effect_though_they_share_a_table(
         with first.once(item) as fresh:
             assert fresh
             connection.execute("INSERT INTO effects VALUES (1)")
-            pipeline.put(item, b.queue)
+            pipeline.put(item, b.queue, part="")
         with second.once(_one(b)) as fresh:
             assert fresh
             connection.execute("INSERT INTO effects VALUES (2)")
@@ -120,7 +122,7 @@ def test_objects_are_forwarded_by_value(pair: Pair, tmp_path: Path) -> None:
         with typed.consumer() as c:
             item = c.reserve(0)
             assert item is not None
-            pipeline.put(item, typed)
+            pipeline.put(item, typed, part="copy")
             pipeline.forward(item, pair[0].queue, b"n is 1")
             copy = c.reserve(0)
             assert copy is not None
@@ -128,3 +130,15 @@ def test_objects_are_forwarded_by_value(pair: Pair, tmp_path: Path) -> None:
             copy.ack()
     mpqueue.destroy(tmp_path / "c")
     assert pair[0].take(0).body == b"n is 1"
+
+
+def test_branches_that_merge_are_not_duplicates(pair: Pair, spool: Path) -> None:
+    a, b = pair
+    a.queue.put(b"order")
+    with mpqueue.Queue(spool, codec="json") as merged, merged.consumer() as consumer:
+        item = _one(a)
+        pipeline.put(item, b.queue, part="")
+        pipeline.forward(item, merged, "direct")
+        pipeline.forward(_one(b), merged, None)
+        items = consumer.reserve_many(2)
+        assert list({pipeline.identity(i): i.value for i in items}.values()) == ["direct", None]

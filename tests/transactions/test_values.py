@@ -1,0 +1,89 @@
+"""Values survive the outbox exactly, whatever the database encoding and session settings."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import math
+import random
+import sqlite3
+import struct
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlencode
+
+import pytest
+
+import mpqueue
+from conftest import OpenQueue
+from databases import Backend, Server
+from mpqueue.cli import common, main
+from mpqueue.inbox import Inbox
+from mpqueue.outbox import Outbox, Relay, WeakDurability
+
+
+def _relayed_row(connection: Any, q: mpqueue.Queue, **options: Any) -> dict[str, Any]:
+    connection.commit()
+    with Relay(connection, q) as relay, q.consumer() as consumer:
+        assert relay.step() == 1
+        return json.loads(consumer.take().body.decode(), **options)["row"]
+
+
+@pytest.mark.parametrize("encoding", ["UTF-8", "UTF-16"])
+def test_sqlite_values(tmp_path: Path, open_queue: OpenQueue, encoding: str) -> None:
+    seed = random.randrange(1 << 32)
+    print(f"seed {seed}")
+    floats = struct.unpack("1000d", random.Random(seed).randbytes(8000))
+    values = [2**63 - 1, -(2**63), None, "", 'a\0"\\\n\u20ac', "Inf", 1.0, 5e-324, 0.1 + 0.2]
+    values += [math.inf, -math.inf, *filter(math.isfinite, floats)]
+    row = {f"c{number}": value for number, value in enumerate(values)}
+    with contextlib.closing(sqlite3.connect(tmp_path / "database")) as connection:
+        connection.executescript(f"PRAGMA encoding='{encoding}'; PRAGMA journal_mode=WAL")
+        connection.execute(f"CREATE TABLE t ({', '.join(row)}, document, derived AS (c0 - 1))")
+        Outbox(connection).watch("t")
+        connection.execute(f"INSERT INTO t VALUES ({'?, ' * len(row)} json('[1]'))", values)
+        found = _relayed_row(connection, open_queue())
+    row.update(document="[1]", derived=2**63 - 2)
+    assert list(map(repr, found.items())) == list(map(repr, row.items()))
+
+
+def test_postgres_values(postgres: Backend, open_queue: OpenQueue) -> None:
+    connection = postgres.connect(autocommit=True)
+    connection.execute("CREATE TABLE t (a float8, b float8, c numeric, d bigint, e bytea)")
+    Outbox(connection).watch("t")
+    connection.execute("SET extra_float_digits = 0; SET bytea_output = escape")
+    exact = Decimal("12345678901234567890.12345678901234567890")
+    values = [0.1 + 0.2, -math.inf, exact, 2**63 - 1, b"\0\xff"]
+    connection.execute("INSERT INTO t VALUES (%s, %s, %s, %s, %s)", values)
+    found = list(_relayed_row(connection, open_queue(), parse_float=Decimal).values())
+    assert found == [Decimal("0.30000000000000004"), "-Infinity", exact, 2**63 - 1, "\\x00ff"]
+
+
+def test_sql_ascii_database(server: Server, postgres: Backend, open_queue: OpenQueue) -> None:
+    from psycopg.conninfo import conninfo_to_dict
+
+    admin = postgres.connect(autocommit=True)
+    admin.execute("CREATE DATABASE legacy ENCODING 'SQL_ASCII' TEMPLATE template0")
+    connection = postgres.connect(dbname="legacy", options="", autocommit=True)
+    url = "postgresql://?" + urlencode(conninfo_to_dict(server.conninfo, dbname="legacy"))
+    q = open_queue()
+    forward = ["forward", q.path, url, "--once", "--create"]
+    connection.execute("CREATE TABLE t (name text)")
+    for _ in range(2):
+        Outbox(connection).watch("t")
+        connection.execute("INSERT INTO t VALUES (%s)", ["caf\xe9"])
+        assert _relayed_row(connection, q) == {"name": "caf\xe9"}
+        q.put_many([b"inbox", b"\xff"])
+        with q.consumer() as c, Inbox(connection, c) as inbox, inbox.once(c.reserve()) as fresh:
+            assert fresh
+        assert main(forward) == common.OK
+    assert connection.execute("SELECT payload FROM mpq_message").fetchall() == [(b"\xff",)] * 2
+
+    admin.execute("ALTER DATABASE legacy SET synchronous_commit = off")
+    connection.execute("SET synchronous_commit = off")
+    assert main(forward) == common.REFUSED
+    with pytest.raises(WeakDurability, match="synchronous_commit"):
+        Outbox(connection)
+    with q.consumer() as c, pytest.raises(WeakDurability, match="synchronous_commit"):
+        Inbox(connection, c)
