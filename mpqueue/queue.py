@@ -582,10 +582,19 @@ def inspect(path: Path) -> Inspection:
 def repair(path: Path, *, dry_run: bool = False) -> Repair:
     """Verify every byte, save damage in corrupt/, book each loss once, clear poison.
 
+    A missing or corrupt `meta` file is restored from the snapshot in the newest segment.
+
     Needs the queue alone: raises QueueInUse otherwise. dry_run only reports and changes nothing.
     """
+    import pathlib
+
+    from mpqueue._salvage import restore_meta
     from mpqueue.stats import Repair
 
+    directory = pathlib.Path(os.fsdecode(_absolute(path)))
+    restore_meta(directory, dry_run=dry_run)
+    if not (directory / "dead").is_symlink():
+        restore_meta(directory / "dead", dry_run=dry_run)
     fields = _native.repair(_absolute(path), dry_run)
     return Repair(**dict(zip(Repair.__annotations__, fields, strict=True)))
 

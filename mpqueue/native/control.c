@@ -64,7 +64,9 @@ mpq_status mpq_control_make(struct mpq_queue *queue, const struct mpq_meta_slot 
     mpq_io *io = queue->io;
     const struct mpq_options *options = &meta->options;
     const struct offsets at = offsets_of(options);
-    (void)io->unlink(io, mpq_dir_fd(queue), "control-new");
+    if (io->unlink(io, mpq_dir_fd(queue), "control-new") != 0 && errno != ENOENT)
+        return mpq_fail_errno(error, "%s: cannot remove the temporary file control-new",
+                              queue->path);
     int fd = io->open(io, mpq_dir_fd(queue), "control-new", O_RDWR | O_CREAT | O_EXCL, 0600);
     if (fd < 0)
         return mpq_fail_errno(error, "%s: cannot make the control file", queue->path);

@@ -496,7 +496,7 @@ mpq_status mpq_flush_leave(struct mpq_queue *queue, struct mpq_error *error)
         if (status != MPQ_OK)
             failed = (int)mpq_load(control->poison_errno);
         if (status != MPQ_OK && failed == 0)
-            failed = EIO;
+            failed = error->os_errno != 0 ? error->os_errno : EIO;
     }
     /* SYNC parted: before the release of mpq_leave, after which the handle looks like a child's */
     atomic_store(&queue->parted, 1 + (uint32_t)failed);

@@ -309,6 +309,9 @@ bool mpq_consumer_proved(const struct mpq_control *control);
 bool mpq_record_holds(const uint64_t *words, unsigned count);
 
 /* ---- meta.c */
+/* Fails with MPQ_FORMAT because the file `name` has the unsupported format `version`. */
+mpq_status mpq_fail_version(const struct mpq_queue *queue, const char *name, uint32_t version,
+                            struct mpq_error *error);
 mpq_status mpq_meta_read(struct mpq_queue *queue, struct mpq_meta_slot *meta,
                          struct mpq_error *error);
 /* Both slots, each synced. The caller holds MPQ_BYTE_META or the range. */
@@ -554,6 +557,9 @@ struct mpq_generations { /* of the segment files in the directory, ascending */
 };
 mpq_status mpq_generations_find(struct mpq_queue *queue, struct mpq_generations *found,
                                 struct mpq_error *error);
+/* Fails with MPQ_FORMAT if control, the cursor or a segment has a newer format version. */
+mpq_status mpq_versions_check(struct mpq_queue *queue, const struct mpq_generations *found,
+                              struct mpq_error *error);
 /* Segment files below `oldest`: kept for reuse up to keep_segments, else removed. */
 void mpq_sweep_segments(struct mpq_queue *queue, const struct mpq_generations *found,
                         uint64_t oldest);

@@ -234,6 +234,13 @@ struct mpq_meta_slot { /* both slots are written, one after the other, each sync
 _Static_assert(sizeof(struct mpq_meta_slot) == MPQ_PAGE, "a meta slot is a page");
 _Static_assert(offsetof(struct mpq_meta_slot, keys_count) == 2048, "keys lie at 2048");
 
+/* Each static segment header is followed by a snapshot of the used part of the meta slot, and by
+ * the XXH64 (seed 0) of that snapshot. Only repair reads it, to restore a lost meta file. */
+#define MPQ_META_SNAPSHOT_OFFSET 512u /* from the start of the header */
+#define MPQ_META_SNAPSHOT_BYTES 2568u
+_Static_assert(offsetof(struct mpq_meta_slot, reserved2) == MPQ_META_SNAPSHOT_BYTES,
+               "the snapshot covers every field in use");
+
 #define MPQ_STAGE_SEGMENT 1u
 #define MPQ_STAGE_CURSOR 2u
 #define MPQ_STAGE_META 3u

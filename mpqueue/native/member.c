@@ -71,9 +71,11 @@ int mpq_pin_take(struct mpq_queue *queue, uint64_t offset, uint64_t bytes, struc
         errno = saved;
         return saved == EAGAIN || saved == EACCES ? 1 : -1;
     }
-    if (io->locked(io, mpq_meta_fd(queue), offset) != 1) {
+    const int held = io->locked(io, mpq_meta_fd(queue), offset);
+    if (held != 1) {
+        const int failed = held < 0 ? errno : ENOLCK;
         io->close(io, fd);
-        errno = ENOLCK;
+        errno = failed;
         return -1;
     }
     mpq_descriptor_adopt(io, &pin->file, fd);
@@ -339,11 +341,15 @@ mpq_status mpq_join(struct mpq_queue *queue, struct mpq_error *error)
     if (rc != 0) {
         if (rc > 0)
             errno = EBUSY;
-        if (errno == ENOLCK)
-            return mpq_fail(error, MPQ_FILESYSTEM,
-                            "%s: this filesystem does not keep open-file-description locks; use a "
-                            "local one (ext4, XFS, btrfs, tmpfs)",
-                            queue->path);
+        if (errno == ENOLCK) {
+            mpq_fail(error, MPQ_FILESYSTEM,
+                     "%s: this filesystem does not keep open-file-description locks; use a "
+                     "local one (ext4, XFS, btrfs, tmpfs)",
+                     queue->path);
+            if (error != NULL)
+                error->os_errno = ENOLCK;
+            return MPQ_FILESYSTEM;
+        }
         return mpq_fail_errno(error, "%s: cannot take a member's lock byte", queue->path);
     }
     queue->incarnation = incarnation;

@@ -28,6 +28,15 @@ static bool slot_holds(const struct mpq_meta_slot *slot)
            is_plausible(slot);
 }
 
+mpq_status mpq_fail_version(const struct mpq_queue *queue, const char *name, uint32_t version,
+                            struct mpq_error *error)
+{
+    return mpq_fail(error, MPQ_FORMAT,
+                    "%s: the file `%s` has format %u, but this mpqueue reads format %u; nothing "
+                    "was touched. Upgrade to a newer version of mpqueue",
+                    queue->path, name, version, MPQ_FORMAT_VERSION);
+}
+
 mpq_status mpq_meta_read(struct mpq_queue *queue, struct mpq_meta_slot *meta,
                          struct mpq_error *error)
 {
@@ -42,23 +51,21 @@ mpq_status mpq_meta_read(struct mpq_queue *queue, struct mpq_meta_slot *meta,
                         (uint64_t)i * MPQ_PAGE) != 0)
             return mpq_fail_errno(error, "%s: cannot read meta", queue->path);
     const bool holds[2] = {slot_holds(&slots[0]), slot_holds(&slots[1])};
+    for (int i = 0; i < 2; i++)
+        if (holds[i] && slots[i].version != MPQ_FORMAT_VERSION)
+            return mpq_fail_version(queue, "meta", slots[i].version, error);
     if (!holds[0] && !holds[1]) {
         if (slots[0].magic != MPQ_META_MAGIC && slots[1].magic != MPQ_META_MAGIC)
             return mpq_fail(error, MPQ_NOT_A_QUEUE,
-                            "%s: its file `meta` is not mpqueue's; choose another directory",
+                            "%s: the file `meta` was not written by mpqueue; choose another "
+                            "directory, or run `mpqueue repair` if the file was overwritten",
                             queue->path);
         return mpq_fail(error, MPQ_FORMAT,
-                        "%s: both copies in `meta` are damaged; nothing was touched. Restore meta "
-                        "from a backup, or save the items with `mpqueue export`",
+                        "%s: both copies in `meta` are corrupt; nothing was touched. Run `mpqueue "
+                        "repair` to restore the file",
                         queue->path);
     }
-    int newest = !holds[1] || (holds[0] && slots[0].number >= slots[1].number) ? 0 : 1;
-    *meta = slots[newest];
-    if (meta->version != MPQ_FORMAT_VERSION)
-        return mpq_fail(error, MPQ_FORMAT,
-                        "%s: on-disk format %u, this mpqueue reads format %u; nothing was touched. "
-                        "Use the version of mpqueue that made it, or a newer one",
-                        queue->path, meta->version, MPQ_FORMAT_VERSION);
+    *meta = slots[!holds[1] || (holds[0] && slots[0].number >= slots[1].number) ? 0 : 1];
     return MPQ_OK;
 }
 

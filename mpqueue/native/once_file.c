@@ -85,7 +85,8 @@ static mpq_status write_file(struct mpq_queue *queue, uint64_t first, uint64_t e
                              struct mpq_error *error)
 {
     mpq_io *io = queue->io;
-    (void)io->unlink(io, mpq_dir_fd(queue), "keys-new");
+    if (io->unlink(io, mpq_dir_fd(queue), "keys-new") != 0 && errno != ENOENT)
+        return mpq_fail_errno(error, "%s: cannot remove the temporary file keys-new", queue->path);
     const int fd = io->open(io, mpq_dir_fd(queue), "keys-new", O_RDWR | O_CREAT | O_EXCL, 0600);
     if (fd < 0)
         return mpq_fail_errno(error, "%s: cannot make the file of keys", queue->path);

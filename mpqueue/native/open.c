@@ -206,11 +206,10 @@ static mpq_status make_queue(struct mpq_queue *queue, const struct mpq_open_args
         return mpq_fail(error, MPQ_REMOVED, "%s: the queue was destroyed during creation",
                         queue->path);
     if (occupied && contents.has_queue_files)
-        return mpq_fail(
-            error, MPQ_NOT_A_QUEUE,
-            "%s: there are files of a queue but no `meta`; nothing was touched. Restore meta, or "
-            "move them away",
-            queue->path);
+        return mpq_fail(error, MPQ_NOT_A_QUEUE,
+                        "%s: there are files of a queue but no `meta`; nothing was touched. Run "
+                        "`mpqueue repair` to restore it, or move them away",
+                        queue->path);
     if (occupied)
         return mpq_fail(error, MPQ_NOT_A_QUEUE,
                         "%s: cannot create a queue in a directory that contains other files "

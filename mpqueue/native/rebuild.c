@@ -130,10 +130,10 @@ static mpq_status fill_holes(struct mpq_queue *queue, const struct mpq_generatio
         const int fd = io->open(io, mpq_dir_fd(queue), name, O_RDWR, 0);
         if (fd < 0)
             continue; /* the walk tells */
-        const bool full = io->allocate(io, fd, (uint64_t)now.st_size) != 0 && errno == ENOSPC;
+        const int failed = io->allocate(io, fd, (uint64_t)now.st_size) != 0 ? errno : 0;
         io->close(io, fd);
-        errno = ENOSPC;
-        if (full)
+        errno = failed;
+        if (failed == ENOSPC || failed == EDQUOT)
             return mpq_fail_errno(error, "%s: cannot fill the holes of %s, which cp has left",
                                   queue->path, name);
     }
@@ -169,6 +169,8 @@ mpq_status mpq_rebuild(struct mpq_queue *queue, struct mpq_meta_slot *meta, cons
         status = mpq_fail(error, MPQ_MEMORY, "%s: out of memory", queue->path);
     else
         r->cursor_fd = -1;
+    if (status == MPQ_OK && how->repair) /* Otherwise mpq_recover has checked them. */
+        status = mpq_versions_check(queue, &found, error);
     if (status == MPQ_OK && !how->dry)
         status = fill_holes(queue, &found, error);
     if (status == MPQ_OK) {

@@ -437,6 +437,8 @@ mpq_status mpq_recover(struct mpq_queue *queue, struct mpq_error *error)
     struct mpq_generations found;
     status = mpq_generations_find(queue, &found, error);
     if (status == MPQ_OK)
+        status = mpq_versions_check(queue, &found, error);
+    if (status == MPQ_OK)
         status = decide_guarded(queue, &meta, boot_id, &found, error);
     queue->io->free(queue->io, found.list);
     return status;

@@ -392,13 +392,20 @@ failed:;
 
 /* Through a mapping, so that only these pages are synced: a reused file may have many dirty ones
  * that nobody needs any more. */
-static int store_header(mpq_io *io, int fd, const struct mpq_segment_header *header)
+static int store_header(mpq_io *io, int fd, const struct mpq_segment_header *header,
+                        const struct mpq_meta_slot *meta)
 {
     uint8_t *base = io->map(io, fd, MPQ_SEGMENT_FIRST, true);
     if (base == NULL)
         return -1;
-    memcpy(base + MPQ_SEGMENT_HEADER_A, header, sizeof *header);
-    memcpy(base + MPQ_SEGMENT_HEADER_B, header, sizeof *header);
+    const uint64_t hash = mpq_xxh64(meta, MPQ_META_SNAPSHOT_BYTES, 0);
+    uint8_t *const copies[2] = {base + MPQ_SEGMENT_HEADER_A, base + MPQ_SEGMENT_HEADER_B};
+    for (int i = 0; i < 2; i++) {
+        uint8_t *snapshot = copies[i] + MPQ_META_SNAPSHOT_OFFSET;
+        memcpy(copies[i], header, sizeof *header);
+        memcpy(snapshot, meta, MPQ_META_SNAPSHOT_BYTES);
+        memcpy(snapshot + MPQ_META_SNAPSHOT_BYTES, &hash, sizeof hash);
+    }
     int rc = io->msync(io, base, MPQ_SEGMENT_FIRST);
     int saved = errno;
     io->unmap(io, base, MPQ_SEGMENT_FIRST);
@@ -425,7 +432,11 @@ static mpq_status name_file(struct mpq_queue *queue, int fd, uint64_t generation
     char final[MPQ_NAME_MAX];
     mpq_segment_name(generation, final);
     struct stat now;
-    if (store_header(io, fd, &header) != 0)
+    struct mpq_meta_slot meta;
+    const mpq_status read = mpq_meta_read(queue, &meta, error);
+    if (read != MPQ_OK)
+        return read;
+    if (store_header(io, fd, &header, &meta) != 0)
         return mpq_fail_errno(error, "%s: cannot write the header of segment %llu", queue->path,
                               (unsigned long long)generation);
     const bool linked = io->link(io, mpq_dir_fd(queue), name, final) == 0;

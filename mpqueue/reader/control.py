@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from mpqueue import _files, layout
 from mpqueue.exceptions import Closed
-from mpqueue.reader.files import Meta, open_file, xxh64
+from mpqueue.reader.files import Meta, check_version, open_file, xxh64
 
 # Reads of a record repeat while it is being written; more often than this it is damaged.
 STABLE_READS = 16
@@ -130,10 +130,9 @@ def _control_reason(raw: bytes, values: Mapping[str, Any], meta: Meta, path: Pat
     identity = layout.CONTROL.offset("identity_hash")
     if values["magic"] != layout.CONTROL_MAGIC:
         return "it has no control magic"
-    if values["version"] != layout.FORMAT_VERSION:
-        return f"it has format version {values['version']}"
     if values["identity_hash"] != xxh64(raw[:identity], 0):
         return "its identity fails its hash"
+    check_version(path.with_name("control"), values["version"])
     if values["uuid"] != bytes.fromhex(meta.files_uuid):
         return "it belongs to another queue"
     stat = path.stat()

@@ -148,6 +148,15 @@ def read_file(path: Path, limit: int = -1) -> bytes:
     return data or b""
 
 
+def check_version(path: Path, version: int) -> None:
+    """Raise FormatError if `version`, read from a header with a valid checksum, is unsupported."""
+    if version != layout.FORMAT_VERSION:
+        raise FormatError(
+            f"{path}: the file has format version {version}, but this mpqueue reads version "
+            f"{layout.FORMAT_VERSION}; use a newer mpqueue, nothing was touched"
+        )
+
+
 # ---- meta ---------------------------------------------------------------------------------------
 
 
@@ -183,11 +192,7 @@ def read_meta(directory: Path) -> tuple[Meta, list[Finding]]:
             if values["magic"] != layout.META_MAGIC:
                 problem = "has no meta magic"
             elif values["hash"] == xxh64(slot[:-8], 0):
-                if values["version"] != layout.FORMAT_VERSION:
-                    raise FormatError(
-                        f"{path}: format version {values['version']}, this reader knows "
-                        f"{layout.FORMAT_VERSION}; use a newer mpqueue, nothing was touched"
-                    )
+                check_version(path, values["version"])
                 good.append(values)
                 continue
         findings.append(
@@ -197,8 +202,8 @@ def read_meta(directory: Path) -> tuple[Meta, list[Finding]]:
         raise NotAQueue(f"{path}: not a file of mpqueue; check the path")
     if not good:
         raise FormatError(
-            f"{path}: neither slot is valid, so the queue cannot be opened; restore meta from a "
-            "backup of the same queue, nothing was touched"
+            f"{path}: neither slot is valid, so the queue cannot be opened; nothing was touched. "
+            "Run `mpqueue repair` to restore the file"
         )
     best = max(good, key=lambda values: int(values["number"]))
     return _meta(best), findings
@@ -318,7 +323,9 @@ def read_cursor(directory: Path, meta: Meta) -> tuple[Cursor | None, list[Findin
         slot = data[index * size : (index + 1) * size]
         if len(slot) == size and not any(slot):
             continue
-        cursor = _cursor(slot, size, window, meta) if len(slot) == size else None
+        cursor = (
+            _cursor(directory / "cursor", slot, size, window, meta) if len(slot) == size else None
+        )
         if cursor is None:
             text = f"slot {'AB'[index]} does not validate; the other one counts, which can only "
             findings.append(Finding("warning", "cursor", index * size, -1, text + "redeliver"))
@@ -327,13 +334,12 @@ def read_cursor(directory: Path, meta: Meta) -> tuple[Cursor | None, list[Findin
     return best, findings
 
 
-def _cursor(slot: bytes, size: int, window: int, meta: Meta) -> Cursor | None:
+def _cursor(path: Path, slot: bytes, size: int, window: int, meta: Meta) -> Cursor | None:
     values = layout.CURSOR_SLOT.unpack(slot)
     at = layout.CURSOR_SLOT.offset("hash")
     blank = slot[:at] + bytes(8) + slot[at + 8 :]
     if (
         values["magic"] != layout.CURSOR_MAGIC
-        or values["version"] != layout.FORMAT_VERSION
         or values["slot_bytes"] != size
         or values["window"] != window
         or values["uuid"] != bytes.fromhex(meta.files_uuid)
@@ -341,6 +347,7 @@ def _cursor(slot: bytes, size: int, window: int, meta: Meta) -> Cursor | None:
         or values["hash"] != xxh64(blank, meta.hash_seed)
     ):
         return None
+    check_version(path, values["version"])
     start = layout.CURSOR_HEADER + window // 8
     entries = (
         layout.CURSOR_ATTEMPT.unpack(slot, start + index * layout.CURSOR_ATTEMPT.size)

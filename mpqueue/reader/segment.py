@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from mpqueue import _files, layout
-from mpqueue.reader.files import Finding, Meta, open_file, xxh64
+from mpqueue.reader.files import Finding, Meta, check_version, open_file, xxh64
 
 SEGMENT_NAME = re.compile(r"segment-([0-9]{12})")
 QUEUE_FILE_NAME = re.compile(
@@ -63,7 +63,7 @@ class SegmentFile:
         self.findings: list[Finding] = []
         self.whole = False  # it is as long as its header says
         self.as_made = False  # ... and not longer
-        self.valid = self._read_static(head, meta)
+        self.valid = self._read_static(directory / self.name, head, meta)
         self.roll = self._read_roll(head, meta)
 
     def close(self) -> None:
@@ -100,7 +100,7 @@ class SegmentFile:
             length -= len(part)
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
-    def _read_static(self, head: bytes, meta: Meta) -> bool:
+    def _read_static(self, path: Path, head: bytes, meta: Meta) -> bool:
         uuid = bytes.fromhex(meta.files_uuid)
         stated: int | None = None
         for letter, offset in (("A", layout.SEGMENT_HEADER_A), ("B", layout.SEGMENT_HEADER_B)):
@@ -109,11 +109,11 @@ class SegmentFile:
                 values = layout.SEGMENT_HEADER.unpack(raw)
                 if (
                     values["magic"] == layout.SEGMENT_MAGIC
-                    and values["version"] == layout.FORMAT_VERSION
                     and values["uuid"] == uuid
                     and values["generation"] == self.generation
                     and values["hash"] == xxh64(raw[:-8], meta.hash_seed)
                 ):
+                    check_version(path, values["version"])
                     stated = values["bytes"]
                     continue
             self.findings.append(

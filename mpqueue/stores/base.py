@@ -76,3 +76,12 @@ def abandon_if_lost(lock: _files.Descriptor, *handles: object) -> bool:
 
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(handles))
     return True
+
+
+def errno_of(error: Exception) -> int:
+    """Return the errno that caused a store's exception, or EIO if the store does not report one."""
+    if isinstance(error, OSError) and error.errno:
+        return error.errno
+    # The LMDB and RocksDB bindings report only the text of the errno, at the end of the message.
+    codes = (code for code in errno.errorcode if str(error).endswith(os.strerror(code)))
+    return next(codes, errno.EIO)

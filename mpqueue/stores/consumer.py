@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import bisect
 import contextlib
-import errno
 import heapq
 import itertools
 import random
@@ -399,7 +398,7 @@ class StoreConsumer(Loops[T], Generic[T]):
             return
         if durable and queue._poison is not None:
             self._keep(seqs)
-            raise Poisoned(errno.EIO, queue._poison)
+            raise Poisoned(queue._poison_errno, queue._poison)
         durable = durable or queue.durability == "sync"
         failures: list[Exception] = []
 

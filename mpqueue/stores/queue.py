@@ -42,6 +42,7 @@ from mpqueue.exceptions import (
 from mpqueue.options import to_native
 from mpqueue.stdlib import StdlibNames, check_timeout
 from mpqueue.stores import entry as entries
+from mpqueue.stores.base import errno_of
 from mpqueue.stores.consumer import SLICE_S, StoreConsumer
 from mpqueue.stores.entry import (
     ATTEMPTS,
@@ -198,6 +199,7 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         self._pid = os.getpid()
         self._closed = self._shut = False
         self._poison: str | None = None
+        self._poison_errno = 0
         self._lock_state = threading.Lock()
         self._space = threading.Condition(self._lock_state)
         self._items = threading.Condition(self._lock_state)
@@ -561,7 +563,8 @@ class StoreQueue(StdlibNames[T], Generic[T]):
             except Exception as error:
                 text = f"{self.path}: a commit failed: {error}"
                 self._poison = f"{text}; open the queue anew, which sees what there is"
-                failure = FlushFailed(errno.EIO, f"{text}; whether it was done is unknown")
+                self._poison_errno = errno_of(error)
+                failure = FlushFailed(self._poison_errno, f"{text}; whether it was done is unknown")
                 failure.__cause__ = error
                 break
             except BaseException as error:  # once more: to do it twice is to do it
@@ -645,7 +648,7 @@ class StoreQueue(StdlibNames[T], Generic[T]):
                 f"{self.path}: this queue belongs to the parent process, and its store too"
             )
         if writes and self._poison is not None:
-            raise Poisoned(errno.EIO, self._poison)
+            raise Poisoned(self._poison_errno, self._poison)
 
     def _still_there(self) -> None:
         self._check()

@@ -54,7 +54,7 @@ def stats_of(queue: StoreQueue[Any]) -> Stats:
             depth=queue._depth,
             keys_remembered=len(queue._remembered),
             sealed=queue._sealed,
-            poison_errno=5 if queue._poison is not None else 0,
+            poison_errno=queue._poison_errno,
             consumer_attached=consumer is not None,
             consumer_pid=0 if consumer is None else queue._pid,
             reserved_items=0 if consumer is None else len(consumer._held),

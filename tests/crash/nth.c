@@ -345,6 +345,9 @@ static void perform(struct run *run, const struct step *step)
             failed("without any fault", error.message, status, 0);
         if (!documented(run->f, status))
             failed("an error of another class", error.message, status, 0);
+        if (status != MPQ_MEMORY && error.os_errno != run->f->error)
+            failed("the reported errno is not the injected one", error.message, status,
+                   (uint64_t)error.os_errno);
         if (status == MPQ_FLUSH_FAILED && write_back(run->f->kind) && !is_latched(run, "meta") &&
             !is_latched(run, "dead/meta"))
             failed("a failed write-back is not latched", error.message, 0, 0);

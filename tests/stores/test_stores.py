@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import errno
+import os
 import re
 import sqlite3
 import subprocess
 import sys
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from faulty import FaultyStore
@@ -247,3 +250,15 @@ def test_a_locked_database_takes_nothing_and_goes_on(tmp_path: Path) -> None:
         assert found == [(b"1", 1), (b"2", 1), (b"3", 1)]
         assert len(queue) == len(queue.dead) == 0
     store.close()
+
+
+@pytest.mark.parametrize(
+    "cause", [OSError(errno.EDQUOT, "quota"), Exception(f"commit: {os.strerror(errno.EDQUOT)}")]
+)
+def test_failed_commit_reports_its_errno(cause: Exception) -> None:
+    store = MemoryStore()
+    with StoreQueue(store) as queue, mock.patch.object(store, "commit", side_effect=cause):
+        for expected in (mpqueue.FlushFailed, mpqueue.Poisoned):
+            with pytest.raises(expected) as raised:
+                queue.put(b"item")
+            assert raised.value.errno == errno.EDQUOT

@@ -462,7 +462,7 @@ def test_a_torn_cursor_slot_falls_back_and_a_missing_cursor_redelivers(image: Im
 
 @pytest.mark.parametrize(
     ("values", "reason"),
-    [({"meta_inode": 1}, "copied"), ({"version": 9}, "version"), ({"magic": 5}, "magic")],
+    [({"meta_inode": 1}, "copied"), ({"magic": 5}, "magic")],
 )
 def test_control_is_believed_only_for_this_boot_and_meta(
     image: Image, values: dict[str, int], reason: str

@@ -1,0 +1,72 @@
+"""Repair restores a lost `meta` file, and with it every item in the segments."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+import mpqueue
+
+
+def _keep_only_segments(meta: Path) -> None:
+    for name in ("meta", "control", "cursor"):
+        meta.with_name(name).unlink()
+
+
+ACCIDENTS: dict[str, Callable[[Path], object]] = {
+    "deleted": Path.unlink,
+    "truncated": lambda meta: meta.write_bytes(b""),
+    "overwritten": lambda meta: meta.write_bytes(b"a log line\n" * 1000),
+    "only segments left": _keep_only_segments,
+}
+
+
+@pytest.mark.parametrize("accident", ACCIDENTS)
+def test_repair_restores_items_ids_and_options(spool: Path, accident: str) -> None:
+    with mpqueue.Queue(spool, codec="json", key_window=64) as queue:
+        seqs = [queue.put({"n": n}, key=str(n)) for n in range(10)]
+        options = queue.options
+    with mpqueue.inspect(spool) as view:
+        ids = [record.id for record in view.items()]
+    ACCIDENTS[accident](spool / "meta")
+    with pytest.raises(mpqueue.MpqueueError, match="mpqueue repair"):
+        mpqueue.Queue(spool)
+
+    report = mpqueue.repair(spool)
+
+    assert (report.items, report.lost_items) == (10, 0)
+    with mpqueue.Queue(spool) as queue, queue.consumer() as consumer:
+        assert queue.options == options
+        assert queue.put({"n": 3}, key="3") == seqs[3]
+        items = consumer.reserve_many(100, timeout=0)
+        assert [item.value for item in items] == [{"n": n} for n in range(10)]
+        assert [item.id for item in items] == ids
+        assert queue.put({}) > seqs[-1]
+
+
+def test_repair_keeps_acks_and_dead_letters(spool: Path) -> None:
+    with mpqueue.Queue(spool) as queue, queue.consumer() as consumer:
+        queue.put_many([b"done", b"failed", b"waiting"])
+        consumer.reserve().ack()
+        consumer.reserve().dead("invalid")
+    (spool / "meta").unlink()
+    (spool / "dead" / "meta").unlink()
+    mpqueue.repair(spool)
+    with mpqueue.Queue(spool) as queue, queue.consumer() as consumer:
+        items = consumer.reserve_many(9, timeout=0)
+        assert [item.body for item in items] == [b"waiting"]
+        assert [letter.body for letter in queue.dead] == [b"failed"]
+
+
+def test_meta_is_not_restored_while_in_use_or_in_a_dry_run(spool: Path) -> None:
+    with mpqueue.Queue(spool) as queue:
+        queue.put(b"item")
+        (spool / "meta").unlink()
+        with pytest.raises(mpqueue.QueueInUse):
+            mpqueue.repair(spool)
+    with pytest.raises(mpqueue.FormatError, match="dry run"):
+        mpqueue.repair(spool, dry_run=True)
+    assert not (spool / "meta").exists()
+    assert mpqueue.repair(spool).items == 1
