@@ -69,6 +69,8 @@ SEGMENT_HEADER_A: Final = 0
 SEGMENT_HEADER_B: Final = 4096
 SEGMENT_ROLL_A: Final = 8192
 SEGMENT_ROLL_B: Final = 12288
+SEGMENT_WATERMARK_A: Final = 8704
+SEGMENT_WATERMARK_B: Final = 12800
 SEGMENT_FIRST: Final = 16384
 META_SNAPSHOT_OFFSET: Final = 512
 META_SNAPSHOT_BYTES: Final = 2568
@@ -192,6 +194,8 @@ ROLL = Layout(
     "entered_at:Q reserved:7Q hash:Q",
 )
 
+WATERMARK = Layout("mpq_watermark", 32, "position:Q items:Q epoch:Q hash:Q")
+
 OPTIONS = Layout(
     "mpq_options",
     400,
@@ -293,6 +297,7 @@ LAYOUTS: Final = (
     FRAME,
     SEGMENT_HEADER,
     ROLL,
+    WATERMARK,
     OPTIONS,
     KEY,
     LIFE,

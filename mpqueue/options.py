@@ -63,8 +63,8 @@ class Options(Record):
     interval_items: int
     """Policy interval: at most so many items exposed to a power cut, 1 or more. Default 1,000."""
     interval: float
-    """Policy interval: flush at least so often while calls are made, seconds, above 0; sync flushes
-    at every put. Default 0.1."""
+    """Policy interval: the maximum time in seconds before an item is flushed, even if the producer
+    is idle; above 0. Default 0.1."""
     ack_window: int
     """How far acks may run ahead of the oldest unacked item, a multiple of 64 from 64 to 4,194,304;
     fixed at creation. Default 32,768."""

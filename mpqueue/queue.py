@@ -1,7 +1,7 @@
 """Queue: the handle of one process on a queue directory, and what acts on a path as a whole.
 
 The native half puts, flushes and counts. Here are paths, options, the method names of
-`queue.Queue`, pickling, and what is said in the log. A handle starts no thread and needs no set-up
+`queue.Queue`, pickling, and what is said in the log. A handle needs no set-up
 after a fork: a forked child joins anew at its first call.
 """
 
@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import time
 
-from mpqueue import _log, _native, semaphore
+from mpqueue import _exit_flush, _log, _native, semaphore
 from mpqueue._begun import refuse_again
 from mpqueue.batch import Batch
 from mpqueue.consumer import Consumer
@@ -244,6 +244,7 @@ class Queue(_native.Queue[T], StdlibNames[T]):
             options=to_native(self._given),
             allow_filesystem=os.environ.get(_ALLOW_FILESYSTEM),
         )
+        _exit_flush.register(self)
         self._dead: DeadLetters[T] | None = None
         stored = self._options()
         if self._codec is not None or (codec is None and not raw and stored["codec"]):
@@ -511,10 +512,11 @@ class Queue(_native.Queue[T], StdlibNames[T]):
             )
         if events & _native.EVENT_RECOVERED:
             _log.warn(
-                "%s: recovered after a crash: %s torn, at most %d may be missing",
+                "%s: recovered after a crash: %s torn, at most %d may be missing%s",
                 path,
                 count(torn_items, "item", "were"),
                 at_most,
+                "; see corrupt/ for the discarded bytes" if torn_items else "",
             )
         if events & _native.EVENT_DEAD:
             _log.warn(

@@ -25,7 +25,7 @@ from uuid import uuid4
 
 from mpqueue import _confirmed, _files, layout
 from mpqueue.dead import DIRECTORY
-from mpqueue.exceptions import InternalError
+from mpqueue.exceptions import InternalError, MpqueueError
 from mpqueue.reader.acks import Acks
 from mpqueue.reader.control import Control, read_control, read_tail
 from mpqueue.reader.files import open_file, read_file, read_meta, xxh64
@@ -85,6 +85,14 @@ def backup(path: AnyPath, destination: AnyPath) -> Backup:
     )
 
 
+def _advance_watermark(queue: Queue) -> None:
+    """Flush, so that corruption in the copy is not mistaken for a torn write."""
+    # A queue on a failing disk must still be copied.
+    with contextlib.suppress(MpqueueError, OSError):
+        if queue.stats().unsynced_items:
+            queue.flush()
+
+
 def _hold(queue: Queue, stack: contextlib.ExitStack) -> tuple[_Moment, _Moment | None]:
     """The queue and its dead letters at one moment.
 
@@ -92,11 +100,13 @@ def _hold(queue: Queue, stack: contextlib.ExitStack) -> tuple[_Moment, _Moment |
     first: then it is in the copy of at least one of them.
     """
     moment = stack.enter_context(_Moment(Path(queue.path)))
+    _advance_watermark(queue)
     letters: _Moment | None = None
     for _ in range(TRIES):
         moment.look()
         if letters is None and queue.dead.queue is not None:
             letters = stack.enter_context(_Moment(Path(queue.dead.path)))
+            _advance_watermark(queue.dead.queue)
         if letters is not None:
             letters.look()
         if moment.hold() and (letters is None or letters.hold()):
@@ -180,6 +190,10 @@ class _Moment:
             with self._file(target / layout.segment_name(generation)) as out:
                 os.posix_fallocate(out, 0, size)  # a hole could not be filled on a full disk
                 _copy(descriptor, out, min(size, offset) if generation == last else size)
+                # These records may describe flushes of items that are not part of the copy.
+                for at in (layout.SEGMENT_WATERMARK_A, layout.SEGMENT_WATERMARK_B):
+                    if at + layout.WATERMARK.size <= size:
+                        os.pwrite(out, bytes(layout.WATERMARK.size), at)
         if self._meta.options["key_window"]:
             with self._file(target / "keys") as out:
                 _write(out, read_file(self._directory / "keys"))

@@ -89,7 +89,7 @@ class Stats(Record):
     loss_events: int
     """Counter: reports of loss that reserve made."""
     torn_items: int
-    """Counter: items that a power cut took before they were promised durable."""
+    """Counter: items that recovery discarded as incomplete and not known to be flushed."""
     lock_takeovers: int
     """Counter: times the header lock was taken over from the dead."""
     lock_waits: int

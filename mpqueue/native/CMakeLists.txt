@@ -24,7 +24,7 @@ add_library(mpqcore STATIC
   view.c frame.c claim.c put.c once.c once_file.c flush.c consumer.c watch.c bell.c timer.c
   lease.c later.c attempts.c walk.c streak.c reserve.c ahead.c damage.c ack.c cursor.c failure.c
   letter.c move.c unpin.c dead.c redrive.c reclaim.c quarantine.c aside.c disk.c recover.c
-  version.c
+  interval.c version.c watermark.c
   evidence.c rebuild.c rebuild_walk.c rebuild_finish.c options.c keys.c open.c admin.c stats.c)
 set_target_properties(mpqcore PROPERTIES POSITION_INDEPENDENT_CODE ON)
 target_include_directories(mpqcore PUBLIC ${CMAKE_CURRENT_SOURCE_DIR})

@@ -27,23 +27,13 @@ bool mpq_visible_is_durable(const struct mpq_queue *queue)
     return mpq_load(queue->control->durability) >= MPQ_DURABILITY_GROUP;
 }
 
-static bool interval_due(struct mpq_queue *queue, uint64_t items_after)
-{
-    struct mpq_control *control = queue->control;
-    uint64_t exposed = items_after - mpq_min64(items_after, mpq_load(control->durable_items));
-    if (exposed > mpq_load(control->interval_items))
-        return true;
-    uint64_t now = queue->io->monotonic_ns(queue->io);
-    return now - mpq_load(control->flushed_at_ns) > mpq_load(control->interval_ns);
-}
-
 uint64_t mpq_flush_ticket(struct mpq_queue *queue, uint64_t items_after)
 {
     struct mpq_control *control = queue->control;
     switch (mpq_load(control->durability)) {
     case MPQ_DURABILITY_NONE: return 0;
     case MPQ_DURABILITY_INTERVAL:
-        if (!interval_due(queue, items_after))
+        if (mpq_interval_defer(queue, items_after))
             return 0;
         break;
     default: break;
@@ -64,8 +54,8 @@ struct snapshot {
     uint64_t bytes;
 };
 
-static struct mpq_segment *flush_map(struct mpq_queue *queue, uint64_t generation,
-                                     struct mpq_error *error)
+struct mpq_segment *mpq_flush_map(struct mpq_queue *queue, uint64_t generation,
+                                  struct mpq_error *error)
 {
     mpq_guarded_lock(queue);
     struct mpq_segment *segment = mpq_segment_map(queue, generation, error);
@@ -78,6 +68,20 @@ static struct mpq_segment *flush_map(struct mpq_queue *queue, uint64_t generatio
 static bool gone_below_floor(struct mpq_queue *queue, uint64_t generation)
 {
     return generation < mpq_load(queue->control->oldest_generation);
+}
+
+/* Turns a claim into gaps if its producer has died. Returns true if the frame has changed. */
+static bool abandon_dead_claim(struct mpq_queue *queue, struct mpq_segment *segment,
+                               uint64_t offset, uint64_t state)
+{
+    if (!mpq_dead(queue, MPQ_STATE_INC(state)))
+        return false;
+    /* Before it died, the producer may have published the frame and even reused the file. */
+    struct mpq_seen seen;
+    if (mpq_frame_see(queue, segment, offset, 0, &seen) == MPQ_SEE_FRAME &&
+        seen.header.state == state)
+        (void)mpq_gap_frames(queue, segment, offset, &seen);
+    return true;
 }
 
 /* Walks one segment from *position towards the tail. Counts what is not settled. */
@@ -103,6 +107,9 @@ static void walk_segment(struct mpq_queue *queue, struct mpq_segment *segment, u
             offset = next;
         }
         if (seen.code == MPQ_CLAIMED) {
+            /* Without a consumer, a dead producer's claim would hold the watermark back forever. */
+            if (*contiguous && abandon_dead_claim(queue, segment, offset, seen.header.state))
+                continue;
             if (*contiguous)
                 snap->settled = MPQ_POSITION(segment->generation, offset);
             *contiguous = false;
@@ -142,7 +149,7 @@ static mpq_status take_snapshot(struct mpq_queue *queue, struct snapshot *snap,
         }
         if (MPQ_POSITION_OFF(position) < MPQ_SEGMENT_FIRST)
             position = MPQ_POSITION(generation, MPQ_SEGMENT_FIRST);
-        struct mpq_segment *segment = flush_map(queue, generation, error);
+        struct mpq_segment *segment = mpq_flush_map(queue, generation, error);
         if (segment == NULL) {
             if (gone_below_floor(queue, generation) ||
                 (error->status == MPQ_CORRUPT && generation < MPQ_POSITION_GEN(tail.position))) {
@@ -225,7 +232,7 @@ static mpq_status write_out(struct mpq_queue *queue, const struct snapshot *snap
         uint64_t to = generation == last ? MPQ_POSITION_OFF(snap->tail) : UINT64_MAX;
         if (to <= MPQ_SEGMENT_FIRST)
             continue; /* nothing was ever put there */
-        struct mpq_segment *segment = flush_map(queue, generation, error);
+        struct mpq_segment *segment = mpq_flush_map(queue, generation, error);
         if (segment == NULL) {
             if (gone_below_floor(queue, generation) || error->status == MPQ_CORRUPT)
                 continue;
@@ -320,6 +327,8 @@ static mpq_status flush_locked(struct mpq_queue *queue, struct mpq_error *error)
     (void)resign(queue); /* first: one of those who wake up is to lead the next */
     wake_served(queue, number, in_turn);
     mpq_wake(queue, &control->items_event, &control->items_waiting);
+    mpq_store(queue->fork->flushed, true);
+    (void)mpq_watermark_write(queue, false);
     return MPQ_OK;
 }
 
@@ -352,17 +361,6 @@ static mpq_status flush_unless_done(struct mpq_queue *queue, uint64_t ticket,
 mpq_status mpq_flush_once(struct mpq_queue *queue, struct mpq_error *error)
 {
     return flush_unless_done(queue, UINT64_MAX, error);
-}
-
-void mpq_flush_if_due(struct mpq_queue *queue)
-{
-    struct mpq_control *control = queue->control;
-    if (mpq_load(control->durability) != MPQ_DURABILITY_INTERVAL ||
-        mpq_load(control->poison_errno) != 0)
-        return;
-    const uint64_t items = mpq_tail_read(control).items;
-    if (items > mpq_load(control->durable_items) && interval_due(queue, items))
-        (void)mpq_flush_once(queue, NULL); /* a failure is latched for whoever puts next */
 }
 
 /* ---- tickets */
@@ -426,6 +424,7 @@ static mpq_status wait_ticket(struct mpq_queue *queue, uint64_t ticket, const st
     const struct mpq_call patient = {UINT64_MAX, call->check, call->arg};
     uint64_t give_up = 0;
     const bool crowd = crowded(queue);
+    mpq_store(queue->fork->flushed, true);
     for (;;) {
         /* SYNC done: acquire here, CAS-max in flush_locked */
         const uint64_t done = atomic_load(&control->flush_done);
@@ -484,6 +483,28 @@ static mpq_status outcome_unknown(mpq_status status, struct mpq_error *error)
 
 /* ---- a close meanwhile */
 
+static mpq_status sync_watermark(struct mpq_queue *queue, struct mpq_error *error)
+{
+    struct mpq_guard guard;
+    mpq_guard_push(&guard);
+    if (sigsetjmp(guard.jump, 0) != 0) {
+        (void)mpq_guard_recover(&guard, queue, NULL);
+        return MPQ_OK; /* The segment was truncated. The next open counts the loss. */
+    }
+    MPQ_GUARD_ARM(&guard);
+    const int failed = mpq_watermark_write(queue, true);
+    MPQ_GUARD_DROP(&guard);
+    if (failed == 0)
+        return MPQ_OK;
+    mpq_poison(queue, failed, MPQ_STAGE_SEGMENT);
+    mpq_fail(error, MPQ_FLUSH_FAILED,
+             "%s: syncing the durable watermark failed: %s. This handle's items were already "
+             "flushed. Check the disk, close the queue in every process and open it again",
+             queue->path, strerror(failed));
+    error->os_errno = failed;
+    return MPQ_FLUSH_FAILED;
+}
+
 mpq_status mpq_flush_leave(struct mpq_queue *queue, struct mpq_error *error)
 {
     struct mpq_control *control = queue->control;
@@ -500,6 +521,15 @@ mpq_status mpq_flush_leave(struct mpq_queue *queue, struct mpq_error *error)
     }
     /* SYNC parted: before the release of mpq_leave, after which the handle looks like a child's */
     atomic_store(&queue->parted, 1 + (uint32_t)failed);
+    if (status == MPQ_OK && queue->fork->timer.failed)
+        return mpq_poisoned(queue, error); /* The timer had no caller to report to. */
+    if (failed != 0 || mpq_load(queue->vanished) != 0 || mpq_load(queue->removed) != 0)
+        return status;
+    /* These items belong to other producers, which may have died with their timers. */
+    if (mpq_interval_unsynced(queue) && mpq_flush_once(queue, error) == MPQ_FLUSH_FAILED)
+        return MPQ_FLUSH_FAILED;
+    if (mpq_load(queue->fork->flushed) || queue->published)
+        status = sync_watermark(queue, error);
     return status;
 }
 

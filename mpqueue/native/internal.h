@@ -124,9 +124,19 @@ struct mpq_pin { /* a kernel lock kept by a mapping of its description */
 };
 #define MPQ_NO_PIN ((struct mpq_pin){.file.number = -1})
 
+struct mpq_flush_timer { /* see interval.c; guarded by queue->mutex */
+    pthread_t thread;
+    uint64_t ticket; /* the flush that covers all items left to the timer */
+    _Atomic uint32_t disabled; /* futex word; the handle is closing or the process is exiting */
+    bool running, joinable;
+    bool failed; /* the thread's flush poisoned the queue; read only after joining it */
+};
+
 struct mpq_fork_page { /* wiped in a forked child */
     _Atomic uint64_t incarnation; /* 0 = not joined in this process */
     _Atomic uint64_t joining;
+    _Atomic bool flushed; /* this process ran or waited for a flush, so close syncs the watermark */
+    struct mpq_flush_timer timer;
 };
 
 struct mpq_queue {
@@ -503,11 +513,32 @@ void mpq_wake_flushes(struct mpq_queue *queue);
 void mpq_redirty(struct mpq_segment *segment, uint64_t from, uint64_t to);
 /* What a put must wait for after publishing: 0 = nothing, else a ticket. */
 uint64_t mpq_flush_ticket(struct mpq_queue *queue, uint64_t items_after);
-/* Under interval: the consumer looks at the time for producers that went silent. */
-void mpq_flush_if_due(struct mpq_queue *queue);
+/* Maps a segment and returns a new reference to it. The caller must not hold queue->mutex. */
+struct mpq_segment *mpq_flush_map(struct mpq_queue *queue, uint64_t generation,
+                                  struct mpq_error *error);
 /* Closing, nobody inside: what was published since, or waits for its flush, is flushed. */
 mpq_status mpq_flush_leave(struct mpq_queue *queue, struct mpq_error *error);
 bool mpq_visible_is_durable(const struct mpq_queue *queue);
+
+/* ---- interval.c */
+/* Returns true if the timer will flush a put, false if the put must wait for a flush. `items` is
+ * the lifetime count including that put. The caller holds queue->mutex. */
+bool mpq_interval_defer(struct mpq_queue *queue, uint64_t items);
+/* Returns true if the policy is interval and any process has put items that need a flush. */
+bool mpq_interval_unsynced(const struct mpq_queue *queue);
+/* Lets the consumer enforce the bounds for producers that have died. */
+void mpq_flush_if_due(struct mpq_queue *queue);
+/* Starts the timer if a new handle finds unsynced items. */
+void mpq_interval_open(struct mpq_queue *queue);
+/* Stops the timer permanently and waits for its thread. */
+void mpq_interval_close(struct mpq_queue *queue);
+
+/* ---- watermark.c; both need a SIGBUS guard */
+/* Returns the segment's newest valid record, or zeros. */
+struct mpq_watermark mpq_watermark_read(const struct mpq_queue *queue,
+                                        const struct mpq_segment *segment);
+/* Records the current watermark. Returns 0, or the errno of a failed sync. */
+int mpq_watermark_write(struct mpq_queue *queue, bool sync);
 
 #include "consumer.h"
 

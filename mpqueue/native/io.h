@@ -82,6 +82,9 @@ struct mpq_io {
                  void *arg); /* 0 or an errno */
 };
 
+/* Returned by `spawn` in a single-threaded simulation: the thread is never scheduled. */
+#define MPQ_SPAWN_SIMULATED (-1)
+
 /* The real one. */
 extern const struct mpq_io mpq_io_system;
 

@@ -110,6 +110,8 @@ _Static_assert(offsetof(struct mpq_frame, header_hash) == 32, "hashed bytes are 
 #define MPQ_SEGMENT_HEADER_B 4096u
 #define MPQ_SEGMENT_ROLL_A 8192u
 #define MPQ_SEGMENT_ROLL_B 12288u
+#define MPQ_SEGMENT_WATERMARK_A 8704u
+#define MPQ_SEGMENT_WATERMARK_B 12800u
 #define MPQ_SEGMENT_FIRST 16384u /* offset of the first frame */
 
 /* A position orders all frames of a queue: generation << 27 | offset / 32. */
@@ -144,6 +146,14 @@ struct mpq_roll { /* written under the header lock by the claim that enters the 
         hash; /* of the bytes before it, seeded with hash seed + generation * SEED_GENERATION */
 };
 _Static_assert(sizeof(struct mpq_roll) == 128, "roll record is 128 bytes");
+
+struct mpq_watermark { /* optional; stored after a flush, in the segment that contains `position` */
+    uint64_t position; /* the durable watermark */
+    uint64_t items; /* lifetime count of flushed items; comparable only within `epoch` */
+    uint64_t epoch;
+    uint64_t hash; /* of the bytes before it, seeded with the queue's hash seed */
+};
+_Static_assert(sizeof(struct mpq_watermark) == 32, "watermark record is 32 bytes");
 
 /* ---- meta ------------------------------------------------------------------------------------ */
 

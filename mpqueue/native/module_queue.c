@@ -386,6 +386,21 @@ static PyObject *queue_close(PyObject *object, PyObject *ignored)
     Py_RETURN_NONE;
 }
 
+static PyObject *queue_flush_at_exit(PyObject *object, PyObject *ignored)
+{
+    (void)ignored;
+    struct queue_object *self = (struct queue_object *)object;
+    if (!self->handle || self->handle->closing)
+        Py_RETURN_NONE;
+    struct mpq_error error;
+    PyThreadState *thread = PyEval_SaveThread();
+    const mpq_status status = mpq_flush_at_exit(self->handle->queue, &error);
+    PyEval_RestoreThread(thread);
+    if (status != MPQ_OK)
+        return error_raise(self->state, status, &error);
+    Py_RETURN_NONE;
+}
+
 static PyObject *queue_open_gate(PyObject *object, PyObject *args)
 {
     struct queue_object *self = (struct queue_object *)object;
@@ -622,6 +637,8 @@ static PyMethodDef queue_methods[] = {
     {"_add_key", queue_add_key, METH_VARARGS, "Record a key, durably; False: keys changed."},
     {"_stats", queue_stats, METH_NOARGS, "Counters and gauges as stored."},
     {"_still_there", queue_still_there, METH_NOARGS, "QueueRemoved when its files are gone."},
+    {"_flush_at_exit", queue_flush_at_exit, METH_NOARGS,
+     "_flush_at_exit($self, /)\n--\n\nFlush the items that wait for the interval timer."},
     {"_open_gate", queue_open_gate, METH_VARARGS,
      "Use the named semaphore of this st_dev and st_ino (0: unknown), or None: a futex."},
     {"_report_events", queue_report_events, METH_VARARGS, "Called with events worth a warning."},

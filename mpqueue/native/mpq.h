@@ -151,6 +151,9 @@ const char *mpq_gate_name(const struct mpq_queue *queue);
  * flush is reported, the handle is closed all the same), closes the consumer, waits for calls of
  * other threads to end, unmaps. Views and segments with references stay mapped. Idempotent. */
 mpq_status mpq_close(struct mpq_queue *queue, const struct mpq_call *call, struct mpq_error *error);
+/* Prepares an open handle for process exit: flushes the items that wait for the interval timer, and
+ * makes later puts under that policy wait for their own flush. */
+mpq_status mpq_flush_at_exit(struct mpq_queue *queue, struct mpq_error *error);
 /* Frees a closed handle. In a forked child also one that was open in the parent. */
 void mpq_free(struct mpq_queue *queue);
 bool mpq_is_closed(const struct mpq_queue *queue);

@@ -442,6 +442,7 @@ static mpq_status open_new(const struct mpq_open_args *args, const struct mpq_ca
         mpq_free(queue);
         return status;
     }
+    mpq_interval_open(queue);
     *out = queue;
     return MPQ_OK;
 }
@@ -598,6 +599,7 @@ mpq_status mpq_close(struct mpq_queue *queue, const struct mpq_call *call, struc
     mpq_mutex_unlock(&queue->mutex);
     if (closing != 0)
         return status;
+    mpq_interval_close(queue);
     if (joined) {
         struct mpq_error local;
         wait_for_calls(queue);

@@ -28,6 +28,9 @@ struct rebuild {
     bool restored; /* it is a backup that nobody has opened before: no recovery */
     struct mpq_evidence known; /* from the control before this one */
     uint64_t batch[MPQ_BATCH_MAX]; /* offsets of an unfinished batch */
+    bool batch_ready[MPQ_BATCH_MAX]; /* which of those frames had been published */
+    uint64_t batch_end; /* offset after the last of them */
+    uint64_t torn_from, torn_to; /* bytes of the current segment that await quarantine */
     uint32_t batch_count;
     uint64_t batch_seq; /* its next seq, 0 = none is open */
     bool batch_whole; /* it was seen whole before */

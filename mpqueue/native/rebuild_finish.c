@@ -141,7 +141,7 @@ static void fill_control(struct rebuild *r, const struct mpq_meta_slot *meta,
     if (r->last != 0 || r->valid != 0) {
         mpq_store(control->recoveries, head->recoveries);
         mpq_store(control->recovered_at_most, meta->options.durability == MPQ_DURABILITY_INTERVAL
-                                                  ? meta->options.interval_items
+                                                  ? mpq_max64(meta->options.interval_items, r->torn)
                                                   : r->torn);
     }
 }

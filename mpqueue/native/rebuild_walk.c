@@ -1,8 +1,9 @@
 /* rebuild_walk.c - the walk of a rebuild: every frame from the durable floor on.
  *
- * What validates is kept, whatever its state word says; what was torn above the durable watermark
- * was never promised and becomes an explicit gap or padding; damage below it stays where it is for
- * the consumer to book (repair settles it here). */
+ * What validates is kept, whatever its state word says; corruption below the durable watermark
+ * stays in place for the consumer to report (repair settles it here). Above the watermark a torn
+ * write looks the same as corruption, so the affected items and the rest of their batches are
+ * counted as torn, quarantined, and turned into gaps or padding. */
 #include "rebuild.h"
 
 static bool believed(const struct rebuild *r, uint64_t generation, uint64_t offset)
@@ -50,15 +51,44 @@ static void save(struct rebuild *r, struct mpq_segment *segment, uint64_t from, 
         mpq_quarantine(r->queue, segment, from, to);
 }
 
+#define TORN_SPAN_MAX (4u << 20)
+
+static void save_torn(struct rebuild *r, struct mpq_segment *segment)
+{
+    if (r->torn_to != 0)
+        save(r, segment, r->torn_from, r->torn_to);
+    r->torn_to = 0;
+}
+
+/* Nearby ranges share one file, because corrupt/ keeps only a limited number of files. */
+static void note_torn(struct rebuild *r, struct mpq_segment *segment, uint64_t from, uint64_t to)
+{
+    if (to > r->torn_from + TORN_SPAN_MAX)
+        save_torn(r, segment);
+    r->torn_from = r->torn_to == 0 ? from : mpq_min64(r->torn_from, from);
+    r->torn_to = mpq_max64(r->torn_to, to);
+}
+
 /* ---- the walk */
+
+static void add_to_batch(struct rebuild *r, uint64_t offset, const struct mpq_seen *seen)
+{
+    r->batch_ready[r->batch_count] = seen->code == MPQ_READY;
+    r->batch[r->batch_count++] = offset;
+    r->batch_end = offset + seen->extent;
+}
 
 static void drop_batch(struct rebuild *r, struct mpq_segment *segment)
 {
+    const uint64_t torn_before = r->torn;
     while (r->batch_count > 0) {
         set_state(r, segment, r->batch[--r->batch_count], MPQ_GAP);
         r->report->gaps++;
         r->report->items--;
+        r->torn += r->batch_ready[r->batch_count];
     }
+    if (r->torn != torn_before)
+        note_torn(r, segment, r->batch[0], r->batch_end);
     r->batch_seq = 0;
 }
 
@@ -106,12 +136,12 @@ static void follow_batch(struct rebuild *r, struct mpq_segment *segment, uint64_
         r->batch_count = 0;
     }
     if (!goes_on && !first && !r->batch_whole) { /* its beginning is missing */
-        r->batch[r->batch_count++] = offset;
+        add_to_batch(r, offset, seen);
         drop_batch(r, segment);
         return;
     }
     if (!r->batch_whole)
-        r->batch[r->batch_count++] = offset;
+        add_to_batch(r, offset, seen);
     r->batch_seq = seq + 1;
     if ((flags & MPQ_FLAG_BATCH_LAST) != 0 || r->batch_count == MPQ_BATCH_MAX) {
         r->batch_count = 0;
@@ -150,6 +180,8 @@ static void miss(struct rebuild *r, struct mpq_segment *segment, uint64_t from, 
     if (owed) {
         save(r, segment, from, to);
         r->lost_bytes += count != 0 ? to - from : 0;
+    } else if (count != 0) {
+        note_torn(r, segment, from, to);
     }
     mpq_rebuild_pad(r, segment, from, to);
 }
@@ -179,8 +211,10 @@ static void take_frame(struct rebuild *r, struct mpq_segment *segment, uint64_t 
             r->next = seq + 1;
             return;
         } else {
-            if (seen->code == MPQ_READY && !settled_before(r, seq))
+            if (seen->code == MPQ_READY && !settled_before(r, seq)) {
                 r->torn++;
+                note_torn(r, segment, offset, offset + seen->extent);
+            }
             set_state(r, segment, offset, MPQ_GAP);
             item = false;
         }
@@ -284,6 +318,7 @@ static void walk_segment(struct rebuild *r, struct mpq_segment *segment, uint64_
         r->walked = MPQ_POSITION(segment->generation, offset);
     }
     drop_batch(r, segment);
+    save_torn(r, segment);
 }
 
 /* What the successor says about the end of this segment. */
@@ -309,6 +344,7 @@ static void close_segment(struct rebuild *r, struct mpq_segment *segment, uint64
         miss(r, segment, end, segment->bytes, upto);
     else if (!promised(r, segment->generation, end) || r->how->repair)
         mpq_rebuild_pad(r, segment, end, segment->bytes);
+    save_torn(r, segment);
 }
 
 /* Both headers whole in their looks, but with another uuid. */
@@ -358,11 +394,17 @@ static void begin_at(struct rebuild *r, const struct mpq_generations *found)
         r->floor = r->known.floor;
         r->floor_position = r->known.floor_position;
     }
-    /* Roll records carry the watermark of the moment they were stored. */
+    /* Watermark records and roll records may be newer than the cursor. */
     for (uint32_t i = 0; i < found->count; i++) {
         struct mpq_roll roll;
         struct mpq_segment *segment = mpq_segment_map(r->queue, found->list[i], NULL);
-        if (segment == NULL || !mpq_roll_read(r->queue, segment, &roll))
+        if (segment == NULL)
+            continue;
+        const struct mpq_watermark flushed = mpq_watermark_read(r->queue, segment);
+        r->durable = mpq_max64(r->durable, flushed.position);
+        if (r->valid != 0 && flushed.epoch == head->epoch)
+            r->known.accepted = mpq_max64(r->known.accepted, flushed.items);
+        if (!mpq_roll_read(r->queue, segment, &roll))
             continue;
         r->durable = mpq_max64(r->durable, roll.durable_position);
         if (r->valid == 0 && i == 0)
@@ -378,6 +420,19 @@ static bool all_taken(const struct rebuild *r, const struct mpq_meta_slot *meta)
     const uint64_t seen = MPQ_POSITION_GEN(mpq_max64(r->durable, r->floor_position));
     return r->last == 0 && !r->any_file && meta->generation_mark > MPQ_GENERATION_BLOCK &&
            seen < meta->generation_mark - MPQ_GENERATION_BLOCK;
+}
+
+/* Quarantines flushed bytes after the last readable frame, before padding replaces them. */
+static void save_end(struct rebuild *r)
+{
+    const uint64_t generation = MPQ_POSITION_GEN(r->durable);
+    struct mpq_segment *segment = mpq_segment_map(r->queue, generation, NULL);
+    if (segment == NULL || (generation != r->last && !r->how->repair))
+        return; /* A segment without a readable frame is quarantined as a whole. */
+    const uint64_t start = mpq_max64(r->walked, MPQ_POSITION(generation, MPQ_SEGMENT_FIRST));
+    const uint64_t end = mpq_min64(r->durable, MPQ_POSITION(generation, segment->bytes));
+    if (start < end)
+        save(r, segment, MPQ_POSITION_OFF(start), MPQ_POSITION_OFF(end));
 }
 
 /* The end of the data is gone when less was found than was owed; see evidence.c. Where nothing
@@ -400,6 +455,8 @@ static void miss_end(struct rebuild *r, const struct mpq_meta_slot *meta)
         count = 1;
     count = mpq_min64(count, MPQ_SEQ_MAX - mpq_min64(r->next, MPQ_SEQ_MAX));
     r->accounted += count;
+    if (count != 0)
+        save_end(r);
     if (r->how->repair) {
         r->lost += count; /* ... and the walk ended before them */
         r->lost_segments += count != 0;
@@ -515,13 +572,14 @@ static mpq_status enter(struct rebuild *r, const struct mpq_generations *found, 
 }
 
 /* Does the segment hold an item? One whose header one flipped bit spoils counts, and so does the
- * first one if it was promised, whatever became of its body: its loss must be told. */
+ * first one if it was published, whatever became of its body: its loss must be told. */
 static bool binds(struct rebuild *r, struct mpq_segment *segment, uint64_t offset,
                   struct mpq_seen *seen)
 {
     if (mpq_frame_see(r->queue, segment, offset, r->next, seen) == MPQ_SEE_FRAME &&
         seen->code != MPQ_PAD && seen->code != MPQ_GAP &&
-        ((promised(r, segment->generation, offset) && seen->code != MPQ_CLAIMED) ||
+        (seen->code == MPQ_READY ||
+         (promised(r, segment->generation, offset) && seen->code != MPQ_CLAIMED) ||
          mpq_body_holds(r->queue, segment, offset, &seen->header)))
         return true;
     return mpq_frame_scan(r->queue, segment, offset, UINT64_MAX, r->next, false, seen) != 0;

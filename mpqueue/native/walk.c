@@ -58,7 +58,9 @@ bool mpq_gap_frames(struct mpq_queue *queue, struct mpq_segment *segment, uint64
     while (count-- > 0) {
         _Atomic uint64_t *state = mpq_state_of((void *)(segment->base + offsets[count]));
         uint64_t now = atomic_load(state);
-        while (mpq_state_decode(now) != MPQ_GAP &&
+        /* If the caller is not the consumer, the file may have been reused in the meantime. */
+        while (MPQ_STATE_INC(now) == MPQ_STATE_INC(first->header.state) &&
+               mpq_state_decode(now) != MPQ_GAP &&
                !atomic_compare_exchange_weak(state, &now, MPQ_STATE(MPQ_STATE_INC(now), MPQ_GAP)))
             ;
     }

@@ -24,8 +24,8 @@ class Frame(NamedTuple):
     """One frame met by the walk, or (kinds "lost", "torn") a hole of `span` seqs from `seq` on.
 
     "claimed" is being written by a living producer. "damaged" has a whole header and a body that
-    fails its hash. "torn" is either of the two above what was promised when the power went; the
-    next open drops it. Bytes: `extent` from `offset`.
+    fails its hash. "torn" is either of the two above the durable watermark, or another item of
+    the same batch; the next open quarantines it. Bytes: `extent` from `offset`.
     """
 
     kind: str
@@ -57,13 +57,13 @@ class Source(NamedTuple):
     liveness: Liveness
     acks: Acks
     evidence: Evidence
-    rolled: int = 0  # the greatest watermark of any roll record, once a walk has looked
+    recorded: int = 0  # the greatest watermark in any segment, once a walk has looked
 
     def durable_position(self) -> int:
         """The durable watermark, as far as it was persisted or is shared now."""
         if self.control is not None:
             return int(self.control.values["durable_position"])
-        return max(self.cursor.durable_position if self.cursor is not None else 0, self.rolled)
+        return max(self.cursor.durable_position if self.cursor is not None else 0, self.recorded)
 
     def torn(self, position: int) -> bool:
         """Whether what cannot be read there was never promised: a power cut may have taken it."""

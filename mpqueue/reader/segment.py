@@ -30,6 +30,14 @@ class Roll(NamedTuple):
     entered_at: int
 
 
+class Watermark(NamedTuple):
+    """How far the queue was flushed according to a segment. All zeros if it has no record."""
+
+    position: int = 0
+    items: int = 0
+    epoch: int = 0
+
+
 def list_segments(directory: Path) -> dict[int, str]:
     """Generation to file name, ascending. Raises OSError."""
     found = {}
@@ -65,6 +73,7 @@ class SegmentFile:
         self.as_made = False  # ... and not longer
         self.valid = self._read_static(directory / self.name, head, meta)
         self.roll = self._read_roll(head, meta)
+        self.watermark = self._read_watermark(head, meta)
 
     def close(self) -> None:
         """Closes the file. Idempotent."""
@@ -128,6 +137,21 @@ class SegmentFile:
             self.findings.append(Finding("warning", self.name, -1, -1, text))
             self.size = min(self.size, stated)
         return stated is not None
+
+    def _read_watermark(self, head: bytes, meta: Meta) -> Watermark:
+        best = Watermark()
+        if len(head) < layout.SEGMENT_FIRST:
+            return best
+        for offset in (layout.SEGMENT_WATERMARK_A, layout.SEGMENT_WATERMARK_B):
+            raw = head[offset : offset + layout.WATERMARK.size]
+            values = layout.WATERMARK.unpack(raw)
+            if (
+                values["hash"] == xxh64(raw[:-8], meta.hash_seed)
+                and layout.position_parts(values["position"])[0] == self.generation
+                and values["position"] > best.position
+            ):
+                best = Watermark(*(values[name] for name in Watermark._fields))
+        return best
 
     def _read_roll(self, head: bytes, meta: Meta) -> Roll | None:
         best: Roll | None = None

@@ -165,7 +165,7 @@ class SegmentWalk:
         """The kind of a frame after a reboot; notes whether it binds the segment."""
         torn = self._source.torn(layout.position(self._segment.generation, offset))
         binds = kind == ITEM or code == layout.GAP
-        binds |= kind == DAMAGED and not torn and offset == self._start
+        binds |= kind == DAMAGED and (code == layout.READY or not torn) and offset == self._start
         if binds and self.binding < 0:
             self.binding = seq
         if kind == DAMAGED and torn and not self._source.acks.acked(seq):
@@ -245,7 +245,7 @@ class SegmentWalk:
         return [frame._replace(kind=verdict) for frame in batch] if verdict else batch
 
     def _all_or_nothing(self, batch: list[Frame]) -> list[Frame]:
-        """Members of a batch that was torn become gaps. One that was settled proves that the
+        """Members of a batch that was torn are dropped. One that was settled proves that the
         consumer once saw the batch whole: those behind it stay."""
         result = list(batch)
         acked = self._source.acks.acked
@@ -254,7 +254,8 @@ class SegmentWalk:
 
         def drop() -> None:
             for index in pending:
-                result[index] = result[index]._replace(kind=GAP)
+                published = layout.CODE_OF_BYTE[batch[index].state & 0xFF] == layout.READY
+                result[index] = batch[index]._replace(kind=TORN if published else GAP)
             pending.clear()
 
         for index, frame in enumerate(batch):

@@ -151,7 +151,9 @@ def _frame_finding(frame: Frame, owed: int, absent: Mapping[int, int]) -> list[F
             "accepted, and the consumer will pass it"
         )
         return [Finding("note", name, frame.offset, frame.seq, text)]
-    if frame.kind == DAMAGED or (frame.kind == TORN and frame.length):
+    if frame.kind == TORN and frame.flags & layout.FLAG_BATCH:
+        text = f"item {frame.seq} belongs to an incomplete batch"
+    elif frame.kind == DAMAGED or (frame.kind == TORN and frame.length):
         text = f"the body of item {frame.seq} ({frame.length} bytes) fails its hash"
     elif frame.kind == LOST and (first := _next_absent(frame, absent)):
         name = layout.segment_name(first)
@@ -168,7 +170,7 @@ def _frame_finding(frame: Frame, owed: int, absent: Mapping[int, int]) -> list[F
     if frame.kind == TORN:
         text += (
             f"; {count(owed, 'item', 'were')} above the durable watermark when the power went, "
-            "never promised; the next open counts that as torn"
+            "not known to be flushed; the next open counts that as torn and saves the bytes"
         )
         return [Finding("note", name, frame.offset, frame.seq, text)]
     text += (

@@ -18,7 +18,7 @@ W7  A segment goes only when the floor has passed it. So the first segment met i
 W8  No search passes the floor, where a frame or recovery's padding begins.
 W9  Where control is not believed, what the next open will drop is torn, not lost: by its rules, in
     its order, so that both count alike (rebuild_walk.c). A segment without an item that holds, a
-    gap, or a promised one at its beginning is dropped with all that lies in it.
+    gap, or a published one at its beginning is dropped with all that lies in it.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class Walk:
         """Looks at the directory now. Raises OSError."""
         names = list_segments(source.directory)
         if source.control is None:
-            source = source._replace(rolled=_rolled(source, names))
+            source = _with_watermarks(source, names)
         self._source = source
         self._deep = deep
         self.segments: list[SegmentSummary] = []
@@ -251,7 +251,6 @@ class Walk:
             cursor, until = source.cursor, source.durable_position()
             accepted, settled = source.evidence.accepted, source.evidence.settled
             if cursor is not None:
-                until = cursor.durable_position
                 self.next_seq = max(expected, cursor.next_seq)
                 accepted = max(cursor.durable_items, accepted)
                 settled = cursor.totals["settled_items"]
@@ -273,15 +272,18 @@ class Walk:
         return self._nothing_left and mark > max(0, layout.position_parts(position)[0])
 
 
-def _rolled(source: Source, generations: Iterable[int]) -> int:
-    """The greatest watermark that a roll record carries; 0 when none does. Raises OSError."""
-    best = 0
+def _with_watermarks(source: Source, generations: Iterable[int]) -> Source:
+    """Add what the segments record about completed flushes to `source`. Raises OSError."""
+    best, accepted = 0, source.evidence.accepted
     for generation in generations:
         segment = open_segment(source.directory, generation, source.meta)
         if segment is not None:
             best = max(best, segment.roll.durable_position if segment.roll is not None else 0)
+            best = max(best, segment.watermark.position)
+            if source.cursor is not None and segment.watermark.epoch == source.cursor.epoch:
+                accepted = max(accepted, segment.watermark.items)
             segment.close()
-    return best
+    return source._replace(recorded=best, evidence=source.evidence._replace(accepted=accepted))
 
 
 class SegmentSummary(NamedTuple):

@@ -4,7 +4,7 @@
 #   make check      runs each for a few seconds; tests/crash/test_instruments.py has the full counts
 BUILD ?= ../../build/crash
 include ../core.mk
-POWER := power power_letters power_moves shadow
+POWER := power power_corrupt power_letters power_moves shadow
 ROT := rot rot_store rot_look rot_keys memory
 HEADERS := $(CORE_HEADERS) $(wildcard *.h)
 

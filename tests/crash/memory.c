@@ -682,7 +682,7 @@ static int memory_spawn(mpq_io *io, pthread_t *thread, void *(*run)(void *), voi
     (void)thread;
     (void)run;
     (void)arg;
-    return EAGAIN;
+    return MPQ_SPAWN_SIMULATED;
 }
 
 void memory_start(struct memory *w, uint64_t seed)

@@ -18,6 +18,7 @@
  *     move to the tail: power_moves.c;
  *   - batches are all or nothing; nothing counts as lost; new seqs are above all that were
  * returned;
+ *   - corruption is distinguished from torn writes: power_corrupt.c;
  *   - the next open finds nothing more to do.
  * A failure prints the seed and the state; the same arguments replay it. */
 #include <dirent.h>
@@ -41,7 +42,7 @@ static const struct mpq_call hasty = {0, NULL, NULL};
 static char base[200];
 static int verbose, images; /* a seed */
 static uint64_t first_seed, seeds;
-enum { STATES, LETTERS, BESIDE, RECUTS, UNDECIDED };
+enum { STATES, LETTERS, BESIDE, RECUTS, UNDECIDED, FLIPPED, DISCARDED };
 static struct figures counted;
 
 void fail(const struct run *run, int state, const char *what, uint64_t a, uint64_t b)
@@ -256,6 +257,12 @@ static void put_some(struct run *run, struct mpq_queue *queue, uint32_t count)
         oracle->put[first + i] = ASKED;
         oracle->seq[first + i] = seq + i;
     }
+    uint64_t position = mpq_tail_position(queue->control);
+    for (uint32_t i = count; i-- > 0;) {
+        position -= MPQ_FRAME_EXTENT(items[i].ext_length, items[i].length) / MPQ_FRAME_ALIGN;
+        oracle->position[first + i] = position;
+    }
+    run->last_item[queue == run->producers[1]] = (int)(first + count - 1);
     /* Some flush later, when the key is put again. */
     const bool waits = run->options.key_window == 0 || shadow_random(run->world) % 4 != 0;
     if (waits && status == MPQ_FLUSH && mpq_put_flush(queue, ticket, &patient, &error) != MPQ_OK)
@@ -388,6 +395,9 @@ static void play(struct run *run)
             if (status != MPQ_OK)
                 fail(run, -1, error.message, status, 0);
             mpq_free(run->producers[which]);
+            if (run->last_item[which] > run->closed_item)
+                run->closed_item = run->last_item[which];
+            all_durable(&run->oracle, (uint32_t)(run->closed_item + 1));
             run->producers[which] = attach(world, &run->options, 1, &status, &error);
             if (status != MPQ_OK)
                 fail(run, -1, error.message, status, 0);
@@ -464,12 +474,16 @@ static void drain(const struct run *run, struct shadow *after, int state)
         fail(run, state, error.message, status, 0);
     if (mpq_consumer_open(queue, &patient, &consumer, &error) != MPQ_OK)
         fail(run, state, error.message, 0, 0);
-    uint64_t last = 0;
+    uint64_t last = 0, reports = 0;
     for (;;) {
         struct mpq_item item;
         status = mpq_reserve_try(consumer, &item, &error);
         if (status == MPQ_EMPTY)
             break;
+        if (status == MPQ_CORRUPT && run->flipped && reports++ == 0) {
+            seen[run->closed_item]++; /* Reporting the item takes the place of delivering it. */
+            continue;
+        }
         if (status == MPQ_AGAIN && run->options.max_attempts != 0) { /* it moves */
             status = mpq_reserve_wait(consumer, &patient, &error);
             if (status == MPQ_OK)
@@ -493,6 +507,8 @@ static void drain(const struct run *run, struct shadow *after, int state)
         if (mpq_ack(consumer, item.seq, item.token, &error) != MPQ_OK)
             fail(run, state, error.message, 0, 0);
     }
+    counted.sum[FLIPPED] += reports;
+    counted.sum[DISCARDED] += corrupt_check_torn(run, state, queue, seen);
     letters_drain(run, after, state, queue, consumer, letters);
     for (uint32_t id = 0; id < oracle->items; id++) {
         counted.sum[LETTERS] += letters[id];
@@ -514,14 +530,14 @@ static void drain(const struct run *run, struct shadow *after, int state)
     }
     struct mpq_stats stats;
     mpq_stats_get(queue, &stats);
-    if (stats.lost_items != 0 || stats.depth != 0)
+    if (stats.lost_items != run->flipped || stats.depth != 0)
         fail(run, state, "lost or left", stats.lost_items, stats.depth);
     uint64_t seq = 0;
     if (!put_one(run, state, queue, consumer, "next", &seq))
         fail(run, state, "there is no room in an empty queue", 0, 0);
     if (seq <= oracle->max_seq)
         fail(run, state, "a seq was issued again", seq, oracle->max_seq);
-    const uint64_t fresh = retry_all(run, state, queue, seen, letters, seq);
+    const uint64_t fresh = run->flipped ? 0 : retry_all(run, state, queue, seen, letters, seq);
     (void)mpq_consumer_close(consumer, &error);
     (void)mpq_close(queue, &patient, &error);
     mpq_consumer_free(consumer);
@@ -532,14 +548,15 @@ static void drain(const struct run *run, struct shadow *after, int state)
         fail(run, state, error.message, status, 0);
     uint64_t recoveries = stats.recoveries;
     mpq_stats_get(queue, &stats);
-    if (stats.depth != 1 + fresh || stats.lost_items != 0 || stats.recoveries != recoveries)
+    if (stats.depth != 1 + fresh || stats.lost_items != run->flipped ||
+        stats.recoveries != recoveries)
         fail(run, state, "the second open found something", stats.depth, stats.recoveries);
     (void)mpq_close(queue, &patient, &error);
     mpq_free(queue);
 }
 
 /* Recovery itself is cut short, up to three times; each wreck is the next one's start. */
-static void verify(const struct run *run, int state, char path[256])
+static void verify(struct run *run, int state, char path[256])
 {
     for (volatile int depth = 0;; depth = depth + 1) {
         struct shadow *after = calloc(1, sizeof *after);
@@ -549,6 +566,7 @@ static void verify(const struct run *run, int state, char path[256])
         counted.sum[STATES]++;
         if (depth < 3 && shadow_random(after) % 3 == 0)
             after->crash_at = 1 + shadow_random(after) % 40;
+        corrupt_note_intact(run, path);
         shadow_adopt(after);
         if (setjmp(after->crash) == 0) {
             drain(run, after, state);
@@ -583,6 +601,7 @@ static void one(uint64_t seed)
     shadow_adopt(world);
     run->world = world;
     run->seed = seed;
+    run->last_item[0] = run->last_item[1] = run->closed_item = -1;
     mpq_options_default(&run->options);
     run->options.segment_size = 65536;
     run->options.max_segments = 4 + (uint32_t)(shadow_random(world) % 6);
@@ -600,12 +619,13 @@ static void one(uint64_t seed)
         play(run);
     mpq_guard_top = NULL;
     world->crash_at = 0;
-    for (int state = 0; state < images; state++) {
+    for (int state = 0; state <= images; state++) { /* The extra state has a flipped bit. */
         unsigned percent = state == 0 ? 0 : percents[shadow_random(world) % 5];
         unsigned unit = shadow_random(world) % 3 == 0 ? 512 : 4096;
         alarm(120);
         wipe("state", image);
         shadow_crash(world, image, percent, unit);
+        run->flipped = state == images && corrupt_flip(run, state, image);
         if (verbose)
             fprintf(stderr, "seed %llu state %d policy %u percent %u unit %u items %u calls %llu\n",
                     (unsigned long long)seed, state, run->durability, percent, unit,
@@ -678,10 +698,12 @@ int main(int argc, char **argv)
     const int rc = workers_run(work, &total);
     workers_compare(total.sum[STATES], 50000, "crash states");
     printf("power: seeds %llu..%llu, %llu crash states, %llu dead letters, %llu of them beside "
-           "their items, %llu cuts inside recovery, %llu pieces old or new, %s\n",
+           "their items, %llu cuts inside recovery, %llu pieces old or new, "
+           "%llu flipped bits reported, %llu intact items quarantined, %s\n",
            (unsigned long long)first_seed, (unsigned long long)(first_seed + seeds - 1),
            (unsigned long long)total.sum[STATES], (unsigned long long)total.sum[LETTERS],
            (unsigned long long)total.sum[BESIDE], (unsigned long long)total.sum[RECUTS],
-           (unsigned long long)total.sum[UNDECIDED], rc == 0 ? "0 violations" : "FAILED");
+           (unsigned long long)total.sum[UNDECIDED], (unsigned long long)total.sum[FLIPPED],
+           (unsigned long long)total.sum[DISCARDED], rc == 0 ? "0 violations" : "FAILED");
     return rc;
 }

@@ -24,6 +24,7 @@ struct oracle {
     uint32_t moves[ITEMS_MAX]; /* to the tail */
     uint32_t batch_first[ITEMS_MAX], batch_count[ITEMS_MAX];
     uint64_t seq[ITEMS_MAX]; /* 0 = not returned */
+    uint64_t position[ITEMS_MAX]; /* of the frame; 0 = not returned */
     uint64_t max_seq;
 };
 
@@ -36,6 +37,10 @@ struct run {
     uint32_t durability;
     struct mpq_options options;
     uint64_t seed;
+    int last_item[2]; /* put by each open producer, or -1 */
+    int closed_item; /* the last item of a producer that closed cleanly, or -1 */
+    bool flipped; /* closed_item is corrupt in the current crash state */
+    bool intact[ITEMS_MAX]; /* unsynced items of batches that reached the current crash state */
     bool has_letters;
     bool has_moves;
     /* of their own: the other choices of a seed stay what they are */
@@ -51,6 +56,15 @@ int is_right(uint64_t seed, uint32_t item, const uint8_t *body, uint32_t length)
 /* Makes room when there is none. False: there is none. */
 bool put_one(const struct run *run, int state, struct mpq_queue *queue,
              struct mpq_consumer *consumer, const char body[4], uint64_t *seq);
+
+/* power_corrupt.c */
+/* Fills run->intact from a crash state that has not been opened yet. */
+void corrupt_note_intact(struct run *run, const char *image);
+/* Flips a bit in run->closed_item. Returns false if there is no such unacked item. */
+bool corrupt_flip(const struct run *run, int state, const char *image);
+/* Checks and returns the number of intact items that recovery discarded. */
+uint64_t corrupt_check_torn(const struct run *run, int state, struct mpq_queue *queue,
+                            const uint8_t *seen);
 
 /* power_moves.c */
 void moves_begin(struct run *run);

@@ -165,6 +165,8 @@ static uint32_t segment_regions(struct region *regions, uint32_t n, const struct
         n = add(regions, n, name, pages[i], pages[i] + 128, dense);
         n = add(regions, n, name, pages[i] + 128, pages[i] + 4096, stride * 64);
     }
+    n = add(regions, n, name, MPQ_SEGMENT_WATERMARK_A, MPQ_SEGMENT_WATERMARK_A + 32, dense);
+    n = add(regions, n, name, MPQ_SEGMENT_WATERMARK_B, MPQ_SEGMENT_WATERMARK_B + 32, dense);
     const uint64_t end = used_end(file);
     const uint64_t near = end > MPQ_SEGMENT_FIRST + 8192 ? MPQ_SEGMENT_FIRST + 256 : end;
     if (end > MPQ_SEGMENT_FIRST) {
@@ -255,7 +257,7 @@ static void flip(struct store *store, const char *file, uint64_t offset, unsigne
 
 static uint64_t flips(struct store *store, unsigned stride, unsigned worker)
 {
-    static struct region regions[128];
+    static struct region regions[160];
     const unsigned how = store->keyed ? KEYED : 0;
     uint32_t count;
     if (every && !store->keyed) {
@@ -411,6 +413,9 @@ static bool harm(struct store *store, int number, unsigned how)
         expect(to, true, is(to, "cursor"));
         if (!copy)
             expect(from, true, is(from, "cursor"));
+        char last[MPQ_NAME_MAX];
+        mpq_segment_name(store->sides[QUEUE].items[store->count - 1].generation, last);
+        now.last_batch_untraceable = !copy && strcmp(to, "control") == 0 && strcmp(from, last) == 0;
     } else {
         const int rest = number - LAST_HARM - 2 * PAIRS;
         const char *file = file_names[rest / 3];

@@ -6,6 +6,7 @@
 #include "memory.h"
 
 #define ITEMS 64
+#define LAST_BATCH 4 /* items put after the last write of the cursor */
 
 enum side { QUEUE, LETTERS, SIDES }; /* the queue, and the one in dead/ */
 
@@ -42,6 +43,7 @@ struct where { /* what was done to the store */
     int harm; /* -1 = a flipped bit */
     unsigned how; /* OTHER_BOOT, REPAIRED, MOVES, KEYED */
     bool hit[SIDES];
+    bool last_batch_untraceable; /* its segment and control, which alone record it, are gone */
     bool refused; /* one of them was not opened */
     bool redelivers[SIDES]; /* acked items may come back */
     bool unknown[SIDES]; /* what was acked is gone as well: losses cannot be counted exactly */

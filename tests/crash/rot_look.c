@@ -248,11 +248,15 @@ static void judge(struct store *store, enum side side, const struct seen seen[SI
     if (side == QUEUE && !now.redelivers[QUEUE] &&
         moved != stats->dead_items - contents->before.dead_items)
         failed("what was moved did not arrive", moved, stats->dead_items);
+    if (side == QUEUE && now.last_batch_untraceable)
+        missing -= LAST_BATCH;
     const uint64_t lost = counted(stats) - counted(&contents->before);
     /* A gap inside lost bytes cannot be told from an item. */
     if (!now.unknown[side] &&
         (lost < missing || lost > missing + (now.harm >= 0 ? contents->gaps : 0)))
         failed("loss is not counted exactly", missing, lost);
+    if (now.harm < 0 && stats->torn_items != contents->before.torn_items)
+        failed("flushed items are counted as torn", missing, stats->torn_items);
     if (seen[side].again != 0 && !now.redelivers[side])
         failed("acked items come back", seen[side].again, 0);
     if (stats->depth != 0 || stats->backlog_bytes != 0)

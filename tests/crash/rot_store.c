@@ -220,6 +220,7 @@ void make(struct store *store)
     must(mpq_consumer_sync(consumer, &error), &error);
     mpq_reclaim(consumer, false);
     struct mpq_queue *letters = note_letters(store, &reader);
+    put(store, queue, LAST_BATCH, 24); /* No cursor slot knows that this batch was flushed. */
     memory_keep(world); /* as a kill leaves it: to close would move the other slot, too */
     for (uint32_t i = 0; i < MEMORY_FILES; i++)
         world->files[i].dirty = true; /* mapped: it changes unseen */

@@ -276,6 +276,27 @@ BUGS = (
         ("power", "2240", "40", "6"),
     ),
     Bug(
+        "closing does not sync the watermark",
+        "flush.c",
+        "mpq_watermark_write(queue, true)",
+        "mpq_watermark_write(queue, false)",
+        POWER,
+    ),
+    Bug(
+        "a flush does not record the watermark",
+        "flush.c",
+        "    (void)mpq_watermark_write(queue, false);\n",
+        "",
+        ROT,
+    ),
+    Bug(
+        "the intact items of a torn batch are not counted",
+        "rebuild_walk.c",
+        "        r->torn += r->batch_ready[r->batch_count];\n",
+        "",
+        POWER,
+    ),
+    Bug(
         "recovery is not written back",
         "rebuild_finish.c",
         "        int rc = queue->io->msync(queue->io, segment->base, segment->bytes);",

@@ -439,7 +439,7 @@ static int shadow_spawn(mpq_io *io, pthread_t *thread, void *(*run)(void *), voi
     (void)thread;
     (void)run;
     (void)arg;
-    return EAGAIN; /* no threads in here: cursor writes happen where the test asks for them */
+    return MPQ_SPAWN_SIMULATED; /* The test decides when to flush and write the cursor. */
 }
 
 void shadow_start(struct shadow *s, const char *root, uint64_t seed)

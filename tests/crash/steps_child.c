@@ -14,7 +14,7 @@ static int no_threads(mpq_io *io, pthread_t *thread, void *(*run)(void *), void 
     (void)thread;
     (void)run;
     (void)arg;
-    return EAGAIN;
+    return MPQ_SPAWN_SIMULATED;
 }
 
 void steps_begin(void)

@@ -59,6 +59,8 @@ def test_power_cuts_take_nothing_that_was_promised(built: Path) -> None:
     assert _count(r"(\d+) pieces old or new", out) > 0
     assert _count(r"(\d+) dead letters", out) > 0
     assert _count(r"(\d+) of them beside their items", out) > 0
+    assert _count(r"(\d+) flipped bits reported", out) > 0
+    assert _count(r"(\d+) intact items quarantined", out) > 0
 
 
 def test_a_death_at_any_instruction_stops_nobody(built: Path) -> None:

@@ -62,7 +62,7 @@ static int no_threads(mpq_io *io, pthread_t *thread, void *(*run)(void *), void 
     (void)thread;
     (void)run;
     (void)arg;
-    return EAGAIN;
+    return MPQ_SPAWN_SIMULATED;
 }
 
 /* The segment whose bytes lie at address: its static header says which. */

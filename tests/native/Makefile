@@ -34,11 +34,13 @@ check-asan: $(TESTS:%=$(BUILD)/asan/test_%) | $(BUILD)/asan/canary
 	$(call reports,$| overflow,signed integer overflow)
 	@set -e; for test in $^; do echo "== $$test"; $$test; done
 
-check-tsan: $(BUILD)/tsan/test_threads $(BUILD)/tsan/test_bell | $(BUILD)/tsan/canary
+check-tsan: $(BUILD)/tsan/test_threads $(BUILD)/tsan/test_bell $(BUILD)/tsan/test_interval \
+		| $(BUILD)/tsan/canary
 	$(call reports,$| race,data race)
 	TSAN_OPTIONS="halt_on_error=1 suppressions=$(CURDIR)/fresh.supp" $< fresh
 	TSAN_OPTIONS="halt_on_error=1 suppressions=$(CURDIR)/reused.supp" $< reused
 	TSAN_OPTIONS="halt_on_error=1 suppressions=$(CURDIR)/fresh.supp" $(BUILD)/tsan/test_bell
+	TSAN_OPTIONS="halt_on_error=1" $(BUILD)/tsan/test_interval
 
 # valgrind takes too long for threads, and does not go on exactly where a load had faulted (once)
 check-memcheck: $(TESTS:%=$(BUILD)/fast/test_%) | $(BUILD)/fast/canary

@@ -33,7 +33,7 @@ def test_import_loads_nothing_heavy(run_python: RunPython) -> None:
     assert "mpqueue._native" in loaded
     assert not HEAVY & set(loaded), loaded
     others = [name for name in loaded if not name.startswith("mpqueue")]
-    small = {"__future__", "errno", "math", "array", "collections.abc"}
+    small = {"__future__", "atexit", "errno", "math", "array", "collections.abc"}
     assert set(others) <= small, "a new dependency of import mpqueue"
 
 

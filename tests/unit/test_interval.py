@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+import os
+import time
 from pathlib import Path
+from typing import Any
+
+import pytest
 
 import mpqueue
+from conftest import RunPython
 
 
 def test_exposure_never_passes_interval_items_after_a_put(spool: Path) -> None:
@@ -17,17 +23,116 @@ def test_exposure_never_passes_interval_items_after_a_put(spool: Path) -> None:
     assert 0 in exposed
 
 
-def test_a_waiting_consumer_flushes_for_producers_that_went_silent(spool: Path) -> None:
+def wait_until_flushed(queue: mpqueue.Queue) -> None:
+    """Poll until nothing is unsynced. The test times out if no flush happens."""
+    while queue.stats().unsynced_items:
+        time.sleep(0.005)
+
+
+def test_an_idle_producer_flushes_and_its_timer_exits(spool: Path) -> None:
+    threads = set(os.listdir("/proc/self/task"))
+    with mpqueue.Queue(spool, durability="interval") as queue:
+        for _ in range(50):
+            queue.put(b"reading")
+        wait_until_flushed(queue)
+        while set(os.listdir("/proc/self/task")) - threads:
+            time.sleep(0.005)
+
+
+@pytest.mark.parametrize(
+    ("before", "change"),
+    [
+        ("interval", {"interval": 0.01}),
+        ("interval", {"durability": "none"}),
+        ("none", {"durability": "interval"}),
+    ],
+)
+def test_changing_options_leaves_nothing_unsynced(spool: Path, before: Any, change: Any) -> None:
     with (
-        mpqueue.Queue(spool, durability="interval", interval_items=1000, interval=0.05) as queue,
-        queue.consumer() as consumer,
+        mpqueue.Queue(spool, durability=before, interval=3600) as queue,
+        mpqueue.Queue(spool) as other,
     ):
-        queue.put(b"the last for a long time")
-        held = consumer.reserve()
-        assert held is not None
-        while queue.stats().unsynced_items:  # ends by a flush of the consumer, or by the watchdog
-            assert consumer.reserve(timeout=0.05) is None
-        held.ack()
+        queue.put(b"reading")
+        other.set_options(**change)
+        wait_until_flushed(queue)
+
+
+def test_a_forked_child_starts_its_own_timer(spool: Path, run_python: RunPython) -> None:
+    run_python(
+        f"""
+        import os, time, mpqueue
+        queue = mpqueue.Queue({str(spool)!r}, durability="interval", interval=3600)
+        queue.put(b"parent")
+        if os.fork() == 0:
+            while queue.stats().unsynced_items:  # until the parent closes
+                time.sleep(0.005)
+            queue.put(b"child")
+            queue.set_options(interval=0.01)
+            while queue.stats().unsynced_items:
+                time.sleep(0.005)
+            queue.close()
+            os._exit(0)
+        queue.close()
+        assert os.wait()[1] == 0
+        """
+    )
+
+
+@pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
+def test_a_multiprocessing_child_flushes_at_exit(
+    spool: Path, run_python: RunPython, method: str
+) -> None:
+    run_python(
+        f"""
+        import mpqueue
+        queue = mpqueue.Queue({str(spool)!r}, durability="interval", interval=3600)
+        import multiprocessing
+        child = multiprocessing.get_context({method!r}).Process(target=queue.put, args=(b"x",))
+        child.start()
+        child.join()
+        assert (len(queue), queue.stats().unsynced_items) == (1, 0)
+        """
+    )
+
+
+def test_a_handle_held_by_a_daemon_thread_flushes_at_exit(
+    spool: Path, run_python: RunPython
+) -> None:
+    with mpqueue.Queue(spool, durability="interval", interval=3600) as queue:
+        run_python(
+            f"""
+            import threading, mpqueue
+            queue = mpqueue.Queue({str(spool)!r})
+            queue.put(b"reading")
+            threading.Thread(target=lambda q=queue: threading.Event().wait(), daemon=True).start()
+            """
+        )
+        assert (len(queue), queue.stats().unsynced_items) == (1, 0)
+
+
+@pytest.mark.parametrize("action", ["open", "consume", "close"])
+def test_another_process_flushes_for_a_dead_producer(
+    spool: Path, run_python: RunPython, action: str
+) -> None:
+    with (
+        mpqueue.Queue(spool, durability="interval", interval=3600) as queue,
+        mpqueue.Queue(spool) as other,
+    ):
+        run_python(
+            f"import os, mpqueue; q = mpqueue.Queue({str(spool)!r}); q.put(b''); os._exit(0)"
+        )
+        assert queue.stats().unsynced_items == 1
+        queue.set_options(interval=0.01)
+        if action == "open":
+            with mpqueue.Queue(spool):
+                wait_until_flushed(queue)
+        elif action == "consume":
+            with other.consumer() as consumer, consumer.reserve():
+                while queue.stats().unsynced_items:
+                    assert consumer.reserve(timeout=0.05) is None
+        else:
+            other.close()
+        assert queue.stats().unsynced_items == 0
 
 
 def test_closing_leaves_nothing_exposed(spool: Path) -> None:

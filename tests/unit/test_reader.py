@@ -394,7 +394,7 @@ def test_a_batch_with_a_gap_is_dropped_whole(image: Image) -> None:
     image.write()
     assert seqs(image.path) == [4, 5]
     counts = verify(image.path).counts
-    assert (counts.gaps, counts.lost, counts.depth) == (3, 0, 5)
+    assert (counts.gaps, counts.torn, counts.lost, counts.depth) == (1, 2, 0, 3)
 
 
 def test_an_incomplete_batch_counts_only_below_the_watermark(image: Image) -> None:
@@ -404,8 +404,8 @@ def test_an_incomplete_batch_counts_only_below_the_watermark(image: Image) -> No
     segment.put(b"c", flags=LAST)
     image.write()
     report = verify(image.path)
-    assert (report.counts.ready, report.counts.gaps, report.damage) == (0, 2, False)
-    assert (report.counts.torn, report.counts.depth) == (1, 2)
+    assert (report.counts.ready, report.counts.gaps, report.damage) == (0, 0, False)
+    assert (report.counts.torn, report.counts.depth) == (3, 0)
     image.durable_position = segment.end
     image.write()
     report = verify(image.path)

@@ -209,6 +209,9 @@ def test_damage_ahead_of_padding_costs_that_item_alone(spool: Path, rebuilt: boo
     with mpqueue.Queue(spool, durability="none", **SMALL) as queue:
         for number in range(5):
             queue.put(b"%d" % number * 100)
+        (segment,) = spool.glob("segment-*")
+        unflushed = segment.read_bytes()
+    segment.write_bytes(unflushed)  # The crash happened before the close.
     (spool / "control").unlink()
     wipe(2)
     with mpqueue.Queue(spool, create=False) as queue:

@@ -172,10 +172,15 @@ def test_every_operation_moves_its_fields_and_no_other(open_queue: OpenQueue) ->
     watch.changed(**one, **owed, ready_items=1)
     assert other.stats().items_enqueued == 4
     other.set_options(durability="interval", max_bytes=12345)
-    watch.changed(durability="interval", capacity_bytes=12345 - watch.last.capacity_bytes)
+    watch.changed(
+        durability="interval",
+        unsynced_items=-1,
+        unsynced_bytes=-160,
+        capacity_bytes=12345 - watch.last.capacity_bytes,
+    )
     other.close()
     now = q.stats()
-    assert (now.members_alive, now.unsynced_items) == (1, 0)  # close flushed
+    assert (now.members_alive, now.unsynced_items) == (1, 0)  # set_options flushed
     assert now.poisoned is now.fault is now.weak_liveness is False
     assert (now.scheduled_items, now.recoveries, now.unreclaimed) == (0, 0, 0)
     assert now.epoch == watch.last.epoch

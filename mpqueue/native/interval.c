@@ -1,0 +1,135 @@
+/* interval.c - Enforce the item and time bounds of the "interval" durability policy.
+ *
+ * A put that exceeds a bound waits for a flush. Any other put leaves the flush to a timer thread,
+ * which exits as soon as it finds the handle's items flushed.
+ *
+ * I1. A put returns without a flush only while a timer thread is responsible for its items.
+ * I2. The timer's state is in the fork page, so a forked child starts without a timer.
+ * I3. A timer dies with its process. Its items are then flushed by the next process that puts,
+ *     consumes, opens or closes. */
+#include "internal.h"
+
+static uint64_t time_left_ns(struct mpq_queue *queue)
+{
+    const uint64_t interval = mpq_load(queue->control->interval_ns);
+    const uint64_t flushed_at = mpq_load(queue->control->flushed_at_ns);
+    return interval - mpq_min64(interval, queue->io->monotonic_ns(queue->io) - flushed_at);
+}
+
+static bool flush_due(struct mpq_queue *queue, uint64_t items)
+{
+    struct mpq_control *control = queue->control;
+    const uint64_t unsynced = items - mpq_min64(items, mpq_load(control->durable_items));
+    return unsynced > mpq_load(control->interval_items) || time_left_ns(queue) == 0;
+}
+
+static bool timer_pending(const struct mpq_queue *queue)
+{
+    return queue->fork->timer.ticket > atomic_load(&queue->control->flush_done);
+}
+
+/* Flushes or sleeps once. Returns false after an error that retrying cannot fix. */
+static bool timer_step(struct mpq_queue *queue)
+{
+    struct mpq_flush_timer *timer = &queue->fork->timer;
+    uint64_t sleep_ns = time_left_ns(queue);
+    /* Items keep their guarantee if the policy changes after they were put. */
+    if (sleep_ns == 0 || mpq_load(queue->control->durability) != MPQ_DURABILITY_INTERVAL) {
+        const mpq_status status = mpq_flush_once(queue, NULL);
+        timer->failed |= status == MPQ_FLUSH_FAILED;
+        if (status != MPQ_SYSTEM && status != MPQ_MEMORY && status != MPQ_NO_SPACE)
+            return status == MPQ_OK;
+        sleep_ns = MPQ_SLICE_NS;
+    }
+    /* The sleep is limited because another process may flush or change the options. */
+    (void)queue->io->futex_wait(queue->io, &timer->disabled, 0, mpq_min64(sleep_ns, MPQ_SLICE_NS));
+    return true;
+}
+
+static void *timer_main(void *argument)
+{
+    struct mpq_queue *queue = argument;
+    struct mpq_flush_timer *timer = &queue->fork->timer;
+    for (bool running = true; running;) {
+        running = timer_step(queue);
+        mpq_mutex_lock(&queue->mutex);
+        running = running && mpq_load(timer->disabled) == 0 && timer_pending(queue);
+        timer->running = running;
+        mpq_mutex_unlock(&queue->mutex);
+    }
+    return NULL;
+}
+
+static void timer_join(struct mpq_flush_timer *timer)
+{
+    if (timer->joinable)
+        pthread_join(timer->thread, NULL);
+    timer->joinable = false;
+}
+
+/* Makes the timer responsible for everything published so far. The caller holds queue->mutex. */
+static bool timer_arm(struct mpq_queue *queue)
+{
+    struct mpq_flush_timer *timer = &queue->fork->timer;
+    if (mpq_load(timer->disabled) != 0)
+        return false;
+    timer->ticket = atomic_load(&queue->control->flush_started) + 1;
+    if (MPQ_LIKELY(timer->running))
+        return true;
+    timer_join(timer);
+    const int failed = queue->io->spawn(queue->io, &timer->thread, timer_main, queue);
+    timer->running = timer->joinable = failed == 0;
+    return failed == 0 || failed == MPQ_SPAWN_SIMULATED;
+}
+
+bool mpq_interval_defer(struct mpq_queue *queue, uint64_t items)
+{
+    return !flush_due(queue, items) && timer_arm(queue);
+}
+
+bool mpq_interval_unsynced(const struct mpq_queue *queue)
+{
+    const struct mpq_control *control = queue->control;
+    return mpq_load(control->durability) == MPQ_DURABILITY_INTERVAL &&
+           mpq_load(control->poison_errno) == 0 &&
+           mpq_tail_read(control).items > mpq_load(control->durable_items);
+}
+
+void mpq_flush_if_due(struct mpq_queue *queue)
+{
+    if (mpq_interval_unsynced(queue) && flush_due(queue, mpq_tail_read(queue->control).items))
+        (void)mpq_flush_once(queue, NULL); /* The next put reports a failure. */
+}
+
+void mpq_interval_open(struct mpq_queue *queue)
+{
+    mpq_mutex_lock(&queue->mutex);
+    if (mpq_interval_unsynced(queue))
+        (void)timer_arm(queue);
+    mpq_mutex_unlock(&queue->mutex);
+}
+
+void mpq_interval_close(struct mpq_queue *queue)
+{
+    struct mpq_flush_timer *timer = &queue->fork->timer;
+    mpq_mutex_lock(&queue->mutex);
+    atomic_store(&timer->disabled, 1);
+    mpq_mutex_unlock(&queue->mutex);
+    if (timer->joinable)
+        (void)queue->io->futex_wake(queue->io, &timer->disabled, 1);
+    timer_join(timer);
+}
+
+mpq_status mpq_flush_at_exit(struct mpq_queue *queue, struct mpq_error *error)
+{
+    static const struct mpq_call unbounded = {UINT64_MAX, NULL, NULL};
+    atomic_store(&queue->fork->timer.disabled, 1);
+    if (mpq_forked(queue) || mpq_enter(queue, &unbounded, NULL) != MPQ_OK)
+        return MPQ_OK; /* The handle is closed, or this process never used it. */
+    mpq_mutex_lock(&queue->mutex);
+    const bool pending = timer_pending(queue);
+    mpq_mutex_unlock(&queue->mutex);
+    const mpq_status status = pending ? mpq_flush_once(queue, error) : MPQ_OK;
+    mpq_exit(queue);
+    return status;
+}
