@@ -42,6 +42,7 @@ if TYPE_CHECKING:
         Sealed,
         StaleItem,
         TooLarge,
+        UnfinishedTasks,
         UnsettledItem,
         UnsupportedFilesystem,
     )
@@ -88,6 +89,7 @@ __all__ = [
     "StaleItem",
     "Stats",
     "TooLarge",
+    "UnfinishedTasks",
     "UnsettledItem",
     "UnsupportedFilesystem",
     "backup",

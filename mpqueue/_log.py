@@ -15,3 +15,14 @@ def warn(message: str, *args: object) -> None:
     if not logger.handlers:
         logger.addHandler(logging.NullHandler())
     logger.warning(message, *args)
+
+
+def warn_caller(message: str) -> None:
+    """Issue a RuntimeWarning that points at the application code that called mpqueue."""
+    import sys
+    import warnings
+
+    frame, level = sys._getframe(), 1
+    while frame.f_back and frame.f_globals.get("__name__", "").startswith("mpqueue."):
+        frame, level = frame.f_back, level + 1
+    warnings.warn(message, RuntimeWarning, stacklevel=level)

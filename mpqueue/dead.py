@@ -93,7 +93,6 @@ class DeadLetters(Generic[T]):
         """Use `queue.dead`."""
         refuse_again(self, "path")
         self._queue = queue
-        self._opened: Queue[Any] | None = None
         self.path: str = os.path.join(queue.path, DIRECTORY)
         """The directory, which is there from the first move on."""
 
@@ -104,17 +103,15 @@ class DeadLetters(Generic[T]):
         Its items are bytes as they are stored, whatever the codec. Options of it, `capacity` for
         example, are set here. Raises what opening raises.
         """
-        if self._queue.closed:
-            self._close()
-        elif self._opened is None or self._opened.closed:
-            self._opened = None
+        owner = self._queue
+        if owner.closed:
+            if owner._dead is not None:  # Another thread may have opened it during close().
+                owner._dead.close()
+        elif owner._dead is None or owner._dead.closed:
+            owner._dead = None
             if os.path.exists(os.path.join(self.path, "meta")):
-                self._opened = type(self._queue)(self.path, create=False, raw=True)
-        return self._opened
-
-    def _close(self) -> None:
-        if self._opened is not None:
-            self._opened.close()
+                owner._dead = type(owner)(self.path, create=False, raw=True)
+        return owner._dead
 
     def __len__(self) -> int:
         """How many there are."""

@@ -5,6 +5,7 @@
       Empty (queue.Empty)                get() and get_nowait() found nothing in time
       Closed (ValueError)                this handle was closed, or belongs to a parent process
       Sealed (queue.ShutDown)            no more input; for a consumer: and drained
+      UnfinishedTasks (RuntimeError)     items from get() without task_done() block the queue
       TooLarge (ValueError)              never fits, whatever the room
       ConsumerBusy (BlockingIOError)     another process has the role; .pid
       StaleItem                          settled through an earlier hand-out
@@ -19,7 +20,7 @@
       NotAQueue                          no queue at this path, or another kind of directory
       QueueRemoved (FileNotFoundError)   deleted or replaced under a live handle
       FormatError                        newer or unreadable format; nothing was touched
-      OptionsMismatch (ValueError)       the queue was made with another value
+      OptionsMismatch (ValueError)       the stored options make it unsafe to continue
       KeyMismatch                        the queue is encrypted, and its key is not at hand
       UnsupportedFilesystem (OSError)    no coherent shared mappings there; .fstype
       LockTimeout (TimeoutError)         the wait ended at the header lock; .pid holds it
@@ -74,6 +75,7 @@ __all__ = [
     "Sealed",
     "StaleItem",
     "TooLarge",
+    "UnfinishedTasks",
     "UnsettledItem",
     "UnsupportedFilesystem",
 ]
@@ -111,6 +113,10 @@ class Closed(MpqueueError, ValueError):
 
 class Sealed(MpqueueError, _ShutDown):
     """The queue is sealed: no more puts; a consumer gets this once it is drained as well."""
+
+
+class UnfinishedTasks(MpqueueError, RuntimeError):
+    """Items that get() returned are still unacked and block the queue. No item was lost."""
 
 
 class TooLarge(MpqueueError, ValueError):
@@ -180,7 +186,7 @@ class FormatError(MpqueueError):
 
 
 class OptionsMismatch(MpqueueError, ValueError):
-    """An option was given that the existing queue does not have; nothing was touched."""
+    """The queue lacks the requested codec, durability or deduplication. It was not changed."""
 
 
 class KeyMismatch(MpqueueError):

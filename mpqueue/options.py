@@ -6,6 +6,7 @@ the option and its bounds in a ValueError.
 
 from __future__ import annotations
 
+from mpqueue import _log
 from mpqueue._record import Record
 
 TYPE_CHECKING = False
@@ -15,7 +16,16 @@ if TYPE_CHECKING:
 
     Durability = Literal["none", "interval", "group", "sync"]
 
-__all__ = ["DURABILITIES", "NO_CODEC", "Options", "delays_of", "from_native", "to_native"]
+__all__ = [
+    "DURABILITIES",
+    "NO_CODEC",
+    "Options",
+    "delays_of",
+    "from_native",
+    "requested",
+    "to_native",
+    "warn_if_ignored",
+]
 
 DURABILITIES: tuple[Durability, ...] = ("none", "interval", "group", "sync")
 """All policies; the place of each is its stored number."""
@@ -38,6 +48,7 @@ _NUMBERS = (
     "key_window",
 )
 _OPTIONAL = ("capacity", "max_bytes", "lease_timeout", "max_attempts", "dead_retain", "key_window")
+_FIXED = ("segment_size", "ack_window", "max_members", "key_window", "codec", "mode")
 _SECONDS_MAX = 1e9
 
 
@@ -185,3 +196,38 @@ def from_native(stored: Mapping[str, Any]) -> Options:
             value = stored[f"{name}_ns"] / 1e9 if name in _SECONDS else stored[name]
             values[name] = None if name in _OPTIONAL and not value else value
     return Options(**values)
+
+
+def requested(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options among the arguments of `Queue()`, omitting those that are None."""
+    values = {name: arguments[name] for name in Options.__annotations__}
+    values["backoff"] = delays_of(values["backoff"])
+    return {name: value for name, value in values.items() if value is not None}
+
+
+def warn_if_ignored(path: str, given: Mapping[str, Any], stored: Mapping[str, Any]) -> None:
+    """Issue one warning that lists the given options that differ from the stored ones."""
+    names = [name for name in given if not to_native({name: given[name]}).items() <= stored.items()]
+    if not names:
+        return
+    options = from_native(stored)
+    kept = " ".join(_assignment(name, getattr(options, name)) for name in names)
+    ignored = " ".join(_assignment(name, given[name]) for name in names)
+    message = f"{path}: using the stored {kept} instead of the requested {ignored}"
+    if tunable := [_assignment(name, given[name]) for name in names if name not in _FIXED]:
+        import shlex
+
+        command = shlex.join(["mpqueue", "set", path, *tunable])
+        message += f"; to change the queue, call set_options() or run `{command}`"
+    if fixed := [name for name in names if name in _FIXED]:
+        message += f"; to change {', '.join(fixed)}, create another queue"
+    _log.warn_caller(message)
+
+
+def _assignment(name: str, value: Any) -> str:
+    """Format an option as an argument of `mpqueue set`."""
+    if name == "backoff":
+        value = ",".join(map(str, value)) or None
+    elif name == "mode":
+        value = f"{value:04o}"
+    return f"{name}={'none' if value is None else value}"

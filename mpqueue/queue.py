@@ -12,14 +12,16 @@ import time
 
 from mpqueue import _exit_flush, _log, _native, semaphore
 from mpqueue._begun import refuse_again
+from mpqueue._tasks import Tasks
 from mpqueue.batch import Batch
 from mpqueue.consumer import Consumer
 from mpqueue.exceptions import (
     Closed,
     ConsumerBusy,
     MpqueueError,
+    NotAQueue,
 )
-from mpqueue.options import NO_CODEC, delays_of, from_native, to_native
+from mpqueue.options import NO_CODEC, from_native, requested, to_native, warn_if_ignored
 from mpqueue.stdlib import StdlibNames, check_timeout
 
 TYPE_CHECKING = False
@@ -44,6 +46,7 @@ if TYPE_CHECKING:
 
     class _Given(TypedDict, total=False):
         create: bool
+        auto_ack: bool
         segment_size: int | None
         max_segments: int | None
         keep_segments: int | None
@@ -151,6 +154,7 @@ class Queue(_native.Queue[T], StdlibNames[T]):
         create: bool = True,
         codec: Codec[Any] | str | None = None,
         raw: bool = False,
+        auto_ack: bool = False,
         segment_size: int | None = None,
         max_segments: int | None = None,
         keep_segments: int | None = None,
@@ -175,8 +179,13 @@ class Queue(_native.Queue[T], StdlibNames[T]):
     ) -> None:
         """Open the queue at `path`, or make it when `create` is true and nothing is there.
 
-        Options (see `mpqueue.Options`; sizes in bytes, durations in seconds) count at creation. An
-        existing queue must agree with those that are given. on_loss is the default of consumer().
+        Options (see `mpqueue.Options`; sizes in bytes, durations in seconds) apply when the queue
+        is created. An existing queue keeps its stored options, with one RuntimeWarning if they
+        differ. OptionsMismatch is raised only if the queue has a different codec, weaker durability
+        or a smaller key_window than requested. on_loss is the default of consumer().
+
+        auto_ack: get() acks each item before returning it (at most once), for code that never calls
+        task_done(). It applies to this handle and its forked or pickled copies.
 
         codec: an object with name, encode and decode, or the name of one (see `mpqueue.codecs`).
         The queue records the name. None: the one that is recorded, if it is bytes, json, msgpack,
@@ -192,31 +201,9 @@ class Queue(_native.Queue[T], StdlibNames[T]):
         its library, OSError; on any of them nothing that existed was changed.
         """
         refuse_again(self, "_dead")
-        given: dict[str, Any] = {
-            "segment_size": segment_size,
-            "max_segments": max_segments,
-            "keep_segments": keep_segments,
-            "capacity": capacity,
-            "max_bytes": max_bytes,
-            "max_item": max_item,
-            "durability": durability,
-            "interval_items": interval_items,
-            "interval": interval,
-            "ack_window": ack_window,
-            "ack_linger": ack_linger,
-            "max_members": max_members,
-            "key_window": key_window,
-            "retain": retain,
-            "lease_timeout": lease_timeout,
-            "max_attempts": max_attempts,
-            "backoff": delays_of(backoff),
-            "backoff_jitter": backoff_jitter,
-            "dead_retain": dead_retain,
-            "mode": mode,
-        }
+        self._given = requested(locals())
         if on_loss is not None and not callable(on_loss):
             raise TypeError("on_loss is None or a callable that takes a Corrupt")
-        self._given = {name: value for name, value in given.items() if value is not None}
         self._codec: Codec[T] | None = None
         self._named = codec
         self._raw = raw
@@ -230,10 +217,7 @@ class Queue(_native.Queue[T], StdlibNames[T]):
         self._on_loss = on_loss
         self._consumer: Callable[[], Consumer[T] | None] = lambda: None
         self._consumer_pid = -1
-        self._undone = {}
-        self._get_consumer = None
-        self._get_pid = -1
-        self._role_locks = {}
+        self._init_tasks(auto_ack)
         self._gated = False
         where = _absolute(path)
         if not raw:
@@ -245,10 +229,11 @@ class Queue(_native.Queue[T], StdlibNames[T]):
             allow_filesystem=os.environ.get(_ALLOW_FILESYSTEM),
         )
         _exit_flush.register(self)
-        self._dead: DeadLetters[T] | None = None
+        self._dead: Queue[Any] | None = None  # The dead-letter queue, opened on first use.
         stored = self._options()
         if self._codec is not None or (codec is None and not raw and stored["codec"]):
             self._use_codec(stored["codec"])
+        warn_if_ignored(self.path, self._given, stored)
         gate = self.gate_name
         if _holds_dead_letters(self.path):  # nobody would remove it with the queue around this one
             self._open_gate(None, 0, 0)
@@ -298,11 +283,23 @@ class Queue(_native.Queue[T], StdlibNames[T]):
         after ack, close and exit of the consumer.
         on_loss: called with each Corrupt instead of it being raised from reserve.
         """
-        import weakref
-
         if on_loss is None:
             on_loss = self._on_loss
-        consumer = Consumer(self, wait=wait, views=views, on_loss=on_loss)
+        return self._register(Consumer(self, wait=wait, views=views, on_loss=on_loss))
+
+    def _new_tasks(self) -> Tasks:
+        # A consumer keeps its queue object alive. This one is owned by the queue, so it gets a
+        # second object for the same native handle, which avoids a reference cycle.
+        alias: Queue[T] = Queue.__new__(Queue)
+        alias._share(self)
+        alias._gated = self._gated
+        consumer = self._register(Consumer(alias, on_loss=self._on_loss))
+        options = self.options
+        return Tasks(consumer, options.ack_window, options.lease_timeout)
+
+    def _register(self, consumer: Consumer[T]) -> Consumer[T]:
+        import weakref
+
         self._consumer = weakref.ref(consumer)
         self._consumer_pid = os.getpid()
         return consumer
@@ -322,8 +319,8 @@ class Queue(_native.Queue[T], StdlibNames[T]):
         """End the work of this handle, as `queue.Queue.shutdown` of Python 3.13 does.
 
         From now on put() raises Sealed, which is `queue.ShutDown` there, and get() does once
-        nothing is left; with `immediate` get() does at once, and join() waits only for what get()
-        has handed out. Calls that wait end likewise.
+        every item has been delivered. With `immediate`, get() raises at once, and join() waits only
+        for the items that get() has returned. Blocked calls end in the same way.
 
         It holds for this handle alone, in this process and in children that are forked later.
         Nothing is dropped: what was not taken is there for whoever opens the queue next. `seal()`
@@ -417,9 +414,7 @@ class Queue(_native.Queue[T], StdlibNames[T]):
         """The dead letters of this queue: to look at them, put them back, drop them."""
         from mpqueue.dead import DeadLetters
 
-        if self._dead is None:
-            self._dead = DeadLetters(self)
-        return self._dead
+        return DeadLetters(self)
 
     @property
     def options(self) -> Options:
@@ -465,9 +460,8 @@ class Queue(_native.Queue[T], StdlibNames[T]):
         finally:
             del held
             if self._dead is not None:
-                self._dead._close()
-            self._undone = {}
-            self._get_consumer = None
+                self._dead.close()
+            self._tasks.clear()
 
     def __enter__(self) -> Self:
         return self
@@ -481,8 +475,8 @@ class Queue(_native.Queue[T], StdlibNames[T]):
         self.close()
 
     def __reduce__(self) -> tuple[Any, ...]:
-        given = {**self._given, "codec": self._named, "raw": self._raw}
-        return _reopen, (type(self), self.path, self._create, given)
+        settings = {"codec": self._named, "raw": self._raw, "auto_ack": self._auto_ack}
+        return _reopen, (type(self), self.path, self._create, self._given, settings)
 
     def __repr__(self) -> str:
         if self.closed:
@@ -551,8 +545,18 @@ class Queue(_native.Queue[T], StdlibNames[T]):
             )
 
 
-def _reopen(kind: type[Queue[T]], path: str, create: bool, given: dict[str, Any]) -> Queue[T]:
-    return kind(path, create=create, **given)
+def _reopen(
+    kind: type[Queue[T]], path: str, create: bool, given: dict[str, Any], settings: dict[str, Any]
+) -> Queue[T]:
+    """Copy a handle. Like the original, the copy follows option changes made since it opened."""
+    try:
+        queue = kind(path, create=False, key_window=given.get("key_window"), **settings)
+    except NotAQueue:
+        if not create:
+            raise
+        return kind(path, **{**given, **settings})
+    queue._create, queue._given = create, given
+    return queue
 
 
 def destroy(path: Path) -> None:

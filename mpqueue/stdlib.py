@@ -1,22 +1,22 @@
-"""The method names of `queue.Queue`, over a consumer's reserve and ack.
-
-`get` takes the consumer role and keeps it, `task_done` acks what its thread got first.
-"""
+"""The interface of `queue.Queue`, implemented with a consumer's reserve and ack."""
 
 from __future__ import annotations
 
 import os
 import threading
 import time
-from collections import deque
 
-from mpqueue.exceptions import Closed, ConsumerBusy, Empty
+from mpqueue._tasks import TOO_MANY, Tasks
+from mpqueue.exceptions import Closed, ConsumerBusy
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from typing import Any, Generic
+    from types import EllipsisType
+    from typing import Generic
 
     from typing_extensions import TypeVar
+
+    from mpqueue.stats import Stats
 
     T = TypeVar("T", default=bytes)
 else:
@@ -43,14 +43,9 @@ def check_delay(delay: float | None) -> None:
 class StdlibNames(Generic[T]):
     """What queues have of `queue.Queue`, beside put and put_nowait."""
 
-    # What get() handed out, oldest first, by the thread that got it.
-    _undone: dict[threading.Thread, deque[Any]]
-    _get_consumer: Any
-    _get_pid: int
+    _is_shutdown: bool
     # After shutdown(immediate=True), what nobody has taken is not for join() to wait for.
     _shut_at_once = False
-    # One lock a process: a forked child must not inherit one that a thread of its parent held.
-    _role_locks: dict[int, threading.RLock]
 
     if TYPE_CHECKING:
 
@@ -60,80 +55,108 @@ class StdlibNames(Generic[T]):
         def closed(self) -> bool: ...
         def __len__(self) -> int: ...
         def qsize(self) -> int: ...
-        def consumer(self) -> Any: ...
+        def full(self) -> bool: ...
+        def stats(self) -> Stats: ...
+        def _new_tasks(self) -> Tasks: ...
+        def _producer_blocked(self) -> bool: ...
         def _still_there(self) -> None: ...
     else:
         __class_getitem__ = classmethod(type(list[int]))
 
-    def _role(self) -> Any:
-        """The consumer behind get(), taken on first use and kept until close()."""
-        role = self._open_role()
-        if role is not None:
-            return role
-        # A signal handler may call get() while its own thread takes the role here.
-        with self._lock():
-            role = self._open_role()
-            if role is None:
+    def _init_tasks(self, auto_ack: bool) -> None:
+        self._auto_ack = auto_ack
+        # Keyed by pid: a forked child must not use its parent's items or locks.
+        self._tasks: dict[int, Tasks] = {}
+        self._role_locks: dict[int, threading.RLock] = {}
+
+    def _take_role(self) -> Tasks:
+        """Take the consumer role for get(), unless another thread has just done so."""
+        pid = os.getpid()
+        with self._role_locks.setdefault(pid, threading.RLock()):
+            tasks = self._tasks.get(pid)
+            if tasks is None:
                 try:
-                    role = self.consumer()
+                    tasks = self._tasks[pid] = self._new_tasks()
                 except ConsumerBusy:
-                    role = self._open_role()
-                    if role is None:
+                    # A signal handler may have called get() in the meantime.
+                    tasks = self._tasks.get(pid)
+                    if tasks is None:
                         raise
-                else:
-                    self._get_pid, self._undone = os.getpid(), {}
-                    self._get_consumer = role
-            return role
+            return tasks
 
-    def _lock(self) -> threading.RLock:
-        return self._role_locks.setdefault(os.getpid(), threading.RLock())
-
-    def _open_role(self) -> Any | None:
-        role = self._get_consumer
-        if role is None or self._get_pid != os.getpid() or role.closed:
-            return None
-        return role
+    def _put_blocked(self) -> None:
+        """Called periodically while a put without a timeout waits for space."""
+        if tasks := self._tasks.get(os.getpid()):
+            tasks.put_blocked(self)
 
     def get(self, block: bool = True, timeout: float | None = None) -> T:
-        """Take the next item's value, as `queue.Queue.get` does; task_done() acks it.
+        """Return the value of the next item, as `queue.Queue.get` does.
 
-        The first call takes the consumer role for this handle and keeps it until close(). Items
-        without task_done() come again: after close(), a crash, or in the next consumer.
+        The item stays in the queue until task_done() acks it, unless the queue was opened with
+        `auto_ack=True`. The first call takes the consumer role, which the handle keeps until it is
+        closed or dropped. The next consumer then receives the unacked items again.
 
-        Raises Empty when nothing came in time, Sealed, ConsumerBusy, Corrupt, and CodecError, whose
-        `item` is not one for task_done(): ack it to drop it.
+        Args:
+            block: Whether to wait for an item.
+            timeout: Maximum number of seconds to wait, or None for no limit.
+
+        Raises:
+            Empty: No item was ready in time.
+            Sealed: The handle was shut down or the queue is sealed, and no item is left to deliver.
+            UnfinishedTasks: Items without a task_done() call prevent further deliveries.
+            ConsumerBusy: Another consumer has the role.
+            Corrupt: Corrupt data was skipped.
+            CodecError: The item cannot be decoded. Settle `error.item`; do not call task_done().
         """
-        item = self._role().reserve(timeout if block else 0)
-        if item is None:
-            raise Empty(f"{self.path}: nothing was ready in time")
-        value: T = item.value
-        with self._lock():
-            self._undone.setdefault(threading.current_thread(), deque()).append(item)
+        if not block:
+            timeout = 0
+        elif timeout is not None:
+            check_timeout(timeout)
+        value: T = (self._tasks.get(os.getpid()) or self._take_role()).get(self, timeout)
         return value
 
     def get_nowait(self) -> T:
         """get(block=False)."""
         return self.get(block=False)
 
-    def task_done(self) -> None:
-        """Ack the oldest payload that this thread got and has not acked. ValueError when none is.
+    def task_done(self, value: T | EllipsisType = ...) -> None:
+        """Report, from any thread, that an item returned by get() is finished.
 
-        A thread that got none acks the oldest one of all threads: where payloads are handed on and
-        finish out of order, use reserve() and ack().
+        The ack is as durable as `Item.ack()`. With `auto_ack=True`, this method does nothing.
+
+        Args:
+            value: The object that get() returned. Its item is acked immediately. If it is omitted
+                while several items are unfinished, the ack is deferred until task_done() has been
+                called for all of them.
+
+        Raises:
+            ValueError: No item is unfinished, or `value` is not an unfinished item.
+            StaleItem: A lease expired before the ack, so that item is delivered again.
+            Closed: The queue is closed.
         """
-        with self._lock():
-            held = self._undone.get(threading.current_thread())
-            if not held:
-                others = [items for items in self._undone.values() if items]
-                held = min(others, key=lambda items: items[0].seq, default=None)
-            if held is None:
-                raise ValueError(
-                    "task_done() called too many times: every payload from get() has been acked"
-                )
-            item = held.popleft()
-            if not held:
-                self._undone = {thread: items for thread, items in self._undone.items() if items}
-        item.ack()
+        if tasks := self._tasks.get(os.getpid()):
+            if not self._auto_ack:
+                tasks.done(value)
+        elif self.closed:
+            raise Closed(f"{self.path}: the queue is closed; call task_done() before close()")
+        elif not self._auto_ack:
+            raise ValueError(TOO_MANY)
+
+    @property
+    def is_shutdown(self) -> bool:
+        """Whether shutdown() was called on this handle."""
+        return self._is_shutdown
+
+    @property
+    def unfinished_tasks(self) -> int:
+        """The number of items that were put and have not been reported as finished.
+
+        After `shutdown(immediate=True)`, only items that get() has returned are counted.
+        """
+        tasks = self._tasks.get(os.getpid())
+        if self._shut_at_once:
+            return tasks.delivered - tasks.finished if tasks else 0
+        return max(0, len(self) - (tasks.deferred if tasks else 0))
 
     def join(self, timeout: float | None = None) -> bool:
         """Block until every item is settled, in whatever process. False when the time is up.
@@ -143,7 +166,7 @@ class StdlibNames(Generic[T]):
         check_timeout(timeout)
         deadline = None if timeout is None else time.monotonic() + timeout
         pause = 0.001
-        while self._undone if self._shut_at_once else len(self):
+        while self.unfinished_tasks if self._shut_at_once else len(self):
             if deadline is not None:
                 left = deadline - time.monotonic()
                 if left <= 0:

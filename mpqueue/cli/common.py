@@ -9,6 +9,7 @@ import os
 import re
 import sys
 import tempfile
+import warnings
 from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, TextIO
 
@@ -383,7 +384,7 @@ def open_queue(path: str) -> mpqueue.Queue:
 def make_queue(
     path: str, given: Mapping[str, Any], codec: Codec[Any] | None = None
 ) -> mpqueue.Queue[Any]:
-    """Makes a queue, or opens one that agrees; `given` as `option_values` takes it.
+    """Create or open a queue, and report ignored options; `given` is as for `option_values`.
 
     codec: for one that is encrypted; without it items are bytes, whatever the queue's codec.
 
@@ -393,9 +394,11 @@ def make_queue(
 
     try:
         values = option_values(given)
-        if codec is not None:
-            return mpqueue.Queue(path, **{**values, "codec": codec})
-        return mpqueue.Queue(path, raw=True, **values)
+        with warnings.catch_warnings(action="always", category=RuntimeWarning):
+            warnings.showwarning = lambda message, *_, **__: say(f"warning: {message}")
+            if codec is not None:
+                return mpqueue.Queue(path, **{**values, "codec": codec})
+            return mpqueue.Queue(path, raw=True, **values)
     except mpqueue.MpqueueError:
         raise
     except (TypeError, ValueError) as error:

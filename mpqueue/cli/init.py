@@ -20,7 +20,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Creates the queue, or agrees with the one that is there."""
+    """Create the queue. An existing queue keeps its stored options."""
     given = common.environment_options()
     for name in common.OPTIONS:
         value = getattr(args, name)

@@ -7,6 +7,7 @@ so other threads that log wait for it.
 
 from __future__ import annotations
 
+import copy
 import logging
 import logging.handlers
 import os
@@ -62,7 +63,6 @@ class QueueHandler(logging.handlers.QueueHandler):
         if timeout is not None and not timeout >= 0:
             raise ValueError("timeout is a number of seconds >= 0, or None to wait for ever")
         self._path: Path | None = None
-        self._options = options
         opened: Any = queue
         if not isinstance(queue, mpqueue.Queue):
             self._path = queue
@@ -89,7 +89,7 @@ class QueueHandler(logging.handlers.QueueHandler):
     def enqueue(self, record: Any) -> None:
         """Put what prepare() returned. Raises Full when there is no room in time."""
         if self._path is not None and self.queue.closed:
-            self.queue = mpqueue.Queue(self._path, **self._options)
+            self.queue = copy.copy(self.queue)  # Reopens it, accepting changed options.
         if self._unsaid:
             dropped = count(self._unsaid, "log record", "were")
             text = f"{dropped} dropped: {self.queue.path} was full"

@@ -32,6 +32,11 @@ mpq_status mpq_seal(struct mpq_queue *queue, bool undo, const struct mpq_call *c
     return status;
 }
 
+bool mpq_is_shut(const struct mpq_queue *queue)
+{
+    return mpq_load(queue->shut) != MPQ_SHUT_NOT;
+}
+
 mpq_status mpq_shut(struct mpq_queue *queue, bool at_once, const struct mpq_call *call,
                     struct mpq_error *error)
 {

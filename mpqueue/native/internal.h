@@ -346,7 +346,7 @@ mpq_status mpq_mark_raise(struct mpq_queue *queue, uint64_t seq, uint64_t genera
 #define MPQ_SEQ_MAX (UINT64_MAX / 4) /* nothing above it was written here, whatever its hash */
 
 /* ---- options.c */
-/* MPQ_MISMATCH when a given one is not what the queue has. */
+/* MPQ_MISMATCH if the queue lacks the requested codec, durability or deduplication. */
 mpq_status mpq_options_agree(struct mpq_queue *queue, uint32_t given,
                              const struct mpq_options *wanted, struct mpq_error *error);
 

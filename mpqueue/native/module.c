@@ -233,6 +233,12 @@ static int check_signals(void *arg)
     struct waiter *waiter = arg;
     PyEval_RestoreThread(waiter->thread);
     int interrupted = PyErr_CheckSignals();
+    if (!interrupted && waiter->producer && !waiter->handle->closing &&
+        mpq_producer_blocked(waiter->handle->queue)) {
+        PyObject *result = PyObject_CallMethod(waiter->producer, "_put_blocked", NULL);
+        interrupted = result ? 0 : -1;
+        Py_XDECREF(result);
+    }
     if (!interrupted && close_waits(waiter)) {
         const struct mpq_error error = {.message = "closed by a signal handler", .pid = -1};
         error_raise(waiter->handle->state, MPQ_CLOSED, &error);
@@ -250,9 +256,17 @@ void waiter_begin(struct waiter *waiter, struct handle *handle, struct role *rol
     waiter->call.arg = waiter;
     waiter->handle = handle;
     waiter->role = role;
+    waiter->producer = NULL;
     waiter->outer = innermost;
     innermost = waiter;
     waiter->thread = PyEval_SaveThread();
+}
+
+void waiter_begin_put(struct waiter *waiter, struct queue_object *queue, uint64_t deadline_ns)
+{
+    waiter_begin(waiter, queue->handle, NULL, deadline_ns);
+    if (deadline_ns == FOREVER)
+        waiter->producer = (PyObject *)queue;
 }
 
 bool waiter_inside(const struct handle *handle, const struct role *role)

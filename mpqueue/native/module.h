@@ -168,10 +168,13 @@ struct waiter {
     struct mpq_call call;
     struct handle *handle; /* NULL: of none */
     struct role *role; /* NULL: not one of a consumer */
+    PyObject *producer; /* the Queue of a put without a timeout, otherwise NULL */
     struct waiter *outer; /* of this thread, which runs a handler inside it */
 };
 void waiter_begin(struct waiter *waiter, struct handle *handle, struct role *role,
                   uint64_t deadline_ns);
+/* For a put. Without a deadline, it calls Queue._put_blocked(), which may raise, while it waits. */
+void waiter_begin_put(struct waiter *waiter, struct queue_object *queue, uint64_t deadline_ns);
 /* The status, or MPQ_INTERRUPTED when a handler raised during work that the core does not need. */
 mpq_status waiter_end(struct waiter *waiter, mpq_status status);
 /* Before calls that only look: in a forked child the first one joins, and may have to wait. -1: a

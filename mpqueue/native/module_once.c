@@ -78,7 +78,7 @@ mpq_status keyed_claim(struct queue_object *self, const struct mpq_item_in *in, 
         status = mpq_put_keyed(queue, &keyed, NULL, ticket, error);
     if (may_wait && (status == MPQ_FULL || status == MPQ_AGAIN)) {
         struct waiter waiter;
-        waiter_begin(&waiter, self->handle, NULL, deadline_after(timeout));
+        waiter_begin_put(&waiter, self, deadline_after(timeout));
         status = mpq_put_keyed(queue, &keyed, &waiter.call, ticket, error);
         status = waiter_end(&waiter, status);
         events_report(self);
@@ -202,7 +202,7 @@ static mpq_status batch_put(struct queue_object *self, const struct mpq_item_in 
     struct mpq_queue *queue = self->handle->queue;
     struct mpq_keyed keyed;
     struct waiter waiter;
-    waiter_begin(&waiter, self->handle, NULL, deadline);
+    waiter_begin_put(&waiter, self, deadline);
     mpq_status status = mpq_keyed_begin(queue, &keyed, in, count, error);
     const bool begun = status == MPQ_OK;
     if (begun)

@@ -130,7 +130,7 @@ static mpq_status one_claim(struct queue_object *self, const struct mpq_item_in 
             return status;
     }
     struct waiter waiter;
-    waiter_begin(&waiter, self->handle, NULL, deadline_after(timeout));
+    waiter_begin_put(&waiter, self, deadline_after(timeout));
     status = mpq_put(queue, in, &waiter.call, seq, ticket, error);
     status = waiter_end(&waiter, status);
     events_report(self);
@@ -399,7 +399,7 @@ static mpq_status batch_claim(struct queue_object *self, const struct mpq_item_i
             return status;
     }
     struct waiter waiter;
-    waiter_begin(&waiter, self->handle, NULL, deadline);
+    waiter_begin_put(&waiter, self, deadline);
     mpq_status status = mpq_put_batch(queue, in, count, &waiter.call, first, ticket, error);
     status = waiter_end(&waiter, status);
     events_report(self);

@@ -357,6 +357,36 @@ static PyObject *queue_shut(PyObject *object, PyObject *at_once)
     Py_RETURN_NONE;
 }
 
+static PyObject *queue_get_is_shutdown(PyObject *object, void *closure)
+{
+    (void)closure;
+    struct handle *handle = ((struct queue_object *)object)->handle;
+    return PyBool_FromLong(handle && mpq_is_shut(handle->queue));
+}
+
+static PyObject *queue_share(PyObject *object, PyObject *source)
+{
+    struct queue_object *self = (struct queue_object *)object;
+    if (self->handle || self->decode || !PyObject_TypeCheck(source, self->state->queue_type)) {
+        PyErr_SetString(PyExc_TypeError, "only a new Queue can share the handle of another Queue");
+        return NULL;
+    }
+    struct queue_object *other = (struct queue_object *)source;
+    self->handle = handle_open(other);
+    if (!self->handle)
+        return NULL;
+    self->handle->references++;
+    self->decode = Py_XNewRef(other->decode);
+    Py_RETURN_NONE;
+}
+
+static PyObject *queue_producer_blocked(PyObject *object, PyObject *ignored)
+{
+    (void)ignored;
+    struct handle *handle = handle_open((struct queue_object *)object);
+    return handle ? PyBool_FromLong(mpq_producer_blocked(handle->queue)) : NULL;
+}
+
 static PyObject *queue_close(PyObject *object, PyObject *ignored)
 {
     (void)ignored;
@@ -623,6 +653,10 @@ static PyMethodDef queue_methods[] = {
      "seal($self, /, undo=False)\n--\n\nEnd the input for every process, durably: puts raise "
      "Sealed, "
      "the consumer drains and then\ngets Sealed. undo=True lifts it."},
+    {"_share", queue_share, METH_O,
+     "_share($self, other, /)\n--\n\nInitialize this object with the handle and decoder of other."},
+    {"_producer_blocked", queue_producer_blocked, METH_NOARGS,
+     "_producer_blocked($self, /)\n--\n\nWhether a producer has been waiting for space."},
     {"_shut", queue_shut, METH_O,
      "_shut($self, at_once, /)\n--\n\nNo more puts through this handle, nothing more to take."},
     {"close", queue_close, METH_NOARGS,
@@ -653,6 +687,7 @@ static PyGetSetDef queue_attributes[] = {
     {"incarnation", queue_get_incarnation, NULL,
      "Number of this process's attachment; never reused.", NULL},
     {"gate_name", queue_get_gate_name, NULL, "Name of the queue's semaphore.", NULL},
+    {"_is_shutdown", queue_get_is_shutdown, NULL, "Whether _shut() was called.", NULL},
     {"closed", queue_get_closed, NULL, "True once close() was called.", NULL},
     {"_encode", queue_get_hook, queue_set_hook,
      "None, or a callable that makes bytes of what put() is given.",

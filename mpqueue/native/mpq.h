@@ -91,8 +91,9 @@ uint64_t mpq_xxh64_copy(void *to, const void *from, size_t bytes, uint64_t seed)
 
 /* ---- opening ------------------------------------------------------------------------------- */
 
-/* bits of mpq_open_args.given: which options the caller named. Those that cannot change must agree
- * with an existing queue, the others too (MPQ_MISMATCH); at creation they replace the defaults. */
+/* bits of mpq_open_args.given: which options the caller named. They replace the defaults at
+ * creation. An existing queue keeps its own; a different codec, weaker durability or a smaller
+ * key_window than requested is MPQ_MISMATCH. */
 #define MPQ_GIVEN_SEGMENT_SIZE (1u << 0)
 #define MPQ_GIVEN_CAPACITY (1u << 1)
 #define MPQ_GIVEN_MAX_BYTES (1u << 2)
@@ -195,6 +196,9 @@ MPQ_CHECKED mpq_status mpq_seal(struct mpq_queue *queue, bool undo, const struct
  * does not take any more stays in the queue. Wakes whoever waits. */
 MPQ_CHECKED mpq_status mpq_shut(struct mpq_queue *queue, bool at_once, const struct mpq_call *call,
                                 struct mpq_error *error);
+bool mpq_is_shut(const struct mpq_queue *queue);
+/* Whether a producer has waited for space since space was last freed. Advisory. */
+bool mpq_producer_blocked(const struct mpq_queue *queue);
 /* Removes the queue's files and the directory when it is then empty. MPQ_ATTACHED while any
  * process (this one's open handles included) has it open: nothing is removed then. gate_name gets
  * the semaphore's name, so that the caller can unlink it (32 + 6 bytes). Foreign files stay. */

@@ -1,6 +1,4 @@
 /* options.c - the options of a queue: defaults, bounds, agreement at opening, changes. */
-#include <stdio.h>
-
 #include "internal.h"
 
 #define MIB (1024ULL * 1024ULL)
@@ -52,94 +50,27 @@ mpq_status mpq_options_check(const struct mpq_options *o, struct mpq_error *erro
 
 /* ---- at opening */
 
-/* How people write the value of an option. */
-enum looks { COUNT, BOUND, SECONDS, BOUND_SECONDS, OCTAL };
-
-static void write_value(char out[24], enum looks looks, uint64_t value)
-{
-    if ((looks == BOUND || looks == BOUND_SECONDS) && value == 0)
-        snprintf(out, 24, "none");
-    else if (looks == SECONDS || looks == BOUND_SECONDS)
-        snprintf(out, 24, "%g", (double)value / 1e9);
-    else
-        snprintf(out, 24, looks == OCTAL ? "0%llo" : "%llu", (unsigned long long)value);
-}
-
 static const char *codec_name(const struct mpq_options *options)
 {
     return options->codec[0] != '\0' ? options->codec : "bytes";
-}
-
-static mpq_status disagree(struct mpq_queue *queue, const char *name, enum looks looks,
-                           uint64_t now, uint64_t wanted, bool fixed, struct mpq_error *error)
-{
-    char has[24], asks[24];
-    write_value(has, looks, now);
-    write_value(asks, looks, wanted);
-    return mpq_fail(error, MPQ_MISMATCH,
-                    "%s: the queue has %s = %s, not %s; leave the option out, "
-                    "or %s",
-                    queue->path, name, has, asks,
-                    fixed ? "init another queue: this one is fixed"
-                          : "change it with `mpqueue set`");
 }
 
 mpq_status mpq_options_agree(struct mpq_queue *queue, uint32_t given,
                              const struct mpq_options *wanted, struct mpq_error *error)
 {
     const struct mpq_options now = queue->created;
-    const struct {
-        uint32_t bit;
-        const char *name;
-        enum looks looks;
-        bool fixed;
-        uint64_t now, wanted;
-    } numbers[] = {
-#define NUMBER(bit, field, name, looks, fixed)                                                     \
-    {MPQ_GIVEN_##bit, name, looks, fixed, now.field, wanted->field}
-        NUMBER(SEGMENT_SIZE, segment_size, "segment_size", COUNT, true),
-        NUMBER(CAPACITY, capacity, "capacity", BOUND, false),
-        NUMBER(MAX_BYTES, max_bytes, "max_bytes", BOUND, false),
-        NUMBER(MAX_ITEM, max_item, "max_item", COUNT, false),
-        NUMBER(INTERVAL, interval_ns, "interval", SECONDS, false),
-        NUMBER(ACK_LINGER, ack_linger_ns, "ack_linger", SECONDS, false),
-        NUMBER(RETAIN, retain_ns, "retain", SECONDS, false),
-        NUMBER(LEASE_TIMEOUT, lease_timeout_ns, "lease_timeout", BOUND_SECONDS, false),
-        NUMBER(DEAD_RETAIN, dead_retain_ns, "dead_retain", BOUND_SECONDS, false),
-        NUMBER(MAX_SEGMENTS, max_segments, "max_segments", COUNT, false),
-        NUMBER(KEEP_SEGMENTS, keep_segments, "keep_segments", COUNT, false),
-        NUMBER(INTERVAL_ITEMS, interval_items, "interval_items", COUNT, false),
-        NUMBER(ACK_WINDOW, ack_window, "ack_window", COUNT, true),
-        NUMBER(MAX_MEMBERS, max_members, "max_members", COUNT, true),
-        NUMBER(MAX_ATTEMPTS, max_attempts, "max_attempts", BOUND, false),
-        NUMBER(KEY_WINDOW, key_window, "key_window", BOUND, true),
-        NUMBER(MODE, file_mode, "mode", OCTAL, true),
-#undef NUMBER
-    };
-    for (size_t i = 0; i < sizeof numbers / sizeof *numbers; i++)
-        if ((given & numbers[i].bit) != 0 && numbers[i].now != numbers[i].wanted)
-            return disagree(queue, numbers[i].name, numbers[i].looks, numbers[i].now,
-                            numbers[i].wanted, numbers[i].fixed, error);
-    if ((given & MPQ_GIVEN_DURABILITY) != 0 && wanted->durability != now.durability) {
+    if ((given & MPQ_GIVEN_KEY_WINDOW) != 0 && now.key_window < wanted->key_window)
+        return mpq_fail(error, MPQ_MISMATCH,
+                        "%s: the queue deduplicates the last %u keys, but key_window = %u was "
+                        "requested; leave the option out, or create another queue",
+                        queue->path, now.key_window, wanted->key_window);
+    if ((given & MPQ_GIVEN_DURABILITY) != 0 && now.durability < wanted->durability) {
         static const char *const names[] = {"none", "interval", "group", "sync"};
-        return mpq_fail(
-            error, MPQ_MISMATCH,
-            "%s: the queue has durability = %s, not %s; leave the option out, or change "
-            "it with `mpqueue set`",
-            queue->path, names[now.durability & 3], names[wanted->durability & 3]);
+        return mpq_fail(error, MPQ_MISMATCH,
+                        "%s: the queue has durability = %s, which is weaker than the requested %s; "
+                        "leave the option out, or change it with `mpqueue set`",
+                        queue->path, names[now.durability & 3], names[wanted->durability & 3]);
     }
-    if ((given & MPQ_GIVEN_BACKOFF) != 0 &&
-        (wanted->backoff_count != now.backoff_count ||
-         memcmp(wanted->backoff_ns, now.backoff_ns, sizeof now.backoff_ns) != 0))
-        return mpq_fail(error, MPQ_MISMATCH,
-                        "%s: the queue has another backoff list; leave the option out, or change "
-                        "it with `mpqueue set`",
-                        queue->path);
-    if ((given & MPQ_GIVEN_BACKOFF_JITTER) != 0 && wanted->backoff_jitter != now.backoff_jitter)
-        return mpq_fail(error, MPQ_MISMATCH,
-                        "%s: the queue has backoff_jitter = %g, not %g; leave the option out, or "
-                        "change it with `mpqueue set`",
-                        queue->path, now.backoff_jitter / 1e6, wanted->backoff_jitter / 1e6);
     if ((given & MPQ_GIVEN_CODEC) != 0 && strncmp(wanted->codec, now.codec, sizeof now.codec) != 0)
         return mpq_fail(
             error, MPQ_MISMATCH,

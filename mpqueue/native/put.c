@@ -327,3 +327,8 @@ void mpq_count_dropped(struct mpq_queue *queue, uint64_t items)
     if (queue->me != NULL)
         atomic_fetch_add_explicit(&queue->me->dropped_items, items, memory_order_relaxed);
 }
+
+bool mpq_producer_blocked(const struct mpq_queue *queue)
+{
+    return queue->control != NULL && mpq_load(queue->control->space_waiting) != 0;
+}

@@ -131,7 +131,7 @@ class StoreConsumer(Loops[T], Generic[T]):
         with self._lock:
             while True:
                 self._check()
-                if queue._shut_at_once or (queue._shut and queue._depth == 0):
+                if queue._shut_at_once or (queue._is_shutdown and queue._depth == 0):
                     raise Sealed(f"{queue.path}: this handle was shut down")
                 if self._again or self._cursor < queue._written:
                     return True
@@ -430,8 +430,9 @@ class StoreConsumer(Loops[T], Generic[T]):
                     queue._tally["acked_items"] += 1
                 queue._counts.pop(seq, None)
                 self._failures.pop(seq, None)
+            queue._wants_space = False
             queue._space.notify_all()
-            if queue._sealed or queue._shut:
+            if queue._sealed or queue._is_shutdown:
                 queue._items.notify_all()
 
     def nack(self, item: StoreItem[T], delay: float | None = None) -> None:
@@ -672,7 +673,6 @@ class StoreConsumer(Loops[T], Generic[T]):
             if self.closed:
                 return
             self.closed = True
-            queue._consumer = None
             queue._oldest = min(
                 [*self._held, *self._again, *(seq for _, seq in self._later), self._cursor]
             )

@@ -21,9 +21,10 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import copy
 from itertools import repeat
 from typing import TYPE_CHECKING, Any, Generic, Literal, Self, overload
-from weakref import WeakValueDictionary
+from weakref import WeakValueDictionary, finalize, proxy, ref
 
 from mpqueue import _native, layout
+from mpqueue._tasks import Tasks
 from mpqueue.batch import Batch
 from mpqueue.exceptions import (
     Closed,
@@ -78,6 +79,7 @@ __all__ = ["StoreQueue"]
 Durability = Literal["sync", "group", "none"]
 
 FORMAT = 1
+_UNACKED_MAX = 32768  # Bounds the memory of get(), as the default ack_window does for Queue.
 _NOT_DONE = (NoSpace, LockTimeout)
 _META = struct.Struct("<IIQ16s")  # format, sealed, epoch, uuid
 _CIPHER = struct.Struct("<I16s")  # id, check value
@@ -109,6 +111,7 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         store: Store,
         *,
         codec: Codec[T] | str | None = None,
+        auto_ack: bool = False,
         capacity: int | None = None,
         max_item: int = 64 << 20,
         durability: Durability = "group",
@@ -152,7 +155,7 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         if other is not None and not (other._closed or other._poison or other._letters._poison):
             raise QueueInUse(errno.EAGAIN, f"{self.path}: has an open queue: share or close that")
         self.uuid, self.epoch, self._sealed = _begin(store)
-        self._start(ITEMS)
+        self._start(ITEMS, auto_ack)
         self._remembered = Keys(store, key_window)
         self._set_codec(codec)
         self._letters: Any = copy(self)  # a queue of its own beside this one
@@ -193,11 +196,11 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         self.store.commit([(CIPHERS, value)], True)
         return True
 
-    def _start(self, lane: bytes) -> None:
+    def _start(self, lane: bytes, auto_ack: bool = False) -> None:
         """Derives the cursors from the keys of a lane."""
         self._lane = lane
         self._pid = os.getpid()
-        self._closed = self._shut = False
+        self._closed = self._is_shutdown = self._wants_space = False
         self._poison: str | None = None
         self._poison_errno = 0
         self._lock_state = threading.Lock()
@@ -205,13 +208,13 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         self._items = threading.Condition(self._lock_state)
         self._committing = threading.Lock()
         self._waiting: list[_Put] = []
-        self._consumer: StoreConsumer[T] | None = None
+        self._consumer_ref: Callable[[], StoreConsumer[T] | None] = lambda: None
         self._counts: dict[int, int] = {}  # hand-outs of items that were handed out
         counts = self.store.seek(ATTEMPTS) if lane == ITEMS else None
         # What an earlier opening counted has to go with its item, as seqs may begin anew.
         self._has_counts = bool(self.max_attempts or (counts and counts[0][:1] == ATTEMPTS))
         self._tally = Tally()
-        self._undone, self._get_consumer, self._get_pid, self._role_locks = {}, None, -1, {}
+        self._init_tasks(auto_ack)
         last = self.store.seek_back(key_of(lane, (1 << 64) - 1))
         found = last is not None and last[0][:1] == lane
         self._next = seq_of(last[0]) + 1 if last is not None and found else 1
@@ -468,7 +471,7 @@ class StoreQueue(StdlibNames[T], Generic[T]):
                     break
                 if self._sealed:
                     raise Sealed(f"{self.path}: the queue is sealed; nothing was put")
-                if self._shut:
+                if self._is_shutdown:
                     raise Sealed(f"{self.path}: this handle was shut down: open the queue again")
                 if self.capacity is None or self._depth + len(values) <= self.capacity:
                     break
@@ -479,7 +482,14 @@ class StoreQueue(StdlibNames[T], Generic[T]):
                     raise Full(
                         f"{self.path}: full, {self._depth} of {self.capacity}: no room in time"
                     )
-                self._space.wait(SLICE_S if left is None else min(left, SLICE_S))
+                self._wants_space = True
+                woken = self._space.wait(SLICE_S if left is None else min(left, SLICE_S))
+                if left is None and not woken:
+                    self._lock_state.release()  # The check reads the statistics.
+                    try:
+                        self._put_blocked()
+                    finally:
+                        self._lock_state.acquire()
             put = _Put(self._next, len(values))
             keys = (key_of(self._lane, put.first + at) for at in range(put.count))
             put.ops = [*zip(keys, values, strict=True), *also]
@@ -596,8 +606,25 @@ class StoreQueue(StdlibNames[T], Generic[T]):
                     raise ConsumerBusy(errno.EAGAIN, f"{self.path}: another consumer is at work")
                 self._items.wait(min(left, SLICE_S))
                 self._check()
-            self._consumer = StoreConsumer(self)
-            return self._consumer
+            consumer = StoreConsumer(self)
+            self._consumer_ref = ref(consumer)
+            return consumer
+
+    @property
+    def _consumer(self) -> StoreConsumer[T] | None:
+        """The open consumer. The reference is weak, so dropping it releases the role."""
+        consumer = self._consumer_ref()
+        return None if consumer is None or consumer.closed else consumer
+
+    def _new_tasks(self) -> Tasks:
+        # The queue owns this consumer, so a strong reference back would form a cycle.
+        consumer = self.consumer()
+        consumer.queue = proxy(self)
+        finalize(self, setattr, consumer, "closed", True).atexit = False
+        return Tasks(consumer, _UNACKED_MAX, self.lease_timeout)
+
+    def _producer_blocked(self) -> bool:
+        return self._wants_space
 
     def qsize(self) -> int:
         """Items that are ready now; `len(q)` counts those in hand too. One that is due later counts
@@ -692,7 +719,7 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         once. Nothing is dropped, and the next opening is not concerned. A signal handler may call
         it. See `mpqueue.Queue.shutdown`. Raises Closed."""
         self._check()
-        self._shut = True
+        self._is_shutdown = True
         if immediate:
             self._shut_at_once = True
         if self._lock_state.acquire(timeout=0.05):  # a signal handler's own thread may hold it
@@ -712,6 +739,7 @@ class StoreQueue(StdlibNames[T], Generic[T]):
             consumers = [each for each in (self._consumer, self._letters._consumer) if each]
         for consumer in consumers:
             consumer.close()
+        self._tasks.clear()
         try:
             if not poisoned:
                 self.flush()

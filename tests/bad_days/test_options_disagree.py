@@ -1,4 +1,4 @@
-"""Goal: an option that an existing queue does not have is refused by name, and nothing is touched.
+"""Goal: stored options win with a warning, and an unsafe difference is refused without any change.
 
 Method: each option with another value than the queue's, on a closed queue (also one that would be
 recovered) and on one that another process has open; the fingerprint stays equal.
@@ -6,11 +6,17 @@ recovered) and on one that another process has open; the fingerprint stays equal
 
 from __future__ import annotations
 
+import logging
+import pickle
+import shlex
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
 import mpqueue
+from mpqueue.logging import QueueHandler
 from mpqueue.options import Options
 from rig import Child, advises, drain, make, untouched
 
@@ -44,7 +50,7 @@ OTHER: dict[str, object] = {
     "capacity": 101,
     "max_bytes": 1 << 19,
     "max_item": 1 << 13,
-    "durability": "none",
+    "durability": "sync",
     "interval_items": 11,
     "interval": 0.5,
     "ack_window": 192,
@@ -60,7 +66,10 @@ OTHER: dict[str, object] = {
     "codec": "json",
     "mode": 0o660,
 }
-each = pytest.mark.parametrize("name", OTHER)
+UNSAFE = ("codec", "durability", "key_window")
+SAFE = {**OTHER, "durability": "none", "key_window": 50}
+del SAFE["codec"]
+each = pytest.mark.parametrize("name", UNSAFE)
 
 
 @pytest.fixture
@@ -122,5 +131,42 @@ def test_options_fixed_at_creation_cannot_be_set(made: Path) -> None:
             q.set_options(max_segments=1)
         assert (q.options.capacity, q.options.max_segments) == (101, 8)
     mpqueue.Queue(made, capacity=101).close()
-    with pytest.raises(mpqueue.OptionsMismatch, match="capacity"):
-        mpqueue.Queue(made, capacity=100)
+
+
+@pytest.mark.parametrize("name", SAFE)
+def test_stored_option_wins_with_a_warning(made: Path, name: str) -> None:
+    with pytest.warns(RuntimeWarning, match=f"stored {name}=") as caught:
+        q = mpqueue.Queue(made, **{**MADE, name: SAFE[name]})
+    with q:
+        assert getattr(q.options, name) == MADE[name]
+    assert [warning.filename for warning in caught] == [__file__]
+
+
+def test_the_command_in_the_warning_applies_the_options(made: Path) -> None:
+    with pytest.warns(RuntimeWarning) as caught:
+        mpqueue.Queue(made, **SAFE).close()
+    (warning,) = caught
+    _, command, fixed = str(warning.message).split("`")
+    subprocess.run([sys.executable, "-m", *shlex.split(command)], check=True)
+    with mpqueue.Queue(made) as q:
+        for name in SAFE:
+            assert getattr(q.options, name) == (MADE if name in fixed else SAFE)[name]
+
+
+def test_the_cli_reports_ignored_options_in_one_line(made: Path) -> None:
+    command = [sys.executable, "-m", "mpqueue", "init", str(made), "--capacity", "5"]
+    warning, _ = subprocess.run(command, check=True, capture_output=True).stderr.splitlines()
+    assert warning.startswith(f"mpqueue: warning: {made}: using the stored capacity=100".encode())
+
+
+def test_copied_and_reopened_handles_follow_option_changes(made: Path) -> None:
+    handler = QueueHandler(made, **MADE)
+    handler.queue.set_options(capacity=500, durability="none")
+    handler.close()
+    handler.handle(logging.makeLogRecord({"msg": "reopens the queue"}))
+    with pickle.loads(pickle.dumps(handler.queue)) as copy:
+        assert (copy.options.capacity, len(copy)) == (500, 4)
+    handler.close()
+    mpqueue.destroy(made)
+    with pickle.loads(pickle.dumps(copy)) as created:
+        assert created.options.capacity == MADE["capacity"]

@@ -197,7 +197,8 @@ static void refusals_change_nothing(void)
     close_queue(other);
     close_consumer(consumer);
     close_queue(queue);
-    args.options.segment_size = 128 << 10;
+    args.given |= MPQ_GIVEN_KEY_WINDOW;
+    args.options.key_window = 100;
     CHECK_STATUS(mpq_open(&args, &call, &queue, &error), MPQ_MISMATCH, error);
     CHECK_STATUS(mpq_destroy(fixture.path, NULL, gate, &error), MPQ_OK, error);
     CHECK(access(fixture.path, F_OK) != 0);

@@ -88,7 +88,7 @@ def test_init_set_and_the_environment(run: Run, path: str) -> None:
         assert (queue.options.capacity, queue.options.retain) == (None, 600.0)
     assert b"segment_size" in run("set", path, "segment_size=1M", code=2).stderr
     assert b"OPTION=VALUE" in run("set", path, "nonsense=1", code=2).stderr
-    assert run("init", path, "--segment-size", "1M", code=7).stderr
+    assert run("init", path, "--durability", "sync", code=7).stderr
     other = path + "-2"
     run("put", other, stdin=b"x\n", MPQUEUE_DURABILITY="none", MPQUEUE_SEGMENT_SIZE="64K")
     with mpqueue.Queue(other) as queue:

@@ -322,7 +322,7 @@ def test_missing_queue_is_not_made_without_create(spool: Path) -> None:
     assert not spool.exists()
 
 
-def test_options_are_kept_and_must_agree(open_queue: OpenQueue) -> None:
+def test_options_are_kept_and_unsafe_differences_raise(open_queue: OpenQueue) -> None:
     made = open_queue(capacity=100, durability="interval", interval=0.25, mode=0o640)
     options = open_queue().options
     assert options == made.options
@@ -331,7 +331,7 @@ def test_options_are_kept_and_must_agree(open_queue: OpenQueue) -> None:
     assert pickle.loads(pickle.dumps(options)) == options
     with pytest.raises(AttributeError):
         options.capacity = 5
-    for wrong in ({"capacity": 99}, {"segment_size": 65536}, {"durability": "sync"}):
+    for wrong in ({"key_window": 99}, {"durability": "sync"}):
         with pytest.raises(mpqueue.OptionsMismatch, match=next(iter(wrong))):
             open_queue(**wrong)
 

@@ -75,7 +75,7 @@ def test_get_task_done_and_join(open_queue: OpenQueue) -> None:
     assert q.get(True, 5.0) == b"b"
     assert (q.qsize(), len(q)) == (1, 3)
     q.task_done()
-    assert len(q) == 2
+    assert (q.unfinished_tasks, len(q)) == (2, 3)
     assert q.join(timeout=0) is False
     assert q.get_nowait() == b""
     with pytest.raises(queue.Empty):
@@ -264,34 +264,6 @@ def test_standard_listener_acks_after_the_handler_wrote(open_queue: OpenQueue) -
     listener.stop()
     assert written == [f"line {number}" for number in range(20)]
     assert q.join(timeout=60)
-
-
-def test_task_done_acks_what_its_own_thread_got(tmp_path: Path) -> None:
-    """The idiom of workers: get, work, task_done; the slow one keeps its own payload."""
-    path = tmp_path / "spool"
-    first_got, second_done = threading.Event(), threading.Event()
-    with mpqueue.Queue(path) as q:
-        q.put_many([b"slow", b"fast", b"handed on"])
-
-        def slow() -> None:
-            assert q.get() == b"slow"
-            first_got.set()
-            second_done.wait()
-
-        worker = threading.Thread(target=slow)
-        worker.start()
-        first_got.wait()
-        assert q.get() == b"fast"
-        q.task_done()
-        second_done.set()
-        worker.join()
-        assert q.get() == b"handed on"
-        q.task_done()  # its own again, not the one that a dead thread has left
-        assert len(q) == 1
-        q.task_done()  # none of its own: the oldest of all
-        assert len(q) == 0
-        with pytest.raises(ValueError, match="too many times"):
-            q.task_done()
 
 
 def test_a_closed_queue_keeps_no_file_and_no_mapping(tmp_path: Path) -> None:

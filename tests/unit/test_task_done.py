@@ -1,0 +1,236 @@
+"""get() and task_done() never ack an unfinished item, stall silently or keep a dropped role."""
+
+from __future__ import annotations
+
+import gc
+import os
+import pickle
+import random
+import subprocess
+import sys
+import threading
+import weakref
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import mpqueue
+from conftest import OpenQueue
+from mpqueue import _tasks
+from mpqueue.stores import MemoryStore, StoreQueue
+
+Open = Callable[..., Any]
+REMEDIES = r"task_done\(value\).*auto_ack=True"
+
+
+@pytest.fixture(params=["files", "store"])
+def opener(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Open]:
+    if request.param == "store":
+        yield partial(StoreQueue, MemoryStore())
+    else:
+        yield partial(mpqueue.Queue, tmp_path / "queue")
+        mpqueue.destroy(tmp_path / "queue")
+
+
+@pytest.fixture
+def no_grace(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_tasks, "STALL_WARN_SECONDS", 0)
+    monkeypatch.setattr(_tasks, "STALL_ERROR_SECONDS", 0)
+
+
+def jobs(count: int) -> list[bytes]:
+    return [b"job %d" % number for number in range(count)]
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_exactly_the_certain_items_are_acked(opener: Open, seed: int) -> None:
+    rng = random.Random(seed)
+    unacked, running, deferred = set(jobs(60)), [], set()
+    with opener() as q, ThreadPoolExecutor(1) as one, ThreadPoolExecutor(1) as two:
+        q.put_many(jobs(60))
+        for _ in range(60):
+            thread = rng.choice([one, two])
+            if not running or rng.random() < 0.5:
+                running.append(thread.submit(q.get_nowait).result())
+                continue
+            value = running.pop(rng.randrange(len(running)))
+            if rng.random() < 0.3:
+                thread.submit(q.task_done, value).result()
+                unacked.remove(value)
+            else:
+                thread.submit(q.task_done).result()
+                deferred.add(value)
+            if not running:
+                unacked -= deferred
+            assert (len(q), q.unfinished_tasks) == (len(unacked), len(unacked - deferred))
+    with opener(auto_ack=True) as q:
+        assert {q.get() for _ in range(len(q))} == unacked
+        assert len(q) == 0
+
+
+def test_values_are_matched_by_identity(opener: Open) -> None:
+    with opener(codec="json") as q:
+        q.put_many([None, None, [1]])
+        values = [q.get() for _ in range(3)]
+        with pytest.raises(ValueError, match="not a copy"):
+            q.task_done([1])
+        for left, value in zip((2, 1, 0), values, strict=True):
+            q.task_done(value)
+            assert len(q) == left
+
+
+def test_get_pauses_so_that_a_busy_pool_acks(opener: Open, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_tasks, "PAUSE_SECONDS", 60)
+    monkeypatch.setattr(_tasks, "PAUSE_MAX_SECONDS", 60)
+    with opener() as q, ThreadPoolExecutor(1) as worker:
+        q.put_many(jobs(_tasks.PAUSE_AFTER_ITEMS + 3))
+        q.get()
+        for _ in range(_tasks.PAUSE_AFTER_ITEMS + 1):
+            worker.submit(q.get, timeout=0.001).result()  # A pause must not cause Empty.
+            worker.submit(q.task_done).result()
+        paused = worker.submit(q.get)
+        with pytest.raises(TimeoutError):
+            paused.result(0.05)
+        q.task_done()
+        paused.result()
+        assert len(q) == 1
+
+
+@pytest.mark.parametrize("only_one_missing", [False, True])
+def test_missing_task_done_warns_and_then_raises(
+    opener: Any, only_one_missing: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def consume(count: int) -> None:
+        for _ in range(count):
+            q.get_nowait()
+            if only_one_missing:
+                q.task_done()
+
+    monkeypatch.setattr("mpqueue.stores.queue._UNACKED_MAX", 1536)
+    with opener(**({"ack_window": 1536} if opener.func is mpqueue.Queue else {})) as q:
+        q.put_many(jobs(2000))
+        q.get()
+        with pytest.warns(RuntimeWarning, match=REMEDIES):
+            consume(1100)
+        with pytest.raises(mpqueue.UnfinishedTasks, match=REMEDIES):
+            consume(2000)
+        assert len(q) == 2000
+
+
+@pytest.mark.usefixtures("no_grace")
+def test_a_producer_blocked_by_unacked_items_is_reported(opener: Open) -> None:
+    with ThreadPoolExecutor(1) as producer, opener(capacity=3) as q:
+        q.put_many(jobs(2))
+        first, _ = q.get(), q.get()
+        producer.submit(q.put_many, jobs(2))
+        with pytest.warns(RuntimeWarning), pytest.raises(mpqueue.UnfinishedTasks, match=REMEDIES):
+            q.get(timeout=60)
+        q.task_done(first)
+        assert q.get() == b"job 0"
+
+
+@pytest.mark.usefixtures("no_grace")
+def test_a_put_blocked_by_its_own_thread_raises(opener: Open) -> None:
+    with opener(capacity=1) as q:
+        q.put(b"first")
+        q.get()
+        with pytest.warns(RuntimeWarning), pytest.raises(mpqueue.UnfinishedTasks, match=REMEDIES):
+            q.put(b"second")
+        assert len(q) == 1
+
+
+def test_a_single_thread_does_not_wait_for_its_own_ack(open_queue: OpenQueue) -> None:
+    q = open_queue(capacity=2)
+    q.put_many(jobs(2))
+    code = "q.task_done(q.get()); q.put(b''); q.get(); q.get(); q.get()"
+    command = [sys.executable, "-c", f"import mpqueue; q = mpqueue.Queue({q.path!r}); {code}"]
+    result = subprocess.run(command, capture_output=True, timeout=60, check=False)
+    assert b"UnfinishedTasks" in result.stderr
+
+
+@pytest.mark.usefixtures("no_grace")
+def test_a_slow_worker_is_not_an_error(opener: Open) -> None:
+    with opener(capacity=1) as q, ThreadPoolExecutor(1) as worker:
+        q.put(b"slow")
+        worker.submit(q.get).result()
+        with pytest.raises(mpqueue.Empty):
+            q.get(timeout=0.01)
+
+
+def test_deferred_acks_do_not_cause_endless_redelivery(opener: Open) -> None:
+    with opener(lease_timeout=0.05) as q:
+        q.put(b"fails once")
+        assert q.get() == q.get()
+        q.task_done()
+        with pytest.raises(mpqueue.UnfinishedTasks, match="lease"):
+            q.get()
+        assert len(q) == 1
+
+
+@pytest.mark.parametrize("end", ["shutdown", "seal"])
+def test_get_ends_without_waiting_for_task_done(opener: Open, end: str) -> None:
+    with opener() as q:
+        q.put(b"last")
+        q.get()
+        assert not q.is_shutdown
+        thread = threading.Thread(target=getattr(q, end))
+        thread.start()
+        with pytest.raises(mpqueue.Sealed):
+            q.get(timeout=60)
+        thread.join()
+        assert (q.is_shutdown, q.unfinished_tasks) == (end == "shutdown", 1)
+        q.task_done()
+        assert q.join(0)
+
+
+def test_immediate_shutdown_counts_only_delivered_items(opener: Open) -> None:
+    with opener() as q:
+        q.put_many(jobs(3))
+        q.get()
+        q.shutdown(immediate=True)
+        assert q.unfinished_tasks == 1
+        q.task_done()
+        assert (q.unfinished_tasks, len(q)) == (0, 2)
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_auto_ack_survives_pickling_and_fork(open_queue: OpenQueue) -> None:
+    q = open_queue(auto_ack=True)
+    q.put_many(jobs(3))
+    with pickle.loads(pickle.dumps(q)) as copy:
+        copy.get()
+        copy.task_done()
+        copy.get()
+    if (pid := os.fork()) == 0:
+        try:
+            q.get_nowait()
+        finally:
+            os._exit(0)
+    os.waitpid(pid, 0)
+    assert len(q) == 0
+
+
+@pytest.mark.parametrize("codec", [None, "bytes+zstd", "aes"])
+def test_a_dropped_handle_releases_the_role(opener: Open, codec: Any) -> None:
+    if codec == "aes":
+        codec = mpqueue.codecs.Aes("bytes", keys={1: bytes(range(32))})
+    gc.disable()
+    try:
+        q = opener(codec=codec)
+        q.put_many(jobs(3))
+        q.consumer().reserve().dead()
+        assert len(q.dead) == 1
+        q.task_done(q.get())
+        q.get()
+        q.checkpoint()
+        dropped = weakref.ref(q)
+        del q
+        assert dropped() is None
+        assert opener(codec=codec).get_nowait() == b"job 2"
+        assert opener(codec=codec).dead.redrive() == 1
+    finally:
+        gc.enable()
