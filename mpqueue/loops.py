@@ -86,7 +86,8 @@ class LoopState(Generic[T]):
         self._dropped.clear()
         return UnsettledItem(
             f"{self._path}: the loop dropped item {seq} without ack or nack, so the item is still "
-            "queued. Iterating does not ack. Keep the item and call item.ack() later, or write:\n"
+            "queued. Iterating does not ack. Pass the item itself to the code that processes it "
+            "and call item.ack() there, or process it inside the block:\n"
             f"    {self._statement} item in consumer:\n"
             "        with item:\n"
             "            ..."

@@ -217,7 +217,10 @@ class AsyncConsumer(Generic[T]):
         self._line[future] = take
         timer = None if deadline is None else loop.call_at(deadline, _expire, future)
         try:
-            return await future
+            found = await future
+            for item in _as_list(found):
+                item._set_prefetched(False)
+            return found
         except asyncio.CancelledError:
             if future.done() and not future.cancelled():
                 self._take_back(future)
@@ -233,10 +236,8 @@ class AsyncConsumer(Generic[T]):
             return
         error = future.exception()
         if error is None:
-            found = future.result()
-            for item in found if isinstance(found, list) else [found]:
-                if item is not None:  # else its time was up
-                    item._unreserve()
+            for item in _as_list(future.result()):
+                item._unreserve()
         elif isinstance(error, Corrupt):  # reported once: somebody else has to hear of it
             for other in self._line:
                 if not other.done():
@@ -260,6 +261,8 @@ class AsyncConsumer(Generic[T]):
                 else:
                     if not found:
                         return
+                    for item in _as_list(found):
+                        item._set_prefetched(True)
                     future.set_result(found)
             self._line.pop(future, None)
 
@@ -360,6 +363,13 @@ class _Items(LoopState[T]):
         self._end_step(None)
         self._finished = True
         raise StopAsyncIteration
+
+
+def _as_list(found: Any) -> list[Item[Any]]:
+    """Return the items in the result of reserve() or reserve_many()."""
+    if found is None:
+        return []
+    return found if isinstance(found, list) else [found]
 
 
 def _expire(future: asyncio.Future[R | None]) -> None:

@@ -268,7 +268,8 @@ mpq_status mpq_ack_up_to(struct mpq_consumer *consumer, uint64_t seq, uint64_t *
     while (at < seq && at < consumer->read_seq) {
         struct mpq_entry *entry = mpq_entry_of(consumer, at);
         uint64_t next = entry->next;
-        if (entry->state == MPQ_ENTRY_OUT && !mpq_lease_over(consumer, entry)) {
+        if (entry->state == MPQ_ENTRY_OUT && !entry->prefetched &&
+            !mpq_lease_over(consumer, entry)) {
             mpq_settle(consumer, at, entry->extent, MPQ_SETTLE_ACK);
             ++*acked;
         }
@@ -374,6 +375,16 @@ bool mpq_handed_out(struct mpq_consumer *consumer, uint64_t seq, uint64_t token)
     const bool out = mpq_entry_held(consumer, mpq_entry_of(consumer, seq), seq, token);
     mpq_look_end(consumer, ours);
     return out;
+}
+
+void mpq_set_prefetched(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
+                        bool prefetched)
+{
+    const bool ours = mpq_look_begin(consumer);
+    struct mpq_entry *entry = mpq_entry_of(consumer, seq);
+    if (mpq_entry_held(consumer, entry, seq, token))
+        entry->prefetched = prefetched;
+    mpq_look_end(consumer, ours);
 }
 
 mpq_status mpq_rewind(struct mpq_consumer *consumer, uint64_t *items, uint64_t *bytes,

@@ -24,7 +24,8 @@ struct mpq_entry { /* one per seq in the window, by seq modulo the table */
     uint32_t extent;
     uint32_t token;
     uint16_t state; /* enum mpq_entry_state */
-    uint16_t due; /* enum mpq_due */
+    uint8_t due; /* enum mpq_due */
+    bool prefetched; /* in flight, but the application has not received it yet */
     uint32_t timer; /* timer.c; 0 = none */
 };
 

@@ -343,6 +343,14 @@ static PyObject *item_method_unreserve(PyObject *object, PyObject *args)
     Py_RETURN_NONE;
 }
 
+static PyObject *item_set_prefetched(PyObject *object, PyObject *flag)
+{
+    struct item_object *self = (struct item_object *)object;
+    if (role_check(self->role, NULL) == MPQ_OK)
+        mpq_set_prefetched(self->role->consumer, self->seq, self->token, flag == Py_True);
+    Py_RETURN_NONE;
+}
+
 static PyObject *item_skip(PyObject *object, PyObject *ignored)
 {
     (void)ignored;
@@ -587,6 +595,8 @@ static PyMethodDef item_methods[] = {
      "StaleItem as for ack()."},
     {"_unreserve", item_method_unreserve, METH_VARARGS,
      "_unreserve($self, delay=0, /)\n--\n\nrelease(delay), but a stale one is silent."},
+    {"_set_prefetched", item_set_prefetched, METH_O,
+     "_set_prefetched($self, prefetched, /)\n--\n\nWhile True, ack_up_to() passes over the item."},
     {"_skip", item_skip, METH_NOARGS,
      "_skip($self, /)\n--\n\nRemove the item from the queue and count it as skipped."},
     {"__enter__", item_enter, METH_NOARGS, NULL},

@@ -11,6 +11,7 @@ struct harvest {
     PyObject *list; /* of items; NULL while there are none */
     struct reserved_object *batch; /* NULL: they go into the list */
     uint64_t wanted, got;
+    uint64_t prefetched; /* this many of the first items are marked as prefetched */
     uint64_t bytes, bytes_max; /* bytes_max 0: no bound */
 };
 
@@ -121,6 +122,23 @@ static int harvest_step(struct consumer_object *self, struct harvest *harvest, b
     }
 }
 
+/* While the call lingers, ack_up_to() in another thread must not ack the items collected so far. */
+static void harvest_set_prefetched(struct role *role, struct harvest *harvest, bool prefetched)
+{
+    const uint64_t end = prefetched ? harvest->got : harvest->prefetched;
+    for (uint64_t i = prefetched ? harvest->prefetched : 0;
+         i < end && role_check(role, NULL) == MPQ_OK; i++) {
+        if (harvest->batch) {
+            const struct mark *mark = &harvest->batch->marks[i];
+            mpq_set_prefetched(role->consumer, mark->seq, mark->token, prefetched);
+        } else {
+            const struct item_object *item = (void *)PyList_GetItem(harvest->list, (Py_ssize_t)i);
+            mpq_set_prefetched(role->consumer, item->seq, item->token, prefetched);
+        }
+    }
+    harvest->prefetched = prefetched ? end : 0;
+}
+
 static int harvest_run(struct consumer_object *self, struct harvest *harvest, uint64_t linger,
                        uint64_t timeout)
 {
@@ -135,17 +153,21 @@ static int harvest_run(struct consumer_object *self, struct harvest *harvest, ui
             deadline = end < deadline ? end : deadline;
         }
         int step = harvest_step(self, harvest, lingering ? linger == 0 : timeout == 0);
-        if (step <= 0)
-            return step;
+        if (step < 0)
+            return -1;
+        if (step == 0)
+            break;
         if (step != 2)
             continue;
         if (last || (lingering && linger == 0))
-            return 0;
+            break;
+        harvest_set_prefetched(self->role, harvest, true);
         int more = slice_wait(self, deadline);
         if (more < 0)
             return -1;
         last = more == 0;
     }
+    harvest_set_prefetched(self->role, harvest, false);
     return 0;
 }
 

@@ -398,6 +398,9 @@ MPQ_CHECKED mpq_status mpq_reserve_run(struct mpq_consumer *consumer, struct mpq
  * in place, and the delay ends when the consumer closes. */
 MPQ_CHECKED mpq_status mpq_abandon(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                    uint32_t attempts, struct mpq_error *error);
+/* Marks a reserved item that the application has not received yet. mpq_ack_up_to passes over it. */
+void mpq_set_prefetched(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
+                        bool prefetched);
 /* Removes an item that is in flight and counts it as skipped. */
 MPQ_CHECKED mpq_status mpq_skip_reserved(struct mpq_consumer *consumer, uint64_t seq,
                                          uint64_t token, struct mpq_error *error);

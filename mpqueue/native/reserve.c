@@ -60,6 +60,7 @@ static void hand_out(struct mpq_consumer *consumer, struct mpq_entry *entry, str
     struct mpq_control *control = consumer->queue->control;
     entry->token = ++consumer->next_token;
     entry->state = MPQ_ENTRY_OUT;
+    entry->prefetched = false;
     item->token = entry->token;
     const uint32_t attempts = mpq_attempt_count(consumer, item->seq);
     item->attempts += attempts;

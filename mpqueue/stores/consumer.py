@@ -50,11 +50,12 @@ SLICE_S = 1.0  # the garbage collector and signal handlers may wake nobody
 class _Held:
     """A hand-out."""
 
-    __slots__ = ("acked", "due", "leaving", "size", "token")
+    __slots__ = ("acked", "due", "leaving", "received", "size", "token")
 
     def __init__(self, token: int) -> None:
         self.token, self.size, self.due = token, 0, 0.0
         self.acked = False  # here, as ack_up_to() does not have the items to tell them
+        self.received = False  # by the application; ack_up_to() passes over it until then
         self.leaving = False  # its commit is under way: neither lease nor rewind takes it back
 
 
@@ -103,6 +104,9 @@ class StoreConsumer(Loops[T], Generic[T]):
     def reserve(self, timeout: float | None = None) -> StoreItem[T] | None:
         """The lowest ready item; None when nothing came in time. Raises Sealed when there will be
         nothing more, Closed."""
+        return _received(self._prefetch(timeout))
+
+    def _prefetch(self, timeout: float | None) -> StoreItem[T] | None:
         check_timeout(timeout)
         deadline = None if timeout is None else time.monotonic() + timeout
         while True:
@@ -111,7 +115,7 @@ class StoreConsumer(Loops[T], Generic[T]):
                 return item
 
     def _reserve_range(self, first: int, end: int, /) -> tuple[StoreItem[T] | None, None]:
-        return self._next(hand_out=True, seqs=range(first, end)), None
+        return _received(self._next(hand_out=True, seqs=range(first, end))), None
 
     def _end_seq(self) -> int:
         with self._lock:
@@ -272,7 +276,7 @@ class StoreConsumer(Loops[T], Generic[T]):
                 if ahead is not None and size + max(1, len(ahead.body)) > max_bytes:
                     break
             try:
-                item = self.reserve(max(0.0, deadline - time.monotonic()) if items else timeout)
+                item = self._prefetch(max(0.0, deadline - time.monotonic()) if items else timeout)
             except Sealed:
                 if not items:
                     raise
@@ -283,6 +287,8 @@ class StoreConsumer(Loops[T], Generic[T]):
                 deadline = time.monotonic() + linger
             items.append(item)
             size += len(item.body)
+        for item in items:
+            _received(item)
         return items
 
     def take(self, timeout: float | None = None) -> StoreItem[T] | None:
@@ -387,7 +393,7 @@ class StoreConsumer(Loops[T], Generic[T]):
             self._check()
             if seq > self._cursor:
                 raise OutOfRange(f"{self.queue.path}: {seq} was not delivered; nothing was acked")
-            below = [each for each in self._held if each < seq]
+            below = [each for each, held in self._held.items() if each < seq and held.received]
             self._leave(below)
         self._settle(below)
         return len(below)
@@ -683,6 +689,13 @@ class StoreConsumer(Loops[T], Generic[T]):
 
     def __repr__(self) -> str:
         return f"<mpqueue.stores.StoreConsumer of {self.queue.path!r}{' closed' * self.closed}>"
+
+
+def _received(item: StoreItem[T] | None) -> StoreItem[T] | None:
+    """Record that the item is being returned to the application."""
+    if item is not None and item._hand_out is not None:
+        item._hand_out.received = True
+    return item
 
 
 def _checked(item: StoreItem[T]) -> StoreItem[T]:

@@ -311,7 +311,7 @@ def test_a_loop_can_pass_it_by_ack_inside_or_skip_outside(open_queue: OpenQueue)
                     seen.append(item.value)
         c.skip()
         seen += [item.value for item in c.drain(ack="on_read")]
-    assert seen == [1, "2", 3, 3, 5]
+    assert seen == [1, "2", 3, 5]
     assert len(q) == 0
 
 

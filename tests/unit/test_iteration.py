@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import random
 from collections.abc import Callable, Iterator
@@ -14,6 +15,8 @@ import pytest
 
 import mpqueue
 from conftest import OpenQueue
+from mpqueue.aio import AsyncQueue
+from mpqueue.cli.get import _Taker
 from mpqueue.stores import MemoryStore, StoreQueue
 
 Filled = Callable[..., tuple[Any, Any]]
@@ -169,3 +172,39 @@ def test_an_acked_batch_cannot_be_used(open_queue: OpenQueue, call: str) -> None
         batch.ack()
         with pytest.raises(mpqueue.StaleItem):
             getattr(batch, call)()
+
+
+def test_ack_up_to_passes_over_items_of_a_lingering_reserve(filled: Filled) -> None:
+    q, c = filled(1)
+    with ThreadPoolExecutor(1) as pool:
+        lingering = pool.submit(c.reserve_many, 2, linger=60)
+        while q.qsize():
+            pass
+        acked = c.ack_up_to(2)
+        q.put(b"second")
+    assert (acked, len(lingering.result()), c.ack_up_to(3)) == (0, 2, 2)
+
+
+def test_ack_up_to_passes_over_an_item_on_its_way_to_a_task(open_queue: OpenQueue) -> None:
+    async def main() -> None:
+        async with AsyncQueue(open_queue()) as q, q.consumer() as c:
+            waiting = asyncio.create_task(c.reserve())
+            await asyncio.sleep(0)
+            q.queue.put(b"x")
+            while q.queue.qsize():
+                await asyncio.sleep(0)
+            assert (waiting.done(), c.consumer.ack_up_to(2)) == (False, 0)
+            await waiting
+            assert c.consumer.ack_up_to(2) == 1
+
+    asyncio.run(main())
+
+
+def test_the_get_command_skips_only_the_undecodable_item(open_queue: OpenQueue) -> None:
+    q = open_queue(codec="json")
+    open_queue(raw=True).put_many([b"1", b"not JSON"])
+    with q.consumer() as c:
+        earlier, undecodable = c.reserve_many(2)
+        earlier.release()
+        _Taker(c, "lines", "skip").take([undecodable])
+        assert [item.value for item in c.drain(ack="on_read")] == [1]
