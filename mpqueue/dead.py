@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from typing_extensions import TypeVar
 
     from mpqueue._native import Item
+    from mpqueue.codecs.fields import FieldCipher
     from mpqueue.queue import Queue
     from mpqueue.reader import Inspection
 
@@ -110,7 +111,9 @@ class DeadLetters(Generic[T]):
         elif owner._dead is None or owner._dead.closed:
             owner._dead = None
             if os.path.exists(os.path.join(self.path, "meta")):
-                owner._dead = type(owner)(self.path, create=False, raw=True)
+                opened = type(owner)(self.path, create=False, raw=True)
+                opened._cipher = owner._cipher
+                owner._dead = opened
         return owner._dead
 
     def __len__(self) -> int:
@@ -134,7 +137,7 @@ class DeadLetters(Generic[T]):
         if not os.path.exists(os.path.join(self.path, "meta")):
             return
         with reader.inspect(self.path) as view:
-            yield from letters_of(view)
+            yield from letters_of(view, self._queue._cipher)
 
     def __iter__(self) -> Iterator[DeadLetter]:
         return self.letters()
@@ -415,11 +418,12 @@ def _named(select: Any) -> Container[int | str]:
 # ---- the extension
 
 
-def letters_of(view: Inspection) -> Iterator[DeadLetter]:
+def letters_of(view: Inspection, cipher: FieldCipher | None = None) -> Iterator[DeadLetter]:
     """The dead letters of an inspected `dead/`, oldest first."""
     for record in view.items():
         yield _letter(
             record.extension,
+            cipher,
             seq=record.seq,
             id=record.id,
             body=record.body,
@@ -428,11 +432,12 @@ def letters_of(view: Inspection) -> Iterator[DeadLetter]:
         )
 
 
-def _letter_of(item: Item[Any]) -> DeadLetter:
+def _letter_of(item: Item[Any], cipher: FieldCipher | None) -> DeadLetter:
     from mpqueue.reader.inspect import extension
 
     return _letter(
         extension(item._extension),
+        cipher,
         seq=item.seq,
         id=item.id,
         body=bytes(item.body),
@@ -441,11 +446,14 @@ def _letter_of(item: Item[Any]) -> DeadLetter:
     )
 
 
-def _letter(entries: Mapping[int, bytes], **known: object) -> DeadLetter:
+def _letter(
+    entries: Mapping[int, bytes], cipher: FieldCipher | None, **known: object
+) -> DeadLetter:
     import struct
 
     from mpqueue import layout
 
+    decrypt = str if cipher is None else cipher.decrypt_reason
     first_at, last_at, first, last = None, None, None, None
     history = entries.get(layout.EXT_HISTORY, b"")
     if len(history) >= 16:
@@ -455,10 +463,10 @@ def _letter(entries: Mapping[int, bytes], **known: object) -> DeadLetter:
     return DeadLetter(
         **known,
         enqueued_at=int.from_bytes(enqueued_at, "little") / 1e9 if enqueued_at else None,
-        reason=entries.get(layout.EXT_REASON, b"").decode("utf-8", "replace"),
+        reason=decrypt(entries.get(layout.EXT_REASON, b"").decode("utf-8", "replace")),
         attempts=int.from_bytes(entries.get(layout.EXT_ATTEMPTS, b""), "little"),
-        first_failure=first,
+        first_failure=first and decrypt(first),
         first_failed_at=first_at,
-        last_failure=last,
+        last_failure=last and decrypt(last),
         last_failed_at=last_at,
     )

@@ -73,7 +73,7 @@ SEGMENT_WATERMARK_A: Final = 8704
 SEGMENT_WATERMARK_B: Final = 12800
 SEGMENT_FIRST: Final = 16384
 META_SNAPSHOT_OFFSET: Final = 512
-META_SNAPSHOT_BYTES: Final = 2568
+META_SNAPSHOT_BYTES: Final = 2600
 POSITION_BITS: Final = 27
 GENERATION_BLOCK: Final = 1024
 
@@ -215,7 +215,7 @@ META_SLOT = Layout(
     "magic:Q version:I slot_bytes:I number:Q uuid:16s hash_seed:Q created_at:Q epoch:Q seq_mark:Q "
     "generation_mark:Q inode:Q device:Q poison_errno:I poison_stage:I sealed:I reserved0:I "
     "options:400s own_uuid:16s lives_count:I reserved3:I lives:768s reserved:744s "
-    "keys_count:I reserved1:I keys:512s reserved2:1520s hash:Q",
+    "keys_count:I reserved1:I keys:512s dedup_mask:32s reserved2:1488s hash:Q",
 )
 
 CURSOR_ATTEMPT = Layout("mpq_cursor_attempt", 16, "seq:Q attempts:I reserved:I")

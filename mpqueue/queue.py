@@ -208,8 +208,12 @@ class Queue(_native.Queue[T], StdlibNames[T]):
         self._named = codec
         self._raw = raw
         if codec is not None:
-            from mpqueue.codecs import registry
+            from mpqueue.codecs import Aes, registry
 
+            if raw and isinstance(codec, Aes):
+                raise ValueError(
+                    "raw=True would bypass the Aes codec and store plaintext; pass only one of them"
+                )
             if not raw and codec != NO_CODEC:
                 self._codec = registry.check(codec)
             self._given["codec"] = registry.name_of(codec)

@@ -18,7 +18,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """The copy is on the disk, whole, or it is not there."""
+    """Create the copy atomically. Exit with 5 if some of its items are unreadable."""
     import mpqueue
 
     try:
@@ -27,10 +27,26 @@ def run(args: argparse.Namespace) -> int:
         raise common.UsageError(f"{error.filename}: {error.strerror}") from None
     if args.json:
         common.print_json(made._asdict())
-        return common.OK
+        return _check(made.path)
     holds = count(made.items, "item")
     if made.dead_letters:
         holds += f" and {count(made.dead_letters, 'dead letter')}"
     size = common.human_bytes(made.disk_bytes)
     print(f"{common.shown(made.path)}: {holds}, {size}")
-    return common.OK
+    return _check(made.path)
+
+
+def _check(path: str) -> int:
+    """Read the copy back, because it inherits any corruption from the source."""
+    from mpqueue.reader import inspect
+
+    with inspect(path) as view:
+        for _ in view.items():
+            pass
+        if not view.unreadable:
+            return common.OK
+        common.say(
+            f"{path}: the backup was written, but {count(view.unreadable, 'item', 'are')} "
+            "unreadable; run `mpqueue verify --deep` on the source queue"
+        )
+    return common.DAMAGE

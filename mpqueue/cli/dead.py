@@ -16,6 +16,7 @@ from mpqueue.cli import common, keys
 from mpqueue.exceptions import CodecError, Full
 
 if TYPE_CHECKING:
+    import mpqueue
     from mpqueue.dead import DeadLetter
 
 _ACTIONS = ("list", "show", "retry", "drop")
@@ -89,14 +90,15 @@ def _each(args: argparse.Namespace, show: Callable[[DeadLetter], None]) -> int:
     choice = _Choice(args)
     code = common.EMPTY
     with inspect(args.path) as view:
+        decryptor = keys.reader(view, args.key_file)
         dead = view.path / "dead"
         if not (dead / "meta").exists():
             return choice.exit_code(code)
-        codec = keys.reader(view, args.key_file)
+    cipher = None if decryptor is None else decryptor.fields
     with inspect(dead) as view:
-        for letter in islice(filter(choice, letters_of(view)), args.count):
+        for letter in islice(filter(choice, letters_of(view, cipher)), args.count):
             try:
-                body = keys.decrypted(letter, codec)
+                body = keys.decrypted_body(letter, decryptor)
             except CodecError as error:
                 common.say(str(error))
                 code = common.UNDECODABLE
@@ -139,10 +141,17 @@ def _print_all(letter: DeadLetter) -> None:
     print()
 
 
+def _open(args: argparse.Namespace) -> mpqueue.Queue[bytes]:
+    """Moving dead letters requires no key, but selecting them by reason does."""
+    if args.key_file is None and args.reason is None:
+        return common.open_queue(args.path)
+    return keys.open_queue(args.path, args.key_file)
+
+
 def _retry(args: argparse.Namespace) -> int:
     _check_chosen(args, bool(args.seqs or args.reason is not None or args.all or args.count))
     choice = _Choice(args)
-    with common.open_queue(args.path) as queue:
+    with _open(args) as queue:
         before = len(queue.dead)
         try:
             number = queue.dead.redrive(choice.or_all(), limit=args.count)
@@ -162,7 +171,7 @@ def _drop(args: argparse.Namespace) -> int:
             "use one kind of selection"
         )
     choice = _Choice(args)
-    with common.open_queue(args.path) as queue:
+    with _open(args) as queue:
         if by_age:
             number = queue.dead.sweep(older=args.older, keep=args.keep)
         else:

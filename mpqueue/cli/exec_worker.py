@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING
 
 from mpqueue._guard import Guard
 from mpqueue._words import count as count_of
-from mpqueue.cli import common, keys, records
+from mpqueue.cli import common, records
 from mpqueue.cli.exec_command import Command, about, outside
 from mpqueue.cli.exec_signals import Signals
 from mpqueue.cli.exec_talk import Talk
@@ -72,7 +72,6 @@ class Worker:
         self._manager = manager
         self._talk = Talk(selector)
         self._environ = outside(os.environb, queue.path)
-        self._quotes = not keys.is_encrypted(queue.options.codec)
         self._running: dict[int, Command] = {}
         self._parts: deque[Sequence[mpqueue.Item]] = deque()  # of batches, each for one command
         self._leases: dict[mpqueue.Item, float] = {}
@@ -470,9 +469,9 @@ class Worker:
         return of_queue if own is None else min(own, of_queue)
 
     def _quoted(self, what: str, tail: bytes) -> str:
-        """With the end of what the command said; that may quote an item, and is not encrypted."""
+        """Append the end of the command's stderr to a failure reason."""
         text = " ".join(tail.decode("utf-8", "replace").split())
-        return f"{what}: {common.shown(text)}" if text and self._quotes else what
+        return f"{what}: {common.shown(text)}" if text else what
 
 
 def _look() -> None:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import argparse
-import shlex
 import sys
+from pathlib import Path
 
 from mpqueue._words import count
 from mpqueue.cli import common, exported, keys, records
@@ -21,6 +21,17 @@ def configure(parser: argparse.ArgumentParser) -> None:
     keys.add_key_file(parser)
 
 
+def _has_dead_letters(path: Path) -> bool:
+    from mpqueue.exceptions import MpqueueError
+    from mpqueue.reader import inspect
+
+    try:
+        with inspect(path / "dead") as view:
+            return any(view.items())
+    except (MpqueueError, OSError):
+        return False
+
+
 def run(args: argparse.Namespace) -> int:
     """Exit code 5 when items that are owed could not be read, 8 when some could not be decrypted;
     all others were written."""
@@ -30,23 +41,21 @@ def run(args: argparse.Namespace) -> int:
     out = sys.stdout.buffer
     code = common.OK
     with inspect(args.path) as view:
-        codec = keys.reader(view, args.key_file)
-        name = view.meta.options["codec"].removesuffix("+aes")
-        if name != "bytes":  # not for an input to choose: a codec may run code
-            common.say(
-                f"{args.path}: its codec is not exported; before an import, make the queue with "
-                f"`mpqueue init OTHER --codec {shlex.quote(name)} "
-                f"--key-window {exported.KEY_WINDOW}`"
-            )
-        for record in view.items(args.start, unacked_only=not args.settled):
+        codec = view.meta.options["codec"]
+        # Ciphertext is bound to its queue, so an export of it could never be imported.
+        keys.check(args.path, codec, args.key_file)
+        decryptor = keys.reader(view, args.key_file)
+        for stored in view.items(args.start, unacked_only=not args.settled):
             try:
-                body = keys.decrypted(record, codec)
+                record = keys.decrypted(stored, decryptor)
             except CodecError as error:
                 common.say(f"{error}; it was left out")
                 code = common.UNDECODABLE
                 continue
-            exported.write(out, record, body, args.format)
+            exported.write(out, record, codec, args.format)
         out.flush()
+        if _has_dead_letters(view.path):
+            common.say(f"{args.path}: dead letters are not exported; `mpqueue backup` copies them")
         if view.unreadable:
             common.say(
                 f"{args.path}: {count(view.unreadable, 'item', 'are')} damaged and left out; "

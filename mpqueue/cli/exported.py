@@ -27,12 +27,13 @@ _NS_MAX = 1 << 63
 _KEPT = (layout.EXT_HEADERS, layout.EXT_NOT_BEFORE, layout.EXT_HISTORY)
 
 
-def write(out: BinaryIO, record: Record, body: bytes, form: str) -> None:
-    """Writes one item with the body given in a format; does not flush."""
+def write(out: BinaryIO, record: Record, codec: str, form: str) -> None:
+    """Write one decrypted record of a queue with the given codec, without flushing."""
+    body = record.body
     if form != "full":
-        records.write_item(out, record, body, form)
+        records.write_item(out, record, body, form, codec=codec)
         return
-    entries = {layout.EXT_ORIGIN: _origin(record.id)}
+    entries = {layout.EXT_ORIGIN: _origin(record.id), layout.EXT_CONTENT_TYPE: codec.encode()}
     entries[layout.EXT_ENQUEUED] = struct.pack("<Q", _ns(record.enqueued_at))
     if record.attempts:
         entries[layout.EXT_ATTEMPTS] = struct.pack("<I", record.attempts)
@@ -45,7 +46,7 @@ def write(out: BinaryIO, record: Record, body: bytes, form: str) -> None:
 
 
 def read(descriptor: int, form: str, most: int) -> Iterator[list[records.Entry]]:
-    """Entries as they arrive, each with its past. The id of an item is its key if it had none.
+    """Entries as they arrive, each with its past.
     `most`: bytes of the largest item that can be put.
 
     Raises UsageError for input that is not in the format, OSError.
@@ -86,7 +87,7 @@ def _from_line(line: bytes, number: int) -> records.Entry:
         _attempts(value, number),
         _history(value, number),
     )
-    return _kept(entry.body, entry.headers, _key(value, number), past)
+    return _kept(entry.body, entry.headers, _key(value, number), past, entry.codec)
 
 
 def _from_frame(frame: bytes, number: int) -> records.Entry:
@@ -106,17 +107,20 @@ def _from_frame(frame: bytes, number: int) -> records.Entry:
         entries.get(layout.EXT_HISTORY, b""),
     )
     found = headers(entries.get(layout.EXT_HEADERS, b""))
-    return _kept(frame[4 + length :], found or None, entries.get(layout.EXT_KEY), past)
+    codec = entries.get(layout.EXT_CONTENT_TYPE, b"").decode("ascii", "replace") or None
+    return _kept(frame[4 + length :], found or None, entries.get(layout.EXT_KEY), past, codec)
 
 
 def _kept(
-    body: bytes, found: Mapping[str, str] | None, key: bytes | None, past: records.Past
+    body: bytes,
+    found: Mapping[str, str] | None,
+    key: bytes | None,
+    past: records.Past,
+    codec: str | None,
 ) -> records.Entry:
     if past.not_before <= time.time_ns():
         past = past._replace(not_before=0)
-    if key is None and past.origin:
-        key = id_as_key(past.origin)
-    return records.Entry(body, found, key, past=past)
+    return records.Entry(body, found, key, past=past, codec=codec)
 
 
 # ---- fields of a line ---------------------------------------------------------------------------

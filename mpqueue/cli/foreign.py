@@ -19,7 +19,7 @@ from typing import Any, BinaryIO, NamedTuple, NoReturn
 from urllib.parse import quote
 
 from mpqueue._words import count
-from mpqueue.cli.common import UsageError
+from mpqueue.cli.common import UsageError, say
 
 ACKED = 5
 """Of persist-queue: from this status on an item is done with."""
@@ -159,6 +159,7 @@ def _database(path: Path, table: str | None) -> Iterator[Found]:
         if table is None and len(filled) > 1:
             raise UsageError(f"{path}: holds several queues: say --table {' or '.join(filled)}")
         for name in [table] if table is not None else filled:
+            _report_failed(connection, path, name)
             for key, value, is_object, when in connection.execute(queries[name]):
                 if is_object:
                     value = _loaded(value)
@@ -169,6 +170,22 @@ def _database(path: Path, table: str | None) -> Iterator[Found]:
         raise UsageError(f"{path}: cannot be read: {error}") from None
     finally:
         connection.close()
+
+
+def _report_failed(connection: sqlite3.Connection, path: Path, table: str) -> None:
+    quoted = _quoted(table)
+    columns = {row[1] for row in connection.execute(f"PRAGMA table_info({quoted})")}
+    if "status" in columns:
+        query = f"SELECT count(*) FROM {quoted} WHERE status > ?"
+        (failed,) = connection.execute(
+            query, [DONE if "message_id" in columns else ACKED]
+        ).fetchone()
+        if failed:
+            say(f"{path}: {count(failed, 'item', 'are')} marked as failed and will not be imported")
+
+
+def _quoted(name: str) -> str:
+    return '"' + name.replace('"', '""') + '"'
 
 
 def _loaded(data: bytes) -> Any:
@@ -189,7 +206,7 @@ def _queries(connection: sqlite3.Connection) -> dict[str, str]:
     is an object, and when it was put."""
     queries = {}
     for (name,) in connection.execute("SELECT name FROM sqlite_master WHERE type = 'table'"):
-        quoted = '"' + name.replace('"', '""') + '"'
+        quoted = _quoted(name)
         columns = {row[1] for row in connection.execute(f"PRAGMA table_info({quoted})")}
         if {"data", "message_id", "status"} <= columns:  # litequeue
             queries[name] = (
@@ -199,10 +216,11 @@ def _queries(connection: sqlite3.Connection) -> dict[str, str]:
         elif {"_id", "data", "timestamp"} <= columns:  # persist-queue
             open_ones = f"WHERE status < {ACKED}" if "status" in columns else ""
             order = "DESC" if "filo_queue" in name else "ASC"
+            priority = "priority, " if "priority" in columns else ""
             queries[name] = (
                 "SELECT _id || '@' || printf('%.6f', timestamp), data, 1, "
                 "CAST(timestamp * 1e9 AS INTEGER) "
-                f"FROM {quoted} {open_ones} ORDER BY _id {order}"
+                f"FROM {quoted} {open_ones} ORDER BY {priority}_id {order}"
             )
         elif columns == {"id", "item"}:  # queuelib
             queries[name] = f"SELECT NULL, item, 0, 0 FROM {quoted} ORDER BY id"

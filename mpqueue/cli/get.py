@@ -69,7 +69,7 @@ def run(args: argparse.Namespace) -> int:
         keys.open_queue(args.path, args.key_file) as queue,
         queue.consumer(wait=args.wait) as consumer,
     ):
-        taker = _Taker(consumer, args.format, args.undecodable)
+        taker = _Taker(consumer, args.format, args.undecodable, single=limit == 1)
         while not limit or taker.done < limit:
             wanted = min(limit - taker.done, BATCH) if limit else BATCH
             try:
@@ -91,7 +91,8 @@ def run(args: argparse.Namespace) -> int:
 class _Taker:
     """Writes items, then acks them, and knows what happened on the way."""
 
-    def __init__(self, consumer: mpqueue.Consumer, form: str, policy: str) -> None:
+    def __init__(self, consumer: mpqueue.Consumer, form: str, policy: str, single: bool) -> None:
+        self._separator = None if single else records.SEPARATORS.get(form)
         self._consumer = consumer
         self._form = form
         self._policy = policy
@@ -106,10 +107,10 @@ class _Taker:
 
         out = sys.stdout.buffer
         written = []
-        error = None
+        error: Exception | None = None
         for item in items:
             try:
-                body = item.value
+                body = bytes(item.value)
             except CodecError as failure:
                 self.undecodable = True
                 common.say(str(failure))
@@ -118,34 +119,40 @@ class _Taker:
                     break
                 if self._policy == "dead":
                     item.dead("cannot be decoded")
+                elif self._policy == "skip":
+                    item.ack()
                 else:
                     self._kept.append(item)
                 continue
-            records.write_item(out, item, bytes(body), self._form)
+            if self._separator is not None and self._separator in body:
+                error = common.UsageError(
+                    f"item {item.id} contains the separator {self._separator.decode()!r} and would "
+                    "be read as several items; it stays queued. Use --jsonl or --frame u32"
+                )
+                break
+            records.write_item(out, item, body, self._form)
             written.append(item)
         out.flush()
         self._consumer.ack_many(written)
         self.done += len(written)
         if error is not None:
-            for item in items[len(written) :]:
-                item.nack(0)
+            # These items were not tried, so they must not move closer to max_attempts.
+            for item in [*self._kept, *items]:
+                if not item.settled:
+                    item.release()
+            if isinstance(error, common.UsageError):
+                raise error
             common.say(
                 "stopped there, and it stays: --undecodable keep goes on behind it, "
                 "--undecodable skip drops it, --undecodable dead moves it to the dead letters"
             )
-        elif self._policy == "skip":
-            self._skip()
         return error is None
-
-    def _skip(self) -> None:
-        for item in self._kept:
-            item._skip()
-        self._kept = []
 
     def end(self, nothing: int) -> int:
         """Damage outweighs all; having got something outweighs the reason why it ended."""
         for item in self._kept:
-            item.nack(0)
+            if not item.settled:
+                item.release()
         if self.damage:
             return common.DAMAGE
         if self.undecodable:

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import argparse
 import itertools
+import os
 import sys
-from collections import OrderedDict
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 from mpqueue._words import count
 from mpqueue.cli import common, exported, foreign, keys, records
-from mpqueue.exceptions import MpqueueError
+from mpqueue.exceptions import Full, LockTimeout, MpqueueError
 
 if TYPE_CHECKING:
     import mpqueue
@@ -41,6 +41,11 @@ def configure(parser: argparse.ArgumentParser) -> None:
         default=0,
         help="leave out the first N items: an import before has put them",
     )
+    parser.add_argument(
+        "--allow-plaintext",
+        action="store_true",
+        help="allow items from an encrypted queue to be stored in an unencrypted one",
+    )
     keys.add_key_file(parser)
 
 
@@ -49,13 +54,21 @@ def run(args: argparse.Namespace) -> int:
     if args.table is not None and args.source is None:
         raise common.UsageError("--table is of a queue that --from names")
     found = None if args.source is None else foreign.read(args.source, args.table)
-    with keys.open_or_make(args.path, args.key_file, key_window=exported.KEY_WINDOW) as queue:
-        if found is None:
-            most = queue.options.max_item
-            batches = exported.read(sys.stdin.fileno(), args.format, most)
-        else:
+    defaults: dict[str, Any] = {"key_window": exported.KEY_WINDOW}
+    batches: Iterator[list[records.Entry]] = iter(())
+    if found is None:
+        batches = exported.read(sys.stdin.fileno(), args.format, _max_item(args.path))
+        first = next(filter(None, batches), [])
+        batches = itertools.chain([first], batches)
+        if first and first[0].codec and not _exists(args.path):
+            # Recording a name runs no code: an unsafe codec is used only by callers that name it.
+            defaults["codec"] = first[0].codec.removesuffix("+aes")
+            if args.key_file is None:
+                records.check_codec(first[0].codec, defaults["codec"], args.allow_plaintext)
+    with keys.open_or_make(args.path, args.key_file, **defaults) as queue:
+        if found is not None:
             batches = _entries(found, queue.options.codec)
-        importer = _Importer(queue, args.skip)
+        importer = _Importer(queue, args.skip, args.allow_plaintext)
         try:
             for entries in batches:
                 importer.put(entries)
@@ -64,57 +77,143 @@ def run(args: argparse.Namespace) -> int:
     return common.OK
 
 
-class _Importer:
-    """Puts batches, each with one flush, and counts."""
+def _exists(path: str) -> bool:
+    return os.path.exists(os.path.join(path, "meta"))
 
-    def __init__(self, queue: mpqueue.Queue[Any], skip: int) -> None:
+
+def _max_item(path: str) -> int:
+    """Return the size of the largest item that is worth reading."""
+    from mpqueue.reader import inspect
+
+    if not _exists(path):
+        return records.FRAME_MAX
+    with inspect(path) as view:
+        return int(view.meta.options["max_item"])
+
+
+class _Importer:
+    """Puts batches, each with one flush, and counts.
+
+    An item is identified by its id, not by its dedup key: unrelated items may share a key.
+    """
+
+    def __init__(self, queue: mpqueue.Queue[Any], skip: int, allow_plaintext: bool) -> None:
         self._queue = queue
+        self._codec = queue.options.codec
         self._window = queue.options.key_window
-        self._owners: OrderedDict[bytes, bytes] = OrderedDict()  # key: origin of who had it first
+        self._allow_plaintext = allow_plaintext
+        self._ids: set[bytes] | None = None  # of keyed items in the queue; read on demand
+        self._ticket: int | None = None
         self._left_out = skip
         self._done = 0
+        self._put = 0
+        self._waited = False
         self._uuid = bytes.fromhex(queue.uuid)
         self._warned: set[str] = set()
 
     def put(self, entries: Sequence[records.Entry]) -> None:
         """Returns when they are as durable as the queue's policy has it."""
-        keyed = [(entry, self._key_of(entry)) for entry in entries]
         first = min(self._left_out, len(entries))
         self._left_out -= first
         self._done += first
-        newest: int | None = None
-        encode = self._queue._encode
         try:
-            for entry, key in keyed[first:]:
-                body = entry.body if encode is None else encode(entry.body)
+            for entry in entries[first:]:
+                records.check_codec(entry.codec, self._codec, self._allow_plaintext)
                 try:
-                    flush, used = self._claim(body, entry, key)
+                    key = self._put_one(self._encrypted(entry))
                 except MpqueueError:
                     raise
                 except ValueError as error:
                     raise common.UsageError(
                         f"item {self._done + 1} cannot be put: {error}; those before it were"
                     ) from None
-                newest = flush if flush is not None else newest
                 self._done += 1
-                self._warn_of_repeats(entry, used)
+                self._warn_of_repeats(entry, key)
         finally:
-            if newest is not None:
-                self._queue._await_flush(newest)
+            self._flush()
 
-    def _claim(
-        self, body: Any, entry: records.Entry, key: bytes | None
-    ) -> tuple[int | None, bytes | None]:
-        """Puts one; returns the flush to wait for, and the key that it got."""
-        past = entry.past
-        try:
-            put = self._queue._claim(body, entry.headers, common.DURATION_MAX, key, None, past)
-        except ValueError:
-            if past is None or not past.origin or key != exported.id_as_key(past.origin):
+    def _flush(self) -> None:
+        ticket, self._ticket = self._ticket, None
+        if ticket is not None:
+            self._queue._await_flush(ticket)
+
+    def _encrypted(self, entry: records.Entry) -> records.Entry:
+        encode, past = self._queue._encode, entry.past
+        if encode is None:
+            return entry
+        if past is not None and past.history:
+            history = keys.map_failures(past.history, self._queue._cipher.encrypt_reason)
+            past = past._replace(history=history)
+        return entry._replace(body=bytes(encode(entry.body)), past=past)
+
+    def _put_one(self, entry: records.Entry) -> bytes | None:
+        """Put the item unless it is a repeat, and return the dedup key that was used."""
+        if entry.past is None or not entry.past.origin:
+            key = entry.key if self._window else None
+            self._claim(entry, key)
+            return key
+        identity = exported.id_as_key(entry.past.origin)
+        if entry.key is not None:
+            return self._put_keyed(entry, entry.key, identity)
+        return self._claim_first(entry, [identity] if self._window else [])
+
+    def _put_keyed(self, entry: records.Entry, key: bytes, identity: bytes) -> bytes | None:
+        """Raises OptionsMismatch if the queue cannot store dedup keys."""
+        used: bytes | None = key
+        if not self._claim(entry, key) and identity not in self._stored_ids():
+            self._warn(
+                "some dedup keys are already in use, by other items or by items that are no longer "
+                "stored; the new items are imported anyway"
+            )
+            qualified = identity + b"\0" + key  # Readers strip the prefix.
+            used = self._claim_first(entry, [qualified, identity])
+            if used != qualified:
+                self._warn(
+                    f"item {identity.decode()} lost its dedup key, which is too long to share"
+                )
+        if self._ids is not None:
+            self._ids.add(identity)
+        return used
+
+    def _stored_ids(self) -> set[bytes]:
+        from mpqueue.reader import inspect
+
+        if self._ids is None:
+            self._flush()
+            with inspect(self._queue.path) as view:
+                self._ids = {
+                    each.id.encode() for each in view.items(unacked_only=False) if each.key
+                }
+        return self._ids
+
+    def _claim_first(self, entry: records.Entry, candidates: list[bytes]) -> bytes | None:
+        """Put the item with the first key that fits beside its headers, or else without one."""
+        for key in candidates:
+            try:
+                self._claim(entry, key)
+            except MpqueueError:
                 raise
-            # Its headers may leave no room for a key that it did not have when it was first put.
-            return self._claim(body, entry, None)
-        return put[1], key
+            except ValueError:
+                continue
+            return key
+        self._claim(entry, None)
+        return None
+
+    def _claim(self, entry: records.Entry, key: bytes | None) -> bool:
+        """Put the item without flushing. Return False if it was deduplicated."""
+        claim, past = self._queue._claim, entry.past or records.Past()
+        try:
+            seq, ticket = claim(entry.body, entry.headers, 1.0, key, None, past)
+        except (Full, LockTimeout) as error:
+            self._flush()
+            if not self._waited:
+                self._waited = True
+                common.say(f"waiting: {error}")
+            seq, ticket = claim(entry.body, entry.headers, common.DURATION_MAX, key, None, past)
+        if ticket is not None:
+            self._ticket = max(ticket, self._ticket or 0)
+        self._put += seq != 0
+        return seq != 0
 
     def _warn_of_repeats(self, entry: records.Entry, key: bytes | None) -> None:
         """At once: an import that is killed is the one that will be repeated."""
@@ -132,23 +231,11 @@ class _Importer:
             self._warned.add(text)
             common.say(f"{self._queue.path}: {text}")
 
-    def _key_of(self, entry: records.Entry) -> bytes | None:
-        """Items have one key where their queue had forgotten it in between: all of them count."""
-        if self._window is None:
-            return None
-        origin = entry.past.origin if entry.past is not None else b""
-        if entry.key is None or not origin:
-            return entry.key
-        if len(self._owners) > 2 * self._window:
-            self._owners.popitem(last=False)
-        first = self._owners.setdefault(entry.key, origin)
-        return entry.key if first == origin else exported.id_as_key(origin)
-
     def report(self) -> str:
         """What is in the queue now, and how to go on behind it."""
         own = self._queue.incarnation
         members = (m.items_enqueued for m in self._queue.members() if m.incarnation == own)
-        put = next(members, self._done)
+        put = next(members, self._put)
         text = f"{self._queue.path}: {count(put, 'item', 'were')} put"
         if self._done > put:
             text += f", {self._done - put} had been before"
@@ -161,7 +248,7 @@ def _entries(found: Iterator[foreign.Found], codec: str) -> Iterator[list[record
         entries: list[records.Entry] = []
         try:
             for item in itertools.islice(found, TOGETHER):
-                body = _stored(item.value, codec, next(number)) if item.is_object else item.value
+                body = _stored(item, codec, next(number))
                 past = records.Past(enqueued_at=item.enqueued_at)
                 entries.append(records.Entry(body, None, item.key, past=past))
         except BaseException:
@@ -172,11 +259,11 @@ def _entries(found: Iterator[foreign.Found], codec: str) -> Iterator[list[record
         yield entries
 
 
-def _stored(value: Any, codec: str, number: int) -> bytes:
+def _stored(item: foreign.Found, codec: str, number: int) -> bytes:
     """An object in the form that the queue's codec has within its encryption."""
     from mpqueue.codecs.registry import lookup
 
-    name = codec.removesuffix("+aes")
+    name, value = codec.removesuffix("+aes"), item.value
     if name == "bytes" and isinstance(value, str):
         return value.encode()
     if name == "bytes" and not isinstance(value, bytes):
@@ -186,7 +273,15 @@ def _stored(value: Any, codec: str, number: int) -> bytes:
             "before it were put"
         )
     try:
-        return bytes(lookup(name).encode(value))
+        target = lookup(name)
+        if name == "json" and not item.is_object:  # The source stored serialized JSON.
+            target.decode(value)
+            return bytes(value)
+        body = bytes(target.encode(value))
+        decoded = target.decode(body)
+        if decoded != value and repr(decoded) != repr(value):  # NaN differs from itself.
+            raise ValueError("its value would change (use the codec unsafe-pickle)")
+        return body
     except (TypeError, ValueError) as error:
         raise common.UsageError(
             f"item {number} cannot be stored as {name}: {error}; the items before it were put"

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import argparse
 import os
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, NamedTuple
 
+from mpqueue import layout
 from mpqueue.cli import common
 from mpqueue.exceptions import CodecError, KeyMismatch
 
 if TYPE_CHECKING:
     import mpqueue
     from mpqueue.codecs import Aes, Codec
+    from mpqueue.codecs.fields import FieldCipher
     from mpqueue.dead import DeadLetter
     from mpqueue.reader import Inspection, Record
 
@@ -29,12 +32,22 @@ def add_key_file(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def refusal(path: str, name: str) -> KeyMismatch:
-    """Of a queue whose items are not moved without their key."""
-    return KeyMismatch(
-        f"{path}: its items are encrypted (codec {name}), and no key was given: put, get, exec, "
-        "peek, dead, export and import take --key-file, or MPQUEUE_KEY_FILE"
-    )
+def check(path: str, name: str, key_file: str | None) -> None:
+    """Raise KeyMismatch unless a key is given exactly if the codec `name` encrypts.
+
+    Anyone who can write the directory can replace an encrypted queue with a plain one, so the
+    queue's own record must never switch decryption off.
+    """
+    if key_file is None and is_encrypted(name):
+        raise KeyMismatch(
+            f"{path}: the queue is encrypted (codec {name}), but no key was given; pass --key-file "
+            "or set MPQUEUE_KEY_FILE"
+        )
+    if key_file is not None and not is_encrypted(name):
+        raise KeyMismatch(
+            f"{path}: a key was given, but the queue is not encrypted (codec {name}); if that is "
+            "expected, omit --key-file and unset MPQUEUE_KEY_FILE"
+        )
 
 
 def is_encrypted(name: str) -> bool:
@@ -79,10 +92,9 @@ def open_queue(path: str, key_file: str | None) -> mpqueue.Queue[bytes]:
     import mpqueue
 
     name = recorded(path)
-    if not is_encrypted(name):
-        return common.open_queue(path)
+    check(path, name, key_file)
     if key_file is None:
-        raise refusal(path, name)
+        return common.open_queue(path)
     return mpqueue.Queue(path, create=False, codec=codec(name, key_file))
 
 
@@ -94,14 +106,8 @@ def open_or_make(path: str, key_file: str | None, **defaults: Any) -> mpqueue.Qu
     exists = os.path.exists(os.path.join(path, "meta"))
     options = {} if exists else {**defaults, **common.environment_options()}
     name = recorded(path) if exists else options.get("codec", "bytes")
-    encrypts = is_encrypted(name)
-    if key_file is None and encrypts:
-        raise refusal(path, name)
-    if key_file is not None and exists and not encrypts:
-        raise common.UsageError(
-            f"{path}: this queue is not encrypted (codec {name}): leave --key-file and "
-            "MPQUEUE_KEY_FILE out, or init another one"
-        )
+    if exists or key_file is None:
+        check(path, name, key_file)
     aes = None if key_file is None else codec(encrypted_name(name), key_file)
     queue = common.make_queue(path, options, aes)
     if not exists:
@@ -109,27 +115,57 @@ def open_or_make(path: str, key_file: str | None, **defaults: Any) -> mpqueue.Qu
     return queue
 
 
-def reader(view: Inspection, key_file: str | None) -> Codec[bytes] | None:
-    """What decrypts the records of a view; None where they are taken as they are stored.
+class Decryptor(NamedTuple):
+    """The ciphers for records that are read directly from a queue's files."""
 
-    Raises KeyMismatch when the keys are not the queue's.
+    bodies: Codec[bytes]
+    fields: FieldCipher
+
+
+def reader(view: Inspection, key_file: str | None) -> Decryptor | None:
+    """Return the ciphers for a view, or None if no key is given.
+
+    Raises KeyMismatch if the keys are not the queue's, or if the queue is not encrypted.
     """
-    name = view.meta.options["codec"]
-    if not is_encrypted(name):
-        return None
+    meta, path = view.meta, os.fspath(view.path)
+    name = meta.options["codec"]
     if key_file is None:
-        common.say(f"{view.path}: items are encrypted and shown as stored; --key-file decrypts")
+        if is_encrypted(name):
+            common.say(f"{path}: items are encrypted and shown as stored; --key-file decrypts")
         return None
+    from mpqueue.codecs.fields import FieldCipher
+
+    check(path, name, key_file)
     aes = codec(name, key_file)
-    aes.ring.judge((view.meta.files_uuid, name, view.meta.keys), os.fspath(view.path))
-    return aes.bind(view.meta.files_uuid)
+    look = (meta.files_uuid, name, meta.keys, meta.dedup_mask)
+    aes.ring.judge(look, path)
+    return Decryptor(aes.bind(meta.files_uuid), FieldCipher(aes.ring, look))
 
 
-def decrypted(record: Record | DeadLetter, codec: Codec[bytes] | None) -> bytes:
-    """The body of a record, as it is stored where there is no codec. Raises CodecError."""
-    if codec is None:
+def decrypted_body(record: Record | DeadLetter, decryptor: Decryptor | None) -> bytes:
+    """Return the decrypted body, or the stored one without a decryptor. Raises CodecError."""
+    if decryptor is None:
         return record.body
     try:
-        return codec.decode(record.body)
+        return decryptor.bodies.decode(record.body)
     except (ValueError, KeyMismatch) as error:
         raise CodecError(f"item {record.id} cannot be decrypted: {error}") from None
+
+
+def decrypted(record: Record, decryptor: Decryptor | None) -> Record:
+    """Return the record with its body, dedup key and failures decrypted. Raises CodecError."""
+    if decryptor is None:
+        return record
+    entries = dict(record.extension)
+    stored = entries.pop(layout.EXT_KEY, None)
+    if stored and (key := decryptor.fields.decrypt_key(stored)):
+        entries[layout.EXT_KEY] = key
+    if history := entries.get(layout.EXT_HISTORY):
+        entries[layout.EXT_HISTORY] = map_failures(history, decryptor.fields.decrypt_reason)
+    return record._replace(body=decrypted_body(record, decryptor), extension=entries)
+
+
+def map_failures(history: bytes, convert: Callable[[str], str]) -> bytes:
+    """Apply `convert` to both failure reasons in a history extension."""
+    reasons = history[16:].decode("utf-8", "replace").split("\0", 1)
+    return history[:16] + "\0".join(convert(each).replace("\0", " ") for each in reasons).encode()

@@ -64,6 +64,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         "--until-empty", action="store_true", help="end when nothing is ready, instead of waiting"
     )
     common.add_wait(parser)
+    keys.add_key_file(parser)
 
 
 def run(args: argparse.Namespace) -> int:
@@ -83,7 +84,7 @@ def run(args: argparse.Namespace) -> int:
     code = common.OK
     with (
         _deaf_to_hangups(),
-        _open(args.path) as queue,
+        _open(args.path, args.key_file) as queue,
         queue.consumer(wait=args.wait) as consumer,
     ):
         try:
@@ -123,13 +124,13 @@ def run(args: argparse.Namespace) -> int:
                     code = code or common.UNDECODABLE
 
 
-def _open(path: str) -> mpqueue.Queue:
+def _open(path: str, key_file: str | None) -> mpqueue.Queue:
     """Open the queue with its codec if the stored bodies are not text."""
     import mpqueue
 
     codec = keys.recorded(path)
-    if codec in ("bytes", "json") or keys.is_encrypted(codec):
-        return keys.open_queue(path, None)
+    if key_file is not None or codec in ("bytes", "json") or keys.is_encrypted(codec):
+        return keys.open_queue(path, key_file)
     return mpqueue.Queue(path, create=False)
 
 

@@ -45,19 +45,21 @@ def run(args: argparse.Namespace) -> int:
     shown = 0
     code = common.OK
     with inspect(args.path) as view:
-        codec = keys.reader(view, args.key_file)
-        for record in islice(view.items(args.start), args.count):
+        decryptor = keys.reader(view, args.key_file)
+        opaque = decryptor is None and keys.is_encrypted(view.meta.options["codec"])
+        marker = {"ciphertext": True} if opaque else {}
+        for stored in islice(view.items(args.start), args.count):
             shown += 1
             try:
-                body = keys.decrypted(record, codec)
+                record = keys.decrypted(stored, decryptor)
             except CodecError as error:
                 common.say(str(error))
                 code = common.UNDECODABLE
                 continue
             if args.json:
-                print(json.dumps(records.as_json(record, body)))
+                print(json.dumps(records.as_json(record, record.body) | marker))
             else:
-                print(_line(record, body))
+                print(_line(record, record.body))
     return code if shown else common.EMPTY
 
 

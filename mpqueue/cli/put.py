@@ -64,6 +64,7 @@ class _Putter:
     ) -> None:
         self._queue = queue
         self._headers = headers
+        self._codec = queue.options.codec
         self._block = args.on_full == "block" or args.timeout is not None
         self._timeout = args.timeout
         self._drop = args.on_full == "drop"
@@ -83,6 +84,7 @@ class _Putter:
         """Puts all of them; under "drop" those without room are counted instead."""
         plain: list[records.Entry] = []
         for entry in entries:
+            records.check_codec(entry.codec, self._codec)
             if entry.headers is None and not self._headers and entry.delay() is None:
                 plain.append(entry)
                 continue
@@ -108,7 +110,9 @@ class _Putter:
         from mpqueue.exceptions import Full
 
         rest, wait = entries, self._block
-        if len(entries) > 1:
+        # A batch that fails midway does not report the seqs of the items that it accepted.
+        may_fail = self._drop or not self._block or self._timeout is not None
+        if len(entries) > 1 and not (self._print and may_fail):
             try:
                 ranges = self._put_together(entries)
             except BaseException as error:

@@ -19,6 +19,7 @@ CHUNK = 1 << 20
 FRAME_MAX = 1 << 31
 HEADERS_MAX = 61_440
 KEY_MAX = 1024
+SEPARATORS = {"lines": b"\n", "null": b"\0"}
 
 
 class Past(NamedTuple):
@@ -43,6 +44,8 @@ class Entry(NamedTuple):
     due_at: float | None = None
     """Wall clock, in seconds; what is past is due at once."""
     past: Past | None = None
+    codec: str | None = None
+    """The codec of the queue that it was exported from, if known. The body is decrypted."""
 
     def delay(self, least: float | None = None) -> float | None:
         """Seconds until it is due, and not less than `least`; None when nothing keeps it."""
@@ -216,12 +219,34 @@ def parse_object(line: bytes, number: int) -> dict[str, Any]:
 
 def entry_of(value: Mapping[str, Any], number: int, key_from: str | None = None) -> Entry:
     """The item that such an object describes. Raises UsageError."""
+    if value.get("ciphertext"):
+        raise refused(number, "is ciphertext (read the source queue with --key-file)")
+    codec = value.get("codec")
+    if not isinstance(codec, str | None):
+        raise refused(number, "has a codec that is not a string")
     headers = value.get("headers")
     problem = headers_problem(headers) if headers is not None else ""
     if problem:
         raise refused(number, f"cannot be put: {problem}")
     key = None if key_from is None else _field(value, key_from, number)
-    return Entry(_body(value, number), headers or None, key, _due_at(value, number))
+    return Entry(_body(value, number), headers or None, key, _due_at(value, number), codec=codec)
+
+
+def check_codec(source: str | None, target: str, allow_plaintext: bool = False) -> None:
+    """Raise UsageError if an exported item would change its meaning or lose its encryption."""
+    if source is None or source == target:
+        return
+    inner = source.removesuffix("+aes")
+    if inner != target.removesuffix("+aes"):
+        raise UsageError(
+            f"the input has codec {source!r}, but the queue has {target!r}; use `mpqueue import` "
+            "with a new queue or with one that has the same codec"
+        )
+    if source != inner and not allow_plaintext:
+        raise UsageError(
+            "the input comes from an encrypted queue and would be stored as plaintext; use an "
+            "encrypted queue and --key-file, or `mpqueue import --allow-plaintext`"
+        )
 
 
 def _due_at(value: Mapping[str, Any], number: int) -> float | None:
@@ -291,10 +316,10 @@ def as_json(item: Any, body: bytes) -> dict[str, Any]:
     return value
 
 
-def write_item(out: BinaryIO, item: Any, body: bytes, form: str) -> None:
-    """Writes one item with the body given in a format; does not flush."""
+def write_item(out: BinaryIO, item: Any, body: bytes, form: str, **fields: str) -> None:
+    """Write one item without flushing. `fields` are added to a JSON line."""
     if form == "jsonl":
-        text = json.dumps(as_json(item, body), ensure_ascii=False)
+        text = json.dumps(as_json(item, body) | fields, ensure_ascii=False)
         out.write(text.encode("utf-8", "surrogatepass") + b"\n")
         return
     if form == "u32":

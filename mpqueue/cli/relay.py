@@ -65,6 +65,10 @@ def run(args: argparse.Namespace) -> int:
     """Relay rows and print a summary. The exit code is 9 if the queue refused a row."""
     from mpqueue.outbox import Relay
 
+    if os.environ.get("MPQUEUE_KEY_FILE"):
+        raise common.UsageError(
+            "MPQUEUE_KEY_FILE is set, but relay cannot encrypt; unset it to relay plaintext"
+        )
     with _connection(args) as connection, keys.open_queue(args.path, None) as queue:
         try:
             relay = Relay(connection, queue, table=args.table, batch=args.batch, wait=args.wait)

@@ -106,7 +106,7 @@ class Aes(Base, Generic[T]):
 
         A queue that is given an `Aes` does it itself; `inspect()` hands out stored bytes.
         """
-        return _Bound(self, uuid)
+        return _Bound(self.name, self.inner, self.ring, uuid)
 
     def encode(self, value: T, /) -> Buffer:
         """TypeError: there is no key before `bind`."""
@@ -149,13 +149,13 @@ class _Session:
 class _Bound(Generic[T]):
     """An Aes for one queue. Its methods may be called from any thread, and at the same time."""
 
-    def __init__(self, aes: Aes[T], uuid: str) -> None:
+    def __init__(self, name: str, inner: Codec[T], ring: KeyRing, uuid: str) -> None:
         aead = library("cryptography.hazmat.primitives.ciphers.aead", "crypto")
-        self.name = aes.name
-        self._inner = aes.inner
-        self._ring = aes.ring
+        self.name = name
+        self._inner = inner
+        self._ring = ring
         self._uuid = bytes.fromhex(uuid)
-        self._place = self._uuid + aes.name.encode()
+        self._place = self._uuid + name.encode()
         self._cipher_of = aead.AESGCM
         self._invalid = library("cryptography.exceptions", "crypto").InvalidTag
         self._session: _Session | None = None

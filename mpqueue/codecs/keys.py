@@ -6,6 +6,9 @@ K2  A queue records ids and check values of the keys it was used with, the newes
     a key. A check value is 16 bytes of HKDF output: it tells another key, and says nothing of it.
 K3  Who opens a queue has to hold the newest key that it records, and no other key under an id that
     it records. So a wrong or missing key is noticed before anything is joined or written.
+K4  Deduplication must survive rotation, so each queue has one permanent dedup secret. It is derived
+    from the first key. The queue stores it XORed with a pad derived from the newest key, which
+    every opener holds (K3). This mask is all zeros until the first rotation.
 """
 
 from __future__ import annotations
@@ -21,8 +24,8 @@ if TYPE_CHECKING:
 
     from mpqueue._native import Queue
 
-    Look = tuple[str, str, tuple[tuple[int, bytes], ...]]
-    """uuid, codec, and (id, check value) of the recorded keys, oldest first."""
+    Look = tuple[str, str, tuple[tuple[int, bytes], ...], bytes]
+    """uuid, codec, (id, check value) of the recorded keys, oldest first, and the dedup mask."""
 
 __all__ = ["KeyRing", "admit", "read_keys"]
 
@@ -100,11 +103,29 @@ class KeyRing(_Unpickled):
         purpose = b"mpqueue key check %d" % id
         return bytes(self.derive(id, bytes.fromhex(uuid), purpose, CHECK_BYTES))
 
+    def dedup_secret(self, look: Look) -> _Secret:
+        """Return the queue's permanent dedup secret (K4)."""
+        uuid, _, recorded, mask = look
+        return self._masked(mask, recorded[-1][0] if recorded else self.current, uuid)
+
+    def dedup_mask(self, look: Look) -> bytes:
+        """Return the mask to store when the current key becomes the newest one (K4)."""
+        return bytes(self._masked(self.dedup_secret(look), self.current, look[0]))
+
+    def dedup_key(self, look: Look) -> _Secret:
+        """Return the AES-SIV key that encrypts the queue's dedup keys."""
+        kdf = self._hkdf(self._hashes.SHA256(), 2 * KEY_BYTES, None, b"mpqueue aes-256-siv 1")
+        return _Secret(kdf.derive(self.dedup_secret(look)))
+
+    def _masked(self, data: bytes, id: int, uuid: str) -> _Secret:
+        pad = self.derive(id, bytes.fromhex(uuid), b"mpqueue dedup pad %d" % id, KEY_BYTES)
+        return _Secret(a ^ b for a, b in zip(data, pad, strict=True))
+
     def judge(self, look: Look, path: str) -> bool:
         """Whether the current key is recorded there; raises KeyMismatch by K3."""
         from hmac import compare_digest
 
-        uuid, _, recorded = look
+        uuid, _, recorded, _ = look
         for id, check in recorded:
             if id in self._keys and not compare_digest(self.check(id, uuid), check):
                 raise KeyMismatch(
@@ -119,18 +140,20 @@ class KeyRing(_Unpickled):
         return any(id == self.current for id, _ in recorded)
 
 
-def admit(queue: Queue[object], ring: KeyRing) -> None:
+def admit(queue: Queue[object], ring: KeyRing) -> Look:
     """Judges an open queue's keys, and records the current one, durably, where it is new.
 
     Two processes may do so at once: who comes second judges again by what the first one recorded.
+    Returns a record that `ring` was verified against.
     """
     while True:
         look = queue._keys()
         if ring.judge(look, queue.path):
-            return
+            return look
         newest = look[2][-1] if look[2] else None
-        if queue._add_key(newest, ring.current, ring.check(ring.current, look[0])):
-            return
+        check = ring.check(ring.current, look[0])
+        if queue._add_key(newest, ring.current, check, ring.dedup_mask(look)):
+            return look
 
 
 def read_keys(path: str | bytes | os.PathLike[str] | os.PathLike[bytes]) -> KeyRing:

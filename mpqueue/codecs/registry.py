@@ -137,7 +137,9 @@ def bind(codec: Codec[Any], queue: Queue[Any]) -> Codec[Any]:
     """The codec for an open queue: the same, but where it encrypts. Raises KeyMismatch."""
     if not isinstance(codec, Aes):
         return codec
-    admit(queue, codec.ring)
+    from mpqueue.codecs.fields import FieldCipher
+
+    queue._cipher = FieldCipher(codec.ring, admit(queue, codec.ring))
     return codec.bind(queue._files_uuid)
 
 

@@ -10,6 +10,7 @@ static void copy(struct mpq_look *look, const struct mpq_meta_slot *meta)
     memcpy(look->codec, meta->options.codec, sizeof look->codec);
     look->keys_count = meta->keys_count;
     memcpy(look->keys, meta->keys, sizeof look->keys);
+    memcpy(look->dedup_mask, meta->dedup_mask, sizeof look->dedup_mask);
 }
 
 mpq_status mpq_look(const char *path, const struct mpq_io *io, struct mpq_look *look,
@@ -51,6 +52,7 @@ static bool same(const struct mpq_key *left, const struct mpq_key *right)
 struct addition {
     const struct mpq_key *newest;
     struct mpq_key key;
+    const uint8_t *dedup_mask;
     bool stale;
 };
 
@@ -65,13 +67,14 @@ static void add_key(struct mpq_meta_slot *meta, void *arg)
     if (meta->keys_count == MPQ_KEYS)
         memmove(meta->keys, meta->keys + 1, --meta->keys_count * sizeof meta->keys[0]);
     meta->keys[meta->keys_count++] = addition->key;
+    memcpy(meta->dedup_mask, addition->dedup_mask, sizeof meta->dedup_mask);
 }
 
 mpq_status mpq_key_add(struct mpq_queue *queue, const struct mpq_key *newest,
-                       const struct mpq_key *key, const struct mpq_call *call,
-                       struct mpq_error *error)
+                       const struct mpq_key *key, const uint8_t dedup_mask[MPQ_DEDUP_MASK],
+                       const struct mpq_call *call, struct mpq_error *error)
 {
-    struct addition addition = {.newest = newest, .key = *key};
+    struct addition addition = {.newest = newest, .key = *key, .dedup_mask = dedup_mask};
     mpq_status status = mpq_enter(queue, call, error);
     if (status != MPQ_OK)
         return status;

@@ -94,7 +94,8 @@ _Static_assert(offsetof(struct mpq_frame, header_hash) == 32, "hashed bytes are 
 #define MPQ_EXT_ATTEMPTS 2u /* u32 */
 #define MPQ_EXT_ORIGIN 3u /* u8 uuid[16], u64 epoch, u64 seq */
 #define MPQ_EXT_KEY 4u /* producer key, 1 .. MPQ_KEY_MAX bytes */
-#define MPQ_KEY_MAX 1024u
+#define MPQ_KEY_MAX 1024u /* before encryption, which adds 16 bytes */
+#define MPQ_DEDUP_MASK 32u
 #define MPQ_EXT_HEADERS 5u /* repeated {u16 key_length, u16 value_length, key, value}, UTF-8 */
 #define MPQ_EXT_CONTENT_TYPE 6u /* UTF-8 */
 #define MPQ_EXT_CODEC 7u /* u32 codec id, u32 key id */
@@ -238,7 +239,8 @@ struct mpq_meta_slot { /* both slots are written, one after the other, each sync
     uint32_t keys_count; /* of the newest MPQ_KEYS; 0 = not encrypted, or no key was used yet */
     uint32_t reserved1;
     struct mpq_key keys[MPQ_KEYS]; /* oldest first */
-    uint8_t reserved2[1520];
+    uint8_t dedup_mask[MPQ_DEDUP_MASK]; /* the dedup secret, wrapped by the newest key */
+    uint8_t reserved2[1488];
     uint64_t hash; /* of the bytes before it, seed 0 */
 };
 _Static_assert(sizeof(struct mpq_meta_slot) == MPQ_PAGE, "a meta slot is a page");
@@ -247,7 +249,7 @@ _Static_assert(offsetof(struct mpq_meta_slot, keys_count) == 2048, "keys lie at 
 /* Each static segment header is followed by a snapshot of the used part of the meta slot, and by
  * the XXH64 (seed 0) of that snapshot. Only repair reads it, to restore a lost meta file. */
 #define MPQ_META_SNAPSHOT_OFFSET 512u /* from the start of the header */
-#define MPQ_META_SNAPSHOT_BYTES 2568u
+#define MPQ_META_SNAPSHOT_BYTES 2600u
 _Static_assert(offsetof(struct mpq_meta_slot, reserved2) == MPQ_META_SNAPSHOT_BYTES,
                "the snapshot covers every field in use");
 

@@ -72,6 +72,7 @@ struct handle {
     struct mpq_stats last; /* snapshots taken when close began */
     struct mpq_options last_options;
     bool closing; /* I3 */
+    PyObject *cipher; /* NULL or a FieldCipher, which must not refer back to the queue */
     bool close_runs, close_later; /* see waiter_end */
     struct state *state;
 };
@@ -248,10 +249,11 @@ PyObject *bundle_put_split(struct queue_object *self, struct bundle *bundle, uin
 /* ---- module_once.c */
 
 /* Adds a key to an extension, which PyMem_Malloc made, or none; -1 with an exception set. */
-int key_append(PyObject *key, uint8_t **ext, uint16_t *ext_length);
+int key_append(const struct handle *handle, PyObject *key, uint8_t **ext, uint16_t *ext_length);
 /* The first part of a put of one item with a key in its extension. may_wait false: a try call. */
 mpq_status keyed_claim(struct queue_object *self, const struct mpq_item_in *in, uint64_t timeout,
-                       bool may_wait, uint64_t *seq, uint64_t *ticket, struct mpq_error *error);
+                       bool may_wait, uint64_t *seq, bool *duplicate, uint64_t *ticket,
+                       struct mpq_error *error);
 /* Raises what a put with that key raises for it. */
 PyObject *queue_check_key(PyObject *object, PyObject *key);
 PyObject *item_get_key(PyObject *item, void *closure);

@@ -1,14 +1,20 @@
 /* module_dead.c - what an item failed of, and the ways to the dead letters and back. */
 #include "module.h"
 
-/* UTF-8 of a str, in *kept; NULL with an exception. */
-static const char *text_of(PyObject *object, const char *name, PyObject **kept, Py_ssize_t *length)
+/* The stored form of a reason, encrypted if the queue is, as UTF-8 in *kept; NULL with an
+ * exception. */
+static const char *text_of(const struct role *role, PyObject *object, PyObject **kept,
+                           Py_ssize_t *length)
 {
     if (!PyUnicode_Check(object)) {
-        PyErr_Format(PyExc_TypeError, "%s is a str, not %R", name, (PyObject *)Py_TYPE(object));
+        PyErr_Format(PyExc_TypeError, "reason is a str, not %R", (PyObject *)Py_TYPE(object));
         return NULL;
     }
-    *kept = PyUnicode_AsEncodedString(object, "utf-8", "backslashreplace");
+    PyObject *cipher = role->handle->cipher;
+    PyObject *text =
+        cipher ? PyObject_CallMethod(cipher, "encrypt_reason", "O", object) : Py_NewRef(object);
+    *kept = text ? PyUnicode_AsEncodedString(text, "utf-8", "backslashreplace") : NULL;
+    Py_XDECREF(text);
     if (!*kept)
         return NULL;
     *length = PyBytes_Size(*kept);
@@ -21,7 +27,7 @@ static void note(struct item_object *item, const char *text, Py_ssize_t length)
         (void)!mpq_failed(item->role->consumer, item->seq, item->token, text, (size_t)length, NULL);
 }
 
-/* What an exception says may quote the item, and texts of dead letters are not encrypted. */
+/* An exception's message may quote the item, and a raw handle cannot encrypt it. */
 static bool may_quote(const struct role *role)
 {
     static const char encrypts[] = "+aes";
@@ -29,7 +35,8 @@ static bool may_quote(const struct role *role)
     struct mpq_options options;
     mpq_options_get(role->handle->queue, &options);
     const size_t length = strnlen(options.codec, sizeof options.codec);
-    return length < tail || memcmp(options.codec + length - tail, encrypts, tail) != 0;
+    return role->handle->cipher || length < tail ||
+           memcmp(options.codec + length - tail, encrypts, tail) != 0;
 }
 
 PyObject *failure_text(const struct role *role, PyObject *type, PyObject *value)
@@ -45,7 +52,7 @@ PyObject *failure_text(const struct role *role, PyObject *type, PyObject *value)
         text = Py_NewRef(name);
     Py_ssize_t length;
     if (text)
-        (void)text_of(text, "text", &kept, &length);
+        (void)text_of(role, text, &kept, &length);
     Py_XDECREF(text);
     Py_XDECREF(name);
     PyErr_Restore(old_type, old_value, old_traceback);
@@ -74,7 +81,7 @@ PyObject *item_method_nack(PyObject *object, PyObject *const *args, Py_ssize_t n
         if (delay_parse(given[0], BY_BACKOFF, &delay_ns) < 0)
             return NULL;
         if (given[1] && given[1] != Py_None) {
-            const char *text = text_of(given[1], "reason", &kept, &length);
+            const char *text = text_of(self->role, given[1], &kept, &length);
             if (!text)
                 return NULL;
             note(self, text, length);
@@ -95,7 +102,7 @@ PyObject *item_method_dead(PyObject *object, PyObject *const *args, Py_ssize_t n
     Py_ssize_t length = (Py_ssize_t)strlen(reason);
     if (arguments_parse(self->role->state, SIGNATURE_ITEM_DEAD, args, nargs, kwnames, given) < 0)
         return NULL;
-    if (given[0] && !(reason = text_of(given[0], "reason", &kept, &length)))
+    if (given[0] && !(reason = text_of(self->role, given[0], &kept, &length)))
         return NULL;
     struct mpq_error error;
     mpq_status status = role_check(self->role, &error);

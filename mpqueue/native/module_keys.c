@@ -26,7 +26,8 @@ static PyObject *look_tuple(const struct mpq_look *look)
         Py_XDECREF(codec);
         return NULL;
     }
-    return Py_BuildValue("(sNN)", uuid, codec, keys);
+    return Py_BuildValue("(sNNy#)", uuid, codec, keys, (const char *)look->dedup_mask,
+                         (Py_ssize_t)sizeof look->dedup_mask);
 }
 
 PyObject *module_look(PyObject *module, PyObject *path)
@@ -78,19 +79,24 @@ PyObject *queue_add_key(PyObject *object, PyObject *args)
     struct queue_object *self = (struct queue_object *)object;
     struct handle *handle = handle_open(self);
     PyObject *newest, *check, *newest_check;
+    const char *mask;
+    Py_ssize_t mask_length;
     unsigned id, newest_id;
     struct mpq_key key, seen;
     struct mpq_error error;
-    if (!handle || !PyArg_ParseTuple(args, "OIO:_add_key", &newest, &id, &check) ||
+    if (!handle ||
+        !PyArg_ParseTuple(args, "OIOy#:_add_key", &newest, &id, &check, &mask, &mask_length) ||
         key_set(&key, id, check) < 0)
         return NULL;
+    if (mask_length != MPQ_DEDUP_MASK)
+        return PyErr_Format(PyExc_ValueError, "the dedup mask must have %u bytes", MPQ_DEDUP_MASK);
     if (newest != Py_None && (!PyArg_ParseTuple(newest, "IO", &newest_id, &newest_check) ||
                               key_set(&seen, newest_id, newest_check) < 0))
         return NULL;
     struct waiter waiter;
     waiter_begin(&waiter, handle, NULL, FOREVER);
-    mpq_status status =
-        mpq_key_add(handle->queue, newest != Py_None ? &seen : NULL, &key, &waiter.call, &error);
+    mpq_status status = mpq_key_add(handle->queue, newest != Py_None ? &seen : NULL, &key,
+                                    (const uint8_t *)mask, &waiter.call, &error);
     status = waiter_end(&waiter, status);
     if (status != MPQ_OK && status != MPQ_STALE)
         return error_raise(self->state, status, &error);

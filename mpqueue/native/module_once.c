@@ -41,12 +41,25 @@ static void key_write(uint8_t *at, const char *bytes, size_t length)
     memcpy(at + sizeof head, bytes, length);
 }
 
-int key_append(PyObject *key, uint8_t **ext, uint16_t *ext_length)
+/* Validates a key and returns its stored form as bytes; NULL with an exception set. */
+static PyObject *key_stored(const struct handle *handle, PyObject *key)
 {
     const char *bytes;
     size_t length;
     if (key_bytes(key, &bytes, &length) < 0)
+        return NULL;
+    if (handle && handle->cipher)
+        return PyObject_CallMethod(handle->cipher, "encrypt_key", "y#", bytes, (Py_ssize_t)length);
+    return PyBytes_Check(key) ? Py_NewRef(key)
+                              : PyBytes_FromStringAndSize(bytes, (Py_ssize_t)length);
+}
+
+static int stored_append(PyObject *stored, uint8_t **ext, uint16_t *ext_length)
+{
+    const char *bytes = PyBytes_AsString(stored);
+    if (!bytes)
         return -1;
+    const size_t length = (size_t)PyBytes_Size(stored);
     const size_t whole = *ext_length + KEY_SPACE(length);
     if (whole > EXTENSION_MAX) {
         PyErr_SetString(PyExc_ValueError,
@@ -65,8 +78,17 @@ int key_append(PyObject *key, uint8_t **ext, uint16_t *ext_length)
     return 0;
 }
 
+int key_append(const struct handle *handle, PyObject *key, uint8_t **ext, uint16_t *ext_length)
+{
+    PyObject *stored = key_stored(handle, key);
+    const int result = stored ? stored_append(stored, ext, ext_length) : -1;
+    Py_XDECREF(stored);
+    return result;
+}
+
 mpq_status keyed_claim(struct queue_object *self, const struct mpq_item_in *in, uint64_t timeout,
-                       bool may_wait, uint64_t *seq, uint64_t *ticket, struct mpq_error *error)
+                       bool may_wait, uint64_t *seq, bool *duplicate, uint64_t *ticket,
+                       struct mpq_error *error)
 {
     struct mpq_queue *queue = self->handle->queue;
     struct mpq_keyed keyed;
@@ -84,6 +106,8 @@ mpq_status keyed_claim(struct queue_object *self, const struct mpq_item_in *in, 
         events_report(self);
     }
     *seq = keyed.keys[0].seq;
+    if (duplicate)
+        *duplicate = keyed.keys[0].duplicate;
     mpq_keyed_end(queue, &keyed);
     return status;
 }
@@ -105,17 +129,26 @@ PyObject *queue_check_key(PyObject *object, PyObject *key)
     Py_RETURN_NONE;
 }
 
-/* An import has put an item without a key under its id, so that none comes twice. */
-static int is_id(PyObject *item, const char *key, size_t length)
+/* An import may store "ID" for an item without a key, or "ID\0KEY" when another item has the same
+ * key. Returns the key that the producer gave, or None. */
+static PyObject *without_id(PyObject *item, PyObject *stored)
 {
+    char *key;
+    Py_ssize_t length, size;
+    if (PyBytes_AsStringAndSize(stored, &key, &length) < 0)
+        return NULL;
     if (length <= 32 || key[32] != ':')
-        return 0;
-    Py_ssize_t size = 0;
-    PyObject *id = item_get_id(item, NULL);
+        return Py_NewRef(stored);
+    PyObject *id = item_get_id(item, NULL), *result = NULL;
     const char *text = id ? PyUnicode_AsUTF8AndSize(id, &size) : NULL;
-    const int same = text ? (size_t)size == length && memcmp(text, key, length) == 0 : -1;
+    if (text && strcmp(text, key) != 0)
+        result = Py_NewRef(stored);
+    else if (text && length > size + 1)
+        result = PyBytes_FromStringAndSize(key + size + 1, length - size - 1);
+    else if (text)
+        result = Py_NewRef(Py_None);
     Py_XDECREF(id);
-    return same;
+    return result;
 }
 
 PyObject *item_get_key(PyObject *object, void *closure)
@@ -127,15 +160,35 @@ PyObject *item_get_key(PyObject *object, void *closure)
         self->ext ? mpq_extension_find((const uint8_t *)PyBytes_AsString(self->ext),
                                        (size_t)PyBytes_Size(self->ext), MPQ_EXT_KEY, &length)
                   : NULL;
-    const int hidden = key ? is_id(object, (const char *)key, length) : 1;
-    if (hidden < 0)
-        return NULL;
-    if (hidden)
+    if (!key)
         Py_RETURN_NONE;
-    return PyBytes_FromStringAndSize((const char *)key, (Py_ssize_t)length);
+    PyObject *cipher = self->role->handle->cipher;
+    PyObject *stored = cipher ? PyObject_CallMethod(cipher, "decrypt_key", "y#", (const char *)key,
+                                                    (Py_ssize_t)length)
+                              : PyBytes_FromStringAndSize((const char *)key, (Py_ssize_t)length);
+    if (!stored || stored == Py_None)
+        return stored;
+    PyObject *result = without_id(object, stored);
+    Py_DECREF(stored);
+    return result;
 }
 
 /* ---- many ----------------------------------------------------------------------------------- */
+
+/* Returns a tuple with the stored form of each key; NULL with an exception set. */
+static PyObject *keys_stored(const struct handle *handle, PyObject *key_list)
+{
+    PyObject *keys = PySequence_Tuple(key_list);
+    PyObject *result = keys ? PyTuple_New(PyTuple_Size(keys)) : NULL;
+    for (Py_ssize_t i = 0; result && i < PyTuple_Size(keys); i++) {
+        PyObject *key = PyTuple_GetItem(keys, i);
+        PyObject *stored = key == Py_None ? Py_NewRef(key) : key_stored(handle, key);
+        if (!stored || PyTuple_SetItem(result, i, stored) < 0)
+            Py_CLEAR(result);
+    }
+    Py_XDECREF(keys);
+    return result;
+}
 
 /* One buffer with the keys of all items, which refer to it; NULL with an exception set. */
 static uint8_t *keys_encode(PyObject *keys, struct bundle *bundle)
@@ -148,13 +201,12 @@ static uint8_t *keys_encode(PyObject *keys, struct bundle *bundle)
     }
     for (uint32_t i = 0; i < bundle->count; i++) {
         PyObject *key = PyTuple_GetItem(keys, (Py_ssize_t)i);
-        const char *bytes;
-        size_t length;
         if (key == Py_None)
             continue;
-        if (key_bytes(key, &bytes, &length) < 0)
+        const Py_ssize_t length = PyBytes_Size(key);
+        if (length < 0)
             return NULL;
-        whole += bundle->in[i].ext_length + KEY_SPACE(length);
+        whole += bundle->in[i].ext_length + KEY_SPACE((size_t)length);
     }
     uint8_t *buffer = PyMem_Malloc(whole), *at = buffer;
     if (!buffer) {
@@ -162,19 +214,14 @@ static uint8_t *keys_encode(PyObject *keys, struct bundle *bundle)
         return NULL;
     }
     for (uint32_t i = 0; i < bundle->count; i++) {
-        const char *bytes;
-        size_t length;
         struct mpq_item_in *in = &bundle->in[i];
         PyObject *key = PyTuple_GetItem(keys, (Py_ssize_t)i);
         if (key == Py_None)
             continue;
-        if (key_bytes(key, &bytes, &length) < 0) {
-            PyMem_Free(buffer);
-            return NULL;
-        }
+        const size_t length = (size_t)PyBytes_Size(key);
         if (in->ext_length != 0)
             memcpy(at, in->ext, in->ext_length);
-        key_write(at + in->ext_length, bytes, length);
+        key_write(at + in->ext_length, PyBytes_AsString(key), length);
         in->ext = at;
         in->ext_length = (uint16_t)(in->ext_length + KEY_SPACE(length));
         at += in->ext_length;
@@ -230,7 +277,7 @@ PyObject *bundle_put_keyed(struct queue_object *self, struct bundle *bundle, PyO
                         "keys is an iterable with a key for each item, not one key");
         return NULL;
     }
-    PyObject *keys = PySequence_Tuple(key_list);
+    PyObject *keys = keys_stored(self->handle, key_list);
     uint8_t *buffer = keys ? keys_encode(keys, bundle) : NULL;
     PyObject *seqs = buffer ? PyList_New(0) : NULL;
     while (seqs && done < bundle->count && status == MPQ_OK) {

@@ -143,7 +143,7 @@ static PyObject *one_put(struct queue_object *self, const struct mpq_item_in *in
     uint64_t seq, ticket;
     struct mpq_error error;
     mpq_status status = UNLIKELY(keyed)
-                            ? keyed_claim(self, in, timeout, true, &seq, &ticket, &error)
+                            ? keyed_claim(self, in, timeout, true, &seq, NULL, &ticket, &error)
                             : one_claim(self, in, timeout, &seq, &ticket, &error);
     if (status == MPQ_FLUSH) {
         status = flush_wait(self, ticket, &error);
@@ -180,7 +180,7 @@ static PyObject *object_put(struct queue_object *self, PyObject *object, uint64_
         const bool keyed = key && key != Py_None;
         if ((!headers || headers == Py_None ||
              headers_encode(headers, &ext, &in.ext_length) == 0) &&
-            (!keyed || key_append(key, &ext, &in.ext_length) == 0) &&
+            (!keyed || key_append(self->handle, key, &ext, &in.ext_length) == 0) &&
             delay_append(delay, &ext, &in) == 0) {
             in.ext = ext;
             /* Asked last: encoders and buffers may run Python, and so may have closed it. */
@@ -258,7 +258,7 @@ PyObject *queue_put_nowait(PyObject *object, PyObject *const *args, Py_ssize_t n
 /* ---- in two parts ---------------------------------------------------------------------------- */
 
 /* (seq, ticket); ticket None: nothing is owed. None: it would have to wait, and timeout was None.
- */
+ * If `past` is given (an import), seq is 0 for an item that was deduplicated. */
 PyObject *queue_claim(PyObject *object, PyObject *args)
 {
     struct queue_object *self = (struct queue_object *)object;
@@ -276,17 +276,21 @@ PyObject *queue_claim(PyObject *object, PyObject *args)
     struct mpq_error error;
     const bool keyed = key != Py_None;
     if ((headers == Py_None || headers_encode(headers, &ext, &in.ext_length) == 0) &&
-        (!keyed || key_append(key, &ext, &in.ext_length) == 0) &&
+        (!keyed || key_append(self->handle, key, &ext, &in.ext_length) == 0) &&
         delay_append(delay, &ext, &in) == 0 &&
         (past == Py_None || past_append(past, &ext, &in) == 0) && handle_open(self)) {
         in.ext = ext;
         mpq_status status = MPQ_AGAIN;
+        bool duplicate = false;
         if (keyed)
-            status = keyed_claim(self, &in, timeout, wait != Py_None, &seq, &ticket, &error);
+            status =
+                keyed_claim(self, &in, timeout, wait != Py_None, &seq, &duplicate, &ticket, &error);
         else if (wait != Py_None)
             status = one_claim(self, &in, timeout, &seq, &ticket, &error);
         else if (in.length <= GIL_BYTES)
             status = mpq_put_try(self->handle->queue, &in, &seq, &ticket, &error);
+        if (duplicate && past != Py_None)
+            seq = 0;
         if (status == MPQ_OK)
             result = Py_BuildValue("(KO)", (unsigned long long)seq, Py_None);
         else if (status == MPQ_FLUSH)

@@ -13,6 +13,7 @@ void handle_drop(struct handle *handle)
     (void)mpq_close(handle->queue, &call, NULL);
     mpq_free(handle->queue);
     PyEval_RestoreThread(thread);
+    Py_XDECREF(handle->cipher);
     PyMem_Free(handle);
 }
 
@@ -469,6 +470,27 @@ static int queue_set_hook(PyObject *object, PyObject *value, void *closure)
     return 0;
 }
 
+static PyObject *queue_get_cipher(PyObject *object, void *closure)
+{
+    (void)closure;
+    const struct handle *handle = handle_of((struct queue_object *)object);
+    return handle ? Py_NewRef(handle->cipher ? handle->cipher : Py_None) : NULL;
+}
+
+static int queue_set_cipher(PyObject *object, PyObject *value, void *closure)
+{
+    (void)closure;
+    struct handle *handle = handle_of((struct queue_object *)object);
+    if (!handle)
+        return -1;
+    if (handle->cipher) {
+        PyErr_SetString(PyExc_AttributeError, "_cipher can be set only once");
+        return -1;
+    }
+    handle->cipher = value != Py_None ? Py_XNewRef(value) : NULL;
+    return 0;
+}
+
 static PyObject *queue_get_uuid(PyObject *object, void *closure)
 {
     (void)closure;
@@ -689,6 +711,8 @@ static PyGetSetDef queue_attributes[] = {
     {"gate_name", queue_get_gate_name, NULL, "Name of the queue's semaphore.", NULL},
     {"_is_shutdown", queue_get_is_shutdown, NULL, "Whether _shut() was called.", NULL},
     {"closed", queue_get_closed, NULL, "True once close() was called.", NULL},
+    {"_cipher", queue_get_cipher, queue_set_cipher,
+     "None, or the FieldCipher that encrypts dedup keys and failure reasons.", NULL},
     {"_encode", queue_get_hook, queue_set_hook,
      "None, or a callable that makes bytes of what put() is given.",
      (void *)offsetof(struct queue_object, encode)},

@@ -173,6 +173,7 @@ struct mpq_look { /* what a queue says of itself before anybody joins it */
     char codec[32]; /* NUL padded */
     uint32_t keys_count;
     struct mpq_key keys[MPQ_KEYS]; /* oldest first */
+    uint8_t dedup_mask[MPQ_DEDUP_MASK];
 };
 /* Reads meta; nothing is joined, recovered or written. io: NULL is the system. Refusals as of
  * mpq_open. */
@@ -185,8 +186,9 @@ MPQ_CHECKED mpq_status mpq_keys_get(struct mpq_queue *queue, struct mpq_look *lo
  * the one that the caller judged the list by, NULL for an empty list: MPQ_STALE, and nothing
  * changes, when another one is the newest by now. Of a key only id and check count. */
 MPQ_CHECKED mpq_status mpq_key_add(struct mpq_queue *queue, const struct mpq_key *newest,
-                                   const struct mpq_key *key, const struct mpq_call *call,
-                                   struct mpq_error *error);
+                                   const struct mpq_key *key,
+                                   const uint8_t dedup_mask[MPQ_DEDUP_MASK],
+                                   const struct mpq_call *call, struct mpq_error *error);
 
 /* Shared and persisted: puts raise MPQ_SEALED in every process; undo lifts it. */
 MPQ_CHECKED mpq_status mpq_seal(struct mpq_queue *queue, bool undo, const struct mpq_call *call,

@@ -56,6 +56,7 @@ class Meta(NamedTuple):
     sealed: bool
     options: Mapping[str, Any]
     keys: tuple[tuple[int, bytes], ...]
+    dedup_mask: bytes
     files_uuid: str
     lives: tuple[tuple[str, int], ...]
 
@@ -229,6 +230,7 @@ def _meta(values: Mapping[str, Any]) -> Meta:
         sealed=bool(values["sealed"]),
         options=_options(layout.OPTIONS.unpack(values["options"])),
         keys=_keys(values["keys"], values["keys_count"]),
+        dedup_mask=values["dedup_mask"],
         files_uuid=values["uuid"].hex(),
         lives=tuple((life["uuid"].hex(), life["epoch"]) for life in lives),
     )

@@ -46,7 +46,8 @@ class Record(NamedTuple):
     def key(self) -> bytes | None:
         """The key that it was put with; not the one that an import makes of an id."""
         key = self.extension.get(layout.EXT_KEY)
-        return None if key == self.id.encode() else key
+        prefix, _, original = (key or b"").partition(b"\0")
+        return (original or None) if prefix == self.id.encode() else key
 
 
 class Counts(NamedTuple):

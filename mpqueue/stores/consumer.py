@@ -591,7 +591,7 @@ class StoreConsumer(Loops[T], Generic[T]):
     def _failed(self, seq: int, text: str | None) -> None:
         """Keeps the first failure and the newest one."""
         if self.queue.max_attempts is not None and text is not None:
-            told = (time.time_ns(), _cut(text).replace(b"\0", b" "))
+            told = (time.time_ns(), _cut(self._stored_reason(text)).replace(b"\0", b" "))
             self._failures[seq] = [self._failures.get(seq, [told])[0], told]
 
     def requeue(self, item: StoreItem[T], /) -> None:
@@ -612,11 +612,15 @@ class StoreConsumer(Loops[T], Generic[T]):
         (seconds) and errors as for `queue.dead.redrive()`."""
         return self.queue.dead.redrive(parked(select), timeout=timeout)
 
+    def _stored_reason(self, reason: str) -> str:
+        cipher = self.queue._cipher
+        return reason if cipher is None else cipher.encrypt_reason(reason)
+
     def _bury(self, item: StoreItem[T], reason: str) -> None:
         """Moves an item in hand to the dead letters; it stays in hand where that fails."""
         more = {
             "attempts": item.attempts.to_bytes(4, "little"),
-            "reason": _cut(reason),
+            "reason": _cut(self._stored_reason(reason)),
             "enqueued": item._entry.enqueued_at.to_bytes(8, "little"),
         }
         if failures := self._failures.get(item.seq):

@@ -48,7 +48,7 @@ class StoreDeadLetters(DeadLetters[T], Generic[T]):
             seq = seq_of(found[0])
             consumer: Any = SimpleNamespace(queue=self._letters)
             looked: Any = StoreItem(consumer, seq, entries.unpack(found[1]), 0, 0)
-            yield _letter_of(looked)
+            yield _letter_of(looked, self._queue._cipher)
             seq += 1
 
     def _role(self, queue: Any) -> Any:

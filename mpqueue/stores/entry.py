@@ -28,6 +28,9 @@ CIPHERS = META + b"\1"
 FLUSHED = META + b"\2"
 """Gets another value at each flush: a store need not sync for a commit that changes nothing."""
 
+DEDUP_MASK = META + b"\3"
+"""The wrapped dedup secret of an encrypted store; see `codecs.keys`."""
+
 EXTENSION_MAX = 61_440
 _OF_LETTERS = (
     layout.EXT_ATTEMPTS,

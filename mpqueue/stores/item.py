@@ -80,7 +80,9 @@ class StoreItem(Generic[T]):
     @property
     def key(self) -> bytes | None:
         """The key that it was put with."""
-        return extension(self._extension).get(layout.EXT_KEY)
+        key = extension(self._extension).get(layout.EXT_KEY)
+        cipher = self._consumer.queue._cipher
+        return key if key is None or cipher is None else cipher.decrypt_key(key)
 
     @property
     def settled(self) -> bool:

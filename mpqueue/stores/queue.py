@@ -169,6 +169,7 @@ class StoreQueue(StdlibNames[T], Generic[T]):
     def _set_codec(self, codec: Codec[T] | str | None) -> None:
         self._encode: Any = None
         self._decode: Any = None
+        self._cipher: Any = None
         encrypted = bool(self._keys()[2])
         if codec is None and not encrypted:
             return
@@ -186,14 +187,15 @@ class StoreQueue(StdlibNames[T], Generic[T]):
     def _files_uuid(self) -> str:
         return self.uuid
 
-    def _keys(self) -> tuple[str, str, tuple[tuple[int, bytes], ...]]:
+    def _keys(self) -> tuple[str, str, tuple[tuple[int, bytes], ...], bytes]:
         """Ids and check values of the keys that items are encrypted with; see `codecs.keys`."""
         value = self.store.get(CIPHERS) or b""
-        return self.uuid, "", tuple(_CIPHER.iter_unpack(value))
+        mask = self.store.get(entries.DEDUP_MASK) or bytes(32)
+        return self.uuid, "", tuple(_CIPHER.iter_unpack(value)), mask
 
-    def _add_key(self, newest: object, id: int, check: bytes) -> bool:
+    def _add_key(self, newest: object, id: int, check: bytes, mask: bytes) -> bool:
         value = (self.store.get(CIPHERS) or b"") + _CIPHER.pack(id, check)
-        self.store.commit([(CIPHERS, value)], True)
+        self.store.commit([(CIPHERS, value), (entries.DEDUP_MASK, mask)], True)
         return True
 
     def _start(self, lane: bytes, auto_ack: bool = False) -> None:
@@ -390,10 +392,12 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         timeout: float | None,
     ) -> list[int]:
         """Puts those whose key is new; returns the seq of each, durable as a put leaves it."""
-        hashes = self._remembered.hashes(keys, self.path)
+        cipher = self._cipher
+        stored = keys if cipher is None else [key and cipher.encrypt_key(key) for key in keys]
+        hashes = self._remembered.hashes(stored, self.path)
         whole = [
             (body, ext if key is None else ext + layout.extension_entry(layout.EXT_KEY, key))
-            for (body, ext), key in zip(bodies, keys, strict=True)
+            for (body, ext), key in zip(bodies, stored, strict=True)
         ]
         deadline = _deadline(timeout)
         put = self._put(whole, timeout, hashes=hashes)

@@ -97,7 +97,7 @@ def test_no_file_holds_plaintext_while_open_and_when_closed(
     assert not verify(spool, deep=True).damage, "verify needs no key"
 
 
-def test_dead_letters_hold_no_plaintext_and_what_failed_does_not_quote_it(
+def test_dead_letters_hold_no_plaintext_even_if_the_exception_quotes_it(
     open_queue: OpenQueue, spool: Path
 ) -> None:
     q = open_queue(codec=aes(1), max_attempts=1)
@@ -108,7 +108,7 @@ def test_dead_letters_hold_no_plaintext_and_what_failed_does_not_quote_it(
         assert consumer.reserve(0) is None
     (letter,) = q.dead
     assert q.dead.value(letter) == SECRET
-    assert letter.last_failure == "LookupError"
+    assert letter.last_failure == f"LookupError: nobody knows {SECRET}"
     q.flush()
     for file in spool.rglob("*"):
         assert file.is_dir() or SECRET.encode() not in file.read_bytes(), file
@@ -358,10 +358,10 @@ def test_one_of_two_that_record_a_key_at_once_judges_by_the_others(
         pass
     real = mpqueue.Queue._add_key
 
-    def late(self: Any, newest: Any, id: int, check: bytes) -> bool:
+    def late(self: Any, *args: Any) -> bool:
         monkeypatch.setattr(mpqueue.Queue, "_add_key", real)
         open_queue(codec=aes(1)).put("first")
-        return real(self, newest, id, check)
+        return real(self, *args)
 
     monkeypatch.setattr(mpqueue.Queue, "_add_key", late)
     with pytest.raises(mpqueue.KeyMismatch, match="newest key is 1"):

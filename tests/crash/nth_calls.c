@@ -314,7 +314,7 @@ mpq_status add_key(struct run *run, struct mpq_error *error)
         return status;
     const struct mpq_key *newest = look.keys_count != 0 ? &look.keys[look.keys_count - 1] : NULL;
     const struct mpq_key key = {.id = look.keys_count + 1};
-    return mpq_key_add(run->a, newest, &key, &patient, error);
+    return mpq_key_add(run->a, newest, &key, look.dedup_mask, &patient, error);
 }
 
 static void drop_items(struct run *run)

@@ -332,7 +332,7 @@ def test_dead_letters_that_take_nothing_end_it(rig: Rig) -> None:
 
 
 def test_an_encrypted_queue(tmp_path: Path) -> None:
-    """The command gets plaintext; what it says of it does not go with a letter, which is plain."""
+    """The command gets plaintext; its stderr is encrypted in the dead letter."""
     pytest.importorskip("cryptography.hazmat.primitives.ciphers.aead")
     (tmp_path / "keys").write_text(f"1 {'17' * 32}\n")
     (tmp_path / "other").write_text(f"1 {'18' * 32}\n")
@@ -350,7 +350,9 @@ def test_an_encrypted_queue(tmp_path: Path) -> None:
         rig.close()
         assert rig.lines("took") == ["secret"]
         assert "secret" in said
-        assert [reason for _, reason, _ in rig.letters()] == ["exit status 1", "cannot be decoded"]
+        assert not any("secret" in reason for _, reason, _ in rig.letters())
+    with mpqueue.Queue(path, codec=mpqueue.codecs.Aes(key_file=tmp_path / "keys")) as q:
+        assert [each.reason for each in q.dead] == ["exit status 1: secret", "cannot be decoded"]
     mpqueue.destroy(path)
 
 

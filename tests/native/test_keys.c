@@ -13,7 +13,8 @@ static mpq_status add(struct mpq_queue *queue, const struct mpq_key *newest, uin
     const struct mpq_call call = FOREVER;
     const struct mpq_key added = key(id);
     struct mpq_error error;
-    return mpq_key_add(queue, newest, &added, &call, &error);
+    const uint8_t mask[MPQ_DEDUP_MASK] = {0};
+    return mpq_key_add(queue, newest, &added, mask, &call, &error);
 }
 
 static void look_ok(const struct fixture *fixture, struct mpq_look *look)

@@ -334,7 +334,7 @@ def test_what_is_missing_in_the_queue_is_counted_in_the_copy(spool: Path, tmp_pa
     assert used
     for generation in (1, last - 1):
         (spool / layout.segment_name(generation)).unlink()
-    mpqueue.backup(spool, tmp_path / "copy")
+    assert main(["backup", str(spool), str(tmp_path / "copy")]) == 5
     losses: list[mpqueue.Corrupt] = []
     with (
         mpqueue.Queue(tmp_path / "copy") as copy,

@@ -422,12 +422,74 @@ def test_the_largest_headers_are_imported(
     assert facts(tmp_path / "other") == facts(spool)
 
 
-def test_export_names_the_codec_that_its_items_need(run: Run, spool: Path, tmp_path: Path) -> None:
+@FORMS
+def test_the_codec_is_carried_and_a_mismatch_is_refused(
+    run: Run, spool: Path, tmp_path: Path, form: list[str]
+) -> None:
     with mpqueue.Queue(spool, codec="json") as queue:
         queue.put({"a": 1})
-    _, data, said = run("export", spool)
-    other = tmp_path / "other"
-    run(*(other if word == "OTHER" else word for word in said.split("`")[1].split()[1:]))
-    assert "twice" not in run("import", other, stdin=data)[2]
-    with mpqueue.Queue(other) as queue, queue.consumer() as consumer:
+    data = run("export", spool, *form)[1]
+    assert run("import", tmp_path / "new", *form, stdin=data)[0] == 0
+    with mpqueue.Queue(tmp_path / "new") as queue, queue.consumer() as consumer:
         assert consumer.take().value == {"a": 1}
+    with mpqueue.Queue(tmp_path / "bytes") as queue:
+        assert run("import", queue.path, *form, stdin=data)[0] == 2
+        assert run("put", queue.path, "--jsonl", stdin=run("export", spool)[1])[0] == 2
+        assert len(queue) == 0
+
+
+@FORMS
+def test_every_field_survives_a_trip_through_an_encrypted_queue(
+    run: Run, spool: Path, exported: list[bytes], tmp_path: Path, form: list[str]
+) -> None:
+    pytest.importorskip("cryptography")
+    (tmp_path / "keys").write_text("1 " + "ab" * 32)
+    key, secret, plain = ("--key-file", tmp_path / "keys"), tmp_path / "secret", tmp_path / "plain"
+    for _ in range(2):
+        assert run("import", secret, *form, *key, stdin=run("export", spool, *form)[1])[0] == 0
+    stored = b"".join(file.read_bytes() for file in secret.iterdir() if file.is_file())
+    assert not [text for text in (b"tried twice", b"order-17", b"or nothing") if text in stored]
+    assert run("export", secret, *form)[:2] == (7, b"")
+    assert run("import", plain, stdin=run("peek", secret, "--jsonl")[1])[0] == 2
+    data = run("export", secret, *form, *key)[1]
+    assert run("import", plain, *form, stdin=data)[0] == 2
+    assert not plain.exists()
+    assert run("import", plain, *form, "--allow-plaintext", stdin=data)[0] == 0
+    assert facts(plain) == facts(spool)
+
+
+def test_different_items_with_one_key_keep_it(run: Run, spool: Path, tmp_path: Path) -> None:
+    for name in "ab":
+        with mpqueue.Queue(tmp_path / name, key_window=8) as queue:
+            queue.put(name.encode(), key="order")
+    for name in "abba":
+        assert run("import", spool, stdin=run("export", tmp_path / name)[1])[0] == 0
+    assert facts(spool) == facts(tmp_path / "a") + facts(tmp_path / "b")
+    with mpqueue.Queue(tmp_path / "no window") as queue:
+        assert run("import", queue.path, stdin=run("export", spool)[1])[0] == 7
+    assert drained(spool) == [(b"a", {}, b"order"), (b"b", {}, b"order")]
+
+
+@leaky
+@pytest.mark.parametrize("value", [{1: "a"}, (1, 2)])
+def test_a_foreign_value_that_would_change_is_refused(
+    run: Run, spool: Path, tmp_path: Path, value: object
+) -> None:
+    from persistqueue import SQLiteQueue
+
+    SQLiteQueue(tmp_path / "old").put(value)
+    with mpqueue.Queue(spool, codec="json") as queue:
+        assert (run("import", spool, "--from", tmp_path / "old")[0], len(queue)) == (2, 0)
+
+
+def test_get_does_not_split_an_item(run: Run, spool: Path) -> None:
+    with mpqueue.Queue(spool, max_attempts=1) as queue:
+        queue.put_many([b"a", b"b\nc", b"d"])
+    assert run("get", spool, "-n", "all")[:2] == (2, b"a\n")
+    assert run("get", spool, "-n", "all", "--null")[:2] == (0, b"b\nc\0d\0")
+
+
+def test_put_prints_the_seq_of_every_accepted_item(run: Run, spool: Path) -> None:
+    with mpqueue.Queue(spool, capacity=3):
+        done = run("put", spool, "--print-seq", "--on-full", "fail", stdin=b"x\n" * 9)
+    assert done[:2] == (6, b"1\n2\n3\n")

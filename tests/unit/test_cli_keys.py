@@ -88,7 +88,7 @@ def test_without_the_key_nothing_is_put_beside_or_taken(
     run: Run, path: str, keys: str, tmp_path: Path
 ) -> None:
     run("put", path, "--key-file", keys, stdin=b"a secret\n")
-    for verb in ("put", "get"):
+    for verb in ("put", "get", "export"):
         done = run(verb, path, stdin=b"plain\n", code=7)
         assert b"--key-file" in done.stderr
         assert done.stdout == b""
@@ -96,10 +96,9 @@ def test_without_the_key_nothing_is_put_beside_or_taken(
     (tmp_path / "rows.db").touch()
     run("relay", path, "--sqlite", "rows.db", "--until-empty", code=7)
     assert len(bodies(path)) == 1
-    for verb in ("peek", "export"):
-        done = run(verb, path)
-        assert b"secret" not in done.stdout
-        assert b"--key-file decrypts" in done.stderr
+    done = run("peek", path)
+    assert b"secret" not in done.stdout
+    assert b"--key-file decrypts" in done.stderr
     run("verify", path, "--deep")
     run("stats", path)
     with open(keys, "w") as file:
@@ -115,9 +114,9 @@ def test_a_key_file_for_a_queue_that_is_not_encrypted_puts_no_plaintext(
     run: Run, path: str, keys: str
 ) -> None:
     run("put", path, stdin=b"plain\n")
-    done = run("put", path, "--key-file", keys, stdin=b"secret\n", code=2)
+    done = run("put", path, "--key-file", keys, stdin=b"secret\n", code=7)
     assert b"is not encrypted" in done.stderr
-    assert run("get", path, "--key-file", keys).stdout == b"plain\n"
+    assert run("get", path).stdout == b"plain\n"
     _nothing_shows(path, b"secret")
 
 
@@ -168,7 +167,13 @@ def test_get_goes_on_behind_what_it_keeps(run: Run, broken: str, keys: str) -> N
     assert run(*words, "skip", code=1).stderr == b""
     with mpqueue.Queue(broken, raw=True) as queue:
         stats = queue.stats()
-        assert (stats.items_skipped, stats.lost_items, stats.items_acked) == (2, 0, 3)
+        assert (stats.lost_items, stats.items_acked) == (0, 5)
+
+
+def test_skipping_never_drops_the_next_item(run: Run, broken: str, keys: str) -> None:
+    run("set", broken, "max_attempts=1")
+    done = run("get", broken, "--key-file", keys, "-n", "3", "--undecodable", "skip", code=8)
+    assert done.stdout == b"1\n4\n5\n"
 
 
 def test_get_moves_it_to_the_dead_letters(run: Run, broken: str, keys: str) -> None:

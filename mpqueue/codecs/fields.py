@@ -1,0 +1,65 @@
+"""Encrypt the item fields that often quote the body: dedup keys and failure reasons.
+
+Dedup keys use AES-SIV, which is deterministic, so the core can compare them without decrypting.
+Their encryption key comes from `KeyRing.dedup_secret` and does not change on rotation.
+
+Reasons are encrypted like bodies and stored as text, because the core expects UTF-8 without NUL.
+"""
+
+from __future__ import annotations
+
+import base64
+from typing import TYPE_CHECKING, Any
+
+from mpqueue.codecs.base import library
+from mpqueue.codecs.encrypted import _Bound
+from mpqueue.codecs.plain import Bytes
+from mpqueue.exceptions import KeyMismatch
+
+if TYPE_CHECKING:
+    from mpqueue.codecs.keys import KeyRing, Look
+
+PREFIX = "aes:"
+UNREADABLE = "(cannot be decrypted)"
+REASON_MAX = 690  # bytes; the stored text must fit into the core's limit of 1,000
+_FIXED_REASONS = ("parked", "rejected", "cannot be decoded", "attempts")
+
+
+class FieldCipher:
+    """Encrypts and decrypts the dedup keys and failure reasons of one queue. Thread-safe."""
+
+    def __init__(self, ring: KeyRing, look: Look) -> None:
+        """Derive the ciphers. The ring must already have been checked against `look`."""
+        aead = library("cryptography.hazmat.primitives.ciphers.aead", "crypto")
+        self._invalid = library("cryptography.exceptions", "crypto").InvalidTag
+        self._dedup = aead.AESSIV(ring.dedup_key(look))
+        # The name is authenticated, so a reason cannot be passed off as a body.
+        self._reasons: _Bound[Any] = _Bound("reason", Bytes(), ring, look[0])
+
+    def encrypt_key(self, key: bytes) -> bytes:
+        """Return the stored form of a dedup key, which is 16 bytes longer."""
+        return bytes(self._dedup.encrypt(key, None))
+
+    def decrypt_key(self, stored: bytes) -> bytes | None:
+        """Return the dedup key, or None if `stored` is not authentic."""
+        try:
+            return bytes(self._dedup.decrypt(stored, None))
+        except (self._invalid, ValueError):
+            return None
+
+    def encrypt_reason(self, reason: str) -> str:
+        """Return the stored form of a reason. The package's own constants stay readable."""
+        if reason in _FIXED_REASONS:
+            return reason
+        data = reason.encode("utf-8", "backslashreplace")[:REASON_MAX]
+        return PREFIX + base64.b64encode(self._reasons.encode(data)).decode()
+
+    def decrypt_reason(self, stored: str) -> str:
+        """Return the reason, or a placeholder if it cannot be decrypted."""
+        if not stored.startswith(PREFIX):
+            return stored
+        try:
+            data = self._reasons.decode(base64.b64decode(stored.removeprefix(PREFIX)))
+        except (ValueError, KeyMismatch):
+            return UNREADABLE
+        return str(data, "utf-8", "ignore")
