@@ -390,7 +390,9 @@ def test_copies_of_a_queue_can_share_a_file(
 
 
 def test_items_put_after_a_rollback_are_written(spool: Path, tmp_path: Path) -> None:
-    mpqueue.Queue(spool, segment_size=1 << 20).close()
+    with mpqueue.Queue(spool, segment_size=1 << 20) as q, q.consumer() as c:
+        q.put(b"0")  # Ids are reused only if the snapshot contains the current segment.
+        c.take()
     shutil.copytree(spool, tmp_path / "old")
     for body in (b"before", b"after"):
         with mpqueue.Queue(spool) as q:

@@ -397,7 +397,9 @@ def test_a_batch_with_an_ack_and_a_nack_loses_neither(backend: Backend, q: mpque
 
 def test_an_id_reused_after_a_rollback_is_fresh(backend: Backend, spool: Path) -> None:
     connection, snapshot = backend.connect(), spool.with_name("snapshot")
-    mpqueue.Queue(spool, segment_size=1 << 20).close()
+    with mpqueue.Queue(spool, segment_size=1 << 20) as q, q.consumer() as c:
+        q.put(b"0")  # Ids are reused only if the snapshot contains the current segment.
+        c.take()
     shutil.copytree(spool, snapshot)
     for body in (b"1", b"2"):
         with mpqueue.Queue(spool) as q, q.consumer() as c:
