@@ -287,7 +287,7 @@ BUGS = (
         "flush.c",
         "    (void)mpq_watermark_write(queue, false);\n",
         "",
-        ROT,
+        BITS,
     ),
     Bug(
         "the intact items of a torn batch are not counted",

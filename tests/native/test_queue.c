@@ -316,7 +316,7 @@ static void a_put_whose_handle_is_closed_before_its_flush_is_flushed_by_the_clos
             disk.fails = fails != 0;
             CHECK_STATUS(mpq_close(queue, &forever, &error), disk.fails ? MPQ_FLUSH_FAILED : MPQ_OK,
                          error);
-            CHECK(disk.flushes != 0);
+            CHECK_EQ(disk.flushes, disk.fails ? 1 : 2); /* the item, then the watermark */
             CHECK_STATUS(mpq_put_flush(queue, ticket, &forever, &error),
                          disk.fails ? MPQ_FLUSH_FAILED : MPQ_OK, error);
             CHECK(!disk.fails || error.os_errno == EIO);
