@@ -144,8 +144,8 @@ class Tasks:
             )
         # Items that share one object, such as None, are interchangeable unless a lease expired.
         for item in same:
-            if self._latest.get(item.seq) is item:
-                del self._latest[item.seq]
+            if self._latest.get(seq := item.seq) is item:
+                del self._latest[seq]
                 break
         same.remove(item)
         if not same:

@@ -64,7 +64,7 @@ class StoreConsumer(Loops[T], Generic[T]):
 
     def __init__(self, queue: StoreQueue[T]) -> None:
         """Use `queue.consumer()`."""
-        self.queue = queue
+        self.queue: StoreQueue[T] = queue
         self.closed = False
         self._cursor = queue._oldest  # what is not below it was never handed out by this consumer
         self._again: list[int] = []
@@ -127,7 +127,7 @@ class StoreConsumer(Loops[T], Generic[T]):
         queue = self.queue
         with self._choosing, self._lock:
             self._check()
-            return (queue._sealed or queue._shut) and queue._depth == len(self._held)
+            return (queue._sealed or queue._is_shutdown) and queue._depth == len(self._held)
 
     def _wait_for_more(self, deadline: float | None) -> bool:
         """False when the time is up. Raises Sealed, Closed."""

@@ -381,7 +381,8 @@ def test_what_comes_meanwhile_is_not_dropped(
 
         assert q.dead.drop(select) == 2
         assert bodies(q) == [b"new"]
-        real = q.dead._bounds
+        dead = q.dead
+        real = dead._bounds
 
         def bounds(letters: mpqueue.Queue) -> tuple[int, int]:
             found = real(letters)
@@ -389,8 +390,8 @@ def test_what_comes_meanwhile_is_not_dropped(
             c.reserve().dead()
             return found
 
-        monkeypatch.setattr(q.dead, "_bounds", bounds)
-        assert q.dead.purge() == 1
+        monkeypatch.setattr(dead, "_bounds", bounds)
+        assert dead.purge() == 1
         assert bodies(q) == [b"newer"]
 
 
