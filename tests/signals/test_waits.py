@@ -346,11 +346,11 @@ def test_a_handler_may_get_while_its_thread_takes_the_role(tmp_path: Path) -> No
     class Interrupted(mpqueue.Queue):
         first = True
 
-        def consumer(self, *args: object, **kwargs: object) -> mpqueue.Consumer:
+        def _new_tasks(self, *args: object, **kwargs: object) -> object:
             if self.first:
                 self.first = False
                 signal.raise_signal(signal.SIGUSR1)
-            return super().consumer(*args, **kwargs)
+            return super()._new_tasks(*args, **kwargs)
 
     got = []
     with Interrupted(tmp_path / "spool") as q:
