@@ -114,7 +114,8 @@ def test_a_file_is_one_item_and_null_separates(run: Run, path: str, tmp_path: Pa
     run("put", path, "--file", "letter")
     run("put", path, "--null", stdin=b"a\nb\0c")
     assert bodies(path) == [b"dear\nall\0", b"a\nb", b"c"]
-    assert run("get", path, "--null", "-n", "all").stdout == b"dear\nall\0\0a\nb\0c\0"
+    assert run("get", path, "--null").stdout == b"dear\nall\0\0"
+    assert run("get", path, "--null", "-n", "all").stdout == b"a\nb\0c\0"
 
 
 def test_full_blocks_fails_or_drops(run: Run, path: str) -> None:

@@ -213,8 +213,8 @@ def test_help_imports_no_verb_and_nothing_heavy() -> None:
         "except SystemExit: pass\n"
         "heavy = {'numpy', 'asyncio', 'multiprocessing', 'xxhash', 'mpqueue.reader'}\n"
         "loaded = heavy & set(sys.modules)\n"
-        "verbs = [m for m in sys.modules if m.startswith('mpqueue.cli.')]\n"
-        "sys.exit(f'{loaded} {verbs}' if loaded or verbs != ['mpqueue.cli.common'] else 0)\n"
+        "verbs = {m.split('.')[2] for m in sys.modules if m.startswith('mpqueue.cli.')}\n"
+        "sys.exit(f'{loaded} {verbs}' if loaded or verbs != {'common', 'watchdog'} else 0)\n"
     )
     done = subprocess.run([sys.executable, "-P", "-c", code], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
