@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import sys
 import time
-import weakref
 
 from mpqueue.exceptions import Sealed, UnsettledItem
 
@@ -100,6 +99,8 @@ class _DropRecorder:
     __slots__ = ("_loop",)
 
     def __init__(self, loop: LoopState[Any]) -> None:
+        import weakref  # deferred to keep `import mpqueue` fast
+
         self._loop = weakref.ref(loop)
 
     def __call__(self, seq: int) -> bool:
@@ -153,8 +154,8 @@ class _Drain(_Follow[T]):
     def _reserve(self) -> Item[T] | None:
         deadline = None
         while True:
-            item: Item[T] | None
-            item, obstacle = self._consumer._reserve_range(self._first, self._end)
+            found, obstacle = self._consumer._reserve_range(self._first, self._end)
+            item: Item[T] | None = found
             if item is not None:
                 self._first = item.seq + 1
             if item is not None or obstacle is None:
