@@ -206,5 +206,5 @@ def test_the_get_command_skips_only_the_undecodable_item(open_queue: OpenQueue) 
     with q.consumer() as c:
         earlier, undecodable = c.reserve_many(2)
         earlier.release()
-        _Taker(c, "lines", "skip").take([undecodable])
+        _Taker(c, "lines", "skip", single=False).take([undecodable])
         assert [item.value for item in c.drain(ack="on_read")] == [1]
