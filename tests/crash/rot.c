@@ -171,7 +171,9 @@ static uint32_t segment_regions(struct region *regions, uint32_t n, const struct
     const uint64_t near = end > MPQ_SEGMENT_FIRST + 8192 ? MPQ_SEGMENT_FIRST + 256 : end;
     if (end > MPQ_SEGMENT_FIRST) {
         n = add(regions, n, name, MPQ_SEGMENT_FIRST, near, dense);
-        n = add(regions, n, name, near, end, stride);
+        const uint64_t newest = mpq_max64(near, end - 256); /* includes part of the last batch */
+        n = add(regions, n, name, near, newest, stride);
+        n = add(regions, n, name, newest, end, dense);
     }
     return add(regions, n, name, end > MPQ_SEGMENT_FIRST ? end : MPQ_SEGMENT_FIRST,
                file->base_bytes, stride * 64);
