@@ -424,6 +424,11 @@ mpq_status mpq_rejoin(struct mpq_queue *queue, const struct mpq_call *call, stru
         }
         return mpq_forked(queue) ? MPQ_AGAIN : MPQ_OK;
     }
+    if (atomic_load(&queue->fork->incarnation) != 0) {
+        /* Another thread finished joining after the caller checked. */
+        atomic_store(&queue->fork->joining, 0);
+        return MPQ_OK;
+    }
     /* The parent's mutexes may have been held by a thread that does not exist here. */
     mpq_mutex_init(&queue->mutex);
     pthread_mutex_init(&queue->flush_mutex, NULL);
@@ -450,7 +455,7 @@ mpq_status mpq_rejoin(struct mpq_queue *queue, const struct mpq_call *call, stru
         }
         mpq_pin_drop(queue, &gate);
     }
-    mpq_store(queue->fork->joining, 0);
+    atomic_store(&queue->fork->joining, 0);
     return status;
 }
 
