@@ -1,7 +1,7 @@
-"""Bytes that the disk was given for each durable item of 100 bytes, as the kernel counts them.
+"""Measure the bytes written to the block device per durable 100-byte item.
 
-From the device's line of /proc/diskstats, so whatever else writes to it counts too; the journal of
-the filesystem does as well, as it should. What the queue does once a segment is in it.
+The counts come from /proc/diskstats. They include the filesystem journal, segment creation, and any
+writes that other processes make to the same device.
 """
 
 from __future__ import annotations
@@ -19,21 +19,21 @@ CASES = (("sync", 1, 1), ("group", 1, 1), ("group", 1, 10), ("group", 8, 1), ("g
 
 
 def _written(device: int) -> int:
-    """Bytes written to it since the start of the machine."""
+    """Return the bytes written to `device` since boot."""
     wanted = [str(os.major(device)), str(os.minor(device))]
     for line in Path("/proc/diskstats").read_text().splitlines():
         words = line.split()
         if words[:2] == wanted:
             return int(words[9]) * SECTOR
-    raise LookupError(f"device {':'.join(wanted)} is no disk")
+    raise LookupError(f"device {':'.join(wanted)} is not in /proc/diskstats; choose another --dir")
 
 
 class _Counted(systems.Mpqueue):
-    """Each producer notes what the device had been given when it began, and when it ended."""
+    """mpqueue with producers that record the device's write counter before and after a run."""
 
-    def push(self, count: int) -> Iterator[None]:
+    def produce(self, count: int) -> Iterator[None]:
         device = Path().stat().st_dev
-        run = super().push(count)
+        run = super().produce(count)
         next(run)
         yield
         before = _written(device)
@@ -43,35 +43,35 @@ class _Counted(systems.Mpqueue):
         yield from run
 
 
-def _bytes_an_item(options: harness.Options, policy: str, producers: int, batch: int) -> float:
+def _bytes_per_item(options: harness.Options, policy: str, producers: int, batch: int) -> float:
     directory = options.directory / f"{policy}-{producers}-{batch}"
     directory.mkdir()
     system = _Counted(policy, batch)
     system.prepare(directory)
     items = max(1, int(options.seconds * 1000 / producers)) * batch
-    harness.timed([lambda: system.push(items)] * producers, directory)
-    notes = [note.read_text().split() for note in directory.glob("written-*")]
-    spent = max(int(end) for _, end in notes) - min(int(begun) for begun, _ in notes)
+    harness.timed([lambda: system.produce(items)] * producers, directory)
+    samples = [path.read_text().split() for path in directory.glob("written-*")]
+    written = max(int(end) for _, end in samples) - min(int(started) for started, _ in samples)
     system.finish(directory)
     shutil.rmtree(directory)
-    return spent / items / producers
+    return written / items / producers
 
 
 def measure(options: harness.Options) -> Sequence[harness.Report]:
-    """KiB an item, by policy, number of producers and batch."""
-    report = harness.Report("KiB written to the disk for each item of 100 bytes")
+    """Report KiB per item by durability policy, number of producers and batch size."""
+    report = harness.Report("KiB written to disk per 100-byte item")
     try:
         _written(options.directory.stat().st_dev)
     except LookupError as error:
         report.title += f": not measured, {error}"
         return [report]
     for policy, producers, batch in CASES:
-        found = [
-            _bytes_an_item(options, policy, producers, batch) / 1024 for _ in range(options.rounds)
+        measured = [
+            _bytes_per_item(options, policy, producers, batch) / 1024 for _ in range(options.rounds)
         ]
-        what = f"{policy}, {producers} producer(s), put_many of {batch}"
+        label = f"{policy}, {producers} producer(s), put_many of {batch}"
         key = f"device/{policy}/{producers}/{batch}"
-        report.figures.append(harness.Figure(key, what, found, "KiB"))
+        report.metrics.append(harness.Metric(key, label, measured, "KiB"))
     return [report]
 
 

@@ -1,4 +1,4 @@
-"""What durability costs: sync and group against a bare write loop and other disk queues."""
+"""Compare the sync and group policies with plain file writes and with other disk-based queues."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 import harness
 import systems
 
-FIRST_RATE = 3_000  # items a second, until one was measured
+FIRST_RATE = 3_000  # assumed items per second, used to size the first round
 
 
 def _producers(options: harness.Options, producers: int) -> harness.Report:
@@ -27,15 +27,15 @@ def _producers(options: harness.Options, producers: int) -> harness.Report:
     )
     report.ratio(
         f"group-to-sync/{producers}",
-        f"group against sync, {producers} producer(s) each",
+        f"group relative to sync, {producers} producer(s) each",
         "mpqueue group",
         "mpqueue sync",
     )
     return report
 
 
-class _Flushing(systems.Mpqueue):
-    """Looks up how many flushes a run took, and how long one was."""
+class _FlushStats(systems.Mpqueue):
+    """mpqueue that records the number and mean duration of the flushes in each run."""
 
     flushes = 0
     flush_s = 0.0
@@ -48,9 +48,12 @@ class _Flushing(systems.Mpqueue):
 
 
 def _group_scaling(options: harness.Options) -> harness.Report:
-    """group with many producers against sync with 1: not one interleave, so pairs are made here."""
-    report = harness.Report("group with many producers against sync with 1, total rate")
-    group = _Flushing("group")
+    """Compare group commit by many producers with the sync policy and one producer.
+
+    This cannot use `harness.interleave()`, which gives every system the same number of producers.
+    """
+    report = harness.Report("group with many producers relative to sync with 1, total rate")
+    group = _FlushStats("group")
     contenders: list[tuple[str, systems.System, int]] = [
         ("group, 8 producers", group, 8),
         ("group, 16 producers", group, 16),
@@ -59,7 +62,7 @@ def _group_scaling(options: harness.Options) -> harness.Report:
     ]
     rows = {name: harness.Row(name, []) for name, _, _ in contenders}
     flushes = harness.Row("group, 8 producers, flushes", [], "flushes, not items")
-    duration = harness.Figure("flush-time", "one flush of group, 8 producers", [], "us")
+    duration = harness.Metric("flush-time", "flush duration, group, 8 producers", [], "us")
     for _ in range(options.rounds):
         for name, system, producers in contenders:
             expected = rows[name].rates[-1] if rows[name].rates else FIRST_RATE
@@ -73,10 +76,10 @@ def _group_scaling(options: harness.Options) -> harness.Report:
     one, bare = "sync, 1 producer", "msync of a page, in a loop"
     for many in (8, 16):
         ours = f"group, {many} producers"
-        report.ratio(f"group-{many}-to-sync-1", f"{ours} against sync, 1", ours, one)
-    report.ratio("flushes-to-msync", "flushes/s against bare msync", flushes.name, bare)
-    report.ratio("puts-a-flush", "puts for each flush", "group, 8 producers", flushes.name)
-    report.figures.append(duration)
+        report.ratio(f"group-{many}-to-sync-1", f"{ours} relative to sync, 1 producer", ours, one)
+    report.ratio("flushes-to-msync", "flushes/s relative to bare msync", flushes.name, bare)
+    report.ratio("puts-a-flush", "puts per flush", "group, 8 producers", flushes.name)
+    report.metrics.append(duration)
     return report
 
 
@@ -97,7 +100,7 @@ def _cycle(options: harness.Options) -> harness.Report:
     for policy in ("group", "sync"):
         report.ratio(
             f"cycle/{policy}",
-            f"{policy} against persist-queue put + get + ack",
+            f"{policy} relative to persist-queue put + get + ack",
             f"mpqueue {policy}",
             "persist-queue SQLiteAckQueue",
         )
@@ -105,7 +108,7 @@ def _cycle(options: harness.Options) -> harness.Report:
 
 
 def measure(options: harness.Options) -> Sequence[harness.Report]:
-    """Puts with 1, 2 and 8 producers, group's scaling, the whole cycle."""
+    """Measure durable puts, the scaling of group commit, and the put-reserve-ack cycle."""
     reports = [_producers(options, producers) for producers in (1, 2, 8)]
     return [*reports, _group_scaling(options), _cycle(options)]
 

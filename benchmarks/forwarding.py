@@ -1,9 +1,9 @@
-"""Forwarding 256-byte items: `mpqueue.forward` against each engine's own client, by hand.
+"""Compare `mpqueue.forward` with direct use of each broker's client library.
 
-Both send batches of 512 and wait for the engine's confirmation of one before the next, and both do
-what makes a repetition harmless: ids in Redis and NATS, a mark in the transaction of PostgreSQL.
-The client has its items in memory; the forwarder reserves them from a queue, compares marks and
-acks. The servers are those of tests/forward, on this machine.
+Both send 256-byte items in batches of 512 and wait for each batch to be confirmed. Both also make
+resending idempotent, with message ids in Redis and NATS and with a sink offset in the PostgreSQL
+transaction. The client reads its items from memory, whereas the forwarder reserves them from a
+queue, checks the sink offset and acks. The test suite's helpers start the servers locally.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def _bodies(count: int) -> list[list[bytes]]:
 
 
 class _Forward(systems.System):
-    """The forwarder, from a queue that is full to one that is empty."""
+    """A forwarder that drains a prefilled queue."""
 
     def __init__(self, kind: str, url: str) -> None:
         self.name = f"mpqueue forward, {kind}"
@@ -54,7 +54,7 @@ class _Forward(systems.System):
 
 
 class _ForwardToPostgres(_Forward):
-    """Begins each run without its tables, as the client does: a large index takes rows slower."""
+    """A forwarder that starts with empty tables, because a large index slows down inserts."""
 
     def prepare(self, directory: Path) -> None:
         with load("psycopg").connect(self._url) as connection:
@@ -65,20 +65,20 @@ class _Redis(systems.System):
     name = "redis-py, pipeline of XADD"
     package = "redis"
 
-    def __init__(self, engine: Any) -> None:
-        self._engine = engine
+    def __init__(self, broker: Any) -> None:
+        self._broker = broker
 
     def cycle(self, count: int) -> Iterator[None]:
         batches = _bodies(count)
-        with self._engine.client() as client:
-            client.delete("by-hand")
+        with self._broker.client() as client:
+            client.delete("direct")
             yield
             number = 0
             for batch in batches:
                 pipeline = client.pipeline()
                 for body in batch:
                     number += 1
-                    pipeline.xadd("by-hand", {"d": body}, id=f"1-{number}")
+                    pipeline.xadd("direct", {"d": body}, id=f"1-{number}")
                 pipeline.execute()
             yield
 
@@ -93,25 +93,25 @@ class _Postgres(systems.System):
     def cycle(self, count: int) -> Iterator[None]:
         batches = _bodies(count)
         with load("psycopg").connect(self._server.conninfo) as connection:
-            connection.execute("DROP TABLE IF EXISTS by_hand")
+            connection.execute("DROP TABLE IF EXISTS direct")
             connection.execute(
-                "CREATE TABLE by_hand (queue uuid, epoch bigint, seq bigint, payload bytea, "
+                "CREATE TABLE direct (queue uuid, epoch bigint, seq bigint, payload bytea, "
                 "headers json, enqueued_at timestamptz, PRIMARY KEY (queue, epoch, seq))"
             )
-            connection.execute("DROP TABLE IF EXISTS by_hand_mark")
-            connection.execute("CREATE TABLE by_hand_mark (seq bigint)")
-            connection.execute("INSERT INTO by_hand_mark VALUES (0)")
+            connection.execute("DROP TABLE IF EXISTS direct_offset")
+            connection.execute("CREATE TABLE direct_offset (seq bigint)")
+            connection.execute("INSERT INTO direct_offset VALUES (0)")
             connection.commit()
             yield
             number, queue, now = 0, uuid.uuid4(), datetime.now(UTC)
             for batch in batches:
-                with connection.cursor().copy("COPY by_hand FROM STDIN (FORMAT BINARY)") as copy:
+                with connection.cursor().copy("COPY direct FROM STDIN (FORMAT BINARY)") as copy:
                     copy.set_types(["uuid", "int8", "int8", "bytea", "json", "timestamptz"])
                     for body in batch:
                         number += 1
                         copy.write_row((queue, 1, number, body, None, now))
-                connection.execute("UPDATE by_hand_mark SET seq = %s", [number])
-                connection.execute("NOTIFY by_hand")
+                connection.execute("UPDATE direct_offset SET seq = %s", [number])
+                connection.execute("NOTIFY direct")
                 connection.commit()
             yield
 
@@ -120,13 +120,13 @@ class _Nats(systems.System):
     name = "nats-py, publish_async"
     package = "nats"
 
-    def __init__(self, engine: Any) -> None:
-        self._engine = engine
+    def __init__(self, broker: Any) -> None:
+        self._broker = broker
 
     def cycle(self, count: int) -> Iterator[None]:
         batches = _bodies(count)
         with asyncio.Runner() as runner:
-            client = runner.run(load("nats").connect(self._engine.url))
+            client = runner.run(load("nats").connect(self._broker.url))
             stream = client.jetstream()
             yield
             runner.run(self._publish(stream, batches))
@@ -140,12 +140,12 @@ class _Nats(systems.System):
             for body in batch:
                 number += 1
                 headers = {"Nats-Msg-Id": f"{run}:{number}"}
-                acks.append(await stream.publish_async("mpq.by.hand", body, headers=headers))
+                acks.append(await stream.publish_async("mpq.direct", body, headers=headers))
             await asyncio.gather(*acks)
 
 
 def _servers(running: contextlib.ExitStack) -> Iterator[tuple[str, _Forward, systems.System]]:
-    """Engine, forwarder and peer, for each server that is installed."""
+    """Start each installed broker and yield its name, its forwarder and its direct client."""
     engines, databases = load("engines"), load("databases")
     if shutil.which("redis-server") is not None:
         redis = engines.Redis()
@@ -164,7 +164,7 @@ def _servers(running: contextlib.ExitStack) -> Iterator[tuple[str, _Forward, sys
 
 
 def measure(options: harness.Options) -> Sequence[harness.Report]:
-    """Each engine in turn; runs are long, as connecting and comparing marks counts too."""
+    """Measure each broker, using longer runs to amortize connecting and checking the offset."""
     options = replace(options, seconds=4 * options.seconds)
     sys.path += [str(TESTS), str(TESTS / "forward")]
     reports = []
@@ -172,7 +172,7 @@ def measure(options: harness.Options) -> Sequence[harness.Report]:
         for kind, forwarder, peer in _servers(running):
             contenders = harness.available(forwarder, peer)
             report = harness.Report(
-                f"{kind}: batches of {BATCH}, 256 bytes an item",
+                f"{kind}: batches of {BATCH}, 256 bytes per item",
                 harness.interleave(contenders, options, producers=0, consumers=0),
             )
             ours = contenders[0].name

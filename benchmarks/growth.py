@@ -1,7 +1,6 @@
-"""Whether the queue gets slower as it grows: with its backlog, its members, its producers.
+"""Measure how throughput changes with the backlog, the open handles and the number of producers.
 
-The cases of each kind are measured in turn inside a round; a figure is the slowest of them against
-the first, so 1 is flat.
+The cases alternate within each round. A ratio of 1 means that there is no slowdown.
 """
 
 from __future__ import annotations
@@ -20,13 +19,13 @@ from systems import BODY, FRAME_BYTES, load
 BACKLOGS = (1_000, 100_000, 10_000_000)
 MEMBERS = (1, 16, 256)
 PRODUCERS = (1, 8, 64)
-TURN_S = 0.05  # short, so that a slow moment of the machine meets every case
+TURN_S = 0.05  # Short turns spread a temporary slowdown of the machine over all cases.
 CHUNK = 4_000
-SEGMENT = 16 << 20  # the default
+SEGMENT = 16 << 20  # the default segment_size
 
 
 def fill(path: Path, items: int) -> Any:
-    """An open queue with so many items, and a ring that holds twice as many."""
+    """Return an open queue that contains `items` items and has capacity for twice as many."""
     segments = max(4, 2 * items * FRAME_BYTES // SEGMENT + 4)
     q = load("mpqueue").Queue(path, durability="none", max_segments=segments)
     bodies = [BODY] * CHUNK
@@ -37,10 +36,10 @@ def fill(path: Path, items: int) -> Any:
 
 
 def _cycles(q: Any, consumer: Any, seconds: float) -> float:
-    """Items a second that are put, reserved and acked; the backlog stays as it is."""
+    """Return the put-reserve-ack cycles per second. The backlog stays constant."""
     put, reserve = q.put, consumer.reserve
-    begun, count = time.perf_counter(), 0
-    while (spent := time.perf_counter() - begun) < seconds:
+    started, count = time.perf_counter(), 0
+    while (spent := time.perf_counter() - started) < seconds:
         for _ in range(1000):
             put(BODY)
             reserve().ack()
@@ -48,7 +47,7 @@ def _cycles(q: Any, consumer: Any, seconds: float) -> float:
     return count / spent
 
 
-def _in_turn(options: harness.Options, queues: dict[str, Any]) -> list[harness.Row]:
+def _alternate(options: harness.Options, queues: dict[str, Any]) -> list[harness.Row]:
     rows = {name: harness.Row(name, []) for name in queues}
     with ExitStack() as stack:
         consumers = {name: stack.enter_context(q.consumer()) for name, q in queues.items()}
@@ -64,11 +63,11 @@ def _in_turn(options: harness.Options, queues: dict[str, Any]) -> list[harness.R
     return [*rows.values()]
 
 
-def _flatness(report: harness.Report, key: str, what: str) -> harness.Report:
-    """Adds the worst of the cases against the first, round by round."""
+def _add_slowdown(report: harness.Report, key: str, label: str) -> harness.Report:
+    """Add the per-round ratio of the slowest case to the first case."""
     rounds = zip(*(row.rates for row in report.rows), strict=True)
     worst = [min(rates) / rates[0] for rates in rounds]
-    report.figures.append(harness.Figure(f"growth/{key}", what, worst, "x"))
+    report.metrics.append(harness.Metric(f"growth/{key}", label, worst, "x"))
     return report
 
 
@@ -79,14 +78,14 @@ def _backlog(options: harness.Options) -> harness.Report:
             path = options.directory / f"backlog-{items}"
             stack.callback(load("mpqueue").destroy, path)
             q = queues[f"backlog of {items:,}"] = stack.enter_context(fill(path, items))
-            q.flush()  # or the system writes a gigabyte while the others are measured
-        rows = _in_turn(options, queues)
-    report = harness.Report("One process: put + reserve + ack, by backlog", rows)
-    return _flatness(report, "backlog", "slowest against the smallest backlog")
+            q.flush()  # Otherwise, kernel writeback would disturb the measurements.
+        rows = _alternate(options, queues)
+    report = harness.Report("One process: put + reserve + ack, by backlog, policy none", rows)
+    return _add_slowdown(report, "backlog", "slowest relative to the smallest backlog")
 
 
 def _attached(path: Path, members: int) -> Iterator[None]:
-    """Another process with so many handles on the queue, which does nothing."""
+    """Keep `members` idle handles open until the generator is resumed."""
     with ExitStack() as stack:
         for _ in range(members):
             stack.enter_context(load("mpqueue").Queue(path))
@@ -96,12 +95,12 @@ def _attached(path: Path, members: int) -> Iterator[None]:
 def _members(options: harness.Options) -> harness.Report:
     context = harness.CONTEXT
     with ExitStack() as stack:
-        queues, ready, over = {}, context.Semaphore(0), context.Event()
+        queues, ready, finished = {}, context.Semaphore(0), context.Event()
 
         def hold(path: Path, members: int) -> None:
             for _ in _attached(path, members):
                 ready.release()
-                over.wait()
+                finished.wait()
 
         for members in MEMBERS:
             path = options.directory / f"members-{members}"
@@ -111,29 +110,29 @@ def _members(options: harness.Options) -> harness.Report:
                 other = context.Process(target=hold, args=(path, members - 1))
                 other.start()
                 stack.callback(other.join)
-                stack.callback(over.set)
+                stack.callback(finished.set)
                 ready.acquire()
-            queues[f"{members} attached"] = stack.enter_context(load("mpqueue").Queue(path))
-        rows = _in_turn(options, queues)
-    report = harness.Report("One process: put + reserve + ack, by members attached", rows)
-    return _flatness(report, "members", "slowest against 1 member")
+            queues[f"{members} handle(s)"] = stack.enter_context(load("mpqueue").Queue(path))
+        rows = _alternate(options, queues)
+    report = harness.Report("One process: put + reserve + ack, by open handles, policy none", rows)
+    return _add_slowdown(report, "members", "slowest relative to 1 handle")
 
 
 def _producers(options: harness.Options) -> harness.Report:
     system = systems.Mpqueue("none", segment_size=1 << 22, max_segments=4, keep_segments=4)
-    rows = [harness.Row(f"{producers} -> 1", []) for producers in PRODUCERS]
-    items = int(options.seconds * 4_000_000)  # 64 of them have several time slices each
+    rows = [harness.Row(f"{producers} producer(s)", []) for producers in PRODUCERS]
+    items = int(options.seconds * 4_000_000)  # enough for several time slices per producer
     for _ in range(options.rounds):
         for row, producers in zip(rows, PRODUCERS, strict=True):
             row.rates.append(harness.run_once(system, producers, 1, items, options.directory))
-    report = harness.Report("Item by item to 1 consumer, by producers, policy none", rows)
-    report.ratio("growth/producers", "64 producers against 8", rows[2].name, rows[1].name)
-    report.ratio("growth/producers-8", "8 producers against 1", rows[1].name, rows[0].name)
+    report = harness.Report("Separate consumer process, by producers, policy none", rows)
+    report.ratio("growth/producers", "64 producers relative to 8", rows[2].name, rows[1].name)
+    report.ratio("growth/producers-8", "8 producers relative to 1", rows[1].name, rows[0].name)
     return report
 
 
 def measure(options: harness.Options) -> Sequence[harness.Report]:
-    """Rates as backlog, members and producers grow."""
+    """Report rates by backlog, open handles and producers."""
     return [_backlog(options), _members(options), _producers(options)]
 
 

@@ -1,9 +1,9 @@
-"""What every benchmark shares: processes and their start, interleaved rounds, medians, table, JSON.
+"""Shared benchmark code: worker processes, interleaved rounds and reporting.
 
-A benchmark compares *systems* (see systems.py). Each runs in processes of its own that have opened
-everything before the clock starts: a barrier releases them together. Systems run in turn inside
-each round, so that a slow minute of the machine hits all of them, and a ratio is taken round by
-round: the figure is the median of the ratios, its spread their minimum and maximum.
+A benchmark compares systems (see systems.py). Each system runs in its own processes, which finish
+their setup before a barrier starts them together. Every round runs every system, so a temporary
+slowdown of the machine affects all of them. Ratios are computed within each round and reported as
+a median with the minimum and maximum.
 """
 
 from __future__ import annotations
@@ -17,16 +17,20 @@ import os
 import platform
 import shutil
 import statistics
+import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
 from systems import System
 
+ROOT = Path(__file__).resolve().parent.parent
+RESULTS = ROOT / "benchmarks" / "results"
 CALIBRATION_ITEMS = 300
 ITEMS_MAX = 4_000_000
 CONTEXT = multiprocessing.get_context("fork")
@@ -34,7 +38,7 @@ CONTEXT = multiprocessing.get_context("fork")
 
 @dataclass
 class Options:
-    """What a run of a benchmark may be told."""
+    """Settings for a benchmark run."""
 
     directory: Path  # scratch space, on the filesystem to be measured
     rounds: int = 7
@@ -43,7 +47,7 @@ class Options:
 
 @dataclass
 class Row:
-    """One measured system: rates in items per second, one a round."""
+    """The rate of one system in each round, in items per second."""
 
     name: str
     rates: list[float]
@@ -55,11 +59,11 @@ class Row:
 
 
 @dataclass
-class Figure:
-    """One number with its spread, and what it is compared with where there is a target."""
+class Metric:
+    """A ratio, duration or size, with one value per round."""
 
-    key: str  # stable name: run_all's table of targets refers to it
-    what: str
+    key: str  # identifies the metric across result files
+    label: str
     values: list[float]
     unit: str
 
@@ -70,18 +74,18 @@ class Figure:
 
 @dataclass
 class Report:
-    """What one benchmark found out."""
+    """The results of one comparison."""
 
     title: str
     rows: list[Row] = field(default_factory=list)
-    figures: list[Figure] = field(default_factory=list)
+    metrics: list[Metric] = field(default_factory=list)
 
-    def ratio(self, key: str, what: str, ours: str, theirs: str) -> None:
-        """Adds the figure ours / theirs (rates, round by round) when both were measured."""
-        found = {row.name: row for row in self.rows}
-        if ours in found and theirs in found:
-            pairs = zip(found[ours].rates, found[theirs].rates, strict=True)
-            self.figures.append(Figure(key, what, [a / b for a, b in pairs], "x"))
+    def ratio(self, key: str, label: str, numerator: str, denominator: str) -> None:
+        """Add the per-round ratio of two named rows, if both were measured."""
+        rows = {row.name: row for row in self.rows}
+        if numerator in rows and denominator in rows:
+            pairs = zip(rows[numerator].rates, rows[denominator].rates, strict=True)
+            self.metrics.append(Metric(key, label, [a / b for a, b in pairs], "x"))
 
 
 # ---- the machine ---------------------------------------------------------------------------------
@@ -95,7 +99,7 @@ def _cpu_model() -> str:
 
 
 def filesystem_of(path: Path) -> str:
-    """The type of the filesystem that `path` lies on, as the kernel names it."""
+    """Return the type of the filesystem that contains `path`."""
     best, kind = "", "unknown"
     for line in Path("/proc/mounts").read_text().splitlines():
         _, mount, name, *_ = line.split()
@@ -105,8 +109,16 @@ def filesystem_of(path: Path) -> str:
     return kind
 
 
+def _commit() -> str:
+    command = ["git", "rev-parse", "--short", "HEAD"]
+    try:
+        return subprocess.check_output(command, cwd=ROOT, text=True).strip()
+    except (OSError, subprocess.CalledProcessError):
+        return "unknown"
+
+
 def machine(directory: Path) -> dict[str, Any]:
-    """Where the numbers come from: without it they mean nothing."""
+    """Return the hardware, software versions, date and checked-out commit of this run."""
     return {
         "cpu": _cpu_model(),
         "cores": os.cpu_count(),
@@ -114,42 +126,49 @@ def machine(directory: Path) -> dict[str, Any]:
         "filesystem": filesystem_of(directory.resolve()),
         "python": platform.python_version(),
         "date": time.strftime("%Y-%m-%d"),
+        "commit": _commit(),
     }
 
 
+def describe(facts: dict[str, Any]) -> str:
+    """Format the result of `machine()` as a sentence."""
+    return (
+        "Commit {commit}, {date}: {cpu}, {cores} cores, {filesystem}, Linux {kernel}, "
+        "Python {python}."
+    ).format_map(facts)
+
+
 def refuse_debug_build() -> None:
-    """Ends the program when the native module was built with assertions."""
+    """Exit if the C extension was built with assertions."""
     native = importlib.import_module("mpqueue._native")
     if getattr(native, "DEBUG", False):
-        sys.exit(
-            "benchmarks: this mpqueue is a debug build; install a release build: pip install ."
-        )
+        sys.exit("cannot benchmark a debug build; install a release build with 'pip install .'")
 
 
 # ---- running -------------------------------------------------------------------------------------
 
 
 def _worker(
-    steps: Callable[[], Iterator[None]], barrier: Any, over: Any, results: Any, directory: str
+    steps: Callable[[], Iterator[None]], barrier: Any, finished: Any, results: Any, directory: str
 ) -> None:
     os.chdir(directory)
     run = steps()
-    next(run)  # opened
+    next(run)  # setup
     barrier.wait()
-    begun = time.monotonic()
+    started = time.monotonic()
     next(run)  # the measured loop
-    results.put((begun, time.monotonic()))
-    over.wait()  # closing is not measured, in nobody's time
+    results.put((started, time.monotonic()))
+    finished.wait()  # Cleanup must not slow down workers that are still being timed.
     for _ in run:
         pass
 
 
 def timed(roles: Sequence[Callable[[], Iterator[None]]], directory: Path) -> float:
-    """Seconds from the common start of the roles, one process each, to the end of the last."""
-    barrier, over = CONTEXT.Barrier(len(roles)), CONTEXT.Event()
+    """Run each role in its own process and return the seconds from first start to last finish."""
+    barrier, finished = CONTEXT.Barrier(len(roles)), CONTEXT.Event()
     results = CONTEXT.SimpleQueue()
     workers = [
-        CONTEXT.Process(target=_worker, args=(role, barrier, over, results, str(directory)))
+        CONTEXT.Process(target=_worker, args=(role, barrier, finished, results, str(directory)))
         for role in roles
     ]
     for worker in workers:
@@ -159,19 +178,22 @@ def timed(roles: Sequence[Callable[[], Iterator[None]]], directory: Path) -> flo
         if results.empty() and any(worker.exitcode not in (None, 0) for worker in workers):
             for worker in workers:
                 worker.kill()
-            raise RuntimeError("a benchmark process failed; its error is above")
+            raise RuntimeError("a benchmark process failed; see its traceback above")
         if results.empty():
             time.sleep(0.01)
         else:
             spans.append(results.get())
-    over.set()
+    finished.set()
     for worker in workers:
         worker.join()
-    return max(end for _, end in spans) - min(begun for begun, _ in spans)
+    return max(end for _, end in spans) - min(started for started, _ in spans)
 
 
 def run_once(system: System, producers: int, consumers: int, items: int, scratch: Path) -> float:
-    """Items per second of one run: `consumers` is 0, or 1; producers 0 means put and get in one."""
+    """Run `system` once and return its rate in items per second.
+
+    `consumers` is 0 or 1. If `producers` is 0, a single process runs `system.cycle()`.
+    """
     directory = Path(tempfile.mkdtemp(dir=scratch))
     try:
         system.prepare(directory)
@@ -180,9 +202,9 @@ def run_once(system: System, producers: int, consumers: int, items: int, scratch
         if producers == 0:
             roles.append(lambda: system.cycle(share))
         for _ in range(producers):
-            roles.append(lambda: system.push(share))
+            roles.append(lambda: system.produce(share))
         if consumers:
-            roles.append(lambda: system.pull(share * producers))
+            roles.append(lambda: system.consume(share * producers))
         seconds = timed(roles, directory)
         system.finish(directory)
         return share * max(1, producers) / seconds
@@ -193,7 +215,7 @@ def run_once(system: System, producers: int, consumers: int, items: int, scratch
 def interleave(
     systems: Sequence[System], options: Options, *, producers: int, consumers: int
 ) -> list[Row]:
-    """Measures the systems in turn, `options.rounds` times, each run about options.seconds long."""
+    """Measure every system once per round, in runs calibrated to last `options.seconds`."""
     count: dict[str, int] = {}
     for system in systems:
         items = CALIBRATION_ITEMS * max(1, producers)
@@ -212,77 +234,103 @@ def interleave(
 
 
 def available(*systems: System) -> list[System]:
-    """Those whose package is installed; the others are named on stderr."""
+    """Return the systems that are installed, and list the others on stderr."""
     kept = []
     for system in systems:
         if system.package is None or importlib.util.find_spec(system.package) is not None:
             kept.append(system)
         else:
-            print(f"not installed, left out: {system.name}", file=sys.stderr)
+            print(
+                f"skipping {system.name}: install the 'bench' extra to measure it", file=sys.stderr
+            )
     return kept
 
 
-# ---- showing -------------------------------------------------------------------------------------
+# ---- reporting -----------------------------------------------------------------------------------
 
 
 def show(report: Report) -> None:
-    """Prints a report as an aligned table."""
+    """Print a report as an aligned table."""
     print(f"\n{report.title}")
     for row in report.rows:
         low, high = min(row.rates), max(row.rates)
         each = 1e6 / row.median
         spread = f"{low:,.0f} .. {high:,.0f}"
         print(f"  {row.name:36} {row.median:>12,.0f}/s {each:>10.2f} us  [{spread}]  {row.note}")
-    for figure in report.figures:
-        low, high = min(figure.values), max(figure.values)
-        print(f"  {figure.what:50} {figure.median:>9.2f} {figure.unit}  [{low:.2f} .. {high:.2f}]")
+    for metric in report.metrics:
+        low, high = min(metric.values), max(metric.values)
+        print(f"  {metric.label:50} {metric.median:>9.2f} {metric.unit}  [{low:.2f} .. {high:.2f}]")
 
 
 def as_json(reports: Sequence[Report], options: Options) -> dict[str, Any]:
-    """The reports as plain data: every single rate, not only the medians."""
+    """Return the reports as JSON-compatible data, including the values of every round."""
     return {
         "machine": machine(options.directory),
         "rounds": options.rounds,
+        "seconds": options.seconds,
         "reports": [asdict(report) for report in reports],
     }
 
 
-def parser(description: str | None) -> argparse.ArgumentParser:
-    """The options that every benchmark takes."""
-    made = argparse.ArgumentParser(description=(description or "").partition("\n")[0])
-    made.add_argument("--json", type=Path, metavar="FILE", help="also write every rate to FILE")
-    made.add_argument("--rounds", type=int, default=7, help="interleaved rounds (default 7)")
-    made.add_argument("--seconds", type=float, default=0.6, help="of one run (default 0.6)")
-    made.add_argument(
-        "--dir", type=Path, help="where queues are made (default: build/ of this tree)"
+def from_json(data: dict[str, Any]) -> list[Report]:
+    """Rebuild the reports from the result of `as_json()`."""
+    return [
+        Report(
+            report["title"],
+            [Row(**row) for row in report["rows"]],
+            [Metric(**metric) for metric in report["metrics"]],
+        )
+        for report in data["reports"]
+    ]
+
+
+def argument_parser(description: str | None) -> argparse.ArgumentParser:
+    """Return a parser for the options that the benchmarks share."""
+    parser = argparse.ArgumentParser(
+        description=description, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    return made
+    parser.add_argument("--json", type=Path, metavar="FILE", help="write all measurements to FILE")
+    parser.add_argument(
+        "--rounds", type=int, default=7, help="number of rounds (default: %(default)s)"
+    )
+    parser.add_argument(
+        "--seconds", type=float, default=0.6, help="target duration of a run (default: %(default)s)"
+    )
+    parser.add_argument("--dir", type=Path, help="directory for temporary queues (default: build/)")
+    return parser
 
 
-def scratch(arguments: argparse.Namespace) -> Options:
-    """Options with a fresh scratch directory; remove it with discard()."""
-    parent = arguments.dir or Path(__file__).resolve().parent.parent / "build"
+@contextmanager
+def scratch(arguments: argparse.Namespace) -> Iterator[Options]:
+    """Yield options with a temporary directory, which is removed on exit."""
+    parent = (arguments.dir or ROOT / "build").resolve()
     parent.mkdir(exist_ok=True)
-    directory = Path(tempfile.mkdtemp(prefix="scratch-", dir=parent))
-    return Options(directory, arguments.rounds, arguments.seconds)
+    with tempfile.TemporaryDirectory(prefix="scratch-", dir=parent) as directory:
+        yield Options(Path(directory), arguments.rounds, arguments.seconds)
 
 
-def discard(options: Options) -> None:
-    """Removes the scratch directory."""
-    shutil.rmtree(options.directory, ignore_errors=True)
-
-
-def main(description: str | None, measure: Callable[[Options], Sequence[Report]]) -> None:
-    """The main program of one benchmark."""
-    arguments = parser(description).parse_args()
+def run(
+    arguments: argparse.Namespace, measure: Callable[[Options], Iterable[Report]]
+) -> dict[str, Any]:
+    """Run a benchmark, print each report, honor --json, and return the JSON data."""
     refuse_debug_build()
-    options = scratch(arguments)
-    try:
-        print("  ".join(f"{key}: {value}" for key, value in machine(options.directory).items()))
-        reports = measure(options)
-        for report in reports:
+    with scratch(arguments) as options:
+        print(describe(machine(options.directory)))
+        reports = []
+        for report in measure(options):
             show(report)
-        if arguments.json:
-            arguments.json.write_text(json.dumps(as_json(reports, options), indent=1) + "\n")
-    finally:
-        discard(options)
+            reports.append(report)
+        data = as_json(reports, options)
+    if arguments.json:
+        write_json(arguments.json, data)
+    return data
+
+
+def write_json(path: Path, data: dict[str, Any]) -> None:
+    """Write a result file."""
+    path.write_text(json.dumps(data, indent=1) + "\n")
+
+
+def main(description: str | None, measure: Callable[[Options], Iterable[Report]]) -> None:
+    """Run a benchmark with the options given on the command line."""
+    run(argument_parser(description).parse_args(), measure)

@@ -1,4 +1,4 @@
-"""CPU time of a consumer that waits: a blocked reserve over ten seconds."""
+"""Measure the CPU usage of a consumer that is blocked in reserve() for ten seconds."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ SECONDS = 10.0
 
 
 def measure(options: harness.Options) -> Sequence[harness.Report]:
-    """Percent of one core; one run, since it is long and quiet."""
+    """Report the percentage of one core. One run is enough because it is long."""
     q = load("mpqueue").Queue(options.directory / "idle")
     consumer = q.consumer()
-    cpu, begun = time.process_time(), time.monotonic()
+    cpu, started = time.process_time(), time.monotonic()
     if consumer.reserve(timeout=SECONDS) is not None:
         raise RuntimeError("an empty queue delivered an item")
-    share = (time.process_time() - cpu) / (time.monotonic() - begun)
+    share = (time.process_time() - cpu) / (time.monotonic() - started)
     q.close()
     report = harness.Report(f"Blocked reserve over {SECONDS:.0f} s")
-    report.figures = [harness.Figure("idle/cpu", "share of one core", [share * 100], "%")]
+    report.metrics = [harness.Metric("idle/cpu", "share of one core", [share * 100], "%")]
     return [report]
 
 

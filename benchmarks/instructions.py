@@ -1,7 +1,6 @@
-"""Instructions that an item costs, and whose they are: counted by valgrind, so without noise.
+"""Count user-space instructions per item with Valgrind, independently of machine load.
 
-Each loop runs twice, once with more items: the difference leaves out starting and ending. What the
-kernel does is not in it.
+Each loop runs with two item counts. Subtracting the results removes the cost of startup and exit.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ mpqueue.destroy("counted")
 
 
 def _count(loop: str, items: int, directory: Path) -> Counter[str]:
-    """Instructions of a whole process: those of the queue's C code, and all others."""
+    """Count a process's instructions, separately for the C extension and for all other code."""
     callgrind = ["valgrind", "-q", "--tool=callgrind", "--compress-strings=no"]
     program = PROGRAM.format(loop=loop, items=items)
     subprocess.run(
@@ -46,30 +45,32 @@ def _count(loop: str, items: int, directory: Path) -> Counter[str]:
         env={**os.environ, "PYTHONHASHSEED": "0"},
         check=True,
     )
-    found: Counter[str] = Counter()
-    whose = ""
+    measured: Counter[str] = Counter()
+    component = ""
     lines = iter((directory / "counts").read_text().splitlines())
     for line in lines:
         if line.startswith("ob="):
-            whose = "mpqueue" if "mpqueue/_native" in line else "interpreter and libc"
+            component = "mpqueue" if "mpqueue/_native" in line else "interpreter and libc"
         elif line.startswith("calls="):
-            next(lines)  # what the callee cost is counted where it ran
+            next(lines)  # Skip the call's inclusive cost, which is also listed under the callee.
         elif line and line[0] in "0123456789+-*":
-            found[whose] += int(line.split()[1])
-    return found
+            measured[component] += int(line.split()[1])
+    return measured
 
 
 def measure(options: harness.Options) -> Sequence[harness.Report]:
-    """Of put, reserve and ack together."""
+    """Report the instructions for one put, reserve and ack."""
     report = harness.Report("Instructions for put + reserve + ack of 100 bytes, policy none")
     if shutil.which("valgrind") is None:
         report.title += ": not measured, valgrind is not installed"
         return [report]
     for name, loop in LOOPS.items():
         few, many = (_count(loop, items, options.directory) for items in (ITEMS, 2 * ITEMS))
-        for whose, count in sorted((many - few).items(), reverse=True):
-            what = f"{name}: {whose}"
-            report.figures.append(harness.Figure(f"instructions/{what}", what, [count / ITEMS], ""))
+        for component, count in sorted((many - few).items(), reverse=True):
+            label = f"{name}: {component}"
+            report.metrics.append(
+                harness.Metric(f"instructions/{label}", label, [count / ITEMS], "")
+            )
     return [report]
 
 

@@ -1,8 +1,8 @@
-"""Items of 1 MiB from process to process, against copying and hashing them and no more.
+"""Compare sending 1 MiB items between processes with only copying and hashing them.
 
-The peer is two processes with a ring of 1 MiB slots in a shared mapping and two semaphores: one
-copies each item in and hashes it, the other hashes it and, for bytes, copies it out. The queue
-has files of as many bytes.
+The baseline uses two semaphores and a shared ring of 1 MiB slots, as large as the queue's segments
+combined. Its producer copies each item in and hashes it. Its consumer hashes the item and, in the
+"bytes" case, copies it out.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from systems import load
 
 SIZE = 1 << 20
 SLOTS = 64
-WARM = 2 * SLOTS  # items before the clock starts: files are made, each process has its pages mapped
+WARMUP_ITEMS = 2 * SLOTS  # untimed items that create the files and fault in the pages
 LARGE = os.urandom(SIZE)
 
 
@@ -29,19 +29,19 @@ class _Large(systems.Mpqueue):
         self.views = views
         self.name = "mpqueue, " + ("views" if views else "bytes")
 
-    def push(self, count: int) -> Iterator[None]:
+    def produce(self, count: int) -> Iterator[None]:
         q = self._open()
         put = q.put
-        for items in (WARM, count):
+        for items in (WARMUP_ITEMS, count):
             for _ in range(items):
                 put(LARGE)
             yield
         q.close()
 
-    def pull(self, count: int) -> Iterator[None]:
+    def consume(self, count: int) -> Iterator[None]:
         q = self._open()
         reserve = q.consumer(views=self.views).reserve
-        for items in (WARM, count):
+        for items in (WARMUP_ITEMS, count):
             for _ in range(items):
                 reserve().ack()
             yield
@@ -49,7 +49,7 @@ class _Large(systems.Mpqueue):
 
 
 class _Mapping(systems.System):
-    note = "no queue at all: copy, XXH64, two semaphores"
+    note = "baseline without a queue"
 
     def __init__(self, views: bool) -> None:
         self.views = views
@@ -57,7 +57,7 @@ class _Mapping(systems.System):
 
     def prepare(self, directory: Path) -> None:
         context = harness.CONTEXT
-        self.room, self.ready = context.Semaphore(SLOTS), context.Semaphore(0)
+        self.free_slots, self.ready = context.Semaphore(SLOTS), context.Semaphore(0)
         with (directory / "ring").open("w+b") as file:
             os.posix_fallocate(file.fileno(), 0, SLOTS * SIZE)
             self.ring = mmap.mmap(file.fileno(), SLOTS * SIZE)
@@ -67,41 +67,41 @@ class _Mapping(systems.System):
         slots = [ring[index * SIZE : (index + 1) * SIZE] for index in range(SLOTS)]
         return (slots[index % SLOTS] for index in range(count))
 
-    def push(self, count: int) -> Iterator[None]:
-        hashed: Any = load("xxhash").xxh64_intdigest
-        for slots in (self._slots(WARM), self._slots(count)):
+    def produce(self, count: int) -> Iterator[None]:
+        xxh64: Any = load("xxhash").xxh64_intdigest
+        for slots in (self._slots(WARMUP_ITEMS), self._slots(count)):
             for slot in slots:
-                self.room.acquire()
+                self.free_slots.acquire()
                 slot[:] = LARGE
-                hashed(slot)
+                xxh64(slot)
                 self.ready.release()
             yield
 
-    def pull(self, count: int) -> Iterator[None]:
-        hashed: Any = load("xxhash").xxh64_intdigest
-        for slots in (self._slots(WARM), self._slots(count)):
+    def consume(self, count: int) -> Iterator[None]:
+        xxh64: Any = load("xxhash").xxh64_intdigest
+        for slots in (self._slots(WARMUP_ITEMS), self._slots(count)):
             for slot in slots:
                 self.ready.acquire()
-                hashed(slot)
+                xxh64(slot)
                 if not self.views:
                     bytes(slot)
-                self.room.release()
+                self.free_slots.release()
             yield
 
 
 def measure(options: harness.Options) -> Sequence[harness.Report]:
-    """Rates of both ways to read an item."""
+    """Report the rates for reading bodies as bytes and as zero-copy views."""
     contenders = [kind(views) for views in (False, True) for kind in (_Large, _Mapping)]
     report = harness.Report(
         "Items of 1 MiB, 1 producer -> 1 consumer, policy none",
         harness.interleave(contenders, options, producers=1, consumers=1),
     )
-    for way in ("bytes", "views"):
+    for variant in ("bytes", "views"):
         report.ratio(
-            f"large/{way}",
-            f"{way} against memcpy + XXH64",
-            f"mpqueue, {way}",
-            f"memcpy + XXH64, {way}",
+            f"large/{variant}",
+            f"{variant} relative to memcpy + XXH64",
+            f"mpqueue, {variant}",
+            f"memcpy + XXH64, {variant}",
         )
     return [report]
 

@@ -1,8 +1,7 @@
-"""How long an item is on its way to a consumer that sleeps, against a pipe.
+"""Compare the one-way latency of mpqueue and a pipe when the consumer is asleep.
 
-One producer and one consumer process; by turns a time stamp goes through the queue and through a
-pipe between the same two, after a pause in which the other side has gone to sleep. Then
-again, with a process that only computes beside them on every core.
+A producer sends timestamps alternately through the queue and through a pipe. It pauses before each
+one so that the consumer blocks. The test is then repeated with one CPU-bound process per core.
 """
 
 from __future__ import annotations
@@ -21,17 +20,17 @@ from systems import load
 
 PAUSE_S = 0.0005
 STAMP = struct.Struct("q92x")  # 100 bytes
-WAYS = ("mpqueue", "pipe")
+TRANSPORTS = ("mpqueue", "pipe")
 
 
 def _producer(writer: int, count: int) -> Iterator[None]:
     q = load("mpqueue").Queue("latency", durability="none")
-    ways: tuple[Callable[[bytes], Any], ...] = (q.put, lambda stamp: os.write(writer, stamp))
+    variants: tuple[Callable[[bytes], Any], ...] = (q.put, lambda stamp: os.write(writer, stamp))
     clock, pack, sleep = time.perf_counter_ns, STAMP.pack, time.sleep
     yield
     for number in range(2 * count):
         sleep(PAUSE_S)
-        ways[number % 2](pack(clock()))
+        variants[number % 2](pack(clock()))
     yield
     q.close()
 
@@ -54,7 +53,7 @@ def _consumer(reader: int, count: int, out: Path) -> Iterator[None]:
 
 
 def _round(options: harness.Options, count: int) -> list[list[int]]:
-    """Nanoseconds of each message, by way."""
+    """Return the latencies in nanoseconds, as one list per transport."""
     reader, writer = os.pipe()
     out = options.directory / "times"
     harness.timed(
@@ -75,34 +74,35 @@ def _compute() -> None:
 def _busy_cores() -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         for _ in os.sched_getaffinity(0):
-            neighbour = harness.CONTEXT.Process(target=_compute)
-            neighbour.start()
-            stack.callback(neighbour.join)
-            stack.callback(neighbour.kill)
+            spinner = harness.CONTEXT.Process(target=_compute)
+            spinner.start()
+            stack.callback(spinner.join)
+            stack.callback(spinner.kill)
         yield
 
 
 def _report(options: harness.Options, key: str, machine: str) -> harness.Report:
     count = max(100, int(options.seconds / PAUSE_S))
     rounds = [_round(options, count) for _ in range(options.rounds)]
-    report = harness.Report(f"One way to a consumer that sleeps, 100 bytes, {machine}")
+    report = harness.Report(f"One-way latency to a sleeping consumer, 100 bytes, {machine}")
     for name, percent in (("p50", 50), ("p99", 99)):
-        found = [
-            [statistics.quantiles(way, n=100)[percent - 1] / 1e3 for way in one] for one in rounds
+        measured = [
+            [statistics.quantiles(variant, n=100)[percent - 1] / 1e3 for variant in one]
+            for one in rounds
         ]
-        for way, times in zip(WAYS, zip(*found, strict=True), strict=True):
-            report.figures.append(
-                harness.Figure(f"{key}/{way}/{name}", f"{way}, {name}", [*times], "us")
+        for variant, times in zip(TRANSPORTS, zip(*measured, strict=True), strict=True):
+            report.metrics.append(
+                harness.Metric(f"{key}/{variant}/{name}", f"{variant}, {name}", [*times], "us")
             )
-        ratios = [ours / pipe for ours, pipe in found]
-        report.figures.append(
-            harness.Figure(f"{key}/{name}", f"{name} against the pipe", ratios, "x")
+        ratios = [ours / pipe for ours, pipe in measured]
+        report.metrics.append(
+            harness.Metric(f"{key}/{name}", f"{name} relative to the pipe", ratios, "x")
         )
     return report
 
 
 def measure(options: harness.Options) -> Sequence[harness.Report]:
-    """Median and 99th percentile of each round, and their ratios."""
+    """Report the median and 99th percentile of each round, and their ratios to the pipe's."""
     load("mpqueue").Queue(options.directory / "latency", durability="none").close()
     idle = _report(options, "latency", "idle machine")
     with _busy_cores():

@@ -1,7 +1,7 @@
-"""Log records through QueueHandler and QueueListener: mpqueue's against the standard library's.
+"""Compare mpqueue's QueueHandler and QueueListener with those of the standard library.
 
-The standard ones have a multiprocessing.Queue between them, in memory; its put hands the record to
-a thread of the producer. Handlers at the end drop what they get. Records have two arguments.
+The standard classes communicate through a multiprocessing.Queue. Each log record has two arguments,
+and the listener's handler discards it.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from systems import load
 
 
 class _Counter(logging.Handler):
-    """Takes records until there were enough."""
+    """A handler that sets `done` after receiving `count` records."""
 
     def __init__(self, count: int) -> None:
         super().__init__()
@@ -40,18 +40,18 @@ class _Logging(systems.System):
     def listener(self, handler: logging.Handler) -> logging.handlers.QueueListener:
         raise NotImplementedError(self.name)
 
-    def push(self, count: int) -> Iterator[None]:
+    def produce(self, count: int) -> Iterator[None]:
         logger = logging.Logger("benchmark")
         handler = self.handler()
         logger.addHandler(handler)
         info = logger.info
         yield
         for number in range(count):
-            info("request %d of %s", number, "somebody")
+            info("request %d of %s", number, "customer")
         yield
         handler.close()
 
-    def pull(self, count: int) -> Iterator[None]:
+    def consume(self, count: int) -> Iterator[None]:
         counter = _Counter(count)
         listener = self.listener(counter)
         yield
@@ -62,7 +62,7 @@ class _Logging(systems.System):
 
 
 class Mpqueue(_Logging):
-    """Waits for room as the other one's put does, within the same bound as other benchmarks."""
+    """mpqueue.logging without a put timeout, so that a full queue never drops a record."""
 
     def __init__(self, durability: str) -> None:
         self.name = f"mpqueue.logging {durability}"
@@ -74,16 +74,16 @@ class Mpqueue(_Logging):
         load("mpqueue").Queue(directory / "queue", durability=self._durability).close()
 
     def handler(self) -> logging.handlers.QueueHandler:
-        made: logging.handlers.QueueHandler = load("mpqueue.logging").QueueHandler(
+        instance: logging.handlers.QueueHandler = load("mpqueue.logging").QueueHandler(
             "queue", timeout=None
         )
-        return made
+        return instance
 
     def listener(self, handler: logging.Handler) -> logging.handlers.QueueListener:
-        made: logging.handlers.QueueListener = load("mpqueue.logging").QueueListener(
+        instance: logging.handlers.QueueListener = load("mpqueue.logging").QueueListener(
             "queue", handler
         )
-        return made
+        return instance
 
 
 class Standard(_Logging):
@@ -107,15 +107,18 @@ def _pair(title: str, key: str, options: harness.Options, producers: int) -> har
     report = harness.Report(
         title, harness.interleave(contenders, options, producers=producers, consumers=1)
     )
-    report.ratio(key, f"interval against {theirs.name}", ours.name, theirs.name)
+    report.ratio(key, f"interval relative to {theirs.name}", ours.name, theirs.name)
     return report
 
 
 def measure(options: harness.Options) -> Sequence[harness.Report]:
-    """From the common start to the last record handled, with one and four producers."""
+    """Time each run until the last record is handled, with one and with four producers."""
     return [
         _pair(
-            f"{producers} process(es) log, one handles", f"logging/{producers}", options, producers
+            f"{producers} logging process(es), 1 listener",
+            f"logging/{producers}",
+            options,
+            producers,
         )
         for producers in (1, 4)
     ]

@@ -1,8 +1,7 @@
-"""Memory of a consumer process: for each item in hand, and for a backlog.
+"""Measure a consumer's memory per in-flight item and for a large backlog.
 
-What the kernel counts as anonymous memory of a fresh process; mapped segments are page cache and
-belong to nobody. Items are held by reserve_array, so that no Python object of each one counts, nor
-a copy of its body.
+Only anonymous memory is counted, because mapped segments are part of the page cache. Items are
+reserved with reserve_array(), which neither creates an object per item nor copies the bodies.
 """
 
 from __future__ import annotations
@@ -32,40 +31,40 @@ with mpqueue.Queue(sys.argv[1]) as q, q.consumer() as consumer:
     before = anonymous()
     items = consumer.reserve_array(held, f"V{length}")
     if len(items) != held:
-        sys.exit(f"{len(items)} items in one segment")
+        sys.exit(f"reserved {len(items)} items, expected {held} from one segment")
     print(anonymous() - before, before)
     items.nack()
 """
 
 
 def _hold(path: Path, held: int, length: int) -> tuple[int, int]:
-    """Bytes that holding so many items took, and those of the process before."""
+    """Return the bytes allocated by reserving `held` items, and the bytes in use beforehand."""
     done = subprocess.run(
         [sys.executable, "-P", "-c", HOLD, str(path), str(held), str(length)],
         capture_output=True,
         text=True,
         check=True,
     )
-    taken, before = done.stdout.split()
-    return int(taken), int(before)
+    allocated, before = done.stdout.split()
+    return int(allocated), int(before)
 
 
 def measure(options: harness.Options) -> Sequence[harness.Report]:
-    """Bytes for each item in hand; KiB that ten million more items of backlog take."""
-    each: list[float] = []
-    whole: list[list[float]] = []
+    """Report bytes per in-flight item, and the additional KiB for ten million waiting items."""
+    per_item: list[float] = []
+    baselines: list[list[float]] = []
     for items in BACKLOGS:
         path = options.directory / "memory"
         fill(path, items).close()
-        found = [_hold(path, HELD, 100) for _ in range(min(options.rounds, 5))]
-        each += [taken / HELD for taken, _ in found]
-        whole.append([before / 1024 for _, before in found])
+        measured = [_hold(path, HELD, 100) for _ in range(min(options.rounds, 5))]
+        per_item += [allocated / HELD for allocated, _ in measured]
+        baselines.append([before / 1024 for _, before in measured])
         load("mpqueue").destroy(path)
-    more = [large - small for small, large in zip(*whole, strict=True)]
+    increase = [large - small for small, large in zip(*baselines, strict=True)]
     report = harness.Report("Memory of a consumer")
-    report.figures = [
-        harness.Figure("memory/outstanding", "each item in hand", each, "B"),
-        harness.Figure("memory/backlog", "ten million items of backlog", more, "KiB"),
+    report.metrics = [
+        harness.Metric("memory/outstanding", "per in-flight item", per_item, "B"),
+        harness.Metric("memory/backlog", "backlog of ten million items", increase, "KiB"),
     ]
     return [report]
 

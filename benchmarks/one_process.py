@@ -1,4 +1,4 @@
-"""Put, reserve and ack of one item in one process, against the standard library's queues."""
+"""Compare put, reserve and ack in a single process with the standard library's queues."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import systems
 
 
 def measure(options: harness.Options) -> Sequence[harness.Report]:
-    """Policy none, 100 bytes, one item at a time."""
+    """Report the rate for single 100-byte items with durability="none"."""
     contenders = harness.available(
         systems.Mpqueue("none"), systems.MultiprocessingSimpleQueue(), systems.ThreadQueue()
     )
@@ -19,7 +19,7 @@ def measure(options: harness.Options) -> Sequence[harness.Report]:
     )
     report.ratio(
         "one-process/SimpleQueue",
-        "against multiprocessing.SimpleQueue put + get",
+        "rate relative to multiprocessing.SimpleQueue put + get",
         "mpqueue none",
         "multiprocessing.SimpleQueue",
     )

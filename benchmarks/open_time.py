@@ -1,10 +1,11 @@
-"""How long opening takes with ten million items of backlog: same boot, and after a lost boot.
+"""Time opening a queue of ten million items, normally and after a simulated system crash.
 
-The second case is simulated: MPQ_BOOT_ID gives the process another boot id than the one recorded
-in the queue, so that control is not trusted and recovery walks the backlog. The page cache stays
-warm; a real restart reads the headers from the disk first. Of items that the files know as flushed
-(under sync and group all but the last segment's, here after one recovery) headers are checked; of
-others, as under none, the bodies too.
+MPQ_BOOT_ID simulates a reboot, so recovery discards the control file and scans the backlog. The
+page cache stays warm, whereas recovery after a real reboot must also read from the disk.
+
+Recovery checks only the headers of items that are recorded as flushed, and also the bodies of all
+other items. The first recovery here measures unflushed items. It flushes them, so the second
+recovery measures flushed items.
 """
 
 from __future__ import annotations
@@ -26,15 +27,15 @@ GIB = ITEMS * FRAME_BYTES / 2**30
 OPEN = """
 import sys, time
 from mpqueue import Queue
-begun = time.monotonic()
+started = time.monotonic()
 q = Queue(sys.argv[1], create=False)
-print(time.monotonic() - begun, len(q))
+print(time.monotonic() - started, len(q))
 q.close()
 """
 
 
 def _open_seconds(path: Path, boot_id: str | None) -> float:
-    """Seconds of the Queue() call alone, in a fresh interpreter."""
+    """Return the duration of the Queue() call in a new interpreter, in seconds."""
     environment = dict(os.environ)
     environment.pop("MPQ_BOOT_ID", None)
     if boot_id is not None:
@@ -53,7 +54,7 @@ def _open_seconds(path: Path, boot_id: str | None) -> float:
 
 
 def measure(options: harness.Options) -> Sequence[harness.Report]:
-    """Milliseconds of opening a queue of ten million 100-byte items."""
+    """Report the time to open in milliseconds, and recovery times in milliseconds per GiB."""
     path = options.directory / "backlog"
     same, unflushed, flushed = [], [], []
     for _ in range(min(options.rounds, 5)):
@@ -63,12 +64,10 @@ def measure(options: harness.Options) -> Sequence[harness.Report]:
         flushed.append(_open_seconds(path, str(uuid.uuid4())) * 1e3 / GIB)
         load("mpqueue").destroy(path)
     report = harness.Report(f"Opening a queue with {ITEMS:,} items of 100 bytes, {GIB:.1f} GiB")
-    report.figures = [
-        harness.Figure("open/same-boot", "same boot", same, "ms"),
-        harness.Figure("open/lost-boot", "after a crash of the system, each GiB", flushed, "ms"),
-        harness.Figure(
-            "open/unflushed", "the same, of items not known as flushed", unflushed, "ms"
-        ),
+    report.metrics = [
+        harness.Metric("open/same-boot", "normal open", same, "ms"),
+        harness.Metric("open/lost-boot", "recovery per GiB of flushed items", flushed, "ms"),
+        harness.Metric("open/unflushed", "recovery per GiB of unflushed items", unflushed, "ms"),
     ]
     return [report]
 

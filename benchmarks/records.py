@@ -1,6 +1,6 @@
-"""Taking small items by the thousand: as a numpy array, as one buffer, as objects.
+"""Compare reserving a large batch as a NumPy array, as one buffer and as Item objects.
 
-Records of 64 bytes, 10,000 a call, one process; putting them is not measured.
+One process reserves 10,000 records of 64 bytes per call. The puts are not timed.
 """
 
 from __future__ import annotations
@@ -17,39 +17,39 @@ SIZE = 64
 
 
 def measure(options: harness.Options) -> Sequence[harness.Report]:
-    """Records a second, handed out and acked."""
+    """Report the records reserved and acked per second."""
     mpqueue: Any = load("mpqueue")
     rows = load("numpy").zeros((RECORDS, SIZE), "u1")
-    ways: dict[str, Callable[[Any], Any]] = {
+    variants: dict[str, Callable[[Any], Any]] = {
         "reserve_array": lambda consumer: consumer.reserve_array(RECORDS, ("u1", SIZE)),
         "reserve_batch": lambda consumer: consumer.reserve_batch(RECORDS),
         "reserve_many": lambda consumer: consumer.reserve_many(RECORDS),
     }
-    found = {name: harness.Row(name, []) for name in ways}
+    measured = {name: harness.Row(name, []) for name in variants}
     with mpqueue.Queue(options.directory / "records", durability="none") as q, q.consumer() as c:
         for _ in range(options.rounds):
-            for name, take in ways.items():
+            for name, take in variants.items():
                 seconds, taken = 0.0, 0
                 while seconds < options.seconds / 3:
                     q.put_array(rows, atomic=False)
                     while len(q):
-                        begun = time.perf_counter()
+                        started = time.perf_counter()
                         items = take(c)
                         if name == "reserve_many":
                             c.ack_many(items)
                         else:
                             items.ack()
-                        seconds += time.perf_counter() - begun
+                        seconds += time.perf_counter() - started
                         taken += len(items)
                         del items
-                found[name].rates.append(taken / seconds)
+                measured[name].rates.append(taken / seconds)
     mpqueue.destroy(options.directory / "records")
-    report = harness.Report(f"Records of {SIZE} bytes, {RECORDS:,} at a time", [*found.values()])
-    report.figures = [
-        harness.Figure(
-            f"records/{name}", f"{name}, millions a second", [r / 1e6 for r in row.rates], "M/s"
+    report = harness.Report(f"Records of {SIZE} bytes, {RECORDS:,} at a time", [*measured.values()])
+    report.metrics = [
+        harness.Metric(
+            f"records/{name}", f"{name}, millions per second", [r / 1e6 for r in row.rates], "M/s"
         )
-        for name, row in found.items()
+        for name, row in measured.items()
     ]
     return [report]
 

@@ -1,8 +1,8 @@
-"""The systems that the benchmarks compare: mpqueue and its peers, each at its best settings.
+"""The systems that the benchmarks compare: mpqueue, other queues, and plain file writes.
 
-Every role is a generator that yields twice: when it has opened what it needs, and when the loop
-that is to be measured is done. What comes after is closing. Loops are written out with bound
-methods, so that no adapter stands between the clock and the call. Items are 100 bytes.
+Each role (produce, consume or cycle) is a generator that yields once after its setup and once after
+the measured loop, and then cleans up. The loops are written out for each system so that no adapter
+call is included in the time. Item bodies are 100 bytes.
 """
 
 from __future__ import annotations
@@ -17,46 +17,46 @@ from pathlib import Path
 from typing import Any
 
 BODY = bytes(range(100))
-FRAME_BYTES = 160  # what one such item takes in a segment: header 48, body, rounded up to 32
+FRAME_BYTES = 160  # the 48-byte frame header plus BODY, rounded up to a multiple of 32
 
 
 def load(name: str) -> Any:
-    """An optional package; peers are not dependencies and bring no types."""
+    """Import a module on demand, because the compared packages are optional and often untyped."""
     return importlib.import_module(name)
 
 
 class System:
-    """One way to move items; subclasses write the loops that they can run."""
+    """A system under test. Subclasses implement the roles that they support."""
 
     name = ""
     note = ""
-    package: str | None = None  # what must be installed
-    step = 1  # counts are multiples of it
+    package: str | None = None  # the optional package that this system requires
+    step = 1  # the batch size; item counts are a multiple of it
 
     def prepare(self, directory: Path) -> None:
-        """Makes in the parent what producers and consumer inherit."""
+        """Create shared resources in the parent, before the workers are forked."""
         self.directory = directory
 
     def finish(self, directory: Path) -> None:
-        """After a run, in the parent, before the directory is removed."""
+        """Clean up in the parent after a run, before the directory is removed."""
 
-    def push(self, count: int) -> Iterator[None]:
-        """The producer."""
+    def produce(self, count: int) -> Iterator[None]:
+        """Put `count` items."""
         raise NotImplementedError(self.name)
 
-    def pull(self, count: int) -> Iterator[None]:
-        """The consumer; it acknowledges where the system can."""
+    def consume(self, count: int) -> Iterator[None]:
+        """Receive `count` items, and ack them if the system supports acks."""
         raise NotImplementedError(self.name)
 
     def cycle(self, count: int) -> Iterator[None]:
-        """Put, get and acknowledge in one process."""
+        """Put, receive and ack `count` items in a single process."""
         raise NotImplementedError(self.name)
 
 
 class Mpqueue(System):
     """mpqueue under one durability policy, item by item or in batches."""
 
-    def __init__(self, durability: str, batch: int = 1, **options: int) -> None:
+    def __init__(self, durability: str, batch: int = 1, **options: object) -> None:
         self.options: dict[str, Any] = {"durability": durability, **options}
         self.step = batch
         self.name = f"mpqueue {durability}" + (f", batches of {batch}" if batch > 1 else "")
@@ -69,9 +69,9 @@ class Mpqueue(System):
         load("mpqueue").Queue(directory / "queue", **self.options).close()
 
     def finish(self, directory: Path) -> None:
-        load("mpqueue").destroy(directory / "queue")  # its semaphore lies elsewhere
+        load("mpqueue").destroy(directory / "queue")  # This also removes the named semaphore.
 
-    def push(self, count: int) -> Iterator[None]:
+    def produce(self, count: int) -> Iterator[None]:
         q = self._open()
         put, put_many, bodies = q.put, q.put_many, [BODY] * self.step
         yield
@@ -84,7 +84,7 @@ class Mpqueue(System):
         yield
         q.close()
 
-    def pull(self, count: int) -> Iterator[None]:
+    def consume(self, count: int) -> Iterator[None]:
         q = self._open()
         consumer = q.consumer()
         reserve, reserve_many, ack_many = (
@@ -117,13 +117,13 @@ class Mpqueue(System):
 
 
 class Buffers(Mpqueue):
-    """mpqueue in batches that the consumer takes as one buffer each."""
+    """mpqueue with a consumer that reserves each batch as a single buffer."""
 
     def __init__(self, batch: int, **options: int) -> None:
         super().__init__("none", batch, **options)
         self.name += ", reserve_batch"
 
-    def pull(self, count: int) -> Iterator[None]:
+    def consume(self, count: int) -> Iterator[None]:
         q = self._open()
         reserve_batch = q.consumer().reserve_batch
         yield
@@ -136,18 +136,21 @@ class Buffers(Mpqueue):
 
 
 class _Inherited(System):
-    """A queue object of the parent with put and get, inherited by fork."""
+    """A queue with put() and get() that the workers inherit from the parent through fork."""
 
     queue: Any
 
-    def push(self, count: int) -> Iterator[None]:
-        put = self.queue.put
+    def __init__(self, value: object = BODY) -> None:
+        self.value = value
+
+    def produce(self, count: int) -> Iterator[None]:
+        put, value = self.queue.put, self.value
         yield
         for _ in range(count):
-            put(BODY)
+            put(value)
         yield
 
-    def pull(self, count: int) -> Iterator[None]:
+    def consume(self, count: int) -> Iterator[None]:
         get = self.queue.get
         yield
         for _ in range(count):
@@ -155,10 +158,10 @@ class _Inherited(System):
         yield
 
     def cycle(self, count: int) -> Iterator[None]:
-        put, get = self.queue.put, self.queue.get
+        put, get, value = self.queue.put, self.queue.get, self.value
         yield
         for _ in range(count):
-            put(BODY)
+            put(value)
             get()
         yield
 
@@ -181,18 +184,18 @@ class MultiprocessingSimpleQueue(_Inherited):
 
 class ThreadQueue(_Inherited):
     name = "queue.SimpleQueue"
-    note = "one process only: the floor"
+    note = "threads of one process only"
 
     def prepare(self, directory: Path) -> None:
         self.queue = queue.SimpleQueue()
 
 
-def _as_is(value: Any) -> Any:
+def _identity(value: Any) -> Any:
     return value
 
 
 class FasterFifo(System):
-    """faster-fifo without pickling; its default time-out of 10 s is raised."""
+    """faster-fifo without pickling, and with a longer timeout than its default."""
 
     note = "in memory"
     package = "faster_fifo"
@@ -203,9 +206,11 @@ class FasterFifo(System):
 
     def prepare(self, directory: Path) -> None:
         load("faster_fifo_reduction")
-        self.queue = load("faster_fifo").Queue(max_size_bytes=64 << 20, loads=bytes, dumps=_as_is)
+        self.queue = load("faster_fifo").Queue(
+            max_size_bytes=64 << 20, loads=bytes, dumps=_identity
+        )
 
-    def push(self, count: int) -> Iterator[None]:
+    def produce(self, count: int) -> Iterator[None]:
         put, put_many, bodies = self.queue.put, self.queue.put_many, [BODY] * self.step
         yield
         if self.step == 1:
@@ -216,7 +221,7 @@ class FasterFifo(System):
                 put_many(bodies, True, 600.0)
         yield
 
-    def pull(self, count: int) -> Iterator[None]:
+    def consume(self, count: int) -> Iterator[None]:
         get, get_many = self.queue.get, self.queue.get_many
         yield
         if self.step == 1:
@@ -229,14 +234,17 @@ class FasterFifo(System):
 
 
 class ZmqIpc(System):
-    """pyzmq PUSH to PULL over ipc, copying (faster for small messages), high-water marks raised."""
+    """pyzmq PUSH/PULL over ipc, with raised high-water marks.
+
+    Messages are copied, which is faster than zero-copy at this size.
+    """
 
     note = "in memory"
     package = "zmq"
 
     def __init__(self, batch: int = 1) -> None:
         self.step = batch
-        self.name = "pyzmq ipc" + (f", {batch} a multipart message" if batch > 1 else "")
+        self.name = "pyzmq ipc" + (f", {batch} per multipart message" if batch > 1 else "")
 
     def _socket(self, kind: str) -> Any:
         zmq = load("zmq")
@@ -245,13 +253,13 @@ class ZmqIpc(System):
         socket.setsockopt(zmq.RCVHWM, 100_000)
         return socket
 
-    def push(self, count: int) -> Iterator[None]:
+    def produce(self, count: int) -> Iterator[None]:
         socket = self._socket("PUSH")
         zmq = load("zmq")
         socket.setsockopt(zmq.IMMEDIATE, 1)
         socket.setsockopt(zmq.RECONNECT_IVL, 1)
         socket.connect("ipc://socket")
-        socket.poll(None, zmq.POLLOUT)  # connected: the handshake is not measured
+        socket.poll(None, zmq.POLLOUT)  # Finish the handshake before the clock starts.
         send, send_multipart, bodies = socket.send, socket.send_multipart, [BODY] * self.step
         yield
         if self.step == 1:
@@ -263,7 +271,7 @@ class ZmqIpc(System):
         yield
         socket.close()
 
-    def pull(self, count: int) -> Iterator[None]:
+    def consume(self, count: int) -> Iterator[None]:
         socket = self._socket("PULL")
         socket.bind("ipc://socket")
         recv, recv_multipart = socket.recv, socket.recv_multipart
@@ -283,7 +291,7 @@ class ZmqIpc(System):
 
 class SqliteAckQueue(System):
     name = "persist-queue SQLiteAckQueue"
-    note = "durable (WAL, synchronous FULL)"
+    note = "durable: WAL, synchronous FULL"
     package = "persistqueue"
 
     def _open(self) -> Any:
@@ -292,7 +300,7 @@ class SqliteAckQueue(System):
     def prepare(self, directory: Path) -> None:
         load("persistqueue").SQLiteAckQueue(str(directory / "ack"), auto_commit=True).close()
 
-    def push(self, count: int) -> Iterator[None]:
+    def produce(self, count: int) -> Iterator[None]:
         q = self._open()
         yield
         for _ in range(count):
@@ -312,18 +320,18 @@ class SqliteAckQueue(System):
 
 class LiteQueue(System):
     name = "litequeue"
-    note = "made durable: synchronous FULL"
+    note = "durable: synchronous FULL"
     package = "litequeue"
 
     def _open(self, path: str = "lite.db") -> Any:
-        made = load("litequeue").LiteQueue(path, timeout=600.0)
-        made.conn.execute("PRAGMA synchronous = FULL")
-        return made
+        instance = load("litequeue").LiteQueue(path, timeout=600.0)
+        instance.conn.execute("PRAGMA synchronous = FULL")
+        return instance
 
     def prepare(self, directory: Path) -> None:
         self._open(str(directory / "lite.db")).close()
 
-    def push(self, count: int) -> Iterator[None]:
+    def produce(self, count: int) -> Iterator[None]:
         q = self._open()
         text = BODY.decode("latin-1")
         yield
@@ -345,7 +353,7 @@ class LiteQueue(System):
 
 class DiskcacheDeque(System):
     name = "diskcache.Deque"
-    note = "made durable: synchronous FULL; no ack"
+    note = "durable: synchronous FULL; no ack"
     package = "diskcache"
 
     def _open(self, directory: str = "cache") -> Any:
@@ -358,7 +366,7 @@ class DiskcacheDeque(System):
     def prepare(self, directory: Path) -> None:
         self._open(str(directory / "cache")).cache.close()
 
-    def push(self, count: int) -> Iterator[None]:
+    def produce(self, count: int) -> Iterator[None]:
         q = self._open()
         yield
         for _ in range(count):
@@ -378,10 +386,10 @@ class DiskcacheDeque(System):
 
 class Queuelib(System):
     name = "queuelib.FifoDiskQueue"
-    note = "NOT durable: no sync call; one process; no ack"
+    note = "not durable; one process; no ack"
     package = "queuelib"
 
-    def push(self, count: int) -> Iterator[None]:
+    def produce(self, count: int) -> Iterator[None]:
         q = load("queuelib").FifoDiskQueue("fifo")
         yield
         for _ in range(count):
@@ -400,12 +408,12 @@ class Queuelib(System):
 
 
 class BareFile(System):
-    """The least that durability can cost: pwrite + fdatasync of the same bytes, in a loop.
+    """A baseline for durable writes: pwrite and fdatasync of one frame per item.
 
-    A cycle does so twice, in two files: once for the item and once for its ack.
+    A cycle writes to two files, one for the item and one for its ack.
     """
 
-    note = "durable; no queue at all"
+    note = "durable baseline without a queue"
 
     def __init__(self, *, preallocated: bool) -> None:
         self.preallocated = preallocated
@@ -430,7 +438,7 @@ class BareFile(System):
         for fd in files:
             os.close(fd)
 
-    def push(self, count: int) -> Iterator[None]:
+    def produce(self, count: int) -> Iterator[None]:
         return self._write(count, self._open("bare"))
 
     def cycle(self, count: int) -> Iterator[None]:
@@ -438,12 +446,12 @@ class BareFile(System):
 
 
 class BareMsync(System):
-    """What a flush is made of: msync of the page that changed, in a loop."""
+    """A baseline for flushes: write one frame to a mapping and msync the modified pages."""
 
     name = "msync of a page"
-    note = "durable; no queue at all"
+    note = "durable baseline without a queue"
 
-    def push(self, count: int) -> Iterator[None]:
+    def produce(self, count: int) -> Iterator[None]:
         with open("mapped", "w+b") as file:
             os.posix_fallocate(file.fileno(), 0, 16 << 20)
             os.fsync(file.fileno())

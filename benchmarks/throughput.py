@@ -1,7 +1,7 @@
-"""One and four producer processes to one consumer process, item by item and in batches of 100.
+"""Measure throughput from one or four producers to one consumer, with and without batching.
 
-The backlog is bounded as for the peers: pyzmq by 100,000 messages, mpqueue by 4 segments of 4 MiB,
-which hold as many.
+The backlog is limited to about 100,000 items for mpqueue (four 4 MiB segments), to match the
+high-water mark of each pyzmq socket.
 """
 
 from __future__ import annotations
@@ -28,7 +28,10 @@ def _single(options: harness.Options, producers: int) -> harness.Report:
     )
     for peer in contenders[1:]:
         report.ratio(
-            f"{producers}-to-1/{peer.name}", f"against {peer.name}", "mpqueue none", peer.name
+            f"{producers}-to-1/{peer.name}",
+            f"rate relative to {peer.name}",
+            "mpqueue none",
+            peer.name,
         )
     return report
 
@@ -49,13 +52,13 @@ def _batched(options: harness.Options, producers: int) -> harness.Report:
     )
     key = "batch" if producers == 1 else f"batch-{producers}"
     for peer in peers:
-        report.ratio(f"{key}/{peer.name}", f"against {peer.name}", ours.name, peer.name)
-    report.ratio(f"{key}/buffer", "reserve_batch against pyzmq ipc", buffers.name, "pyzmq ipc")
+        report.ratio(f"{key}/{peer.name}", f"rate relative to {peer.name}", ours.name, peer.name)
+    report.ratio(f"{key}/buffer", "reserve_batch relative to pyzmq ipc", buffers.name, "pyzmq ipc")
     return report
 
 
 def measure(options: harness.Options) -> Sequence[harness.Report]:
-    """Throughput from the common start to the consumer's last ack."""
+    """Time each run from the common start to the consumer's last ack."""
     singles = [_single(options, producers) for producers in (1, 4)]
     return [*singles, *(_batched(options, producers) for producers in (1, 4))]
 

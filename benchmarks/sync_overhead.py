@@ -1,8 +1,8 @@
-"""What sync adds to the disk's own time: a put beside the bare system calls, in pairs.
+"""Measure the overhead of the sync policy relative to plain system calls.
 
-A disk's pace changes from one second to the next by more than what is measured here. So all ways
-run in one process, in turns of a few milliseconds. A store into a mapping with its msync is the
-least that any queue of this make can cost.
+Disk latency varies from second to second by more than this overhead, so all cases run in one
+process and alternate every few milliseconds. "store + msync" is the lower bound for a memory-mapped
+queue.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from pathlib import Path
 import harness
 from systems import BODY, FRAME_BYTES, load
 
-TURN = 50  # calls
-FILE_BYTES = 16 << 20  # as a segment
+TURN = 50  # calls before switching to the next case
+FILE_BYTES = 16 << 20  # the default segment_size
 FRAME = BODY.ljust(FRAME_BYTES, b"\0")
 OFFSETS = range(0, FILE_BYTES - FRAME_BYTES, FRAME_BYTES)
 PUT, CYCLE = "mpqueue sync, put", "mpqueue sync, put + reserve + ack"
@@ -39,7 +39,7 @@ def _file(stack: ExitStack, path: Path, *, preallocated: bool = True) -> int:
     return fd
 
 
-def _written(*files: int) -> Step:
+def _pwrite_step(*files: int) -> Step:
     offsets = itertools.cycle(OFFSETS)
 
     def step() -> None:
@@ -51,9 +51,9 @@ def _written(*files: int) -> Step:
     return step
 
 
-def _mapped(stack: ExitStack, fd: int) -> Step:
+def _msync_step(stack: ExitStack, fd: int) -> Step:
     mapping, offsets = stack.enter_context(mmap.mmap(fd, FILE_BYTES)), itertools.cycle(OFFSETS)
-    mapping.madvise(mmap.MADV_RANDOM)  # or the kernel keeps, and writes, many pages as one
+    mapping.madvise(mmap.MADV_RANDOM)  # Avoid large folios, which are written back as a unit.
 
     def step() -> None:
         offset = next(offsets)
@@ -64,7 +64,7 @@ def _mapped(stack: ExitStack, fd: int) -> Step:
     return step
 
 
-def _queued(stack: ExitStack, path: Path, *, acked: bool) -> Step:
+def _queue_step(stack: ExitStack, path: Path, *, acked: bool) -> Step:
     stack.callback(load("mpqueue").destroy, path)
     q = stack.enter_context(load("mpqueue").Queue(path, durability="sync"))
     if not acked:
@@ -74,41 +74,41 @@ def _queued(stack: ExitStack, path: Path, *, acked: bool) -> Step:
 
 
 def _round(options: harness.Options, order: random.Random) -> dict[str, float]:
-    """Calls a second of each way."""
+    """Return the calls per second for each case."""
     with ExitStack() as stack:
         here = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=options.directory)))
         steps = {
-            ONCE: _written(_file(stack, here / "once")),
-            MAPPED: _mapped(stack, _file(stack, here / "mapped")),
-            PUT: _queued(stack, here / "put", acked=False),
-            GROWING: _written(_file(stack, here / "growing", preallocated=False)),
-            TWICE: _written(_file(stack, here / "items"), _file(stack, here / "acks")),
-            CYCLE: _queued(stack, here / "cycle", acked=True),
+            ONCE: _pwrite_step(_file(stack, here / "once")),
+            MAPPED: _msync_step(stack, _file(stack, here / "mapped")),
+            PUT: _queue_step(stack, here / "put", acked=False),
+            GROWING: _pwrite_step(_file(stack, here / "growing", preallocated=False)),
+            TWICE: _pwrite_step(_file(stack, here / "items"), _file(stack, here / "acks")),
+            CYCLE: _queue_step(stack, here / "cycle", acked=True),
         }
         for step in steps.values():
-            step()  # the first put makes its segment, as _file made the others
+            step()  # The first put creates a segment, which must not be timed.
         spent, calls = dict.fromkeys(steps, 0.0), 0
         while sum(spent.values()) < options.seconds * len(steps):
             for name, step in order.sample([*steps.items()], len(steps)):
-                begun = time.perf_counter()
+                started = time.perf_counter()
                 for _ in range(TURN):
                     step()
-                spent[name] += time.perf_counter() - begun
+                spent[name] += time.perf_counter() - started
             calls += TURN
     return {name: calls / seconds for name, seconds in spent.items()}
 
 
 def measure(options: harness.Options) -> Sequence[harness.Report]:
-    """Rates, and ratios of times: theirs / ours of the rates."""
+    """Report the rates, and mpqueue's time as a multiple of each baseline's time."""
     rounds = [_round(options, random.Random(seed)) for seed in range(options.rounds)]
     report = harness.Report(
-        "One process, 100 bytes, durable when the call returns, in pairs",
+        "Overhead of the sync policy, one process, 100 bytes",
         [harness.Row(name, [rates[name] for rates in rounds]) for name in rounds[0]],
     )
-    report.ratio("bare/preallocated", f"time of a put against {ONCE}", ONCE, PUT)
-    report.ratio("bare/growing file", f"time of a put against {GROWING}", GROWING, PUT)
-    report.ratio("bare/mapped", f"time of a put against {MAPPED}", MAPPED, PUT)
-    report.ratio("bare/cycle", f"time of put and ack against {TWICE}", TWICE, CYCLE)
+    report.ratio("bare/preallocated", f"time of a put relative to {ONCE}", ONCE, PUT)
+    report.ratio("bare/growing file", f"time of a put relative to {GROWING}", GROWING, PUT)
+    report.ratio("bare/mapped", f"time of a put relative to {MAPPED}", MAPPED, PUT)
+    report.ratio("bare/cycle", f"time of put and ack relative to {TWICE}", TWICE, CYCLE)
     return [report]
 
 
