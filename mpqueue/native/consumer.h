@@ -85,6 +85,7 @@ struct mpq_consumer {
     uint64_t slot_floor_position[2];
     uint64_t slot_floor[2];
     bool cursor_dirty; /* acks since the last write began */
+    uint64_t moves_flushed; /* moved_items in the newest slot: those copies are durable */
     uint64_t cursor_moves; /* hand-outs and returns that it covered */
     pthread_mutex_t cursor_mutex; /* one writer at a time; taken before mutex */
 

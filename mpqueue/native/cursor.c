@@ -106,6 +106,7 @@ mpq_status mpq_cursor_attach(struct mpq_consumer *consumer, struct mpq_error *er
         consumer->slot_floor_position[i] = head->floor_position;
         if (head->number >= consumer->cursor_number) {
             consumer->cursor_number = head->number;
+            consumer->moves_flushed = head->moved_items;
             newest = i;
         }
     }
@@ -215,6 +216,13 @@ static mpq_status write_slot(struct mpq_consumer *consumer, struct mpq_error *er
         return status;
     const struct mpq_cursor_slot *head = (void *)consumer->cursor_buffer;
     const int slot = consumer->cursor_next;
+    /* The policy `none` does not flush the copy of a retried item. The original may be durable, so
+     * its ack must not reach the disk before the copy does. The policy may have changed since. */
+    if (head->moved_items != consumer->moves_flushed &&
+        (status = mpq_flush_once(queue, error)) != MPQ_OK) {
+        consumer->cursor_dirty = true;
+        return status;
+    }
     const int fd = mpq_file_fd(queue, &consumer->cursor_file, "cursor");
     if (fd < 0) {
         consumer->cursor_dirty = true;
@@ -250,6 +258,7 @@ static mpq_status write_slot(struct mpq_consumer *consumer, struct mpq_error *er
     if (mpq_still_there(queue, error) == MPQ_REMOVED)
         return MPQ_REMOVED;
     consumer->cursor_number = head->number;
+    consumer->moves_flushed = head->moved_items;
     consumer->cursor_next = 1 - slot;
     consumer->slot_floor[slot] = head->floor;
     consumer->slot_floor_position[slot] = head->floor_position;

@@ -1,10 +1,11 @@
 /* move.c - 6 an item in hand goes to the tail: to be tried later, or behind the others.
  *
  * Its bytes are appended once more, with where it came from, how often it was handed out and when
- * it is due; then the original is acked. I1 the copy is durable before that (not under none):
- * whoever dies in between leaves both, under one identity. I2 from the hand on to the ack the item
- * is nobody's, and a queue with such items is not drained. I3 what finds no room for a copy, or no
- * disk, waits in its place, and the time that it waits for lives as long as the consumer. */
+ * it is due; then the original is acked. I1 the copy is durable before that (under none, before the
+ * ack is written to the cursor): whoever dies in between leaves both, under one identity. I2 from
+ * the hand on to the ack the item is nobody's, and a queue with such items is not drained. I3 what
+ * finds no room for a copy, or no disk, waits in its place, and the time that it waits for lives as
+ * long as the consumer. */
 #include "later.h"
 
 bool mpq_move_begin(struct mpq_consumer *consumer)
@@ -110,8 +111,9 @@ mpq_status mpq_moved(struct mpq_consumer *consumer, const uint64_t *seqs, uint32
     for (uint32_t i = 0; i < count; i++) {
         struct mpq_entry *entry = mpq_entry_of(consumer, seqs[i]);
         entry->token = 0; /* its hand-out did not ack it */
-        mpq_settle(consumer, seqs[i], entry->extent, MPQ_SETTLE_ACK);
+        /* Count first: the cursor writer relies on the count even if this process dies here. */
         mpq_bump(consumer->queue->control->moved_items, 1);
+        mpq_settle(consumer, seqs[i], entry->extent, MPQ_SETTLE_ACK);
     }
     mpq_settle_commit(consumer);
     MPQ_CONSUMER_OUTSIDE(consumer, guard);

@@ -1,6 +1,6 @@
 /* power_moves.c - items that move to the tail, to be tried again or behind the others, under power
  * cuts: one is there, or settled; until its ack is durable it may be there once more for each of
- * its moves. Under none a copy is promised as little as a put. */
+ * its moves. A durable item stays durable under every policy. */
 #include "power.h"
 
 #define APART 8 /* pairs of seeds: one without keys, one with them */
@@ -24,8 +24,6 @@ bool moves_move(struct run *run, const struct mpq_item *item, uint32_t id)
     struct mpq_error error;
     if (!run->has_moves || roll(run) % 3 != 0)
         return false;
-    if (run->durability == MPQ_DURABILITY_NONE && oracle->put[id] == DURABLE)
-        oracle->put[id] = ASKED;
     oracle->moves[id]++;
     const bool later = roll(run) % 2 == 0;
     const mpq_status status =
