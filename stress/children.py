@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import errno
 import os
 import signal
 import time
@@ -33,8 +34,9 @@ class Child:
 class Children:
     """All living children, and what was wrong with the dead ones."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, *, full_disk: bool = False) -> None:
         ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+        self._full_disk = full_disk
         self._directory = directory
         self.living: dict[int, Child] = {}
         self.complaints: list[str] = []
@@ -67,6 +69,8 @@ class Children:
 
     def kill(self, child: Child) -> None:
         """SIGKILL to the child alone: its own forked children live on."""
+        if child.killed:
+            return
         child.killed = True
         os.kill(child.pid, signal.SIGKILL)
         self.kills[child.kind] = self.kills.get(child.kind, 0) + 1
@@ -109,6 +113,8 @@ class Children:
             if not by_signal and dead.si_status:
                 self.complaints.append(f"an orphan ended with status {dead.si_status}")
             return True
+        if child.kind == "cli" and self._hit_full_disk(child):
+            return True
         if child.kind == "cli" and dead.si_status in (0, 128 + signal.SIGKILL, signal.SIGKILL):
             if dead.si_status and not child.killed:  # by timeout -s KILL
                 self.kills["cli"] = self.kills.get("cli", 0) + 1
@@ -117,6 +123,10 @@ class Children:
         if child.stderr.exists() and child.stderr.stat().st_size:
             self.complaints.append(f"{child.name} said: {child.stderr.read_text()[-2000:]}")
         return True
+
+    def _hit_full_disk(self, child: Child) -> bool:
+        message = child.stderr.read_text() if child.stderr.exists() else ""
+        return self._full_disk and os.strerror(errno.ENOSPC) in message
 
     def wait_for(self, kinds: tuple[str, ...], seconds: float) -> bool:
         """True when no child of these kinds is left; False when the watchdog's time is over."""

@@ -1,6 +1,5 @@
 """A consumer of the storm: waits for the role, then reserves, records, acks in any order.
 
-Usage: python stress/consumer.py QUEUE LEDGER ID
 It ends when the queue is sealed and drained, on SIGTERM between two hand-outs, or on SIGINT out of
 a wait. Now and then it
 forks a child that outlives a killed parent for a moment: the child must neither keep the role nor
@@ -9,17 +8,19 @@ settle what its parent reserved.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import random
 import signal
-import sys
 import time
 from pathlib import Path
 from typing import Any
 
 import mpqueue
 import payload
+from disk import retry_while_full
 from ledger import Ledger
+from scenario import Scenario
 
 ROLE_WAIT = 600.0
 
@@ -66,28 +67,60 @@ def _fork_child(q: Any, held: list[Any]) -> None:
     os._exit(status)
 
 
-def _settle(consumer: Any, ledger: Ledger, held: list[Any], choices: random.Random) -> None:
-    """Acks most of what is held, in any order and by every call there is; nacks some."""
+def _fail(consumer: Any, item: Any, choices: random.Random, scenario: Scenario) -> None:
+    """Settle an item in one of the ways after which the queue must deliver it again."""
+    ways = [item.nack]
+    if scenario.uses("retries"):
+        ways += [lambda: item.nack(delay=choices.uniform(0, 0.1)), lambda: consumer.requeue(item)]
+    if scenario.uses("dead_letters"):
+        ways += [item.dead, lambda: consumer.park(item)]
+    if scenario.uses("leases"):
+        ways += [lambda: item.extend(0.01)]
+    with contextlib.suppress(*([mpqueue.StaleItem] if scenario.uses("leases") else [])):
+        try:
+            choices.choice(ways)()
+        except (mpqueue.Full, mpqueue.NoSpace, mpqueue.LockTimeout):
+            item.nack()
+
+
+def _settle(
+    consumer: Any, ledger: Ledger, held: list[Any], choices: random.Random, scenario: Scenario
+) -> None:
+    """Ack most of the reserved items in random order, and fail some."""
+
+    def record(kind: str, *items: Any) -> None:
+        now = time.monotonic_ns()
+        ledger.write("".join(f"{kind} {now} {item.seq}\n" for item in items))
+
     choices.shuffle(held)
     keep = held[: choices.randint(0, 5)] if choices.random() < 0.3 else []
     done = held[len(keep) :]
     held[:] = keep
-    if choices.random() < 0.1:
+    if choices.random() < 0.2:
         back = done[: choices.randint(0, 3)]
         done = done[len(back) :]
         for item in back:
-            ledger.write(f"n {time.monotonic_ns()} {item.seq}\n")
-            item.nack()
-    if choices.random() < 0.3:
+            record("n", item)
+            _fail(consumer, item, choices, scenario)
+    # ack_many() does not report which leases had expired, and the oracle needs to know.
+    if not scenario.uses("leases") and choices.random() < 0.3:
+        record("t", *done)
         consumer.ack_many(done)
-    else:
-        for item in done:
+        record("k", *done)
+        return
+    for item in done:
+        record("t", item)
+        try:
             item.ack()
-    now = time.monotonic_ns()
-    ledger.write("".join(f"k {now} {item.seq}\n" for item in done))
+        except mpqueue.StaleItem:
+            if not scenario.uses("leases"):
+                raise
+            record("e", item)
+        else:
+            record("k", item)
 
 
-def run(queue: str, ledger_path: Path, number: int) -> None:
+def run(queue: str, ledger_path: Path, number: int, scenario: Scenario) -> None:
     """Consumes until the queue is sealed and drained."""
     signals = _Signals()
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
@@ -95,7 +128,7 @@ def run(queue: str, ledger_path: Path, number: int) -> None:
     choices = random.Random(number)
     held: list[Any] = []
     try:
-        q = mpqueue.Queue(queue, create=False)
+        q = retry_while_full(lambda: mpqueue.Queue(queue, create=False))
         signals.waiting = True
         consumer = q.consumer(wait=ROLE_WAIT)
         signals.waiting = False
@@ -112,17 +145,15 @@ def run(queue: str, ledger_path: Path, number: int) -> None:
             for item in items:
                 producer, n = payload.identify(bytes(item.body)) or (-1, -1)
                 now = time.monotonic_ns()
-                lines.append(f"d {now} {item.seq} {item.attempts} {producer} {n}\n")
+                origin = item.id.rpartition(":")[2]
+                lines.append(f"d {now} {item.seq} {item.attempts} {producer} {n} {origin}\n")
             ledger.write("".join(lines))
-            held += items
+            # A redelivery replaces the reservation whose lease expired.
+            held = list({item.seq: item for item in (*held, *items)}.values())
             if choices.random() < 0.003:
                 _fork_child(q, held)
             if len(held) > 100 or not items or choices.random() < 0.7:
-                _settle(consumer, ledger, held, choices)
+                _settle(consumer, ledger, held, choices, scenario)
     except (mpqueue.Sealed, _Stop):
         signals.waiting = signals.reserving = False
     q.close()
-
-
-if __name__ == "__main__":
-    run(sys.argv[1], Path(sys.argv[2]), int(sys.argv[3]))

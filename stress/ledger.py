@@ -4,11 +4,17 @@ A line is written by one system call, so a SIGKILL leaves whole lines, at worst 
 the end, which readers drop: a fact that was not recorded is not claimed.
 
     producer-<id>    a <n> <count> <first seq>     put of n .. n+count-1 returned
+                     x <n> <count> 0               that put was refused
+                     w <n> <count> <due ns>        about to be put with a delay
+                     s <n> 1 <seq>                 put of the shared, deduplicated item n returned
     cli-<id>         <seq>                         from `mpqueue put --print-seq`, in order of n
     consumer-<id>    r <ns>                        got the consumer role
-                     d <ns> <seq> <attempts> <producer> <n>   delivered (producer -1: altered)
-                     n <ns> <seq>                  about to be nacked
+                     d <ns> <seq> <attempts> <producer> <n> [<original seq>]
+                                                   delivered (producer -1: altered)
+                     n <ns> <seq>                  about to be nacked, requeued or dead-lettered
+                     t <ns> <seq>                  about to be acked
                      k <ns> <seq>                  its ack returned
+                     e <ns> <seq>                  its ack was refused: the lease had expired
     boots            b <ns>                        all processes were dead, the boot id changed
 
 Times are CLOCK_MONOTONIC in nanoseconds, which all processes share.

@@ -1,6 +1,9 @@
 """Judges a storm from its ledgers alone: what was promised, what was delivered, what came twice.
 
-Usage: python stress/oracle.py LEDGERS [--durability POLICY]
+An accepted item is lost unless a consumer acked it. Delivery alone is not enough: an item that was
+nacked, dead-lettered or in flight during a kill must be delivered again. No feature relaxes this.
+
+Usage: python stress/oracle.py LEDGERS SEED
 """
 
 from __future__ import annotations
@@ -13,6 +16,11 @@ from itertools import pairwise
 from pathlib import Path
 
 import ledger
+from payload import SHARED
+from scenario import Scenario
+
+COPYING = ("delays", "retries", "backoff", "dead_letters", "max_attempts")  # assign new seqs
+CLOCK_SLACK_NS = 5_000_000  # delays are stored as wall-clock times
 
 
 @dataclass
@@ -25,7 +33,9 @@ class Delivery:
     producer: int
     n: int
     consumer: int
+    origin: int  # the seq in the item's id
     nacked: bool = False
+    maybe_acked: bool = False
     acked_at: int | None = None
 
 
@@ -40,22 +50,42 @@ class Verdict:
         self.violations.append(text)
 
 
-def _acknowledged(directory: Path) -> dict[tuple[int, int], int]:
-    """(producer, n) -> seq of every item whose put is known to have returned."""
-    found: dict[tuple[int, int], int] = {}
+@dataclass
+class Puts:
+    """What the producers recorded, by (producer, n)."""
+
+    accepted: dict[tuple[int, int], int] = field(default_factory=dict)  # the seq
+    due: dict[tuple[int, int], int] = field(default_factory=dict)
+    refused: set[tuple[int, int]] = field(default_factory=set)
+
+
+def _puts(directory: Path, verdict: Verdict) -> Puts:
+    """Read the producers' ledgers; check that all puts of one key returned the same seq."""
+    puts = Puts()
+    verdict.counts["deduplicated"] = 0
     for path in directory.glob("producer-*"):
         producer = int(path.name.rpartition("-")[2])
-        for _, n, count, seq in ledger.read(path):
-            for i in range(int(count)):
-                found[producer, int(n) + i] = int(seq) + i
+        for kind, *fields in ledger.read(path):
+            n, count, value = map(int, fields)
+            for i in range(count):
+                if kind == "a":
+                    puts.accepted[producer, n + i] = value + i
+                elif kind == "w":
+                    puts.due[producer, n + i] = value
+                elif kind == "x":
+                    puts.refused.add((producer, n + i))
+                else:
+                    verdict.counts["deduplicated"] += (SHARED, n) in puts.accepted
+                    if puts.accepted.setdefault((SHARED, n), value) != value:
+                        verdict.bad(f"key {n}: accepted twice")
     for path in directory.glob("cli-*"):
         producer = int(path.name.rpartition("-")[2])
         for index, (printed,) in enumerate(ledger.read(path)):
-            found[producer, index] = int(printed)
-    return found
+            puts.accepted[producer, index] = int(printed)
+    return puts
 
 
-def _deliveries(directory: Path, verdict: Verdict) -> list[Delivery]:
+def _deliveries(directory: Path, scenario: Scenario, verdict: Verdict) -> list[Delivery]:
     """All hand-outs in the order of time; checks that roles did not overlap."""
     found: list[Delivery] = []
     roles: list[tuple[int, int, int]] = []  # from, until, consumer
@@ -68,16 +98,19 @@ def _deliveries(directory: Path, verdict: Verdict) -> list[Delivery]:
             if kind == "r":
                 began = last
             elif kind == "d":
-                seq, attempts, producer, n = map(int, rest)
+                seq, attempts, producer, n = map(int, rest[:4])
+                origin = int(rest[4]) if rest[4:] else seq
                 held = open_.get(seq)
-                if held is not None and not held.nacked:
+                if held is not None and not held.nacked and not scenario.uses("leases"):
                     verdict.bad(f"seq {seq}: twice to consumer {consumer} without a nack")
-                open_[seq] = Delivery(last, seq, attempts, producer, n, consumer)
+                open_[seq] = Delivery(last, seq, attempts, producer, n, consumer, origin)
                 found.append(open_[seq])
             elif kind == "n":
                 open_[int(rest[0])].nacked = True
             else:
-                open_[int(rest[0])].acked_at = last
+                delivery = open_[int(rest[0])]
+                delivery.maybe_acked = kind != "e"
+                delivery.acked_at = last if kind == "k" else None
         if began:
             roles.append((began, last, consumer))
     roles.sort()
@@ -89,11 +122,12 @@ def _deliveries(directory: Path, verdict: Verdict) -> list[Delivery]:
 
 
 def _check_repeats(
-    deliveries: list[Delivery], boots: list[int], durability: str, verdict: Verdict
+    deliveries: list[Delivery], boots: list[int], scenario: Scenario, verdict: Verdict
 ) -> None:
     """A second hand-out needs a cause: a nack, the end of the consumer, for acks a lost boot."""
     previous: dict[int, Delivery] = {}
     repeats = 0
+    durable_acks = scenario.durability == "sync" and not scenario.uses("option_changes")
     for delivery in deliveries:
         before = previous.get(delivery.seq)
         previous[delivery.seq] = delivery
@@ -101,52 +135,66 @@ def _check_repeats(
             continue
         repeats += 1
         same_boot = bisect_right(boots, before.at) == bisect_right(boots, delivery.at)
-        if before.acked_at is not None and (same_boot or durability == "sync"):
+        if before.acked_at is not None and (same_boot or durable_acks):
             verdict.bad(f"seq {delivery.seq}: delivered again after its ack returned")
         if same_boot and delivery.attempts <= before.attempts:
             verdict.bad(f"seq {delivery.seq}: attempts {delivery.attempts} did not grow")
     verdict.counts["redeliveries"] = repeats
 
 
-def _check_order(deliveries: list[Delivery], verdict: Verdict) -> None:
-    """First hand-outs ascend in seq, over all consumers; and so per producer in n."""
+def _check_order(deliveries: list[Delivery], puts: Puts, verdict: Verdict) -> None:
+    """Delayed items are never early. Other items first arrive in seq order and in put order."""
     seen: set[int] = set()
     newest: dict[int, int] = {}
     highest = -1
     for delivery in deliveries:
-        if delivery.seq in seen:
+        due = puts.due.get((delivery.producer, delivery.n))
+        if due is not None and delivery.at < due - CLOCK_SLACK_NS:
+            verdict.bad(f"seq {delivery.seq}: delivered before it was due")
+        if due is not None or delivery.seq != delivery.origin or delivery.seq in seen:
             continue
         seen.add(delivery.seq)
         if delivery.seq < highest:
             verdict.bad(f"seq {delivery.seq}: first delivered after seq {highest}")
         highest = max(highest, delivery.seq)
-        if delivery.n <= newest.get(delivery.producer, -1):
+        if delivery.producer != SHARED and delivery.n <= newest.get(delivery.producer, -1):
             verdict.bad(f"producer {delivery.producer}: item {delivery.n} out of order")
         newest[delivery.producer] = delivery.n
 
 
-def judge(directory: Path, durability: str) -> Verdict:
+def judge(directory: Path, scenario: Scenario) -> Verdict:
     """Reads all ledgers of one storm and applies every rule."""
     verdict = Verdict()
-    acknowledged = _acknowledged(directory)
-    deliveries = _deliveries(directory, verdict)
+    puts = _puts(directory, verdict)
+    acknowledged = puts.accepted
+    deliveries = _deliveries(directory, scenario, verdict)
     boots = [int(at) for _, at in ledger.read(directory / "boots")]
     where: dict[tuple[int, int], int] = {}
     for delivery in deliveries:
         if delivery.producer < 0:
             verdict.bad(f"seq {delivery.seq}: its bytes are not what any producer put")
             continue
-        known = where.setdefault((delivery.producer, delivery.n), delivery.seq)
-        if known != delivery.seq:
+        known = where.setdefault((delivery.producer, delivery.n), delivery.origin)
+        if known != (delivery.origin if scenario.uses(*COPYING) else delivery.seq):
             verdict.bad(f"producer {delivery.producer} item {delivery.n}: two seqs")
+    # A redelivery shows that an earlier ack of the same seq did not take effect.
+    last = {delivery.seq: delivery for delivery in deliveries}.values()
+    acked = {(delivery.producer, delivery.n) for delivery in last if delivery.maybe_acked}
+    for producer, n in sorted(where.keys() - acked):
+        verdict.bad(f"LOST: producer {producer} item {n} was delivered but never acked")
+    for producer, n in sorted(where.keys() & puts.refused):
+        verdict.bad(f"producer {producer} item {n}: delivered although its put was refused")
     for (producer, n), seq in acknowledged.items():
         got = where.get((producer, n))
         if got is None:
             verdict.bad(f"LOST: producer {producer} item {n} seq {seq} was acknowledged")
         elif got != seq:
             verdict.bad(f"producer {producer} item {n}: put said seq {seq}, delivered as {got}")
-    _check_repeats(deliveries, boots, durability, verdict)
-    _check_order(deliveries, verdict)
+    _check_repeats(deliveries, boots, scenario, verdict)
+    _check_order(deliveries, puts, verdict)
+    verdict.counts["delayed"] = len(puts.due)
+    verdict.counts["refused"] = len(puts.refused)
+    verdict.counts["copies"] = sum(delivery.seq != delivery.origin for delivery in last)
     verdict.counts["acknowledged"] = len(acknowledged)
     verdict.counts["delivered"] = len(where)
     verdict.counts["delivered, put unanswered"] = len(where.keys() - acknowledged.keys())
@@ -156,9 +204,9 @@ def judge(directory: Path, durability: str) -> Verdict:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("ledgers", type=Path)
-    parser.add_argument("--durability", default="group")
+    parser.add_argument("seed", type=int)
     arguments = parser.parse_args()
-    outcome = judge(arguments.ledgers, arguments.durability)
+    outcome = judge(arguments.ledgers, Scenario.from_seed(arguments.seed))
     print(outcome.counts)
     print("\n".join(outcome.violations[:50]))
     sys.exit(1 if outcome.violations else 0)

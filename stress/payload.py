@@ -15,6 +15,7 @@ _SIZES = (
     ((50, 100), (100, 40_000)),  # long copies between claim and publication
 )
 KINDS = len(_SIZES)
+SHARED = 0  # the producer id of items that all producers put, with deduplication keys
 OVERSIZED = 150_000  # does not fit a segment of the storm, gets one of its own
 _NOISE = random.Random(0).randbytes(1 << 20).replace(b"\n", b"\0")
 

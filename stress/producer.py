@@ -1,6 +1,5 @@
 """A producer of the storm: puts its items in order and records each put that returned.
 
-Usage: python stress/producer.py QUEUE LEDGER ID
 SIGTERM ends it after the put in hand. SIGINT breaks a put off, whose outcome is then unknown; the
 handle goes on. Now and then it forks a child that puts a few items as another producer, through
 the handle that it inherited, and outlives a killed parent.
@@ -8,22 +7,27 @@ the handle that it inherited, and outlives a killed parent.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import random
 import signal
-import sys
+import time
 from pathlib import Path
 from types import FrameType
 from typing import Any
 
 import mpqueue
 import payload
+from disk import retry_while_full
 from ledger import Ledger
+from scenario import Scenario
 
 BATCH_ITEM = 3_000  # items above are put alone, so that a batch stays within half a segment
 LONG_BATCH = 330
 CHILDREN = 10**9  # ids of forked children follow id * CHILDREN: no other process has them
 CHILD_ITEMS = 10
+BACKLOG = 5_000  # producers pause above this depth, which keeps the final drain short
+KEY_NS = 5_000_000  # one new key per interval, so the deduplication window lasts for minutes
 
 
 def _fork_child(q: Any, ledgers: Path, number: int) -> None:
@@ -37,7 +41,7 @@ def _fork_child(q: Any, ledgers: Path, number: int) -> None:
         ledger = Ledger(ledgers / f"producer-{number}")
         for n in range(CHILD_ITEMS):
             ledger.write(f"a {n} 1 {q.put(payload.make(number, n))}\n")
-    except mpqueue.Sealed:
+    except (mpqueue.Sealed, mpqueue.NoSpace):
         pass
     except BaseException as error:
         os.write(2, f"forked producer: {error!r}\n".encode())
@@ -45,7 +49,16 @@ def _fork_child(q: Any, ledgers: Path, number: int) -> None:
     os._exit(status)
 
 
-def run(queue: str, ledger_path: Path, producer: int) -> None:
+def _put_shared(q: Any, ledger: Ledger, choices: random.Random) -> None:
+    """Put items whose keys other producers, including killed ones, use at about the same time."""
+    newest = time.monotonic_ns() // KEY_NS
+    n = newest - choices.choice((0, choices.randrange(400)))
+    with contextlib.suppress(mpqueue.Full, mpqueue.NoSpace, mpqueue.LockTimeout):
+        seq = q.put(payload.make(payload.SHARED, n), key=str(n), timeout=1)
+        ledger.write(f"s {n} 1 {seq}\n")
+
+
+def run(queue: str, ledger_path: Path, producer: int, scenario: Scenario) -> None:
     """Puts until SIGTERM: single items, and batches of consecutive small ones."""
     stop = breakable = False
 
@@ -62,30 +75,45 @@ def run(queue: str, ledger_path: Path, producer: int) -> None:
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     ledger = Ledger(ledger_path)
     choices = random.Random(producer)
-    q = mpqueue.Queue(queue, create=False)
+    q = retry_while_full(lambda: mpqueue.Queue(queue, create=False))
     long = producer % payload.KINDS == 1
     n = children = 0
     while not stop:
+        if len(q) > BACKLOG:
+            time.sleep(0.005)
+            continue
+        if scenario.uses("deduplication") and choices.random() < 0.2:
+            _put_shared(q, ledger, choices)
         bodies = [payload.make(producer, n)]
-        if choices.random() < (0.5 if long else 0.2):
+        if scenario.uses("batches") and choices.random() < (0.5 if long else 0.2):
             for ahead in range(1, LONG_BATCH if long else choices.randint(2, 8)):
                 body = payload.make(producer, n + ahead)
                 if max(len(body), len(bodies[0])) > BATCH_ITEM:
                     break
                 bodies.append(body)
+        delay = 0.0
+        if scenario.uses("delays") and len(bodies) < LONG_BATCH // 2 and choices.random() < 0.1:
+            delay = choices.choice((0.001, 0.03, 0.2))
+            ledger.write(f"w {n} {len(bodies)} {time.monotonic_ns() + int(delay * 1e9)}\n")
         try:
-            breakable = True
-            first = q.put(bodies[0]) if len(bodies) == 1 else q.put_many(bodies)[0]
-            breakable = False
+            try:
+                breakable = True
+                if len(bodies) == 1:
+                    first = q.put(bodies[0], delay=delay)
+                else:
+                    first = q.put_many(bodies, delay=delay)[0]
+            finally:
+                breakable = False
             ledger.write(f"a {n} {len(bodies)} {first}\n")
         except KeyboardInterrupt:
             breakable = False
+        except mpqueue.NoSpace:
+            if not scenario.uses("full_disk"):
+                raise
+            ledger.write(f"x {n} {len(bodies)} 0\n")
+            time.sleep(0.005)
         n += len(bodies)
         if producer < CHILDREN and choices.random() < 0.001 and children < CHILDREN - 1:
             children += 1
             _fork_child(q, ledger_path.parent, producer * CHILDREN + children)
     q.close()
-
-
-if __name__ == "__main__":
-    run(sys.argv[1], Path(sys.argv[2]), int(sys.argv[3]))

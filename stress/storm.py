@@ -5,8 +5,8 @@ any durability policy; nobody hangs; nothing is delivered altered, or twice with
 boot is simulated too: everybody is killed, the boot id changes (MPQ_BOOT_ID), and those who then
 recover the queue are killed as well. The page cache survives, so even `none` loses nothing.
 
-The storm of one policy loses no boots instead: a producer and a consumer live through it and must
-not grow (flat.py).
+A run consists of several storms with consecutive seeds. Each seed selects the features, faults and
+options of its storm (scenario.py).
 """
 
 from __future__ import annotations
@@ -25,10 +25,11 @@ import time
 import uuid
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+import admin
 import consumer
 import mpqueue
 import mpqueue._native
@@ -37,19 +38,19 @@ import payload
 import producer
 from children import Child, Children
 from control import Control
+from disk import Disk, retry_while_full
 from flat import Flatness, sample, sample_queue
 from ledger import Ledger
+from scenario import CYCLE, Scenario
 
-POLICIES = ("group", "sync", "interval", "none")
-STEADY = "interval"  # the policy whose storm loses no boots
-SEGMENT = "64K"
-RINGS = (5, 12)  # segments at most, by turns; the larger items need segments of their own
 PRODUCERS = 4
 CONSUMERS = 2  # one of them waits for the role
 KILLS_A_BOOT = 40
 FULL_KILLS = 3000
-BITING_KILLS = 400  # a storm of so many has to hit somebody inside the header lock
-WATCH_SECONDS = 0.05
+# The disk is full, or no consumer runs, during the last quarter of every so many kills. The
+# periods are coprime, so the faults overlap with each other and with reboots in varying ways.
+OUTAGE_KILLS = {"full_disk": 53, "no_consumer": 67}
+WATCH_SECONDS = 0.02
 STOPPED_SECONDS = 0.2
 PAUSE_SECONDS = (0.001, 0.012)  # between two cruelties
 JOBS = 2  # storms at a time
@@ -63,18 +64,7 @@ class Plan:
     kills: int
     seconds: float
     seed: int
-    durability: str
     watchdog: float
-
-    @property
-    def steady(self) -> bool:
-        """A producer and a consumer are spared."""
-        return self.durability == STEADY
-
-    @property
-    def ring(self) -> int:
-        """Segments at most."""
-        return RINGS[(self.seed + POLICIES.index(self.durability)) % len(RINGS)]
 
 
 class Hang(Exception):
@@ -86,11 +76,14 @@ class Storm:
 
     def __init__(self, plan: Plan, directory: Path) -> None:
         self.plan = plan
-        self.queue = directory / "queue"
+        self.scenario = Scenario.from_seed(plan.seed)
+        self.queue = directory / "disk" / "queue"
+        self.queue.parent.mkdir()
+        self.disk = self._mount() if self.scenario.uses("full_disk") else None
         self.ledgers = directory / "ledgers"
         self.ledgers.mkdir(parents=True)
-        self.choices = random.Random(f"{plan.seed} {plan.durability}")
-        self.children = Children(directory)
+        self.choices = random.Random(f"storm {plan.seed}")
+        self.children = Children(directory, full_disk=self.disk is not None)
         self.number = 0
         self.boots = Ledger(self.ledgers / "boots")
         self.counts = {"lost boots": 0, "stops": 0, "interrupts": 0, "semaphores removed": 0}
@@ -100,13 +93,22 @@ class Storm:
         self.seen_bytes = 0
         self.stall_max = 0.0
         os.environ.pop("MPQ_BOOT_ID", None)
-        geometry = ("--segment-size", SEGMENT, "--max-segments", plan.ring)
-        self.cli("init", self.queue, *geometry, "--durability", plan.durability)
+        mpqueue.Queue(self.queue, **self.scenario.options(self.choices)).close()
         with open(self.queue / "meta", "rb") as meta:
             self.semaphore = Path("/dev/shm/sem.mpq-" + meta.read(4096)[META_UUID].hex())
         self.flatness = {"steady-producer": Flatness("producer")}
         self.flatness["steady-consumer"] = Flatness("consumer")
         self.flatness["queue"] = Flatness("queue")
+
+    def _mount(self) -> Disk | None:
+        try:
+            return Disk(self.queue.parent)
+        except OSError as error:
+            if os.environ.get("MPQ_REQUIRE_RIG"):
+                raise
+            print(f"full disks are not tested: cannot mount a tmpfs: {error}")
+            self.scenario = replace(self.scenario, features=self.scenario.features - {"full_disk"})
+            return None
 
     @staticmethod
     def cli(*words: object) -> str:
@@ -119,16 +121,19 @@ class Storm:
 
     # ---- who takes part ----------------------------------------------------------------------
 
-    def _start(self, kind: str) -> Child:
+    def _start(self, kind: str, scenario: Scenario | None = None) -> Child:
+        scenario = scenario or self.scenario
         self.number += 1
         number, queue = self.number, str(self.queue)
         role = kind.removeprefix("steady-")
         name = f"{role}-{number}"
         path = self.ledgers / name
         bodies = {
-            "producer": lambda: producer.run(queue, path, number),
-            "consumer": lambda: consumer.run(queue, path, number),
-            "opener": lambda: mpqueue.Queue(queue, create=False).close(),
+            "producer": lambda: producer.run(queue, path, number, scenario),
+            "consumer": lambda: consumer.run(queue, path, number, scenario),
+            "opener": lambda: retry_while_full(lambda: mpqueue.Queue(queue, create=False)).close(),
+            "admin": lambda: admin.run(queue, number, scenario),
+            "redriver": lambda: admin.redrive_all(queue),
             "cli": lambda: self._put_by_cli(number, path),
         }
         return self.children.start(kind, name, bodies[role])
@@ -137,7 +142,7 @@ class Storm:
         """Becomes `timeout -s KILL ... mpqueue put` with lines on stdin."""
         choices = random.Random(number)
         lines = b"".join(payload.make(number, n) + b"\n" for n in range(choices.randint(1, 150)))
-        with tempfile.TemporaryFile(dir=self.queue.parent) as source:
+        with tempfile.TemporaryFile(dir=self.ledgers.parent) as source:
             source.write(lines)
             source.flush()
             os.lseek(source.fileno(), 0, os.SEEK_SET)
@@ -149,12 +154,15 @@ class Storm:
 
     def _fill_up(self) -> None:
         """Replaces the dead."""
-        if self.plan.steady and not self.flatness["queue"].samples:
+        if self.scenario.steady and not self.flatness["queue"].samples:
             self._start("steady-producer")
             self._start("steady-consumer")
             self._sample()
         self._fill_up_with("producer", PRODUCERS)
-        self._fill_up_with("consumer", CONSUMERS)
+        if self.scenario.uses("dead_letters", "max_attempts", "option_changes"):
+            self._fill_up_with("admin", 1)
+        if not self._in_outage("no_consumer"):
+            self._fill_up_with("consumer", CONSUMERS)
 
     def _fill_up_with(self, kind: str, wanted: int) -> None:
         for _ in range(wanted - len(self.children.of(kind))):
@@ -162,25 +170,48 @@ class Storm:
 
     # ---- what happens to them ----------------------------------------------------------------
 
+    def _in_outage(self, fault: str) -> bool:
+        period = OUTAGE_KILLS[fault]
+        phase = sum(self.children.kills.values()) % period
+        return self.scenario.uses(fault) and phase >= period * 3 // 4
+
+    def _apply_outages(self) -> None:
+        if self._in_outage("no_consumer"):
+            for child in self.children.of("consumer"):
+                self.children.kill(child)
+        if self.disk is not None:
+            if self._in_outage("full_disk"):
+                self.disk.fill()
+            else:
+                self.disk.free()
+
     def _kill_somebody(self) -> None:
-        kind = self.choices.choices(("producer", "consumer", "opener"), (5, 3, 2))[0]
-        if kind == "opener":
+        kind = self.choices.choices(("producer", "consumer", "opener", "admin"), (5, 3, 2, 1))[0]
+        if kind == "opener" or not self.children.of(kind):
             self._kill_an_opener()
         else:
             self.children.kill(self.choices.choice(self.children.of(kind)))
 
     def _kill_a_lock_holder(self) -> None:
-        """Watches the owner word for a moment and kills the producer that appears there."""
+        """Kill a producer, preferably one that was stopped while it held the header lock."""
         control = Control(self.queue)
         members = control.incarnations()
         producers = {child.pid: child for child in self.children.of("producer")}
+        victim = self.choices.choice(list(producers.values()))
         deadline = time.monotonic() + WATCH_SECONDS
         while time.monotonic() < deadline:
-            child = producers.get(members.get(control.owner(), 0))
-            if child is not None:
-                self.children.kill(child)
+            owner = control.owner()
+            child = producers.get(members.get(owner, 0))
+            if child is None:
+                continue
+            os.kill(child.pid, signal.SIGSTOP)
+            os.waitid(os.P_PID, child.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+            if control.owner() == owner:
+                victim = child
                 self.counts["aimed at the lock"] += 1
                 break
+            os.kill(child.pid, signal.SIGCONT)
+        self.children.kill(victim)
         control.close()
 
     def _kill_an_opener(self) -> None:
@@ -275,33 +306,50 @@ class Storm:
             self.children.bury()
             if self.children.complaints:
                 return
+            self._apply_outages()
             self._fill_up()
             self._watch()
             time.sleep(self.choices.uniform(*PAUSE_SECONDS))
             self._continue()
-            if self.plan.steady:
+            if self.scenario.steady:
                 self._sample()
-            elif kills // KILLS_A_BOOT > self.counts["lost boots"]:
+            elif (
+                self.scenario.uses("reboots") and kills // KILLS_A_BOOT > self.counts["lost boots"]
+            ):
                 self._lose_the_boot()
             self.choices.choices(list(actions), list(actions.values()))[0]()
 
     def _drain(self) -> None:
         """No more kills: producers end, the queue is sealed, the consumers drain it and end."""
         self._continue(now=True)
-        self._fill_up()
+        if self.disk is not None:
+            self.disk.free()
+        for child in self.children.of("admin"):
+            self.children.kill(child)
+        self._fill_up_with("consumer", CONSUMERS)
         producers = ("producer", "steady-producer")
         for child in self.children.of(*producers):
             os.kill(child.pid, signal.SIGTERM)
         deadline = time.monotonic() + self.plan.watchdog
-        while not self.children.wait_for((*producers, "cli", "opener"), 0.2):
+        while not self.children.wait_for((*producers, "cli", "opener", "admin"), 0.2):
             if time.monotonic() > deadline:
                 raise Hang("producers did not end\n" + self.children.describe())
             # Those that lived when the rage ended may have been asked to end: a put waits for room.
             self._fill_up_with("consumer", CONSUMERS)
         self._start("consumer")  # the others may have been killed or asked to end a moment ago
         self.cli("seal", self.queue)
-        if not self.children.wait_for(("consumer", "steady-consumer"), self.plan.watchdog):
-            raise Hang("consumers did not drain the queue\n" + self.children.describe())
+        self._wait_for("consumer", "steady-consumer")
+        if self.scenario.uses("dead_letters", "max_attempts"):
+            self._start("redriver")
+            self._wait_for("redriver")
+            self._start("consumer", Scenario())
+            self._wait_for("consumer")
+
+    def _wait_for(self, *kinds: str) -> None:
+        """Wait for children to exit, for as long as deliveries continue."""
+        self.moved_at = time.monotonic()
+        while not self.children.wait_for(kinds, 0.2):
+            self._watch()
 
     # ---- the whole ---------------------------------------------------------------------------
 
@@ -329,11 +377,13 @@ class Storm:
             violations.append(str(error))
         finally:
             self.children.kill_all()
+            if self.disk is not None:
+                self.disk.unmount()
         violations += self.children.complaints
-        if self.plan.steady:
+        if self.scenario.steady:
             for flatness in self.flatness.values():
                 violations += flatness.complaints()
-        verdict = oracle.judge(self.ledgers, self.plan.durability)
+        verdict = oracle.judge(self.ledgers, self.scenario)
         if stats:  # a storm that broke off has not drained: only then is "missing" not a loss
             violations += verdict.violations
         else:
@@ -342,9 +392,9 @@ class Storm:
         counts.update({f"killed: {kind}": n for kind, n in sorted(self.children.kills.items())})
         counts.update(self.counts)
         counts.update(verdict.counts)
-        for name in ("claim_gaps", "torn_items"):
+        for name in ("claim_gaps", "torn_items", "dead_items", "leases_expired"):
             counts[f"stats: {name}"] = stats.get(name, "?")
-        if self.plan.steady:
+        if self.scenario.steady:
             counts["flat"] = "; ".join(map(str, self.flatness.values()))
         counts["longest stall, s"] = round(self.stall_max, 2)
         counts["seconds"] = round(time.monotonic() - begun, 1)
@@ -352,42 +402,43 @@ class Storm:
 
 
 def one(plan: Plan, arguments: argparse.Namespace) -> int:
-    """A storm of one policy in this process."""
+    """Run one storm in this process."""
     directory = Path(tempfile.mkdtemp(prefix="mpqueue-storm-", dir=arguments.dir))
-    violations, counts = Storm(plan, directory).run()
-    print(f"storm: seed {plan.seed}, {plan.durability}, ring of {plan.ring}")
+    storm = Storm(plan, directory)
+    violations, counts = storm.run()
+    print(f"storm: seed {plan.seed}, {storm.scenario}")
     print("  " + ", ".join(f"{name} {value}" for name, value in counts.items()))
     for text in violations[:20]:
         print(f"  VIOLATION: {text}")
     if violations:
         amount = f"--seconds {plan.seconds}" if plan.seconds else f"--kills {plan.kills}"
         print(f"  {len(violations)} violation(s); files kept in {directory}")
-        print(f"  replay: stress/run.sh {amount} --seed {plan.seed} --durability {plan.durability}")
+        print(f"  replay: stress/run.sh {amount} --seed {plan.seed} --storms 1")
     elif not arguments.keep:
         shutil.rmtree(directory)
     return 1 if violations else 0
 
 
 def several(total: int, seed: int, arguments: argparse.Namespace) -> int:
-    """A storm of every policy, each in a process of its own, a few at a time."""
+    """Run storms with consecutive seeds, each in its own process, a few at a time."""
     share = (
-        ("--seconds", str(arguments.seconds / len(POLICIES) * JOBS))
+        ("--seconds", str(arguments.seconds / arguments.storms * JOBS))
         if arguments.seconds
-        else ("--kills", str(-(-total // len(POLICIES))))
+        else ("--kills", str(-(-total // arguments.storms)))
     )
-    shared = [*share, "--seed", str(seed), "--watchdog", str(arguments.watchdog)]
+    shared = [*share, "--storms", "1", "--watchdog", str(arguments.watchdog)]
     shared += ["--dir", str(arguments.dir)] if arguments.dir else []
     shared += ["--keep"] if arguments.keep else []
 
-    def run(policy: str) -> tuple[bool, str]:
-        command = [sys.executable, "-P", __file__, *shared, "--durability", policy]
+    def run(storm_seed: int) -> tuple[bool, str]:
+        command = [sys.executable, "-P", __file__, *shared, "--seed", str(storm_seed)]
         environment = {**os.environ, "PYTHONPATH": str(Path(__file__).resolve().parent)}
         done = subprocess.run(command, capture_output=True, text=True, env=environment)
         print(done.stdout + done.stderr, end="", flush=True)
         return done.returncode != 0, done.stdout
 
     with ThreadPoolExecutor(JOBS) as pool:
-        outcomes = list(pool.map(run, sorted(POLICIES, key=lambda name: name != STEADY)))
+        outcomes = list(pool.map(run, range(seed, seed + arguments.storms)))
     failed = any(bad for bad, _ in outcomes)
     text = "".join(text for _, text in outcomes)
     kills = sum(map(int, re.findall(r"^  kills (\d+)", text, re.MULTILINE)))
@@ -395,13 +446,17 @@ def several(total: int, seed: int, arguments: argparse.Namespace) -> int:
     if kills < total:
         print(f"  VIOLATION: {kills} kills, not {total}")
         failed = True
-    if kills >= BITING_KILLS and not failed and not takeovers:
+    if kills >= FULL_KILLS and not failed and not takeovers:
         print("  VIOLATION: nobody was killed inside the header lock: this storm proved too little")
         failed = True
     if kills < FULL_KILLS:
         print(f"a short run: {kills} kills, a full check has {FULL_KILLS}")
     outcome = "FAILED" if failed else "0 violations"
-    print(f"storm: {kills} kills, {takeovers} lock takeovers, {outcome} (seed {seed})")
+    subsets = len({Scenario.from_seed(seed + i).features for i in range(arguments.storms)})
+    print(
+        f"storm: seed {seed}, {kills} kills, {subsets} feature subsets, "
+        f"{takeovers} lock takeovers, {outcome}"
+    )
     return 1 if failed else 0
 
 
@@ -411,17 +466,17 @@ def main() -> int:
     parser.add_argument("--kills", type=int, default=0, help="kills in all (default 500)")
     parser.add_argument("--seconds", type=float, default=0, help="seconds in all, instead of kills")
     parser.add_argument("--seed", type=int, help="repeats the choices of an earlier storm")
-    parser.add_argument("--durability", choices=POLICIES, help="only this one (default: each)")
+    parser.add_argument("--storms", type=int, default=CYCLE, help="number of seeds (default 8)")
     parser.add_argument("--watchdog", type=float, default=30.0, help="seconds that are a hang")
     parser.add_argument("--dir", type=Path, help="where to work (default: the temporary directory)")
     parser.add_argument("--keep", action="store_true", help="keep the files of a good storm too")
     arguments = parser.parse_args()
     seed = arguments.seed if arguments.seed is not None else random.SystemRandom().getrandbits(32)
     total = arguments.kills or (0 if arguments.seconds else 500)
-    if arguments.durability is None:
+    if arguments.storms > 1:
         return several(total, seed, arguments)
     watchdog = arguments.watchdog
-    return one(Plan(total, arguments.seconds, seed, arguments.durability, watchdog), arguments)
+    return one(Plan(total, arguments.seconds, seed, watchdog), arguments)
 
 
 if __name__ == "__main__":

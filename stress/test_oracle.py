@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import random
 from pathlib import Path
 
 import pytest
 
 import oracle
+from scenario import CYCLE, FEATURES, POLICIES, Scenario
 
+PLAIN, EVERYTHING = Scenario(), Scenario(frozenset(FEATURES))
 GOOD = {
     "producer-1": "a 0 1 10\na 1 2 11\n",
     "cli-2": "13\n1",  # the second line was cut short by a kill
@@ -18,10 +21,10 @@ GOOD = {
 }
 
 
-def _judge(directory: Path, durability: str = "group", **changed: str) -> list[str]:
+def _judge(directory: Path, scenario: Scenario = PLAIN, /, **changed: str) -> list[str]:
     for name, text in {**GOOD, **{key.replace("_", "-"): t for key, t in changed.items()}}.items():
         (directory / name).write_text(text)
-    return oracle.judge(directory, durability).violations
+    return oracle.judge(directory, scenario).violations
 
 
 def test_a_good_storm_has_no_violations(tmp_path: Path) -> None:
@@ -42,6 +45,10 @@ def test_a_good_storm_has_no_violations(tmp_path: Path) -> None:
         ({"consumer-3": "r 100\nd 101 10 1 1 1\nd 103 11 1 1 0\n"}, "item 0 out of order"),
         ({"consumer-3": "r 100\nd 101 10 1 1 0\nd 103 11 5 1 1\n"}, "attempts 2 did not grow"),
         ({"consumer-3": "r 100\nd 101 10 1 1 0\nd 102 11 1 1 0\n"}, "two seqs"),
+        ({"consumer-5": "r 300\nd 301 20 1 1 0 10\nk 302 20\n"}, "two seqs"),
+        ({"producer-1": "x 0 1 0\n"}, "its put was refused"),
+        ({"producer-1": "w 0 1 9000000\n"}, "before it was due"),
+        ({"producer-5": "s 7 1 20\n", "producer-6": "s 7 1 21\n"}, "key 7: accepted twice"),
     ],
 )
 def test_a_lie_is_found(tmp_path: Path, changed: dict[str, str], complaint: str) -> None:
@@ -51,4 +58,29 @@ def test_a_lie_is_found(tmp_path: Path, changed: dict[str, str], complaint: str)
 def test_a_lost_boot_excuses_a_lost_ack_but_not_under_sync(tmp_path: Path) -> None:
     acked = {"consumer-3": GOOD["consumer-3"] + "k 104 11\n", "boots": "b 150\n"}
     assert _judge(tmp_path, **acked) == []
-    assert _judge(tmp_path, "sync", **acked) != []
+    assert _judge(tmp_path, Scenario(durability="sync"), **acked) != []
+
+
+@pytest.mark.parametrize(
+    ("then", "lost"),
+    [
+        ("", True),
+        ("n 102 10\n", True),
+        ("t 102 10\ne 103 10\n", True),
+        ("t 102 10\nd 103 10 2 1 0\n", True),
+        ("t 102 10\n", False),
+        ("n 102 10\nd 103 20 2 1 0 10\nk 104 20\n", False),
+    ],
+)
+def test_only_an_ack_removes_an_item(tmp_path: Path, then: str, lost: bool) -> None:
+    found = _judge(tmp_path, EVERYTHING, consumer_3="r 100\nd 101 10 1 1 0\n" + then)
+    assert found == ["LOST: producer 1 item 0 was delivered but never acked"] * lost
+
+
+def test_every_run_covers_all_features_all_policies_and_the_defaults() -> None:
+    for first in range(100):
+        run = [Scenario.from_seed(first + i) for i in range(CYCLE)]
+        assert all({each.uses(name) for each in run} == {True, False} for name in FEATURES)
+        assert {each.durability for each in run} == set(POLICIES)
+        assert {"durability": "group"} in [each.options(random.Random(0)) for each in run]
+        assert sum(each.steady for each in run) == 1

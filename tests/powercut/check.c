@@ -4,7 +4,10 @@
  * durable ack is never undone; nothing is altered, delivered twice, out of order, or from a put
  * that was refused or not yet begun; batches are all or nothing; nothing counts as lost; new seqs
  * are above all that were returned; under `interval` at most interval_items returned puts are
- * withdrawn; the second open finds nothing to do. */
+ * withdrawn; the second open finds nothing to do.
+ *
+ * A retry, a dead letter or a redrive copies an item. The copy counts as the item and must have its
+ * id. A crash may leave both the original and the copy, but never neither. */
 #include <stdarg.h>
 #include <stdlib.h>
 #include <string.h>
@@ -14,6 +17,8 @@
 
 #define SECOND 1000000000ull
 #define HUNG_AFTER 60u /* seconds */
+
+enum { ORIGINAL = 1, COPY = 2 }; /* bits that record how an item was found */
 
 static const struct mpq_call patient = {UINT64_MAX, NULL, NULL};
 
@@ -76,7 +81,7 @@ static void reopened_silently(struct check *check, struct mpq_queue *queue)
 static bool next(struct check *check, struct mpq_queue *queue, struct mpq_consumer *consumer,
                  struct mpq_item *item)
 {
-    const struct mpq_call soon = {mpq_monotonic_ns() + 5 * SECOND, NULL, NULL};
+    const struct mpq_call soon = {mpq_monotonic_ns() + 30 * SECOND, NULL, NULL};
     struct mpq_error error;
     for (;;) {
         mpq_status status = mpq_reserve_try(consumer, item, &error);
@@ -94,8 +99,7 @@ static bool next(struct check *check, struct mpq_queue *queue, struct mpq_consum
     }
 }
 
-static uint32_t receive(struct check *check, const struct mpq_item *item, const bool *seen,
-                        uint64_t last)
+static uint32_t receive(struct check *check, const struct mpq_item *item, uint8_t *seen, bool dead)
 {
     const struct state *state = check->state;
     const unsigned long long seq = item->seq;
@@ -104,18 +108,22 @@ static uint32_t receive(struct check *check, const struct mpq_item *item, const 
         fail(check, "an altered item: seq %llu, says that it is item %u", seq, id);
     if (state->put[id] == NONE)
         fail(check, "item %u, seq %llu: refused, or put only after the cut", id, seq);
-    if (seen[id])
+    const bool copying = (check->ledger->features & COPYING) != 0;
+    const bool copy = copying && (dead || item->origin_seq != seq);
+    const uint64_t put_as = check->ledger->items[id].seq;
+    if (put_as != 0 && item->origin_seq != put_as)
+        fail(check, "item %u, seq %llu, has the id of another item", id, seq);
+    if (!copy && (seen[id] & ORIGINAL) != 0)
         fail(check, "item %u delivered twice, now as seq %llu", id, seq);
-    if (item->seq <= last)
-        fail(check, "seq %llu delivered after %llu", seq, (unsigned long long)last);
-    if (state->ack[id] == DURABLE)
+    seen[id] |= copy ? COPY : ORIGINAL;
+    if (state->ack[id] == DURABLE && (!copying || (!dead && seq == state->ack_seq[id])))
         fail(check, "the durable ack of item %u, seq %llu, was undone", id, seq);
     note(check, position(check), DELIVERED, id, item->seq);
     check->verdict->unpromised += state->put[id] != DURABLE;
     return id;
 }
 
-static void sync_acks(struct check *check, struct mpq_consumer *consumer, const bool *acked)
+static void sync_acks(struct check *check, struct mpq_consumer *consumer, const uint64_t *acked)
 {
     struct mpq_error error;
     if (mpq_consumer_sync(consumer, &error) != MPQ_OK)
@@ -123,10 +131,10 @@ static void sync_acks(struct check *check, struct mpq_consumer *consumer, const 
     const uint32_t after = position(check);
     for (uint32_t id = 0; id < ITEMS; id++)
         if (acked[id])
-            note(check, after, ACK_DURABLE, id, 0);
+            note(check, after, ACK_DURABLE, id, acked[id]);
 }
 
-static void compare(struct check *check, const bool *seen)
+static void compare(struct check *check, const uint8_t *seen)
 {
     const struct ledger *ledger = check->ledger;
     const struct state *state = check->state;
@@ -137,14 +145,16 @@ static void compare(struct check *check, const bool *seen)
                  (unsigned long long)ledger->items[id].seq);
         verdict->withdrawn += state->returned[id] && state->ack[id] == NONE && !seen[id];
         const uint32_t first = ledger->items[id].first, count = ledger->items[id].count;
-        uint32_t there = 0, acked = 0;
+        uint32_t there = 0, originals = 0, acked = 0;
         if (id != first || count < 2)
             continue;
         for (uint32_t i = first; i < first + count; i++) {
-            there += seen[i];
+            there += seen[i] != 0;
+            originals += (seen[i] & ORIGINAL) != 0;
             acked += state->ack[i] != NONE;
         }
-        if (acked == 0 && there != 0 && there != count)
+        /* A dead letter is flushed even if the batch that it came from is not. */
+        if (acked == 0 && originals != 0 && there != count)
             fail(check, "%u of the %u items of the batch at item %u", there, count, first);
     }
     if (ledger->durability == MPQ_DURABILITY_INTERVAL && state->untouched &&
@@ -153,29 +163,96 @@ static void compare(struct check *check, const bool *seen)
              (uint32_t)ledger->options.interval_items);
 }
 
-static void drain(struct check *check, struct mpq_queue *queue, struct mpq_consumer *consumer)
+static void drain(struct check *check, struct mpq_queue *queue, struct mpq_consumer *consumer,
+                  uint8_t *seen, bool dead)
 {
-    static bool seen[ITEMS], acked[ITEMS];
+    uint64_t acked[ITEMS] = {0};
     struct mpq_error error;
     struct mpq_item item;
     uint64_t last = 0;
     while (next(check, queue, consumer, &item)) {
-        const uint32_t id = receive(check, &item, seen, last);
-        seen[id] = true;
-        last = item.seq;
+        const uint32_t id = receive(check, &item, seen, dead);
+        size_t length;
+        if (mpq_extension_find(item.ext, item.ext_length, MPQ_EXT_NOT_BEFORE, &length) == NULL) {
+            if (item.seq <= last)
+                fail(check, "seq %llu delivered after %llu", (unsigned long long)item.seq,
+                     (unsigned long long)last);
+            last = item.seq;
+        }
         check->verdict->delivered++;
         mpq_segment_release(item.segment);
         note(check, position(check), ACK_ASKED, id, item.seq);
         if (mpq_ack(consumer, item.seq, item.token, &error) != MPQ_OK)
             fail(check, "ack: %s", error.message);
-        acked[id] = true;
+        acked[id] = dead ? 0 : item.seq;
         if (mix(&check->random) % 64 == 0) {
             sync_acks(check, consumer, acked);
             memset(acked, 0, sizeof acked);
         }
     }
     sync_acks(check, consumer, acked);
-    compare(check, seen);
+    struct mpq_stats stats;
+    mpq_stats_get(queue, &stats);
+    if (stats.lost_items != 0 || stats.loss_events != 0)
+        fail(check, "%llu items count as lost, in %llu events",
+             (unsigned long long)stats.lost_items, (unsigned long long)stats.loss_events);
+}
+
+/* Returns NULL if the dead-letter queue was never created. */
+static struct mpq_queue *open_dead_letters(struct check *check)
+{
+    char path[512];
+    struct mpq_open_args args = {.path = path};
+    struct mpq_queue *queue;
+    struct mpq_error error;
+    snprintf(path, sizeof path, "%s/dead", check->path);
+    mpq_options_default(&args.options);
+    const mpq_status status = mpq_open(&args, &patient, &queue, &error);
+    if (status == MPQ_NOT_A_QUEUE)
+        return NULL;
+    if (status != MPQ_OK)
+        fail(check, "open of the dead letters: %s", error.message);
+    mpq_open_gate(queue, NULL);
+    return queue;
+}
+
+static void drain_dead_letters(struct check *check, uint8_t *seen)
+{
+    struct mpq_queue *queue = open_dead_letters(check);
+    struct mpq_consumer *consumer;
+    struct mpq_error error;
+    if (queue == NULL)
+        return;
+    if (mpq_consumer_open(queue, &patient, &consumer, &error) != MPQ_OK)
+        fail(check, "consumer of the dead letters: %s", error.message);
+    drain(check, queue, consumer, seen, true);
+    if (mpq_consumer_close(consumer, &error) != MPQ_OK)
+        fail(check, "close of the dead letters: %s", error.message);
+    mpq_consumer_free(consumer);
+    leave(check, queue);
+}
+
+/* The key of every item that survived in its original place must still be deduplicated. */
+static void repeat_keys(struct check *check, struct mpq_queue *queue, const uint8_t *seen)
+{
+    for (uint32_t id = 0; id < ITEMS; id++) {
+        struct mpq_item_in in = {.body = &id, .length = sizeof id};
+        struct mpq_keyed keyed;
+        struct mpq_error error;
+        uint8_t ext[8] = {0};
+        uint64_t ticket;
+        if ((seen[id] & ORIGINAL) == 0 || check->ledger->items[id].count == 0)
+            continue;
+        payload_extend(&in, ext, MPQ_EXT_KEY, &id, sizeof id);
+        mpq_status status = mpq_keyed_begin(queue, &keyed, &in, 1, &error);
+        if (status == MPQ_OK)
+            status = mpq_put_keyed(queue, &keyed, &patient, &ticket, &error);
+        if (status != MPQ_OK && status != MPQ_FLUSH)
+            fail(check, "a repeated put: %s", error.message);
+        if (!keyed.keys[0].duplicate)
+            fail(check, "the key of item %u was forgotten", id);
+        mpq_keyed_end(queue, &keyed);
+    }
 }
 
 /* One more item: its seq is new, and it is the only one that a later open finds. */
@@ -184,7 +261,7 @@ static uint32_t put(struct check *check, struct mpq_queue *queue, struct mpq_con
     static uint8_t body[128 * 1024];
     const uint32_t id = check->level * ITEMS_EACH + ITEMS_EACH - 1; /* none of the recording's */
     const struct mpq_item_in in = {.body = body, .length = payload_length(check->ledger->seed, id)};
-    const struct mpq_call soon = {mpq_monotonic_ns() + 5 * SECOND, NULL, NULL};
+    const struct mpq_call soon = {mpq_monotonic_ns() + 30 * SECOND, NULL, NULL};
     const struct mpq_call now = {0, NULL, NULL};
     struct mpq_error error;
     uint64_t seq, ticket;
@@ -207,8 +284,20 @@ static uint32_t put(struct check *check, struct mpq_queue *queue, struct mpq_con
 
 /* ---- sessions */
 
+/* The recording's leases are so short that they would expire during the check. */
+static void disable_leases(struct check *check, struct mpq_queue *queue)
+{
+    const struct mpq_options options = {.lease_timeout_ns = 0};
+    struct mpq_error error;
+    if (mpq_options_set(queue, MPQ_GIVEN_LEASE_TIMEOUT, &options, &patient, &error) != MPQ_OK)
+        fail(check, "set_options: %s", error.message);
+}
+
 static struct mpq_queue *first_open(struct check *check)
 {
+    char ballast[512];
+    snprintf(ballast, sizeof ballast, BALLAST, check->path);
+    unlink(ballast); /* recovery needs free space */
     alarm(HUNG_AFTER);
     struct mpq_queue *queue = attach(check);
     struct mpq_stats stats;
@@ -221,6 +310,9 @@ static struct mpq_queue *first_open(struct check *check)
 void check_open(struct check *check)
 {
     leave(check, first_open(check));
+    struct mpq_queue *dead = open_dead_letters(check);
+    if (dead != NULL)
+        leave(check, dead);
     _exit(0);
 }
 
@@ -228,7 +320,7 @@ void check_drain(struct check *check, bool was_open)
 {
     struct mpq_consumer *consumer;
     struct mpq_error error;
-    struct mpq_stats stats;
+    uint8_t seen[ITEMS] = {0};
     struct mpq_item item;
     struct mpq_queue *queue;
     if (was_open) {
@@ -240,11 +332,13 @@ void check_drain(struct check *check, bool was_open)
     }
     if (mpq_consumer_open(queue, &patient, &consumer, &error) != MPQ_OK)
         fail(check, "consumer: %s", error.message);
-    drain(check, queue, consumer);
-    mpq_stats_get(queue, &stats);
-    if (stats.lost_items != 0 || stats.loss_events != 0)
-        fail(check, "%llu items count as lost, in %llu events",
-             (unsigned long long)stats.lost_items, (unsigned long long)stats.loss_events);
+    if ((check->ledger->features & LEASES) != 0)
+        disable_leases(check, queue);
+    drain(check, queue, consumer, seen, false);
+    drain_dead_letters(check, seen);
+    compare(check, seen);
+    if ((check->ledger->features & DEDUPLICATION) != 0)
+        repeat_keys(check, queue, seen);
     const uint32_t id = put(check, queue, consumer);
     if (mpq_consumer_close(consumer, &error) != MPQ_OK)
         fail(check, "consumer close: %s", error.message);

@@ -3,11 +3,12 @@
 
 #include "ledger.h"
 
-void ledger_start(struct ledger *ledger, uint64_t seed, uint32_t durability)
+void ledger_start(struct ledger *ledger, uint64_t seed, uint32_t durability, uint32_t features)
 {
     memset(ledger, 0, sizeof *ledger);
     ledger->seed = seed;
     ledger->durability = durability;
+    ledger->features = features;
     ledger->created = NEVER;
     for (uint32_t id = 0; id < ITEMS; id++) {
         struct item *item = &ledger->items[id];
@@ -32,6 +33,7 @@ void ledger_state(const struct ledger *ledger, uint32_t at, struct state *state)
         const struct item *item = &ledger->items[id];
         state->put[id] = promise(item->asked, item->durable, at);
         state->ack[id] = promise(item->ack_asked, item->ack_durable, at);
+        state->ack_seq[id] = item->ack_seq;
         state->returned[id] = item->returned <= at;
         if (state->returned[id] && item->seq > state->seq_max)
             state->seq_max = item->seq;
@@ -68,8 +70,10 @@ void session_state(const struct session *session, const struct ledger *ledger, u
                 *ack = ASKED;
             break;
         case ACK_DURABLE:
-            if (known)
+            if (known) {
                 *ack = DURABLE;
+                state->ack_seq[event->id] = event->seq;
+            }
             break;
         case PUT_ASKED:
             if (before && *put == NONE)
@@ -120,4 +124,14 @@ bool payload_is_right(uint64_t seed, const uint8_t *body, uint32_t length, uint3
         return false;
     payload_fill(seed, *id, right);
     return memcmp(right, body, length) == 0;
+}
+
+void payload_extend(struct mpq_item_in *item, uint8_t *ext, uint16_t type, const void *value,
+                    uint16_t length)
+{
+    const uint16_t head[2] = {type, length};
+    memcpy(ext + item->ext_length, head, sizeof head);
+    memcpy(ext + item->ext_length + sizeof head, value, length);
+    item->ext = ext;
+    item->ext_length = (uint16_t)(item->ext_length + (sizeof head + length + 7) / 8 * 8);
 }

@@ -15,24 +15,47 @@
 #define ITEMS (PRODUCERS * ITEMS_EACH)
 #define BATCH_MAX 8
 
+/* A recording uses a random subset of these. powercut.py names the bits in the same order. */
+enum feature {
+    SMALL_SEGMENTS = 1 << 0,
+    CAPACITY = 1 << 1,
+    BACKOFF = 1 << 2,
+    LEASES = 1 << 3,
+    MAX_ATTEMPTS = 1 << 4,
+    DEDUPLICATION = 1 << 5,
+    OPTION_CHANGES = 1 << 6,
+    BATCHES = 1 << 7,
+    DELAYS = 1 << 8,
+    RETRIES = 1 << 9,
+    DEAD_LETTERS = 1 << 10,
+    FULL_DISK = 1 << 11,
+    REBOOTS = 1 << 12,
+    NO_CONSUMER = 1 << 13,
+    /* These copy an item under a new seq, so a crash can leave both the original and the copy. */
+    COPYING = BACKOFF | MAX_ATTEMPTS | DELAYS | RETRIES | DEAD_LETTERS,
+};
+
+#define BALLAST "%s.ballast" /* the file that fills the disk, next to the queue */
+
 struct item {
     _Atomic uint32_t asked; /* position before the put; NEVER: none, or it was refused */
     _Atomic uint32_t returned; /* after the put */
     _Atomic uint32_t durable; /* since when it is known to be on the disk */
     _Atomic uint32_t ack_asked, ack_durable;
+    _Atomic uint64_t ack_seq; /* the seq to which ack_durable refers */
     _Atomic uint64_t seq; /* 0: not returned */
     uint32_t first, count; /* of its batch */
 };
 
 struct ledger {
     uint64_t seed;
-    uint32_t durability;
+    uint32_t durability, features;
     struct mpq_options options;
     uint32_t mounted; /* position: from here on cuts are checked */
     uint32_t ended; /* position: up to here */
     _Atomic uint32_t created; /* position: the queue's first open returned */
     _Atomic uint32_t finished; /* producers that are done */
-    _Atomic uint32_t refused, reopened, checkpoints;
+    _Atomic uint32_t refused, no_space, redriven, expired, reboots;
     struct item items[ITEMS];
 };
 
@@ -41,6 +64,7 @@ enum promise { NONE, ASKED, DURABLE };
 /* The obligations at one cut. */
 struct state {
     uint8_t put[ITEMS], ack[ITEMS];
+    uint64_t ack_seq[ITEMS]; /* the seq whose ack is durable */
     bool exists; /* the queue must be there */
     bool untouched; /* by recovery: the bound of `interval` can be checked */
     bool returned[ITEMS];
@@ -62,7 +86,7 @@ struct session {
     struct event events[EVENTS_MAX];
 };
 
-void ledger_start(struct ledger *ledger, uint64_t seed, uint32_t durability);
+void ledger_start(struct ledger *ledger, uint64_t seed, uint32_t durability, uint32_t features);
 void ledger_state(const struct ledger *ledger, uint32_t at, struct state *state);
 /* `state` of the cut that the session began with becomes that of a cut inside it. */
 void session_state(const struct session *session, const struct ledger *ledger, uint32_t at,
@@ -74,5 +98,8 @@ void session_note(struct session *session, uint32_t position, enum deed deed, ui
 uint32_t payload_length(uint64_t seed, uint32_t id);
 void payload_fill(uint64_t seed, uint32_t id, uint8_t *body);
 bool payload_is_right(uint64_t seed, const uint8_t *body, uint32_t length, uint32_t *id);
+/* Appends an extension entry to an item. `ext` is its zeroed extension buffer. */
+void payload_extend(struct mpq_item_in *item, uint8_t *ext, uint16_t type, const void *value,
+                    uint16_t length);
 
 #endif

@@ -1,6 +1,6 @@
 /* powercut.c - records a workload on a real filesystem and cuts its power, many times.
  *
- * usage: powercut run IMAGE KIND POLICY SEED POINTS FOLDER VERIFY_EVERY VERIFIER...
+ * usage: powercut run IMAGE KIND POLICY SEED POINTS FOLDER VERIFY_EVERY FEATURES VERIFIER...
  *        powercut replay IMAGE RECORDING POINT FOLDER VERIFIER...
  *
  * IMAGE holds a fresh filesystem; KIND names its row in kinds[]; FOLDER gets two mount points and,
@@ -159,9 +159,9 @@ static void load_recording(struct world *world, const char *path)
     choose(world, kind);
 }
 
-static void record(struct world *world, uint64_t seed, uint32_t durability)
+static void record(struct world *world, uint64_t seed, uint32_t durability, uint32_t features)
 {
-    ledger_start(world->ledger, seed, durability);
+    ledger_start(world->ledger, seed, durability, features);
     int error =
         device_mount(&world->device, world->mounted, world->kind->type, world->kind->options);
     if (error != 0)
@@ -387,6 +387,8 @@ static bool examine(struct world *world, const struct point *point, uint32_t num
         }
         if (world->keeps_images)
             save_image(world, level);
+        else
+            printf("image %llx\n", (unsigned long long)store_hash(store));
         const uint32_t from = atomic_load(&store->position);
         good = use(world, &state, level, number);
         if (level == 0)
@@ -451,11 +453,12 @@ static void report(const struct world *world, double recorded, double checked)
     }
     printf("done entries=%u flushes=%u items=%u durable=%u acks=%u refused=%u points=%u again=%u "
            "pending=%u kept=%u torn=%u unpromised=%u withdrawn=%u absent=%u verified=%u fscked=%u "
-           "recorded_ms=%u checked_ms=%u\n",
+           "no_space=%u redriven=%u expired=%u reboots=%u recorded_ms=%u checked_ms=%u\n",
            world->ledger->ended - world->ledger->mounted, flushes, items, durable, acks,
            world->ledger->refused, f->points, f->again, f->pending, f->kept, f->torn, f->unpromised,
-           f->withdrawn, f->absent, f->verified, f->fscked, (uint32_t)(recorded * 1000),
-           (uint32_t)(checked * 1000));
+           f->withdrawn, f->absent, f->verified, f->fscked, world->ledger->no_space,
+           world->ledger->redriven, world->ledger->expired, world->ledger->reboots,
+           (uint32_t)(recorded * 1000), (uint32_t)(checked * 1000));
 }
 
 static double seconds(void)
@@ -481,9 +484,9 @@ static int run(struct world *world, char **arguments)
             choose(world, i);
     if (world->kind == NULL)
         give_up(arguments[1], EINVAL);
-    start_verifier(world, arguments + 7);
+    start_verifier(world, arguments + 8);
     const double started = seconds();
-    record(world, seed, durability);
+    record(world, seed, durability, (uint32_t)strtoul(arguments[7], NULL, 10));
     const double recorded = seconds();
     struct point *points = plan(world);
     bool good = true;
@@ -532,7 +535,7 @@ int main(int argc, char **argv)
     int status = 2;
     owner = getpid();
     atexit(clean_up);
-    if (argc > 9 && strcmp(argv[1], "run") == 0)
+    if (argc > 10 && strcmp(argv[1], "run") == 0)
         status = run(&the_world, argv + 2);
     else if (argc > 6 && strcmp(argv[1], "replay") == 0)
         status = replay(&the_world, argv + 2);

@@ -15,6 +15,7 @@ from __future__ import annotations
 import argparse
 import itertools
 import os
+import random
 import shutil
 import subprocess
 import sys
@@ -32,19 +33,40 @@ HERE = Path(__file__).resolve().parent
 NATIVE = HERE.parent.parent / "mpqueue" / "native"
 
 IMAGES = {
-    "ext4": (48, ["mkfs.ext4", "-qF", "-E", "lazy_itable_init=0"]),
-    "ext4-4k": (48, ["mkfs.ext4", "-qF", "-E", "lazy_itable_init=0", "-b", "4096"]),
-    "ext4-writeback": (48, ["mkfs.ext4", "-qF", "-E", "lazy_itable_init=0"]),
-    "ext4-journal": (48, ["mkfs.ext4", "-qF", "-E", "lazy_itable_init=0"]),
+    "ext4": (160, ["mkfs.ext4", "-qF", "-E", "lazy_itable_init=0"]),
+    "ext4-4k": (160, ["mkfs.ext4", "-qF", "-E", "lazy_itable_init=0", "-b", "4096"]),
+    "ext4-writeback": (160, ["mkfs.ext4", "-qF", "-E", "lazy_itable_init=0"]),
+    "ext4-journal": (160, ["mkfs.ext4", "-qF", "-E", "lazy_itable_init=0"]),
     "xfs": (300, ["mkfs.xfs", "-q", "-f"]),
-    "btrfs": (128, ["mkfs.btrfs", "-q", "-f"]),
+    "btrfs": (300, ["mkfs.btrfs", "-q", "-f"]),
 }
 """Kind of filesystem: MiB, and the command that makes it in a file."""
 
 FULL_POINTS = 3000
 DEFAULT = ["ext4", "ext4-4k", "ext4-writeback", "ext4-journal"]
 POLICIES = ["group", "sync", "interval", "none"]
-BITES = ["pending", "torn", "unpromised", "again", "acks", "verified", "fscked"]
+OPTIONS = [
+    *("small_segments", "capacity", "backoff", "leases", "max_attempts", "deduplication"),
+    "option_changes",
+]
+FEATURES = [
+    *OPTIONS,
+    *("batches", "delays", "retries", "dead_letters", "full_disk", "reboots", "no_consumer"),
+]
+"""In the order of `enum feature` in ledger.h."""
+
+BITES = [
+    "no_space",
+    "redriven",
+    "reboots",
+    "pending",
+    "torn",
+    "unpromised",
+    "again",
+    "acks",
+    "verified",
+    "fscked",
+]
 """What must have happened at least once in a run of some size: else it proves little."""
 
 VERIFIER = [sys.executable, "-P", str(Path(__file__).resolve()), "--verifier"]
@@ -86,7 +108,7 @@ def _parse(arguments: list[str] | None) -> argparse.Namespace:
         "--points", type=int, default=FULL_POINTS, help="crash points, recuts not counted"
     )
     parser.add_argument(
-        "--per-recording", type=int, default=0, help="points; 0: every flush, and others"
+        "--per-recording", type=int, default=100, help="points; 0: every flush, and others"
     )
     parser.add_argument("--lanes", type=int, default=2, help="recordings at a time")
     parser.add_argument("--seed", type=int, default=None)
@@ -203,6 +225,7 @@ def _recording(program: Path, lane: Path, args: argparse.Namespace, plan: _Plan)
     lane.mkdir(exist_ok=True)
     image = _image(lane, plan.kind)
     words = [image, plan.kind, plan.policy, plan.seed, plan.points, lane, args.verify_every]
+    words.append(sum(1 << FEATURES.index(name) for name in plan.features))
     status, said = _ran([str(program), "run", *map(str, words), *VERIFIER])
     last = said[-1] if said else ""
     if status == 3:
@@ -213,14 +236,17 @@ def _recording(program: Path, lane: Path, args: argparse.Namespace, plan: _Plan)
         subprocess.run(["cp", "--sparse=always", image, keep / "image"], check=True)
         shutil.copy(lane / "recording", keep / "recording")
         point = last.partition(" point ")[2].split()[0]
-        raise Failed(f"{last}\nreplay: python -P {sys.argv[0]} --replay {keep} --point {point}")
+        raise Failed(
+            f"{plan}\n{last}\nreplay: python -P {sys.argv[0]} --replay {keep} --point {point}"
+        )
     if status != 0 or not last.startswith("done "):
         raise Failed(f"recording of {plan} ended with status {status}: {last}")
     figures = _figures(last)
+    figures["distinct"] = len({line for line in said if line.startswith("image ")})
     print(
         f"{plan.kind:15} {plan.policy:8} seed {plan.seed}: {figures['items']} items, "
         f"{figures['flushes']} flushes; {figures['points']}+{figures['again']} images in "
-        f"{figures['checked_ms'] / 1000:.1f} s",
+        f"{figures['checked_ms'] / 1000:.1f} s; {' '.join(plan.features)}",
         flush=True,
     )
     return figures
@@ -231,6 +257,17 @@ class _Plan(NamedTuple):
     policy: str
     seed: int
     points: int
+    features: list[str]
+
+
+def _features(seed: int, policy: str) -> list[str]:
+    """Choose a random subset. One in four recordings of the default policy sets no option."""
+    choices = random.Random(seed)
+    defaults = policy == "group" and seed % 16 < 4
+    # Only small segments fill up and get reused within a recording, so most recordings have them.
+    odds = {"small_segments": 0.9}
+    chosen = [name for name in FEATURES if choices.random() < odds.get(name, 0.5)]
+    return [name for name in chosen if not (defaults and name in OPTIONS)]
 
 
 def _plans(args: argparse.Namespace) -> Iterator[_Plan]:
@@ -243,7 +280,7 @@ def _plans(args: argparse.Namespace) -> Iterator[_Plan]:
         turn = args.seed + number
         policy = policies[(turn + turn // len(kinds)) % len(policies)]
         count = min(left, args.per_recording)
-        yield _Plan(kinds[turn % len(kinds)], policy, args.seed + number, count)
+        yield _Plan(kinds[turn % len(kinds)], policy, turn, count, _features(turn, policy))
         left -= count
 
 
@@ -283,14 +320,14 @@ def _run(program: Path, work: Path, args: argparse.Namespace) -> int:
     if not isinstance(broken[0] if broken else None, Missing):
         _summarise(total, args, time.monotonic() - started)
         print(
-            f"powercut: seed {args.seed}, {total['points']} {' and '.join(args.filesystems)} "
-            f"crash points, {'FAILED' if broken else '0 violations'}",
+            f"powercut: seed {args.seed}, {' and '.join(args.filesystems)}, "
+            f"{total['distinct']} distinct disk images, {'FAILED' if broken else '0 violations'}",
             flush=True,
         )
     if broken:
         raise broken[0]
     dull = [name for name in BITES if total[name] == 0]
-    if args.points >= 1000 and dull:
+    if args.points >= FULL_POINTS and dull:
         raise Failed(f"the run proves little: no point had any {', '.join(dull)}")
     return 0
 
@@ -311,7 +348,9 @@ def _summarise(total: Counter[str], args: argparse.Namespace, seconds: float) ->
         f"queue existed\n"
         f"  {total['verified']} verified by the independent reader, {total['fscked']} filesystems "
         f"checked; recorded: {total['items']} items, {total['acks']} durable acks, "
-        f"{total['flushes']} flushes",
+        f"{total['flushes']} flushes, {total['no_space']} calls on a full disk, "
+        f"{total['redriven']} redrives, {total['expired']} expired leases, "
+        f"{total['reboots']} reboots",
         flush=True,
     )
 

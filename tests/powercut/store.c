@@ -4,6 +4,7 @@
 #include <string.h>
 #include <sys/mman.h>
 
+#include "mpq.h"
 #include "store.h"
 
 uint64_t mix(uint64_t *state)
@@ -91,13 +92,27 @@ void store_revert(struct store *store)
     store->changes = 0;
 }
 
+uint64_t store_hash(const struct store *store)
+{
+    uint64_t hash = store->base_hash;
+    for (uint64_t i = 0; i < store->changes; i++) {
+        const uint64_t page = store->changed[i];
+        hash += mpq_xxh64(store->disk + page * PAGE, PAGE, page) -
+                mpq_xxh64(store->before + i * PAGE, PAGE, page);
+    }
+    return hash;
+}
+
 void store_advance(struct store *store, uint32_t to)
 {
     for (; store->base < to; store->base++) {
         const struct entry *entry = &store->entries[store->base];
         if (entry->kind == WRITE)
-            memcpy(store->disk + entry->offset, store->data + entry->data, entry->bytes);
+            put(store, entry->offset, store->data + entry->data, entry->bytes);
     }
+    store->base_hash = store_hash(store);
+    while (store->changes != 0)
+        store->is_changed[store->changed[--store->changes]] = 0;
 }
 
 uint32_t store_flushed(const struct store *store, uint32_t from, uint32_t at)

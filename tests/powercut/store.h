@@ -42,6 +42,7 @@ struct store {
     uint32_t *changed; /* page numbers */
     uint8_t *is_changed; /* by page number */
     uint32_t changes;
+    uint64_t base_hash; /* store_hash() of the permanent image */
     bool overflow; /* the journal was too small: the recording is void */
     struct entry entries[ENTRIES_MAX];
 };
@@ -75,6 +76,8 @@ void store_revert(struct store *store);
 void store_advance(struct store *store, uint32_t to);
 /* The disk as the power cut leaves it, on top of what it is now. */
 struct cut_figures store_cut(struct store *store, const struct cut *cut);
+/* A hash of the contents of the disk. Equal images of one recording have equal hashes. */
+uint64_t store_hash(const struct store *store);
 /* The first entry after the last flush among from..at-1; from when there is none. */
 uint32_t store_flushed(const struct store *store, uint32_t from, uint32_t at);
 /* Forgets the entries from `position` on, with their bytes. */

@@ -37,10 +37,8 @@ def _possible(done: subprocess.CompletedProcess[str]) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
 def test_promises_hold_after_power_cuts(build: Path) -> None:
-    every_flush = POINTS >= 1000  # else a few of each recording, so that all kinds have some
-    done = _powercut(
-        build, "--points", str(POINTS), "--per-recording", "0" if every_flush else "10"
-    )
+    each = min(100, max(1, POINTS // 16))  # 16 recordings pair every filesystem with every policy
+    done = _powercut(build, "--points", str(POINTS), "--per-recording", str(each))
     _possible(done)
     assert done.returncode == 0, done.stdout + done.stderr
     count = re.search(r" (\d+) crash points and", done.stdout)

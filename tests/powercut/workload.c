@@ -1,4 +1,4 @@
-/* workload.c - what is recorded: four producers, a consumer with durable acks, early writeback.
+/* workload.c - the recorded processes: producers, a consumer, an administrator, early writeback.
  *
  * Every process opens the queue by itself. Positions are noted before and after each call, straight
  * into the shared ledger, so a kill loses none that counts. The writer-back starts the writing of
@@ -10,12 +10,15 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/prctl.h>
+#include <sys/statvfs.h>
 #include <sys/wait.h>
 #include <unistd.h>
 
 #include "workload.h"
 
 #define MS 1000000ull
+
+enum { CONSUMER = PRODUCERS, ADMINISTRATOR, WRITEBACK, PROCESSES };
 
 struct worker {
     struct store *store;
@@ -25,6 +28,7 @@ struct worker {
     uint64_t random;
     struct mpq_queue *queue;
     struct mpq_consumer *consumer;
+    uint64_t acked[ITEMS]; /* the seq that this process acked, by item; 0 if none */
 };
 
 static const struct mpq_call patient = {UINT64_MAX, NULL, NULL};
@@ -53,12 +57,45 @@ static void lower(_Atomic uint32_t *word, uint32_t value)
         ;
 }
 
+static bool uses(const struct worker *worker, uint32_t features)
+{
+    return (worker->ledger->features & features) != 0;
+}
+
+static uint32_t below(struct worker *worker, uint32_t limit)
+{
+    return (uint32_t)(mix(&worker->random) % limit);
+}
+
+static bool disk_is_full(const struct worker *worker, mpq_status status)
+{
+    if (status != MPQ_NO_SPACE || !uses(worker, FULL_DISK))
+        return false;
+    atomic_fetch_add(&worker->ledger->no_space, 1);
+    usleep(1000);
+    return true;
+}
+
+/* Returns whether a call took effect. Exits on an error that the workload does not explain. */
+static bool succeeded(const struct worker *worker, mpq_status status, const struct mpq_error *error)
+{
+    if (status == MPQ_STALE && uses(worker, LEASES))
+        atomic_fetch_add(&worker->ledger->expired, 1);
+    else if (status != MPQ_OK && status != MPQ_FULL && status != MPQ_LOCK_TIMEOUT &&
+             status != MPQ_TIMEOUT && !disk_is_full(worker, status))
+        fail(worker, error->message, status);
+    return status == MPQ_OK;
+}
+
 static void attach(struct worker *worker)
 {
     struct mpq_open_args args = {.path = worker->path, .create = true};
     struct mpq_error error;
     args.options = worker->ledger->options;
-    const mpq_status status = mpq_open(&args, &patient, &worker->queue, &error);
+    mpq_status status;
+    do
+        status = mpq_open(&args, &patient, &worker->queue, &error);
+    while (disk_is_full(worker, status));
     if (status != MPQ_OK)
         fail(worker, error.message, status);
     mpq_open_gate(worker->queue, NULL);
@@ -107,6 +144,23 @@ static void flush(struct worker *worker)
 
 /* ---- producers */
 
+static mpq_status send(struct worker *worker, const struct mpq_item_in *in, uint32_t count,
+                       uint64_t *seq, struct mpq_error *error)
+{
+    const struct mpq_call call = within(20 * MS);
+    struct mpq_keyed keyed;
+    uint64_t ticket = 0;
+    mpq_status status;
+    if (!uses(worker, DEDUPLICATION)) {
+        status = mpq_put_batch(worker->queue, in, count, &call, seq, &ticket, error);
+    } else if ((status = mpq_keyed_begin(worker->queue, &keyed, in, count, error)) == MPQ_OK) {
+        status = mpq_put_keyed(worker->queue, &keyed, &call, &ticket, error);
+        *seq = keyed.keys[0].seq;
+        mpq_keyed_end(worker->queue, &keyed);
+    }
+    return status == MPQ_FLUSH ? mpq_put_flush(worker->queue, ticket, &patient, error) : status;
+}
+
 /* Up to count items from `first`; returns how many ids it used. */
 static uint32_t put(struct worker *worker, uint32_t first, uint32_t count)
 {
@@ -114,13 +168,21 @@ static uint32_t put(struct worker *worker, uint32_t first, uint32_t count)
     struct mpq_item_in in[BATCH_MAX];
     struct item *items = &worker->ledger->items[first];
     struct mpq_error error;
-    uint64_t seq = 0, ticket = 0;
+    uint8_t exts[BATCH_MAX][24] = {{0}};
+    uint64_t seq = 0, repeated = 0;
+    const bool delayed = uses(worker, DELAYS) && below(worker, 5) == 0;
+    const uint64_t due = mpq_wall_ns() + below(worker, 50) * MS;
     for (uint32_t i = 0; i < count; i++) {
         const uint32_t length = payload_length(worker->ledger->seed, first + i);
         if (i != 0 && length > 3000)
             count = i; /* batches stay small */
         payload_fill(worker->ledger->seed, first + i, bodies[i]);
-        in[i] = (struct mpq_item_in){.body = bodies[i], .length = length};
+        in[i] = (struct mpq_item_in){.body = bodies[i], .length = length, .later = delayed};
+        const uint32_t id = first + i;
+        if (delayed)
+            payload_extend(&in[i], exts[i], MPQ_EXT_NOT_BEFORE, &due, sizeof due);
+        if (uses(worker, DEDUPLICATION))
+            payload_extend(&in[i], exts[i], MPQ_EXT_KEY, &id, sizeof id);
     }
     if (count > 1 && in[0].length > 3000)
         count = 1;
@@ -129,18 +191,13 @@ static uint32_t put(struct worker *worker, uint32_t first, uint32_t count)
         items[i].count = count;
         atomic_store(&items[i].asked, position(worker));
     }
-    const struct mpq_call call = within(100 * MS);
-    mpq_status status = mpq_put_batch(worker->queue, in, count, &call, &seq, &ticket, &error);
-    if (status == MPQ_FULL || status == MPQ_TOO_LARGE) {
+    const mpq_status status = send(worker, in, count, &seq, &error);
+    if (status == MPQ_TOO_LARGE || !succeeded(worker, status, &error)) {
         for (uint32_t i = 0; i < count; i++) /* a refused item is in no image */
             atomic_store(&items[i].asked, NEVER);
         atomic_fetch_add(&worker->ledger->refused, count);
         return count;
     }
-    if (status == MPQ_FLUSH)
-        status = mpq_put_flush(worker->queue, ticket, &patient, &error);
-    if (status != MPQ_OK)
-        fail(worker, error.message, status);
     const uint32_t after = position(worker);
     for (uint32_t i = 0; i < count; i++) {
         atomic_store(&items[i].seq, seq + i);
@@ -148,6 +205,9 @@ static uint32_t put(struct worker *worker, uint32_t first, uint32_t count)
         if (worker->ledger->durability >= MPQ_DURABILITY_GROUP)
             lower(&items[i].durable, after);
     }
+    if (uses(worker, DEDUPLICATION) && below(worker, 4) == 0 &&
+        succeeded(worker, send(worker, in, count, &repeated, &error), &error) && repeated != seq)
+        fail(worker, "a key was accepted twice", MPQ_OK);
     return count;
 }
 
@@ -155,11 +215,14 @@ static void produce(struct worker *worker, uint32_t number)
 {
     const uint32_t operations = 40 + (uint32_t)(mix(&worker->random) % 60);
     uint32_t used = 0;
+    while (worker->ledger->items[number * ITEMS_EACH + used].count != 0)
+        used++; /* before a reboot */
+    const uint32_t first = number * ITEMS_EACH + used;
     attach(worker);
     for (uint32_t i = 0; i < operations && used + BATCH_MAX <= ITEMS_EACH - 1; i++) {
         const uint64_t choice = mix(&worker->random) % 100;
         const uint32_t next = number * ITEMS_EACH + used;
-        if (choice < 70) {
+        if (choice < (uses(worker, BATCHES) ? 70u : 85u)) {
             used += put(worker, next, 1);
         } else if (choice < 85) {
             used += put(worker, next, 2 + (uint32_t)(mix(&worker->random) % (BATCH_MAX - 1)));
@@ -170,10 +233,9 @@ static void produce(struct worker *worker, uint32_t number)
             look(worker, &published);
             leave(worker); /* flushes what this process published */
             for (uint32_t id = 0; id < ITEMS; id++)
-                published.was[id] &= id / ITEMS_EACH == number;
+                published.was[id] &= id >= first && id / ITEMS_EACH == number;
             all_durable(worker, &published);
             attach(worker);
-            atomic_fetch_add(&worker->ledger->reopened, 1);
         } else {
             usleep((useconds_t)(mix(&worker->random) % 3000));
         }
@@ -186,9 +248,47 @@ static void produce(struct worker *worker, uint32_t number)
 static void acks_durable(struct worker *worker)
 {
     const uint32_t after = position(worker);
-    for (uint32_t id = 0; id < ITEMS; id++) /* all acks are this process's */
-        if (atomic_load(&worker->ledger->items[id].ack_asked) != NEVER)
-            lower(&worker->ledger->items[id].ack_durable, after);
+    for (uint32_t id = 0; id < ITEMS; id++) {
+        struct item *item = &worker->ledger->items[id];
+        if (worker->acked[id] != 0 && item->ack_durable == NEVER) {
+            item->ack_seq = worker->acked[id];
+            item->ack_durable = after;
+        }
+    }
+}
+
+/* An ack that is refused because the lease expired does not excuse the loss of the item. */
+static void ack_leased(struct worker *worker, const struct mpq_item *item, uint32_t id)
+{
+    struct mpq_error error;
+    _Atomic uint32_t *asked = &worker->ledger->items[id].ack_asked;
+    const uint32_t before = *asked;
+    lower(asked, position(worker));
+    if (succeeded(worker, mpq_ack(worker->consumer, item->seq, item->token, &error), &error))
+        worker->acked[id] = item->seq;
+    else
+        *asked = before;
+}
+
+/* Fails an item. It must remain in the queue or among the dead letters. */
+static void reject(struct worker *worker, const struct mpq_item *item, uint32_t id)
+{
+    struct mpq_error error;
+    mpq_status status;
+    if (uses(worker, DEAD_LETTERS) && below(worker, 3) == 0) {
+        status = mpq_dead_letter(worker->consumer, item->seq, item->token, "test", 4, &error);
+        if (status == MPQ_OK) /* under every policy */
+            lower(&worker->ledger->items[id].durable, position(worker));
+    } else if (uses(worker, RETRIES) && below(worker, 3) == 0) {
+        status = mpq_requeue(worker->consumer, item->seq, item->token, &error);
+    } else {
+        const uint64_t delay = uses(worker, RETRIES) && below(worker, 2) == 0
+                                   ? below(worker, 30) * MS
+                                   : mpq_backoff(worker->queue, item->attempts);
+        status =
+            mpq_nack_later(worker->consumer, item->seq, item->token, item->attempts, delay, &error);
+    }
+    succeeded(worker, status, &error);
 }
 
 static void take(struct worker *worker)
@@ -219,14 +319,14 @@ static void take(struct worker *worker)
             lower(&item->durable, position(worker)); /* visible means durable */
         mpq_segment_release(items[i].segment);
         const uint64_t choice = mix(&worker->random) % 100;
-        if (choice < 75) {
+        if (choice < 75 && uses(worker, LEASES)) {
+            ack_leased(worker, &items[i], id);
+        } else if (choice < 75) {
             lower(&item->ack_asked, position(worker));
-            seqs[acks] = items[i].seq;
+            seqs[acks] = worker->acked[id] = items[i].seq;
             tokens[acks++] = items[i].token;
         } else if (choice < 92) {
-            status = mpq_nack(worker->consumer, items[i].seq, items[i].token, &error);
-            if (status != MPQ_OK)
-                fail(worker, error.message, status);
+            reject(worker, &items[i], id);
         }
     }
     if (acks != 0) {
@@ -242,15 +342,27 @@ static void take(struct worker *worker)
     }
 }
 
+static void take_role(struct worker *worker)
+{
+    struct mpq_error error;
+    mpq_status status;
+    if (uses(worker, NO_CONSUMER))
+        usleep(below(worker, 60000));
+    do
+        status = mpq_consumer_open(worker->queue, &patient, &worker->consumer, &error);
+    while (disk_is_full(worker, status));
+    if (status != MPQ_OK)
+        fail(worker, error.message, status);
+}
+
 static void consume(struct worker *worker)
 {
     struct mpq_error error;
     struct published published;
     mpq_status status;
     attach(worker);
-    if ((status = mpq_consumer_open(worker->queue, &patient, &worker->consumer, &error)) != MPQ_OK)
-        fail(worker, error.message, status);
-    for (int rounds = 0; atomic_load(&worker->ledger->finished) < PRODUCERS || rounds++ < 8;) {
+    take_role(worker);
+    for (int rounds = 0; atomic_load(&worker->ledger->finished) < PRODUCERS || rounds++ < 20;) {
         const uint64_t choice = mix(&worker->random) % 100;
         uint64_t items, bytes;
         if (choice < 88) {
@@ -262,7 +374,6 @@ static void consume(struct worker *worker)
                 fail(worker, error.message, status);
             all_durable(worker, &published);
             acks_durable(worker);
-            atomic_fetch_add(&worker->ledger->checkpoints, 1);
         } else if (choice < 97) {
             if ((status = mpq_rewind(worker->consumer, &items, &bytes, &error)) != MPQ_OK)
                 fail(worker, error.message, status);
@@ -271,15 +382,112 @@ static void consume(struct worker *worker)
                 fail(worker, error.message, status);
             acks_durable(worker);
             mpq_consumer_free(worker->consumer);
-            status = mpq_consumer_open(worker->queue, &patient, &worker->consumer, &error);
-            if (status != MPQ_OK)
-                fail(worker, error.message, status);
+            take_role(worker);
         }
     }
     if ((status = mpq_consumer_close(worker->consumer, &error)) != MPQ_OK)
         fail(worker, error.message, status);
     acks_durable(worker);
     mpq_consumer_free(worker->consumer);
+    leave(worker);
+}
+
+/* ---- the administrator */
+
+static void choose_tunable_options(struct worker *worker, struct mpq_options *options)
+{
+    if (uses(worker, SMALL_SEGMENTS)) {
+        options->max_segments = 4 + below(worker, 6);
+        options->keep_segments = below(worker, 3);
+    }
+    if (uses(worker, CAPACITY))
+        options->capacity = 50 + below(worker, 200);
+    if (uses(worker, LEASES))
+        options->lease_timeout_ns = (1 + below(worker, 20)) * MS;
+    if (uses(worker, MAX_ATTEMPTS))
+        options->max_attempts = 1 + below(worker, 3);
+    if (uses(worker, BACKOFF)) {
+        options->backoff_count = 1;
+        options->backoff_ns[0] = (1 + below(worker, 20)) * MS;
+    }
+}
+
+static void change_options(struct worker *worker)
+{
+    const uint32_t given = MPQ_GIVEN_MAX_SEGMENTS | MPQ_GIVEN_KEEP_SEGMENTS | MPQ_GIVEN_CAPACITY |
+                           MPQ_GIVEN_LEASE_TIMEOUT | MPQ_GIVEN_MAX_ATTEMPTS | MPQ_GIVEN_BACKOFF |
+                           MPQ_GIVEN_DURABILITY;
+    struct mpq_options options = worker->ledger->options;
+    struct mpq_error error;
+    choose_tunable_options(worker, &options);
+    if (below(worker, 2) == 0) /* never weaker than the policy that the oracle assumes */
+        options.durability = MPQ_DURABILITY_GROUP + below(worker, 2);
+    succeeded(worker, mpq_options_set(worker->queue, given, &options, &patient, &error), &error);
+}
+
+static void redrive(struct worker *worker)
+{
+    char path[512];
+    struct mpq_open_args args = {.path = path};
+    struct mpq_queue *dead;
+    struct mpq_consumer *consumer;
+    struct mpq_error error;
+    struct mpq_item item;
+    snprintf(path, sizeof path, "%s/dead", worker->path);
+    mpq_options_default(&args.options);
+    const mpq_status status = mpq_open(&args, &patient, &dead, &error);
+    if (status == MPQ_NOT_A_QUEUE || !succeeded(worker, status, &error))
+        return;
+    mpq_open_gate(dead, NULL);
+    if (succeeded(worker, mpq_consumer_open(dead, &patient, &consumer, &error), &error)) {
+        uint64_t seqs[4], tokens[4];
+        uint32_t count = 0, moved = 0;
+        for (; count < 4 && mpq_reserve_try(consumer, &item, &error) == MPQ_OK; count++) {
+            seqs[count] = item.seq;
+            tokens[count] = item.token;
+            mpq_segment_release(item.segment);
+        }
+        const struct mpq_call call = within(5 * MS);
+        if (count != 0 && succeeded(worker,
+                                    mpq_redrive(consumer, seqs, tokens, count, worker->queue, &call,
+                                                &moved, &error),
+                                    &error))
+            atomic_fetch_add(&worker->ledger->redriven, moved);
+        succeeded(worker, mpq_consumer_close(consumer, &error), &error);
+        mpq_consumer_free(consumer);
+    }
+    succeeded(worker, mpq_close(dead, &patient, &error), &error);
+    mpq_free(dead);
+}
+
+static void fill_disk(struct worker *worker, const char *ballast)
+{
+    struct statvfs disk;
+    const int file = open(ballast, O_WRONLY | O_CREAT | O_CLOEXEC, 0600);
+    if (file < 0 || fstatvfs(file, &disk) != 0)
+        fail(worker, strerror(errno), MPQ_SYSTEM);
+    for (off_t at = 0, step = (off_t)(disk.f_bfree * disk.f_frsize); step >= PAGE; step /= 2)
+        if (fallocate(file, 0, at, step) == 0)
+            at += step;
+    close(file);
+}
+
+static void administer(struct worker *worker)
+{
+    char ballast[512];
+    snprintf(ballast, sizeof ballast, BALLAST, worker->path);
+    unlink(ballast); /* left by a reboot */
+    attach(worker);
+    while (atomic_load(&worker->ledger->finished) <= PRODUCERS) { /* the consumer finishes last */
+        if (uses(worker, FULL_DISK) && below(worker, 2) == 0)
+            fill_disk(worker, ballast);
+        usleep(below(worker, 30000));
+        if (uses(worker, OPTION_CHANGES))
+            change_options(worker);
+        if (uses(worker, DEAD_LETTERS | MAX_ATTEMPTS))
+            redrive(worker);
+        unlink(ballast);
+    }
     leave(worker);
 }
 
@@ -328,48 +536,40 @@ static pid_t start(struct worker worker, uint32_t number)
     if (child != 0)
         return child;
     prctl(PR_SET_PDEATHSIG, SIGKILL);
-    worker.random = worker.ledger->seed * 1000 + number;
-    worker.name = number < PRODUCERS    ? "producer"
-                  : number == PRODUCERS ? "consumer"
-                                        : "writer-back";
+    worker.random = mix(&worker.random) + number;
     if (number < PRODUCERS) {
+        worker.name = "producer";
         produce(&worker, number);
-        atomic_fetch_add(&worker.ledger->finished, 1);
-    } else if (number == PRODUCERS) {
+    } else if (number == CONSUMER) {
+        worker.name = "consumer";
         consume(&worker);
-    } else {
+    } else if (number == WRITEBACK) {
         write_back(&worker);
+    } else if (uses(&worker, FULL_DISK | OPTION_CHANGES | DEAD_LETTERS | MAX_ATTEMPTS)) {
+        worker.name = "administrator";
+        administer(&worker);
     }
+    if (number <= CONSUMER)
+        atomic_fetch_add(&worker.ledger->finished, 1);
     _exit(0);
 }
 
-void workload_run(struct store *store, struct ledger *ledger, const char *path)
+/* Runs all processes. Unless `kill_after` is 0, kills them after that many journal entries. */
+static void run_processes(struct worker *worker, uint32_t kill_after)
 {
-    struct worker worker = {.store = store, .ledger = ledger, .path = path};
-    uint64_t random = ledger->seed;
-    struct mpq_options *options = &ledger->options;
-    mpq_options_default(options);
-    options->segment_size = 65536;
-    options->max_segments = 4 + (uint32_t)(mix(&random) % 6);
-    options->keep_segments = (uint32_t)(mix(&random) % 3);
-    options->ack_window = 64u << (mix(&random) % 3);
-    options->max_members = 16;
-    options->interval_items = 8;
-    options->durability = ledger->durability;
-    const bool with_write_back = mix(&random) % 3 != 0;
-    const uint32_t kill_after = mix(&random) % 2 == 0 ? 0 : 200 + (uint32_t)(mix(&random) % 3000);
-
-    pid_t children[PRODUCERS + 2];
-    const uint32_t count = PRODUCERS + (with_write_back ? 2 : 1);
+    pid_t children[PROCESSES];
+    const uint32_t count = below(worker, 3) != 0 ? PROCESSES : WRITEBACK;
+    const uint32_t began = position(worker);
+    worker->ledger->finished = 0;
     for (uint32_t i = 0; i < count; i++)
-        children[i] = start(worker, i);
+        children[i] = start(*worker, i);
     uint32_t left = count;
     bool killed = false, failed = false;
     while (left != 0) {
         int status = 0;
         const pid_t ended = waitpid(-1, &status, kill_after != 0 && !killed ? WNOHANG : 0);
         if (ended == 0) {
-            killed = atomic_load(&store->position) - ledger->mounted >= kill_after;
+            killed = position(worker) - began >= kill_after;
             if (killed)
                 kill_all(children, count);
             usleep(100);
@@ -387,4 +587,27 @@ void workload_run(struct store *store, struct ledger *ledger, const char *path)
     }
     if (failed)
         exit(1);
+}
+
+void workload_run(struct store *store, struct ledger *ledger, const char *path)
+{
+    struct worker worker = {.store = store, .ledger = ledger, .path = path, .random = ledger->seed};
+    struct mpq_options *options = &ledger->options;
+    mpq_options_default(options);
+    options->durability = ledger->durability;
+    if (uses(&worker, SMALL_SEGMENTS)) {
+        options->segment_size = 65536;
+        options->ack_window = 64u << below(&worker, 3);
+        options->max_members = 16;
+        options->interval_items = 8;
+    }
+    if (uses(&worker, DEDUPLICATION))
+        options->key_window = 2 * ITEMS;
+    choose_tunable_options(&worker, options);
+    if (uses(&worker, REBOOTS)) {
+        run_processes(&worker, 200 + below(&worker, 800));
+        setenv("MPQ_BOOT_ID", "rebooted", 1);
+        ledger->reboots++;
+    }
+    run_processes(&worker, below(&worker, 2) == 0 ? 0 : 200 + below(&worker, 3000));
 }
