@@ -42,7 +42,7 @@ static const struct mpq_call hasty = {0, NULL, NULL};
 static char base[200];
 static int verbose, images; /* a seed */
 static uint64_t first_seed, seeds;
-enum { STATES, LETTERS, BESIDE, RECUTS, UNDECIDED, FLIPPED, DISCARDED };
+enum { STATES, LETTERS, BESIDE, RECUTS, UNDECIDED, FLIPPED, DISCARDED, DISTINCT };
 static struct figures counted;
 
 void fail(const struct run *run, int state, const char *what, uint64_t a, uint64_t b)
@@ -555,6 +555,23 @@ static void drain(const struct run *run, struct shadow *after, int state)
     mpq_free(queue);
 }
 
+/* Counts a crash state unless the same run produced identical files before. */
+static void count_distinct(const struct run *run, uint64_t hash)
+{
+    static uint64_t *hashes, seed;
+    static size_t count;
+    if (seed != run->seed)
+        count = 0;
+    seed = run->seed;
+    for (size_t i = 0; i < count; i++)
+        if (hashes[i] == hash)
+            return;
+    if ((hashes = realloc(hashes, (count + 1) * sizeof *hashes)) == NULL)
+        exit(2);
+    hashes[count++] = hash;
+    counted.sum[DISTINCT] += hash != 0; /* all runs share the empty directory */
+}
+
 /* Recovery itself is cut short, up to three times; each wreck is the next one's start. */
 static void verify(struct run *run, int state, char path[256])
 {
@@ -579,7 +596,8 @@ static void verify(struct run *run, int state, char path[256])
         char name[32], next[256];
         snprintf(name, sizeof name, "again%d", depth);
         wipe(name, next);
-        shadow_crash(after, next, (unsigned)(shadow_random(after) % 5) * 25, 4096);
+        count_distinct(run,
+                       shadow_crash(after, next, (unsigned)(shadow_random(after) % 5) * 25, 4096));
         shadow_end(after);
         free(after);
         strcpy(path, next);
@@ -624,7 +642,7 @@ static void one(uint64_t seed)
         unsigned unit = shadow_random(world) % 3 == 0 ? 512 : 4096;
         alarm(120);
         wipe("state", image);
-        shadow_crash(world, image, percent, unit);
+        count_distinct(run, shadow_crash(world, image, percent, unit));
         run->flipped = state == images && corrupt_flip(run, state, image);
         if (verbose)
             fprintf(stderr, "seed %llu state %d policy %u percent %u unit %u items %u calls %llu\n",
@@ -697,13 +715,15 @@ int main(int argc, char **argv)
     struct figures total;
     const int rc = workers_run(work, &total);
     workers_compare(total.sum[STATES], 50000, "crash states");
-    printf("power: seeds %llu..%llu, %llu crash states, %llu dead letters, %llu of them beside "
+    printf("power: seeds %llu..%llu, %llu crash states, %llu distinct crash states, "
+           "%llu dead letters, %llu of them beside "
            "their items, %llu cuts inside recovery, %llu pieces old or new, "
            "%llu flipped bits reported, %llu intact items quarantined, %s\n",
            (unsigned long long)first_seed, (unsigned long long)(first_seed + seeds - 1),
-           (unsigned long long)total.sum[STATES], (unsigned long long)total.sum[LETTERS],
-           (unsigned long long)total.sum[BESIDE], (unsigned long long)total.sum[RECUTS],
-           (unsigned long long)total.sum[UNDECIDED], (unsigned long long)total.sum[FLIPPED],
-           (unsigned long long)total.sum[DISCARDED], rc == 0 ? "0 violations" : "FAILED");
+           (unsigned long long)total.sum[STATES], (unsigned long long)total.sum[DISTINCT],
+           (unsigned long long)total.sum[LETTERS], (unsigned long long)total.sum[BESIDE],
+           (unsigned long long)total.sum[RECUTS], (unsigned long long)total.sum[UNDECIDED],
+           (unsigned long long)total.sum[FLIPPED], (unsigned long long)total.sum[DISCARDED],
+           rc == 0 ? "0 violations" : "FAILED");
     return rc;
 }

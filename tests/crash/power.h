@@ -76,7 +76,7 @@ bool moves_move(struct run *run, const struct mpq_item *item, uint32_t id);
 void letters_begin(struct run *run);
 /* May move an item in hand by name. True: it did. */
 bool letters_move(struct run *run, const struct mpq_item *item, uint32_t id);
-/* May drop a letter. */
+/* May drop or redrive a dead letter. */
 void letters_drop(struct run *run);
 /* After the crash: moves one more item, reads all letters, opens them again. */
 void letters_drain(const struct run *run, struct shadow *after, int state, struct mpq_queue *queue,

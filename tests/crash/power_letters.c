@@ -3,7 +3,7 @@
  *   - a letter is there from when its move returned, under every policy, until it is dropped; its
  *     item is not in the queue any more once that ack is durable;
  *   - a letter was asked for, by name or by too many hand-outs, and is of an item that was put; it
- *     is there twice at most;
+ *     is there twice at most, plus once for each redrive;
  *   - the next item moves, whatever was left of dead/. */
 #include <stdio.h>
 #include <string.h>
@@ -69,12 +69,26 @@ static void close_letters(const struct run *run, int state, struct mpq_queue *qu
     mpq_free(queue);
 }
 
+/* The dead letter is durable, so the item must survive in one of the two queues. */
+static mpq_status redrive(struct run *run, struct mpq_consumer *consumer,
+                          const struct mpq_item *item, uint32_t id, struct mpq_error *error)
+{
+    static const struct mpq_call hasty = {0, NULL, NULL};
+    uint32_t moved;
+    run->oracle.put[id] = DURABLE;
+    run->oracle.dead[id] = ASKED;
+    run->oracle.moves[id]++;
+    const mpq_status status = mpq_redrive(consumer, &item->seq, &item->token, 1, run->producers[0],
+                                          &hasty, &moved, error);
+    return status == MPQ_FULL ? MPQ_OK : status;
+}
+
 void letters_drop(struct run *run)
 {
     struct mpq_error error = {.message = "nothing comes out"};
     struct mpq_consumer *consumer;
     struct mpq_item item;
-    if (!run->has_letters || roll(run) % 8 != 0)
+    if (!run->has_letters || roll(run) % 4 != 0)
         return;
     struct mpq_queue *queue = open_letters(run, run->world, -1);
     if (queue == NULL)
@@ -83,9 +97,14 @@ void letters_drop(struct run *run)
         fail(run, -1, error.message, 0, 0);
     mpq_status status = mpq_reserve_try(consumer, &item, &error);
     if (status == MPQ_OK) {
-        run->oracle.dropped[id_of(&item)] = true;
+        const uint32_t id = id_of(&item);
         mpq_segment_release(item.segment);
-        status = mpq_ack(consumer, item.seq, item.token, &error);
+        if (roll(run) % 2 == 0) {
+            status = redrive(run, consumer, &item, id, &error);
+        } else {
+            run->oracle.dropped[id] = true;
+            status = mpq_ack(consumer, item.seq, item.token, &error);
+        }
     }
     if (status != MPQ_OK && status != MPQ_EMPTY)
         fail(run, -1, error.message, status, 0);
@@ -130,7 +149,7 @@ static void see_letter(const struct run *run, int state, const struct mpq_item *
         run->options.max_attempts != 0 && oracle->outs[id] + 1 >= run->options.max_attempts;
     if (oracle->ack[id] == DURABLE || (oracle->dead[id] == NOTHING && !worn))
         fail(run, state, "a letter that nobody asked for", id, item->seq);
-    if (++letters[id] > 2)
+    if (++letters[id] > 2 + oracle->moves[id])
         fail(run, state, "one more letter of the same item", id, item->seq);
 }
 

@@ -10,7 +10,9 @@ seen elsewhere). --built names what `make -C tests/crash BUILD=DIR` built from t
 of it is where each bug is built, so that only what the bug touches is compiled. Each processor
 works on bugs of its own.
 
-Prints one line a bug and `caught k of n`; the exit code is 0 only when k = n.
+A bug in a Python module is written into a copy of the installed package, and a test must fail.
+
+Prints one line per bug and a summary. The exit code is 0 only if every bug was caught.
 """
 
 from __future__ import annotations
@@ -29,6 +31,8 @@ from dataclasses import dataclass
 from multiprocessing.queues import Queue
 from pathlib import Path
 
+import mpqueue
+
 HERE = Path(__file__).resolve().parent
 NATIVE = HERE.parent.parent / "mpqueue" / "native"
 TIMEOUT_S = 600
@@ -39,6 +43,7 @@ ROT = ("rot", "1", "4000")
 BITS = (*ROT, "segment-000000000003")  # where frames of all kinds are short
 HARM = (*ROT, "harm")
 NTH = ("nth", "msync")
+BACKUP = ("pytest", "transfer/test_backup_durability.py")
 
 
 def copies(scenario: str, every: int = 3) -> tuple[str, ...]:
@@ -60,6 +65,14 @@ class Bug:
     search: str
     replace: str
     command: tuple[str, ...]
+
+    def apply(self, directory: Path) -> None:
+        """Write the bug into a copy of the sources."""
+        path = directory / self.file
+        text = path.read_text()
+        if text.count(self.search) != 1:
+            raise LookupError(f"{self.file}: {text.count(self.search)} places for {self.name!r}")
+        path.write_text(text.replace(self.search, self.replace))
 
 
 BUGS = (
@@ -389,6 +402,27 @@ BUGS = (
         "entry->token = 1;",
         copies("lease"),
     ),
+    Bug(
+        "redrive acks a dead letter before its copy is flushed",
+        "redrive.c",
+        "    return mpq_flush(to, &unbounded, error);",
+        "    return mpq_put_flush(to, ticket, &unbounded, error);",
+        POWER,
+    ),
+    Bug(
+        "the cursor is written before retried items are flushed",
+        "cursor.c",
+        "head->moved_items != consumer->moves_flushed",
+        "false",
+        POWER,
+    ),
+    Bug(
+        "backup does not fsync its files",
+        "snapshot.py",
+        "yield descriptor\n            os.fsync(descriptor)",
+        "yield descriptor",
+        BACKUP,
+    ),
 )
 
 
@@ -404,13 +438,17 @@ class Rig:
         # A failing instrument leaves its queue for whoever looks into it: here nobody does.
         memory = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
         with tempfile.TemporaryDirectory(prefix="mpq-seeded-", dir=memory) as scratch:
+            words = [str(build / command[0]), *command[1:]]
+            if command[0] == "pytest":
+                words = [sys.executable, "-P", "-m", "pytest", "-qrf", "-p", "no:cacheprovider"]
+                words += [f"--basetemp={scratch}", str(HERE.parent / command[1])]
             return subprocess.run(
-                [str(build / command[0]), *command[1:]],
+                words,
                 capture_output=True,
                 text=True,
                 errors="replace",
                 timeout=TIMEOUT_S,
-                env={**os.environ, "MPQ_CRASH_DIR": scratch},
+                env={**os.environ, "MPQ_CRASH_DIR": scratch, "PYTHONPATH": str(build)},
             )
 
     def with_bug(self, bug: Bug) -> subprocess.CompletedProcess[str]:
@@ -418,15 +456,15 @@ class Rig:
         built."""
         native, build = self.directory / "native", self.directory / "build"
         try:
+            if bug.command[0] == "pytest":
+                shutil.copytree(Path(mpqueue.__file__).parent, build / "mpqueue")
+                bug.apply(build / "mpqueue")
+                return self.run(build, bug.command)
             shutil.copytree(NATIVE, native)  # with its times, as make wants them
             kind = "asan" if bug.command[0] == "nth" else "fast"
             others = shutil.ignore_patterns("test_*", "canary")  # of tests/native
             shutil.copytree(self.built / kind, build / kind, ignore=others)
-            path = native / bug.file
-            whole = path.read_text()
-            if whole.count(bug.search) != 1:
-                raise LookupError(f"{bug.file}: {whole.count(bug.search)} places for {bug.name!r}")
-            path.write_text(whole.replace(bug.search, bug.replace))
+            bug.apply(native)
             _make(native, build, build / bug.command[0], "FAST=-O1", "WERROR=")
             return self.run(build, bug.command)
         finally:
@@ -472,6 +510,8 @@ def _catches(bug: Bug) -> bool:
         done = _rig.with_bug(bug)
         # An instrument that cannot even start has caught nothing.
         seen = "replay: " in done.stderr and "is not permitted here" not in done.stderr
+        if bug.command[0] == "pytest":
+            seen = done.returncode == 1 and "AssertionError" in done.stdout
         what = _reason(done) if seen else f"NOT CAUGHT, {_reason(done)}"
     except subprocess.TimeoutExpired:
         seen, what = False, f"the instrument hangs for {TIMEOUT_S} s"
@@ -519,7 +559,7 @@ def main() -> int:
         caught = run(bugs, Path(directory), options.built, trust=options.trust)
     if len(bugs) < len(BUGS):
         print(f"a short run: {len(bugs)} bugs, a full check has {len(BUGS)}")
-    print(f"seeded bugs: caught {caught} of {len(bugs)}")
+    print(f"seeded: {caught} bugs caught, {len(bugs) - caught} missed")
     return 0 if caught == len(bugs) else 1
 
 

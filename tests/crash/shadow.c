@@ -10,6 +10,8 @@
 #include <sys/mman.h>
 #include <unistd.h>
 
+#include "mpq.h"
+
 static struct shadow *self(mpq_io *io)
 {
     return (struct shadow *)(uintptr_t)io;
@@ -507,8 +509,8 @@ static void write_some(int fd, const uint8_t *image, uint64_t from, uint64_t to)
         die("pwrite");
 }
 
-static void write_file(struct shadow *s, const char *root, const char *name, uint64_t inode,
-                       unsigned percent, unsigned unit)
+static uint64_t write_file(struct shadow *s, const char *root, const char *name, uint64_t inode,
+                           unsigned percent, unsigned unit)
 {
     static const uint8_t zeros[4096];
     static uint8_t *image;
@@ -545,11 +547,13 @@ static void write_file(struct shadow *s, const char *root, const char *name, uin
             memcpy(image + at, pick, span);
             continue;
         }
+        memset(image + at, 0, span);
         write_some(fd, image, from, at);
         from = at + span;
     }
     write_some(fd, image, from, bytes);
     close(fd);
+    return bytes == 0 ? 0 : mpq_xxh64(image, bytes, 0);
 }
 
 static const struct shadow_name *find(const struct shadow_directory *directory, const char *name)
@@ -560,30 +564,32 @@ static const struct shadow_name *find(const struct shadow_directory *directory, 
     return NULL;
 }
 
-static void write_directory(struct shadow *s, const char *from, uint64_t inode, const char *root,
-                            unsigned percent, unsigned unit);
+static uint64_t write_directory(struct shadow *s, const char *from, uint64_t inode,
+                                const char *root, unsigned percent, unsigned unit);
 
-static void write_entry(struct shadow *s, const char *from, const struct shadow_name *entry,
-                        const char *root, unsigned percent, unsigned unit)
+static uint64_t write_entry(struct shadow *s, const char *from, const struct shadow_name *entry,
+                            const char *root, unsigned percent, unsigned unit)
 {
     char live[512], path[512];
-    if (!entry->directory) {
-        write_file(s, root, entry->name, entry->inode, percent, unit);
-        return;
-    }
+    const size_t length = strlen(entry->name);
+    if (!entry->directory)
+        return mpq_xxh64(entry->name, length,
+                         write_file(s, root, entry->name, entry->inode, percent, unit));
     snprintf(live, sizeof live, "%s/%s", from, entry->name);
     snprintf(path, sizeof path, "%s/%s", root, entry->name);
     if (mkdir(path, 0700) != 0)
         die(path);
-    write_directory(s, live, entry->inode, path, percent, unit);
+    return mpq_xxh64(entry->name, length,
+                     write_directory(s, live, entry->inode, path, percent, unit));
 }
 
 /* from: where it lies in the dead world, unless it was removed. */
-static void write_directory(struct shadow *s, const char *from, uint64_t inode, const char *root,
-                            unsigned percent, unsigned unit)
+static uint64_t write_directory(struct shadow *s, const char *from, uint64_t inode,
+                                const char *root, unsigned percent, unsigned unit)
 {
     struct shadow_directory *live = calloc(1, sizeof *live);
     const struct shadow_directory *durable = directory_of(s, inode);
+    uint64_t hash = 0;
     int fd = open(from, O_RDONLY | O_DIRECTORY);
     if (live == NULL)
         die("crash");
@@ -599,21 +605,22 @@ static void write_directory(struct shadow *s, const char *from, uint64_t inode, 
         if (!same && from_live(s, percent))
             entry = now;
         if (entry != NULL)
-            write_entry(s, from, entry, root, percent, unit);
+            hash += write_entry(s, from, entry, root, percent, unit);
     }
     for (uint32_t i = 0; i < live->count; i++)
         if ((durable == NULL || find(durable, live->names[i].name) == NULL) &&
             from_live(s, percent))
-            write_entry(s, from, &live->names[i], root, percent, unit);
+            hash += write_entry(s, from, &live->names[i], root, percent, unit);
     free(live);
+    return hash;
 }
 
-void shadow_crash(struct shadow *s, const char *root, unsigned percent, unsigned unit)
+uint64_t shadow_crash(struct shadow *s, const char *root, unsigned percent, unsigned unit)
 {
     struct stat now;
     if (stat(s->root, &now) != 0)
         die("crash");
-    write_directory(s, s->root, now.st_ino, root, percent, unit);
+    return write_directory(s, s->root, now.st_ino, root, percent, unit);
 }
 
 void shadow_end(struct shadow *s)

@@ -84,8 +84,9 @@ void shadow_start(struct shadow *shadow, const char *root, uint64_t seed);
 /* Everything live is durable: after materialising a crash state, and with crash_at set. */
 void shadow_adopt(struct shadow *shadow);
 /* Writes one crash state of a world that has ended into `root`. percent: chance of each differing
- * page or name to come from the live state; 0 = only what is durable. unit: 4096 or 512. */
-void shadow_crash(struct shadow *shadow, const char *root, unsigned percent, unsigned unit);
+ * page or name to come from the live state; 0 = only what is durable. unit: 4096 or 512.
+ * Returns a hash of the names, sizes and contents that it wrote. */
+uint64_t shadow_crash(struct shadow *shadow, const char *root, unsigned percent, unsigned unit);
 void shadow_end(struct shadow *shadow);
 
 #endif

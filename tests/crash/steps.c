@@ -595,7 +595,7 @@ static void copies(struct run *run, const struct scenario *scenario, const char 
     } while (tracer_step(child) && (only == 0 || run->instructions <= only));
     tracer_kill(child);
     survive(run);
-    printf("steps: %-15s %7llu instructions, %7llu deaths, %6llu of them differ, %6llu half done, "
+    printf("steps: %-15s %7llu instructions, %7llu deaths, %6llu distinct, %6llu half done, "
            "%4llu takeovers, %5llu gaps, longest wait %llu ms\n",
            scenario->name, (unsigned long long)run->instructions,
            (unsigned long long)(run->kills + run->same), (unsigned long long)run->kills,
@@ -684,12 +684,14 @@ int main(int argc, char **argv)
     const int rc = workers_run(work, &total);
     workers_compare(total.sum[KILLS] + total.sum[SAME], copying ? 150000 : 1200,
                     copying ? "deaths" : "kills");
-    printf("steps: seed %llu, %llu instructions, %llu %s, %llu of them differ, %llu half done, "
-           "%llu takeovers, %llu gaps, %llu missed, %s\n",
-           (unsigned long long)seed_given, (unsigned long long)total.sum[INSTRUCTIONS],
-           (unsigned long long)(total.sum[KILLS] + total.sum[SAME]), copying ? "deaths" : "kills",
-           (unsigned long long)total.sum[KILLS], (unsigned long long)total.sum[HALF],
-           (unsigned long long)total.sum[TAKEOVERS], (unsigned long long)total.sum[GAPS],
-           (unsigned long long)total.sum[MISSED], rc == 0 ? "0 violations" : "FAILED");
+    printf("steps: seed %llu, %llu instructions, ", (unsigned long long)seed_given,
+           (unsigned long long)total.sum[INSTRUCTIONS]);
+    if (copying)
+        printf("%llu deaths, ", (unsigned long long)(total.sum[KILLS] + total.sum[SAME]));
+    printf("%llu %s, %llu half done, %llu takeovers, %llu gaps, %llu missed, %s\n",
+           (unsigned long long)total.sum[KILLS], copying ? "distinct states" : "kills",
+           (unsigned long long)total.sum[HALF], (unsigned long long)total.sum[TAKEOVERS],
+           (unsigned long long)total.sum[GAPS], (unsigned long long)total.sum[MISSED],
+           rc == 0 ? "0 violations" : "FAILED");
     return rc;
 }

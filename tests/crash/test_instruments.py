@@ -55,6 +55,7 @@ def _count(pattern: str, text: str) -> int:
 def test_power_cuts_take_nothing_that_was_promised(built: Path) -> None:
     out = run(built / "power", 1, POWER_SEEDS, 20)
     assert _count(r"(\d+) crash states", out) >= POWER_STATES
+    assert POWER_SEEDS < _count(r"(\d+) distinct", out) < _count(r"(\d+) crash states", out)
     assert _count(r"(\d+) cuts inside recovery", out) >= POWER_STATES // 25
     assert _count(r"(\d+) pieces old or new", out) > 0
     assert _count(r"(\d+) dead letters", out) > 0
@@ -67,6 +68,7 @@ def test_a_death_at_any_instruction_stops_nobody(built: Path) -> None:
     out = run(built / "steps", 1, APART, "copies")
     total = out.splitlines()[-1]
     assert _count(r"(\d+) deaths", total) >= DEATHS
+    assert DEATHS // 100 < _count(r"(\d+) distinct", total) < _count(r"(\d+) deaths", total)
     assert _count(r"(\d+) half done", total) > 0
     assert _count(r"(\d+) takeovers", total) > 0
     assert _count(r"(\d+) gaps", total) > 0

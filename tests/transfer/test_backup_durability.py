@@ -1,0 +1,41 @@
+"""A backup survives a power cut as soon as it has its final name.
+
+The test records what each fsync covered. As in POSIX, nothing else is considered durable.
+"""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+import mpqueue
+
+
+def _contents(path: Path) -> object:
+    if path.is_dir():
+        return {entry.name: entry.stat().st_ino for entry in path.iterdir()}
+    return path.read_bytes()
+
+
+def test_a_backup_is_durable(spool: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with mpqueue.Queue(spool, segment_size=1 << 16, key_window=100) as queue:
+        for number in range(5):
+            queue.put(bytes(30_000), key=str(number))
+        with queue.consumer() as consumer:
+            consumer.reserve().dead()
+    target = tmp_path / "backup"
+    durable: dict[int, object] = {}
+
+    def fsync(descriptor: int) -> None:
+        path = Path(f"/proc/self/fd/{descriptor}")
+        if not target.exists() or path.samefile(tmp_path):  # after the rename it is too late
+            durable[path.stat().st_ino] = _contents(path)
+
+    monkeypatch.setattr(os, "fsync", fsync)
+    mpqueue.backup(spool, target)
+
+    paths = [tmp_path, target, *target.rglob("*")]
+    assert {target / "keys", target / "dead" / "meta"} <= set(paths)
+    assert [path for path in paths if durable.get(path.stat().st_ino) != _contents(path)] == []
