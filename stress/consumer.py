@@ -13,6 +13,7 @@ import os
 import random
 import signal
 import time
+import warnings
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +24,7 @@ from ledger import Ledger
 from scenario import Scenario
 
 ROLE_WAIT = 600.0
+_expiring: list[Any] = []  # dropping these items would nack them before their leases expire
 
 
 class _Stop(Exception):
@@ -42,6 +44,8 @@ class _Signals:
     def _handle(self, number: int, frame: object) -> None:
         self.asked = True
         if self.waiting or (self.reserving and number == signal.SIGINT):
+            # The exception can discard items that reserve() has just returned.
+            warnings.filterwarnings("ignore", ".*dropped without ack", RuntimeWarning)
             raise _Stop
 
 
@@ -75,6 +79,7 @@ def _fail(consumer: Any, item: Any, choices: random.Random, scenario: Scenario) 
     if scenario.uses("dead_letters"):
         ways += [item.dead, lambda: consumer.park(item)]
     if scenario.uses("leases"):
+        _expiring[:] = [item, *(other for other in _expiring if not other.settled)]
         ways += [lambda: item.extend(0.01)]
     with contextlib.suppress(*([mpqueue.StaleItem] if scenario.uses("leases") else [])):
         try:
