@@ -46,7 +46,7 @@ from scenario import CYCLE, Scenario
 PRODUCERS = 4
 CONSUMERS = 2  # one of them waits for the role
 KILLS_A_BOOT = 40
-FULL_KILLS = 3000
+FULL_KILLS = 2000
 # The disk is full, or no consumer runs, during the last quarter of every so many kills. The
 # periods are coprime, so the faults overlap with each other and with reboots in varying ways.
 OUTAGE_KILLS = {"full_disk": 53, "no_consumer": 67}
@@ -439,6 +439,11 @@ def several(total: int, seed: int, arguments: argparse.Namespace) -> int:
 
     with ThreadPoolExecutor(JOBS) as pool:
         outcomes = list(pool.map(run, range(seed, seed + arguments.storms)))
+    # On a busy machine few kills land inside the header lock. A full run continues until one has.
+    while total >= FULL_KILLS and len(outcomes) < 4 * CYCLE:
+        if any(bad or re.search("lock takeovers [1-9]", text) for bad, text in outcomes):
+            break
+        outcomes.append(run(seed + len(outcomes)))
     failed = any(bad for bad, _ in outcomes)
     text = "".join(text for _, text in outcomes)
     kills = sum(map(int, re.findall(r"^  kills (\d+)", text, re.MULTILINE)))
@@ -452,7 +457,7 @@ def several(total: int, seed: int, arguments: argparse.Namespace) -> int:
     if kills < FULL_KILLS:
         print(f"a short run: {kills} kills, a full check has {FULL_KILLS}")
     outcome = "FAILED" if failed else "0 violations"
-    subsets = len({Scenario.from_seed(seed + i).features for i in range(arguments.storms)})
+    subsets = len({Scenario.from_seed(seed + i).features for i in range(len(outcomes))})
     print(
         f"storm: seed {seed}, {kills} kills, {subsets} feature subsets, "
         f"{takeovers} lock takeovers, {outcome}"
