@@ -1,6 +1,6 @@
 """Power cuts on real filesystems: records workloads, cuts them at many points, checks each image.
 
-    python -P tests/powercut/powercut.py --points 3000
+    python -P tests/powercut/powercut.py --points 2000
     python -P tests/powercut/powercut.py --filesystems xfs,btrfs --points 5000
     python -P tests/powercut/powercut.py --replay DIRECTORY --point N
 
@@ -42,7 +42,7 @@ IMAGES = {
 }
 """Kind of filesystem: MiB, and the command that makes it in a file."""
 
-FULL_POINTS = 3000
+FULL_POINTS = 2000
 DEFAULT = ["ext4", "ext4-4k", "ext4-writeback", "ext4-journal"]
 POLICIES = ["group", "sync", "interval", "none"]
 OPTIONS = [

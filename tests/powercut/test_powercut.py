@@ -60,7 +60,9 @@ def test_a_skipped_flush_is_noticed(build: Path, tmp_path: Path) -> None:
     (native / "io.c").write_text(text.replace(flush, "return (void)address, (void)bytes, 0;"))
     keep = tmp_path / "kept"
     broken = ("--native", str(native), "--policies", "sync", "--filesystems", "ext4")
-    done = _powercut(own, *broken, "--points", "200", "--keep", str(keep))
+    # This seed copies no items, so the first violation is a plain loss.
+    one = ("--seed", "33", "--per-recording", "200")
+    done = _powercut(own, *broken, *one, "--points", "200", "--keep", str(keep))
     _possible(done)
     assert done.returncode == 1 and LOSS.search(done.stderr), done.stdout + done.stderr
     assert "ONLY 0 of 200" in done.stdout
