@@ -40,13 +40,19 @@ def open_like(path: str, model: str) -> Descriptor:
     reserve_standard_streams()
     flags = os.O_RDWR | os.O_NOFOLLOW
     found = os.stat(model)
-    try:
-        file = Descriptor(os.open(path, flags | os.O_CREAT | os.O_EXCL, 0o600), path)
-    except FileExistsError:
-        return Descriptor(os.open(path, flags), path)
-    inherit_owner(file.fileno(), found)
-    os.fchmod(file.fileno(), found.st_mode & 0o666)
-    return file
+    if not os.path.lexists(path):
+        # The file gets its name last, so that a kill cannot leave it inaccessible to other users.
+        temporary = os.path.join(os.path.dirname(path), f"making-{os.urandom(8).hex()}")
+        fd = os.open(temporary, flags | os.O_CREAT | os.O_EXCL, 0o600)
+        try:
+            inherit_owner(fd, found)
+            os.fchmod(fd, found.st_mode & 0o666)
+            with contextlib.suppress(FileExistsError):
+                os.link(temporary, path, follow_symlinks=False)
+        finally:
+            os.close(fd)
+            os.unlink(temporary)
+    return Descriptor(os.open(path, flags), path)
 
 
 class Descriptor:

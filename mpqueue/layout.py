@@ -269,7 +269,7 @@ CONTROL = Layout(
     2944,
     "magic:Q version:I ring_entries:I uuid:16s meta_inode:Q meta_device:Q boot_id:40s hash_seed:Q "
     "segment_size:Q ack_window:I max_members:I members_offset:Q ring_offset:Q window_offset:Q "
-    "attempts_offset:Q total_bytes:Q epoch:Q built_at:Q identity_hash:Q meta_born:Q pad0:72s "
+    "attempts_offset:Q total_bytes:Q epoch:Q built_at:Q identity_hash:Q files_stamp:Q pad0:72s "
     "~owner:Q tail_select:Q tail:96s "
     "~poison_errno:I poison_stage:I sealed:I fault:I seq_mark:Q config_number:Q "
     "oldest_generation:Q epoch_first_seq:Q epoch_previous_seq:Q gateless:I generation_mark:Q "

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -24,6 +25,14 @@ pytest_plugins = ["databases", "instruments", "skips"]
 
 OpenQueue = Callable[..., mpqueue.Queue]
 RunPython = Callable[..., str]
+
+
+def roll_back(copy: Path, queue: Path) -> None:
+    """Restore a copy undetectably, as the rollback of a filesystem snapshot does."""
+    shutil.copytree(copy, queue, dirs_exist_ok=True)
+    with (queue / "control").open("r+b") as file:
+        file.seek(layout.CONTROL.offset("files_stamp"))
+        file.write(bytes(8))
 
 
 @pytest.fixture

@@ -36,6 +36,8 @@ PAUSE_S = 0.1  # before a record comes again, doubled each time
 PAUSE_MAX_S = 5.0
 _LEASE_S = 86_400.0
 _DISK_FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+# Database drivers (PEP 249) and network clients share these names but no base class.
+_OUTAGE_NAMES = ("OperationalError", "InterfaceError", "ConnectionError", "TimeoutError")
 
 
 class QueueListener(logging.handlers.QueueListener):
@@ -244,7 +246,9 @@ class QueueListener(logging.handlers.QueueListener):
             f"log record {item.id} {reason}: {str(error)[:200]}; it was dead-lettered, see "
             f"`mpqueue dead show {self._consumer.queue.path}`"
         )
-        self._offer(records.notice(logging.ERROR, text), set())
+        notice = records.notice(logging.ERROR, text)
+        if self._offer(notice, set()) and logging.lastResort is not None:
+            logging.lastResort.handle(notice)
         return True
 
     def _offer(self, record: logging.LogRecord, written: set[int]) -> list[BaseException]:
@@ -301,7 +305,9 @@ class QueueListener(logging.handlers.QueueListener):
 
 
 def _may_be_outage(error: BaseException) -> bool:
-    return isinstance(error, OSError) and error.errno != errno.EMSGSIZE
+    if isinstance(error, OSError):
+        return error.errno != errno.EMSGSIZE
+    return any(base.__name__ in _OUTAGE_NAMES for base in type(error).__mro__)
 
 
 def _is_disconnected(handler: logging.Handler) -> bool:

@@ -28,4 +28,10 @@ bool mpq_saved_make(struct mpq_queue *queue);
 /* Lists the directory; 0 = it cannot. */
 uint64_t mpq_disk_bytes(struct mpq_queue *queue);
 
+/* A restore leaves newer segments in place. Those of another epoch do not continue the restored
+ * history, and a rebuild would count the sequence numbers in between as lost items. They are moved
+ * only if meta and the old control agree on the epoch, and are then removed from `found`. */
+mpq_status mpq_quarantine_abandoned(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
+                                    struct mpq_generations *found, struct mpq_error *error);
+
 #endif

@@ -82,7 +82,6 @@ mpq_status mpq_control_make(struct mpq_queue *queue, const struct mpq_meta_slot 
         head.ring_entries = MPQ_RING;
         memcpy(head.uuid, meta->uuid, 16);
         head.meta_inode = queue->meta_inode;
-        head.meta_born = queue->meta_born;
         head.meta_device = queue->meta_device;
         memcpy(head.boot_id, boot_id, sizeof head.boot_id);
         head.hash_seed = meta->hash_seed;

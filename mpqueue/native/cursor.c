@@ -56,23 +56,38 @@ int mpq_cursor_read(struct mpq_queue *queue, int fd, int index, uint8_t *slot)
                : 1;
 }
 
+/* The file gets its name last, so that a kill cannot leave it inaccessible to other users. */
+static int create_cursor(struct mpq_queue *queue)
+{
+    mpq_io *io = queue->io;
+    const int directory = mpq_dir_fd(queue);
+    if (io->unlink(io, directory, "cursor-new") != 0 && errno != ENOENT)
+        return -1;
+    const int fd = io->open(io, directory, "cursor-new", O_RDWR | O_CREAT | O_EXCL, 0600);
+    if (fd < 0 || (io->chmod(io, fd, queue->created.file_mode) == 0 &&
+                   io->rename(io, directory, "cursor-new", "cursor") == 0))
+        return fd;
+    const int saved = errno;
+    io->close(io, fd);
+    (void)io->unlink(io, directory, "cursor-new");
+    errno = saved;
+    return -1;
+}
+
 mpq_status mpq_cursor_open(struct mpq_queue *queue, int *out, struct mpq_error *error)
 {
     mpq_io *io = queue->io;
     const uint64_t bytes = 2 * slot_bytes(queue);
     int fd = io->open(io, mpq_dir_fd(queue), "cursor", O_RDWR, 0);
     if (fd < 0 && errno == ENOENT) /* only who has the role, or is alone, makes it */
-        fd = io->open(io, mpq_dir_fd(queue), "cursor", O_RDWR | O_CREAT | O_EXCL, 0600);
+        fd = create_cursor(queue);
     if (fd < 0)
         return mpq_fail_errno(error, "%s: cannot open the cursor file", queue->path);
     struct stat now;
     if (io->fstat(io, fd, &now) != 0)
         goto failed;
     if ((uint64_t)now.st_size < bytes) {
-        /* Only the owner may call chmod, and another user may have created the file. */
-        const mode_t mode = queue->created.file_mode;
-        if (((now.st_mode & 0777) != mode && io->chmod(io, fd, mode) != 0) ||
-            io->allocate(io, fd, bytes) != 0 || io->sync(io, fd) != 0 ||
+        if (io->allocate(io, fd, bytes) != 0 || io->sync(io, fd) != 0 ||
             io->sync(io, mpq_dir_fd(queue)) != 0)
             goto failed;
     } else if (io->datasync(io, fd) != 0) {

@@ -9,7 +9,7 @@
  * had covered counts. */
 #include <fcntl.h>
 
-#include "internal.h"
+#include "aside.h"
 
 static bool half_holds(const struct mpq_tail *half)
 {
@@ -125,5 +125,35 @@ mpq_status mpq_evidence_acks(struct mpq_queue *queue, const struct mpq_meta_slot
         known->floor_position = mpq_load(last->floor_position);
     }
     queue->io->close(queue->io, fd);
+    return MPQ_OK;
+}
+
+mpq_status mpq_quarantine_abandoned(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
+                                    struct mpq_generations *found, struct mpq_error *error)
+{
+    struct mpq_control head;
+    int fd;
+    const mpq_status status = open_older(queue, meta, &head, &fd, error);
+    if (fd < 0)
+        return status;
+    queue->io->close(queue->io, fd);
+    struct mpq_tail_now tail;
+    if (!mpq_tail_read_proved(&head, &tail))
+        return MPQ_OK;
+    uint32_t kept = 0;
+    for (uint32_t i = 0; i < found->count; i++) {
+        const uint64_t generation = found->list[i];
+        found->list[kept++] = generation;
+        if (MPQ_POSITION(generation, 0) < tail.position)
+            continue;
+        struct mpq_roll roll;
+        struct mpq_segment *segment = mpq_segment_map(queue, generation, NULL);
+        if (segment != NULL && mpq_roll_read(queue, segment, &roll) && roll.epoch != meta->epoch) {
+            mpq_segment_forget(queue, generation);
+            if (mpq_set_aside(queue, generation))
+                kept--;
+        }
+    }
+    found->count = kept;
     return MPQ_OK;
 }

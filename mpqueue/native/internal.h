@@ -144,7 +144,7 @@ struct mpq_queue {
     char *path;
     struct mpq_descriptor directory; /* use mpq_dir_fd */
     struct mpq_descriptor meta_file; /* use mpq_meta_fd; holds no lock, so it can probe all locks */
-    uint64_t meta_inode, meta_device, meta_born;
+    uint64_t meta_inode, meta_device;
     uint8_t uuid[16]; /* of its files */
     uint8_t own_uuid[16];
     uint32_t lives_count;
@@ -324,6 +324,8 @@ mpq_status mpq_fail_version(const struct mpq_queue *queue, const char *name, uin
                             struct mpq_error *error);
 mpq_status mpq_meta_read(struct mpq_queue *queue, struct mpq_meta_slot *meta,
                          struct mpq_error *error);
+/* Returns a value that changes when meta is overwritten or control is replaced, 0 if unknown. */
+uint64_t mpq_files_stamp(struct mpq_queue *queue);
 /* Both slots, each synced. The caller holds MPQ_BYTE_META or the range. */
 mpq_status mpq_meta_write(struct mpq_queue *queue, struct mpq_meta_slot *meta,
                           struct mpq_error *error);

@@ -22,6 +22,8 @@
 #include <time.h>
 #include <unistd.h>
 
+#include "names.h"
+
 #define NS 1000000000ULL
 
 /* Opens /dev/null on any of descriptors 0 to 2 that is closed, so that output meant for a standard
@@ -122,7 +124,10 @@ static int sys_link(mpq_io *io, int dirfd, const char *from, const char *to)
 static int sys_unlink(mpq_io *io, int dirfd, const char *name)
 {
     (void)io;
-    return unlinkat(dirfd, name, 0);
+    const int rc = unlinkat(dirfd, name, 0);
+    if (rc != 0 && errno == EISDIR && mpq_name_kind(name) == MPQ_NAME_NEW_META)
+        return unlinkat(dirfd, name, AT_REMOVEDIR); /* left by a kill in sys_mkdir() */
+    return rc;
 }
 
 static int sys_list(mpq_io *io, int dirfd, int (*each)(void *arg, const char *name), void *arg)
@@ -162,23 +167,53 @@ static int stop_at_first(void *arg, const char *name)
     return 1;
 }
 
-static int sys_mkdir(mpq_io *io, int dirfd, const char *name, mode_t mode)
+static int set_directory_access(mpq_io *io, int dirfd, const char *name, mode_t mode)
 {
-    if (mkdirat(dirfd, name, mode) != 0)
-        return -1;
     const int fd = sys_open(io, dirfd, name, O_RDONLY | O_DIRECTORY | O_NOFOLLOW, 0);
     if (fd < 0)
-        return 0; /* the caller's own open reports the error */
+        return -1;
     const int parent = sys_open(io, fd, "..", O_PATH | O_DIRECTORY, 0);
-    if (parent >= 0) {
-        /* The parent's owner could have renamed another directory to this name. Root must not give
-         * away its contents. */
-        if (sys_list(io, fd, stop_at_first, NULL) == 0)
-            inherit_owner(fd, parent, dirfd != AT_FDCWD);
-        close(parent);
+    struct stat now;
+    int rc = -1;
+    /* The parent's owner could have renamed another directory to this name. Root must not give
+     * away its contents. */
+    if (parent >= 0 && sys_list(io, fd, stop_at_first, NULL) == 0 && fstat(fd, &now) == 0) {
+        inherit_owner(fd, parent, dirfd != AT_FDCWD);
+        rc = dirfd == AT_FDCWD ? 0 : fchmod(fd, mode | (now.st_mode & S_ISGID));
     }
+    if (parent >= 0)
+        close(parent);
     close(fd);
-    return 0;
+    return rc;
+}
+
+static int sys_mkdir(mpq_io *io, int dirfd, const char *name, mode_t mode)
+{
+    if (dirfd == AT_FDCWD) {
+        if (mkdirat(dirfd, name, mode) != 0)
+            return -1;
+        (void)set_directory_access(io, dirfd, name, mode); /* the caller's open reports errors */
+        return 0;
+    }
+    unsigned long long nonce;
+    char temporary[32];
+    if (getrandom(&nonce, sizeof nonce, 0) < 0)
+        return -1;
+    snprintf(temporary, sizeof temporary, "making-%016llx", nonce);
+    if (mkdirat(dirfd, temporary, 0700) != 0)
+        return -1;
+    int rc = set_directory_access(io, dirfd, temporary, mode);
+    if (rc == 0) {
+        rc = (int)syscall(SYS_renameat2, dirfd, temporary, dirfd, name, RENAME_NOREPLACE);
+        if (rc != 0 && errno != EEXIST) /* not every filesystem supports the flag */
+            rc = renameat(dirfd, temporary, dirfd, name);
+    }
+    if (rc != 0) {
+        const int saved = errno == ENOTEMPTY ? EEXIST : errno;
+        (void)unlinkat(dirfd, temporary, AT_REMOVEDIR);
+        errno = saved;
+    }
+    return rc;
 }
 
 /* Never asks for times that move: who reads those of a file makes the next store to it move them,
@@ -188,7 +223,7 @@ static int look(int fd, const char *name, int flags, struct stat *out)
 #ifdef SYS_statx
     struct statx now;
     const unsigned mask =
-        STATX_TYPE | STATX_MODE | STATX_NLINK | STATX_INO | STATX_SIZE | STATX_BLOCKS | STATX_BTIME;
+        STATX_TYPE | STATX_MODE | STATX_NLINK | STATX_INO | STATX_SIZE | STATX_BLOCKS;
     if (syscall(SYS_statx, fd, name, flags, mask, &now) == 0) {
         memset(out, 0, sizeof *out);
         out->st_dev = makedev(now.stx_dev_major, now.stx_dev_minor);
@@ -197,16 +232,12 @@ static int look(int fd, const char *name, int flags, struct stat *out)
         out->st_nlink = now.stx_nlink;
         out->st_size = (off_t)now.stx_size;
         out->st_blocks = (blkcnt_t)now.stx_blocks;
-        if ((now.stx_mask & STATX_BTIME) != 0)
-            out->st_ctim = (struct timespec){now.stx_btime.tv_sec, now.stx_btime.tv_nsec};
         return 0;
     }
     if (errno != ENOSYS && errno != EPERM) /* EPERM: a sandbox older than the call */
         return -1;
 #endif
-    const int rc = fstatat(fd, name, out, flags);
-    out->st_ctim = (struct timespec){0, 0};
-    return rc;
+    return fstatat(fd, name, out, flags);
 }
 
 static int sys_stat(mpq_io *io, int dirfd, const char *name, struct stat *out)
@@ -219,6 +250,16 @@ static int sys_fstat(mpq_io *io, int fd, struct stat *out)
 {
     (void)io;
     return look(fd, "", AT_EMPTY_PATH, out);
+}
+
+/* Use this only on files that are rarely written; see look(). */
+static uint64_t sys_ctime_ns(mpq_io *io, int fd)
+{
+    (void)io;
+    struct stat now;
+    if (fstat(fd, &now) != 0)
+        return 0;
+    return (uint64_t)now.st_ctim.tv_sec * NS + (uint64_t)now.st_ctim.tv_nsec;
 }
 
 static int sys_statfs(mpq_io *io, int fd, struct statfs *out)
@@ -499,6 +540,7 @@ const struct mpq_io mpq_io_system = {
     .list = sys_list,
     .stat = sys_stat,
     .fstat = sys_fstat,
+    .ctime_ns = sys_ctime_ns,
     .statfs = sys_statfs,
     .chmod = sys_chmod,
     .no_cow = sys_no_cow,

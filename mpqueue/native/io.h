@@ -30,16 +30,17 @@ struct mpq_io {
     /* Returns the tag of an open file description, 0 if it has none. A value from 1 to MPQ_TAG_MAX
      * is stored first. */
     int (*tag)(mpq_io *io, int fd, int value);
+    /* Relative to a descriptor, the directory appears atomically with its owner and exact mode. */
     int (*mkdir)(mpq_io *io, int dirfd, const char *name, mode_t mode);
     int (*rmdir)(mpq_io *io, int dirfd, const char *name);
     int (*rename)(mpq_io *io, int dirfd, const char *from, const char *to);
     int (*link)(mpq_io *io, int dirfd, const char *from, const char *to); /* never replaces */
     int (*unlink)(mpq_io *io, int dirfd, const char *name);
     int (*list)(mpq_io *io, int dirfd, int (*each)(void *arg, const char *name), void *arg);
-    /* Of struct stat: st_dev, st_ino, st_mode, st_nlink, st_size, st_blocks; and in place of
-     * st_ctim the time at which the file was made, 0 where that is unknown. */
+    /* Of struct stat: st_dev, st_ino, st_mode, st_nlink, st_size, st_blocks. */
     int (*stat)(mpq_io *io, int dirfd, const char *name, struct stat *out);
     int (*fstat)(mpq_io *io, int fd, struct stat *out);
+    uint64_t (*ctime_ns)(mpq_io *io, int fd); /* 0 if unknown */
     int (*statfs)(mpq_io *io, int fd, struct statfs *out);
     int (*chmod)(mpq_io *io, int fd, mode_t mode);
     int (*no_cow)(mpq_io *io, int fd); /* btrfs: files made in here are written in place */

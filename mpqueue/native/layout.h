@@ -456,7 +456,7 @@ struct mpq_control {
     uint64_t epoch;
     uint64_t built_at; /* wall clock ns */
     uint64_t identity_hash; /* of the bytes before it, seed 0 */
-    uint64_t meta_born; /* ns, 0 = unknown: a copy may get the inode number of what it replaces */
+    _Atomic uint64_t files_stamp; /* detects a restore; updated with meta, 0 = unknown */
     uint8_t pad0[72];
 
     /* the header lock (incarnation << 1 | waiters) and what it guards, in one line pair: a claim

@@ -82,11 +82,24 @@ static int write_slots(struct mpq_queue *queue, int fd, struct mpq_meta_slot *me
     return 0;
 }
 
+/* cp overwrites meta and cannot preserve its ctime. rsync skips an unchanged meta, but gives
+ * control a new inode. */
+uint64_t mpq_files_stamp(struct mpq_queue *queue)
+{
+    const uint64_t changed = queue->io->ctime_ns(queue->io, mpq_meta_fd(queue));
+    return changed == 0 ? 0 : mpq_xxh64(&changed, sizeof changed, queue->control_inode);
+}
+
 mpq_status mpq_meta_write(struct mpq_queue *queue, struct mpq_meta_slot *meta,
                           struct mpq_error *error)
 {
-    if (write_slots(queue, mpq_meta_fd(queue), meta) == 0)
+    if (queue->control != NULL) /* A kill during the write must not look like a restore. */
+        mpq_store(queue->control->files_stamp, 0);
+    if (write_slots(queue, mpq_meta_fd(queue), meta) == 0) {
+        if (queue->control != NULL)
+            mpq_store(queue->control->files_stamp, mpq_files_stamp(queue));
         return MPQ_OK;
+    }
     if (queue->control != NULL && mpq_load(queue->control->poison_errno) == 0) {
         uint32_t none = 0;
         (void)atomic_compare_exchange_strong(&queue->control->poison_errno, &none, (uint32_t)errno);

@@ -38,6 +38,7 @@ enum mpq_name_kind mpq_name_kind(const char *name)
         {"making-%%%%%%%%%%%%%%%%", MPQ_NAME_NEW_META},
         {"preparing-*-*", MPQ_NAME_NEW_SEGMENT},
         {"control-new", MPQ_NAME_NEW_DATA},
+        {"cursor-new", MPQ_NAME_NEW_DATA},
         {"keys-new", MPQ_NAME_NEW_DATA},
     };
     for (size_t i = 0; i < sizeof names / sizeof *names; i++)

@@ -13,7 +13,7 @@ enum mpq_name_kind {
     MPQ_NAME_FORWARD, /* the forwarder's state, which Python writes */
     MPQ_NAME_NEW_META, /* making-<16 hexadecimal digits> */
     MPQ_NAME_NEW_SEGMENT, /* preparing-<incarnation>-<serial> */
-    MPQ_NAME_NEW_DATA, /* control-new or keys-new */
+    MPQ_NAME_NEW_DATA, /* control-new, cursor-new or keys-new */
 };
 
 enum mpq_name_kind mpq_name_kind(const char *name);

@@ -108,7 +108,8 @@ static mpq_status open_directory(struct mpq_queue *queue, const struct mpq_open_
         mpq_status status = mpq_options_check(&args->options, error);
         if (status != MPQ_OK)
             return status; /* not even the directory is made */
-        const int rc = args->inner ? io->mkdir(io, args->outer, strrchr(queue->path, '/') + 1, 0700)
+        const int rc = args->inner ? io->mkdir(io, args->outer, strrchr(queue->path, '/') + 1,
+                                               mpq_directory_mode(args->options.file_mode))
                                    : io->mkdir(io, AT_FDCWD, queue->path, 0700);
         if (rc != 0 && errno != EEXIST)
             return mpq_fail_errno(error,
@@ -266,7 +267,6 @@ static mpq_status open_meta(struct mpq_queue *queue, struct mpq_error *error)
     if (io->fstat(io, fd, &now) != 0)
         return mpq_fail_errno(error, "%s: cannot look at meta", queue->path);
     queue->meta_inode = now.st_ino;
-    queue->meta_born = (uint64_t)now.st_ctim.tv_sec * 1000 * MPQ_MS + (uint64_t)now.st_ctim.tv_nsec;
     queue->meta_device = now.st_dev;
     struct mpq_meta_slot meta;
     mpq_status status = mpq_meta_read(queue, &meta, error);

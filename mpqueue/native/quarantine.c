@@ -14,13 +14,9 @@ bool mpq_saved_make(struct mpq_queue *queue)
 {
     mpq_io *io = queue->io;
     struct stat now;
-    if (io->mkdir(io, mpq_dir_fd(queue), MPQ_SAVED, 0700) == 0) {
-        const int fd = io->open(io, mpq_dir_fd(queue), MPQ_SAVED, O_RDONLY | O_DIRECTORY, 0);
-        if (fd >= 0) {
-            (void)io->chmod(io, fd, mpq_directory_mode(queue->created.file_mode));
-            io->close(io, fd);
-        }
-    }
+    if (io->stat(io, mpq_dir_fd(queue), MPQ_SAVED, &now) == 0)
+        return S_ISDIR(now.st_mode);
+    (void)io->mkdir(io, mpq_dir_fd(queue), MPQ_SAVED, mpq_directory_mode(queue->created.file_mode));
     return io->stat(io, mpq_dir_fd(queue), MPQ_SAVED, &now) == 0 && S_ISDIR(now.st_mode);
 }
 

@@ -8,6 +8,7 @@
  * conclusions. I3 next seq is above everything that was walked and above every mark. */
 #include <fcntl.h>
 
+#include "aside.h"
 #include "rebuild.h"
 
 struct mpq_segment *mpq_rebuild_map(struct rebuild *r, uint64_t generation, mpq_status *status,
@@ -93,9 +94,11 @@ static uint64_t new_epoch(struct mpq_queue *queue, const struct mpq_meta_slot *m
 }
 
 static mpq_status conclude(struct rebuild *r, struct mpq_meta_slot *meta, const char *boot_id,
-                           const struct mpq_generations *found, struct mpq_error *error)
+                           struct mpq_generations *found, struct mpq_error *error)
 {
     mpq_status status = load_cursor(r, error);
+    if (status == MPQ_OK && !r->how->dry)
+        status = mpq_quarantine_abandoned(r->queue, meta, found, error);
     if (status == MPQ_OK) {
         restore_window(r);
         if (r->how->dry)
@@ -142,7 +145,7 @@ static mpq_status fill_holes(struct mpq_queue *queue, const struct mpq_generatio
 
 /* The guard holds nothing but what mpq_rebuild gives back. */
 static mpq_status conclude_guarded(struct rebuild *r, struct mpq_meta_slot *meta,
-                                   const char *boot_id, const struct mpq_generations *found,
+                                   const char *boot_id, struct mpq_generations *found,
                                    struct mpq_error *error)
 {
     struct mpq_guard guard;

@@ -102,11 +102,17 @@ static bool identity_holds(const struct mpq_queue *queue, const struct mpq_meta_
            memcmp(head->uuid, meta->uuid, 16) == 0 && head->meta_inode == queue->meta_inode &&
            head->meta_device == queue->meta_device && meta->inode == queue->meta_inode &&
            meta->device == queue->meta_device &&
-           (head->meta_born == queue->meta_born || head->meta_born == 0 || queue->meta_born == 0) &&
            strncmp(head->boot_id, boot_id, sizeof head->boot_id) == 0 &&
            head->total_bytes == mpq_control_bytes(&meta->options) &&
            head->total_bytes <= file_bytes && head->ring_entries == MPQ_RING &&
            head->epoch == meta->epoch;
+}
+
+/* Restored files agree with each other, but continuing their epoch would reuse item ids. */
+static bool was_restored(struct mpq_queue *queue)
+{
+    const uint64_t recorded = mpq_load(queue->control->files_stamp), now = mpq_files_stamp(queue);
+    return recorded != 0 && now != 0 && recorded != now;
 }
 
 /* To read what was only allocated would fill the page cache with zeros, a fault for each page. */
@@ -316,6 +322,7 @@ static mpq_status trust(struct mpq_queue *queue, const struct mpq_meta_slot *met
     uint64_t oldest = oldest_needed(queue, found, &status, error);
     if (status != MPQ_OK)
         return status;
+    mpq_store(control->files_stamp, mpq_files_stamp(queue));
     mpq_store(control->owner, 0);
     mpq_store(control->flush_owner, 0);
     mpq_store(control->consumer, 0);
@@ -394,7 +401,7 @@ static mpq_status decide(struct mpq_queue *queue, struct mpq_meta_slot *meta, co
     bool active_gone = false;
     const bool fresh = usable && proved_fresh(queue, found, &active_gone);
     (void)queue->io->list(queue->io, mpq_dir_fd(queue), sweep_name, queue);
-    if (fresh && !how.poisoned)
+    if (fresh && !how.poisoned && !was_restored(queue))
         return trust(queue, meta, found, active_gone, error);
     mpq_segments_forget(queue);
     mpq_control_unmap(queue);

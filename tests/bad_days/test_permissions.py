@@ -6,7 +6,9 @@ Method: children that give up root for an ordinary user; a filesystem that is re
 from __future__ import annotations
 
 import errno
+import itertools
 import os
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -277,3 +279,37 @@ def test_queue_and_backup_created_by_root_belong_to_the_service_user(spool: Path
     assert run(script, home / "spool") == ["19"]
     mpqueue.backup(home / "spool", backup)
     assert {file.stat().st_uid for file in (backup, *backup.rglob("*"))} == {NOBODY}
+
+
+EXIT_AT_FCHMOD = """
+#include <stdlib.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+int fchmod(int fd, unsigned mode)
+{
+    static int calls;
+    if (++calls == atoi(getenv("EXIT_AT")))
+        _exit(0);
+    return syscall(SYS_fchmod, fd, mode);
+}
+"""
+
+
+def test_a_kill_before_any_chmod_does_not_lock_out_the_other_user(spool: Path) -> None:
+    library = spool.parent / "exit.so"
+    command = ["cc", "-shared", "-fPIC", "-xc", "-", "-o", str(library)]
+    subprocess.run(command, input=EXIT_AT_FCHMOD, text=True, check=True)
+    for call in itertools.count(1):
+        path = spool.parent / str(call)
+        path.mkdir()
+        os.chown(path, NOBODY, NOBODY)
+        path.chmod(0o770)
+        env = {"LD_PRELOAD": str(library), "EXIT_AT": str(call)}
+        finished = run(USER, path, NOBODY - 1, 0o660, "works", env=env)
+        assert run(USER, path, NOBODY, 0o660, "works")
+        assert (path / "corrupt").stat().st_mode & 0o777 == 0o770
+        assert not list(path.glob("making-*"))
+        mpqueue.destroy(path)
+        if finished:
+            break
+    assert call > 8

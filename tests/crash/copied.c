@@ -30,10 +30,8 @@ static void die(const char *what)
 static int as_original(int rc, struct stat *out)
 {
     for (int i = 0; rc == 0 && i < 2; i++)
-        if (metas[i].copy != 0 && out->st_ino == metas[i].copy) {
+        if (metas[i].copy != 0 && out->st_ino == metas[i].copy)
             out->st_ino = metas[i].original;
-            out->st_ctim = (struct timespec){0, 0};
-        }
     return rc;
 }
 
@@ -49,10 +47,18 @@ static int copied_fstat(mpq_io *io, int fd, struct stat *out)
     return as_original(mpq_io_system.fstat(&mpq_io_system, fd, out), out);
 }
 
+static uint64_t unknown_ctime(mpq_io *io, int fd)
+{
+    (void)io;
+    (void)fd;
+    return 0;
+}
+
 void copied_table(struct mpq_io *io)
 {
     io->stat = copied_stat;
     io->fstat = copied_fstat;
+    io->ctime_ns = unknown_ctime;
 }
 
 static int remove_entry(const char *path, const struct stat *info, int kind, struct FTW *where)

@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 import mpqueue
-from conftest import OpenQueue
+from conftest import OpenQueue, roll_back
 from engines import Engine, Proxy
 from forward_rig import Forward, Once, bodies, engine, forward, once, said
 from mpqueue.forward import Forwarder, Record, SinkUnavailable, Source, forwarder, open_sink
@@ -359,7 +359,7 @@ def test_another_name_saves_the_items_of_a_queue_that_was_written_over(
     with open_queue() as q:
         q.put(b"2")
         once(engine.url)
-    shutil.copytree(tmp_path / "copy", spool, dirs_exist_ok=True)
+    roll_back(tmp_path / "copy", spool)
     q = open_queue()
     q.put_many([b"A", b"B"])
     assert "another --name" in once(engine.url, code=7)

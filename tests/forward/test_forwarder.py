@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 import mpqueue
-from conftest import OpenQueue, RunPython
+from conftest import OpenQueue, RunPython, roll_back
 from mpqueue import forward, metrics
 from mpqueue.cli import main
 from mpqueue.forward import backoff
@@ -287,13 +287,35 @@ def test_a_directory_that_was_put_back_in_place_is_refused(
     with open_queue() as q:
         q.put_many([b"2", b"3"])
         run(q, sink)
-    shutil.copytree(tmp_path / "copy", spool, dirs_exist_ok=True)
+    roll_back(tmp_path / "copy", spool)
     q = open_queue()
     q.put_many([b"A", b"B", b"C"])
     with pytest.raises(forward.SinkRefused, match="never sent"):
         run(q, sink)
     run(q, elsewhere := Memory(), name="anew")
     assert elsewhere.bodies()[-3:] == [b"A", b"B", b"C"]
+
+
+@pytest.mark.parametrize("forwarded", [False, True])
+def test_items_put_after_a_restore_are_forwarded(
+    open_queue: OpenQueue, spool: Path, tmp_path: Path, forwarded: bool
+) -> None:
+    sink = Memory()
+    with open_queue() as q:
+        q.put(b"1")
+        if forwarded:
+            run(q, sink)
+    shutil.copytree(spool, tmp_path / "copy")
+    for body in (b"2", b"3", b"4"):
+        with open_queue() as q:
+            q.put(body)
+            try:
+                run(q, sink)
+            except forward.SinkRefused:  # Refusing is safe; skipping the item is not.
+                assert body in [item.body for item in q.consumer().drain(ack="on_read")]
+            else:
+                assert sink.bodies()[-1] == body
+        shutil.copytree(tmp_path / "copy", spool, dirs_exist_ok=True)
 
 
 def test_it_goes_on_without_its_file_where_nothing_is_in_doubt(

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 import mpqueue
-from conftest import OpenQueue
+from conftest import OpenQueue, roll_back
 from engines import Nats, Proxy
 from forward_rig import Once, bodies, once, server_of
 from mpqueue.forward import Forwarder, SinkUnavailable, Source, open_sink
@@ -120,7 +120,7 @@ def test_another_item_of_the_same_number_is_no_repetition(
         once(nats.url)
     nats.ask(lambda js: js.delete_msg("mpq", 1))
     nats.ask(lambda js: js.delete_msg("mpq", 2))
-    shutil.copytree(tmp_path / "copy", spool, dirs_exist_ok=True)
+    roll_back(tmp_path / "copy", spool)
     open_queue().put(b"new")
     once(nats.url)
     assert nats.ask(lambda js: js.get_msg("mpq", 3)).data == b"new"

@@ -25,7 +25,7 @@ from pathlib import Path
 import pytest
 
 import mpqueue
-from conftest import OpenQueue
+from conftest import OpenQueue, roll_back
 from mpqueue.cli import common, main
 from mpqueue.logging import QueueHandler, decode
 
@@ -398,7 +398,7 @@ def test_items_put_after_a_rollback_are_written(spool: Path, tmp_path: Path) -> 
         with mpqueue.Queue(spool) as q:
             q.put(body)
         assert _run(spool, tmp_path / "out", "--raw") == common.OK
-        shutil.copytree(tmp_path / "old", spool, dirs_exist_ok=True)
+        roll_back(tmp_path / "old", spool)
     assert list(_lines(tmp_path / "out")) == ["before", "after"]
 
 

@@ -9,6 +9,7 @@ import errno
 import io
 import logging
 import logging.handlers
+import sqlite3
 import threading
 from pathlib import Path
 
@@ -426,3 +427,25 @@ def test_a_disconnected_socket_handler_loses_nothing(open_queue: OpenQueue) -> N
     with QueueListener(q, logging.handlers.SocketHandler("/nonexistent", None)):
         pass
     assert len(q) == 1
+
+
+def test_a_database_outage_dead_letters_nothing(open_queue: OpenQueue) -> None:
+    q, handler = open_queue(), Collector(*[sqlite3.OperationalError("database is locked")] * 20)
+    _log(q, "first", "second")
+    with QueueListener(q, handler):
+        q.join()
+    assert (handler.got[-2:], len(q.dead)) == (["first", "second"], 0)
+
+
+def test_an_unrecognized_outage_is_reported_and_recoverable(
+    open_queue: OpenQueue, capsys: pytest.CaptureFixture[str]
+) -> None:
+    q = open_queue()
+    _log(q, "first", "second")
+    with QueueListener(q, Collector(*[RuntimeError("down")] * 100)):
+        q.join()
+    assert capsys.readouterr().err.count("was dead-lettered") == 2
+    q.dead.redrive()
+    with QueueListener(q, handler := Collector()):
+        pass
+    assert handler.got == ["first", "second"]

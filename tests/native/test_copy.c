@@ -2,20 +2,20 @@
 #include "fixture.h"
 #include "internal.h"
 
-static time_t born;
+static uint64_t changed;
 
-static int fstat_born(mpq_io *io, int fd, struct stat *out)
+static uint64_t fake_ctime(mpq_io *io, int fd)
 {
-    const int rc = mpq_io_system.fstat(io, fd, out);
-    out->st_ctim = (struct timespec){born, 0};
-    return rc;
+    (void)io;
+    (void)fd;
+    return changed;
 }
 
-static uint64_t epoch_of_files_born(const struct fixture *fixture, time_t at)
+static uint64_t epoch_with_ctime(const struct fixture *fixture, uint64_t at)
 {
     struct mpq_io io = mpq_io_system;
-    io.fstat = fstat_born;
-    born = at;
+    io.ctime_ns = fake_ctime;
+    changed = at;
     struct mpq_open_args args = fixture_args(fixture, MPQ_DURABILITY_NONE);
     args.io = &io;
     struct mpq_queue *queue = open_queue(&args);
@@ -24,19 +24,20 @@ static uint64_t epoch_of_files_born(const struct fixture *fixture, time_t at)
     return epoch;
 }
 
-static void another_birth_begins_an_epoch(void)
+static void another_ctime_begins_an_epoch(void)
 {
     struct fixture fixture;
     fixture_make(&fixture);
-    const uint64_t first = epoch_of_files_born(&fixture, 1000);
-    CHECK_EQ(epoch_of_files_born(&fixture, 1000), first);
-    CHECK_EQ(epoch_of_files_born(&fixture, 0), first); /* a sandbox that does not tell */
-    CHECK(epoch_of_files_born(&fixture, 1001) > first);
+    const uint64_t first = epoch_with_ctime(&fixture, 1000);
+    CHECK_EQ(epoch_with_ctime(&fixture, 1000), first);
+    CHECK_EQ(epoch_with_ctime(&fixture, 0), first); /* a sandbox that does not tell */
+    CHECK_EQ(epoch_with_ctime(&fixture, 1000), first);
+    CHECK(epoch_with_ctime(&fixture, 1001) > first);
     fixture_remove(&fixture);
 }
 
 int main(void)
 {
-    RUN(another_birth_begins_an_epoch);
+    RUN(another_ctime_begins_an_epoch);
     return 0;
 }

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 import mpqueue
-from conftest import OpenQueue
+from conftest import OpenQueue, roll_back
 from databases import Backend
 from mpqueue import inbox as module
 from mpqueue.inbox import Inbox, TransactionError
@@ -405,7 +405,7 @@ def test_an_id_reused_after_a_rollback_is_fresh(backend: Backend, spool: Path) -
         with mpqueue.Queue(spool) as q, q.consumer() as c:
             q.put(body)
             _drain(connection, c, Inbox(connection, c))
-        shutil.copytree(snapshot, spool, dirs_exist_ok=True)
+        roll_back(snapshot, spool)
     assert backend.effects() == [1, 2]
 
 
