@@ -280,7 +280,10 @@ def _plans(args: argparse.Namespace) -> Iterator[_Plan]:
         turn = args.seed + number
         policy = policies[(turn + turn // len(kinds)) % len(policies)]
         count = min(left, args.per_recording)
-        yield _Plan(kinds[turn % len(kinds)], policy, turn, count, _features(turn, policy))
+        features = _features(turn, policy)
+        if "small_segments" not in features:  # recovery of full-size segments is much slower
+            count = min(count, 25)
+        yield _Plan(kinds[turn % len(kinds)], policy, turn, count, features)
         left -= count
 
 
