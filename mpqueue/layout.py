@@ -1,4 +1,4 @@
-"""The bytes of a queue directory, as tables: a mirror of `native/layout.h` in plain Python.
+"""The bytes of a queue directory, as tables: a mirror of `native/include/layout.h` in plain Python.
 
 Owns the names, offsets and constants of on-disk format version 1 that the independent reader
 uses. It never touches a file. A test compiles `layout.h` and compares every offset and size, so

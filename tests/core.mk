@@ -4,8 +4,9 @@
 # given the same BUILD share the objects.
 NATIVE := ../../mpqueue/native
 WERROR ?= -Werror
-CORE := $(filter-out $(wildcard $(NATIVE)/module*.c),$(wildcard $(NATIVE)/*.c))
-CORE_HEADERS := $(wildcard $(NATIVE)/*.h)
+CORE := $(filter-out $(NATIVE)/python/%,$(wildcard $(NATIVE)/*/*.c))
+$(if $(CORE),,$(error no C sources found in $(NATIVE)))
+CORE_HEADERS := $(wildcard $(NATIVE)/*/*.h)
 FLAGS := -std=c11 -D_GNU_SOURCE -Wall -Wextra -Wconversion -Wshadow -Wstrict-prototypes \
          -Wcast-qual -Wvla $(WERROR) -I$(NATIVE) -pthread
 FAST := -O2 -g

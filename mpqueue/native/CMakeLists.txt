@@ -18,14 +18,23 @@ if(MPQ_IPO AND CMAKE_BUILD_TYPE STREQUAL "Release")
   set(CMAKE_INTERPROCEDURAL_OPTIMIZATION ON)
 endif()
 
+# The layers, lowest first. A layer may use only itself and the layers before it.
 add_library(mpqcore STATIC
-  descriptor.c names.c
-  io.c checksum.c error.c guard.c mutex.c wait.c member.c lock.c meta.c control.c segment.c
-  view.c frame.c claim.c put.c once.c once_file.c flush.c consumer.c watch.c bell.c timer.c
-  lease.c later.c attempts.c walk.c streak.c reserve.c ahead.c damage.c ack.c cursor.c failure.c
-  letter.c move.c unpin.c dead.c redrive.c reclaim.c quarantine.c aside.c disk.c recover.c
-  interval.c version.c watermark.c
-  evidence.c rebuild.c rebuild_walk.c rebuild_finish.c options.c keys.c open.c admin.c stats.c)
+  base/checksum.c base/descriptor.c base/error.c base/io.c base/mutex.c base/names.c
+  shm/control.c shm/file_lock.c shm/handle.c shm/lock.c shm/member.c shm/meta.c shm/options.c
+  shm/sigbus.c shm/wait.c
+  log/disk_usage.c log/flush.c log/flush_timer.c log/frame.c log/quarantine.c log/segment.c
+  log/segment_check.c log/watermark.c
+  producer/claim.c producer/dedup.c producer/dedup_file.c producer/put.c
+  ack/ack.c ack/attempts.c ack/corruption.c ack/cursor.c ack/failure.c ack/inflight.c
+  ack/reclaim.c ack/recount.c ack/reread.c ack/timer.c ack/view.c
+  retry/dead_letter.c retry/delay.c retry/item_copy.c retry/lease.c retry/redrive.c
+  retry/relocate.c retry/requeue.c
+  consumer/consumer.c consumer/notify_fd.c consumer/peek.c consumer/reserve.c
+  consumer/reserve_fast.c consumer/reserve_wait.c consumer/scan.c
+  recovery/generations.c recovery/loss_bounds.c recovery/rebuild.c recovery/rebuild_commit.c
+  recovery/rebuild_dedup.c recovery/rebuild_scan.c recovery/recover.c recovery/version.c
+  queue/admin.c queue/encryption_keys.c queue/open.c queue/set_options.c queue/stats.c)
 set_target_properties(mpqcore PROPERTIES POSITION_INDEPENDENT_CODE ON)
 target_include_directories(mpqcore PUBLIC ${CMAKE_CURRENT_SOURCE_DIR})
 target_compile_definitions(mpqcore PUBLIC _GNU_SOURCE)
@@ -36,9 +45,9 @@ target_link_options(mpqcore PUBLIC -pthread)
 
 find_package(Python 3.11 REQUIRED COMPONENTS Interpreter Development.SABIModule)
 python_add_library(_native MODULE WITH_SOABI USE_SABI 3.11
-  module.c module_queue.c module_options.c module_put.c module_role.c module_consumer.c
-  module_item.c module_headers.c module_keys.c module_once.c module_lease.c
-  module_dead.c module_later.c module_past.c module_loss.c module_many.c
-  module_reserved.c module_array.c)
+  python/array.c python/consumer.c python/dead_letter.c python/delay.c python/encryption_keys.c
+  python/headers.c python/item.c python/lease.c python/loss.c python/module.c python/options.c
+  python/put.c python/put_dedup.c python/put_imported.c python/queue.c python/reserve_many.c
+  python/reserved.c python/role.c)
 target_link_libraries(_native PRIVATE mpqcore)
 install(TARGETS _native DESTINATION mpqueue)

@@ -17,7 +17,7 @@ W7  A segment goes only when the floor has passed it. So the first segment met i
     where another one is, or its roll record does not hold, the seqs from the floor on are lost.
 W8  No search passes the floor, where a frame or recovery's padding begins.
 W9  Where control is not believed, what the next open will drop is torn, not lost: by its rules, in
-    its order, so that both count alike (rebuild_walk.c). A segment without an item that holds, a
+    its order, so that both count alike (rebuild_scan.c). A segment without an item that holds, a
     gap, or a published one at its beginning is dropped with all that lies in it.
 """
 

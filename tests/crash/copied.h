@@ -8,7 +8,7 @@
 
 #include <stdint.h>
 
-#include "io.h"
+#include "base/io.h"
 
 /* The table's stat and fstat then show the inode of the last copy's meta as that of its original,
  * and that of its dead letters': a copy is otherwise met with another epoch and a rebuilt control

@@ -4,6 +4,8 @@
 #ifndef FAULTY_H
 #define FAULTY_H
 
+#include "base/io.h"
+
 #include "memory.h"
 
 /* clang-format off */

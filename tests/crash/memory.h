@@ -11,7 +11,7 @@
 
 #include <stdint.h>
 
-#include "io.h"
+#include "base/io.h"
 
 #define MEMORY_FILES 256
 #define MEMORY_SLOTS 256 /* descriptors, mappings, locks: each */

@@ -29,6 +29,8 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
+#include "log/flush.h"
+
 #include "nth.h"
 #include "workers.h"
 

@@ -2,8 +2,9 @@
 #ifndef NTH_H
 #define NTH_H
 
+#include "shm/handle.h"
+
 #include "faulty.h"
-#include "internal.h"
 
 #define ITEMS 256
 

@@ -1,5 +1,7 @@
 /* nth_letters.c - the calls that make dead letters and bring them back. Whichever fails, the item
  * is in the queue or in dead/: when all letters were brought back, the drain misses nothing. */
+#include <string.h>
+
 #include "nth.h"
 
 #define LETTERS 16

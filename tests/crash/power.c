@@ -33,6 +33,9 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
+#include "shm/control.h"
+#include "shm/sigbus.h"
+
 #include "power.h"
 #include "workers.h"
 

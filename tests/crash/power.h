@@ -2,7 +2,8 @@
 #ifndef POWER_H
 #define POWER_H
 
-#include "internal.h"
+#include "shm/handle.h"
+
 #include "shadow.h"
 
 #define ITEMS_MAX 4096

@@ -5,7 +5,10 @@
  * Runs that copy items are left out, because an item there has more than one position. */
 #include <fcntl.h>
 #include <stdio.h>
+#include <string.h>
 #include <unistd.h>
+
+#include "log/segment.h"
 
 #include "power.h"
 

@@ -39,6 +39,9 @@
 #include <string.h>
 #include <unistd.h>
 
+#include "shm/control.h"
+#include "log/segment.h"
+
 #include "rot.h"
 #include "workers.h"
 

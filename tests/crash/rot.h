@@ -2,7 +2,8 @@
 #ifndef ROT_H
 #define ROT_H
 
-#include "internal.h"
+#include "shm/handle.h"
+
 #include "memory.h"
 
 #define ITEMS 64

@@ -1,6 +1,8 @@
 /* rot_keys.c - the keys of a damaged store. */
 #include <stdio.h>
 
+#include "shm/control.h"
+
 #include "rot.h"
 
 static uint64_t put_key(struct mpq_queue *queue, uint32_t key)

@@ -5,6 +5,9 @@
 #include <sys/mman.h>
 #include <unistd.h>
 
+#include "shm/control.h"
+#include "ack/reclaim.h"
+
 #include "rot.h"
 
 static void fill(uint32_t item, uint8_t *body, uint32_t length)

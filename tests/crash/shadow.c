@@ -10,7 +10,7 @@
 #include <sys/mman.h>
 #include <unistd.h>
 
-#include "mpq.h"
+#include "include/mpq.h"
 
 static struct shadow *self(mpq_io *io)
 {

@@ -13,7 +13,7 @@
 #include <stdbool.h>
 #include <stdint.h>
 
-#include "io.h"
+#include "base/io.h"
 
 #define SHADOW_FILES 1024
 #define SHADOW_NAMES 128 /* in a directory */

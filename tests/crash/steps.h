@@ -2,7 +2,7 @@
 #ifndef STEPS_H
 #define STEPS_H
 
-#include "internal.h"
+#include "shm/handle.h"
 
 #define IDS 65536
 #define WATCHDOG_NS 5000000000ULL /* a busy machine stands still at times */

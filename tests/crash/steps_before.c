@@ -2,6 +2,9 @@
 #include <stdio.h>
 #include <string.h>
 
+#include "shm/control.h"
+#include "log/segment.h"
+
 #include "steps.h"
 #include "tracer.h"
 

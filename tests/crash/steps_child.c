@@ -1,7 +1,10 @@
 /* steps_child.c - the operations that children are killed in, and their beginnings. */
 #include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 #include <unistd.h>
+
+#include "shm/lock.h"
 
 #include "copied.h"
 #include "steps.h"

@@ -2,6 +2,8 @@
 #include <stdio.h>
 #include <string.h>
 
+#include "ack/inflight.h"
+
 #include "copied.h"
 #include "steps.h"
 

@@ -11,8 +11,9 @@ PYTHON ?= python3
 CLANG := $(shell command -v clang)
 RUNS ?= 6000
 SEED ?= 1
-CORE := $(filter-out $(wildcard $(NATIVE)/module*.c),$(wildcard $(NATIVE)/*.c))
-HEADERS := $(wildcard $(NATIVE)/*.h) $(wildcard ../crash/*.h)
+CORE := $(filter-out $(NATIVE)/python/%,$(wildcard $(NATIVE)/*/*.c))
+$(if $(CORE),,$(error no C sources found in $(NATIVE)))
+HEADERS := $(wildcard $(NATIVE)/*/*.h) $(wildcard ../crash/*.h)
 FLAGS := -std=c11 -D_GNU_SOURCE -Wall -Wextra -Wshadow -I$(NATIVE) -I../crash -pthread \
          -O2 -g -fno-omit-frame-pointer -fno-sanitize-recover=all \
          -DIMAGES='"$(abspath $(BUILD))/images"'

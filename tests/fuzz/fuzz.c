@@ -16,7 +16,9 @@
 #include <string.h>
 #include <sys/stat.h>
 
-#include "internal.h"
+#include "shm/handle.h"
+#include "log/frame.h"
+
 #include "memory.h"
 
 #define EDIT 12

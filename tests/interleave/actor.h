@@ -3,7 +3,7 @@
 #ifndef ACTOR_H
 #define ACTOR_H
 
-#include "internal.h"
+#include "shm/handle.h"
 
 #define ACTORS 3
 #define IDS 4096

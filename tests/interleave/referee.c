@@ -8,7 +8,10 @@
 #include <ftw.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 #include <unistd.h>
+
+#include "log/segment.h"
 
 #include "tracer.h"
 

@@ -2,7 +2,7 @@
 
 Method: delays that are over when a blocking reserve returns, or that outlast the test; none depends
 on how long anything takes. Orders, clocks and full rings are tried at length by
-tests/native/test_later.c, under clocks of its own.
+tests/native/retry/test_delay.c, under clocks of its own.
 """
 
 from __future__ import annotations

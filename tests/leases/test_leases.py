@@ -2,7 +2,7 @@
 
 Method: leases that are ended with extend(0), or that are short while a reserve blocks for what they
 hold; no test depends on how long anything takes. Orders, clocks and rounding are tried at length by
-tests/native/test_lease.c, under a clock of its own.
+tests/native/retry/test_lease.c, under a clock of its own.
 """
 
 from __future__ import annotations

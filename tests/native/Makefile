@@ -1,4 +1,4 @@
-# Tests of the C core without Python.
+# Tests of the C core without Python, in one folder per layer.
 #
 #   make check            every test under AddressSanitizer and UBSan, threads under TSan
 #   make check-asan       make check-tsan
@@ -8,7 +8,11 @@
 BUILD ?= ../../build/native
 include ../core.mk
 PYTHON ?= python3
-TESTS := $(patsubst test_%.c,%,$(wildcard test_*.c))
+SOURCES := $(wildcard */test_*.c)
+TESTS := $(sort $(patsubst test_%.c,%,$(notdir $(SOURCES))))
+$(if $(TESTS),,$(error no tests found))
+$(if $(filter $(words $(SOURCES)),$(words $(TESTS))),,$(error two tests have the same file name))
+vpath test_%.c $(sort $(dir $(SOURCES)))
 HEADERS := $(CORE_HEADERS) $(wildcard *.h)
 
 .PHONY: check check-asan check-tsan check-memcheck binding objects clean
@@ -16,7 +20,7 @@ check: check-asan check-tsan
 
 define rules # sanitizer, its flags
 $(BUILD)/$(1)/test_%: test_%.c $(HEADERS) $($(1)_core)
-	$$(CC) $(FLAGS) $(2) $$< $($(1)_core) -o $$@
+	$$(CC) $(FLAGS) $(2) -I. $$< $($(1)_core) -o $$@
 $(BUILD)/$(1)/canary: canary.c
 	@mkdir -p $$(@D)
 	$$(CC) $(FLAGS) $(2) $$< -o $$@
@@ -34,22 +38,23 @@ check-asan: $(TESTS:%=$(BUILD)/asan/test_%) | $(BUILD)/asan/canary
 	$(call reports,$| overflow,signed integer overflow)
 	@set -e; for test in $^; do echo "== $$test"; $$test; done
 
-check-tsan: $(BUILD)/tsan/test_threads $(BUILD)/tsan/test_bell $(BUILD)/tsan/test_interval \
+check-tsan: $(BUILD)/tsan/test_threads $(BUILD)/tsan/test_notify_fd $(BUILD)/tsan/test_flush_timer \
 		| $(BUILD)/tsan/canary
 	$(call reports,$| race,data race)
 	TSAN_OPTIONS="halt_on_error=1 suppressions=$(CURDIR)/fresh.supp" $< fresh
 	TSAN_OPTIONS="halt_on_error=1 suppressions=$(CURDIR)/reused.supp" $< reused
-	TSAN_OPTIONS="halt_on_error=1 suppressions=$(CURDIR)/fresh.supp" $(BUILD)/tsan/test_bell
-	TSAN_OPTIONS="halt_on_error=1" $(BUILD)/tsan/test_interval
+	TSAN_OPTIONS="halt_on_error=1 suppressions=$(CURDIR)/fresh.supp" $(BUILD)/tsan/test_notify_fd
+	TSAN_OPTIONS="halt_on_error=1" $(BUILD)/tsan/test_flush_timer
 
-# valgrind takes too long for threads, and does not go on exactly where a load had faulted (once)
+# valgrind takes too long for threads, and does not go on exactly where a load had faulted (dedup)
 check-memcheck: $(TESTS:%=$(BUILD)/fast/test_%) | $(BUILD)/fast/canary
 	$(call reports,$(VALGRIND) $| stray,Invalid read)
-	@set -e; for test in $(filter-out %/test_threads %/test_bell %/test_wake %/test_once,$^); do \
+	@set -e; for test in $(filter-out %/test_threads %/test_notify_fd %/test_wake %/test_dedup,$^); do \
 		echo "== $$test"; \
 		$(VALGRIND) $$test; done
 
-BINDING := $(patsubst $(NATIVE)/%.c,$(BUILD)/binding/%.o,$(wildcard $(NATIVE)/module*.c))
+BINDING := $(patsubst $(NATIVE)/%.c,$(BUILD)/binding/%.o,$(wildcard $(NATIVE)/python/*.c))
+$(if $(BINDING),,$(error no C sources found in $(NATIVE)/python))
 PYTHON_HEADERS = $(shell $(PYTHON) -c 'import sysconfig; print(sysconfig.get_path("include"))')
 binding: $(BUILD)/binding/_native.abi3.so
 $(BUILD)/binding/%.o: $(NATIVE)/%.c $(CORE_HEADERS)

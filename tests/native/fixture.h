@@ -5,8 +5,9 @@
 #include <ftw.h>
 #include <unistd.h>
 
+#include "include/mpq.h"
+
 #include "check.h"
-#include "mpq.h"
 
 #define FOREVER ((struct mpq_call){.deadline_ns = UINT64_MAX})
 

@@ -9,8 +9,9 @@
 #include <errno.h>
 #include <pthread.h>
 
+#include "base/io.h"
+
 #include "check.h"
-#include "io.h"
 
 #define MAPPINGS 1024
 

@@ -32,7 +32,8 @@ def look_inside(sdist: Path, wheel: Path) -> None:
     """The sdist can be built from; the wheel carries no sources and one stable-ABI module."""
     with tarfile.open(sdist) as archive:
         names = {name.partition("/")[2] for name in archive.getnames()}
-    native = {f"mpqueue/native/{path.name}" for path in ROOT.glob("mpqueue/native/*.[ch]")}
+    native = {str(path.relative_to(ROOT)) for path in ROOT.glob("mpqueue/native/*/*.[ch]")}
+    assert len(native) >= 100, f"found only {len(native)} C files"
     wanted = native | {"LICENSE", "README.md", "pyproject.toml", "mpqueue/native/CMakeLists.txt"}
     assert wanted <= names, f"missing from the sdist: {sorted(wanted - names)}"
     assert "-cp311-abi3-" in wheel.name, wheel.name

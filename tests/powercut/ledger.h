@@ -7,7 +7,8 @@
 
 #include <stdatomic.h>
 
-#include "mpq.h"
+#include "include/mpq.h"
+
 #include "store.h"
 
 #define PRODUCERS 4

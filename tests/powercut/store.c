@@ -4,7 +4,8 @@
 #include <string.h>
 #include <sys/mman.h>
 
-#include "mpq.h"
+#include "include/mpq.h"
+
 #include "store.h"
 
 uint64_t mix(uint64_t *state)

@@ -55,9 +55,9 @@ def test_a_skipped_flush_is_noticed(build: Path, tmp_path: Path) -> None:
     shutil.copytree(HERE.parent.parent / "mpqueue" / "native", native)  # with its times, for make
     if (build / "fast/core").exists():
         shutil.copytree(build / "fast/core", own / "fast/core")
-    text, flush = (native / "io.c").read_text(), "return msync(address, bytes, MS_SYNC);"
+    text, flush = (native / "base/io.c").read_text(), "return msync(address, bytes, MS_SYNC);"
     assert text.count(flush) == 1
-    (native / "io.c").write_text(text.replace(flush, "return (void)address, (void)bytes, 0;"))
+    (native / "base/io.c").write_text(text.replace(flush, "return (void)address, (void)bytes, 0;"))
     keep = tmp_path / "kept"
     broken = ("--native", str(native), "--policies", "sync", "--filesystems", "ext4")
     # This seed copies no items, so the first violation is a plain loss.

@@ -1,7 +1,7 @@
 /* cursor.pml - settling, the consumer's A/B record, the ack window, cursor slots, reclaim.
  *
  * step here                        in C (mpqueue/native)
- * walk                             step_frame (walk.c): passes what is acked, else hands out
+ * walk                             step_frame (scan.c): passes what is acked, else hands out
  * settle                           mpq_settle: the window's word, by tag; follow: the floor (ack.c)
  * inactive half, selector          mpq_consumer_write (control.c): the one commit
  * word, complement                 mpq_settle_commit, after the flip

@@ -11,8 +11,8 @@
  *        msync begins, ends        write_out; write_segment re-dirties once per mapping
  *        done, watermark           mpq_raise_to of flush_done, then of durable_position
  *        poison                    mpq_poison after msync has returned
- * consumer below the watermark     step_frame (walk.c) with mpq_visible_limit
- * consumer at the watermark        settle_head, clear_the_way (watch.c)
+ * consumer below the watermark     step_frame (scan.c) with mpq_visible_limit
+ * consumer at the watermark        settle_head, clear_the_way (reserve_wait.c)
  *
  * Pair or crowd is an estimate from racing stores, so here it is anybody's choice each time.
  * `disk` has a bit for each frame whose terminal state a finished msync covered; nothing else

@@ -1,4 +1,4 @@
-/* lock.pml - the header lock of mpqueue/native/lock.c.
+/* lock.pml - the header lock of mpqueue/native/shm/lock.c.
  *
  * step here                     in C
  * TRY: CAS 0 -> mine            mpq_lock_try, take(); its spins are the same CAS again

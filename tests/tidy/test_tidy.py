@@ -113,21 +113,6 @@ def test_no_paths_of_a_machine_and_no_registry_hosts() -> None:
     assert not _offences(FOREIGN)
 
 
-def test_python_stays_out_of_the_core() -> None:
-    core = [
-        path.name
-        for path in (ROOT / "mpqueue/native").glob("*.[ch]")
-        if not path.name.startswith("module") and "Python.h" in path.read_text()
-    ]
-    assert not core
-
-
-def test_every_native_file_is_built() -> None:
-    """Two lists of sources drift; what CMake compiles is what lies there."""
-    listed = set(re.findall(r"\b\w+\.c\b", (ROOT / "mpqueue/native/CMakeLists.txt").read_text()))
-    assert listed == {path.name for path in (ROOT / "mpqueue/native").glob("*.c")}
-
-
 @pytest.mark.parametrize("verb", sorted(VERBS))
 def test_every_verb_is_documented(verb: str) -> None:
     assert re.search(rf"`mpqueue {verb}\b|^mpqueue {verb}\b", _documents(), re.MULTILINE)

@@ -94,9 +94,9 @@ CONSTANTS = {
 
 def test_every_offset_size_and_constant_equals_the_compilers(tmp_path: Path) -> None:
     compiler = shutil.which("cc") or shutil.which("gcc")
-    if compiler is None or not (NATIVE / "layout.h").exists():
+    if compiler is None or not NATIVE.exists():
         pytest.skip("needs a C compiler and a source tree")
-    lines = ["#include <stdio.h>", '#include "layout.h"', "int main(void) {"]
+    lines = ["#include <stdio.h>", '#include "include/layout.h"', "int main(void) {"]
     expected: list[str] = []
     for table in layout.LAYOUTS:
         lines.append(f'printf("%zu\\n", sizeof(struct {table.name}));')

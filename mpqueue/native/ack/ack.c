@@ -4,15 +4,17 @@
  * and the last window word; the word's own store follows and a new consumer repeats it. I2 a
  * word counts only with its seq's tag and an agreeing complement: anything else means "not acked",
  * which redelivers. I3 claimed - settled is exact at every flip. Model: sync_consumer.pml. */
-#include "later.h"
+#include "ack/ack.h"
 
-bool mpq_acked(const struct mpq_queue *queue, uint64_t seq)
-{
-    const struct mpq_window_word *word = mpq_word_of(queue, seq);
-    uint64_t value = mpq_load(word->value);
-    return value == ~mpq_load(word->complement) && value >> 32 == ((seq >> 5) & 0xFFFFFFFFu) &&
-           (value >> (seq & 31) & 1) != 0;
-}
+#include "base/error.h"
+#include "shm/control.h"
+#include "shm/handle.h"
+#include "shm/wait.h"
+#include "ack/attempts.h"
+#include "ack/cursor.h"
+#include "ack/failure.h"
+#include "ack/inflight.h"
+#include "ack/timer.h"
 
 void mpq_entry_chain(struct mpq_consumer *consumer, uint64_t seq, uint64_t position)
 {
@@ -87,15 +89,6 @@ void mpq_settle_commit(struct mpq_consumer *consumer)
     if (consumer->blocked_on_window || mpq_drained(consumer))
         mpq_wake(queue, &control->items_event, &control->items_waiting);
     mpq_helper_poke(consumer);
-}
-
-void mpq_count_out(struct mpq_consumer *consumer, int64_t items, int64_t bytes)
-{
-    struct mpq_control *control = consumer->queue->control;
-    consumer->out += (uint64_t)items;
-    consumer->out_bytes += (uint64_t)bytes;
-    mpq_store(control->reserved_items, consumer->out);
-    mpq_store(control->reserved_bytes, consumer->out_bytes);
 }
 
 /* What only queues with leases, delays or failures have: apart, so that others pay one look. */
@@ -324,13 +317,6 @@ static mpq_status give_back(struct mpq_consumer *consumer, struct mpq_entry *ent
     return status;
 }
 
-bool mpq_entry_held(const struct mpq_consumer *consumer, const struct mpq_entry *entry,
-                    uint64_t seq, uint64_t token)
-{
-    return entry->seq == seq && entry->state == MPQ_ENTRY_OUT && entry->token == (uint32_t)token &&
-           !mpq_lease_over(consumer, entry);
-}
-
 /* For reserves that wait in other threads of this process, and the bell. */
 static void wake_reserves(struct mpq_consumer *consumer)
 {
@@ -410,4 +396,14 @@ mpq_status mpq_rewind(struct mpq_consumer *consumer, uint64_t *items, uint64_t *
         wake_reserves(consumer);
     MPQ_CONSUMER_OUTSIDE(consumer, guard);
     return status;
+}
+
+bool mpq_window_blocks(struct mpq_consumer *consumer, uint64_t seq)
+{
+    if (MPQ_LIKELY(consumer->record.floor == consumer->read_seq || mpq_in_window(consumer, seq)))
+        return false;
+    mpq_settle_commit(consumer); /* the floor may be behind what is settled */
+    consumer->blocked_on_window =
+        consumer->record.floor < consumer->read_seq && !mpq_in_window(consumer, seq);
+    return consumer->blocked_on_window;
 }

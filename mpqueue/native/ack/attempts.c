@@ -2,7 +2,13 @@
  *
  * So what kills its consumer is counted too. Counts above 1 go into the cursor as well, and outlive
  * the machine; which seqs those are is remembered here. */
-#include "internal.h"
+#include "ack/attempts.h"
+
+#include <string.h>
+
+#include "shm/control.h"
+#include "shm/handle.h"
+#include "ack/inflight.h"
 
 bool mpq_attempt_remember(struct mpq_consumer *consumer, uint64_t seq)
 {

@@ -1,9 +1,21 @@
-/* damage.c - bytes that the consumer cannot read: how many seqs they held, booked and told once.
+/* corruption.c - bytes that the consumer cannot read: how many seqs they held, booked and told
+ * once.
  *
  * I1 a loss is counted exactly, by seq: what was settled before, or never issued, is none. I2 its
  * first seq keeps the floor until all of it is counted. I3 the bytes are saved before they are
  * passed. */
-#include "dead.h"
+#include "ack/corruption.h"
+
+#include "base/error.h"
+#include "shm/control.h"
+#include "shm/handle.h"
+#include "shm/sigbus.h"
+#include "log/frame.h"
+#include "log/quarantine.h"
+#include "log/segment.h"
+#include "ack/ack.h"
+#include "ack/inflight.h"
+#include "ack/recount.h"
 
 static void tell_of(struct mpq_queue *queue, uint64_t generation, uint64_t offset, uint64_t items,
                     uint64_t bytes, struct mpq_error *error)

@@ -5,10 +5,25 @@
  * snapshot is taken under the mutex that acks hold. I3 a new consumer syncs the file before it
  * writes a slot, and goes on with the slot after the newest valid one. I4 what only one slot has
  * passed is not reclaimed. */
-#include <fcntl.h>
-#include <stdlib.h>
+#include "ack/cursor.h"
 
-#include "internal.h"
+#include <errno.h>
+#include <fcntl.h>
+#include <pthread.h>
+#include <string.h>
+
+#include "base/descriptor.h"
+#include "base/error.h"
+#include "shm/control.h"
+#include "shm/handle.h"
+#include "shm/member.h"
+#include "shm/meta.h"
+#include "log/flush.h"
+#include "log/flush_timer.h"
+#include "ack/ack.h"
+#include "ack/attempts.h"
+#include "ack/inflight.h"
+#include "ack/reclaim.h"
 
 static uint64_t slot_bytes(const struct mpq_queue *queue)
 {

@@ -2,7 +2,13 @@
  *
  * In memory only, and bounded: it is told where it is known. Kept while the queue has max_attempts,
  * for an item until it is settled; a consumer that dies takes it with it. */
-#include "dead.h"
+#include "ack/failure.h"
+
+#include <string.h>
+
+#include "shm/handle.h"
+#include "ack/inflight.h"
+#include "ack/timer.h"
 
 #define BUCKETS 1024u
 #define NOTES_MAX 4096u /* items; of further ones nothing is known */

@@ -1,7 +1,14 @@
-/* consumer.h - the consumer: what it has walked and handed out, and what its files offer each
- * other. Part of internal.h. */
-#ifndef MPQ_CONSUMER_H
-#define MPQ_CONSUMER_H
+/* inflight.h - The consumer's state, with one entry for each scanned item in the ack window. */
+#ifndef MPQ_ACK_INFLIGHT_H
+#define MPQ_ACK_INFLIGHT_H
+
+#include <pthread.h>
+
+#include "base/descriptor.h"
+#include "shm/control.h"
+#include "shm/file_lock.h"
+#include "shm/handle.h"
+#include "shm/sigbus.h"
 
 enum mpq_entry_state {
     MPQ_ENTRY_NONE,
@@ -12,11 +19,13 @@ enum mpq_entry_state {
     MPQ_ENTRY_LATER, /* its timer says when it is ready */
     MPQ_ENTRY_MOVING /* nobody's: it is copied to dead/ or to the tail, or waits for that */
 };
+
 enum mpq_due { /* of a frame with MPQ_FLAG_LATER, for the totals */
                MPQ_DUE_NEVER, /* it has none */
                MPQ_DUE_LATER,
                MPQ_DUE_NOW /* its time has come */
 };
+
 struct mpq_entry { /* one per seq in the window, by seq modulo the table */
     uint64_t seq;
     uint64_t position;
@@ -51,7 +60,7 @@ struct mpq_consumer {
     uint32_t retried_count, retried_room;
     uint32_t next_token;
     uint32_t later; /* entries in state MPQ_ENTRY_LATER */
-    uint64_t clock_ahead; /* later.c: of the monotonic clock, when their moments were reckoned */
+    uint64_t clock_ahead; /* delay.c: of the monotonic clock, when their moments were reckoned */
     uint32_t moving; /* entries in state MPQ_ENTRY_MOVING */
     uint64_t unpin_after_ns; /* it failed: not again before this */
     bool unpinning; /* a thread does it */
@@ -96,91 +105,51 @@ struct mpq_consumer {
     _Atomic uint32_t helper_event; /* moves when there is work; what the helper sleeps on */
     uint64_t reclaimed; /* generations below it were freed by this consumer */
 
-    /* bell.c */
+    /* notify_fd.c */
     pthread_t bell;
     struct mpq_descriptor bell_file; /* opened on demand, closed when the consumer is freed */
     bool bell_made, bell_armed;
     _Atomic uint32_t bell_event; /* moves when it is armed or stopped; the idle thread's word */
 };
 
-/* consumer->mutex held in all of these */
 bool mpq_acked(const struct mpq_queue *queue, uint64_t seq);
-/* Hand-outs so far, as control counts them. */
-uint32_t mpq_attempts_of(const struct mpq_queue *queue, uint64_t seq);
-/* Its consumer, where that lives, lets it wait for a time that is in no frame. */
-bool mpq_waits_in_place(const struct mpq_queue *queue, uint64_t seq);
-void mpq_wait_in_place(struct mpq_queue *queue, uint64_t seq, bool waits);
-/* ... and as what it is a copy of. */
-uint32_t mpq_attempts_before(const struct mpq_consumer *consumer, const struct mpq_segment *segment,
-                             uint64_t offset, const struct mpq_frame *header);
-/* One more; the new count. */
-uint32_t mpq_attempt_count(struct mpq_consumer *consumer, uint64_t seq);
-/* It was counted for the second time. False: out of memory. */
-bool mpq_attempt_remember(struct mpq_consumer *consumer, uint64_t seq);
-/* The newest hand-out of seq does not count: nobody has seen it. */
-void mpq_attempt_undo(struct mpq_consumer *consumer, uint64_t seq);
-/* A new consumer's list of what was handed out more than once before it. False: out of memory. */
-bool mpq_attempts_recall(struct mpq_consumer *consumer);
-enum mpq_settle { MPQ_SETTLE_ACK, MPQ_SETTLE_GAP, MPQ_SETTLE_LOST, MPQ_SETTLE_SKIP };
-void mpq_settle(struct mpq_consumer *consumer, uint64_t seq, uint64_t bytes, enum mpq_settle how);
-/* Makes gathered settles visible: one flip, then the window word. */
-void mpq_settle_commit(struct mpq_consumer *consumer);
+
 static inline bool mpq_in_window(const struct mpq_consumer *consumer, uint64_t seq)
 {
     return (seq >> 5) < (consumer->record.floor >> 5) + consumer->queue->window_words;
 }
+
 static inline struct mpq_entry *mpq_entry_of(struct mpq_consumer *consumer, uint64_t seq)
 {
     return &consumer->entries[seq & consumer->entry_mask];
 }
+
 /* So many more, or fewer, are in hands, with frames of so many bytes. */
 void mpq_count_out(struct mpq_consumer *consumer, int64_t items, int64_t bytes);
-/* The entry of seq, about to be made, follows the newest one. */
-void mpq_entry_chain(struct mpq_consumer *consumer, uint64_t seq, uint64_t position);
-/* The walk met a frame: chains its entry and moves the read position behind it. */
-void mpq_entry_walked(struct mpq_consumer *consumer, uint64_t seq, uint64_t position,
-                      uint64_t extent, uint16_t flags, enum mpq_entry_state state);
-/* What is out is ready again in its place; its hand-out is over. MPQ_OK or MPQ_MEMORY. */
-mpq_status mpq_entry_return(struct mpq_consumer *consumer, struct mpq_entry *entry,
-                            struct mpq_error *error);
-/* The hand-out with this token still has it. */
-bool mpq_entry_held(const struct mpq_consumer *consumer, const struct mpq_entry *entry,
-                    uint64_t seq, uint64_t token);
+
 static inline bool mpq_entry_acked(const struct mpq_entry *entry, uint64_t seq, uint64_t token)
 {
     return entry->seq == seq && entry->state == MPQ_ENTRY_SETTLED &&
            entry->token == (uint32_t)token;
 }
-mpq_status mpq_stale(struct mpq_consumer *consumer, uint64_t seq, bool acked,
-                     struct mpq_error *error);
+
 bool mpq_again_push(struct mpq_consumer *consumer, uint64_t seq);
 uint64_t mpq_again_pop(struct mpq_consumer *consumer);
 void mpq_again_remove(struct mpq_consumer *consumer, uint64_t seq);
-/* A dead claimant's frame, and the rest of its batch, become gaps: last to first. False: it had
- * published them, and nothing was changed. */
-bool mpq_gap_frames(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t offset,
-                    const struct mpq_seen *seen);
-/* True: seq lies beyond the window and something below is outstanding. */
-bool mpq_window_blocks(struct mpq_consumer *consumer, uint64_t seq);
-/* Where the consumer may read up to, by policy. */
-uint64_t mpq_visible_limit(const struct mpq_queue *queue);
-/* watch.c: nobody alive will settle or flush the frame above the watermark where the walk stands.
- * Without `map`, also true when that cannot be told from what is mapped. */
-bool mpq_head_orphaned(struct mpq_consumer *consumer, bool map);
+
 /* Sealed, and nothing is left or out. */
 bool mpq_drained(const struct mpq_consumer *consumer);
+
 /* Entry of the consumer's calls: refuses a closed one and one of the parent's. */
 mpq_status mpq_consumer_check(struct mpq_consumer *consumer, struct mpq_error *error);
+
 /* ... and counts the call in, so that closing the handle waits for it; mpq_exit counts it out. */
 mpq_status mpq_consumer_enter(struct mpq_consumer *consumer, struct mpq_error *error);
-/* view.c: around a look at what the consumer has in hand. A forked child looks, too: it alone uses
+
+/* Around a look at what the consumer has in hand. A forked child looks, too: it alone uses
  * what it has inherited, and a thread that does not exist there may hold the mutex. */
 bool mpq_look_begin(struct mpq_consumer *consumer); /* for its mpq_look_end: a close may come */
 void mpq_look_end(struct mpq_consumer *consumer, bool ours);
-/* Recomputes settled totals from the frames between floor and tail. */
-void mpq_recount(struct mpq_consumer *consumer);
-struct mpq_segment *mpq_consumer_segment(struct mpq_consumer *consumer, uint64_t generation,
-                                         struct mpq_error *error);
 
 /* Locks the consumer and arms a guard: the calls touch control. */
 #define MPQ_CONSUMER_INSIDE(consumer, guard, error)                                                \
@@ -206,47 +175,13 @@ struct mpq_segment *mpq_consumer_segment(struct mpq_consumer *consumer, uint64_t
     MPQ_GUARD_DROP(&guard);                                                                        \
     mpq_mutex_unlock(&(consumer)->mutex)
 
-/* cursor.c: nothing held */
-mpq_status mpq_cursor_write(struct mpq_consumer *consumer, struct mpq_error *error);
-/* Reads and checks one slot into `slot` (MPQ_CURSOR_SLOT_BYTES); 0 valid, 1 not, -1 errno. */
-int mpq_cursor_read(struct mpq_queue *queue, int fd, int index, uint8_t *slot);
-void mpq_cursor_seal(struct mpq_queue *queue, uint8_t *slot);
-/* Opens, makes if missing, and syncs the cursor file. */
-mpq_status mpq_cursor_open(struct mpq_queue *queue, int *fd, struct mpq_error *error);
-mpq_status mpq_cursor_attach(struct mpq_consumer *consumer, struct mpq_error *error);
-/* Under consumer->mutex: tells the helper that acks wait for the disk. */
-void mpq_helper_poke(struct mpq_consumer *consumer);
-void mpq_helper_stop(struct mpq_consumer *consumer);
-/* A new consumer frees what those before it left; a last one writes what blocks its segments. */
-void mpq_helper_start(struct mpq_consumer *consumer);
-mpq_status mpq_cursor_leave(struct mpq_consumer *consumer, struct mpq_error *error);
-/* The consumer of this handle, or NULL: it is not freed before mpq_consumer_free. */
-struct mpq_consumer *mpq_consumer_hold(struct mpq_queue *queue);
-/* damage.c: consumer->mutex held. Books nothing while the consumer peeks. MPQ_CORRUPT, MPQ_EMPTY
- * when the window blocks it, MPQ_OK when nothing was lost after all. headed: it is one frame, whose
- * header holds. */
-mpq_status mpq_lose(struct mpq_consumer *consumer, uint64_t first, uint64_t from, uint64_t to,
-                    uint64_t next_seq, bool headed, struct mpq_error *error);
-/* No header holds at the read position: finds where frames go on, and books what is between. */
-mpq_status mpq_cross_damage(struct mpq_consumer *consumer, struct mpq_segment *segment,
-                            struct mpq_error *error);
-/* The file lost its end, and with it seqs that its successor, or the tail, says it held. */
-bool mpq_cut_short(struct mpq_consumer *consumer, const struct mpq_segment *segment);
-/* Counts the event and says it. */
-mpq_status mpq_corrupt(struct mpq_consumer *consumer, uint64_t generation, uint64_t offset,
-                       uint64_t items, uint64_t bytes, struct mpq_error *error);
-/* What a peek says of damage, which it leaves to be booked. */
-mpq_status mpq_damage_ahead(struct mpq_queue *queue, struct mpq_error *error);
-/* Its segment is never reused. */
-void mpq_mark_damaged(struct mpq_queue *queue, uint64_t generation);
-/* bell.c: a look found nothing; consumer->mutex held. */
-void mpq_bell_arm(struct mpq_consumer *consumer);
-/* nothing held */
-void mpq_bell_stop(struct mpq_consumer *consumer);
-/* reclaim.c: nothing held; frees what both cursor slots have passed. */
-void mpq_reclaim(struct mpq_consumer *consumer, bool pressed);
-/* quarantine.c: saves bytes of a damaged extent; best effort, bounded, counted. */
-void mpq_quarantine(struct mpq_queue *queue, const struct mpq_segment *segment, uint64_t from,
-                    uint64_t to);
+/* False for a consumer that was inherited through fork(), or whose queue is closed. */
+bool mpq_consumer_is_local(const struct mpq_consumer *consumer);
+
+/* But what is in somebody's hands. */
+bool mpq_nothing_pending(const struct mpq_consumer *consumer);
+
+/* Adds `by` to the number of delayed entries (invariant I4 of retry/delay.c). */
+void mpq_count_delayed(struct mpq_consumer *consumer, const struct mpq_entry *entry, int by);
 
 #endif

@@ -8,7 +8,11 @@
  * I1 entry->timer is the place of its moment in the heap, from 1, or 0. I2 a moment is one word, so
  * that comparing words orders them: when, above which entry of the table. I3 it passes by the
  * monotonic clock, and never early. I4 other processes see what waits by no time in its frame. */
-#include "timer.h"
+#include "ack/timer.h"
+
+#include "shm/handle.h"
+#include "ack/attempts.h"
+#include "ack/inflight.h"
 
 #define ENTRY_BITS 22 /* of a place in the table: ack_window is at most 2^22 */
 #define UNIT_BITS 18 /* moments count 0.26 ms: 36 years fit */
@@ -129,4 +133,17 @@ struct mpq_entry *mpq_timer_past(struct mpq_consumer *consumer, uint64_t *now)
     if (*now == 0)
         *now = now_ns(consumer);
     return due_ns(timers->heap[1]) <= *now ? entry_of(consumer, timers->heap[1]) : NULL;
+}
+
+void mpq_later_end(struct mpq_consumer *consumer, struct mpq_entry *entry)
+{
+    mpq_timer_stop(consumer, entry);
+    mpq_count_delayed(consumer, entry, -1);
+}
+
+bool mpq_entry_held(const struct mpq_consumer *consumer, const struct mpq_entry *entry,
+                    uint64_t seq, uint64_t token)
+{
+    return entry->seq == seq && entry->state == MPQ_ENTRY_OUT && entry->token == (uint32_t)token &&
+           !mpq_lease_over(consumer, entry);
 }

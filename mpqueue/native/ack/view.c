@@ -6,26 +6,10 @@
  */
 #include <fcntl.h>
 
-#include "internal.h"
-
-static bool is_ours(const struct mpq_consumer *consumer)
-{
-    return !mpq_forked(consumer->queue) && consumer->queue->incarnation == consumer->incarnation;
-}
-
-bool mpq_look_begin(struct mpq_consumer *consumer)
-{
-    const bool ours = is_ours(consumer);
-    if (MPQ_LIKELY(ours))
-        mpq_mutex_lock(&consumer->mutex);
-    return ours;
-}
-
-void mpq_look_end(struct mpq_consumer *consumer, bool ours)
-{
-    if (MPQ_LIKELY(ours))
-        mpq_mutex_unlock(&consumer->mutex);
-}
+#include "shm/control.h"
+#include "shm/handle.h"
+#include "log/segment.h"
+#include "ack/inflight.h"
 
 struct mpq_segment *mpq_item_view(struct mpq_consumer *consumer, const struct mpq_item *item,
                                   const uint8_t **body)

@@ -1,7 +1,8 @@
 /* checksum.c - XXH64, written from the public specification (xxHash, "XXH64 algorithm
  * description"). The PyPI package xxhash is the oracle of its tests. */
-#include "checksum.h"
-#include "mpq.h"
+#include "base/checksum.h"
+
+#include "include/mpq.h"
 
 uint64_t mpq_xxh64(const void *data, size_t bytes, uint64_t seed)
 {

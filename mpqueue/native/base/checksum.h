@@ -1,6 +1,6 @@
 /* checksum.h - XXH64 for the loops that hash every frame: inlined, and copying as it reads. */
-#ifndef MPQ_CHECKSUM_H
-#define MPQ_CHECKSUM_H
+#ifndef MPQ_BASE_CHECKSUM_H
+#define MPQ_BASE_CHECKSUM_H
 
 #include <stdbool.h>
 #include <stdint.h>

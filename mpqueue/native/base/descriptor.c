@@ -1,8 +1,10 @@
 /* descriptor.c - verify and reopen long-lived file descriptors. See descriptor.h. */
-#include "descriptor.h"
+#include "base/descriptor.h"
 
 #include <errno.h>
 #include <stdatomic.h>
+
+#include "base/io.h"
 
 int mpq_descriptor_adopt(mpq_io *io, struct mpq_descriptor *descriptor, int fd)
 {

@@ -2,10 +2,10 @@
  *
  * A process that daemonizes closes every descriptor and reuses the numbers for its own files. A
  * stored number is therefore verified before each use and before it is closed. */
-#ifndef MPQ_DESCRIPTOR_H
-#define MPQ_DESCRIPTOR_H
+#ifndef MPQ_BASE_DESCRIPTOR_H
+#define MPQ_BASE_DESCRIPTOR_H
 
-#include "io.h"
+#include "base/io.h"
 
 struct mpq_descriptor {
     _Atomic int number; /* -1 when not open */

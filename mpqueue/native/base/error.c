@@ -1,8 +1,12 @@
 /* error.c - statuses, their names, and messages that say what to do. */
+#include "base/error.h"
+
+#include <errno.h>
 #include <stdarg.h>
 #include <stdio.h>
+#include <string.h>
 
-#include "internal.h"
+#include "include/mpq.h"
 
 const char *mpq_status_name(mpq_status status)
 {

@@ -1,5 +1,5 @@
 /* io.c - the real I/O table: one thin function per system call. */
-#include "io.h"
+#include "base/io.h"
 
 #include <dirent.h>
 #include <errno.h>
@@ -7,6 +7,7 @@
 #include <limits.h>
 #include <linux/fs.h>
 #include <linux/futex.h>
+#include <pthread.h>
 #include <semaphore.h>
 #include <signal.h>
 #include <stdio.h>
@@ -22,7 +23,8 @@
 #include <time.h>
 #include <unistd.h>
 
-#include "names.h"
+#include "include/mpq.h"
+#include "base/names.h"
 
 #define NS 1000000000ULL
 
@@ -611,4 +613,14 @@ int mpq_io_write(mpq_io *io, int fd, const void *data, size_t bytes, uint64_t of
         bytes -= (size_t)put;
     }
     return 0;
+}
+
+uint64_t mpq_monotonic_ns(void)
+{
+    return mpq_io_system.monotonic_ns(&mpq_io_system);
+}
+
+uint64_t mpq_wall_ns(void)
+{
+    return mpq_io_system.wall_ns(&mpq_io_system);
 }

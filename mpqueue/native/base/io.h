@@ -5,8 +5,8 @@
  * to the directory descriptor. The core calls nothing of the system behind the back of this table,
  * except for memcpy-like access to mappings.
  */
-#ifndef MPQ_IO_H
-#define MPQ_IO_H
+#ifndef MPQ_BASE_IO_H
+#define MPQ_BASE_IO_H
 
 #include <pthread.h>
 #include <stdbool.h>

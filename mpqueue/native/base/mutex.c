@@ -1,10 +1,10 @@
 /* mutex.c - waiting for a mutex that another thread of this process holds. */
-#include "mutex.h"
+#include "base/mutex.h"
 
 #include <sched.h>
 #include <time.h>
 
-#include "internal.h"
+#include "base/atomic.h"
 
 #define SPINS 100
 #define YIELDS 10

@@ -3,10 +3,11 @@
  * One atomic instruction to take it and a plain store to give it back, where a pthread mutex needs
  * two and two calls: an item passes three of these. The price is that whoever gives it back cannot
  * know who waits: they look again after a pause, which doubles up to a millisecond. */
-#ifndef MPQ_MUTEX_H
-#define MPQ_MUTEX_H
+#ifndef MPQ_BASE_MUTEX_H
+#define MPQ_BASE_MUTEX_H
 
 #include <stdatomic.h>
+#include <stdbool.h>
 #include <stdint.h>
 
 struct mpq_mutex {

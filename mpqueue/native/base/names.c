@@ -1,5 +1,5 @@
 /* names.c - classify directory entries by name. */
-#include "names.h"
+#include "base/names.h"
 
 #include <string.h>
 

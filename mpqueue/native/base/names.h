@@ -1,8 +1,8 @@
 /* names.h - the exact names of the files in a queue directory.
  *
  * Code that deletes or counts directory entries must classify them here. */
-#ifndef MPQ_NAMES_H
-#define MPQ_NAMES_H
+#ifndef MPQ_BASE_NAMES_H
+#define MPQ_BASE_NAMES_H
 
 #include <stdbool.h>
 

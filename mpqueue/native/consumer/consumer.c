@@ -3,92 +3,27 @@
  * One process has it, by a pinned lock byte that the kernel frees at its death. What is handed out
  * lives in memory only; what was acked lives in control (survives the death of processes) and in
  * the cursor file (survives the machine's). */
+#include "consumer/consumer.h"
+
+#include <pthread.h>
 #include <stdio.h>
-#include <stdlib.h>
 
-#include "later.h"
-
-mpq_status mpq_consumer_check(struct mpq_consumer *consumer, struct mpq_error *error)
-{
-    struct mpq_queue *queue = consumer->queue;
-    if (mpq_forked(queue) || queue->incarnation != consumer->incarnation)
-        return mpq_fail(error, MPQ_FORKED,
-                        "%s: the consumer belongs to the parent process; open one in this process",
-                        queue->path);
-    if (consumer->closed || atomic_load_explicit(&queue->closing, memory_order_relaxed) != 0)
-        return mpq_fail(error, MPQ_CLOSED, "%s: this consumer was closed", queue->path);
-    return MPQ_OK;
-}
-
-mpq_status mpq_consumer_enter(struct mpq_consumer *consumer, struct mpq_error *error)
-{
-    static const struct mpq_call unbounded = {UINT64_MAX, NULL, NULL};
-    mpq_status status = mpq_consumer_check(consumer, error);
-    return status != MPQ_OK ? status : mpq_enter(consumer->queue, &unbounded, error);
-}
-
-bool mpq_consumer_is_closed(const struct mpq_consumer *consumer)
-{
-    return consumer->closed || mpq_load(consumer->queue->closing) != 0;
-}
-
-bool mpq_again_push(struct mpq_consumer *consumer, uint64_t seq)
-{
-    mpq_io *io = consumer->queue->io;
-    if (consumer->again_count == consumer->again_room) {
-        uint32_t room = consumer->again_room == 0 ? 64 : consumer->again_room * 2;
-        uint64_t *grown = io->alloc(io, (size_t)room * 8);
-        if (grown == NULL)
-            return false;
-        if (consumer->again_count != 0)
-            memcpy(grown, consumer->again, (size_t)consumer->again_count * 8);
-        io->free(io, consumer->again);
-        consumer->again = grown;
-        consumer->again_room = room;
-    }
-    uint32_t at = consumer->again_count++;
-    uint64_t *heap = consumer->again;
-    while (at > 0 && heap[(at - 1) / 2] > seq) {
-        heap[at] = heap[(at - 1) / 2];
-        at = (at - 1) / 2;
-    }
-    heap[at] = seq;
-    return true;
-}
-
-uint64_t mpq_again_pop(struct mpq_consumer *consumer)
-{
-    uint64_t *heap = consumer->again;
-    uint64_t lowest = heap[0];
-    uint64_t last = heap[--consumer->again_count];
-    uint32_t at = 0;
-    for (;;) {
-        uint32_t child = 2 * at + 1;
-        if (child >= consumer->again_count)
-            break;
-        if (child + 1 < consumer->again_count && heap[child + 1] < heap[child])
-            child++;
-        if (heap[child] >= last)
-            break;
-        heap[at] = heap[child];
-        at = child;
-    }
-    heap[at] = last;
-    return lowest;
-}
-
-void mpq_again_remove(struct mpq_consumer *consumer, uint64_t seq)
-{
-    uint64_t *heap = consumer->again;
-    uint32_t at = 0;
-    while (at < consumer->again_count && heap[at] != seq)
-        at++;
-    if (at == consumer->again_count)
-        return;
-    for (; at > 0; at = (at - 1) / 2) /* shift its ancestors down, which frees the root */
-        heap[at] = heap[(at - 1) / 2];
-    (void)mpq_again_pop(consumer);
-}
+#include "base/descriptor.h"
+#include "base/error.h"
+#include "shm/control.h"
+#include "shm/file_lock.h"
+#include "shm/handle.h"
+#include "shm/member.h"
+#include "shm/sigbus.h"
+#include "shm/wait.h"
+#include "ack/attempts.h"
+#include "ack/cursor.h"
+#include "ack/failure.h"
+#include "ack/inflight.h"
+#include "ack/reclaim.h"
+#include "ack/recount.h"
+#include "retry/dead_letter.h"
+#include "consumer/notify_fd.h"
 
 static bool window_disagrees(const struct mpq_queue *queue)
 {

@@ -1,4 +1,5 @@
-/* bell.c - a descriptor for event loops: readable whenever a reserve might have something to say.
+/* notify_fd.c - a descriptor for event loops: readable whenever a reserve might have something to
+ * say.
  *
  * Producers know nothing of it. A thread of the consumer's process, started with the descriptor,
  * sleeps where a blocking reserve sleeps, and rings: it makes the descriptor readable. A look that
@@ -10,7 +11,20 @@
  * thread sleeps on a word of its own, at no cost to anybody. I4 it holds neither item nor lock
  * across a sleep. A forked child has the descriptor but not the thread; it must not touch it, since
  * both processes share one counter: mpq_consumer_check refuses it before anything is reached. */
-#include "later.h"
+#include "consumer/notify_fd.h"
+
+#include <errno.h>
+#include <pthread.h>
+
+#include "base/descriptor.h"
+#include "base/error.h"
+#include "shm/handle.h"
+#include "shm/wait.h"
+#include "ack/inflight.h"
+#include "retry/dead_letter.h"
+#include "retry/delay.h"
+#include "retry/relocate.h"
+#include "consumer/scan.h"
 
 #define FOREVER_NS (3600000 * MPQ_MS)
 

@@ -1,9 +1,18 @@
-/* ahead.c - 5 what lies ahead, without taking it: looking at several items, and dropping them.
+/* peek.c - 5 what lies ahead, without taking it: looking at several items, and dropping them.
  *
  * The walk goes on as for a reserve, but what it meets joins the ready ones instead of a hand. */
 #include <stdlib.h>
+#include <string.h>
 
-#include "later.h"
+#include "base/error.h"
+#include "shm/handle.h"
+#include "ack/ack.h"
+#include "ack/corruption.h"
+#include "ack/inflight.h"
+#include "ack/reread.h"
+#include "ack/timer.h"
+#include "retry/delay.h"
+#include "consumer/reserve.h"
 
 static int ascending(const void *left, const void *right)
 {
@@ -116,4 +125,21 @@ mpq_status mpq_discard_until(struct mpq_consumer *consumer, uint64_t seq, uint64
         status = MPQ_OK;
     MPQ_CONSUMER_OUTSIDE(consumer, guard);
     return status;
+}
+
+mpq_status mpq_next_delay(struct mpq_consumer *consumer, uint64_t *ns, struct mpq_error *error)
+{
+    struct mpq_item item;
+    const mpq_status status = mpq_consumer_peek(consumer, &item, error);
+    *ns = 0;
+    if (status == MPQ_OK)
+        mpq_segment_release(item.segment);
+    if (status == MPQ_CORRUPT || status == MPQ_AGAIN) /* there is something for a reserve to do */
+        return MPQ_OK;
+    if (status != MPQ_EMPTY)
+        return status;
+    const bool ours = mpq_look_begin(consumer);
+    *ns = mpq_timers_left(consumer);
+    mpq_look_end(consumer, ours);
+    return MPQ_OK;
 }

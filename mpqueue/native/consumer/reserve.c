@@ -2,58 +2,26 @@
  *
  * I1 both hashes hold before a byte is handed out. I2 the attempt is counted in control before the
  * hand-out. */
-#include "walk.h"
+#include "consumer/reserve.h"
 
-/* What a copy has from before: who it is, and how often it was handed out. */
-static void find_past(struct mpq_item *item)
-{
-    for (uint32_t at = 0; at + 4 <= item->ext_length;) {
-        uint16_t type, length;
-        memcpy(&type, item->ext + at, 2);
-        memcpy(&length, item->ext + at + 2, 2);
-        if (type == 0 || at + 4u + length > item->ext_length)
-            return;
-        if (type == MPQ_EXT_ORIGIN && length == 32) {
-            memcpy(&item->epoch, item->ext + at + 4 + 16, 8);
-            memcpy(&item->origin_seq, item->ext + at + 4 + 24, 8);
-        } else if (type == MPQ_EXT_ATTEMPTS && length == 4) {
-            memcpy(&item->attempts, item->ext + at + 4, 4);
-        } else if (type == MPQ_EXT_REASON) {
-            item->attempts = 0; /* a dead letter's own hand-outs are none of the item's */
-        }
-        at = (at + 4u + length + 7u) & ~7u;
-    }
-}
+#include <string.h>
 
-/* Before anything is booked: the copy may fault. */
-static void show(struct mpq_consumer *consumer, const struct mpq_met *out, struct mpq_room *room,
-                 struct mpq_item *item)
-{
-    const struct mpq_frame *header = &out->seen.header;
-    item->seq = header->seq;
-    item->enqueued_at = header->enqueued_at;
-    item->length = header->length;
-    item->ext_length = header->ext_length;
-    item->ext = out->segment->base + out->offset + MPQ_FRAME_HEADER;
-    item->segment = NULL;
-    const size_t bytes = (size_t)header->ext_length + header->length;
-    if (room != NULL && bytes <= room->bytes) {
-        item->ext = memcpy(room->to, item->ext, bytes);
-        room->to += bytes;
-        room->bytes -= bytes;
-    } else {
-        item->segment = out->segment;
-        mpq_segment_retain(out->segment);
-        if (room != NULL) /* what lies in the room is the beginning of what was asked for */
-            room->bytes = 0;
-    }
-    item->body = item->ext + header->ext_length;
-    item->origin_seq = item->seq;
-    item->epoch = mpq_epoch_of(consumer->queue, out->segment);
-    item->attempts = 0;
-    if (item->ext_length != 0)
-        find_past(item);
-}
+#include "base/error.h"
+#include "shm/control.h"
+#include "shm/handle.h"
+#include "ack/ack.h"
+#include "ack/attempts.h"
+#include "ack/corruption.h"
+#include "ack/inflight.h"
+#include "ack/reread.h"
+#include "retry/dead_letter.h"
+#include "retry/delay.h"
+#include "retry/lease.h"
+#include "retry/relocate.h"
+#include "consumer/notify_fd.h"
+#include "consumer/reserve_fast.h"
+#include "consumer/reserve_wait.h"
+#include "consumer/scan.h"
 
 static void hand_out(struct mpq_consumer *consumer, struct mpq_entry *entry, struct mpq_item *item)
 {
@@ -82,71 +50,12 @@ static void hand_out(struct mpq_consumer *consumer, struct mpq_entry *entry, str
     consumer->idle_slices = 0;
 }
 
-/* An item that was walked before: its frame is looked at again. MPQ_CORRUPT: damaged since. */
-static mpq_status see_again(struct mpq_consumer *consumer, const struct mpq_entry *entry,
-                            struct mpq_met *out, struct mpq_error *error)
-{
-    out->segment = mpq_consumer_segment(consumer, MPQ_POSITION_GEN(entry->position), error);
-    if (out->segment == NULL && error->status != MPQ_CORRUPT)
-        return error->status;
-    out->offset = MPQ_POSITION_OFF(entry->position);
-    return out->segment != NULL &&
-                   mpq_frame_see(consumer->queue, out->segment, out->offset, entry->seq,
-                                 &out->seen) == MPQ_SEE_FRAME &&
-                   out->seen.header.seq == entry->seq &&
-                   mpq_body_holds(consumer->queue, out->segment, out->offset, &out->seen.header)
-               ? MPQ_OK
-               : MPQ_CORRUPT;
-}
-
-mpq_status mpq_entry_lost(struct mpq_consumer *consumer, struct mpq_entry *entry,
-                          struct mpq_error *error)
-{
-    const uint64_t generation = MPQ_POSITION_GEN(entry->position);
-    mpq_settle(consumer, entry->seq, entry->extent, MPQ_SETTLE_LOST);
-    mpq_settle_commit(consumer);
-    mpq_mark_damaged(consumer->queue, generation);
-    return mpq_corrupt(consumer, generation, MPQ_POSITION_OFF(entry->position), 1, entry->extent,
-                       error);
-}
-
-mpq_status mpq_entry_show(struct mpq_consumer *consumer, struct mpq_entry *entry,
-                          struct mpq_item *item, struct mpq_error *error)
-{
-    struct mpq_met out;
-    mpq_status status = see_again(consumer, entry, &out, error);
-    if (status != MPQ_OK)
-        return status;
-    memset(item, 0, sizeof *item);
-    show(consumer, &out, NULL, item);
-    item->attempts += mpq_attempts_of(consumer->queue, entry->seq);
-    return MPQ_OK;
-}
-
-mpq_status mpq_item_again(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
-                          struct mpq_item *item, struct mpq_error *error)
-{
-    volatile bool acked = false;
-    MPQ_CONSUMER_INSIDE(consumer, guard, error);
-    struct mpq_entry *entry = mpq_entry_of(consumer, seq);
-    if (mpq_entry_held(consumer, entry, seq, token)) {
-        status = mpq_entry_show(consumer, entry, item, error);
-        if (status == MPQ_CORRUPT)
-            status = mpq_entry_lost(consumer, entry, error);
-    } else {
-        status = MPQ_STALE;
-        acked = mpq_entry_acked(entry, seq, token);
-    }
-    MPQ_CONSUMER_OUTSIDE(consumer, guard);
-    return status == MPQ_STALE ? mpq_stale(consumer, seq, acked, error) : status;
-}
-
 /* Reads an item that is ready for redelivery. */
 static mpq_status next_again(struct mpq_consumer *consumer, uint64_t seq, struct mpq_met *out,
                              struct mpq_error *error)
 {
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
-    mpq_status status = see_again(consumer, entry, out, error);
+    mpq_status status = mpq_entry_read_frame(consumer, entry, out, error);
     if (status != MPQ_CORRUPT)
         return status;
     if (consumer->peeking)
@@ -279,23 +188,9 @@ static mpq_status reserve_one(struct mpq_consumer *consumer, const struct mpq_ra
         return status;
     if (out.seen.header.length > most)
         return MPQ_EMPTY;
-    show(consumer, &out, room, item);
+    mpq_item_from_frame(consumer, &out, room, item);
     take(consumer, &out, item);
     return MPQ_OK;
-}
-
-/* But what is in somebody's hands. */
-static bool nothing_to_come(const struct mpq_consumer *consumer)
-{
-    return (consumer->again_count | consumer->later | consumer->moving) == 0 &&
-           consumer->read_position >= mpq_tail_read(consumer->queue->control).position;
-}
-
-bool mpq_drained(const struct mpq_consumer *consumer)
-{
-    const struct mpq_queue *queue = consumer->queue;
-    return mpq_load(queue->shut) == MPQ_SHUT_AT_ONCE ||
-           (mpq_input_over(queue) && consumer->out == 0 && nothing_to_come(consumer));
 }
 
 static mpq_status empty_or_sealed(struct mpq_consumer *consumer, struct mpq_error *error)
@@ -445,7 +340,7 @@ static mpq_status run_more(struct mpq_consumer *consumer, struct mpq_run *run,
         return MPQ_INVALID;
     }
     if (MPQ_UNLIKELY(item.ext_length != 0))
-        find_past(&item);
+        mpq_item_read_origin(&item);
     take(consumer, &out, &item);
     if (run->count++ == 0)
         run->token = item.token;
@@ -488,7 +383,7 @@ mpq_status mpq_consumer_at_end(struct mpq_consumer *consumer, bool *at_end, stru
 {
     *at_end = false;
     MPQ_CONSUMER_INSIDE(consumer, guard, error);
-    *at_end = mpq_input_over(consumer->queue) && nothing_to_come(consumer);
+    *at_end = mpq_input_over(consumer->queue) && mpq_nothing_pending(consumer);
     MPQ_CONSUMER_OUTSIDE(consumer, guard);
     return status;
 }
@@ -506,7 +401,7 @@ static mpq_status peek_inside(struct mpq_consumer *consumer, struct mpq_item *it
     consumer->peeking = false;
     if (status == MPQ_OK) {
         memset(item, 0, sizeof *item);
-        show(consumer, &out, NULL, item);
+        mpq_item_from_frame(consumer, &out, NULL, item);
         item->attempts += mpq_attempts_of(consumer->queue, item->seq);
     } else if (status == MPQ_EMPTY) {
         status = empty_or_sealed(consumer, error);

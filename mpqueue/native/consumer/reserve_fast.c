@@ -1,12 +1,24 @@
-/* streak.c - 4 the usual case of walk and hand-out: plain items, one right behind the other.
+/* reserve_fast.c - 4 the usual case of walk and hand-out: plain items, one right behind the other.
  *
  * What the walk asks anew for each frame is asked once here, and a body is copied and hashed in one
  * pass. A streak ends, without a verdict, at whatever is not plain: a claim, a gap, damage, an
  * extension, an item that was handed out before. The walk meets that.
  *
- * I1 a streak leaves what walk.c and reserve.c would have left, item by item. I2 looking, which may
+ * I1 a streak leaves what scan.c and reserve.c would have left, item by item. I2 looking, which may
  * fault, books nothing. */
-#include "walk.h"
+#include "consumer/reserve_fast.h"
+
+#include "base/checksum.h"
+#include "shm/control.h"
+#include "shm/handle.h"
+#include "log/frame.h"
+#include "log/segment.h"
+#include "ack/ack.h"
+#include "ack/attempts.h"
+#include "ack/inflight.h"
+#include "retry/dead_letter.h"
+#include "retry/delay.h"
+#include "consumer/scan.h"
 
 #define PREFETCH_BYTES 1024u /* ahead: the lines are in the cache of who wrote them */
 #define RUN_CHUNK 64u

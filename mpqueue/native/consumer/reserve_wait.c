@@ -1,9 +1,26 @@
-/* watch.c - waiting for something to consume, and clearing what stands in the way.
+/* reserve_wait.c - waiting for something to consume, and clearing what stands in the way.
  *
  * Under sync and group the consumer reads up to the durable watermark, which stands at the first
  * frame that is not settled. Its claimant, or the pusher that should flush it, may have died: then
  * the consumer makes the gap, or the flush, itself. A gap is thus durable before it is passed. */
-#include "later.h"
+#include "consumer/reserve_wait.h"
+
+#include "shm/control.h"
+#include "shm/handle.h"
+#include "shm/member.h"
+#include "shm/wait.h"
+#include "log/flush.h"
+#include "log/flush_timer.h"
+#include "log/frame.h"
+#include "ack/cursor.h"
+#include "ack/inflight.h"
+#include "ack/reclaim.h"
+#include "ack/reread.h"
+#include "ack/timer.h"
+#include "retry/dead_letter.h"
+#include "retry/delay.h"
+#include "retry/relocate.h"
+#include "consumer/scan.h"
 
 /* A look takes the tail's line from the producers, so it looks a few times only, then it sleeps. It
  * never yields: who has yielded to a busy neighbour is not woken, but waits out that time slice. */

@@ -1,4 +1,4 @@
-/* walk.c - 4 the consumer's way through the frames, up to the next item.
+/* scan.c - 4 the consumer's way through the frames, up to the next item.
  *
  * The walk meets every frame once, in seq order. What it meets settled (gaps, acked before) it
  * passes; a claim stops it: a live claimant is waited for, a dead one's frame becomes a gap. So
@@ -6,7 +6,23 @@
  *
  * I1 both hashes hold of what it takes for an item. I2 under sync and group nothing is read above
  * the durable watermark. */
-#include "walk.h"
+#include "consumer/scan.h"
+
+#include "base/error.h"
+#include "shm/control.h"
+#include "shm/handle.h"
+#include "shm/member.h"
+#include "log/flush.h"
+#include "log/frame.h"
+#include "log/quarantine.h"
+#include "log/segment.h"
+#include "producer/dedup.h"
+#include "ack/ack.h"
+#include "ack/corruption.h"
+#include "ack/inflight.h"
+#include "ack/reread.h"
+#include "ack/timer.h"
+#include "retry/delay.h"
 
 uint64_t mpq_visible_limit(const struct mpq_queue *queue)
 {
@@ -14,67 +30,6 @@ uint64_t mpq_visible_limit(const struct mpq_queue *queue)
     if (mpq_visible_is_durable(queue))
         return atomic_load_explicit(&control->durable_position, memory_order_acquire);
     return mpq_tail_position(control);
-}
-
-struct mpq_segment *mpq_consumer_segment(struct mpq_consumer *consumer, uint64_t generation,
-                                         struct mpq_error *error)
-{
-    if (consumer->segment != NULL && consumer->segment->generation == generation)
-        return consumer->segment;
-    struct mpq_queue *queue = consumer->queue;
-    mpq_guarded_lock(queue);
-    struct mpq_segment *segment = mpq_segment_map(queue, generation, error);
-    if (segment != NULL)
-        mpq_segment_retain(segment);
-    mpq_guarded_unlock(queue);
-    if (segment == NULL)
-        return NULL;
-    mpq_segment_release(consumer->segment);
-    consumer->segment = segment;
-    return segment;
-}
-
-bool mpq_gap_frames(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t offset,
-                    const struct mpq_seen *first)
-{
-    /* It may have published between the look that found a claim and its death. The first frame is
-     * published last: READY there, after the death, means that everything is. */
-    if (mpq_state_decode(atomic_load(mpq_state_of((void *)(segment->base + offset)))) == MPQ_READY)
-        return false;
-    uint64_t offsets[MPQ_BATCH_MAX];
-    uint32_t count = 0;
-    struct mpq_seen seen = *first;
-    for (;;) {
-        offsets[count++] = offset;
-        if ((seen.header.flags & MPQ_FLAG_BATCH) == 0 ||
-            (seen.header.flags & MPQ_FLAG_BATCH_LAST) != 0 || count == MPQ_BATCH_MAX)
-            break;
-        uint64_t seq = seen.header.seq;
-        offset += seen.extent;
-        if (mpq_frame_see(queue, segment, offset, seq + 1, &seen) != MPQ_SEE_FRAME ||
-            seen.header.seq != seq + 1 || seen.code == MPQ_PAD)
-            break;
-    }
-    while (count-- > 0) {
-        _Atomic uint64_t *state = mpq_state_of((void *)(segment->base + offsets[count]));
-        uint64_t now = atomic_load(state);
-        /* If the caller is not the consumer, the file may have been reused in the meantime. */
-        while (MPQ_STATE_INC(now) == MPQ_STATE_INC(first->header.state) &&
-               mpq_state_decode(now) != MPQ_GAP &&
-               !atomic_compare_exchange_weak(state, &now, MPQ_STATE(MPQ_STATE_INC(now), MPQ_GAP)))
-            ;
-    }
-    return true;
-}
-
-bool mpq_window_blocks(struct mpq_consumer *consumer, uint64_t seq)
-{
-    if (MPQ_LIKELY(consumer->record.floor == consumer->read_seq || mpq_in_window(consumer, seq)))
-        return false;
-    mpq_settle_commit(consumer); /* the floor may be behind what is settled */
-    consumer->blocked_on_window =
-        consumer->record.floor < consumer->read_seq && !mpq_in_window(consumer, seq);
-    return consumer->blocked_on_window;
 }
 
 enum step { STEP_ON, STEP_ITEM, STEP_STOP };

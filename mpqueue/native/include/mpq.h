@@ -16,7 +16,7 @@
 #include <stddef.h>
 #include <stdint.h>
 
-#include "layout.h"
+#include "include/layout.h"
 
 struct mpq_queue; /* one attachment of one process: an incarnation */
 struct mpq_consumer; /* the consumer role, held by a queue handle */

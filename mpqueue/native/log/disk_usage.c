@@ -1,8 +1,13 @@
-/* disk.c - the bytes of the queue's own files, as the directory has them.
+/* disk_usage.c - the bytes of the queue's own files, as the directory has them.
  *
  * Control does not know of all: a killed preparer leaves a file that no entry of the ring speaks of
  * until somebody takes over. corrupt/, dead/ and what is no file of the queue do not count. */
-#include "aside.h"
+#include "log/disk_usage.h"
+
+#include <errno.h>
+
+#include "base/names.h"
+#include "shm/handle.h"
 
 struct sum {
     struct mpq_queue *queue;

@@ -11,10 +11,24 @@
  * file description once. I3 the first flush through a new mapping re-dirties what it covers,
  * because a mapping made after a failed write-back is told nothing.
  * Model: sync_flush.pml. */
-#include <stdio.h>
-#include <sys/mman.h>
+#include "log/flush.h"
 
-#include "internal.h"
+#include <errno.h>
+#include <pthread.h>
+#include <stdio.h>
+#include <string.h>
+
+#include "base/error.h"
+#include "shm/control.h"
+#include "shm/handle.h"
+#include "shm/member.h"
+#include "shm/meta.h"
+#include "shm/sigbus.h"
+#include "shm/wait.h"
+#include "log/flush_timer.h"
+#include "log/frame.h"
+#include "log/segment.h"
+#include "log/watermark.h"
 
 #define PATIENCE_MIN_NS (50 * MPQ_MS)
 #define CROWD_PUTS 64
@@ -281,23 +295,6 @@ static bool resign(struct mpq_queue *queue)
     return atomic_compare_exchange_strong(&queue->control->flush_owner, &mine, 0);
 }
 
-/* Who waits for a ticket sleeps on the word of its parity: the flush of that number wakes one of
- * those who came too late for it, to lead the next, and then all whom it served. One that ends out
- * of turn may have served either. */
-static void wake_served(struct mpq_queue *queue, uint64_t number, bool in_turn)
-{
-    struct mpq_control *control = queue->control;
-    const unsigned served = number & 1, next = served ^ 1;
-    (in_turn ? mpq_wake_one : mpq_wake)(queue, &control->flush_event[next],
-                                        &control->flush_waiting[next]);
-    mpq_wake(queue, &control->flush_event[served], &control->flush_waiting[served]);
-}
-
-void mpq_wake_flushes(struct mpq_queue *queue)
-{
-    wake_served(queue, 0, false);
-}
-
 static mpq_status flush_locked(struct mpq_queue *queue, struct mpq_error *error)
 {
     struct mpq_control *control = queue->control;
@@ -325,7 +322,7 @@ static mpq_status flush_locked(struct mpq_queue *queue, struct mpq_error *error)
     mpq_members_flushed(queue);
     count_flush(queue, ended - began);
     (void)resign(queue); /* first: one of those who wake up is to lead the next */
-    wake_served(queue, number, in_turn);
+    mpq_wake_flush_tickets(queue, number, in_turn);
     mpq_wake(queue, &control->items_event, &control->items_waiting);
     mpq_store(queue->fork->flushed, true);
     (void)mpq_watermark_write(queue, false);
@@ -600,13 +597,8 @@ mpq_status mpq_flush(struct mpq_queue *queue, const struct mpq_call *call, struc
     if (status != MPQ_OK)
         return status;
     status = wait_ticket(queue, atomic_load(&queue->control->flush_started) + 1, call, error);
-    struct mpq_consumer *consumer = status == MPQ_OK ? mpq_consumer_hold(queue) : NULL;
-    if (consumer != NULL) {
-        status = mpq_consumer_sync(consumer, error);
-        if (status == MPQ_CLOSED && atomic_load(&queue->closing) == 0)
-            status = MPQ_OK; /* another thread closed it meanwhile, which persists acks */
-        mpq_consumer_free(consumer);
-    }
+    if (status == MPQ_OK)
+        status = queue->callbacks->sync_acks(queue, error);
     mpq_exit(queue);
     return status;
 }

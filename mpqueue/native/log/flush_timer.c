@@ -1,4 +1,4 @@
-/* interval.c - Enforce the item and time bounds of the "interval" durability policy.
+/* flush_timer.c - Enforce the item and time bounds of the "interval" durability policy.
  *
  * A put that exceeds a bound waits for a flush. Any other put leaves the flush to a timer thread,
  * which exits as soon as it finds the handle's items flushed.
@@ -7,7 +7,15 @@
  * I2. The timer's state is in the fork page, so a forked child starts without a timer.
  * I3. A timer dies with its process. Its items are then flushed by the next process that puts,
  *     consumes, opens or closes. */
-#include "internal.h"
+#include "log/flush_timer.h"
+
+#include <pthread.h>
+
+#include "shm/control.h"
+#include "shm/handle.h"
+#include "shm/member.h"
+#include "shm/wait.h"
+#include "log/flush.h"
 
 static uint64_t time_left_ns(struct mpq_queue *queue)
 {

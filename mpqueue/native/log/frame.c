@@ -7,7 +7,13 @@
  * One flipped bit in a header is undone: of the 2^8 single-bit neighbours at most one can
  * satisfy a 64-bit hash. So damage of that kind costs nothing, and the walk never loses its step.
  */
-#include "internal.h"
+#include "log/frame.h"
+
+#include <string.h>
+
+#include "base/checksum.h"
+#include "shm/handle.h"
+#include "shm/meta.h"
 
 unsigned mpq_state_decode(uint64_t state)
 {
@@ -154,4 +160,55 @@ uint64_t mpq_frame_pads_before(const struct mpq_queue *queue, const struct mpq_s
         }
     }
     return 0;
+}
+
+const uint8_t *mpq_extension_find(const uint8_t *ext, size_t ext_length, unsigned type,
+                                  size_t *length)
+{
+    size_t at = 0;
+    while (at + 4 <= ext_length) {
+        uint16_t head[2]; /* type, length */
+        memcpy(head, ext + at, sizeof head);
+        if (head[0] == 0 || at + 4 + head[1] > ext_length)
+            return NULL;
+        if (head[0] == type) {
+            *length = head[1];
+            return ext + at + 4;
+        }
+        at += (4 + (size_t)head[1] + 7) & ~(size_t)7;
+    }
+    return NULL;
+}
+
+bool mpq_gap_frames(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t offset,
+                    const struct mpq_seen *first)
+{
+    /* It may have published between the look that found a claim and its death. The first frame is
+     * published last: READY there, after the death, means that everything is. */
+    if (mpq_state_decode(atomic_load(mpq_state_of((void *)(segment->base + offset)))) == MPQ_READY)
+        return false;
+    uint64_t offsets[MPQ_BATCH_MAX];
+    uint32_t count = 0;
+    struct mpq_seen seen = *first;
+    for (;;) {
+        offsets[count++] = offset;
+        if ((seen.header.flags & MPQ_FLAG_BATCH) == 0 ||
+            (seen.header.flags & MPQ_FLAG_BATCH_LAST) != 0 || count == MPQ_BATCH_MAX)
+            break;
+        uint64_t seq = seen.header.seq;
+        offset += seen.extent;
+        if (mpq_frame_see(queue, segment, offset, seq + 1, &seen) != MPQ_SEE_FRAME ||
+            seen.header.seq != seq + 1 || seen.code == MPQ_PAD)
+            break;
+    }
+    while (count-- > 0) {
+        _Atomic uint64_t *state = mpq_state_of((void *)(segment->base + offsets[count]));
+        uint64_t now = atomic_load(state);
+        /* If the caller is not the consumer, the file may have been reused in the meantime. */
+        while (MPQ_STATE_INC(now) == MPQ_STATE_INC(first->header.state) &&
+               mpq_state_decode(now) != MPQ_GAP &&
+               !atomic_compare_exchange_weak(state, &now, MPQ_STATE(MPQ_STATE_INC(now), MPQ_GAP)))
+            ;
+    }
+    return true;
 }

@@ -1,7 +1,25 @@
-/* frame.h - one frame: what frame.c offers, and what loops over frames need inlined. Part of
- * internal.h. */
-#ifndef MPQ_FRAME_H
-#define MPQ_FRAME_H
+/* frame.h - Read, verify and write a single frame. */
+#ifndef MPQ_LOG_FRAME_H
+#define MPQ_LOG_FRAME_H
+
+#include <stdatomic.h>
+
+#include "base/checksum.h"
+#include "shm/handle.h"
+#include "shm/meta.h"
+
+enum mpq_sight {
+    MPQ_SEE_FRAME, /* header whole (as read or with one flipped bit undone) */
+    MPQ_SEE_END, /* too little room left in the segment for a header */
+    MPQ_SEE_DAMAGE, /* no header here */
+};
+
+struct mpq_seen {
+    struct mpq_frame header; /* state as loaded (acquire) */
+    uint64_t extent;
+    unsigned code; /* decoded state; PAD by flag */
+    bool healed; /* one bit of the header was wrong */
+};
 
 static inline uint64_t mpq_header_seed(uint64_t hash_seed, uint64_t generation, uint64_t offset)
 {
@@ -11,11 +29,6 @@ static inline uint64_t mpq_header_seed(uint64_t hash_seed, uint64_t generation, 
 static inline uint64_t mpq_body_seed(uint64_t header_seed, uint64_t seq)
 {
     return header_seed + seq * MPQ_SEED_SEQ;
-}
-
-static inline _Atomic uint64_t *mpq_state_of(struct mpq_frame *frame)
-{
-    return (_Atomic uint64_t *)(void *)&frame->state;
 }
 
 /* As many lines as an item of 100 bytes has. Any address will do: it never faults. */
@@ -62,27 +75,18 @@ static MPQ_INLINE bool mpq_frame_usual(const struct mpq_queue *queue,
 /* The nearest code within one flipped bit, else 0xFF. */
 unsigned mpq_state_decode(uint64_t state);
 
-enum mpq_sight {
-    MPQ_SEE_FRAME, /* header whole (as read or with one flipped bit undone) */
-    MPQ_SEE_END, /* too little room left in the segment for a header */
-    MPQ_SEE_DAMAGE, /* no header here */
-};
-struct mpq_seen {
-    struct mpq_frame header; /* state as loaded (acquire) */
-    uint64_t extent;
-    unsigned code; /* decoded state; PAD by flag */
-    bool healed; /* one bit of the header was wrong */
-};
 /* Looks at an offset. last_seq: frames must have a seq >= min_seq (pads too). */
 enum mpq_sight mpq_frame_see(const struct mpq_queue *queue, const struct mpq_segment *segment,
                              uint64_t offset, uint64_t min_seq, struct mpq_seen *seen);
 bool mpq_body_holds(const struct mpq_queue *queue, const struct mpq_segment *segment,
                     uint64_t offset, const struct mpq_frame *header);
+
 /* From offset on, in steps of 32: the next frame with seq >= min_seq that is an item, a gap with a
  * whole header, or (live) a claim; limit bounds the scan. Returns its offset or 0. */
 uint64_t mpq_frame_scan(const struct mpq_queue *queue, const struct mpq_segment *segment,
                         uint64_t offset, uint64_t limit, uint64_t min_seq, bool live,
                         struct mpq_seen *seen);
+
 /* Its two halves: the next place ahead of `before` whose seq makes sense, or 0, which rules out
  * nearly all; and whether such a frame lies there. */
 uint64_t mpq_frame_likely(const struct mpq_segment *segment, uint64_t offset, uint64_t before,
@@ -90,6 +94,7 @@ uint64_t mpq_frame_likely(const struct mpq_segment *segment, uint64_t offset, ui
 bool mpq_frame_found(const struct mpq_queue *queue, const struct mpq_segment *segment,
                      uint64_t offset, uint64_t limit, uint64_t min_seq, bool live,
                      struct mpq_seen *seen);
+
 /* Padding that ends exactly at `end`, where such a frame begins: its offset, or 0, and its seq, the
  * first of those that whoever wrote it settled. Damage ahead of it took none of them. */
 uint64_t mpq_frame_pads_before(const struct mpq_queue *queue, const struct mpq_segment *segment,
@@ -114,5 +119,10 @@ static MPQ_INLINE void mpq_frame_header_write(const struct mpq_queue *queue,
     frame->header_hash = mpq_xxh64_24(words, seed);
     mpq_store(*mpq_state_of(frame), header->state);
 }
+
+/* A dead claimant's frame, and the rest of its batch, become gaps: last to first. False: it had
+ * published them, and nothing was changed. */
+bool mpq_gap_frames(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t offset,
+                    const struct mpq_seen *seen);
 
 #endif

@@ -2,10 +2,14 @@
  *
  * I1 bounded: the oldest goes where a new one has no room. I2 nothing is removed, counted or
  * written that is not named as we name it; a link of that name is followed nowhere. */
+#include "log/quarantine.h"
+
 #include <fcntl.h>
 #include <stdio.h>
+#include <string.h>
 
-#include "aside.h"
+#include "base/names.h"
+#include "shm/handle.h"
 
 #define SAVED_FILES_MAX 64
 #define SAVED_BYTES_MAX (64u << 20)

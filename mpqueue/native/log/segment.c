@@ -7,12 +7,22 @@
  * I1 a name segment-<g> is complete and durable before anybody enters it. I2 the first link wins;
  * losers remove their own file; a linked name is removed only by reclaim. I3 a dead preparer is
  * taken over; out of patience with a living one, others prepare a file of their own. */
+#include "log/segment.h"
+
+#include <errno.h>
 #include <fcntl.h>
 #include <stdio.h>
-#include <stdlib.h>
+#include <string.h>
 #include <sys/mman.h>
 
-#include "aside.h"
+#include "base/error.h"
+#include "base/names.h"
+#include "shm/control.h"
+#include "shm/handle.h"
+#include "shm/member.h"
+#include "shm/meta.h"
+#include "shm/sigbus.h"
+#include "shm/wait.h"
 
 #define PATIENCE_NS (500 * MPQ_MS)
 #define BACKLOG_SEGMENTS 16u

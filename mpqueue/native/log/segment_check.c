@@ -1,4 +1,4 @@
-/* aside.c - what lies under a segment's name and is no segment.
+/* segment_check.c - what lies under a segment's name and is no segment.
  *
  * A file that was prepared and never entered owes nobody anything, but may be cut short,
  * overwritten or replaced like any other. Who opens alone takes it away and it is made anew; while
@@ -6,10 +6,15 @@
  * second file.
  *
  * I1 nothing that may hold something is destroyed: only an empty file is. */
+#include "log/segment_check.h"
+
+#include <errno.h>
 #include <fcntl.h>
 #include <stdio.h>
 
-#include "aside.h"
+#include "shm/handle.h"
+#include "log/quarantine.h"
+#include "log/segment.h"
 
 enum mpq_intact mpq_segment_intact(struct mpq_queue *queue, uint64_t generation)
 {

@@ -7,7 +7,14 @@
  * I1. A record is stored only after the flush it describes, so it may reach the disk at any time.
  * I2. A flush does not wait for its record. The kernel writes it back, and closing syncs it.
  * I3. A missing, stale or invalid record only means that less data is known to be flushed. */
-#include "internal.h"
+#include "log/watermark.h"
+
+#include <errno.h>
+#include <string.h>
+
+#include "shm/control.h"
+#include "shm/handle.h"
+#include "log/flush.h"
 
 static const uint32_t places[2] = {MPQ_SEGMENT_WATERMARK_A, MPQ_SEGMENT_WATERMARK_B};
 

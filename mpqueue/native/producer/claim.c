@@ -7,9 +7,22 @@
  * I1 every frame below the tail has a whole header. I2 seqs are dense and never reused within an
  * epoch. I3 CLAIMED(me) -> READY is a CAS of its own claimant; CLAIMED(n) -> GAP is made by others
  * only when n is dead. I4 limits are exact: they are checked where the tail moves. */
+#include "producer/claim.h"
+
+#include <string.h>
 #include <sys/mman.h>
 
-#include "aside.h"
+#include "base/error.h"
+#include "shm/control.h"
+#include "shm/handle.h"
+#include "shm/lock.h"
+#include "shm/meta.h"
+#include "shm/sigbus.h"
+#include "shm/wait.h"
+#include "log/flush.h"
+#include "log/frame.h"
+#include "log/segment.h"
+#include "producer/dedup.h"
 
 #define STAMP_TICKS (1u << 15) /* some 10 us */
 #define PREFETCH_BYTES 512u

@@ -1,4 +1,4 @@
-/* once.c - idempotent puts: the last key_window keyed items are remembered, in control.
+/* dedup.c - idempotent puts: the last key_window keyed items are remembered, in control.
  *
  * A ring of keys in the order of their seqs, chained by buckets, newest first. A chain ends at the
  * first number that left the window, so nothing is ever taken out. Looked up and stored under the
@@ -10,10 +10,22 @@
  * key counts only while its claim is no gap. The frame tells; where the frame may be gone, below
  * the floor, the consumer has voided the keys of gaps before it settled them. I4 the frame looked
  * at is the first of the claim, which is published last: READY there means all of it. */
-#include <stdlib.h>
+#include "producer/dedup.h"
 
-#include "checksum.h"
-#include "internal.h"
+#include <stdlib.h>
+#include <string.h>
+
+#include "base/checksum.h"
+#include "base/error.h"
+#include "shm/control.h"
+#include "shm/handle.h"
+#include "shm/member.h"
+#include "shm/sigbus.h"
+#include "shm/wait.h"
+#include "log/flush.h"
+#include "log/frame.h"
+#include "log/segment.h"
+#include "producer/claim.h"
 
 /* ---- the hash: SipHash-2-4 with 128 bits. A hash that whoever chooses keys can make collide would
  * drop items, so it takes a secret of the queue. */
@@ -70,24 +82,6 @@ void mpq_key_hash(const struct mpq_queue *queue, const uint8_t *key, size_t leng
     const uint64_t secret[2] = {queue->hash_seed,
                                 xxh64_load64(queue->uuid) ^ xxh64_load64(queue->uuid + 8)};
     mpq_siphash128(secret, key, length, hash);
-}
-
-const uint8_t *mpq_extension_find(const uint8_t *ext, size_t ext_length, unsigned type,
-                                  size_t *length)
-{
-    size_t at = 0;
-    while (at + 4 <= ext_length) {
-        uint16_t head[2]; /* type, length */
-        memcpy(head, ext + at, sizeof head);
-        if (head[0] == 0 || at + 4 + head[1] > ext_length)
-            return NULL;
-        if (head[0] == type) {
-            *length = head[1];
-            return ext + at + 4;
-        }
-        at += (4 + (size_t)head[1] + 7) & ~(size_t)7;
-    }
-    return NULL;
 }
 
 /* ---- one put's keys */
@@ -178,15 +172,6 @@ void mpq_keyed_end(struct mpq_queue *queue, struct mpq_keyed *keyed)
 }
 
 /* ---- looking up */
-
-uint64_t mpq_keys_bytes(const struct mpq_options *options)
-{
-    const uint32_t window = options->key_window;
-    if (window == 0)
-        return 0;
-    return sizeof(struct mpq_key_ring) + mpq_key_bucket_count(window) * 8 +
-           MPQ_KEY_SLOTS(window) * sizeof(struct mpq_key_slot);
-}
 
 static _Atomic uint64_t *bucket_of(const struct mpq_queue *queue, const uint64_t hash[2])
 {

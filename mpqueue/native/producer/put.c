@@ -2,7 +2,20 @@
  *
  * A try call holds queue->mutex from the claim to the publication of small items. Large ones are
  * copied with the mutex released: their frame is theirs alone, and the segment is referenced. */
-#include "internal.h"
+#include "producer/put.h"
+
+#include "base/error.h"
+#include "shm/control.h"
+#include "shm/handle.h"
+#include "shm/lock.h"
+#include "shm/member.h"
+#include "shm/meta.h"
+#include "shm/sigbus.h"
+#include "shm/wait.h"
+#include "log/flush.h"
+#include "log/segment.h"
+#include "producer/claim.h"
+#include "producer/dedup.h"
 
 #define COPY_UNLOCKED_BYTES (64u * 1024u)
 

@@ -1,8 +1,8 @@
-/* module_array.c - records: rows of one buffer put as items, and items taken as rows of a segment.
+/* array.c - records: rows of one buffer put as items, and items taken as rows of a segment.
  *
  * What an array is, is known in mpqueue/arrays.py; here are bytes in rows of one length.
  */
-#include "module.h"
+#include "python/module.h"
 
 /* (data, size, atomic, timeout, delay): each `size` bytes of data are an item. The result is
  * put_many's. */

@@ -1,9 +1,9 @@
-/* module_consumer.c - the Consumer type: taking the role, reserving, settling by number.
+/* consumer.c - the Consumer type: taking the role, reserving, settling by number.
  *
  * A reserve that finds an item at once keeps the interpreter lock and reads no clock; otherwise it
  * sleeps in the core, one slice at a time, and runs Python's signal handlers after each.
  */
-#include "module.h"
+#include "python/module.h"
 
 #define ONE_PASS_BYTES                                                                             \
     (2u << 20) /* a larger body is copied apart, without the interpreter lock                      \

@@ -1,5 +1,5 @@
-/* module_dead.c - what an item failed of, and the ways to the dead letters and back. */
-#include "module.h"
+/* dead_letter.c - what an item failed of, and the ways to the dead letters and back. */
+#include "python/module.h"
 
 /* The stored form of a reason, encrypted if the queue is, as UTF-8 in *kept; NULL with an
  * exception. */

@@ -1,5 +1,5 @@
-/* module_later.c - items that are put off, moved behind the others, looked at or dropped ahead. */
-#include "module.h"
+/* delay.c - items that are put off, moved behind the others, looked at or dropped ahead. */
+#include "python/module.h"
 
 #define DELAY_MAX_S 1e9
 #define PEEK_MAX 65536u

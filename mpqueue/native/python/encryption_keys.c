@@ -1,6 +1,6 @@
-/* module_keys.c - ids and check values of keys, as meta records them. Keys themselves stay in
+/* encryption_keys.c - ids and check values of keys, as meta records them. Keys themselves stay in
  * Python: the core neither sees nor stores one. */
-#include "module.h"
+#include "python/module.h"
 
 static PyObject *keys_tuple(const struct mpq_look *look)
 {

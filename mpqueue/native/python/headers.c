@@ -1,9 +1,9 @@
-/* module_headers.c - the user's headers as an entry of a frame's extension, and back.
+/* headers.c - the user's headers as an entry of a frame's extension, and back.
  *
  * The extension was hashed and verified as a whole by the core; lengths are checked here all the
  * same, because another writer of the format may have made it.
  */
-#include "module.h"
+#include "python/module.h"
 
 #define ENTRY_HEADER 4u /* u16 type, u16 length */
 

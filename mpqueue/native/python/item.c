@@ -1,4 +1,4 @@
-/* module_item.c - Item: one hand-out, and View: the read-only memory under item.body.
+/* item.c - Item: one hand-out, and View: the read-only memory under item.body.
  *
  * An item holds the C role and its bytes but no Python object that could lead back to it, so it
  * needs no garbage collector. A TypedItem, which holds its decoded value too, has one. A View holds
@@ -6,7 +6,7 @@
  */
 #include <errno.h>
 
-#include "module.h"
+#include "python/module.h"
 
 struct view_object {
     PyObject_HEAD struct mpq_segment *segment;

@@ -1,5 +1,5 @@
-/* module_lease.c - item.extend(): more time, or less, for whoever holds an item. */
-#include "module.h"
+/* lease.c - item.extend(): more time, or less, for whoever holds an item. */
+#include "python/module.h"
 
 PyObject *item_extend(PyObject *object, PyObject *seconds)
 {

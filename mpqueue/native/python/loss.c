@@ -1,9 +1,9 @@
-/* module_loss.c - who is told of a loss: on_loss, the caller, or the next call.
+/* loss.c - who is told of a loss: on_loss, the caller, or the next call.
  *
  * What a call met after its first items is kept for the next one, here or in the core. A consumer
  * that closes before that call hands it to on_loss; where there is none, the WARNING stands.
  */
-#include "module.h"
+#include "python/module.h"
 
 /* on_loss may take itself away while it runs. */
 static int loss_tell(PyObject *on_loss, PyObject *exception)

@@ -2,7 +2,7 @@
  *
  * Multi-phase initialised, heap types only, limited API of Python 3.11.
  */
-#include "module.h"
+#include "python/module.h"
 
 struct signature {
     const char *function;

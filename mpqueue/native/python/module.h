@@ -1,4 +1,4 @@
-/* module.h - what the files of the binding (module*.c) share. They alone include Python.h.
+/* module.h - what the files of the binding share. They alone include Python.h.
  *
  * Owns: reference-counted C handles under the Python objects, argument tables, waiting without the
  * interpreter lock. Never: touches a shared byte; that is the core's.
@@ -10,8 +10,8 @@
  * I4  A core handle is freed by whoever drops its last reference, so a call in another thread,
  *     which holds one through its object, never sees freed memory; after close it sees MPQ_CLOSED.
  */
-#ifndef MPQ_MODULE_H
-#define MPQ_MODULE_H
+#ifndef MPQ_PYTHON_MODULE_H
+#define MPQ_PYTHON_MODULE_H
 
 #ifndef Py_LIMITED_API
 #define Py_LIMITED_API 0x030B0000
@@ -23,7 +23,7 @@
 #include <stdio.h>
 #include <string.h>
 
-#include "mpq.h"
+#include "include/mpq.h"
 
 #define EXTENSION_MAX 61440u /* of what is put; the rest of a u16 is for what a move adds */
 #define LIKELY(x) __builtin_expect(!!(x), 1)
@@ -184,7 +184,7 @@ int handle_join(struct handle *handle);
 /* Does this thread run a handler inside a call on that handle, or role? */
 bool waiter_inside(const struct handle *handle, const struct role *role);
 
-/* ---- module_options.c */
+/* ---- options.c */
 
 struct field {
     const char *name;
@@ -200,7 +200,7 @@ PyObject *options_dict(const struct mpq_options *options);
 /* *given gets what the dict has. -1 with an exception that names the option. */
 int options_set(PyObject *dict, struct mpq_options *options, uint32_t *given);
 
-/* ---- module_queue.c */
+/* ---- queue.c */
 
 extern PyType_Spec queue_spec;
 void handle_drop(struct handle *handle);
@@ -210,7 +210,7 @@ void events_report(struct queue_object *queue);
 /* NULL with Closed set once close began, and before __init__ ran. */
 struct handle *handle_open(struct queue_object *queue);
 
-/* ---- module_put.c: METH_FASTCALL | METH_KEYWORDS methods of Queue */
+/* ---- put.c: METH_FASTCALL | METH_KEYWORDS methods of Queue */
 
 PyObject *queue_put(PyObject *object, PyObject *const *args, Py_ssize_t nargs, PyObject *kwnames);
 PyObject *queue_put_nowait(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
@@ -246,7 +246,7 @@ PyObject *bundle_put_whole(struct queue_object *self, struct bundle *bundle, uin
 /* As many batches as needed. What went in before an error stays in; the exception says how much. */
 PyObject *bundle_put_split(struct queue_object *self, struct bundle *bundle, uint64_t timeout);
 
-/* ---- module_once.c */
+/* ---- put_dedup.c */
 
 /* Adds a key to an extension, which PyMem_Malloc made, or none; -1 with an exception set. */
 int key_append(const struct handle *handle, PyObject *key, uint8_t **ext, uint16_t *ext_length);
@@ -261,7 +261,7 @@ PyObject *item_get_key(PyObject *item, void *closure);
 PyObject *bundle_put_keyed(struct queue_object *self, struct bundle *bundle, PyObject *key_list,
                            bool atomic, uint64_t timeout);
 
-/* ---- module_later.c */
+/* ---- delay.c */
 
 #define DELAY_MAX_NS 1000000000000000000ull
 #define BY_BACKOFF UINT64_MAX /* item_nack: as the option says */
@@ -281,25 +281,25 @@ PyObject *consumer_next_delay(PyObject *object, PyObject *ignored);
 PyObject *consumer_peek_many(PyObject *object, PyObject *number);
 PyObject *consumer_discard_until(PyObject *object, PyObject *number);
 
-/* ---- module_past.c */
+/* ---- put_imported.c */
 
 /* Adds what is known of an item that was put before: (origin, enqueued_at, not_before, attempts,
  * history), as the format has them; b"" and 0 are unknown. The last of the appends. */
 int past_append(PyObject *past, uint8_t **ext, struct mpq_item_in *in);
 
-/* ---- module_headers.c: the user's headers as an extension entry, and back */
+/* ---- headers.c: the user's headers as an extension entry, and back */
 
 /* Allocates *ext with PyMem_Malloc; NULL and 0 for an empty mapping. */
 int headers_encode(PyObject *headers, uint8_t **ext, uint16_t *ext_length);
 PyObject *headers_decode(const uint8_t *ext, size_t ext_length);
 
-/* ---- module_keys.c: which keys a queue's items are encrypted with */
+/* ---- encryption_keys.c: which keys a queue's items are encrypted with */
 
 PyObject *module_look(PyObject *module, PyObject *path);
 PyObject *queue_keys(PyObject *object, PyObject *ignored);
 PyObject *queue_add_key(PyObject *object, PyObject *args);
 
-/* ---- module_role.c */
+/* ---- role.c */
 
 void role_end(struct role *role);
 static inline void role_drop(struct role *role)
@@ -313,7 +313,7 @@ mpq_status role_check(const struct role *role, struct mpq_error *error);
 struct role *role_of(struct consumer_object *consumer);
 PyObject *consumer_fileno(PyObject *object, PyObject *ignored);
 
-/* ---- module_loss.c */
+/* ---- loss.c */
 
 /* A loss: told to on_loss, kept for the next call, or raised. -1 with an exception set. */
 int loss_report(struct consumer_object *self, const struct mpq_error *error, bool keep);
@@ -321,11 +321,11 @@ int loss_report(struct consumer_object *self, const struct mpq_error *error, boo
 int loss_raise(struct consumer_object *self);
 PyObject *consumer_tell_losses(PyObject *object, PyObject *ignored);
 
-/* ---- module_lease.c */
+/* ---- lease.c */
 
 PyObject *item_extend(PyObject *object, PyObject *seconds);
 
-/* ---- module_dead.c: METH_FASTCALL | METH_KEYWORDS methods of Item, and one of Consumer */
+/* ---- dead_letter.c: METH_FASTCALL | METH_KEYWORDS methods of Item, and one of Consumer */
 
 PyObject *item_method_nack(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
                            PyObject *kwnames);
@@ -339,7 +339,7 @@ void item_failed(struct item_object *item, PyObject *type, PyObject *value);
  * the queue keeps none. */
 PyObject *failure_text(const struct role *role, PyObject *type, PyObject *value);
 
-/* ---- module_many.c, module_array.c */
+/* ---- reserve_many.c, array.c */
 
 PyObject *consumer_reserve_many(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
                                 PyObject *kwnames);
@@ -348,7 +348,7 @@ PyObject *consumer_reserve_run(PyObject *object, PyObject *args);
 /* put_many of equal parts of one buffer. */
 PyObject *queue_put_rows(PyObject *object, PyObject *args);
 
-/* ---- module_reserved.c */
+/* ---- reserved.c */
 
 extern PyType_Spec reserved_spec;
 /* Empty, of that subclass of Reserved. */
@@ -364,7 +364,7 @@ size_t reserved_end(struct reserved_object *self);
 /* Gives back what is in hand, without a warning. */
 void reserved_return(struct reserved_object *self);
 
-/* ---- module_consumer.c, module_item.c */
+/* ---- consumer.c, item.c */
 
 /* One slice of waiting for items. 1: try again; 0: time is up; -1: an exception is set. */
 int slice_wait(struct consumer_object *self, uint64_t deadline);

@@ -1,5 +1,5 @@
-/* module_options.c - C structures as dicts by the names of their fields; the options also back. */
-#include "module.h"
+/* options.c - C structures as dicts by the names of their fields; the options also back. */
+#include "python/module.h"
 
 #define OPTION(name, bit)                                                                          \
     {#name, offsetof(struct mpq_options, name), sizeof(((struct mpq_options *)0)->name),           \

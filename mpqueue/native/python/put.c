@@ -1,9 +1,9 @@
-/* module_put.c - put, put_nowait and put_many: Python objects in, claims and flushes out.
+/* put.c - put, put_nowait and put_many: Python objects in, claims and flushes out.
  *
  * The path of one exact bytes object that finds room and owes no flush makes no allocation but the
  * returned int, reads no clock here, and never lets go of the interpreter lock.
  */
-#include "module.h"
+#include "python/module.h"
 
 #define BATCH_WITH_GIL 64 /* items; a larger batch is copied without the interpreter lock */
 

@@ -1,9 +1,9 @@
-/* module_once.c - puts with keys: what has been accepted before is not put again.
+/* put_dedup.c - puts with keys: what has been accepted before is not put again.
  *
  * A key is bytes, or text in UTF-8: the same key either way. It travels in the frame's extension,
  * where the core finds it.
  */
-#include "module.h"
+#include "python/module.h"
 
 #define KEY_SPACE(length) ((4u + (length) + 7u) & ~(size_t)7u)
 

@@ -1,9 +1,9 @@
-/* module_past.c - an item that was put before, elsewhere: what is known of it comes with it.
+/* put_imported.c - an item that was put before, elsewhere: what is known of it comes with it.
  *
  * Each part is an entry of its extension, as a move within the queue makes it. So whoever moves,
  * backs up or exports it again needs to know nothing of where it came from.
  */
-#include "module.h"
+#include "python/module.h"
 
 #define ENTRY(length) ((4u + (size_t)(length) + 7u) & ~(size_t)7u)
 #define HISTORY_MAX 2017 /* two times, two texts of 1,000 bytes, what divides them */

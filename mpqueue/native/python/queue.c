@@ -1,5 +1,5 @@
-/* module_queue.c - the Queue type: opening, closing, options, numbers. Putting is module_put.c. */
-#include "module.h"
+/* queue.c - the Queue type: opening, closing, options, numbers. Putting is put.c. */
+#include "python/module.h"
 
 /* ---- handles -------------------------------------------------------------------------------- */
 
@@ -660,7 +660,7 @@ static PyMethodDef queue_methods[] = {
      "_claim(body, headers, timeout, key=None, delay=None, past=None, /) -> (seq, ticket) | None"
      "\n\nThe first part of a put, of what is encoded already. A ticket that is not None is for\n"
      "_await_flush(). None: it would have to wait, and timeout was None. past: in place of delay,\n"
-     "what is known of an item that was put before (module_past.c)."},
+     "what is known of an item that was put before (put_imported.c)."},
     {"_check_key", queue_check_key, METH_O, "_check_key(key, /) -> None\n\nRaises as put()."},
     {"_await_flush", queue_await_flush, METH_O,
      "_await_flush(ticket, /) -> None\n\nThe second part: waits for the disk."},

@@ -1,9 +1,9 @@
-/* module_many.c - many items at a time: reserve_many, and reserve_batch into one buffer.
+/* reserve_many.c - many items at a time: reserve_many, and reserve_batch into one buffer.
  *
  * Both ask the core for a chunk after the other until they have what is wanted, nothing more is
  * ready and the linger is over.
  */
-#include "module.h"
+#include "python/module.h"
 
 #define CHUNK 256u /* items that the core is asked for at a time */
 

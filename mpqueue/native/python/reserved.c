@@ -1,4 +1,4 @@
-/* module_reserved.c - Reserved: many hand-outs in one object, settled as a whole or singly.
+/* reserved.c - Reserved: many hand-outs in one object, settled as a whole or singly.
  *
  * Like an Item it holds the C role and bytes, and nothing that could lead back to it. A batch has a
  * mark for each item, whose bodies lie in a buffer of its own; a run only knows its first one.
@@ -7,7 +7,7 @@
  * I2 a batch is seen by its maker alone until reserved_end: nobody else has its buffer. */
 #include <errno.h>
 
-#include "module.h"
+#include "python/module.h"
 
 #define CHUNK 256u /* hand-outs that the core settles at a time */
 

@@ -1,5 +1,5 @@
-/* module_role.c - the role that a Consumer and its items share: its end, and its descriptor. */
-#include "module.h"
+/* role.c - the role that a Consumer and its items share: its end, and its descriptor. */
+#include "python/module.h"
 
 void role_end(struct role *role)
 {

@@ -1,11 +1,26 @@
 /* admin.c - what an operator does to a queue: seal, repair, destroy. */
+#include "queue/admin.h"
+
+#include <errno.h>
 #include <fcntl.h>
 #include <limits.h>
 #include <stdio.h>
-#include <stdlib.h>
+#include <string.h>
 
-#include "aside.h"
-#include "dead.h"
+#include "base/error.h"
+#include "base/names.h"
+#include "shm/control.h"
+#include "shm/file_lock.h"
+#include "shm/handle.h"
+#include "shm/lock.h"
+#include "shm/member.h"
+#include "shm/meta.h"
+#include "shm/sigbus.h"
+#include "shm/wait.h"
+#include "log/quarantine.h"
+#include "retry/dead_letter.h"
+#include "recovery/rebuild.h"
+#include "queue/open.h"
 
 static void set_sealed(struct mpq_meta_slot *meta, void *arg)
 {

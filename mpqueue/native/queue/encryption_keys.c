@@ -1,8 +1,15 @@
-/* keys.c - the list of keys that a queue's items are encrypted with: ids and check values in meta.
+/* encryption_keys.c - the list of keys that a queue's items are encrypted with: ids and check
+ * values in meta.
  *
  * A check value tells whether somebody holds the same key; it does not tell the key. Who opens a
  * queue compares before it joins, so that a wrong key touches nothing. */
-#include "internal.h"
+#include <string.h>
+
+#include "base/error.h"
+#include "shm/handle.h"
+#include "shm/member.h"
+#include "shm/meta.h"
+#include "queue/open.h"
 
 static void copy(struct mpq_look *look, const struct mpq_meta_slot *meta)
 {

@@ -3,40 +3,34 @@
  * Everything that decides whether this process is alone happens under the gate byte: try the range
  * of all members' bytes; granted means that nobody lives, so check or rebuild control and drop
  * the range; refused means that a member lives, so control is the truth. Then join. */
+#include "queue/open.h"
+
+#include <errno.h>
 #include <fcntl.h>
 #include <limits.h>
+#include <pthread.h>
 #include <stdio.h>
-#include <stdlib.h>
+#include <string.h>
 #include <sys/mman.h>
 #include <unistd.h>
 
-#include "internal.h"
-
-uint64_t mpq_monotonic_ns(void)
-{
-    return mpq_io_system.monotonic_ns(&mpq_io_system);
-}
-
-uint64_t mpq_wall_ns(void)
-{
-    return mpq_io_system.wall_ns(&mpq_io_system);
-}
-
-void mpq_event(struct mpq_queue *queue, uint32_t event)
-{
-    atomic_fetch_or_explicit(&queue->events, event, memory_order_relaxed);
-}
-
-uint32_t mpq_events_take(struct mpq_queue *queue, struct mpq_event_info *info)
-{
-    if (mpq_load(queue->events) == 0)
-        return 0;
-    uint32_t events = atomic_exchange(&queue->events, 0);
-    *info = queue->event_info;
-    if ((events & MPQ_EVENT_LOSS) != 0)
-        queue->event_info.lost_items = queue->event_info.lost_bytes = 0;
-    return events;
-}
+#include "base/descriptor.h"
+#include "base/error.h"
+#include "base/names.h"
+#include "shm/control.h"
+#include "shm/file_lock.h"
+#include "shm/handle.h"
+#include "shm/member.h"
+#include "shm/meta.h"
+#include "shm/options.h"
+#include "shm/sigbus.h"
+#include "shm/wait.h"
+#include "log/flush.h"
+#include "log/flush_timer.h"
+#include "log/segment.h"
+#include "consumer/consumer.h"
+#include "recovery/recover.h"
+#include "queue/admin.h"
 
 /* ---- the directory and its filesystem */
 
@@ -170,19 +164,6 @@ static mpq_status share_directory(struct mpq_queue *queue, mode_t file_mode,
     return MPQ_OK;
 }
 
-mpq_status mpq_sync_parent(struct mpq_queue *queue, struct mpq_error *error)
-{
-    mpq_io *io = queue->io;
-    mpq_status status = MPQ_OK;
-    int parent = io->open(io, mpq_dir_fd(queue), "..", O_RDONLY | O_DIRECTORY, 0);
-    if (parent < 0) /* of another user: whoever made the directory there has synced it */
-        return MPQ_OK;
-    if (io->sync(io, parent) != 0)
-        status = mpq_fail_errno(error, "%s: cannot sync the parent directory", queue->path);
-    io->close(io, parent);
-    return status;
-}
-
 static mpq_status make_queue(struct mpq_queue *queue, const struct mpq_open_args *args,
                              const struct mpq_call *call, bool made_directory,
                              struct mpq_error *error)
@@ -240,22 +221,6 @@ static mpq_status make_queue(struct mpq_queue *queue, const struct mpq_open_args
 
 /* ---- identity */
 
-void mpq_gate_of(const struct mpq_meta_slot *meta, char name[48])
-{
-    const uint8_t *uuid = meta->lives_count != 0 ? meta->own_uuid : meta->uuid;
-    char *at = name + snprintf(name, 48, "/mpq-");
-    for (int i = 0; i < 16; i++)
-        at += snprintf(at, 3, "%02x", uuid[i]);
-}
-
-void mpq_identify(struct mpq_queue *queue, const struct mpq_meta_slot *meta)
-{
-    memcpy(queue->own_uuid, meta->lives_count != 0 ? meta->own_uuid : meta->uuid, 16);
-    memcpy(queue->lives, meta->lives, sizeof queue->lives);
-    queue->lives_count = meta->lives_count;
-    mpq_gate_of(meta, queue->gate_name);
-}
-
 static mpq_status open_meta(struct mpq_queue *queue, struct mpq_error *error)
 {
     mpq_io *io = queue->io;
@@ -279,6 +244,33 @@ static mpq_status open_meta(struct mpq_queue *queue, struct mpq_error *error)
     mpq_identify(queue, &meta);
     return MPQ_OK;
 }
+
+/* ---- callbacks for the lower layers */
+
+static mpq_status sync_acks(struct mpq_queue *queue, struct mpq_error *error)
+{
+    struct mpq_consumer *consumer = mpq_consumer_hold(queue);
+    if (consumer == NULL)
+        return MPQ_OK;
+    mpq_status status = mpq_consumer_sync(consumer, error);
+    if (status == MPQ_CLOSED && atomic_load(&queue->closing) == 0)
+        status = MPQ_OK; /* another thread closed it meanwhile, which persists acks */
+    mpq_consumer_free(consumer);
+    return status;
+}
+
+static void close_child(struct mpq_queue *child)
+{
+    static const struct mpq_call unbounded = {UINT64_MAX, NULL, NULL};
+    (void)mpq_close(child, &unbounded, NULL);
+    mpq_free(child);
+}
+
+static const struct mpq_callbacks callbacks = {
+    .sync_acks = sync_acks,
+    .open_child = mpq_open,
+    .close_child = close_child,
+};
 
 /* ---- attaching */
 
@@ -351,6 +343,7 @@ static struct mpq_queue *handle_new(const struct mpq_open_args *args)
     if (queue == NULL)
         return NULL;
     queue->io = io;
+    queue->callbacks = &callbacks;
     queue->directory.number = queue->meta_file.number = -1;
     queue->pin = MPQ_NO_PIN;
     queue->path = io->alloc(io, strlen(args->path) + 1);
@@ -468,56 +461,6 @@ mpq_status mpq_open(const struct mpq_open_args *args, const struct mpq_call *cal
     }
 }
 
-/* ---- the semaphore */
-
-/* Takes the place of an unknown word, or compares with a known one. */
-static bool agrees(_Atomic uint64_t *word, uint64_t mine)
-{
-    uint64_t found = 0;
-    return atomic_compare_exchange_strong(word, &found, mine) || found == mine;
-}
-
-/* The device comes first: whoever finds his own there may add the inode, so that the pair is one
- * even when its first writer was killed between the two. */
-static bool gate_is_theirs(struct mpq_queue *queue)
-{
-    struct mpq_control *control = queue->control;
-    return queue->gate_inode == 0 || (agrees(&control->gate_device, queue->gate_device) &&
-                                      agrees(&control->gate_inode, queue->gate_inode));
-}
-
-void mpq_gate_join(struct mpq_queue *queue)
-{
-    if (queue->gate != NULL && !gate_is_theirs(queue)) {
-        queue->io->sem_close(queue->io, queue->gate);
-        queue->gate = NULL;
-        mpq_event(queue, MPQ_EVENT_GATE);
-    }
-    if (queue->gate == NULL)
-        mpq_store(queue->control->gateless, 1);
-}
-
-void mpq_open_gate(struct mpq_queue *queue, const char *semaphore_name)
-{
-    if (semaphore_name != NULL && queue->gate == NULL)
-        queue->gate = queue->io->sem_open(queue->io, semaphore_name);
-    if (queue->gate == NULL)
-        mpq_event(queue, MPQ_EVENT_GATE);
-    mpq_gate_join(queue);
-}
-
-void mpq_gate_identity(struct mpq_queue *queue, uint64_t device, uint64_t inode)
-{
-    queue->gate_device = device;
-    queue->gate_inode = inode;
-    mpq_gate_join(queue);
-}
-
-const char *mpq_gate_name(const struct mpq_queue *queue)
-{
-    return queue->gate_name;
-}
-
 /* ---- leaving */
 
 static void wait_for_calls(struct mpq_queue *queue)
@@ -619,11 +562,6 @@ mpq_status mpq_close(struct mpq_queue *queue, const struct mpq_call *call, struc
     return status;
 }
 
-bool mpq_is_closed(const struct mpq_queue *queue)
-{
-    return atomic_load(&queue->closing) != 0;
-}
-
 void mpq_free(struct mpq_queue *queue)
 {
     mpq_io *io = queue->io;
@@ -634,32 +572,4 @@ void mpq_free(struct mpq_queue *queue)
     io->free(io, queue->flush_marks);
     io->free(io, queue->path);
     io->free(io, queue);
-}
-
-const uint8_t *mpq_uuid(const struct mpq_queue *queue)
-{
-    return queue->own_uuid;
-}
-
-const uint8_t *mpq_files_uuid(const struct mpq_queue *queue)
-{
-    return queue->uuid;
-}
-
-const uint8_t *mpq_item_uuid(const struct mpq_queue *queue, uint64_t epoch)
-{
-    for (uint32_t i = 0; i < queue->lives_count; i++)
-        if (epoch <= queue->lives[i].epoch)
-            return queue->lives[i].uuid;
-    return queue->own_uuid;
-}
-
-uint64_t mpq_incarnation(const struct mpq_queue *queue)
-{
-    return queue->incarnation;
-}
-
-const char *mpq_path(const struct mpq_queue *queue)
-{
-    return queue->path;
 }

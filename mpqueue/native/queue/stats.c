@@ -1,7 +1,15 @@
 /* stats.c - one snapshot of everything that can be counted, from control (and the directory). */
-#include <stdlib.h>
+#include <string.h>
 
-#include "aside.h"
+#include "shm/control.h"
+#include "shm/handle.h"
+#include "shm/member.h"
+#include "shm/sigbus.h"
+#include "log/disk_usage.h"
+#include "log/frame.h"
+#include "log/segment.h"
+#include "ack/attempts.h"
+#include "ack/inflight.h"
 
 static void add_member(struct mpq_stats *stats, const struct mpq_member *member)
 {
@@ -218,20 +226,6 @@ static void fill(struct mpq_queue *queue, struct mpq_stats *stats)
     if (stats->depth != 0)
         stats->oldest_age_ns =
             oldest_age(queue, consumer.floor_position, consumer.floor, some_wait);
-}
-
-bool mpq_is_ready(const struct mpq_queue *queue)
-{
-    return !mpq_forked(queue);
-}
-
-mpq_status mpq_make_ready(struct mpq_queue *queue, const struct mpq_call *call,
-                          struct mpq_error *error)
-{
-    mpq_status status = mpq_enter(queue, call, error);
-    if (status == MPQ_OK)
-        mpq_exit(queue);
-    return status;
 }
 
 static bool unusable(struct mpq_queue *queue)

@@ -1,4 +1,4 @@
-/* evidence.c - how much was accepted, when the files that held it may be gone.
+/* loss_bounds.c - how much was accepted, when the files that held it may be gone.
  *
  * Claims and settles are lifetime totals, so that what is owed is a difference that no epoch
  * disturbs: accepted - settled - found = missing. Accepted is the greatest number that something
@@ -7,9 +7,18 @@
  *
  * I1 nothing is charged that a power cut may have taken: of another boot only what a finished flush
  * had covered counts. */
-#include <fcntl.h>
+#include "recovery/loss_bounds.h"
 
-#include "aside.h"
+#include <errno.h>
+#include <fcntl.h>
+#include <string.h>
+
+#include "base/error.h"
+#include "shm/control.h"
+#include "shm/handle.h"
+#include "log/segment.h"
+#include "log/segment_check.h"
+#include "recovery/generations.h"
 
 static bool half_holds(const struct mpq_tail *half)
 {

@@ -1,30 +1,26 @@
 /* rebuild.c - making control anew from what lasts: meta, cursor and segments.
  *
- * The cursor is read here, the segments are walked (rebuild_walk.c), and what follows is made
- * durable (rebuild_finish.c). A new epoch begins, and its first claim takes a fresh segment.
+ * The cursor is read here, the segments are walked (rebuild_scan.c), and what follows is made
+ * durable (rebuild_commit.c). A new epoch begins, and its first claim takes a fresh segment.
  *
  * I1 nothing that could not be read is destroyed. I2 conclusions are durable before the new control
  * gets its name: a kill anywhere, or a second crash, finds either the old state or the same
  * conclusions. I3 next seq is above everything that was walked and above every mark. */
+#include "recovery/rebuild.h"
+
+#include <errno.h>
 #include <fcntl.h>
+#include <string.h>
 
-#include "aside.h"
-#include "rebuild.h"
-
-struct mpq_segment *mpq_rebuild_map(struct rebuild *r, uint64_t generation, mpq_status *status,
-                                    struct mpq_error *error)
-{
-    struct mpq_error local;
-    struct mpq_segment *segment = mpq_segment_map(r->queue, generation, &local);
-    if (segment == NULL && local.status != MPQ_CORRUPT) {
-        if (error != NULL)
-            *error = local;
-        *status = local.status;
-    }
-    if (segment != NULL)
-        mpq_segment_retain(segment);
-    return segment;
-}
+#include "base/error.h"
+#include "shm/control.h"
+#include "shm/handle.h"
+#include "shm/sigbus.h"
+#include "log/segment.h"
+#include "ack/cursor.h"
+#include "recovery/generations.h"
+#include "recovery/loss_bounds.h"
+#include "recovery/version.h"
 
 /* ---- cursor */
 

@@ -1,9 +1,18 @@
-/* rebuild.h - what the three steps of a rebuild share: reading (rebuild.c), walking
- * (rebuild_walk.c), writing back (rebuild_finish.c). */
-#ifndef MPQ_REBUILD_H
-#define MPQ_REBUILD_H
+/* rebuild.h - State shared by the steps of a rebuild: load (rebuild.c), scan (rebuild_scan.c,
+ * rebuild_dedup.c) and commit (rebuild_commit.c). */
+#ifndef MPQ_RECOVERY_REBUILD_H
+#define MPQ_RECOVERY_REBUILD_H
 
-#include "internal.h"
+#include "include/mpq.h"
+#include "recovery/generations.h"
+#include "recovery/loss_bounds.h"
+
+/* From meta, cursor and segments; repair: every body is looked at, damage is settled. */
+struct mpq_rebuild_how {
+    bool repair;
+    bool dry;
+    bool poisoned; /* what the page cache shows is not believed: written again */
+};
 
 struct rebuild {
     struct mpq_queue *queue;
@@ -36,13 +45,24 @@ struct rebuild {
     bool batch_whole; /* it was seen whole before */
 };
 
+/* From the file and the frames; then a new file. */
+mpq_status mpq_keys_rebuild(struct rebuild *r, const struct mpq_generations *found,
+                            struct mpq_error *error);
+
+mpq_status mpq_rebuild(struct mpq_queue *queue, struct mpq_meta_slot *meta, const char *boot_id,
+                       const struct mpq_rebuild_how *how, struct mpq_repair *report,
+                       struct mpq_error *error);
+
 struct mpq_segment *mpq_rebuild_map(struct rebuild *r, uint64_t generation, mpq_status *status,
                                     struct mpq_error *error);
+
 /* A stretch that holds nothing any more becomes padding; nothing in a dry run. */
 void mpq_rebuild_pad(struct rebuild *r, struct mpq_segment *segment, uint64_t from, uint64_t to);
+
 /* Everything from the floor on: what holds, what was torn, what is missing. */
 mpq_status mpq_rebuild_walk(struct rebuild *r, const struct mpq_generations *found,
                             const struct mpq_meta_slot *meta, struct mpq_error *error);
+
 /* Segments, meta and cursor on the disk, then the new control under its name. */
 mpq_status mpq_rebuild_finish(struct rebuild *r, struct mpq_meta_slot *meta,
                               const struct mpq_generations *found, struct mpq_error *error);

@@ -1,9 +1,20 @@
-/* rebuild_finish.c - a rebuild's conclusions, made durable: segments, meta, cursor, then the name.
+/* rebuild_commit.c - a rebuild's conclusions, made durable: segments, meta, cursor, then the name.
  *
  * I2 of rebuild.c is the order of mpq_rebuild_finish. */
 
-#include "aside.h"
-#include "rebuild.h"
+#include <errno.h>
+#include <string.h>
+
+#include "base/error.h"
+#include "shm/control.h"
+#include "shm/handle.h"
+#include "shm/meta.h"
+#include "log/flush.h"
+#include "log/segment.h"
+#include "log/segment_check.h"
+#include "ack/cursor.h"
+#include "recovery/generations.h"
+#include "recovery/rebuild.h"
 
 static mpq_status sync_segments(struct rebuild *r, const struct mpq_generations *found,
                                 struct mpq_error *error)

@@ -1,10 +1,21 @@
-/* rebuild_walk.c - the walk of a rebuild: every frame from the durable floor on.
+/* rebuild_scan.c - the walk of a rebuild: every frame from the durable floor on.
  *
  * What validates is kept, whatever its state word says; corruption below the durable watermark
  * stays in place for the consumer to report (repair settles it here). Above the watermark a torn
  * write looks the same as corruption, so the affected items and the rest of their batches are
  * counted as torn, quarantined, and turned into gaps or padding. */
-#include "rebuild.h"
+#include <string.h>
+
+#include "base/error.h"
+#include "shm/handle.h"
+#include "shm/meta.h"
+#include "log/frame.h"
+#include "log/quarantine.h"
+#include "log/segment.h"
+#include "log/watermark.h"
+#include "ack/inflight.h"
+#include "recovery/generations.h"
+#include "recovery/rebuild.h"
 
 static bool believed(const struct rebuild *r, uint64_t generation, uint64_t offset)
 {
@@ -435,7 +446,7 @@ static void save_end(struct rebuild *r)
         save(r, segment, MPQ_POSITION_OFF(start), MPQ_POSITION_OFF(end));
 }
 
-/* The end of the data is gone when less was found than was owed; see evidence.c. Where nothing
+/* The end of the data is gone when less was found than was owed; see loss_bounds.c. Where nothing
  * says how much it was, one item stands for it. */
 static void miss_end(struct rebuild *r, const struct mpq_meta_slot *meta)
 {
@@ -620,4 +631,19 @@ mpq_status mpq_rebuild_walk(struct rebuild *r, const struct mpq_generations *fou
     if (status == MPQ_OK)
         miss_end(r, meta);
     return status;
+}
+
+struct mpq_segment *mpq_rebuild_map(struct rebuild *r, uint64_t generation, mpq_status *status,
+                                    struct mpq_error *error)
+{
+    struct mpq_error local;
+    struct mpq_segment *segment = mpq_segment_map(r->queue, generation, &local);
+    if (segment == NULL && local.status != MPQ_CORRUPT) {
+        if (error != NULL)
+            *error = local;
+        *status = local.status;
+    }
+    if (segment != NULL)
+        mpq_segment_retain(segment);
+    return segment;
 }

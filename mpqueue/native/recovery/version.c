@@ -6,9 +6,16 @@
  * I1. The check modifies nothing.
  * I2. A flipped bit is not mistaken for a newer version. A version number is trusted only if the
  *     checksum that covers it is valid, or if both copies of the header contain the same number. */
-#include <fcntl.h>
+#include "recovery/version.h"
 
-#include "internal.h"
+#include <fcntl.h>
+#include <string.h>
+
+#include "base/error.h"
+#include "shm/handle.h"
+#include "shm/meta.h"
+#include "log/segment.h"
+#include "recovery/generations.h"
 
 /* Every header starts with these fields. */
 struct prefix {

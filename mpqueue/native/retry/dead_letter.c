@@ -1,14 +1,26 @@
-/* dead.c - 7 dead letters: what was handed out too often moves to the queue in dead/.
+/* dead_letter.c - 7 dead letters: what was handed out too often moves to the queue in dead/.
  *
  * I1 it is durable there before it is acked here: whoever dies in between leaves both, under one
  * identity. I2 attempts are counted before the hand-out, so what kills its consumer comes here too.
  * I3 while dead/ takes nothing the item stays: it keeps the floor, others pass it, and it is tried
  * again. I4 the move is made where a call may sleep, in mpq_reserve_wait or the explicit call;
  * nothing is held but dead->mutex, which is taken before any other. */
-#include <fcntl.h>
-#include <stdio.h>
+#include "retry/dead_letter.h"
 
-#include "later.h"
+#include <errno.h>
+#include <fcntl.h>
+#include <pthread.h>
+#include <stdio.h>
+#include <string.h>
+
+#include "base/error.h"
+#include "shm/handle.h"
+#include "ack/ack.h"
+#include "ack/corruption.h"
+#include "ack/failure.h"
+#include "ack/inflight.h"
+#include "retry/item_copy.h"
+#include "retry/requeue.h"
 
 #define AGAIN_NS (1000 * MPQ_MS)
 #define WINDOW_MAX (1u << 22)
@@ -122,7 +134,7 @@ static mpq_status open_dead(struct mpq_consumer *consumer, struct mpq_error *err
     args.options.ack_window = now.ack_window > WINDOW_MAX / 8 ? WINDOW_MAX : now.ack_window * 8;
     memcpy(args.options.codec, now.codec, sizeof now.codec);
     struct mpq_queue *opened;
-    status = mpq_open(&args, &call, &opened, error);
+    status = queue->callbacks->open_child(&args, &call, &opened, error);
     if (status != MPQ_OK)
         return status;
     mpq_open_gate(opened, NULL); /* contention is rare here, and a semaphore would outlive it */
@@ -132,11 +144,9 @@ static mpq_status open_dead(struct mpq_consumer *consumer, struct mpq_error *err
 
 static void close_dead(struct mpq_dead *dead)
 {
-    static const struct mpq_call unbounded = {UINT64_MAX, NULL, NULL};
     if (dead->queue == NULL)
         return;
-    (void)mpq_close(dead->queue, &unbounded, NULL);
-    mpq_free(dead->queue);
+    dead->queue->callbacks->close_child(dead->queue);
     dead->queue = NULL;
 }
 

@@ -1,4 +1,4 @@
-/* later.c - 5 items that are due later: the walk passes them, their time makes them ready.
+/* delay.c - 5 items that are due later: the walk passes them, their time makes them ready.
  *
  * The due time lies in the frame, by the wall clock; from the moment that a consumer meets it, the
  * monotonic clock counts. When the wall clock is set it may bring that moment nearer, never further
@@ -8,7 +8,17 @@
  * I1 an entry in state LATER has a timer. I2 consumer->later counts them. I3 for the totals, what
  * is due counts as ready from when a consumer has noticed, until it is settled. I4 what waits by no
  * time in its frame is a gauge of the consumer's. */
-#include "later.h"
+#include "retry/delay.h"
+
+#include <string.h>
+
+#include "base/error.h"
+#include "shm/handle.h"
+#include "ack/ack.h"
+#include "ack/inflight.h"
+#include "ack/reread.h"
+#include "ack/timer.h"
+#include "retry/lease.h"
 
 #define CLOCK_SET_NS (1000 * MPQ_MS) /* less than that may be a slow reader of two clocks */
 
@@ -64,29 +74,14 @@ static void reckon_anew(struct mpq_consumer *consumer)
     }
 }
 
-/* I4 */
-static void count_waiting(struct mpq_consumer *consumer, const struct mpq_entry *entry, int by)
-{
-    struct mpq_control *control = consumer->queue->control;
-    consumer->later += (uint32_t)by;
-    if (entry->due != MPQ_DUE_LATER)
-        mpq_store(control->waiting_items, mpq_load(control->waiting_items) + (uint64_t)(int64_t)by);
-}
-
 void mpq_later_begin(struct mpq_consumer *consumer, struct mpq_entry *entry, uint64_t ns)
 {
     entry->state = MPQ_ENTRY_LATER;
     entry->token = 0;
     if (consumer->later == 0)
         consumer->clock_ahead = ahead(consumer);
-    count_waiting(consumer, entry, 1);
+    mpq_count_delayed(consumer, entry, 1);
     mpq_timer_set(consumer, entry, ns);
-}
-
-void mpq_later_end(struct mpq_consumer *consumer, struct mpq_entry *entry)
-{
-    mpq_timer_stop(consumer, entry);
-    count_waiting(consumer, entry, -1);
 }
 
 void mpq_later_came(struct mpq_consumer *consumer, struct mpq_entry *entry)
@@ -125,22 +120,5 @@ mpq_status mpq_moments_pass(struct mpq_consumer *consumer, struct mpq_error *err
     }
     if (consumer->record_later)
         mpq_settle_commit(consumer);
-    return MPQ_OK;
-}
-
-mpq_status mpq_next_delay(struct mpq_consumer *consumer, uint64_t *ns, struct mpq_error *error)
-{
-    struct mpq_item item;
-    const mpq_status status = mpq_consumer_peek(consumer, &item, error);
-    *ns = 0;
-    if (status == MPQ_OK)
-        mpq_segment_release(item.segment);
-    if (status == MPQ_CORRUPT || status == MPQ_AGAIN) /* there is something for a reserve to do */
-        return MPQ_OK;
-    if (status != MPQ_EMPTY)
-        return status;
-    const bool ours = mpq_look_begin(consumer);
-    *ns = mpq_timers_left(consumer);
-    mpq_look_end(consumer, ours);
     return MPQ_OK;
 }

@@ -1,10 +1,16 @@
-/* letter.c - an item on its way: a copy of its bytes, and an extension with what is known of it.
+/* item_copy.c - an item on its way: a copy of its bytes, and an extension with what is known of it.
  *
  * What is the item's own (headers, key, unknown entries) travels with it on every way, and so does
  * where it came from first. A dead letter also says when it was put, how often it was handed out,
  * why it was moved and how it failed; a copy at the tail of its own queue when it is due, how often
  * it was handed out, and how it failed. A dead letter that makes way for others stays as it is. */
-#include "dead.h"
+#include "retry/item_copy.h"
+
+#include <string.h>
+
+#include "base/error.h"
+#include "shm/handle.h"
+#include "ack/failure.h"
 
 #define EXT_MAX 65528u
 #define ENTRY(length) ((4u + (length) + 7u) & ~7u)

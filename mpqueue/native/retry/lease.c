@@ -2,7 +2,13 @@
  *
  * I1 only what is out has one. I2 from the moment that it ends its item is nobody's, whether it is
  * back among the ready ones yet or not. */
-#include "dead.h"
+#include "retry/lease.h"
+
+#include "shm/handle.h"
+#include "ack/ack.h"
+#include "ack/failure.h"
+#include "ack/inflight.h"
+#include "ack/timer.h"
 
 void mpq_lease_begin(struct mpq_consumer *consumer, struct mpq_entry *entry)
 {

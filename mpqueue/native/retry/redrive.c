@@ -5,7 +5,17 @@
  *
  * I1 copies are durable, whatever the policy, before their originals are acked: whoever dies in
  * between leaves both, under one identity. I2 one flush serves many, which are put as one. */
-#include "dead.h"
+#include "shm/control.h"
+#include "shm/handle.h"
+#include "shm/member.h"
+#include "producer/claim.h"
+#include "producer/put.h"
+#include "ack/ack.h"
+#include "ack/attempts.h"
+#include "ack/inflight.h"
+#include "ack/reread.h"
+#include "ack/timer.h"
+#include "retry/item_copy.h"
 
 #define TOGETHER 256u
 

@@ -1,4 +1,4 @@
-/* unpin.c - what waits for its time must not hold up the others.
+/* relocate.c - what waits for its time must not hold up the others.
  *
  * An item that is due in an hour keeps the floor for an hour: acks could run ahead by one window
  * only, and the segments behind it would stay. So where it stands in the way it moves to the tail,
@@ -8,7 +8,19 @@
  * there are less live bytes than dead ones, so that each move frees more than it takes. I2 copies
  * have room: producers leave a segment of the ring to them, and get MPQ_FULL_PINNED while copies
  * are written there. */
-#include "later.h"
+#include "retry/relocate.h"
+
+#include "shm/control.h"
+#include "shm/handle.h"
+#include "producer/claim.h"
+#include "producer/put.h"
+#include "ack/corruption.h"
+#include "ack/failure.h"
+#include "ack/inflight.h"
+#include "ack/timer.h"
+#include "retry/delay.h"
+#include "retry/item_copy.h"
+#include "retry/requeue.h"
 
 #define TOGETHER 256u /* items of one flush */
 #define AGAIN_NS (1000 * MPQ_MS)

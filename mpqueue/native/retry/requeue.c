@@ -1,4 +1,4 @@
-/* move.c - 6 an item in hand goes to the tail: to be tried later, or behind the others.
+/* requeue.c - 6 an item in hand goes to the tail: to be tried later, or behind the others.
  *
  * Its bytes are appended once more, with where it came from, how often it was handed out and when
  * it is due; then the original is acked. I1 the copy is durable before that (under none, before the
@@ -6,7 +6,23 @@
  * the hand on to the ack the item is nobody's, and a queue with such items is not drained. I3 what
  * finds no room for a copy, or no disk, waits in its place, and the time that it waits for lives as
  * long as the consumer. */
-#include "later.h"
+#include "retry/requeue.h"
+
+#include "base/error.h"
+#include "shm/handle.h"
+#include "shm/member.h"
+#include "producer/claim.h"
+#include "producer/put.h"
+#include "ack/ack.h"
+#include "ack/attempts.h"
+#include "ack/corruption.h"
+#include "ack/failure.h"
+#include "ack/inflight.h"
+#include "ack/reread.h"
+#include "ack/timer.h"
+#include "retry/delay.h"
+#include "retry/item_copy.h"
+#include "retry/lease.h"
 
 bool mpq_move_begin(struct mpq_consumer *consumer)
 {

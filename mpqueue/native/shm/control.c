@@ -3,11 +3,15 @@
  * I1 a record is prepared in the inactive half and becomes true by one store of its selector.
  * I2 a half carries a check word over its other words, so that an opener that finds the queue
  * alone can tell whether control is as its last writer left it. */
-#include <fcntl.h>
-#include <stdio.h>
-#include <sys/mman.h>
+#include "shm/control.h"
 
-#include "internal.h"
+#include <errno.h>
+#include <fcntl.h>
+#include <string.h>
+
+#include "base/error.h"
+#include "shm/handle.h"
+#include "shm/sigbus.h"
 
 static uint64_t align_page(uint64_t bytes)
 {
@@ -341,4 +345,13 @@ bool mpq_consumer_proved(const struct mpq_control *control)
 {
     return proved(&control->consumer_record[mpq_load(control->consumer_select) & 1].floor,
                   CONSUMER_WORDS);
+}
+
+uint64_t mpq_keys_bytes(const struct mpq_options *options)
+{
+    const uint32_t window = options->key_window;
+    if (window == 0)
+        return 0;
+    return sizeof(struct mpq_key_ring) + mpq_key_bucket_count(window) * 8 +
+           MPQ_KEY_SLOTS(window) * sizeof(struct mpq_key_slot);
 }

@@ -3,11 +3,19 @@
  * I1 meta is never replaced while the queue lives: all kernel lock bytes are on it. I2 a change
  * is written to both slots, one after the other, each synced: at any moment one slot is whole.
  * I3 one writer at a time: a member under MPQ_BYTE_META, or the range holder. */
+#include "shm/meta.h"
+
+#include <errno.h>
 #include <fcntl.h>
 #include <stdio.h>
+#include <string.h>
 #include <unistd.h>
 
-#include "internal.h"
+#include "base/error.h"
+#include "shm/control.h"
+#include "shm/file_lock.h"
+#include "shm/handle.h"
+#include "shm/wait.h"
 
 /* Values that were never written here, under a hash that somebody made fit, count as damage.
  * Another version is for its own program to judge. */
@@ -260,5 +268,18 @@ mpq_status mpq_mark_raise(struct mpq_queue *queue, uint64_t seq, uint64_t genera
         mpq_raise_to(&queue->control->seq_mark, marks.seq);
         mpq_raise_to(&queue->control->generation_mark, marks.generation);
     }
+    return status;
+}
+
+mpq_status mpq_sync_parent(struct mpq_queue *queue, struct mpq_error *error)
+{
+    mpq_io *io = queue->io;
+    mpq_status status = MPQ_OK;
+    int parent = io->open(io, mpq_dir_fd(queue), "..", O_RDONLY | O_DIRECTORY, 0);
+    if (parent < 0) /* of another user: whoever made the directory there has synced it */
+        return MPQ_OK;
+    if (io->sync(io, parent) != 0)
+        status = mpq_fail_errno(error, "%s: cannot sync the parent directory", queue->path);
+    io->close(io, parent);
     return status;
 }

@@ -1,4 +1,4 @@
-/* guard.c - a mapped file that is truncated under a live process raises SIGBUS; here it becomes an
+/* sigbus.c - a mapped file that is truncated under a live process raises SIGBUS; here it becomes an
  * error of the call that touched it.
  *
  * Calls that touch segments arm a guard on their stack; the handler jumps to the innermost armed
@@ -18,12 +18,20 @@
  * only pages from the fault on are replaced: they lie beyond the end of the file, so nobody shares
  * them any more, while a header page that is left stays shared and its lock can be released. I3 a
  * stand-in belongs to this process: others meet the fault themselves. */
+#include "shm/sigbus.h"
+
+#include <errno.h>
+#include <pthread.h>
 #include <signal.h>
 #include <stdlib.h>
+#include <string.h>
 #include <sys/mman.h>
 #include <unistd.h>
 
-#include "internal.h"
+#include "base/error.h"
+#include "shm/control.h"
+#include "shm/handle.h"
+#include "shm/lock.h"
 
 __thread struct mpq_guard *mpq_guard_top;
 

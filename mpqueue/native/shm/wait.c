@@ -4,9 +4,13 @@
  * at the flag. Flag and state are accessed sequentially consistent on both sides, so one of the
  * two sees the other. A waker that is killed in between costs one slice: correctness never depends
  * on a wake-up. */
+#include "shm/wait.h"
+
 #include <limits.h>
 
-#include "internal.h"
+#include "shm/handle.h"
+#include "shm/member.h"
+#include "shm/sigbus.h"
 
 struct mpq_waiter mpq_wait_arm(_Atomic uint32_t *event, _Atomic uint32_t *flag)
 {
@@ -72,4 +76,18 @@ mpq_status mpq_pause(struct mpq_queue *queue, const struct mpq_call *call, uint6
         return MPQ_TIMEOUT;
     queue->io->pause(queue->io, left);
     return after_slice(queue, call, error);
+}
+
+void mpq_wake_flush_tickets(struct mpq_queue *queue, uint64_t number, bool in_turn)
+{
+    struct mpq_control *control = queue->control;
+    const unsigned served = number & 1, next = served ^ 1;
+    (in_turn ? mpq_wake_one : mpq_wake)(queue, &control->flush_event[next],
+                                        &control->flush_waiting[next]);
+    mpq_wake(queue, &control->flush_event[served], &control->flush_waiting[served]);
+}
+
+void mpq_wake_flushes(struct mpq_queue *queue)
+{
+    mpq_wake_flush_tickets(queue, 0, false);
 }

@@ -1,11 +1,13 @@
-/* test_forked.c - what a child may do with a consumer of its parent, whatever thread held at the
- * fork.
+/* test_forked_consumer.c - what a child may do with a consumer of its parent, whatever thread held
+ * at the fork.
  */
 #include <sys/wait.h>
 #include <unistd.h>
 
+#include "shm/handle.h"
+#include "ack/inflight.h"
+
 #include "fixture.h"
-#include "internal.h"
 
 int main(void)
 {

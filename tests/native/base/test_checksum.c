@@ -1,8 +1,10 @@
 /* test_checksum.c - XXH64 (and SipHash) against vectors of the reference implementation.
  *
  * The data is byte i = 131 * i + 7; every tail length of the algorithm (32, 8, 4, 1) occurs. */
+#include "shm/handle.h"
+#include "producer/dedup.h"
+
 #include "fixture.h"
-#include "internal.h"
 
 struct vector {
     size_t bytes;

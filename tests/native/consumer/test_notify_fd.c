@@ -1,4 +1,4 @@
-/* test_bell.c - the descriptor of a consumer: set and cleared by whom, under ThreadSanitizer.
+/* test_notify_fd.c - the descriptor of a consumer: set and cleared by whom, under ThreadSanitizer.
  *
  * Whole slices of the core's sleeps end by a wake only, never by their time: what they would heal
  * hangs here. Shorter ones are the core's answer to a claim that it met before its publication. */
@@ -8,8 +8,9 @@
 #include <sched.h>
 #include <stdatomic.h>
 
+#include "shm/handle.h"
+
 #include "fixture.h"
-#include "internal.h"
 #include "shared_io.h"
 
 #define PUTS 2000u

@@ -1,6 +1,9 @@
-/* test_watch.c - a consumer that has met a claim does not sleep through its publication. */
+/* test_reserve_wait.c - a consumer that has met a claim does not sleep through its publication. */
+#include "shm/control.h"
+#include "shm/handle.h"
+#include "log/segment.h"
+
 #include "fixture.h"
-#include "internal.h"
 
 static void what_is_published_between_look_and_sleep_is_seen(void)
 {

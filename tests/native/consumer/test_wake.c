@@ -5,8 +5,9 @@
 #include <sys/prctl.h>
 #include <sys/wait.h>
 
+#include "shm/handle.h"
+
 #include "fixture.h"
-#include "internal.h"
 
 #define ROUNDS 10000
 

@@ -4,8 +4,9 @@
  * What sleeps for a flush is here woken by it or by nothing: a wake-up that is missing hangs. */
 #include <pthread.h>
 
+#include "shm/handle.h"
+
 #include "fixture.h"
-#include "internal.h"
 #include "shared_io.h"
 
 #define PRODUCERS 6u

@@ -1,8 +1,11 @@
-/* test_interval.c - Test the interval timer with a clock that the test advances.
+/* test_flush_timer.c - Test the interval timer with a clock that the test advances.
  *
  * A missing flush, or a timer thread that never exits, hangs the test. */
+#include <errno.h>
+
+#include "shm/handle.h"
+
 #include "fixture.h"
-#include "internal.h"
 
 static const struct mpq_call unbounded = {UINT64_MAX, NULL, NULL};
 static struct mpq_io table;

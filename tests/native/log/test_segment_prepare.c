@@ -1,8 +1,13 @@
-/* test_prepare.c - a preparer that stands still before its link, while others use its generation.
+/* test_segment_prepare.c - a preparer that stands still before its link, while others use its
+ * generation.
  *
  * The link of one handle's table runs what others do meanwhile, so every order is exact. */
+#include "shm/handle.h"
+#include "log/segment.h"
+#include "ack/cursor.h"
+#include "ack/reclaim.h"
+
 #include "fixture.h"
-#include "internal.h"
 
 #define BODY 1000u
 

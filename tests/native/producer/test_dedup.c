@@ -6,8 +6,10 @@
 #include <signal.h>
 #include <sys/mman.h>
 
+#include "shm/handle.h"
+#include "producer/dedup.h"
+
 #include "fixture.h"
-#include "internal.h"
 
 #define WINDOW 16384u
 #define POSITION MPQ_POSITION(1, MPQ_SEGMENT_FIRST)

@@ -1,7 +1,14 @@
 /* test_queue.c - put, reserve, ack, nack, batches, segment ends and refusals through mpq.h. */
+#include <errno.h>
+
+#include "shm/control.h"
+#include "shm/handle.h"
+#include "log/frame.h"
+#include "log/segment.h"
+#include "ack/inflight.h"
+#include "ack/recount.h"
+
 #include "fixture.h"
-#include "internal.h"
-#include "io.h"
 
 static void items_come_in_order_and_leave_by_ack(void)
 {

@@ -1,6 +1,7 @@
-/* test_copy.c - a copy that got the inode number of its original issues no id again. */
+/* test_copied_queue.c - a copy that got the inode number of its original issues no id again. */
+#include "shm/handle.h"
+
 #include "fixture.h"
-#include "internal.h"
 
 static uint64_t changed;
 

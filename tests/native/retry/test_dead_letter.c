@@ -1,7 +1,10 @@
-/* test_dead.c - the move of a dead letter where a system call fails: the item stays until its
- * letter is durable, and there is one of it in the end. */
+/* test_dead_letter.c - the move of a dead letter where a system call fails: the item stays until
+ * its letter is durable, and there is one of it in the end. */
+#include <errno.h>
+
+#include "shm/handle.h"
+
 #include "fixture.h"
-#include "internal.h"
 
 static struct fixture fixture;
 static struct mpq_io table;

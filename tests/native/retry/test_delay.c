@@ -1,9 +1,14 @@
-/* test_later.c - delayed items, retries and what moves to the tail, under clocks that the test
+/* test_delay.c - delayed items, retries and what moves to the tail, under clocks that the test
  * moves.
  *
  * usage: test_later [SEED]. Prints the seed, which replays it. */
+#include <errno.h>
+
+#include "shm/handle.h"
+#include "ack/inflight.h"
+#include "ack/timer.h"
+
 #include "fixture.h"
-#include "later.h"
 
 #define SECOND 1000000000ULL
 #define WINDOW 256u

@@ -1,8 +1,10 @@
 /* test_lease.c - leases against a model that is a table, under a clock that the test moves.
  *
  * usage: test_lease [SEED]. Prints the seed, which replays it. */
+#include "shm/handle.h"
+#include "ack/inflight.h"
+
 #include "fixture.h"
-#include "internal.h"
 
 #define ITEMS 400u
 #define ROUNDS 30000u

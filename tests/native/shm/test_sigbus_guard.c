@@ -3,8 +3,9 @@
 #include <fcntl.h>
 #include <stdlib.h>
 
+#include "base/io.h"
+
 #include "fixture.h"
-#include "io.h"
 
 /* A table that truncates a segment as soon as it is mapped. */
 struct cutting {

@@ -1,0 +1,149 @@
+/* inflight.c - Basic operations on the consumer state: entry checks, the redelivery heap and
+ * counters. */
+#include "ack/inflight.h"
+
+#include <string.h>
+
+#include "base/error.h"
+#include "shm/control.h"
+#include "shm/handle.h"
+#include "shm/member.h"
+
+mpq_status mpq_consumer_check(struct mpq_consumer *consumer, struct mpq_error *error)
+{
+    struct mpq_queue *queue = consumer->queue;
+    if (mpq_forked(queue) || queue->incarnation != consumer->incarnation)
+        return mpq_fail(error, MPQ_FORKED,
+                        "%s: the consumer belongs to the parent process; open one in this process",
+                        queue->path);
+    if (consumer->closed || atomic_load_explicit(&queue->closing, memory_order_relaxed) != 0)
+        return mpq_fail(error, MPQ_CLOSED, "%s: this consumer was closed", queue->path);
+    return MPQ_OK;
+}
+
+mpq_status mpq_consumer_enter(struct mpq_consumer *consumer, struct mpq_error *error)
+{
+    static const struct mpq_call unbounded = {UINT64_MAX, NULL, NULL};
+    mpq_status status = mpq_consumer_check(consumer, error);
+    return status != MPQ_OK ? status : mpq_enter(consumer->queue, &unbounded, error);
+}
+
+bool mpq_consumer_is_closed(const struct mpq_consumer *consumer)
+{
+    return consumer->closed || mpq_load(consumer->queue->closing) != 0;
+}
+
+bool mpq_again_push(struct mpq_consumer *consumer, uint64_t seq)
+{
+    mpq_io *io = consumer->queue->io;
+    if (consumer->again_count == consumer->again_room) {
+        uint32_t room = consumer->again_room == 0 ? 64 : consumer->again_room * 2;
+        uint64_t *grown = io->alloc(io, (size_t)room * 8);
+        if (grown == NULL)
+            return false;
+        if (consumer->again_count != 0)
+            memcpy(grown, consumer->again, (size_t)consumer->again_count * 8);
+        io->free(io, consumer->again);
+        consumer->again = grown;
+        consumer->again_room = room;
+    }
+    uint32_t at = consumer->again_count++;
+    uint64_t *heap = consumer->again;
+    while (at > 0 && heap[(at - 1) / 2] > seq) {
+        heap[at] = heap[(at - 1) / 2];
+        at = (at - 1) / 2;
+    }
+    heap[at] = seq;
+    return true;
+}
+
+uint64_t mpq_again_pop(struct mpq_consumer *consumer)
+{
+    uint64_t *heap = consumer->again;
+    uint64_t lowest = heap[0];
+    uint64_t last = heap[--consumer->again_count];
+    uint32_t at = 0;
+    for (;;) {
+        uint32_t child = 2 * at + 1;
+        if (child >= consumer->again_count)
+            break;
+        if (child + 1 < consumer->again_count && heap[child + 1] < heap[child])
+            child++;
+        if (heap[child] >= last)
+            break;
+        heap[at] = heap[child];
+        at = child;
+    }
+    heap[at] = last;
+    return lowest;
+}
+
+bool mpq_consumer_is_local(const struct mpq_consumer *consumer)
+{
+    return !mpq_forked(consumer->queue) && consumer->queue->incarnation == consumer->incarnation;
+}
+
+bool mpq_look_begin(struct mpq_consumer *consumer)
+{
+    const bool ours = mpq_consumer_is_local(consumer);
+    if (MPQ_LIKELY(ours))
+        mpq_mutex_lock(&consumer->mutex);
+    return ours;
+}
+
+void mpq_look_end(struct mpq_consumer *consumer, bool ours)
+{
+    if (MPQ_LIKELY(ours))
+        mpq_mutex_unlock(&consumer->mutex);
+}
+
+bool mpq_nothing_pending(const struct mpq_consumer *consumer)
+{
+    return (consumer->again_count | consumer->later | consumer->moving) == 0 &&
+           consumer->read_position >= mpq_tail_read(consumer->queue->control).position;
+}
+
+bool mpq_drained(const struct mpq_consumer *consumer)
+{
+    const struct mpq_queue *queue = consumer->queue;
+    return mpq_load(queue->shut) == MPQ_SHUT_AT_ONCE ||
+           (mpq_input_over(queue) && consumer->out == 0 && mpq_nothing_pending(consumer));
+}
+
+bool mpq_acked(const struct mpq_queue *queue, uint64_t seq)
+{
+    const struct mpq_window_word *word = mpq_word_of(queue, seq);
+    uint64_t value = mpq_load(word->value);
+    return value == ~mpq_load(word->complement) && value >> 32 == ((seq >> 5) & 0xFFFFFFFFu) &&
+           (value >> (seq & 31) & 1) != 0;
+}
+
+void mpq_count_out(struct mpq_consumer *consumer, int64_t items, int64_t bytes)
+{
+    struct mpq_control *control = consumer->queue->control;
+    consumer->out += (uint64_t)items;
+    consumer->out_bytes += (uint64_t)bytes;
+    mpq_store(control->reserved_items, consumer->out);
+    mpq_store(control->reserved_bytes, consumer->out_bytes);
+}
+
+void mpq_count_delayed(struct mpq_consumer *consumer, const struct mpq_entry *entry, int by)
+{
+    struct mpq_control *control = consumer->queue->control;
+    consumer->later += (uint32_t)by;
+    if (entry->due != MPQ_DUE_LATER)
+        mpq_store(control->waiting_items, mpq_load(control->waiting_items) + (uint64_t)(int64_t)by);
+}
+
+void mpq_again_remove(struct mpq_consumer *consumer, uint64_t seq)
+{
+    uint64_t *heap = consumer->again;
+    uint32_t at = 0;
+    while (at < consumer->again_count && heap[at] != seq)
+        at++;
+    if (at == consumer->again_count)
+        return;
+    for (; at > 0; at = (at - 1) / 2) /* shift its ancestors down, which frees the root */
+        heap[at] = heap[(at - 1) / 2];
+    (void)mpq_again_pop(consumer);
+}

@@ -1,0 +1,75 @@
+/* recount.c - Recompute the settled totals from the frames when the ack window is corrupt. */
+#include "ack/recount.h"
+
+#include "shm/control.h"
+#include "shm/handle.h"
+#include "shm/sigbus.h"
+#include "log/frame.h"
+#include "log/segment.h"
+#include "ack/ack.h"
+#include "ack/inflight.h"
+
+struct unsettled {
+    uint64_t items, bytes, scheduled;
+};
+
+static void count_segment(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t offset,
+                          uint64_t limit, uint64_t *min_seq, struct unsettled *found)
+{
+    while (offset + MPQ_FRAME_HEADER <= limit) {
+        struct mpq_seen seen;
+        if (mpq_frame_see(queue, segment, offset, *min_seq, &seen) != MPQ_SEE_FRAME) {
+            offset = mpq_frame_scan(queue, segment, offset + MPQ_FRAME_ALIGN, limit, *min_seq, true,
+                                    &seen);
+            if (offset == 0)
+                return;
+        }
+        if (seen.code != MPQ_PAD) {
+            *min_seq = seen.header.seq + 1;
+            if (!mpq_acked(queue, seen.header.seq)) {
+                found->items++;
+                found->bytes += seen.extent;
+                found->scheduled += (seen.header.flags & MPQ_FLAG_LATER) != 0;
+            }
+        }
+        offset += seen.extent;
+    }
+}
+
+void mpq_recount(struct mpq_consumer *consumer)
+{
+    struct mpq_queue *queue = consumer->queue;
+    struct mpq_tail_now tail;
+    if (!mpq_tail_read_proved(queue->control, &tail))
+        return;
+    struct mpq_consumer_now *record = &consumer->record;
+    struct unsettled found = {0};
+    uint64_t min_seq = record->floor;
+    uint64_t generation = MPQ_POSITION_GEN(record->floor_position);
+    const uint64_t oldest = mpq_load(queue->control->oldest_generation);
+    for (; generation <= MPQ_POSITION_GEN(tail.position); generation++) {
+        if (generation < oldest)
+            continue;
+        mpq_guarded_lock(queue);
+        struct mpq_segment *segment = mpq_segment_map(queue, generation, NULL);
+        if (segment != NULL)
+            mpq_segment_retain(segment);
+        mpq_guarded_unlock(queue);
+        if (segment == NULL)
+            continue;
+        uint64_t offset = generation == MPQ_POSITION_GEN(record->floor_position)
+                              ? MPQ_POSITION_OFF(record->floor_position)
+                              : MPQ_SEGMENT_FIRST;
+        uint64_t limit = generation == MPQ_POSITION_GEN(tail.position)
+                             ? MPQ_POSITION_OFF(tail.position)
+                             : segment->bytes;
+        count_segment(queue, segment, mpq_max64(offset, MPQ_SEGMENT_FIRST), limit, &min_seq,
+                      &found);
+        mpq_segment_release(segment);
+    }
+    record->totals.settled_items = tail.items - mpq_min64(found.items, tail.items);
+    record->totals.settled_bytes = tail.bytes - mpq_min64(found.bytes, tail.bytes);
+    record->scheduled = tail.scheduled - mpq_min64(found.scheduled, tail.scheduled);
+    consumer->record_changed = consumer->record_later = true;
+    mpq_settle_commit(consumer);
+}

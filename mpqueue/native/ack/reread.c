@@ -1,0 +1,140 @@
+/* reread.c - Read an item from its frame, and verify the frame again when it was scanned earlier.
+ */
+#include "ack/reread.h"
+
+#include <string.h>
+
+#include "shm/handle.h"
+#include "shm/sigbus.h"
+#include "log/frame.h"
+#include "log/segment.h"
+#include "ack/ack.h"
+#include "ack/attempts.h"
+#include "ack/corruption.h"
+#include "ack/inflight.h"
+#include "ack/timer.h"
+
+struct mpq_segment *mpq_consumer_segment(struct mpq_consumer *consumer, uint64_t generation,
+                                         struct mpq_error *error)
+{
+    if (consumer->segment != NULL && consumer->segment->generation == generation)
+        return consumer->segment;
+    struct mpq_queue *queue = consumer->queue;
+    mpq_guarded_lock(queue);
+    struct mpq_segment *segment = mpq_segment_map(queue, generation, error);
+    if (segment != NULL)
+        mpq_segment_retain(segment);
+    mpq_guarded_unlock(queue);
+    if (segment == NULL)
+        return NULL;
+    mpq_segment_release(consumer->segment);
+    consumer->segment = segment;
+    return segment;
+}
+
+void mpq_item_read_origin(struct mpq_item *item)
+{
+    for (uint32_t at = 0; at + 4 <= item->ext_length;) {
+        uint16_t type, length;
+        memcpy(&type, item->ext + at, 2);
+        memcpy(&length, item->ext + at + 2, 2);
+        if (type == 0 || at + 4u + length > item->ext_length)
+            return;
+        if (type == MPQ_EXT_ORIGIN && length == 32) {
+            memcpy(&item->epoch, item->ext + at + 4 + 16, 8);
+            memcpy(&item->origin_seq, item->ext + at + 4 + 24, 8);
+        } else if (type == MPQ_EXT_ATTEMPTS && length == 4) {
+            memcpy(&item->attempts, item->ext + at + 4, 4);
+        } else if (type == MPQ_EXT_REASON) {
+            item->attempts = 0; /* a dead letter's own hand-outs are none of the item's */
+        }
+        at = (at + 4u + length + 7u) & ~7u;
+    }
+}
+
+void mpq_item_from_frame(struct mpq_consumer *consumer, const struct mpq_met *out,
+                         struct mpq_room *room, struct mpq_item *item)
+{
+    const struct mpq_frame *header = &out->seen.header;
+    item->seq = header->seq;
+    item->enqueued_at = header->enqueued_at;
+    item->length = header->length;
+    item->ext_length = header->ext_length;
+    item->ext = out->segment->base + out->offset + MPQ_FRAME_HEADER;
+    item->segment = NULL;
+    const size_t bytes = (size_t)header->ext_length + header->length;
+    if (room != NULL && bytes <= room->bytes) {
+        item->ext = memcpy(room->to, item->ext, bytes);
+        room->to += bytes;
+        room->bytes -= bytes;
+    } else {
+        item->segment = out->segment;
+        mpq_segment_retain(out->segment);
+        if (room != NULL) /* what lies in the room is the beginning of what was asked for */
+            room->bytes = 0;
+    }
+    item->body = item->ext + header->ext_length;
+    item->origin_seq = item->seq;
+    item->epoch = mpq_epoch_of(consumer->queue, out->segment);
+    item->attempts = 0;
+    if (item->ext_length != 0)
+        mpq_item_read_origin(item);
+}
+
+mpq_status mpq_entry_read_frame(struct mpq_consumer *consumer, const struct mpq_entry *entry,
+                                struct mpq_met *out, struct mpq_error *error)
+{
+    out->segment = mpq_consumer_segment(consumer, MPQ_POSITION_GEN(entry->position), error);
+    if (out->segment == NULL && error->status != MPQ_CORRUPT)
+        return error->status;
+    out->offset = MPQ_POSITION_OFF(entry->position);
+    return out->segment != NULL &&
+                   mpq_frame_see(consumer->queue, out->segment, out->offset, entry->seq,
+                                 &out->seen) == MPQ_SEE_FRAME &&
+                   out->seen.header.seq == entry->seq &&
+                   mpq_body_holds(consumer->queue, out->segment, out->offset, &out->seen.header)
+               ? MPQ_OK
+               : MPQ_CORRUPT;
+}
+
+mpq_status mpq_entry_lost(struct mpq_consumer *consumer, struct mpq_entry *entry,
+                          struct mpq_error *error)
+{
+    const uint64_t generation = MPQ_POSITION_GEN(entry->position);
+    mpq_settle(consumer, entry->seq, entry->extent, MPQ_SETTLE_LOST);
+    mpq_settle_commit(consumer);
+    mpq_mark_damaged(consumer->queue, generation);
+    return mpq_corrupt(consumer, generation, MPQ_POSITION_OFF(entry->position), 1, entry->extent,
+                       error);
+}
+
+mpq_status mpq_entry_show(struct mpq_consumer *consumer, struct mpq_entry *entry,
+                          struct mpq_item *item, struct mpq_error *error)
+{
+    struct mpq_met out;
+    mpq_status status = mpq_entry_read_frame(consumer, entry, &out, error);
+    if (status != MPQ_OK)
+        return status;
+    memset(item, 0, sizeof *item);
+    mpq_item_from_frame(consumer, &out, NULL, item);
+    item->attempts += mpq_attempts_of(consumer->queue, entry->seq);
+    return MPQ_OK;
+}
+
+mpq_status mpq_item_again(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
+                          struct mpq_item *item, struct mpq_error *error)
+{
+    volatile bool acked = false;
+    MPQ_CONSUMER_INSIDE(consumer, guard, error);
+    struct mpq_entry *entry = mpq_entry_of(consumer, seq);
+    if (mpq_entry_held(consumer, entry, seq, token)) {
+        status = mpq_entry_show(consumer, entry, item, error);
+        if (status == MPQ_CORRUPT)
+            status = mpq_entry_lost(consumer, entry, error);
+    } else {
+        status = MPQ_STALE;
+        acked = mpq_entry_acked(entry, seq, token);
+    }
+    MPQ_CONSUMER_OUTSIDE(consumer, guard);
+    return status == MPQ_STALE ? mpq_stale(consumer, seq, acked, error) : status;
+}

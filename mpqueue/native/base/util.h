@@ -1,0 +1,31 @@
+/* util.h - Compiler hints, units and small arithmetic helpers. */
+#ifndef MPQ_BASE_UTIL_H
+#define MPQ_BASE_UTIL_H
+
+#include <stdint.h>
+
+#define MPQ_LIKELY(x) __builtin_expect(!!(x), 1)
+#define MPQ_UNLIKELY(x) __builtin_expect(!!(x), 0)
+
+/* Made anew for each caller, with what is constant there. */
+#define MPQ_INLINE inline __attribute__((always_inline))
+
+/* Never part of its caller: one that calls sigsetjmp keeps its variables out of registers. */
+#define MPQ_APART __attribute__((noinline))
+
+#define MPQ_MS 1000000ULL
+#define MPQ_MILLION 1000000u
+
+static inline uint64_t mpq_min64(uint64_t a, uint64_t b)
+{
+    return a < b ? a : b;
+}
+
+static inline uint64_t mpq_max64(uint64_t a, uint64_t b)
+{
+    return a > b ? a : b;
+}
+
+#define MPQ_NAME_MAX 48
+
+#endif

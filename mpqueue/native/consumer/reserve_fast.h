@@ -1,0 +1,17 @@
+/* reserve_fast.h - The fast path of reserve. It delivers ordinary items, possibly none, and leaves
+ * the rest to the scan. The caller holds consumer->mutex and has armed a SIGBUS guard. */
+#ifndef MPQ_CONSUMER_RESERVE_FAST_H
+#define MPQ_CONSUMER_RESERVE_FAST_H
+
+#include "include/mpq.h"
+
+bool mpq_streak_one(struct mpq_consumer *consumer, struct mpq_room *room, struct mpq_item *item);
+
+/* How many; their lengths together stay below below_bytes. */
+uint32_t mpq_streak_many(struct mpq_consumer *consumer, struct mpq_room *room,
+                         struct mpq_item *items, uint32_t count, uint64_t below_bytes);
+
+/* Lengthens a run that has begun. */
+void mpq_streak_run(struct mpq_consumer *consumer, struct mpq_run *run);
+
+#endif

@@ -1,0 +1,23 @@
+/* flush_timer.h - Enforce the time and item bounds of the interval policy. */
+#ifndef MPQ_LOG_FLUSH_TIMER_H
+#define MPQ_LOG_FLUSH_TIMER_H
+
+#include "include/mpq.h"
+
+/* Returns true if the timer will flush a put, false if the put must wait for a flush. `items` is
+ * the lifetime count including that put. The caller holds queue->mutex. */
+bool mpq_interval_defer(struct mpq_queue *queue, uint64_t items);
+
+/* Returns true if the policy is interval and any process has put items that need a flush. */
+bool mpq_interval_unsynced(const struct mpq_queue *queue);
+
+/* Lets the consumer enforce the bounds for producers that have died. */
+void mpq_flush_if_due(struct mpq_queue *queue);
+
+/* Starts the timer if a new handle finds unsynced items. */
+void mpq_interval_open(struct mpq_queue *queue);
+
+/* Stops the timer permanently and waits for its thread. */
+void mpq_interval_close(struct mpq_queue *queue);
+
+#endif

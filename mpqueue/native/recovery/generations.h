@@ -1,0 +1,22 @@
+/* generations.h - List the segment files in the directory and remove obsolete ones. */
+#ifndef MPQ_RECOVERY_GENERATIONS_H
+#define MPQ_RECOVERY_GENERATIONS_H
+
+#include "include/mpq.h"
+#include "base/io.h"
+
+struct mpq_generations { /* of the segment files in the directory, ascending */
+    uint64_t *list;
+    uint32_t count, room;
+    bool failed;
+    const struct mpq_io *io;
+};
+
+mpq_status mpq_generations_find(struct mpq_queue *queue, struct mpq_generations *found,
+                                struct mpq_error *error);
+
+/* Segment files below `oldest`: kept for reuse up to keep_segments, else removed. */
+void mpq_sweep_segments(struct mpq_queue *queue, const struct mpq_generations *found,
+                        uint64_t oldest);
+
+#endif

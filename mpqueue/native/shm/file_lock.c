@@ -1,0 +1,120 @@
+/* file_lock.c - Byte-range locks on the meta file, which the kernel releases when the process dies.
+ */
+#include "shm/file_lock.h"
+
+#include <errno.h>
+#include <fcntl.h>
+#include <sys/mman.h>
+
+#include "base/descriptor.h"
+#include "base/error.h"
+#include "shm/handle.h"
+#include "shm/sigbus.h"
+#include "shm/wait.h"
+
+static int meta_open(struct mpq_queue *queue)
+{
+    mpq_io *io = queue->io;
+    int fd = io->open(io, mpq_dir_fd(queue), "meta", O_RDWR, 0);
+    if (fd < 0)
+        return -1;
+    struct stat now;
+    if (io->fstat(io, fd, &now) != 0) {
+        io->close(io, fd);
+        return -1;
+    }
+    if (now.st_ino != queue->meta_inode || now.st_dev != queue->meta_device) {
+        io->close(io, fd);
+        errno = ESTALE;
+        return -1;
+    }
+    return fd;
+}
+
+int mpq_pin_take(struct mpq_queue *queue, uint64_t offset, uint64_t bytes, struct mpq_pin *pin)
+{
+    mpq_io *io = queue->io;
+    *pin = MPQ_NO_PIN;
+    int fd = meta_open(queue);
+    if (fd < 0)
+        return -1;
+    if (io->lock(io, fd, F_WRLCK, offset, bytes) != 0) {
+        int saved = errno;
+        io->close(io, fd);
+        errno = saved;
+        return saved == EAGAIN || saved == EACCES ? 1 : -1;
+    }
+    void *map = io->map(io, fd, MPQ_PAGE, false);
+    if (map == NULL) {
+        int saved = errno;
+        io->close(io, fd);
+        errno = saved;
+        return -1;
+    }
+    (void)io->advise(io, map, MPQ_PAGE, MADV_DONTFORK);
+    io->close(io, fd);
+    pin->map = map;
+    if (io->locked(io, mpq_meta_fd(queue), offset) == 1)
+        return 0;
+    /* The mapping does not pin here (overlayfs maps another description): keep the descriptor. */
+    io->unmap(io, map, MPQ_PAGE);
+    pin->map = NULL;
+    fd = meta_open(queue);
+    if (fd < 0)
+        return -1;
+    if (io->lock(io, fd, F_WRLCK, offset, bytes) != 0) {
+        int saved = errno;
+        io->close(io, fd);
+        errno = saved;
+        return saved == EAGAIN || saved == EACCES ? 1 : -1;
+    }
+    const int held = io->locked(io, mpq_meta_fd(queue), offset);
+    if (held != 1) {
+        const int failed = held < 0 ? errno : ENOLCK;
+        io->close(io, fd);
+        errno = failed;
+        return -1;
+    }
+    mpq_descriptor_adopt(io, &pin->file, fd);
+    return 0;
+}
+
+void mpq_pin_drop(struct mpq_queue *queue, struct mpq_pin *pin)
+{
+    if (pin->map != NULL)
+        queue->io->unmap(queue->io, pin->map, MPQ_PAGE);
+    mpq_descriptor_close(queue->io, &pin->file);
+    pin->map = NULL;
+}
+
+mpq_status mpq_pin_wait(struct mpq_queue *queue, uint64_t offset, const struct mpq_call *call,
+                        struct mpq_pin *pin, const char *what, struct mpq_error *error)
+{
+    uint64_t slice = MPQ_MS / 4;
+    struct mpq_call patient = *call;
+    mpq_guard_install();
+    if (offset == MPQ_BYTE_GATE)
+        patient.deadline_ns =
+            mpq_max64(call->deadline_ns, queue->io->monotonic_ns(queue->io) + MPQ_GRACE_NS);
+    for (;;) {
+        int rc = mpq_pin_take(queue, offset, 1, pin);
+        if (rc == 0)
+            return MPQ_OK;
+        if (rc < 0) {
+            if (errno == ESTALE || errno == ENOENT)
+                return mpq_fail(error, MPQ_REMOVED,
+                                "%s: the queue was deleted or replaced; open it again",
+                                queue->path);
+            return mpq_fail_errno(error, "%s: cannot lock %s", queue->path, what);
+        }
+        mpq_status status = mpq_pause(queue, &patient, slice, error);
+        if (atomic_load(&queue->leaving) != 0)
+            return mpq_fail(error, MPQ_CLOSED, "%s: this handle was closed", queue->path);
+        if (status == MPQ_TIMEOUT)
+            return mpq_fail(error, MPQ_TIMEOUT, "%s: %s is still held by another process",
+                            queue->path, what);
+        if (status != MPQ_OK)
+            return status;
+        slice = mpq_min64(slice * 2, 20 * MPQ_MS);
+    }
+}

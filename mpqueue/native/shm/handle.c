@@ -1,0 +1,95 @@
+/* handle.c - Identity of an open queue, and the events that are reported to its caller. */
+#include "shm/handle.h"
+
+#include <fcntl.h>
+#include <stdio.h>
+#include <string.h>
+
+#include "base/descriptor.h"
+
+void mpq_event(struct mpq_queue *queue, uint32_t event)
+{
+    atomic_fetch_or_explicit(&queue->events, event, memory_order_relaxed);
+}
+
+uint32_t mpq_events_take(struct mpq_queue *queue, struct mpq_event_info *info)
+{
+    if (mpq_load(queue->events) == 0)
+        return 0;
+    uint32_t events = atomic_exchange(&queue->events, 0);
+    *info = queue->event_info;
+    if ((events & MPQ_EVENT_LOSS) != 0)
+        queue->event_info.lost_items = queue->event_info.lost_bytes = 0;
+    return events;
+}
+
+void mpq_gate_of(const struct mpq_meta_slot *meta, char name[48])
+{
+    const uint8_t *uuid = meta->lives_count != 0 ? meta->own_uuid : meta->uuid;
+    char *at = name + snprintf(name, 48, "/mpq-");
+    for (int i = 0; i < 16; i++)
+        at += snprintf(at, 3, "%02x", uuid[i]);
+}
+
+void mpq_identify(struct mpq_queue *queue, const struct mpq_meta_slot *meta)
+{
+    memcpy(queue->own_uuid, meta->lives_count != 0 ? meta->own_uuid : meta->uuid, 16);
+    memcpy(queue->lives, meta->lives, sizeof queue->lives);
+    queue->lives_count = meta->lives_count;
+    mpq_gate_of(meta, queue->gate_name);
+}
+
+const char *mpq_gate_name(const struct mpq_queue *queue)
+{
+    return queue->gate_name;
+}
+
+bool mpq_is_closed(const struct mpq_queue *queue)
+{
+    return atomic_load(&queue->closing) != 0;
+}
+
+const uint8_t *mpq_uuid(const struct mpq_queue *queue)
+{
+    return queue->own_uuid;
+}
+
+const uint8_t *mpq_files_uuid(const struct mpq_queue *queue)
+{
+    return queue->uuid;
+}
+
+const uint8_t *mpq_item_uuid(const struct mpq_queue *queue, uint64_t epoch)
+{
+    for (uint32_t i = 0; i < queue->lives_count; i++)
+        if (epoch <= queue->lives[i].epoch)
+            return queue->lives[i].uuid;
+    return queue->own_uuid;
+}
+
+uint64_t mpq_incarnation(const struct mpq_queue *queue)
+{
+    return queue->incarnation;
+}
+
+const char *mpq_path(const struct mpq_queue *queue)
+{
+    return queue->path;
+}
+
+int mpq_dir_fd(struct mpq_queue *queue)
+{
+    return mpq_descriptor_reopen(queue->io, &queue->directory, AT_FDCWD, queue->path,
+                                 O_RDONLY | O_DIRECTORY);
+}
+
+int mpq_file_fd(struct mpq_queue *queue, struct mpq_descriptor *file, const char *name)
+{
+    const int fd = mpq_descriptor_get(queue->io, file);
+    return fd >= 0 ? fd : mpq_descriptor_reopen(queue->io, file, mpq_dir_fd(queue), name, O_RDWR);
+}
+
+int mpq_meta_fd(struct mpq_queue *queue)
+{
+    return mpq_file_fd(queue, &queue->meta_file, "meta");
+}

@@ -1,0 +1,58 @@
+/* sigbus.h - Turn SIGBUS from a truncated mapping into an error of the current call. */
+#ifndef MPQ_SHM_SIGBUS_H
+#define MPQ_SHM_SIGBUS_H
+
+#include <setjmp.h>
+
+#include "shm/handle.h"
+
+struct mpq_guard {
+    sigjmp_buf jump;
+    struct mpq_guard *outer;
+    struct mpq_queue *locked; /* holds the header lock of this queue */
+    struct mpq_mutex *volatile mutex; /* taken by mpq_guarded_lock */
+    _Atomic uint64_t *claimed; /* state word of a claim not yet published */
+    uint64_t claimed_state;
+    uint32_t claimed_count; /* of a batch: its frames follow each other */
+};
+
+extern __thread struct mpq_guard *mpq_guard_top __attribute__((tls_model("initial-exec")));
+
+void mpq_guard_install(void);
+
+/* After a fault: undoes what the thread held. Returns the status for the caller. */
+mpq_status mpq_guard_recover(struct mpq_guard *guard, struct mpq_queue *queue,
+                             struct mpq_error *error);
+
+static inline void mpq_guard_push(struct mpq_guard *guard)
+{
+    guard->outer = mpq_guard_top;
+    guard->locked = NULL;
+    guard->mutex = NULL;
+    guard->claimed = NULL;
+}
+
+#define MPQ_GUARD_ARM(guard) (mpq_guard_top = (guard))
+#define MPQ_GUARD_DROP(guard) (mpq_guard_top = (guard)->outer)
+
+/* queue->mutex around looks at mappings inside a guard: given back when one of them faults. */
+static inline void mpq_guarded_lock(struct mpq_queue *queue)
+{
+    mpq_mutex_lock(&queue->mutex);
+    if (mpq_guard_top != NULL)
+        mpq_guard_top->mutex = &queue->mutex;
+}
+
+static inline void mpq_guarded_unlock(struct mpq_queue *queue)
+{
+    if (mpq_guard_top != NULL)
+        mpq_guard_top->mutex = NULL;
+    mpq_mutex_unlock(&queue->mutex);
+}
+
+/* While it is watched, control is replaced by a stand-in where it faults; see sigbus.c. */
+void mpq_guard_watch(struct mpq_queue *queue);
+void mpq_guard_unwatch(struct mpq_queue *queue);
+mpq_status mpq_vanished(struct mpq_queue *queue, struct mpq_error *error);
+
+#endif
