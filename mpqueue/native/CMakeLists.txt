@@ -20,7 +20,8 @@ endif()
 
 # The layers, lowest first. A layer may use only itself and the layers before it.
 add_library(mpqcore STATIC
-  base/checksum.c base/descriptor.c base/error.c base/io.c base/mutex.c base/names.c
+  base/array.c base/checksum.c base/descriptor.c base/error.c base/io.c base/linux.c base/mutex.c
+  base/names.c
   shm/control.c shm/file_lock.c shm/handle.c shm/lock.c shm/member.c shm/meta.c shm/options.c
   shm/sigbus.c shm/wait.c
   log/disk_usage.c log/flush.c log/flush_timer.c log/frame.c log/quarantine.c log/segment.c

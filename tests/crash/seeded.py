@@ -146,7 +146,7 @@ BUGS = (
         "shm/member.c",
         "    if (io->locked(io, mpq_meta_fd(queue), MPQ_BYTE_MEMBERS + incarnation) != 0)",
         "    char entry[32];\n"
-        '    snprintf(entry, sizeof entry, "/proc/%d", (int)mpq_pid_of(queue, incarnation));\n'
+        '    __builtin_sprintf(entry, "/proc/%d", (int)mpq_pid_of(queue, incarnation));\n'
         "    if (access(entry, F_OK) == 0)",
         copies("put-none"),
     ),

@@ -6,6 +6,7 @@
 
 #include <string.h>
 
+#include "base/array.h"
 #include "shm/control.h"
 #include "shm/handle.h"
 #include "ack/inflight.h"
@@ -21,17 +22,9 @@ bool mpq_attempt_remember(struct mpq_consumer *consumer, uint64_t seq)
                 consumer->retried[kept++] = old;
         }
         consumer->retried_count = kept;
-        if (kept * 2 > consumer->retried_room || consumer->retried_room == 0) {
-            uint32_t room = consumer->retried_room == 0 ? 64 : consumer->retried_room * 2;
-            uint64_t *grown = io->alloc(io, (size_t)room * 8);
-            if (grown == NULL)
-                return false;
-            if (kept != 0)
-                memcpy(grown, consumer->retried, (size_t)kept * 8);
-            io->free(io, consumer->retried);
-            consumer->retried = grown;
-            consumer->retried_room = room;
-        }
+        if ((kept * 2 > consumer->retried_room || consumer->retried_room == 0) &&
+            !mpq_array_grow(io, &consumer->retried, kept, &consumer->retried_room))
+            return false;
     }
     consumer->retried[consumer->retried_count++] = seq;
     return true;

@@ -2,8 +2,7 @@
  * counters. */
 #include "ack/inflight.h"
 
-#include <string.h>
-
+#include "base/array.h"
 #include "base/error.h"
 #include "shm/control.h"
 #include "shm/handle.h"
@@ -36,17 +35,9 @@ bool mpq_consumer_is_closed(const struct mpq_consumer *consumer)
 bool mpq_again_push(struct mpq_consumer *consumer, uint64_t seq)
 {
     mpq_io *io = consumer->queue->io;
-    if (consumer->again_count == consumer->again_room) {
-        uint32_t room = consumer->again_room == 0 ? 64 : consumer->again_room * 2;
-        uint64_t *grown = io->alloc(io, (size_t)room * 8);
-        if (grown == NULL)
-            return false;
-        if (consumer->again_count != 0)
-            memcpy(grown, consumer->again, (size_t)consumer->again_count * 8);
-        io->free(io, consumer->again);
-        consumer->again = grown;
-        consumer->again_room = room;
-    }
+    if (consumer->again_count == consumer->again_room &&
+        !mpq_array_grow(io, &consumer->again, consumer->again_count, &consumer->again_room))
+        return false;
     uint32_t at = consumer->again_count++;
     uint64_t *heap = consumer->again;
     while (at > 0 && heap[(at - 1) / 2] > seq) {

@@ -10,9 +10,9 @@
 #include "producer/claim.h"
 
 #include <string.h>
-#include <sys/mman.h>
 
 #include "base/error.h"
+#include "base/linux.h"
 #include "shm/control.h"
 #include "shm/handle.h"
 #include "shm/lock.h"
@@ -190,13 +190,10 @@ void mpq_touch_ahead(struct mpq_queue *queue, const struct mpq_claim *claim)
     if (MPQ_LIKELY((*word & bit) != 0))
         return;
     *word |= bit;
-#ifdef MADV_POPULATE_WRITE
     const uint64_t from = part * MPQ_TOUCH_BYTES;
     if (from < segment->bytes)
-        (void)queue->io->advise(queue->io, segment->base + from,
-                                mpq_min64(MPQ_TOUCH_BYTES, segment->bytes - from),
-                                MADV_POPULATE_WRITE);
-#endif
+        mpq_prefault_for_write(queue->io, segment->base + from,
+                               mpq_min64(MPQ_TOUCH_BYTES, segment->bytes - from));
 }
 
 static void write_pad(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t offset,

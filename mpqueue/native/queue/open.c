@@ -11,11 +11,11 @@
 #include <pthread.h>
 #include <stdio.h>
 #include <string.h>
-#include <sys/mman.h>
 #include <unistd.h>
 
 #include "base/descriptor.h"
 #include "base/error.h"
+#include "base/linux.h"
 #include "base/names.h"
 #include "shm/control.h"
 #include "shm/file_lock.h"
@@ -34,22 +34,6 @@
 
 /* ---- the directory and its filesystem */
 
-struct filesystem {
-    uint32_t magic;
-    const char *name;
-};
-
-/* No coherent shared mappings, or locks that another machine does not see. */
-static const struct filesystem refused_types[] = {
-    {0x6969, "nfs"},        {0x01021997, "9p"},     {0x65735546, "fuse"}, {0x517B, "smb"},
-    {0xFE534D42, "smb2"},   {0xFF534D42, "cifs"},   {0x5346414F, "afs"},  {0x73757245, "coda"},
-    {0x00C36400, "ceph"},   {0x0BD00BD0, "lustre"}, {0x47504653, "gpfs"}, {0x01161970, "gfs2"},
-    {0x7461636F, "ocfs2"},  {0x19830326, "fhgfs"},  {0x564C, "ncp"},      {0x786F4256, "vboxsf"},
-    {0xBACBACBC, "vmhgfs"}, {0xAAD7AAEA, "panfs"},
-};
-
-#define BTRFS_MAGIC 0x9123683Eu
-
 static bool named_in(const char *list, const char *name)
 {
     const size_t length = strlen(name);
@@ -66,22 +50,19 @@ static bool named_in(const char *list, const char *name)
 static mpq_status check_filesystem(struct mpq_queue *queue, const char *allowed,
                                    struct mpq_error *error)
 {
-    struct statfs now;
-    if (queue->io->statfs(queue->io, mpq_dir_fd(queue), &now) != 0)
+    const char *name;
+    if (mpq_filesystem_unsupported(queue->io, mpq_dir_fd(queue), &name) != 0)
         return mpq_fail_errno(error, "%s: cannot tell its filesystem", queue->path);
-    const uint32_t magic = (uint32_t)now.f_type;
-    for (size_t i = 0; i < sizeof refused_types / sizeof *refused_types; i++)
-        if (refused_types[i].magic == magic && !named_in(allowed, refused_types[i].name)) {
-            mpq_fail(error, MPQ_FILESYSTEM,
-                     "%s: on %s, where mappings shared between processes are not dependable; use "
-                     "a local directory (ext4, XFS, btrfs, tmpfs). MPQUEUE_ALLOW_FILESYSTEM=%s "
-                     "overrides, at your own risk",
-                     queue->path, refused_types[i].name, refused_types[i].name);
-            if (error != NULL)
-                error->fstype = refused_types[i].name;
-            return MPQ_FILESYSTEM;
-        }
-    return MPQ_OK;
+    if (name == NULL || named_in(allowed, name))
+        return MPQ_OK;
+    mpq_fail(error, MPQ_FILESYSTEM,
+             "%s: on %s, where mappings shared between processes are not dependable; use "
+             "a local directory (ext4, XFS, btrfs, tmpfs). MPQUEUE_ALLOW_FILESYSTEM=%s "
+             "overrides, at your own risk",
+             queue->path, name, name);
+    if (error != NULL)
+        error->fstype = name;
+    return MPQ_FILESYSTEM;
 }
 
 static mpq_status no_queue(const struct mpq_queue *queue, const char *why, struct mpq_error *error)
@@ -202,9 +183,7 @@ static mpq_status make_queue(struct mpq_queue *queue, const struct mpq_open_args
         if (status != MPQ_OK)
             return status;
     }
-    struct statfs fs;
-    if (io->statfs(io, mpq_dir_fd(queue), &fs) == 0 && (uint32_t)fs.f_type == BTRFS_MAGIC &&
-        io->no_cow(io, mpq_dir_fd(queue)) != 0) {
+    if (mpq_filesystem_disable_cow(io, mpq_dir_fd(queue)) != 0) {
         mpq_fail(error, MPQ_FILESYSTEM,
                  "%s: btrfs without NOCOW copies on write, so a full disk would kill processes; "
                  "make the directory with chattr +C",
@@ -347,11 +326,9 @@ static struct mpq_queue *handle_new(const struct mpq_open_args *args)
     queue->directory.number = queue->meta_file.number = -1;
     queue->pin = MPQ_NO_PIN;
     queue->path = io->alloc(io, strlen(args->path) + 1);
-    queue->fork = mmap(NULL, MPQ_PAGE, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
-    if (queue->path == NULL || queue->fork == MAP_FAILED ||
-        madvise(queue->fork, MPQ_PAGE, MADV_WIPEONFORK) != 0) {
-        if (queue->fork != MAP_FAILED)
-            munmap(queue->fork, MPQ_PAGE);
+    queue->fork = mpq_fork_page_alloc();
+    if (queue->path == NULL || queue->fork == NULL) {
+        mpq_fork_page_free(queue->fork);
         io->free(io, queue->path);
         io->free(io, queue);
         return NULL;
@@ -568,7 +545,7 @@ void mpq_free(struct mpq_queue *queue)
     mpq_segments_forget(queue);
     mpq_control_unmap(queue);
     release(queue);
-    munmap(queue->fork, MPQ_PAGE);
+    mpq_fork_page_free(queue->fork);
     io->free(io, queue->flush_marks);
     io->free(io, queue->path);
     io->free(io, queue);

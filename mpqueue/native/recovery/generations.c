@@ -4,6 +4,7 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "base/array.h"
 #include "base/error.h"
 #include "shm/handle.h"
 #include "log/segment.h"
@@ -15,18 +16,10 @@ static int collect(void *argument, const char *name)
     uint64_t generation;
     if (!mpq_segment_parse(name, &generation))
         return 0;
-    if (found->count == found->room) {
-        uint32_t room = found->room == 0 ? 64 : found->room * 2;
-        uint64_t *grown = found->io->alloc(found->io, (size_t)room * 8);
-        if (grown == NULL) {
-            found->failed = true;
-            return 1;
-        }
-        if (found->count != 0)
-            memcpy(grown, found->list, (size_t)found->count * 8);
-        found->io->free(found->io, found->list);
-        found->list = grown;
-        found->room = room;
+    if (found->count == found->room &&
+        !mpq_array_grow(found->io, &found->list, found->count, &found->room)) {
+        found->failed = true;
+        return 1;
     }
     found->list[found->count++] = generation;
     return 0;

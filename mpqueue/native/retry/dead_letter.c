@@ -13,6 +13,7 @@
 #include <stdio.h>
 #include <string.h>
 
+#include "base/array.h"
 #include "base/error.h"
 #include "shm/handle.h"
 #include "ack/ack.h"
@@ -52,17 +53,8 @@ static bool keep_seq(struct mpq_consumer *consumer, uint64_t seq)
     struct mpq_dead *dead = dead_of(consumer);
     if (dead == NULL)
         return false;
-    if (dead->count == dead->room) {
-        const uint32_t room = dead->room == 0 ? 16 : dead->room * 2;
-        uint64_t *grown = io->alloc(io, room * sizeof *grown);
-        if (grown == NULL)
-            return false;
-        if (dead->count != 0)
-            memcpy(grown, dead->doomed, dead->count * sizeof *grown);
-        io->free(io, dead->doomed);
-        dead->doomed = grown;
-        dead->room = room;
-    }
+    if (dead->count == dead->room && !mpq_array_grow(io, &dead->doomed, dead->count, &dead->room))
+        return false;
     dead->doomed[dead->count++] = seq;
     return true;
 }

@@ -4,10 +4,10 @@
 
 #include <errno.h>
 #include <fcntl.h>
-#include <sys/mman.h>
 
 #include "base/descriptor.h"
 #include "base/error.h"
+#include "base/linux.h"
 #include "shm/handle.h"
 #include "shm/sigbus.h"
 #include "shm/wait.h"
@@ -51,7 +51,7 @@ int mpq_pin_take(struct mpq_queue *queue, uint64_t offset, uint64_t bytes, struc
         errno = saved;
         return -1;
     }
-    (void)io->advise(io, map, MPQ_PAGE, MADV_DONTFORK);
+    mpq_exclude_from_fork(io, map, MPQ_PAGE);
     io->close(io, fd);
     pin->map = map;
     if (io->locked(io, mpq_meta_fd(queue), offset) == 1)

@@ -10,15 +10,12 @@
 #include "shm/member.h"
 
 #include <errno.h>
-#include <fcntl.h>
 #include <pthread.h>
-#include <stdio.h>
-#include <stdlib.h>
-#include <string.h>
 #include <unistd.h>
 
 #include "base/descriptor.h"
 #include "base/error.h"
+#include "base/linux.h"
 #include "shm/control.h"
 #include "shm/file_lock.h"
 #include "shm/handle.h"
@@ -40,56 +37,16 @@ int64_t mpq_pid_of(struct mpq_queue *queue, uint64_t incarnation)
     return member == NULL ? -1 : (int64_t)mpq_load(member->pid);
 }
 
-/* Field 22 of /proc/<pid>/stat, and the state letter; 0 when it cannot be read. */
-static uint64_t start_time(struct mpq_queue *queue, uint64_t pid, char *state)
-{
-    char path[64], text[1024];
-    snprintf(path, sizeof path, "/proc/%llu/stat", (unsigned long long)pid);
-    mpq_io *io = queue->io;
-    int fd = io->open(io, AT_FDCWD, path, O_RDONLY, 0);
-    if (fd < 0)
-        return 0;
-    ssize_t got = io->pread(io, fd, text, sizeof text - 1, 0);
-    io->close(io, fd);
-    if (got <= 0)
-        return 0;
-    text[got] = '\0';
-    char *at = strrchr(text, ')');
-    if (at == NULL || at[1] == '\0')
-        return 0;
-    at += 2;
-    *state = *at;
-    for (int field = 3; field < 22; field++) {
-        at = strchr(at, ' ');
-        if (at == NULL)
-            return 0;
-        at++;
-    }
-    return strtoull(at, NULL, 10);
-}
-
-static uint64_t pid_namespace(struct mpq_queue *queue)
-{
-    mpq_io *io = queue->io;
-    struct stat now;
-    int fd = io->open(io, AT_FDCWD, "/proc/self/ns/pid", O_RDONLY, 0);
-    if (fd < 0)
-        return 0;
-    int rc = io->fstat(io, fd, &now);
-    io->close(io, fd);
-    return rc == 0 ? now.st_ino : 0;
-}
-
 /* Weak locks end when somebody closes our descriptor, so they need a second witness. */
 static bool weak_but_alive(struct mpq_queue *queue, uint64_t incarnation)
 {
     struct mpq_member *member = member_find(queue, incarnation);
     if (member == NULL || mpq_load(member->weak) == 0)
         return false;
-    if (mpq_load(member->pid_namespace) != pid_namespace(queue))
+    if (mpq_load(member->pid_namespace) != mpq_process_pid_namespace(queue->io))
         return false;
     char state = 'X';
-    uint64_t started = start_time(queue, mpq_load(member->pid), &state);
+    uint64_t started = mpq_process_start_time(queue->io, mpq_load(member->pid), &state);
     return started != 0 && started == mpq_load(member->start_time) && state != 'Z' && state != 'X';
 }
 
@@ -215,19 +172,12 @@ static void member_enter(struct mpq_queue *queue)
     char state = 'R';
     uint64_t pid = (uint64_t)getpid();
     mpq_store(entry->pid, pid);
-    mpq_store(entry->start_time, start_time(queue, pid, &state));
-    mpq_store(entry->pid_namespace, pid_namespace(queue));
+    mpq_store(entry->start_time, mpq_process_start_time(queue->io, pid, &state));
+    mpq_store(entry->pid_namespace, mpq_process_pid_namespace(queue->io));
     mpq_store(entry->role, MPQ_ROLE_PRODUCER);
     mpq_store(entry->weak, queue->weak ? 1u : 0u);
     mpq_store(entry->joined_at, queue->io->wall_ns(queue->io));
-    memset(entry->command, 0, sizeof entry->command);
-    int fd = queue->io->open(queue->io, AT_FDCWD, "/proc/self/comm", O_RDONLY, 0);
-    if (fd >= 0) {
-        ssize_t got = queue->io->pread(queue->io, fd, entry->command, 15, 0);
-        if (got > 0 && entry->command[got - 1] == '\n')
-            entry->command[got - 1] = '\0';
-        queue->io->close(queue->io, fd);
-    }
+    mpq_process_name(queue->io, entry->command);
     atomic_store_explicit(&entry->incarnation, queue->incarnation, memory_order_release);
     queue->me = entry;
 }

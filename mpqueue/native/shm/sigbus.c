@@ -29,6 +29,7 @@
 #include <unistd.h>
 
 #include "base/error.h"
+#include "base/linux.h"
 #include "shm/control.h"
 #include "shm/handle.h"
 #include "shm/lock.h"
@@ -169,11 +170,10 @@ static void pass_on(const struct sigaction *outer, int signal_number, siginfo_t 
 static void on_bus(const struct entry *entry, int signal_number, siginfo_t *info, void *context)
 {
     struct mpq_guard *guard = mpq_guard_top;
-    /* Of the kernel, about an access of this thread. */
-    const bool fault = info->si_code > 0 && info->si_code != BUS_MCEERR_AO;
+    const bool fault = mpq_signal_is_fault(info);
     /* A handler in front of ours took the fault and raised it again. Without its address nothing
      * can stand in, but what comes after the jump faults anew, and is ours at once. */
-    const bool again = guard != NULL && info->si_code == SI_TKILL && info->si_pid == getpid();
+    const bool again = guard != NULL && mpq_signal_is_from_raise(info);
     const bool replaced = fault && stand_in((uintptr_t)info->si_addr);
     if (guard != NULL && (fault || again)) {
         sigset_t bus;

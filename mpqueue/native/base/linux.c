@@ -1,0 +1,147 @@
+/* linux.c - Process information, filesystem types, memory advice and signal codes of Linux. */
+#include "base/linux.h"
+
+#include <fcntl.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/mman.h>
+#include <unistd.h>
+
+#include "include/mpq.h"
+#include "base/io.h"
+
+/* ---- processes */
+
+uint64_t mpq_process_start_time(mpq_io *io, uint64_t pid, char *state)
+{
+    char path[64], text[1024];
+    snprintf(path, sizeof path, "/proc/%llu/stat", (unsigned long long)pid);
+    int fd = io->open(io, AT_FDCWD, path, O_RDONLY, 0);
+    if (fd < 0)
+        return 0;
+    ssize_t got = io->pread(io, fd, text, sizeof text - 1, 0);
+    io->close(io, fd);
+    if (got <= 0)
+        return 0;
+    text[got] = '\0';
+    char *at = strrchr(text, ')');
+    if (at == NULL || at[1] == '\0')
+        return 0;
+    at += 2;
+    *state = *at;
+    for (int field = 3; field < 22; field++) {
+        at = strchr(at, ' ');
+        if (at == NULL)
+            return 0;
+        at++;
+    }
+    return strtoull(at, NULL, 10);
+}
+
+uint64_t mpq_process_pid_namespace(mpq_io *io)
+{
+    struct stat now;
+    int fd = io->open(io, AT_FDCWD, "/proc/self/ns/pid", O_RDONLY, 0);
+    if (fd < 0)
+        return 0;
+    int rc = io->fstat(io, fd, &now);
+    io->close(io, fd);
+    return rc == 0 ? now.st_ino : 0;
+}
+
+void mpq_process_name(mpq_io *io, char name[16])
+{
+    memset(name, 0, 16);
+    int fd = io->open(io, AT_FDCWD, "/proc/self/comm", O_RDONLY, 0);
+    if (fd < 0)
+        return;
+    ssize_t got = io->pread(io, fd, name, 15, 0);
+    if (got > 0 && name[got - 1] == '\n')
+        name[got - 1] = '\0';
+    io->close(io, fd);
+}
+
+/* ---- filesystems */
+
+struct filesystem {
+    uint32_t magic;
+    const char *name;
+};
+
+/* No coherent shared mappings, or locks that another machine does not see. */
+static const struct filesystem refused_types[] = {
+    {0x6969, "nfs"},        {0x01021997, "9p"},     {0x65735546, "fuse"}, {0x517B, "smb"},
+    {0xFE534D42, "smb2"},   {0xFF534D42, "cifs"},   {0x5346414F, "afs"},  {0x73757245, "coda"},
+    {0x00C36400, "ceph"},   {0x0BD00BD0, "lustre"}, {0x47504653, "gpfs"}, {0x01161970, "gfs2"},
+    {0x7461636F, "ocfs2"},  {0x19830326, "fhgfs"},  {0x564C, "ncp"},      {0x786F4256, "vboxsf"},
+    {0xBACBACBC, "vmhgfs"}, {0xAAD7AAEA, "panfs"},
+};
+
+#define BTRFS_MAGIC 0x9123683Eu
+
+int mpq_filesystem_unsupported(mpq_io *io, int fd, const char **name)
+{
+    struct statfs fs;
+    *name = NULL;
+    if (io->statfs(io, fd, &fs) != 0)
+        return -1;
+    for (size_t i = 0; i < sizeof refused_types / sizeof *refused_types; i++)
+        if (refused_types[i].magic == (uint32_t)fs.f_type)
+            *name = refused_types[i].name;
+    return 0;
+}
+
+int mpq_filesystem_disable_cow(mpq_io *io, int dirfd)
+{
+    struct statfs fs;
+    if (io->statfs(io, dirfd, &fs) != 0 || (uint32_t)fs.f_type != BTRFS_MAGIC)
+        return 0;
+    return io->no_cow(io, dirfd);
+}
+
+/* ---- memory */
+
+void *mpq_fork_page_alloc(void)
+{
+    void *page = mmap(NULL, MPQ_PAGE, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    if (page == MAP_FAILED)
+        return NULL;
+    if (madvise(page, MPQ_PAGE, MADV_WIPEONFORK) != 0) {
+        munmap(page, MPQ_PAGE);
+        return NULL;
+    }
+    return page;
+}
+
+void mpq_fork_page_free(void *page)
+{
+    if (page != NULL)
+        munmap(page, MPQ_PAGE);
+}
+
+void mpq_exclude_from_fork(mpq_io *io, void *address, size_t bytes)
+{
+    (void)io->advise(io, address, bytes, MADV_DONTFORK);
+}
+
+void mpq_prefault_for_write(mpq_io *io, void *address, size_t bytes)
+{
+#ifdef MADV_POPULATE_WRITE
+    (void)io->advise(io, address, bytes, MADV_POPULATE_WRITE);
+#else
+    (void)io, (void)address, (void)bytes;
+#endif
+}
+
+/* ---- signals */
+
+bool mpq_signal_is_fault(const siginfo_t *info)
+{
+    return info->si_code > 0 && info->si_code != BUS_MCEERR_AO;
+}
+
+bool mpq_signal_is_from_raise(const siginfo_t *info)
+{
+    return info->si_code == SI_TKILL && info->si_pid == getpid();
+}

@@ -1,0 +1,42 @@
+/* linux.h - Linux-specific facilities other than the system call table of io.h. */
+#ifndef MPQ_BASE_LINUX_H
+#define MPQ_BASE_LINUX_H
+
+#include <signal.h>
+
+#include "base/io.h"
+
+/* Returns the start time of a process (field 22 of /proc/<pid>/stat) and stores its state letter.
+ * Returns 0 if the file cannot be read. */
+uint64_t mpq_process_start_time(mpq_io *io, uint64_t pid, char *state);
+
+/* Returns the inode number of this process's PID namespace, or 0 if it is unknown. */
+uint64_t mpq_process_pid_namespace(mpq_io *io);
+
+/* Stores this process's command name, padded with NUL bytes. It is empty if it is unknown. */
+void mpq_process_name(mpq_io *io, char name[16]);
+
+/* Sets *name to the type of the filesystem if it cannot safely hold a queue, and otherwise to NULL.
+ * Returns 0, or -1 with errno set. */
+int mpq_filesystem_unsupported(mpq_io *io, int fd, const char **name);
+
+/* On btrfs, disables copy-on-write for new files in the directory. Returns 0, or -1 on failure. */
+int mpq_filesystem_disable_cow(mpq_io *io, int dirfd);
+
+/* Returns a zeroed page that the kernel zeroes again in a forked child, or NULL on failure. */
+void *mpq_fork_page_alloc(void);
+void mpq_fork_page_free(void *page);
+
+/* Prevents forked children from inheriting a mapping. */
+void mpq_exclude_from_fork(mpq_io *io, void *address, size_t bytes);
+
+/* Faults pages in for writing. This is only a hint, and has no effect before Linux 5.14. */
+void mpq_prefault_for_write(mpq_io *io, void *address, size_t bytes);
+
+/* Whether a memory access of this thread caused the SIGBUS. Async-signal-safe. */
+bool mpq_signal_is_fault(const siginfo_t *info);
+
+/* Whether this process sent the signal to itself with raise(). Async-signal-safe. */
+bool mpq_signal_is_from_raise(const siginfo_t *info);
+
+#endif

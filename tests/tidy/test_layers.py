@@ -1,0 +1,107 @@
+"""Check that each layer of the C code depends only on itself and on lower layers."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+from pathlib import Path
+
+from instruments import TESTS, need
+
+NATIVE = TESTS.parent / "mpqueue" / "native"
+LAYERS = (  # lowest first
+    "include",
+    "base",
+    "shm",
+    "log",
+    "producer",
+    "ack",
+    "retry",
+    "consumer",
+    "recovery",
+    "queue",
+    "python",
+)
+FILES = sorted(path.relative_to(NATIVE) for path in NATIVE.rglob("*.[ch]"))
+CORE = [path for path in FILES if path.parts[0] != "python"]
+CC = ("cc", "-std=c11", "-D_GNU_SOURCE", "-O0", "-Wall", "-Werror", f"-I{NATIVE}")
+LINUX_ONLY = re.compile(
+    r'"/proc/|<linux/|\b(syscall|eventfd|statfs|statx|prctl|ioctl)\('
+    r"|\b(F_OFD_|MADV_(DONTFORK|WIPEONFORK|POPULATE)|SI_TKILL|BUS_MCEERR)"
+)
+
+
+def _level(path: Path) -> int:
+    return LAYERS.index(path.parts[0])
+
+
+def _code(path: Path) -> str:
+    """Return the text of a C file without its comments."""
+    return re.sub(r"/\*.*?\*/", "", (NATIVE / path).read_text(), flags=re.DOTALL)
+
+
+def _includes(path: Path) -> list[Path]:
+    return [Path(name) for name in re.findall(r'#\s*include "(.+)"', _code(path))]
+
+
+def test_every_file_is_in_a_layer() -> None:
+    assert len(FILES) >= 100
+    assert {str(path.parent) for path in FILES} == set(LAYERS)
+
+
+def test_cmake_lists_every_source() -> None:
+    listed = re.findall(r"[\w/]+\.c\b", (NATIVE / "CMakeLists.txt").read_text())
+    assert sorted(map(Path, listed)) == [path for path in FILES if path.suffix == ".c"]
+
+
+def test_includes_use_full_paths_and_never_point_upward() -> None:
+    edges = [(path, header) for path in FILES for header in _includes(path)]
+    assert len(edges) >= len(FILES)
+    assert not [
+        f"{path} includes {header}"
+        for path, header in edges
+        if header not in FILES or _level(header) > _level(path)
+    ]
+
+
+def test_symbol_references_never_point_upward(tmp_path: Path) -> None:
+    """Includes alone cannot show this, because mpq.h declares functions of every layer."""
+    need("cc", "nm")
+    defined: dict[str, Path] = {}
+    used: list[tuple[Path, str]] = []
+    output = tmp_path / "unit.o"
+    for path in (path for path in CORE if path.suffix == ".c"):
+        subprocess.run([*CC, "-c", NATIVE / path, "-o", output], check=True)
+        for line in subprocess.check_output(["nm", "-gP", output], text=True).splitlines():
+            symbol, kind = line.split()[:2]
+            if kind == "U":
+                used.append((path, symbol))
+            else:
+                defined[symbol] = path
+    edges = [(path, symbol) for path, symbol in used if symbol in defined]
+    assert len(edges) >= len(CORE)
+    assert not [symbol for _, symbol in used if symbol.startswith("mpq_") and symbol not in defined]
+    assert not [
+        f"{path} uses {symbol} from {defined[symbol]}"
+        for path, symbol in edges
+        if _level(defined[symbol]) > _level(path)
+    ]
+
+
+def test_every_core_header_compiles_on_its_own() -> None:
+    need("cc")
+    headers = [NATIVE / path for path in CORE if path.suffix == ".h"]
+    subprocess.run([*CC, "-fsyntax-only", "-x", "c-header", *headers], check=True)
+
+
+def test_only_the_binding_includes_python() -> None:
+    assert {path.parts[0] for path in FILES if "Python.h" in _code(path)} == {"python"}
+
+
+def test_the_binding_uses_only_the_public_api() -> None:
+    used = {header.parts[0] for path in FILES if path not in CORE for header in _includes(path)}
+    assert used == {"include", "python"}
+
+
+def test_linux_specific_code_is_in_the_base_layer() -> None:
+    assert {path.parts[0] for path in FILES if LINUX_ONLY.search(_code(path))} == {"base"}
