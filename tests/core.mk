@@ -1,5 +1,6 @@
 # The core as the C tests and the instruments link it: optimised, and under each sanitizer.
 #
+# NDEBUG is never defined here, so the locking assertions are enabled.
 # NATIVE names its sources (another tree: a seeded bug), BUILD what is built. Makefiles that are
 # given the same BUILD share the objects.
 NATIVE := ../../mpqueue/native

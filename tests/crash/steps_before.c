@@ -99,7 +99,9 @@ void before_lost(struct run *run)
     for (int i = 0; i < 25; i++)
         survivor_put(run, 4, 0);
     const uint64_t to = mpq_tail_position(run->home->control);
+    mpq_mutex_lock(&run->home->mutex);
     struct mpq_segment *segment = mpq_segment_map(run->home, MPQ_POSITION_GEN(from), &error);
+    mpq_mutex_unlock(&run->home->mutex);
     if (segment == NULL || MPQ_POSITION_GEN(to) != MPQ_POSITION_GEN(from))
         failed("the survivor cannot destroy items in one segment");
     memset(segment->base + MPQ_POSITION_OFF(from), 0, (to - from) << 5);

@@ -18,6 +18,7 @@
 
 void mpq_entry_chain(struct mpq_consumer *consumer, uint64_t seq, uint64_t position)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     if (consumer->record.floor == consumer->read_seq) {
         /* Nothing is outstanding: the floor stands at this frame, whatever was missing before it.
          */
@@ -32,6 +33,7 @@ void mpq_entry_chain(struct mpq_consumer *consumer, uint64_t seq, uint64_t posit
 void mpq_entry_walked(struct mpq_consumer *consumer, uint64_t seq, uint64_t position,
                       uint64_t extent, uint16_t flags, enum mpq_entry_state state)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
     mpq_entry_chain(consumer, seq, position);
     entry->seq = seq;
@@ -67,6 +69,7 @@ static void follow(struct mpq_consumer *consumer)
 
 void mpq_settle_commit(struct mpq_consumer *consumer)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
     struct mpq_control *control = queue->control;
     follow(consumer);
@@ -108,6 +111,7 @@ static void settle_more(struct mpq_consumer *consumer, struct mpq_entry *entry)
 
 void mpq_settle(struct mpq_consumer *consumer, uint64_t seq, uint64_t bytes, enum mpq_settle how)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
     struct mpq_consumer_now *record = &consumer->record;
     const uint64_t tag = (seq >> 5) << 32;
@@ -298,6 +302,7 @@ bool mpq_ack_needs_sync(struct mpq_consumer *consumer)
 mpq_status mpq_entry_return(struct mpq_consumer *consumer, struct mpq_entry *entry,
                             struct mpq_error *error)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     if (!mpq_again_push(consumer, entry->seq))
         return mpq_fail(error, MPQ_MEMORY, "%s: out of memory", consumer->queue->path);
     entry->state = MPQ_ENTRY_AGAIN;
@@ -400,6 +405,7 @@ mpq_status mpq_rewind(struct mpq_consumer *consumer, uint64_t *items, uint64_t *
 
 bool mpq_window_blocks(struct mpq_consumer *consumer, uint64_t seq)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     if (MPQ_LIKELY(consumer->record.floor == consumer->read_seq || mpq_in_window(consumer, seq)))
         return false;
     mpq_settle_commit(consumer); /* the floor may be behind what is settled */

@@ -13,6 +13,7 @@
 
 bool mpq_attempt_remember(struct mpq_consumer *consumer, uint64_t seq)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     mpq_io *io = consumer->queue->io;
     if (consumer->retried_count == consumer->retried_room) {
         uint32_t kept = 0; /* settled ones go first */
@@ -52,6 +53,7 @@ void mpq_wait_in_place(struct mpq_queue *queue, uint64_t seq, bool waits)
 
 bool mpq_attempts_recall(struct mpq_consumer *consumer)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const uint64_t floor = consumer->record.floor;
     for (uint64_t seq = floor; seq - floor < (uint64_t)consumer->queue->window_words * 32; seq++) {
         if (mpq_waits_in_place(consumer->queue, seq)) /* for the consumer before */
@@ -65,6 +67,7 @@ bool mpq_attempts_recall(struct mpq_consumer *consumer)
 
 uint32_t mpq_attempt_count(struct mpq_consumer *consumer, uint64_t seq)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
     _Atomic uint64_t *slot = &queue->attempts[mpq_place_of(queue, seq)];
     uint32_t attempts = mpq_attempts_of(queue, seq);
@@ -76,6 +79,7 @@ uint32_t mpq_attempt_count(struct mpq_consumer *consumer, uint64_t seq)
 
 void mpq_attempt_undo(struct mpq_consumer *consumer, uint64_t seq)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
     const uint32_t attempts = mpq_attempts_of(queue, seq);
     if (attempts == 0 || attempts == 0xFFFF) /* at its bound it no longer counts */
@@ -91,6 +95,7 @@ void mpq_attempt_undo(struct mpq_consumer *consumer, uint64_t seq)
 uint32_t mpq_attempts_before(const struct mpq_consumer *consumer, const struct mpq_segment *segment,
                              uint64_t offset, const struct mpq_frame *header)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const uint8_t *ext = segment->base + offset + MPQ_FRAME_HEADER;
     uint32_t attempts = mpq_attempts_of(consumer->queue, header->seq), before = 0;
     for (uint32_t at = 0; at + 4 <= header->ext_length;) {

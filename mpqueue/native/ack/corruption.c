@@ -37,6 +37,7 @@ static void tell_of(struct mpq_queue *queue, uint64_t generation, uint64_t offse
 mpq_status mpq_corrupt(struct mpq_consumer *consumer, uint64_t generation, uint64_t offset,
                        uint64_t items, uint64_t bytes, struct mpq_error *error)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
     mpq_bump(queue->control->loss_events, 1);
     queue->event_info.lost_items += items;
@@ -90,6 +91,7 @@ static uint64_t first_seq_at(struct mpq_consumer *consumer, uint64_t from)
 mpq_status mpq_lose(struct mpq_consumer *consumer, uint64_t first, uint64_t from, uint64_t to,
                     uint64_t next_seq, bool headed, struct mpq_error *error)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
     const uint64_t extent = MPQ_POSITION_GEN(from) == MPQ_POSITION_GEN(to) ? (to - from) << 5 : 0;
     if (next_seq > first && mpq_window_blocks(consumer, next_seq - 1))
@@ -156,6 +158,7 @@ static uint64_t seq_at_end(struct mpq_consumer *consumer, uint64_t generation,
 
 bool mpq_cut_short(struct mpq_consumer *consumer, const struct mpq_segment *segment)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
     const struct mpq_tail_now tail = mpq_tail_read(queue->control);
     return mpq_segment_header_check(queue, segment->base, segment->bytes, segment->generation) !=
@@ -181,6 +184,7 @@ static uint64_t missing_from(struct mpq_queue *queue, uint64_t generation, uint6
 mpq_status mpq_cross_damage(struct mpq_consumer *consumer, struct mpq_segment *segment,
                             struct mpq_error *error)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
     struct mpq_tail_now tail; /* it may say where the damage ends */
     mpq_status status = mpq_control_ours(queue, error);
@@ -219,6 +223,7 @@ mpq_status mpq_cross_damage(struct mpq_consumer *consumer, struct mpq_segment *s
 
 void mpq_tell_later(struct mpq_consumer *consumer, const struct mpq_error *error)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_error *kept = &consumer->untold;
     if (consumer->tell && kept->status == MPQ_CORRUPT) { /* one telling for both */
         const uint64_t items = kept->lost_items + error->lost_items;

@@ -300,6 +300,7 @@ static mpq_status write_slot(struct mpq_consumer *consumer, struct mpq_error *er
 
 mpq_status mpq_cursor_write(struct mpq_consumer *consumer, struct mpq_error *error)
 {
+    MPQ_ASSERT_UNLOCKED(&consumer->mutex);
     pthread_mutex_lock(&consumer->cursor_mutex);
     mpq_status status = write_slot(consumer, error);
     pthread_mutex_unlock(&consumer->cursor_mutex);
@@ -428,6 +429,7 @@ static void *helper_main(void *argument)
 
 static void poke(struct mpq_consumer *consumer, bool reclaim, bool persist)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     if ((!reclaim || consumer->helper_reclaim) && (!persist || consumer->helper_wanted))
         return;
     if (consumer->helper_stop || mpq_load(consumer->queue->control->poison_errno) != 0)
@@ -445,6 +447,7 @@ static void poke(struct mpq_consumer *consumer, bool reclaim, bool persist)
 
 void mpq_helper_poke(struct mpq_consumer *consumer)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const uint32_t durability = mpq_load(consumer->queue->control->durability);
     poke(consumer, floor_generation(consumer) > consumer->reclaimed,
          consumer->cursor_dirty &&

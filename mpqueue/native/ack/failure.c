@@ -43,6 +43,7 @@ uint32_t mpq_text_cut(const char *text, size_t length, uint32_t most)
 
 void mpq_failure_note(struct mpq_consumer *consumer, uint64_t seq, const char *text, size_t length)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     mpq_io *io = consumer->queue->io;
     if (mpq_load(consumer->queue->control->max_attempts) == 0)
         return;
@@ -70,6 +71,7 @@ void mpq_failure_note(struct mpq_consumer *consumer, uint64_t seq, const char *t
 bool mpq_failure_find(const struct mpq_consumer *consumer, uint64_t seq,
                       struct mpq_failure *failure)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const struct note *note = consumer->failures == NULL ? NULL : *place_of(consumer, seq);
     if (note != NULL)
         *failure = note->failure;
@@ -78,6 +80,7 @@ bool mpq_failure_find(const struct mpq_consumer *consumer, uint64_t seq,
 
 void mpq_failure_forget(struct mpq_consumer *consumer, uint64_t seq)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct note **at = place_of(consumer, seq), *note = *at;
     if (note == NULL)
         return;

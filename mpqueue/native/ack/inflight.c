@@ -34,6 +34,7 @@ bool mpq_consumer_is_closed(const struct mpq_consumer *consumer)
 
 bool mpq_again_push(struct mpq_consumer *consumer, uint64_t seq)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     mpq_io *io = consumer->queue->io;
     if (consumer->again_count == consumer->again_room &&
         !mpq_array_grow(io, &consumer->again, consumer->again_count, &consumer->again_room))
@@ -50,6 +51,7 @@ bool mpq_again_push(struct mpq_consumer *consumer, uint64_t seq)
 
 uint64_t mpq_again_pop(struct mpq_consumer *consumer)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     uint64_t *heap = consumer->again;
     uint64_t lowest = heap[0];
     uint64_t last = heap[--consumer->again_count];
@@ -96,6 +98,7 @@ bool mpq_nothing_pending(const struct mpq_consumer *consumer)
 
 bool mpq_drained(const struct mpq_consumer *consumer)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const struct mpq_queue *queue = consumer->queue;
     return mpq_load(queue->shut) == MPQ_SHUT_AT_ONCE ||
            (mpq_input_over(queue) && consumer->out == 0 && mpq_nothing_pending(consumer));
@@ -111,6 +114,7 @@ bool mpq_acked(const struct mpq_queue *queue, uint64_t seq)
 
 void mpq_count_out(struct mpq_consumer *consumer, int64_t items, int64_t bytes)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_control *control = consumer->queue->control;
     consumer->out += (uint64_t)items;
     consumer->out_bytes += (uint64_t)bytes;
@@ -120,6 +124,7 @@ void mpq_count_out(struct mpq_consumer *consumer, int64_t items, int64_t bytes)
 
 void mpq_count_delayed(struct mpq_consumer *consumer, const struct mpq_entry *entry, int by)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_control *control = consumer->queue->control;
     consumer->later += (uint32_t)by;
     if (entry->due != MPQ_DUE_LATER)
@@ -128,6 +133,7 @@ void mpq_count_delayed(struct mpq_consumer *consumer, const struct mpq_entry *en
 
 void mpq_again_remove(struct mpq_consumer *consumer, uint64_t seq)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     uint64_t *heap = consumer->again;
     uint32_t at = 0;
     while (at < consumer->again_count && heap[at] != seq)

@@ -2,6 +2,7 @@
 #ifndef MPQ_ACK_INFLIGHT_H
 #define MPQ_ACK_INFLIGHT_H
 
+#include <assert.h>
 #include <pthread.h>
 
 #include "base/descriptor.h"
@@ -183,5 +184,10 @@ bool mpq_nothing_pending(const struct mpq_consumer *consumer);
 
 /* Adds `by` to the number of delayed entries (invariant I4 of retry/delay.c). */
 void mpq_count_delayed(struct mpq_consumer *consumer, const struct mpq_entry *entry, int by);
+
+/* Asserts that the caller holds consumer->mutex. A forked child reads its copy without the mutex.
+ */
+#define MPQ_ASSERT_CONSUMER_LOCKED(consumer)                                                       \
+    assert(MPQ_MUTEX_OWNED(&(consumer)->mutex) || !mpq_consumer_is_local(consumer))
 
 #endif

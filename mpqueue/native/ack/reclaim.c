@@ -128,6 +128,7 @@ static void reclaim_inside(struct mpq_consumer *consumer, bool pressed)
 
 void mpq_reclaim(struct mpq_consumer *consumer, bool pressed)
 {
+    MPQ_ASSERT_UNLOCKED(&consumer->mutex);
     struct mpq_queue *queue = consumer->queue;
     if (mpq_load(queue->control->poison_errno) != 0 || mpq_usable(queue, NULL) != MPQ_OK)
         return;

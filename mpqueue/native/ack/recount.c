@@ -38,6 +38,7 @@ static void count_segment(struct mpq_queue *queue, struct mpq_segment *segment, 
 
 void mpq_recount(struct mpq_consumer *consumer)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
     struct mpq_tail_now tail;
     if (!mpq_tail_read_proved(queue->control, &tail))

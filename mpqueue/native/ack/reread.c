@@ -17,6 +17,7 @@
 struct mpq_segment *mpq_consumer_segment(struct mpq_consumer *consumer, uint64_t generation,
                                          struct mpq_error *error)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     if (consumer->segment != NULL && consumer->segment->generation == generation)
         return consumer->segment;
     struct mpq_queue *queue = consumer->queue;
@@ -84,6 +85,7 @@ void mpq_item_from_frame(struct mpq_consumer *consumer, const struct mpq_met *ou
 mpq_status mpq_entry_read_frame(struct mpq_consumer *consumer, const struct mpq_entry *entry,
                                 struct mpq_met *out, struct mpq_error *error)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     out->segment = mpq_consumer_segment(consumer, MPQ_POSITION_GEN(entry->position), error);
     if (out->segment == NULL && error->status != MPQ_CORRUPT)
         return error->status;
@@ -100,6 +102,7 @@ mpq_status mpq_entry_read_frame(struct mpq_consumer *consumer, const struct mpq_
 mpq_status mpq_entry_lost(struct mpq_consumer *consumer, struct mpq_entry *entry,
                           struct mpq_error *error)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const uint64_t generation = MPQ_POSITION_GEN(entry->position);
     mpq_settle(consumer, entry->seq, entry->extent, MPQ_SETTLE_LOST);
     mpq_settle_commit(consumer);
@@ -111,6 +114,7 @@ mpq_status mpq_entry_lost(struct mpq_consumer *consumer, struct mpq_entry *entry
 mpq_status mpq_entry_show(struct mpq_consumer *consumer, struct mpq_entry *entry,
                           struct mpq_item *item, struct mpq_error *error)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_met out;
     mpq_status status = mpq_entry_read_frame(consumer, entry, &out, error);
     if (status != MPQ_OK)

@@ -74,6 +74,7 @@ static void settle_in(struct mpq_consumer *consumer, uint64_t place, uint64_t mo
 
 bool mpq_timers_make(struct mpq_consumer *consumer)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     mpq_io *io = consumer->queue->io;
     /* Who has a moment lies within the window, and the table is no smaller: there is room for all.
      * Pages of it that were never used take no memory. */
@@ -91,6 +92,7 @@ static bool is_hidden(const struct mpq_entry *entry)
 
 void mpq_timer_set(struct mpq_consumer *consumer, struct mpq_entry *entry, uint64_t ns)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     if (is_hidden(entry))
         mpq_wait_in_place(consumer->queue, entry->seq, true);
     const uint64_t table_place = (uint64_t)(entry - consumer->entries);
@@ -100,6 +102,7 @@ void mpq_timer_set(struct mpq_consumer *consumer, struct mpq_entry *entry, uint6
 
 void mpq_timer_stop(struct mpq_consumer *consumer, struct mpq_entry *entry)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_timers *timers = consumer->timers;
     const uint64_t place = entry->timer;
     const uint64_t last = timers->heap[timers->count--];
@@ -112,12 +115,14 @@ void mpq_timer_stop(struct mpq_consumer *consumer, struct mpq_entry *entry)
 
 uint64_t mpq_timer_left(const struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const uint64_t due = due_ns(consumer->timers->heap[entry->timer]), now = now_ns(consumer);
     return due > now ? due - now : 0;
 }
 
 uint64_t mpq_timers_left(const struct mpq_consumer *consumer)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const struct mpq_timers *timers = consumer->timers;
     if (timers == NULL || timers->count == 0)
         return UINT64_MAX;
@@ -127,6 +132,7 @@ uint64_t mpq_timers_left(const struct mpq_consumer *consumer)
 
 struct mpq_entry *mpq_timer_past(struct mpq_consumer *consumer, uint64_t *now)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const struct mpq_timers *timers = consumer->timers;
     if (timers == NULL || timers->count == 0)
         return NULL;
@@ -137,6 +143,7 @@ struct mpq_entry *mpq_timer_past(struct mpq_consumer *consumer, uint64_t *now)
 
 void mpq_later_end(struct mpq_consumer *consumer, struct mpq_entry *entry)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     mpq_timer_stop(consumer, entry);
     mpq_count_delayed(consumer, entry, -1);
 }
@@ -144,6 +151,7 @@ void mpq_later_end(struct mpq_consumer *consumer, struct mpq_entry *entry)
 bool mpq_entry_held(const struct mpq_consumer *consumer, const struct mpq_entry *entry,
                     uint64_t seq, uint64_t token)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     return entry->seq == seq && entry->state == MPQ_ENTRY_OUT && entry->token == (uint32_t)token &&
            !mpq_lease_over(consumer, entry);
 }

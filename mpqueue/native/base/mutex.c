@@ -11,6 +11,10 @@
 #define PAUSE_NS 50000
 #define PAUSE_MAX_NS 800000
 
+#ifndef NDEBUG
+__thread char mpq_thread_marker;
+#endif
+
 static bool take(struct mpq_mutex *mutex)
 {
     uint32_t free = 0;

@@ -6,23 +6,45 @@
 #ifndef MPQ_BASE_MUTEX_H
 #define MPQ_BASE_MUTEX_H
 
+#include <assert.h>
 #include <stdatomic.h>
 #include <stdbool.h>
+#include <stddef.h>
 #include <stdint.h>
+
+#include "base/atomic.h"
 
 struct mpq_mutex {
     _Atomic uint32_t held;
+#ifndef NDEBUG
+    const char *_Atomic owner; /* the holder's &mpq_thread_marker, or NULL */
+#endif
 };
+
+/* Debug builds record the owning thread, so that locking preconditions can be asserted. */
+#ifndef NDEBUG
+extern __thread char mpq_thread_marker __attribute__((tls_model("initial-exec")));
+#define MPQ_MUTEX_SET_OWNER(mutex, thread) mpq_store((mutex)->owner, thread)
+#define MPQ_MUTEX_OWNED(mutex) (mpq_load((mutex)->owner) == &mpq_thread_marker)
+#else
+#define MPQ_MUTEX_SET_OWNER(mutex, thread) ((void)0)
+#endif
+
+/* Assert that the calling thread holds, or does not hold, the mutex. */
+#define MPQ_ASSERT_LOCKED(mutex) assert(MPQ_MUTEX_OWNED(mutex))
+#define MPQ_ASSERT_UNLOCKED(mutex) assert(!MPQ_MUTEX_OWNED(mutex))
 
 void mpq_mutex_wait(struct mpq_mutex *mutex);
 
 static inline void mpq_mutex_init(struct mpq_mutex *mutex)
 {
     atomic_init(&mutex->held, 0);
+    MPQ_MUTEX_SET_OWNER(mutex, NULL);
 }
 
 static inline void mpq_mutex_lock(struct mpq_mutex *mutex)
 {
+    MPQ_ASSERT_UNLOCKED(mutex);
     uint32_t free = 0;
     /* SYNC mutex: acquire here, release in mpq_mutex_unlock */
     if (__builtin_expect(!atomic_compare_exchange_strong_explicit(&mutex->held, &free, 1,
@@ -30,10 +52,13 @@ static inline void mpq_mutex_lock(struct mpq_mutex *mutex)
                                                                   memory_order_relaxed),
                          0))
         mpq_mutex_wait(mutex);
+    MPQ_MUTEX_SET_OWNER(mutex, &mpq_thread_marker);
 }
 
 static inline void mpq_mutex_unlock(struct mpq_mutex *mutex)
 {
+    MPQ_ASSERT_LOCKED(mutex);
+    MPQ_MUTEX_SET_OWNER(mutex, NULL);
     atomic_store_explicit(&mutex->held, 0, memory_order_release);
 }
 

@@ -169,7 +169,9 @@ static mpq_status open_inside(struct mpq_queue *queue, const struct mpq_call *ca
         pthread_mutex_init(&consumer->cursor_mutex, NULL);
         consumer->pin = pin;
         consumer->incarnation = queue->incarnation;
+        mpq_mutex_lock(&consumer->mutex); /* a recount can start the cursor writer thread */
         status = take_over_guarded(consumer, error);
+        mpq_mutex_unlock(&consumer->mutex);
     }
     if (status == MPQ_OK) {
         mpq_mutex_lock(&queue->mutex);

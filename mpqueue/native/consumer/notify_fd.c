@@ -32,6 +32,7 @@
  * so it is worth another look, as it is to a reserve that blocks. */
 static bool due(const struct mpq_consumer *consumer)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
     return consumer->again_count != 0 || consumer->tell || mpq_moment_due(consumer) ||
            mpq_dead_due(consumer) || mpq_unpin_due(consumer) ||
@@ -48,6 +49,7 @@ static void ring(struct mpq_consumer *consumer)
 
 void mpq_bell_arm(struct mpq_consumer *consumer)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     mpq_io *io = consumer->queue->io;
     if (consumer->bell_armed || atomic_load(&consumer->closing) != 0)
         return;
@@ -60,6 +62,7 @@ void mpq_bell_arm(struct mpq_consumer *consumer)
 /* One sleep of an armed bell; consumer->mutex held. */
 static void listen(struct mpq_consumer *consumer)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     static const struct mpq_call unbounded = {UINT64_MAX, NULL, NULL};
     struct mpq_error error;
     mpq_mutex_unlock(&consumer->mutex);
@@ -95,6 +98,7 @@ static void *bell_main(void *argument)
 /* consumer->mutex held: nobody else makes one meanwhile. */
 static mpq_status make(struct mpq_consumer *consumer, struct mpq_error *error)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
     mpq_io *io = queue->io;
     const bool now = due(consumer);

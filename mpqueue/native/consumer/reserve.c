@@ -94,6 +94,7 @@ static inline mpq_status next_met(struct mpq_consumer *consumer, const struct mp
 
 mpq_status mpq_walk_ahead(struct mpq_consumer *consumer, struct mpq_error *error)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_met out;
     mpq_status status = mpq_walk(consumer, &out, error);
     if (status != MPQ_OK)

@@ -170,17 +170,20 @@ static MPQ_INLINE uint32_t streak(struct mpq_consumer *consumer, struct wanted w
 MPQ_APART bool mpq_streak_one(struct mpq_consumer *consumer, struct mpq_room *room,
                               struct mpq_item *item)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     return streak(consumer, (struct wanted){1, ANY_LENGTH, UINT64_MAX, room}, item) != 0;
 }
 
 MPQ_APART uint32_t mpq_streak_many(struct mpq_consumer *consumer, struct mpq_room *room,
                                    struct mpq_item *items, uint32_t count, uint64_t below_bytes)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     return streak(consumer, (struct wanted){count, ANY_LENGTH, below_bytes, room}, items);
 }
 
 MPQ_APART void mpq_streak_run(struct mpq_consumer *consumer, struct mpq_run *run)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_item items[RUN_CHUNK];
     const uint8_t *next = run->segment->base + MPQ_POSITION_OFF(consumer->read_position);
     if (consumer->segment != run->segment || consumer->read_seq != run->seq + run->count ||

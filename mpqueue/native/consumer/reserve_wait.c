@@ -77,6 +77,7 @@ static enum head look_at_head(struct mpq_consumer *consumer, bool map, struct mp
 
 bool mpq_head_orphaned(struct mpq_consumer *consumer, bool map)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
     struct mpq_segment *segment;
     struct mpq_seen seen;

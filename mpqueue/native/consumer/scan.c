@@ -117,6 +117,7 @@ static enum step step_frame(struct mpq_consumer *consumer, struct mpq_met *out,
 
 void mpq_read_ahead(struct mpq_consumer *consumer, struct mpq_segment *segment, uint64_t offset)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     uint64_t to = MPQ_POSITION_GEN(consumer->limit) == segment->generation
                       ? MPQ_POSITION_OFF(consumer->limit)
                       : segment->bytes;
@@ -172,6 +173,7 @@ static enum step step(struct mpq_consumer *consumer, struct mpq_met *out, struct
 
 mpq_status mpq_walk(struct mpq_consumer *consumer, struct mpq_met *out, struct mpq_error *error)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_control *control = consumer->queue->control;
     const bool waited =
         consumer->blocked_on_claim || consumer->blocked_on_window || consumer->idle_slices != 0;

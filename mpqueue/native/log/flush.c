@@ -357,6 +357,7 @@ static mpq_status flush_unless_done(struct mpq_queue *queue, uint64_t ticket,
 
 mpq_status mpq_flush_once(struct mpq_queue *queue, struct mpq_error *error)
 {
+    MPQ_ASSERT_MAY_SLEEP(queue);
     return flush_unless_done(queue, UINT64_MAX, error);
 }
 

@@ -78,6 +78,7 @@ static void timer_join(struct mpq_flush_timer *timer)
 /* Makes the timer responsible for everything published so far. The caller holds queue->mutex. */
 static bool timer_arm(struct mpq_queue *queue)
 {
+    MPQ_ASSERT_QUEUE_LOCKED(queue);
     struct mpq_flush_timer *timer = &queue->fork->timer;
     if (mpq_load(timer->disabled) != 0)
         return false;
@@ -92,6 +93,7 @@ static bool timer_arm(struct mpq_queue *queue)
 
 bool mpq_interval_defer(struct mpq_queue *queue, uint64_t items)
 {
+    MPQ_ASSERT_QUEUE_LOCKED(queue);
     return !flush_due(queue, items) && timer_arm(queue);
 }
 

@@ -152,6 +152,7 @@ void mpq_segments_forget(struct mpq_queue *queue)
 
 void mpq_segment_forget(struct mpq_queue *queue, uint64_t generation)
 {
+    MPQ_ASSERT_QUEUE_LOCKED(queue);
     if (mpq_segment_mapped(queue, generation) != NULL)
         forget(queue, generation % MPQ_MAPS);
 }
@@ -160,6 +161,7 @@ void mpq_segment_forget(struct mpq_queue *queue, uint64_t generation)
  * kept, or were reused, stay: under its next name the file's pages are mapped already. */
 void mpq_segments_forget_freed(struct mpq_queue *queue)
 {
+    MPQ_ASSERT_QUEUE_LOCKED(queue);
     const uint64_t oldest = mpq_load(queue->control->oldest_generation);
     const uint64_t most = mpq_load(queue->control->max_segments);
     for (unsigned i = 0; i < MPQ_MAPS; i++) {
@@ -263,6 +265,8 @@ static bool owes_items(struct mpq_queue *queue, uint64_t generation)
 struct mpq_segment *mpq_segment_map(struct mpq_queue *queue, uint64_t generation,
                                     struct mpq_error *error)
 {
+    MPQ_ASSERT_QUEUE_LOCKED(queue);
+    MPQ_ASSERT_HEADER_UNLOCKED(queue);
     struct mpq_segment *segment = mpq_segment_mapped(queue, generation);
     if (segment != NULL)
         return segment;
@@ -582,6 +586,7 @@ static mpq_status ring_full(struct mpq_queue *queue, uint64_t generation, uint64
 static mpq_status prepare(struct mpq_queue *queue, uint64_t generation, uint64_t bytes, bool spare,
                           const struct mpq_call *call, struct mpq_error *error)
 {
+    MPQ_ASSERT_MAY_SLEEP(queue);
     struct mpq_control *control = queue->control;
     struct mpq_ring_entry *entry = mpq_ring_at(queue, generation);
     uint64_t patience = 0;

@@ -38,6 +38,7 @@ static uint64_t extent_of(const struct mpq_item_in *item)
  * queue->mutex is held. */
 static MPQ_INLINE uint64_t stamp(struct mpq_queue *queue)
 {
+    MPQ_ASSERT_QUEUE_LOCKED(queue);
 #ifdef __x86_64__
     const uint64_t ticks = __builtin_ia32_rdtsc();
     if (ticks - queue->stamp_ticks < STAMP_TICKS)
@@ -180,6 +181,7 @@ static MPQ_INLINE void touch_before(struct mpq_queue *queue, uint64_t bytes, uin
 
 void mpq_touch_ahead(struct mpq_queue *queue, const struct mpq_claim *claim)
 {
+    MPQ_ASSERT_HEADER_UNLOCKED(queue);
     struct mpq_segment *segment = claim->segment;
     const uint64_t next = claim->offset + claim->bytes + MPQ_PAGE;
     const uint64_t part = next / MPQ_TOUCH_BYTES;
@@ -277,6 +279,7 @@ static MPQ_INLINE mpq_status place(struct mpq_queue *queue, const struct mpq_tai
 static void roll(struct mpq_queue *queue, struct mpq_tail_now *tail, const uint64_t *entered,
                  uint64_t now_ns)
 {
+    MPQ_ASSERT_HEADER_LOCKED(queue);
     uint64_t generation = MPQ_POSITION_GEN(tail->position);
     struct mpq_segment *left = mpq_segment_mapped(queue, generation);
     if (left != NULL)
@@ -293,6 +296,7 @@ static void roll(struct mpq_queue *queue, struct mpq_tail_now *tail, const uint6
 static MPQ_INLINE void write_headers(struct mpq_queue *queue, const struct mpq_item_in *items,
                                      uint32_t count, const struct mpq_claim *claim, uint64_t seq)
 {
+    MPQ_ASSERT_HEADER_LOCKED(queue);
     uint64_t offset = claim->offset;
     for (uint32_t i = 0; i < count; i++) {
         struct mpq_frame header = {
@@ -494,6 +498,7 @@ MPQ_APART mpq_status mpq_claim(struct mpq_queue *queue, const struct mpq_item_in
                                struct mpq_guard *guard, struct mpq_claim *claim,
                                struct mpq_error *error)
 {
+    MPQ_ASSERT_QUEUE_LOCKED(queue);
     return count == 1 ? claim_frames(queue, items, 1, wait, guard, claim, error)
                       : claim_frames(queue, items, count, wait, guard, claim, error);
 }

@@ -232,6 +232,7 @@ static enum found look_up(struct mpq_queue *queue, const struct bounds *bounds,
 /* What was found accepted stays so, and is not looked at again. */
 mpq_status mpq_keys_meet(struct mpq_queue *queue, struct mpq_claim *claim)
 {
+    MPQ_ASSERT_HEADER_LOCKED(queue);
     struct mpq_keyed *keyed = claim->keyed;
     struct mpq_control *control = queue->control;
     /* SYNC keys: acquire here; the consumer voids a gap's key, then settles it (release) */
@@ -293,6 +294,7 @@ void mpq_count_duplicates(struct mpq_queue *queue, const struct mpq_keyed *keyed
 
 void mpq_keys_add(struct mpq_queue *queue, const struct mpq_claim *claim)
 {
+    MPQ_ASSERT_HEADER_LOCKED(queue);
     struct mpq_keyed *keyed = claim->keyed;
     const uint64_t position = MPQ_POSITION(claim->segment->generation, claim->offset);
     uint64_t seq = claim->first_seq;
@@ -389,6 +391,7 @@ static mpq_status look_at_claim(struct mpq_queue *queue, struct mpq_keyed *keyed
 mpq_status mpq_keys_wait(struct mpq_queue *queue, struct mpq_keyed *keyed,
                          const struct mpq_call *call, struct mpq_error *error)
 {
+    MPQ_ASSERT_MAY_SLEEP(queue);
     struct mpq_error local;
     uint64_t claimant = 0;
     bool dead = false;

@@ -114,7 +114,7 @@ static mpq_status known_once(struct mpq_queue *queue, struct once *once, struct 
 {
     const struct mpq_keyed *keyed = once->claim.keyed;
     struct mpq_guard guard;
-    mpq_status status = MPQ_OK;
+    volatile mpq_status status = MPQ_OK;
     mpq_mutex_lock(&queue->mutex);
     if (atomic_load(&queue->closing) != 0) {
         mpq_mutex_unlock(&queue->mutex);

@@ -41,6 +41,7 @@ struct mpq_dead {
 
 static struct mpq_dead *dead_of(struct mpq_consumer *consumer)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     mpq_io *io = consumer->queue->io;
     if (consumer->dead == NULL && (consumer->dead = io->alloc(io, sizeof *consumer->dead)) != NULL)
         pthread_mutex_init(&consumer->dead->mutex, NULL);
@@ -61,6 +62,7 @@ static bool keep_seq(struct mpq_consumer *consumer, uint64_t seq)
 
 bool mpq_doom(struct mpq_consumer *consumer, uint64_t seq)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     if (!keep_seq(consumer, seq))
         return false;
     mpq_entry_of(consumer, seq)->state = MPQ_ENTRY_MOVING;
@@ -70,6 +72,7 @@ bool mpq_doom(struct mpq_consumer *consumer, uint64_t seq)
 
 bool mpq_dead_late(const struct mpq_consumer *consumer)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     return consumer->dead->count != 0 &&
            consumer->queue->io->monotonic_ns(consumer->queue->io) >= consumer->dead->after_ns;
 }
@@ -144,6 +147,7 @@ static void close_dead(struct mpq_dead *dead)
 
 void mpq_dead_close(struct mpq_consumer *consumer)
 {
+    MPQ_ASSERT_UNLOCKED(&consumer->mutex);
     if (consumer->dead == NULL)
         return;
     pthread_mutex_lock(&consumer->dead->mutex);

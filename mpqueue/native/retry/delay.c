@@ -44,6 +44,7 @@ static uint64_t ahead(const struct mpq_consumer *consumer)
 
 bool mpq_clock_was_set(const struct mpq_consumer *consumer)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const uint64_t moved = ahead(consumer) - consumer->clock_ahead;
     return moved + CLOCK_SET_NS > 2 * CLOCK_SET_NS;
 }
@@ -76,6 +77,7 @@ static void reckon_anew(struct mpq_consumer *consumer)
 
 void mpq_later_begin(struct mpq_consumer *consumer, struct mpq_entry *entry, uint64_t ns)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     entry->state = MPQ_ENTRY_LATER;
     entry->token = 0;
     if (consumer->later == 0)
@@ -86,6 +88,7 @@ void mpq_later_begin(struct mpq_consumer *consumer, struct mpq_entry *entry, uin
 
 void mpq_later_came(struct mpq_consumer *consumer, struct mpq_entry *entry)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     entry->due = MPQ_DUE_NOW;
     consumer->record.due++;
     consumer->record_changed = consumer->record_later = true;
@@ -105,6 +108,7 @@ static mpq_status become_ready(struct mpq_consumer *consumer, struct mpq_entry *
 
 mpq_status mpq_moments_pass(struct mpq_consumer *consumer, struct mpq_error *error)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     if (!mpq_timers_make(consumer))
         return mpq_fail(error, MPQ_MEMORY, "%s: out of memory", consumer->queue->path);
     if (consumer->later != 0 && mpq_clock_was_set(consumer))

@@ -12,6 +12,7 @@
 
 void mpq_lease_begin(struct mpq_consumer *consumer, struct mpq_entry *entry)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const uint64_t ns = mpq_load(consumer->queue->control->lease_timeout_ns);
     if (ns != 0)
         mpq_timer_set(consumer, entry, ns);
@@ -20,6 +21,7 @@ void mpq_lease_begin(struct mpq_consumer *consumer, struct mpq_entry *entry)
 mpq_status mpq_lease_expire(struct mpq_consumer *consumer, struct mpq_entry *entry,
                             struct mpq_error *error)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     static const char ran_out[] = "its lease ran out";
     mpq_failure_note(consumer, entry->seq, ran_out, sizeof ran_out - 1);
     const mpq_status status = mpq_entry_return(consumer, entry, error);

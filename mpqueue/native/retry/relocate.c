@@ -40,6 +40,7 @@ static bool ring_short(const struct mpq_consumer *consumer)
 
 bool mpq_pins(const struct mpq_consumer *consumer)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const struct mpq_entry *first =
         &consumer->entries[consumer->record.floor & consumer->entry_mask];
     if (first->seq != consumer->record.floor || first->state != MPQ_ENTRY_LATER ||

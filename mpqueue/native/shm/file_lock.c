@@ -90,6 +90,7 @@ void mpq_pin_drop(struct mpq_queue *queue, struct mpq_pin *pin)
 mpq_status mpq_pin_wait(struct mpq_queue *queue, uint64_t offset, const struct mpq_call *call,
                         struct mpq_pin *pin, const char *what, struct mpq_error *error)
 {
+    MPQ_ASSERT_MAY_SLEEP(queue);
     uint64_t slice = MPQ_MS / 4;
     struct mpq_call patient = *call;
     mpq_guard_install();

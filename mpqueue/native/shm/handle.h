@@ -9,6 +9,7 @@
 #ifndef MPQ_SHM_HANDLE_H
 #define MPQ_SHM_HANDLE_H
 
+#include <assert.h>
 #include <pthread.h>
 
 #include "include/mpq.h"
@@ -134,5 +135,10 @@ static inline bool mpq_forked(const struct mpq_queue *queue)
 int mpq_dir_fd(struct mpq_queue *queue);
 int mpq_meta_fd(struct mpq_queue *queue);
 int mpq_file_fd(struct mpq_queue *queue, struct mpq_descriptor *file, const char *name);
+
+/* Asserts that the caller holds queue->mutex. Recovery does not need it, because no other thread
+ * can use a handle that has not joined yet. */
+#define MPQ_ASSERT_QUEUE_LOCKED(queue)                                                             \
+    assert(MPQ_MUTEX_OWNED(&(queue)->mutex) || (queue)->incarnation == 0)
 
 #endif

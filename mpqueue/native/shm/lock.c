@@ -36,6 +36,7 @@ static bool take(struct mpq_queue *queue, uint64_t expected, uint64_t mine)
 
 bool mpq_lock_try(struct mpq_queue *queue, const struct mpq_lock_wait *wait)
 {
+    MPQ_ASSERT_HEADER_UNLOCKED(queue);
     struct mpq_control *control = queue->control;
     const bool contended = wait != NULL && wait->contended;
     const uint64_t mine = queue->incarnation << 1 | (contended ? 1u : 0u);
@@ -127,6 +128,7 @@ static mpq_status timed_out(struct mpq_queue *queue, uint64_t owner, struct mpq_
 mpq_status mpq_lock_sleep(struct mpq_queue *queue, struct mpq_lock_wait *wait,
                           const struct mpq_call *call, struct mpq_error *error)
 {
+    MPQ_ASSERT_MAY_SLEEP(queue);
     struct mpq_control *control = queue->control;
     mpq_io *io = queue->io;
     uint64_t now = io->monotonic_ns(io);

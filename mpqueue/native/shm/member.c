@@ -372,6 +372,7 @@ mpq_status mpq_enter(struct mpq_queue *queue, const struct mpq_call *call, struc
 mpq_status mpq_call_check(struct mpq_queue *queue, const struct mpq_call *call,
                           struct mpq_error *error)
 {
+    MPQ_ASSERT_MAY_SLEEP(queue);
     const bool joined = !mpq_forked(queue);
     if (call->check == NULL)
         return MPQ_OK;

@@ -2,6 +2,7 @@
 #ifndef MPQ_SHM_SIGBUS_H
 #define MPQ_SHM_SIGBUS_H
 
+#include <assert.h>
 #include <setjmp.h>
 
 #include "shm/handle.h"
@@ -54,5 +55,19 @@ static inline void mpq_guarded_unlock(struct mpq_queue *queue)
 void mpq_guard_watch(struct mpq_queue *queue);
 void mpq_guard_unwatch(struct mpq_queue *queue);
 mpq_status mpq_vanished(struct mpq_queue *queue, struct mpq_error *error);
+
+/* These assertions read the guard's record of the header lock. The owner word cannot be used,
+ * because it is shared memory that another program may overwrite. */
+#define MPQ_ASSERT_HEADER_LOCKED(queue)                                                            \
+    assert(mpq_guard_top != NULL && mpq_guard_top->locked == (queue))
+#define MPQ_ASSERT_HEADER_UNLOCKED(queue)                                                          \
+    assert(mpq_guard_top == NULL || mpq_guard_top->locked != (queue))
+
+/* Asserts that the caller holds neither queue->mutex nor the header lock. */
+#define MPQ_ASSERT_MAY_SLEEP(queue)                                                                \
+    do {                                                                                           \
+        MPQ_ASSERT_UNLOCKED(&(queue)->mutex);                                                      \
+        MPQ_ASSERT_HEADER_UNLOCKED(queue);                                                         \
+    } while (0)
 
 #endif

@@ -42,6 +42,7 @@ static mpq_status after_slice(struct mpq_queue *queue, const struct mpq_call *ca
 mpq_status mpq_wait_sleep(struct mpq_queue *queue, const struct mpq_waiter *waiter,
                           const struct mpq_call *call, uint64_t slice_ns, struct mpq_error *error)
 {
+    MPQ_ASSERT_MAY_SLEEP(queue);
     uint64_t left = slice_left(queue, call, slice_ns);
     if (left == 0)
         return MPQ_TIMEOUT;
@@ -71,6 +72,7 @@ void mpq_wake_one(struct mpq_queue *queue, _Atomic uint32_t *event, _Atomic uint
 mpq_status mpq_pause(struct mpq_queue *queue, const struct mpq_call *call, uint64_t slice_ns,
                      struct mpq_error *error)
 {
+    MPQ_ASSERT_MAY_SLEEP(queue);
     uint64_t left = slice_left(queue, call, slice_ns);
     if (left == 0)
         return MPQ_TIMEOUT;

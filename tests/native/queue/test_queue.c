@@ -405,7 +405,9 @@ static void a_damaged_body_is_counted_exactly_without_a_look_at_the_backlog(void
     }
     CHECK(done < bytes);
     CHECK(opened <= 1);
+    mpq_mutex_lock(&consumer->mutex);
     mpq_recount(consumer);
+    mpq_mutex_unlock(&consumer->mutex);
     mpq_stats_get(queue, &stats);
     CHECK_EQ(stats.depth, ITEMS - lost);
     CHECK_EQ(stats.backlog_bytes, backlog - done);

@@ -530,8 +530,10 @@ static void test_random_delays_lose_nothing_and_come_in_time(void)
             mpq_status status = next(consumer, &item, &error);
             if (status != MPQ_OK) {
                 CHECK_STATUS(status, MPQ_EMPTY, error);
+                mpq_mutex_lock(&consumer->mutex);
                 CHECK(waiting_ready() == 0 || consumer->blocked_on_window || put == ITEMS ||
                       mpq_timers_left(consumer) < SECOND);
+                mpq_mutex_unlock(&consumer->mutex);
                 pass(SECOND);
                 break;
             }
