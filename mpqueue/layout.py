@@ -26,7 +26,7 @@ CURSOR_MAGIC: Final = 0x315255432D51504D
 SEGMENT_MAGIC: Final = 0x314745532D51504D
 ROLL_MAGIC: Final = 0x314C4F522D51504D
 
-BYTE_GATE: Final = 1 << 61
+BYTE_OPEN: Final = 1 << 61
 BYTE_CONSUMER: Final = (1 << 61) + 1
 BYTE_META: Final = (1 << 61) + 2
 BYTE_MEMBERS: Final = 1 << 62
@@ -46,7 +46,7 @@ FLAG_PAD: Final = 0x0001
 FLAG_BATCH: Final = 0x0002
 FLAG_BATCH_FIRST: Final = 0x0004
 FLAG_BATCH_LAST: Final = 0x0008
-FLAG_LATER: Final = 0x0010
+FLAG_DELAYED: Final = 0x0010
 
 SEED_GENERATION: Final = 0x9E3779B185EBCA87
 SEED_OFFSET: Final = 0xC2B2AE3D27D4EB4F
@@ -80,8 +80,8 @@ GENERATION_BLOCK: Final = 1024
 DURABILITY_NAMES: Final = ("none", "interval", "group", "sync")
 STAGE_NAMES: Final = ("", "segment", "cursor", "meta", "directory", "keys")
 BACKOFF_MAX: Final = 16
-KEYS: Final = 16
-LIVES: Final = 32
+MAX_ENCRYPTION_KEYS: Final = 16
+MAX_PREVIOUS_UUIDS: Final = 32
 
 BATCH_MAX: Final = 4096
 """Items of one claim at most."""
@@ -205,16 +205,16 @@ OPTIONS = Layout(
     "file_mode:I key_window:I codec:32s backoff_jitter:I reserved0:I reserved:15Q",
 )
 
-KEY = Layout("mpq_key", 32, "id:I reserved:I since:Q check:16s")
+ENCRYPTION_KEY = Layout("mpq_encryption_key", 32, "id:I reserved:I since:Q check:16s")
 
-LIFE = Layout("mpq_life", 24, "uuid:16s epoch:Q")
+PREVIOUS_UUID = Layout("mpq_previous_uuid", 24, "uuid:16s epoch:Q")
 
 META_SLOT = Layout(
     "mpq_meta_slot",
     4096,
     "magic:Q version:I slot_bytes:I number:Q uuid:16s hash_seed:Q created_at:Q epoch:Q seq_mark:Q "
     "generation_mark:Q inode:Q device:Q poison_errno:I poison_stage:I sealed:I reserved0:I "
-    "options:400s own_uuid:16s lives_count:I reserved3:I lives:768s reserved:744s "
+    "options:400s own_uuid:16s previous_uuid_count:I reserved3:I previous_uuids:768s reserved:744s "
     "keys_count:I reserved1:I keys:512s dedup_mask:32s reserved2:1488s hash:Q",
 )
 
@@ -242,9 +242,9 @@ CURSOR_SLOT = Layout(
     "dropped_items:Q expired_leases:Q dead_items:Q moved_items:Q reserved:29Q hash:Q",
 )
 
-KEY_SAVED = Layout("mpq_key_saved", 32, "hash:2Q seq:Q check:Q")
-KEY_SLOT = Layout("mpq_key_slot", 40, "hash:2Q seq:Q position:Q previous:Q")
-KEY_RING = Layout("mpq_key_ring", 128, "count:Q saved:Q damaged:Q reserved:13Q")
+DEDUP_RECORD = Layout("mpq_dedup_record", 32, "hash:2Q seq:Q check:Q")
+DEDUP_SLOT = Layout("mpq_dedup_slot", 40, "hash:2Q seq:Q position:Q previous:Q")
+DEDUP_RING = Layout("mpq_dedup_ring", 128, "count:Q saved:Q corrupt:Q reserved:13Q")
 
 RING_ENTRY = Layout("mpq_ring_entry", 32, "state:Q generation:Q bytes:Q freed_at:Q")
 TAIL = Layout("mpq_tail", 48, "position:Q next_seq:Q items:Q bytes:Q scheduled:Q check:Q")
@@ -272,8 +272,8 @@ CONTROL = Layout(
     "attempts_offset:Q total_bytes:Q epoch:Q built_at:Q identity_hash:Q files_stamp:Q pad0:72s "
     "~owner:Q tail_select:Q tail:96s "
     "~poison_errno:I poison_stage:I sealed:I fault:I seq_mark:Q config_number:Q "
-    "oldest_generation:Q epoch_first_seq:Q epoch_previous_seq:Q gateless:I generation_mark:Q "
-    "gate_device:Q gate_inode:Q spare_generation:Q "
+    "oldest_generation:Q epoch_first_seq:Q epoch_previous_seq:Q futex_fallback:I generation_mark:Q "
+    "semaphore_device:Q semaphore_inode:Q spare_generation:Q "
     "~capacity:Q max_bytes:Q max_item:Q interval_ns:Q ack_linger_ns:Q retain_ns:Q "
     "lease_timeout_ns:Q dead_retain_ns:Q max_segments:I keep_segments:I interval_items:I "
     "durability:I max_attempts:I backoff_count:I backoff_ns:16Q backoff_jitter:I "
@@ -282,8 +282,9 @@ CONTROL = Layout(
     "~delivered_items:Q redelivered_items:Q nacked_items:Q loss_events:Q reserved_items:Q "
     "read_position:Q read_seq:Q oldest_enqueued_at:Q blocked_on_claim:Q blocked_on_window:Q "
     "cursor_floor:Q cursor_writes:Q unreclaimed:Q corrupt_saved:Q corrupt_skipped:Q "
-    "reserved_bytes:Q lost_segments:Q waiting_items:Q "
-    "~flush_owner:Q flush_pair:2Q flush_crowd:Q flush_started:Q flush_done:Q durable_position:Q "
+    "reserved_bytes:Q lost_segments:Q delayed_in_place:Q "
+    "~flush_owner:Q flush_last_waiters:2Q flush_contention:Q flush_started:Q flush_done:Q "
+    "durable_position:Q "
     "durable_items:Q "
     "durable_bytes:Q flush_recent_ns:Q flushed_at_ns:Q torn_items:Q recovered_at_most:Q "
     "recoveries:Q "
@@ -299,15 +300,15 @@ LAYOUTS: Final = (
     ROLL,
     WATERMARK,
     OPTIONS,
-    KEY,
-    LIFE,
+    ENCRYPTION_KEY,
+    PREVIOUS_UUID,
     META_SLOT,
     CURSOR_ATTEMPT,
     TOTALS,
     CURSOR_SLOT,
-    KEY_SAVED,
-    KEY_SLOT,
-    KEY_RING,
+    DEDUP_RECORD,
+    DEDUP_SLOT,
+    DEDUP_RING,
     RING_ENTRY,
     TAIL,
     CONSUMER_RECORD,
@@ -364,7 +365,7 @@ def keys_offset(attempts_offset: int, window: int) -> int:
 
 def keys_bytes(key_window: int) -> int:
     """Size of the file `keys` for so many remembered keys; 0 without."""
-    return (key_window + BATCH_MAX) * KEY_SAVED.size if key_window else 0
+    return (key_window + BATCH_MAX) * DEDUP_RECORD.size if key_window else 0
 
 
 def segment_name(generation: int) -> str:

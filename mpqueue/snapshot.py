@@ -233,11 +233,13 @@ class _Moment:
         slots = (data[: layout.PAGE], data[layout.PAGE :])
         whole = [slot for slot in slots if slot[-8:] == xxh64(slot[:-8], 0).to_bytes(8, "little")]
         values = max(map(layout.META_SLOT.unpack, whole), key=itemgetter("number"))
-        lives = [*self._meta.lives, (self._meta.uuid, values["epoch"])][-layout.LIVES :]
+        lives = [*self._meta.lives, (self._meta.uuid, values["epoch"])]
+        lives = lives[-layout.MAX_PREVIOUS_UUIDS :]
         values["own_uuid"] = uuid4().bytes
-        values["lives_count"] = len(lives)
-        values["lives"] = b"".join(
-            layout.LIFE.pack({"uuid": bytes.fromhex(uuid), "epoch": epoch}) for uuid, epoch in lives
+        values["previous_uuid_count"] = len(lives)
+        values["previous_uuids"] = b"".join(
+            layout.PREVIOUS_UUID.pack({"uuid": bytes.fromhex(uuid), "epoch": epoch})
+            for uuid, epoch in lives
         )
         slot = layout.META_SLOT.pack(values)[:-8]
         return slot + xxh64(slot, 0).to_bytes(8, "little")

@@ -165,7 +165,7 @@ def _semaphore(view: Inspection) -> Iterator[Advice]:
     control = view.source.control
     theirs = (0, 0)
     if control is not None and any(member.alive for member in view.members):
-        theirs = (control.values["gate_device"], control.values["gate_inode"])
+        theirs = (control.values["semaphore_device"], control.values["semaphore_inode"])
     if found is None:
         text = (
             "none here: it is made at the next open; if processes run in containers, let them "

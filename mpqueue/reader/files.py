@@ -213,8 +213,11 @@ def read_meta(directory: Path) -> tuple[Meta, list[Finding]]:
 def _meta(values: Mapping[str, Any]) -> Meta:
     stages = layout.STAGE_NAMES
     stage = int(values["poison_stage"])
-    used = range(min(values["lives_count"], layout.LIVES))
-    lives = [layout.LIFE.unpack(values["lives"], index * layout.LIFE.size) for index in used]
+    used = range(min(values["previous_uuid_count"], layout.MAX_PREVIOUS_UUIDS))
+    lives = [
+        layout.PREVIOUS_UUID.unpack(values["previous_uuids"], index * layout.PREVIOUS_UUID.size)
+        for index in used
+    ]
     return Meta(
         number=values["number"],
         uuid=values["own_uuid" if lives else "uuid"].hex(),
@@ -237,8 +240,10 @@ def _meta(values: Mapping[str, Any]) -> Meta:
 
 
 def _keys(data: bytes, count: int) -> tuple[tuple[int, bytes], ...]:
-    used = range(min(count, layout.KEYS))
-    entries = (layout.KEY.unpack(data, index * layout.KEY.size) for index in used)
+    used = range(min(count, layout.MAX_ENCRYPTION_KEYS))
+    entries = (
+        layout.ENCRYPTION_KEY.unpack(data, index * layout.ENCRYPTION_KEY.size) for index in used
+    )
     return tuple((entry["id"], entry["check"]) for entry in entries)
 
 
@@ -288,18 +293,18 @@ def check_keys(directory: Path, meta: Meta) -> list[Finding]:
         return [Finding("warning", "keys", -1, -1, f"has {len(data)} bytes, not {size}: {text}")]
     return [
         Finding("warning", "keys", offset, -1, f"an entry does not validate: {text}")
-        for offset in range(0, size, layout.KEY_SAVED.size)
+        for offset in range(0, size, layout.DEDUP_RECORD.size)
         if not _key_holds(data, offset, meta)
     ]
 
 
 def _key_holds(data: bytes, offset: int, meta: Meta) -> bool:
-    entry = layout.KEY_SAVED.unpack(data, offset)
-    if not any(data[offset : offset + layout.KEY_SAVED.size]):
+    entry = layout.DEDUP_RECORD.unpack(data, offset)
+    if not any(data[offset : offset + layout.DEDUP_RECORD.size]):
         return True
-    slot = offset // layout.KEY_SAVED.size
+    slot = offset // layout.DEDUP_RECORD.size
     seed = (meta.hash_seed + slot * layout.SEED_OFFSET) & layout.MASK64
-    held = data[offset : offset + layout.KEY_SAVED.offset("check")]
+    held = data[offset : offset + layout.DEDUP_RECORD.offset("check")]
     return bool(xxh64(held, seed) == entry["check"])
 
 

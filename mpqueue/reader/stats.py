@@ -90,7 +90,7 @@ def read_stats(view: Inspection) -> stats.Stats | None:
     attached = of_members["consumer_attached"]
     of_consumer = _of_consumer(values, consumer["floor"], attached)
     scheduled = max(0, tail["scheduled"] - consumer["scheduled"] - consumer["due"])
-    scheduled = min(depth, scheduled + (values["waiting_items"] if attached else 0))
+    scheduled = min(depth, scheduled + (values["delayed_in_place"] if attached else 0))
     numbers: dict[str, Any] = {
         **totals,
         **{name: values[name] for name in _COPIED},
@@ -105,7 +105,7 @@ def read_stats(view: Inspection) -> stats.Stats | None:
         "floor": consumer["floor"],
         "next_seq": tail["next_seq"],
         "floor_lag_items": max(0, tail["next_seq"] - consumer["floor"]),
-        "oldest_age_ns": _oldest_age(view, attached and values["waiting_items"]) if depth else 0,
+        "oldest_age_ns": _oldest_age(view, attached and values["delayed_in_place"]) if depth else 0,
         **_segments(values, control.raw, tail["position"]),
         "disk_bytes": _disk_bytes(view.path),
         **of_members,
@@ -236,8 +236,8 @@ def _keys(view: Inspection) -> dict[str, int]:
         return {"keys_remembered": 0, "keys_damaged": 0}
     values = control.values
     offset = layout.keys_offset(values["attempts_offset"], values["ack_window"])
-    keys = layout.KEY_RING.unpack(control.raw, offset)
-    return {"keys_remembered": min(keys["count"], window), "keys_damaged": keys["damaged"]}
+    keys = layout.DEDUP_RING.unpack(control.raw, offset)
+    return {"keys_remembered": min(keys["count"], window), "keys_damaged": keys["corrupt"]}
 
 
 def _segments(values: Mapping[str, Any], raw: bytes, position: int) -> dict[str, int]:
@@ -325,7 +325,7 @@ def _ready_since(
                     if some_wait and view.acks.waits_in_place(frame["seq"]):
                         continue
                     since = frame["enqueued_at"]
-                    if frame["flags"] & layout.FLAG_LATER:
+                    if frame["flags"] & layout.FLAG_DELAYED:
                         entries = extension(
                             segment.read(at + layout.FRAME_HEADER, frame["ext_length"])
                         )

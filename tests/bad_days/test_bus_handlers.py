@@ -1,7 +1,8 @@
 """Goal: Python's own handler of SIGBUS and the queue's live together, whoever comes first.
 
 Method: children in which faulthandler is enabled before, between and after the opens; then a file
-is truncated under a call, or the signal is sent. tests/native/shm/test_sigbus_handlers.c does the same in C.
+is truncated under a call, or the signal is sent.
+tests/native/shm/test_sigbus_handlers.c does the same in C.
 """
 
 from __future__ import annotations

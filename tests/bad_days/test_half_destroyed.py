@@ -60,7 +60,7 @@ def test_a_new_queue_waits_for_a_living_destroyer(tmp_path: Path) -> None:
     path = tmp_path / "spool"
     _half_destroyed(path, 1)
     with (path / "destroyed").open("r+b") as gate:
-        fcntl.lockf(gate, fcntl.LOCK_EX, 1, layout.BYTE_GATE)
+        fcntl.lockf(gate, fcntl.LOCK_EX, 1, layout.BYTE_OPEN)
         with Child("say('here'); q = mpqueue.Queue(args[0]); say(q.put(b'new'))", path) as child:
             assert child.hear() == "here"
             until(lambda: Path(f"/proc/{child.pid}/stat").read_text().split()[2] == "S")
@@ -69,7 +69,7 @@ def test_a_new_queue_waits_for_a_living_destroyer(tmp_path: Path) -> None:
                 assert file.name != "meta"
                 if file.is_file():
                     file.unlink()
-            fcntl.lockf(gate, fcntl.LOCK_UN, 1, layout.BYTE_GATE)
+            fcntl.lockf(gate, fcntl.LOCK_UN, 1, layout.BYTE_OPEN)
             assert child.hear() == "1"
             child.ends()
     assert drain(path) == [b"new"]

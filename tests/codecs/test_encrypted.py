@@ -145,7 +145,7 @@ def test_the_form_is_the_documented_one(open_queue: OpenQueue, spool: Path) -> N
     assert aead.AESGCM(key).decrypt(nonce, body[36:], covered) == b'"%s"' % SECRET.encode()
     assert q._keys()[2] == ((7, hkdf(uuid, b"mpqueue key check 7", 16)),)
     meta = layout.META_SLOT.unpack((spool / "meta").read_bytes())
-    entry = layout.KEY.unpack(meta["keys"])
+    entry = layout.ENCRYPTION_KEY.unpack(meta["keys"])
     assert (meta["keys_count"], entry["id"], entry["check"]) == (1, 7, q._keys()[2][0][1])
     assert len(body) == len(SECRET) + 2 + 52
 

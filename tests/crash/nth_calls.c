@@ -24,7 +24,7 @@ mpq_status attach(struct run *run, struct mpq_queue **queue, struct mpq_error *e
     args.options.key_window = has_keys(run) ? 16 : 0;
     mpq_status status = mpq_open(&args, &patient, queue, error);
     if (status == MPQ_OK)
-        mpq_open_gate(*queue, "/gate");
+        mpq_semaphore_open(*queue, "/gate");
     return status;
 }
 
@@ -38,7 +38,7 @@ static void fill(uint32_t id, uint8_t *body, uint32_t length)
 static mpq_status put_keyed(struct mpq_queue *queue, struct mpq_item_in *in, uint32_t count,
                             uint32_t first, uint64_t *ticket, struct mpq_error *error)
 {
-    struct mpq_keyed keyed;
+    struct mpq_dedup_batch keyed;
     uint16_t exts[4][4] = {0}; /* type, length, id */
     for (uint32_t i = 0; i < count; i++) {
         exts[i][0] = MPQ_EXT_KEY;
@@ -49,14 +49,14 @@ static mpq_status put_keyed(struct mpq_queue *queue, struct mpq_item_in *in, uin
     }
     uint64_t seq = 0, again;
     for (int round = 0;; round++) {
-        mpq_status status = mpq_keyed_begin(queue, &keyed, in, count, error);
+        mpq_status status = mpq_dedup_batch_init(queue, &keyed, in, count, error);
         if (status != MPQ_OK)
             return round == 0 ? status : *ticket != 0 ? MPQ_FLUSH : MPQ_OK;
-        status = mpq_put_keyed(queue, &keyed, &patient, round == 0 ? ticket : &again, error);
+        status = mpq_put_dedup(queue, &keyed, &patient, round == 0 ? ticket : &again, error);
         const uint64_t told = keyed.keys[0].seq;
-        mpq_keyed_end(queue, &keyed);
+        mpq_dedup_batch_free(queue, &keyed);
         if (round != 0 && (status == MPQ_OK || status == MPQ_FLUSH) &&
-            (told != seq || keyed.fresh_count != 0))
+            (told != seq || keyed.new_count != 0))
             failed("a key was accepted again", "", first, told);
         if (round != 0)
             return *ticket != 0 ? MPQ_FLUSH : MPQ_OK;
@@ -122,7 +122,7 @@ mpq_status put_after_death(struct run *run, struct mpq_error *error)
     /* Else it is waited for, for ever: nobody can tell that it is dead. */
     const bool provable = run->f->kind != KIND_locked && run->f->kind != KIND_fstat;
     if (mpq_load(control->owner) == 0 && provable) {
-        mpq_bump(control->next_incarnation, 1);
+        mpq_counter_add(control->next_incarnation, 1);
         mpq_store(control->owner, mpq_load(control->next_incarnation) << 1);
     }
     return put(run, run->a, 1, false, error);
@@ -262,7 +262,7 @@ mpq_status retry(struct run *run, struct mpq_error *error)
         return MPQ_OK;
     const struct mpq_item *item = &run->out[3];
     about_to_move(run, item);
-    const mpq_status status = mpq_nack_later(run->consumer, item->seq, item->token, 1, 1, error);
+    const mpq_status status = mpq_nack_delayed(run->consumer, item->seq, item->token, 1, 1, error);
     if (status == MPQ_OK)
         let_go(run, 3);
     return status;
@@ -308,13 +308,14 @@ mpq_status unseal(struct run *run, struct mpq_error *error)
 
 mpq_status add_key(struct run *run, struct mpq_error *error)
 {
-    struct mpq_look look;
-    mpq_status status = mpq_keys_get(run->a, &look, &patient, error);
+    struct mpq_meta_info look;
+    mpq_status status = mpq_meta_info_get(run->a, &look, &patient, error);
     if (status != MPQ_OK)
         return status;
-    const struct mpq_key *newest = look.keys_count != 0 ? &look.keys[look.keys_count - 1] : NULL;
-    const struct mpq_key key = {.id = look.keys_count + 1};
-    return mpq_key_add(run->a, newest, &key, look.dedup_mask, &patient, error);
+    const struct mpq_encryption_key *newest =
+        look.keys_count != 0 ? &look.keys[look.keys_count - 1] : NULL;
+    const struct mpq_encryption_key key = {.id = look.keys_count + 1};
+    return mpq_encryption_key_add(run->a, newest, &key, look.dedup_mask, &patient, error);
 }
 
 static void drop_items(struct run *run)
@@ -366,7 +367,7 @@ mpq_status reboot(struct run *run, struct mpq_error *error)
 
 static mpq_status repair_as(struct run *run, bool dry, struct mpq_error *error)
 {
-    struct mpq_repair report;
+    struct mpq_repair_report report;
     mpq_status status = mpq_repair_queue(MEMORY_ROOT, &run->f->io, dry, &patient, &report, error);
     if (status == MPQ_OK && (report.lost_items != 0 || report.torn_items != 0))
         failed("a repair found damage", "", report.lost_items, report.torn_items);

@@ -52,7 +52,7 @@ mpq_status bring_back(struct run *run, struct mpq_error *error)
     mpq_status status = mpq_open(&args, &patient, &dead, error);
     if (status != MPQ_OK)
         return status;
-    mpq_open_gate(dead, NULL);
+    mpq_semaphore_open(dead, NULL);
     status = mpq_consumer_open(dead, &patient, &consumer, error);
     if (status == MPQ_OK) {
         status = send_all(run, consumer, error);

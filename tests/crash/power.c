@@ -123,7 +123,7 @@ static struct mpq_queue *attach(struct shadow *world, const struct mpq_options *
     args.options = *options;
     *status = mpq_open(&args, &patient, &queue, error);
     if (*status == MPQ_OK)
-        mpq_open_gate(queue, NULL);
+        mpq_semaphore_open(queue, NULL);
     return *status == MPQ_OK ? queue : NULL;
 }
 
@@ -161,18 +161,18 @@ static mpq_status put_items(const struct run *run, struct mpq_queue *queue,
                             const struct mpq_call *call, uint64_t seqs[8], uint64_t *ticket,
                             struct mpq_error *error)
 {
-    struct mpq_keyed keyed;
+    struct mpq_dedup_batch keyed;
     if (run->options.key_window == 0 && call == NULL)
         return mpq_put_batch_try(queue, items, count, seqs, ticket, error);
     if (run->options.key_window == 0)
         return mpq_put_batch(queue, items, count, call, seqs, ticket, error);
-    mpq_status status = mpq_keyed_begin(queue, &keyed, items, count, error);
+    mpq_status status = mpq_dedup_batch_init(queue, &keyed, items, count, error);
     if (status != MPQ_OK)
         return status;
-    status = mpq_put_keyed(queue, &keyed, call, ticket, error);
+    status = mpq_put_dedup(queue, &keyed, call, ticket, error);
     for (uint32_t i = 0; i < count && (status == MPQ_OK || status == MPQ_FLUSH); i++)
         seqs[i] = keyed.keys[i].seq;
-    mpq_keyed_end(queue, &keyed);
+    mpq_dedup_batch_free(queue, &keyed);
     return status;
 }
 

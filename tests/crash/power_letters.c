@@ -57,7 +57,7 @@ static struct mpq_queue *open_letters(const struct run *run, struct shadow *worl
         return NULL;
     if (status != MPQ_OK)
         fail(run, state, error.message, status, 0);
-    mpq_open_gate(queue, NULL);
+    mpq_semaphore_open(queue, NULL);
     return queue;
 }
 

@@ -27,7 +27,7 @@ bool moves_move(struct run *run, const struct mpq_item *item, uint32_t id)
     oracle->moves[id]++;
     const bool later = roll(run) % 2 == 0;
     const mpq_status status =
-        later ? mpq_nack_later(run->consumer, item->seq, item->token, item->attempts, 1, &error)
+        later ? mpq_nack_delayed(run->consumer, item->seq, item->token, item->attempts, 1, &error)
               : mpq_requeue(run->consumer, item->seq, item->token, &error);
     if (status == MPQ_FULL) /* it is still in hand */
         return false;

@@ -223,10 +223,11 @@ static uint32_t key_regions(struct store *store, struct region *regions, unsigne
     const struct memory_file *control = memory_find(&store->world, "control");
     const struct mpq_options options = {.key_window = KEY_WINDOW};
     const unsigned dense = DENSE(stride) * (stride > 1 ? LETTERS_APART : 1);
-    const uint64_t end = used_end(keys), ring = control->base_bytes - mpq_keys_bytes(&options);
-    const uint64_t buckets = ring + sizeof(struct mpq_key_ring);
-    const uint64_t slots = buckets + mpq_key_bucket_count(KEY_WINDOW) * 8;
-    const uint64_t used = slots + (store->count + 1) * sizeof(struct mpq_key_slot);
+    const uint64_t end = used_end(keys),
+                   ring = control->base_bytes - mpq_dedup_table_bytes(&options);
+    const uint64_t buckets = ring + sizeof(struct mpq_dedup_ring);
+    const uint64_t slots = buckets + mpq_dedup_bucket_count(KEY_WINDOW) * 8;
+    const uint64_t used = slots + (store->count + 1) * sizeof(struct mpq_dedup_slot);
     uint32_t n = add(regions, 0, "keys", 0, end, DENSE(stride));
     n = add(regions, n, "keys", end, keys->base_bytes, stride * 64);
     n = add(regions, n, "control", ring, buckets, dense);

@@ -167,7 +167,7 @@ static bool repaired(struct store *store, uint64_t *lost)
 {
     struct memory *world = &store->world;
     struct mpq_error error;
-    struct mpq_repair dry, report;
+    struct mpq_repair_report dry, report;
     const uint64_t was = digest(world);
     mpq_status status = mpq_repair_queue(MEMORY_ROOT, &world->io, true, &hasty, &dry, &error);
     if (digest(world) != was)

@@ -51,7 +51,7 @@ struct mpq_queue *attach(struct store *store, enum side side, mpq_status *status
     args.options.key_window = store->keyed ? KEY_WINDOW : 0;
     *status = mpq_open(&args, &hasty, &queue, error);
     if (*status == MPQ_OK)
-        mpq_open_gate(queue, "/gate");
+        mpq_semaphore_open(queue, "/gate");
     return *status == MPQ_OK ? queue : NULL;
 }
 
@@ -75,7 +75,7 @@ mpq_status put_keyed(struct mpq_queue *queue, struct mpq_item_in *in, uint32_t c
                      uint32_t first_key, uint64_t *seq, struct mpq_error *error)
 {
     static uint8_t exts[4][8]; /* the caller may look at them */
-    struct mpq_keyed keyed;
+    struct mpq_dedup_batch keyed;
     uint64_t ticket = 0;
     for (uint32_t i = 0; i < count; i++, first_key++) {
         const uint16_t head[2] = {MPQ_EXT_KEY, sizeof first_key};
@@ -84,12 +84,12 @@ mpq_status put_keyed(struct mpq_queue *queue, struct mpq_item_in *in, uint32_t c
         in[i].ext = exts[i];
         in[i].ext_length = 8;
     }
-    mpq_status status = mpq_keyed_begin(queue, &keyed, in, count, error);
+    mpq_status status = mpq_dedup_batch_init(queue, &keyed, in, count, error);
     if (status != MPQ_OK)
         return status;
-    status = mpq_put_keyed(queue, &keyed, &hasty, &ticket, error);
+    status = mpq_put_dedup(queue, &keyed, &hasty, &ticket, error);
     *seq = keyed.keys[0].seq;
-    mpq_keyed_end(queue, &keyed);
+    mpq_dedup_batch_free(queue, &keyed);
     return status == MPQ_FLUSH ? mpq_put_flush(queue, ticket, &hasty, error) : status;
 }
 

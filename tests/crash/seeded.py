@@ -109,7 +109,7 @@ BUGS = (
     Bug(
         "the body's hash is not checked",
         "consumer/scan.c",
-        "if (MPQ_LIKELY(mpq_body_holds(queue, out->segment, out->offset, header)))",
+        "if (MPQ_LIKELY(mpq_body_is_valid(queue, out->segment, out->offset, header)))",
         "if (1)",
         BITS,
     ),
@@ -123,22 +123,22 @@ BUGS = (
     Bug(
         "a streak hands out what was acked",
         "consumer/reserve_fast.c",
-        "return !mpq_acked(queue, seq) && ",
+        "return !mpq_is_acked(queue, seq) && ",
         "return ",
         POWER,
     ),
     Bug(
         "a header's hash is not checked",
         "log/frame.c",
-        "        if (!heal(&seen->header, seed))\n            return MPQ_SEE_DAMAGE;",
+        "        if (!heal(&seen->header, seed))\n            return MPQ_FRAME_CORRUPT;",
         "",
         BITS,
     ),
     Bug(
         "the lock is taken from an owner that is not proved dead",
         "shm/lock.c",
-        "owner >> 1 == wait->seen >> 1 && mpq_dead(queue, owner >> 1) &&",
-        "owner >> 1 == wait->seen >> 1 &&",
+        "owner >> 1 == wait->last_owner >> 1 && mpq_member_is_dead(queue, owner >> 1) &&",
+        "owner >> 1 == wait->last_owner >> 1 &&",
         stops("put-stopped"),
     ),
     Bug(
@@ -146,28 +146,28 @@ BUGS = (
         "shm/member.c",
         "    if (io->locked(io, mpq_meta_fd(queue), MPQ_BYTE_MEMBERS + incarnation) != 0)",
         "    char entry[32];\n"
-        '    __builtin_sprintf(entry, "/proc/%d", (int)mpq_pid_of(queue, incarnation));\n'
+        '    __builtin_sprintf(entry, "/proc/%d", (int)mpq_member_pid(queue, incarnation));\n'
         "    if (access(entry, F_OK) == 0)",
         copies("put-none"),
     ),
     Bug(
         "the lock of a dead owner is never taken",
         "shm/lock.c",
-        "owner >> 1 == wait->seen >> 1 && mpq_dead(queue, owner >> 1) &&",
+        "owner >> 1 == wait->last_owner >> 1 && mpq_member_is_dead(queue, owner >> 1) &&",
         "owner == 0 &&",
         copies("put-none"),
     ),
     Bug(
         "a claim of the living becomes a gap",
         "consumer/scan.c",
-        "if (!mpq_dead(queue, claimant)) {",
+        "if (!mpq_member_is_dead(queue, claimant)) {",
         "if (0) {",
         stops("batch-stopped"),
     ),
     Bug(
         "the frame of a living claimant at the watermark becomes a gap",
         "consumer/reserve_wait.c",
-        "    if (!mpq_dead(queue, claimant)) {",
+        "    if (!mpq_member_is_dead(queue, claimant)) {",
         "    if (0) {",
         stops("put-stopped"),
     ),
@@ -219,8 +219,8 @@ BUGS = (
     Bug(
         "the floor passes a long loss before all of it is counted",
         "ack/corruption.c",
-        "mpq_entry_walked(consumer, first, from, 0, 0, MPQ_ENTRY_LOST);",
-        "mpq_entry_walked(consumer, first, from, 0, 0, MPQ_ENTRY_SETTLED), "
+        "mpq_entry_append(consumer, first, from, 0, 0, MPQ_ENTRY_LOST);",
+        "mpq_entry_append(consumer, first, from, 0, 0, MPQ_ENTRY_SETTLED), "
         "consumer->read_seq = next_seq;",
         copies("lose", every=1),
     ),
@@ -340,14 +340,14 @@ BUGS = (
     Bug(
         "a gap is settled with its key",
         "consumer/scan.c",
-        "mpq_keys_void(consumer->queue, seq);",
+        "mpq_dedup_invalidate(consumer->queue, seq);",
         "",
         copies("key"),
     ),
     Bug(
         "segments are freed before their keys are saved",
         "ack/reclaim.c",
-        "mpq_keys_save(queue, &error) == MPQ_OK",
+        "mpq_dedup_save(queue, &error) == MPQ_OK",
         "true",
         POWER,
     ),
@@ -368,9 +368,11 @@ BUGS = (
     Bug(
         "an item is acked before its copy at the tail is there",
         "retry/requeue.c",
-        "        status = copy(consumer, seq, 0, true, error);\n        if (status == MPQ_OK)\n"
-        "            status = mpq_moved(consumer, &seq, 1, error);\n",
-        "        status = mpq_moved(consumer, &seq, 1, error);\n        if (status == MPQ_OK)\n"
+        "        status = copy(consumer, seq, 0, true, error);\n"
+        "        if (status == MPQ_OK)\n"
+        "            status = mpq_move_commit(consumer, &seq, 1, error);\n",
+        "        status = mpq_move_commit(consumer, &seq, 1, error);\n"
+        "        if (status == MPQ_OK)\n"
         "            status = copy(consumer, seq, 0, true, error);\n",
         copies("retry"),
     ),

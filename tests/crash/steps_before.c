@@ -17,7 +17,7 @@ void before_few(struct run *run)
 
 static uint64_t room_left(const struct run *run)
 {
-    const struct mpq_tail_now tail = mpq_tail_read(run->home->control);
+    const struct mpq_tail_snapshot tail = mpq_tail_read(run->home->control);
     const uint64_t offset = MPQ_POSITION_OFF(tail.position);
     return offset < MPQ_SEGMENT_FIRST || offset > 65536 ? 0 : 65536 - offset;
 }

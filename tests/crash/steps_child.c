@@ -89,7 +89,7 @@ mpq_status attach(const struct run *run, struct mpq_queue **queue, struct mpq_er
     const struct mpq_call call = soon();
     mpq_status status = mpq_open(&args, &call, queue, error);
     if (status == MPQ_OK)
-        mpq_open_gate(*queue, NULL);
+        mpq_semaphore_open(*queue, NULL);
     return status;
 }
 
@@ -108,15 +108,15 @@ static void key_of(uint32_t id, struct mpq_item_in *in, uint8_t ext[8])
 static mpq_status put_keyed(struct mpq_queue *queue, const struct mpq_item_in *in, uint32_t count,
                             uint64_t *ticket, struct mpq_error *error)
 {
-    struct mpq_keyed keyed;
+    struct mpq_dedup_batch keyed;
     const struct mpq_call call = soon();
-    mpq_status status = mpq_keyed_begin(queue, &keyed, in, count, error);
+    mpq_status status = mpq_dedup_batch_init(queue, &keyed, in, count, error);
     if (status != MPQ_OK)
         return status;
-    status = mpq_put_keyed(queue, &keyed, NULL, ticket, error);
+    status = mpq_put_dedup(queue, &keyed, NULL, ticket, error);
     if (status == MPQ_AGAIN)
-        status = mpq_put_keyed(queue, &keyed, &call, ticket, error);
-    mpq_keyed_end(queue, &keyed);
+        status = mpq_put_dedup(queue, &keyed, &call, ticket, error);
+    mpq_dedup_batch_free(queue, &keyed);
     return status;
 }
 
@@ -198,7 +198,7 @@ void op_lock(void *argument)
 {
     struct run *run = argument;
     struct mpq_error error;
-    mpq_status status = mpq_lock_take(run->queue, &forever, &error);
+    mpq_status status = mpq_lock_acquire(run->queue, &forever, &error);
     if (status != MPQ_OK)
         complain(run, status, &error);
 }
@@ -394,7 +394,8 @@ void op_attempts(void *argument)
     struct mpq_item item;
     for (uint32_t i = 0; i < 3 && i < run->taken; i += 2) {
         const struct mpq_item *one = &run->items[i];
-        if (mpq_failed(run->consumer, one->seq, one->token, "broken", 6, &error) != MPQ_OK ||
+        if (mpq_record_failure(run->consumer, one->seq, one->token, "broken", 6, &error) !=
+                MPQ_OK ||
             mpq_nack(run->consumer, one->seq, one->token, &error) != MPQ_OK)
             complain(run, MPQ_INTERNAL, &error);
     }
@@ -416,7 +417,7 @@ void op_lease(void *argument)
     mpq_status status;
     if (run->taken == 0)
         return;
-    status = mpq_extend(run->consumer, run->items[0].seq, run->items[0].token, 0, &error);
+    status = mpq_lease_extend(run->consumer, run->items[0].seq, run->items[0].token, 0, &error);
     if (status == MPQ_OK)
         while ((status = mpq_reserve_try(run->consumer, &item, &error)) == MPQ_EMPTY)
             ;

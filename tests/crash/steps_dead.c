@@ -28,7 +28,7 @@ void drain_dead(struct run *run, uint8_t *seen)
         return;
     if (status != MPQ_OK || mpq_consumer_open(queue, &forever, &consumer, &error) != MPQ_OK)
         failed("the dead letters: %s", error.message);
-    mpq_open_gate(queue, NULL);
+    mpq_semaphore_open(queue, NULL);
     for (;;) {
         status = mpq_reserve_try(consumer, &item, &error);
         if (status == MPQ_AGAIN)
@@ -114,7 +114,7 @@ void take_letters(void *argument)
         status = mpq_consumer_open(dead, &forever, &run->consumer, &error);
     if (status != MPQ_OK)
         complain(run, status, &error);
-    mpq_open_gate(dead, NULL);
+    mpq_semaphore_open(dead, NULL);
     while ((status = mpq_reserve_many_try(run->consumer, run->items, 64, 0, &run->taken, &error)) ==
            MPQ_AGAIN)
         if ((status = mpq_reserve_wait(run->consumer, &forever, &error)) != MPQ_OK)

@@ -29,7 +29,7 @@ void later_entry(struct mpq_item_in *in, uint8_t ext[16])
     memcpy(ext + sizeof head, &due, sizeof due);
     in->ext = ext;
     in->ext_length = 16;
-    in->later = true;
+    in->delayed = true;
 }
 
 /* Delayed ones, and more behind them than the window of acks holds. */
@@ -104,7 +104,7 @@ void op_retry(void *argument)
         const uint8_t before = run->shared->moved[id_of(item)];
         run->shared->moved[id_of(item)] = ASKED;
         mpq_status status =
-            i == 0 ? mpq_nack_later(run->consumer, item->seq, item->token, 1, DELAY_NS, &error)
+            i == 0 ? mpq_nack_delayed(run->consumer, item->seq, item->token, 1, DELAY_NS, &error)
                    : mpq_requeue(run->consumer, item->seq, item->token, &error);
         if (status != MPQ_OK)
             complain(run, status, &error);

@@ -395,7 +395,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     if ((data[0] & 0x40) != 0)
         snprintf(world->boot_id, sizeof world->boot_id, "another");
     if ((data[0] & 0x20) != 0) {
-        struct mpq_repair report;
+        struct mpq_repair_report report;
         struct mpq_call call = soon();
         expect(mpq_repair_queue(MEMORY_ROOT, &world->io, true, &call, &report, &error),
                "dry repair", &error);

@@ -71,7 +71,7 @@ static int no_threads(mpq_io *io, pthread_t *thread, void *(*run)(void *), void 
 /* The segment whose bytes lie at address: its static header says which. */
 static struct mpq_segment *segment_at(const uint8_t *address)
 {
-    for (unsigned i = 0; self->queue != NULL && i < MPQ_MAPS; i++) {
+    for (unsigned i = 0; self->queue != NULL && i < MPQ_MAX_MAPPINGS; i++) {
         struct mpq_segment *segment = self->queue->maps[i];
         if (segment != NULL && address >= segment->base && address < segment->base + segment->bytes)
             return segment;
@@ -164,7 +164,7 @@ mpq_status actor_attach(const struct actor *actor, struct mpq_queue **queue,
     args.options.durability = actor->durability;
     mpq_status status = mpq_open(&args, &forever, queue, error);
     if (status == MPQ_OK)
-        mpq_open_gate(*queue, NULL);
+        mpq_semaphore_open(*queue, NULL);
     return status;
 }
 

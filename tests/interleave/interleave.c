@@ -80,7 +80,7 @@ static void nearly_full(void)
 {
     referee_put(&referee, 1, 0);
     for (;;) {
-        const struct mpq_tail_now tail = mpq_tail_read(referee.home->control);
+        const struct mpq_tail_snapshot tail = mpq_tail_read(referee.home->control);
         const uint64_t offset = MPQ_POSITION_OFF(tail.position);
         if (65536 - offset < 4096)
             return;

@@ -47,9 +47,10 @@ check-tsan: $(BUILD)/tsan/test_threads $(BUILD)/tsan/test_notify_fd $(BUILD)/tsa
 	TSAN_OPTIONS="halt_on_error=1" $(BUILD)/tsan/test_flush_timer
 
 # valgrind takes too long for threads, and does not go on exactly where a load had faulted (dedup)
+NO_VALGRIND := %/test_threads %/test_notify_fd %/test_wake %/test_dedup
 check-memcheck: $(TESTS:%=$(BUILD)/fast/test_%) | $(BUILD)/fast/canary
 	$(call reports,$(VALGRIND) $| stray,Invalid read)
-	@set -e; for test in $(filter-out %/test_threads %/test_notify_fd %/test_wake %/test_dedup,$^); do \
+	@set -e; for test in $(filter-out $(NO_VALGRIND),$^); do \
 		echo "== $$test"; \
 		$(VALGRIND) $$test; done
 

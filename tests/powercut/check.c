@@ -55,7 +55,7 @@ static struct mpq_queue *attach(struct check *check)
     }
     if (status != MPQ_OK)
         fail(check, "open: %s (%s)", error.message, mpq_status_name(status));
-    mpq_open_gate(queue, NULL);
+    mpq_semaphore_open(queue, NULL);
     return queue;
 }
 
@@ -212,7 +212,7 @@ static struct mpq_queue *open_dead_letters(struct check *check)
         return NULL;
     if (status != MPQ_OK)
         fail(check, "open of the dead letters: %s", error.message);
-    mpq_open_gate(queue, NULL);
+    mpq_semaphore_open(queue, NULL);
     return queue;
 }
 
@@ -237,21 +237,21 @@ static void repeat_keys(struct check *check, struct mpq_queue *queue, const uint
 {
     for (uint32_t id = 0; id < ITEMS; id++) {
         struct mpq_item_in in = {.body = &id, .length = sizeof id};
-        struct mpq_keyed keyed;
+        struct mpq_dedup_batch keyed;
         struct mpq_error error;
         uint8_t ext[8] = {0};
         uint64_t ticket;
         if ((seen[id] & ORIGINAL) == 0 || check->ledger->items[id].count == 0)
             continue;
         payload_extend(&in, ext, MPQ_EXT_KEY, &id, sizeof id);
-        mpq_status status = mpq_keyed_begin(queue, &keyed, &in, 1, &error);
+        mpq_status status = mpq_dedup_batch_init(queue, &keyed, &in, 1, &error);
         if (status == MPQ_OK)
-            status = mpq_put_keyed(queue, &keyed, &patient, &ticket, &error);
+            status = mpq_put_dedup(queue, &keyed, &patient, &ticket, &error);
         if (status != MPQ_OK && status != MPQ_FLUSH)
             fail(check, "a repeated put: %s", error.message);
         if (!keyed.keys[0].duplicate)
             fail(check, "the key of item %u was forgotten", id);
-        mpq_keyed_end(queue, &keyed);
+        mpq_dedup_batch_free(queue, &keyed);
     }
 }
 

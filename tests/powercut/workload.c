@@ -98,7 +98,7 @@ static void attach(struct worker *worker)
     while (disk_is_full(worker, status));
     if (status != MPQ_OK)
         fail(worker, error.message, status);
-    mpq_open_gate(worker->queue, NULL);
+    mpq_semaphore_open(worker->queue, NULL);
     lower(&worker->ledger->created, position(worker));
 }
 
@@ -148,15 +148,15 @@ static mpq_status send(struct worker *worker, const struct mpq_item_in *in, uint
                        uint64_t *seq, struct mpq_error *error)
 {
     const struct mpq_call call = within(20 * MS);
-    struct mpq_keyed keyed;
+    struct mpq_dedup_batch keyed;
     uint64_t ticket = 0;
     mpq_status status;
     if (!uses(worker, DEDUPLICATION)) {
         status = mpq_put_batch(worker->queue, in, count, &call, seq, &ticket, error);
-    } else if ((status = mpq_keyed_begin(worker->queue, &keyed, in, count, error)) == MPQ_OK) {
-        status = mpq_put_keyed(worker->queue, &keyed, &call, &ticket, error);
+    } else if ((status = mpq_dedup_batch_init(worker->queue, &keyed, in, count, error)) == MPQ_OK) {
+        status = mpq_put_dedup(worker->queue, &keyed, &call, &ticket, error);
         *seq = keyed.keys[0].seq;
-        mpq_keyed_end(worker->queue, &keyed);
+        mpq_dedup_batch_free(worker->queue, &keyed);
     }
     return status == MPQ_FLUSH ? mpq_put_flush(worker->queue, ticket, &patient, error) : status;
 }
@@ -177,7 +177,7 @@ static uint32_t put(struct worker *worker, uint32_t first, uint32_t count)
         if (i != 0 && length > 3000)
             count = i; /* batches stay small */
         payload_fill(worker->ledger->seed, first + i, bodies[i]);
-        in[i] = (struct mpq_item_in){.body = bodies[i], .length = length, .later = delayed};
+        in[i] = (struct mpq_item_in){.body = bodies[i], .length = length, .delayed = delayed};
         const uint32_t id = first + i;
         if (delayed)
             payload_extend(&in[i], exts[i], MPQ_EXT_NOT_BEFORE, &due, sizeof due);
@@ -285,8 +285,8 @@ static void reject(struct worker *worker, const struct mpq_item *item, uint32_t 
         const uint64_t delay = uses(worker, RETRIES) && below(worker, 2) == 0
                                    ? below(worker, 30) * MS
                                    : mpq_backoff(worker->queue, item->attempts);
-        status =
-            mpq_nack_later(worker->consumer, item->seq, item->token, item->attempts, delay, &error);
+        status = mpq_nack_delayed(worker->consumer, item->seq, item->token, item->attempts, delay,
+                                  &error);
     }
     succeeded(worker, status, &error);
 }
@@ -438,7 +438,7 @@ static void redrive(struct worker *worker)
     const mpq_status status = mpq_open(&args, &patient, &dead, &error);
     if (status == MPQ_NOT_A_QUEUE || !succeeded(worker, status, &error))
         return;
-    mpq_open_gate(dead, NULL);
+    mpq_semaphore_open(dead, NULL);
     if (succeeded(worker, mpq_consumer_open(dead, &patient, &consumer, &error), &error)) {
         uint64_t seqs[4], tokens[4];
         uint32_t count = 0, moved = 0;

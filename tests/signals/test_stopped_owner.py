@@ -219,7 +219,7 @@ def test_long_wait_for_the_lock_is_told_once_and_names_the_owner(
 
 
 def _lock_gate(file: int, kind: int) -> None:
-    gate = struct.pack("hhqqi4x", kind, os.SEEK_SET, layout.BYTE_GATE, 1, 0)
+    gate = struct.pack("hhqqi4x", kind, os.SEEK_SET, layout.BYTE_OPEN, 1, 0)
     fcntl.fcntl(file, 37, gate)  # F_OFD_SETLK
 
 

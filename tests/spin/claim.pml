@@ -8,7 +8,7 @@
  * the selector                     mpq_tail_write: the one commit
  * body, then READY                 mpq_claim_write, mpq_claim_publish: last frame to first
  * the reader's copy                mpq_tail_read without the lock: selector, words, selector
- * walk, gap, settle                step_frame, mpq_gap_frames, settle_gap (scan.c)
+ * walk, gap, settle                step_frame, mpq_mark_claim_as_gap, settle_gap (scan.c)
  *
  * One producer puts a batch of two, another a single item; either may be reborn. Position and seq
  * are the same number here, so a torn copy is one where they differ.

@@ -3,7 +3,7 @@
  * step here                        in C (mpqueue/native)
  * walk                             step_frame (scan.c): passes what is acked, else hands out
  * settle                           mpq_settle: the window's word, by tag; follow: the floor (ack.c)
- * inactive half, selector          mpq_consumer_write (control.c): the one commit
+ * inactive half, selector          mpq_consumer_record_write (control.c): the one commit
  * word, complement                 mpq_settle_commit, after the flip
  * take over                        take_over (consumer.c): repeats the last word's store
  * snapshot, write, datasync        write_slot (cursor.c); slots alternate

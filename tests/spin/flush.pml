@@ -9,7 +9,7 @@
  *        snapshot                  take_snapshot: watermark, tail, settled prefix; frames settle
  *                                  once, so a walk in one step finds what one in many may find
  *        msync begins, ends        write_out; write_segment re-dirties once per mapping
- *        done, watermark           mpq_raise_to of flush_done, then of durable_position
+ *        done, watermark           mpq_atomic_max of flush_done, then of durable_position
  *        poison                    mpq_poison after msync has returned
  * consumer below the watermark     step_frame (scan.c) with mpq_visible_limit
  * consumer at the watermark        settle_head, clear_the_way (reserve_wait.c)

@@ -2,7 +2,7 @@
  *
  * step here                     in C
  * TRY: CAS 0 -> mine            mpq_lock_try, take(); its spins are the same CAS again
- * TAKEOVER: load, dead?, CAS    mpq_lock_try, the contended branch; DEAD is mpq_dead
+ * TAKEOVER: load, dead?, CAS    mpq_lock_try, the contended branch; DEAD is mpq_member_is_dead
  * SLEEP: load, waiters bit      mpq_lock_sleep
  * token or slice                gate_sleep: the semaphore is a hint; a slice that finds nothing new
  *                               comes back to where it was, so it is no step

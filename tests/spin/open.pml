@@ -3,10 +3,10 @@
  * step here                       in C (mpqueue/native)
  * make meta aside, link it        mpq_meta_create (meta.c): the first link wins
  * gate, range, recover or join    mpq_attach (open.c): both are kernel locks, so a death frees them
- * sweep, rebuild, rename          mpq_recover, mpq_rebuild, mpq_control_make
+ * sweep, rebuild, rename          mpq_recover, mpq_rebuild, mpq_control_create
  * trust                           trust (recover.c): in place, idempotent
  * map by name                     join_living, mpq_control_map
- * incarnation, byte, gate freed   mpq_join, mpq_pin_drop
+ * incarnation, byte, gate freed   mpq_join, mpq_file_lock_release
  * fork; the child's first call    mpq_rejoin, same_control (member.c)
  *
  * A file is a number; `whole` says that its making has ended. Whether an opener that is alone

@@ -26,7 +26,7 @@ CONSTANTS = {
     "MPQ_CURSOR_MAGIC": layout.CURSOR_MAGIC,
     "MPQ_SEGMENT_MAGIC": layout.SEGMENT_MAGIC,
     "MPQ_ROLL_MAGIC": layout.ROLL_MAGIC,
-    "MPQ_BYTE_GATE": layout.BYTE_GATE,
+    "MPQ_BYTE_OPEN": layout.BYTE_OPEN,
     "MPQ_BYTE_CONSUMER": layout.BYTE_CONSUMER,
     "MPQ_BYTE_META": layout.BYTE_META,
     "MPQ_BYTE_MEMBERS": layout.BYTE_MEMBERS,
@@ -63,8 +63,8 @@ CONSTANTS = {
     "MPQ_SEGMENT_FIRST": layout.SEGMENT_FIRST,
     "MPQ_POSITION_BITS": layout.POSITION_BITS,
     "MPQ_BACKOFF_MAX": layout.BACKOFF_MAX,
-    "MPQ_KEYS": layout.KEYS,
-    "MPQ_LIVES": layout.LIVES,
+    "MPQ_MAX_ENCRYPTION_KEYS": layout.MAX_ENCRYPTION_KEYS,
+    "MPQ_MAX_PREVIOUS_UUIDS": layout.MAX_PREVIOUS_UUIDS,
     "MPQ_CURSOR_HEADER": layout.CURSOR_HEADER,
     "MPQ_CURSOR_ATTEMPTS": layout.CURSOR_ATTEMPTS,
     "MPQ_RING": layout.RING,
@@ -143,7 +143,7 @@ def test_a_table_that_overflows_its_size_is_refused() -> None:
 
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "format.md"
-UNITS = {"u64": 8, "u32": 4, "u16": 2, "bytes": 1, "entries": layout.KEY.size}
+UNITS = {"u64": 8, "u32": 4, "u16": 2, "bytes": 1, "entries": layout.ENCRYPTION_KEY.size}
 OTHER_WORDS = {"window": "bitmap", "magic": "MPQ-", "keys_count": "keys in use"}
 
 

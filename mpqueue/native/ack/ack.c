@@ -16,7 +16,7 @@
 #include "ack/inflight.h"
 #include "ack/timer.h"
 
-void mpq_entry_chain(struct mpq_consumer *consumer, uint64_t seq, uint64_t position)
+void mpq_entry_link(struct mpq_consumer *consumer, uint64_t seq, uint64_t position)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     if (consumer->record.floor == consumer->read_seq) {
@@ -26,24 +26,24 @@ void mpq_entry_chain(struct mpq_consumer *consumer, uint64_t seq, uint64_t posit
         consumer->record.floor_position = position;
         consumer->record_changed = true;
     } else {
-        mpq_entry_of(consumer, consumer->last_walked)->next = seq;
+        mpq_entry_of(consumer, consumer->last_scanned)->next = seq;
     }
 }
 
-void mpq_entry_walked(struct mpq_consumer *consumer, uint64_t seq, uint64_t position,
+void mpq_entry_append(struct mpq_consumer *consumer, uint64_t seq, uint64_t position,
                       uint64_t extent, uint16_t flags, enum mpq_entry_state state)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
-    mpq_entry_chain(consumer, seq, position);
+    mpq_entry_link(consumer, seq, position);
     entry->seq = seq;
     entry->position = position;
     entry->next = 0;
     entry->extent = (uint32_t)mpq_min64(extent, UINT32_MAX);
     entry->state = (uint16_t)state;
-    entry->due = (flags & MPQ_FLAG_LATER) != 0 ? MPQ_DUE_LATER : MPQ_DUE_NEVER;
+    entry->due = (flags & MPQ_FLAG_DELAYED) != 0 ? MPQ_DUE_PENDING : MPQ_DUE_NONE;
     entry->token = 0;
-    consumer->last_walked = seq;
+    consumer->last_scanned = seq;
     consumer->read_seq = seq + 1;
     consumer->read_position = position + (extent >> 5);
 }
@@ -51,7 +51,7 @@ void mpq_entry_walked(struct mpq_consumer *consumer, uint64_t seq, uint64_t posi
 /* The floor moves to the lowest seq that is walked and not settled, else to where the walk is. */
 static void follow(struct mpq_consumer *consumer)
 {
-    struct mpq_consumer_now *record = &consumer->record;
+    struct mpq_consumer_snapshot *record = &consumer->record;
     while (record->floor < consumer->read_seq) {
         const struct mpq_entry *entry = mpq_entry_of(consumer, record->floor);
         if (entry->state != MPQ_ENTRY_SETTLED)
@@ -75,54 +75,55 @@ void mpq_settle_commit(struct mpq_consumer *consumer)
     follow(consumer);
     if (!consumer->record_open && !consumer->record_changed)
         return;
-    mpq_consumer_write(control, &consumer->record);
+    mpq_consumer_record_write(control, &consumer->record);
     if (consumer->record_open) {
         struct mpq_window_word *word = &queue->window[consumer->record.word_index];
         mpq_store(word->value, consumer->record.word_value);
         mpq_store(word->complement, ~consumer->record.word_value);
         consumer->cursor_dirty = true;
     }
-    const bool later = consumer->record_later;
+    const bool later = consumer->record_delayed_changed;
     consumer->record_open = false;
-    consumer->record_changed = consumer->record_later = false;
+    consumer->record_changed = consumer->record_delayed_changed = false;
     if (mpq_load(control->capacity) != 0 || mpq_load(control->max_bytes) != 0 || later) {
         atomic_thread_fence(memory_order_seq_cst); /* the flip before the look at the flag */
         mpq_wake(queue, &control->space_event, &control->space_waiting);
     }
     if (consumer->blocked_on_window || mpq_drained(consumer))
         mpq_wake(queue, &control->items_event, &control->items_waiting);
-    mpq_helper_poke(consumer);
+    mpq_cursor_writer_notify(consumer);
 }
 
 /* What only queues with leases, delays or failures have: apart, so that others pay one look. */
 static void settle_more(struct mpq_consumer *consumer, struct mpq_entry *entry)
 {
-    if (entry->state == MPQ_ENTRY_LATER)
-        mpq_later_end(consumer, entry);
+    if (entry->state == MPQ_ENTRY_DELAYED)
+        mpq_delay_end(consumer, entry);
     else if (entry->timer != 0)
         mpq_timer_stop(consumer, entry);
-    if (entry->due != MPQ_DUE_NEVER) {
+    if (entry->due != MPQ_DUE_NONE) {
         consumer->record.scheduled++;
         consumer->record.due -= entry->due == MPQ_DUE_NOW;
-        consumer->record_later = true;
-        entry->due = MPQ_DUE_NEVER;
+        consumer->record_delayed_changed = true;
+        entry->due = MPQ_DUE_NONE;
     }
 }
 
-void mpq_settle(struct mpq_consumer *consumer, uint64_t seq, uint64_t bytes, enum mpq_settle how)
+void mpq_settle(struct mpq_consumer *consumer, uint64_t seq, uint64_t bytes,
+                enum mpq_settle_kind how)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
-    struct mpq_consumer_now *record = &consumer->record;
+    struct mpq_consumer_snapshot *record = &consumer->record;
     const uint64_t tag = (seq >> 5) << 32;
     if (consumer->record_open && (record->word_value & ~0xFFFFFFFFULL) != tag)
         mpq_settle_commit(consumer);
     if (!consumer->record_open) {
-        const struct mpq_window_word *word = mpq_word_of(queue, seq);
+        const struct mpq_window_word *word = mpq_window_word_at(queue, seq);
         uint64_t value = mpq_load(word->value);
         if (value != ~mpq_load(word->complement) || (value & ~0xFFFFFFFFULL) != tag)
             value = tag;
-        record->word_index = mpq_place_of(queue, seq) >> 5;
+        record->word_index = mpq_window_index(queue, seq) >> 5;
         record->word_value = value;
         consumer->record_open = true;
     }
@@ -141,8 +142,8 @@ void mpq_settle(struct mpq_consumer *consumer, uint64_t seq, uint64_t bytes, enu
     }
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
     if (entry->seq == seq) {
-        if (MPQ_LIKELY(entry->state == MPQ_ENTRY_OUT))
-            mpq_count_out(consumer, -1, -(int64_t)entry->extent);
+        if (MPQ_LIKELY(entry->state == MPQ_ENTRY_IN_FLIGHT))
+            mpq_count_in_flight(consumer, -1, -(int64_t)entry->extent);
         else if (entry->state == MPQ_ENTRY_MOVING)
             consumer->moving--;
         if (MPQ_UNLIKELY((entry->timer | entry->due) != 0))
@@ -150,13 +151,13 @@ void mpq_settle(struct mpq_consumer *consumer, uint64_t seq, uint64_t bytes, enu
         entry->state = MPQ_ENTRY_SETTLED;
     }
     if (MPQ_UNLIKELY(consumer->failures != NULL))
-        mpq_failure_forget(consumer, seq);
+        mpq_failure_remove(consumer, seq);
 }
 
 /* ---- the calls */
 
-mpq_status mpq_stale(struct mpq_consumer *consumer, uint64_t seq, bool acked,
-                     struct mpq_error *error)
+mpq_status mpq_fail_stale(struct mpq_consumer *consumer, uint64_t seq, bool acked,
+                          struct mpq_error *error)
 {
     if (acked)
         return mpq_fail(
@@ -181,7 +182,7 @@ static mpq_status settle_one(struct mpq_consumer *consumer, uint64_t seq, uint64
         return MPQ_STALE;
     if (entry->state == MPQ_ENTRY_SETTLED)
         return MPQ_OK; /* a repeat */
-    if (entry->state != MPQ_ENTRY_OUT || mpq_lease_over(consumer, entry))
+    if (entry->state != MPQ_ENTRY_IN_FLIGHT || mpq_lease_is_expired(consumer, entry))
         return MPQ_STALE;
     mpq_settle(consumer, seq, entry->extent, MPQ_SETTLE_ACK);
     return MPQ_OK;
@@ -191,7 +192,7 @@ static mpq_status settle_one(struct mpq_consumer *consumer, uint64_t seq, uint64
 static uint32_t settle_alike(struct mpq_consumer *consumer, const uint64_t *seqs,
                              const uint64_t *tokens, uint32_t count)
 {
-    struct mpq_consumer_now *record = &consumer->record;
+    struct mpq_consumer_snapshot *record = &consumer->record;
     if (!consumer->record_open || consumer->failures != NULL)
         return 0;
     uint64_t word = record->word_value, bytes = 0;
@@ -199,7 +200,7 @@ static uint32_t settle_alike(struct mpq_consumer *consumer, const uint64_t *seqs
     for (; done < count && (uint32_t)(seqs[done] >> 5) == word >> 32; done++) {
         struct mpq_entry *entry = mpq_entry_of(consumer, seqs[done]);
         if (entry->seq != seqs[done] || entry->token != (uint32_t)tokens[done] ||
-            entry->state != MPQ_ENTRY_OUT || (entry->timer | entry->due) != 0)
+            entry->state != MPQ_ENTRY_IN_FLIGHT || (entry->timer | entry->due) != 0)
             break;
         entry->state = MPQ_ENTRY_SETTLED;
         word |= 1ULL << (seqs[done] & 31);
@@ -209,13 +210,13 @@ static uint32_t settle_alike(struct mpq_consumer *consumer, const uint64_t *seqs
     record->totals.settled_items += done;
     record->totals.acked_items += done;
     record->totals.settled_bytes += bytes;
-    mpq_count_out(consumer, -(int64_t)done, -(int64_t)bytes);
+    mpq_count_in_flight(consumer, -(int64_t)done, -(int64_t)bytes);
     return done;
 }
 
 /* Returns the first of the *bad seqs that were stale. */
-static MPQ_APART uint64_t settle_many(struct mpq_consumer *consumer, const uint64_t *seqs,
-                                      const uint64_t *tokens, uint32_t count, uint32_t *bad)
+static MPQ_NOINLINE uint64_t settle_many(struct mpq_consumer *consumer, const uint64_t *seqs,
+                                         const uint64_t *tokens, uint32_t count, uint32_t *bad)
 {
     uint64_t first_bad = 0;
     for (uint32_t i = 0; i < count; i++) {
@@ -229,32 +230,32 @@ static MPQ_APART uint64_t settle_many(struct mpq_consumer *consumer, const uint6
 mpq_status mpq_ack(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                    struct mpq_error *error)
 {
-    MPQ_CONSUMER_INSIDE(consumer, guard, error);
+    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     status = settle_one(consumer, seq, token);
     mpq_settle_commit(consumer);
-    MPQ_CONSUMER_OUTSIDE(consumer, guard);
-    return status == MPQ_STALE ? mpq_stale(consumer, seq, false, error) : status;
+    MPQ_CONSUMER_UNLOCK(consumer, guard);
+    return status == MPQ_STALE ? mpq_fail_stale(consumer, seq, false, error) : status;
 }
 
 mpq_status mpq_ack_many(struct mpq_consumer *consumer, const uint64_t *seqs, const uint64_t *tokens,
                         uint32_t count, uint32_t *bad, struct mpq_error *error)
 {
     *bad = 0;
-    MPQ_CONSUMER_INSIDE(consumer, guard, error);
+    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     const uint64_t first_bad = settle_many(consumer, seqs, tokens, count, bad);
     mpq_settle_commit(consumer);
-    MPQ_CONSUMER_OUTSIDE(consumer, guard);
-    return *bad != 0 ? mpq_stale(consumer, first_bad, false, error) : MPQ_OK;
+    MPQ_CONSUMER_UNLOCK(consumer, guard);
+    return *bad != 0 ? mpq_fail_stale(consumer, first_bad, false, error) : MPQ_OK;
 }
 
 mpq_status mpq_ack_up_to(struct mpq_consumer *consumer, uint64_t seq, uint64_t *acked,
                          struct mpq_error *error)
 {
     *acked = 0;
-    MPQ_CONSUMER_INSIDE(consumer, guard, error);
+    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     if (seq > consumer->read_seq) {
         uint64_t next = consumer->read_seq;
-        MPQ_CONSUMER_OUTSIDE(consumer, guard);
+        MPQ_CONSUMER_UNLOCK(consumer, guard);
         return mpq_fail(error, MPQ_OUT_OF_RANGE,
                         "%s: cannot ack up to seq %llu: items were handed out below %llu only",
                         consumer->queue->path, (unsigned long long)seq, (unsigned long long)next);
@@ -265,8 +266,8 @@ mpq_status mpq_ack_up_to(struct mpq_consumer *consumer, uint64_t seq, uint64_t *
     while (at < seq && at < consumer->read_seq) {
         struct mpq_entry *entry = mpq_entry_of(consumer, at);
         uint64_t next = entry->next;
-        if (entry->state == MPQ_ENTRY_OUT && !entry->prefetched &&
-            !mpq_lease_over(consumer, entry)) {
+        if (entry->state == MPQ_ENTRY_IN_FLIGHT && !entry->prefetched &&
+            !mpq_lease_is_expired(consumer, entry)) {
             mpq_settle(consumer, at, entry->extent, MPQ_SETTLE_ACK);
             ++*acked;
         }
@@ -275,23 +276,23 @@ mpq_status mpq_ack_up_to(struct mpq_consumer *consumer, uint64_t seq, uint64_t *
         at = next;
     }
     mpq_settle_commit(consumer);
-    MPQ_CONSUMER_OUTSIDE(consumer, guard);
+    MPQ_CONSUMER_UNLOCK(consumer, guard);
     return MPQ_OK;
 }
 
 mpq_status mpq_skip_reserved(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                              struct mpq_error *error)
 {
-    MPQ_CONSUMER_INSIDE(consumer, guard, error);
+    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     const struct mpq_entry *entry = mpq_entry_of(consumer, seq);
-    if (mpq_entry_held(consumer, entry, seq, token)) {
+    if (mpq_entry_is_in_flight(consumer, entry, seq, token)) {
         mpq_settle(consumer, seq, entry->extent, MPQ_SETTLE_SKIP);
         mpq_settle_commit(consumer);
     } else {
         status = MPQ_STALE;
     }
-    MPQ_CONSUMER_OUTSIDE(consumer, guard);
-    return status == MPQ_STALE ? mpq_stale(consumer, seq, false, error) : status;
+    MPQ_CONSUMER_UNLOCK(consumer, guard);
+    return status == MPQ_STALE ? mpq_fail_stale(consumer, seq, false, error) : status;
 }
 
 bool mpq_ack_needs_sync(struct mpq_consumer *consumer)
@@ -299,15 +300,15 @@ bool mpq_ack_needs_sync(struct mpq_consumer *consumer)
     return mpq_load(consumer->queue->control->durability) == MPQ_DURABILITY_SYNC;
 }
 
-mpq_status mpq_entry_return(struct mpq_consumer *consumer, struct mpq_entry *entry,
-                            struct mpq_error *error)
+mpq_status mpq_entry_release(struct mpq_consumer *consumer, struct mpq_entry *entry,
+                             struct mpq_error *error)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    if (!mpq_again_push(consumer, entry->seq))
+    if (!mpq_ready_push(consumer, entry->seq))
         return mpq_fail(error, MPQ_MEMORY, "%s: out of memory", consumer->queue->path);
-    entry->state = MPQ_ENTRY_AGAIN;
+    entry->state = MPQ_ENTRY_READY;
     entry->token = 0; /* no hand-out's, also when it is skipped */
-    mpq_count_out(consumer, -1, -(int64_t)entry->extent);
+    mpq_count_in_flight(consumer, -1, -(int64_t)entry->extent);
     if (MPQ_UNLIKELY(entry->timer != 0))
         mpq_timer_stop(consumer, entry);
     return MPQ_OK;
@@ -316,9 +317,9 @@ mpq_status mpq_entry_return(struct mpq_consumer *consumer, struct mpq_entry *ent
 static mpq_status give_back(struct mpq_consumer *consumer, struct mpq_entry *entry,
                             struct mpq_error *error)
 {
-    mpq_status status = mpq_entry_return(consumer, entry, error);
+    mpq_status status = mpq_entry_release(consumer, entry, error);
     if (status == MPQ_OK)
-        mpq_bump(consumer->queue->control->nacked_items, 1);
+        mpq_counter_add(consumer->queue->control->nacked_items, 1);
     return status;
 }
 
@@ -333,19 +334,19 @@ static mpq_status return_one(struct mpq_consumer *consumer, uint64_t seq, uint64
                              bool unseen, struct mpq_error *error)
 {
     volatile bool acked = false;
-    MPQ_CONSUMER_INSIDE(consumer, guard, error);
+    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
-    if (mpq_entry_held(consumer, entry, seq, token)) {
+    if (mpq_entry_is_in_flight(consumer, entry, seq, token)) {
         status = give_back(consumer, entry, error);
         if (status == MPQ_OK && unseen)
-            mpq_attempt_undo(consumer, seq);
+            mpq_attempts_decrement(consumer, seq);
         wake_reserves(consumer);
     } else {
         status = MPQ_STALE;
-        acked = mpq_entry_acked(entry, seq, token);
+        acked = mpq_entry_is_acked(entry, seq, token);
     }
-    MPQ_CONSUMER_OUTSIDE(consumer, guard);
-    return status == MPQ_STALE ? mpq_stale(consumer, seq, acked, error) : status;
+    MPQ_CONSUMER_UNLOCK(consumer, guard);
+    return status == MPQ_STALE ? mpq_fail_stale(consumer, seq, acked, error) : status;
 }
 
 mpq_status mpq_nack(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
@@ -360,33 +361,33 @@ mpq_status mpq_unreserve(struct mpq_consumer *consumer, uint64_t seq, uint64_t t
     return return_one(consumer, seq, token, true, error);
 }
 
-bool mpq_handed_out(struct mpq_consumer *consumer, uint64_t seq, uint64_t token)
+bool mpq_is_in_flight(struct mpq_consumer *consumer, uint64_t seq, uint64_t token)
 {
-    const bool ours = mpq_look_begin(consumer);
-    const bool out = mpq_entry_held(consumer, mpq_entry_of(consumer, seq), seq, token);
-    mpq_look_end(consumer, ours);
+    const bool ours = mpq_consumer_lock_if_local(consumer);
+    const bool out = mpq_entry_is_in_flight(consumer, mpq_entry_of(consumer, seq), seq, token);
+    mpq_consumer_unlock_if_local(consumer, ours);
     return out;
 }
 
 void mpq_set_prefetched(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                         bool prefetched)
 {
-    const bool ours = mpq_look_begin(consumer);
+    const bool ours = mpq_consumer_lock_if_local(consumer);
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
-    if (mpq_entry_held(consumer, entry, seq, token))
+    if (mpq_entry_is_in_flight(consumer, entry, seq, token))
         entry->prefetched = prefetched;
-    mpq_look_end(consumer, ours);
+    mpq_consumer_unlock_if_local(consumer, ours);
 }
 
 mpq_status mpq_rewind(struct mpq_consumer *consumer, uint64_t *items, uint64_t *bytes,
                       struct mpq_error *error)
 {
     *items = *bytes = 0;
-    MPQ_CONSUMER_INSIDE(consumer, guard, error);
+    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     uint64_t at = consumer->record.floor;
     while (status == MPQ_OK && at < consumer->read_seq) {
         struct mpq_entry *entry = mpq_entry_of(consumer, at);
-        if (entry->state == MPQ_ENTRY_OUT) {
+        if (entry->state == MPQ_ENTRY_IN_FLIGHT) {
             status = give_back(consumer, entry, error);
             if (status == MPQ_OK) {
                 ++*items;
@@ -399,7 +400,7 @@ mpq_status mpq_rewind(struct mpq_consumer *consumer, uint64_t *items, uint64_t *
     }
     if (*items != 0)
         wake_reserves(consumer);
-    MPQ_CONSUMER_OUTSIDE(consumer, guard);
+    MPQ_CONSUMER_UNLOCK(consumer, guard);
     return status;
 }
 

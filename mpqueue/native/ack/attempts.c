@@ -11,20 +11,20 @@
 #include "shm/handle.h"
 #include "ack/inflight.h"
 
-bool mpq_attempt_remember(struct mpq_consumer *consumer, uint64_t seq)
+bool mpq_retried_add(struct mpq_consumer *consumer, uint64_t seq)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     mpq_io *io = consumer->queue->io;
-    if (consumer->retried_count == consumer->retried_room) {
+    if (consumer->retried_count == consumer->retried_capacity) {
         uint32_t kept = 0; /* settled ones go first */
         for (uint32_t i = 0; i < consumer->retried_count; i++) {
             uint64_t old = consumer->retried[i];
-            if (old >= consumer->record.floor && !mpq_acked(consumer->queue, old))
+            if (old >= consumer->record.floor && !mpq_is_acked(consumer->queue, old))
                 consumer->retried[kept++] = old;
         }
         consumer->retried_count = kept;
-        if ((kept * 2 > consumer->retried_room || consumer->retried_room == 0) &&
-            !mpq_array_grow(io, &consumer->retried, kept, &consumer->retried_room))
+        if ((kept * 2 > consumer->retried_capacity || consumer->retried_capacity == 0) &&
+            !mpq_array_grow(io, &consumer->retried, kept, &consumer->retried_capacity))
             return false;
     }
     consumer->retried[consumer->retried_count++] = seq;
@@ -33,58 +33,60 @@ bool mpq_attempt_remember(struct mpq_consumer *consumer, uint64_t seq)
 
 uint32_t mpq_attempts_of(const struct mpq_queue *queue, uint64_t seq)
 {
-    const uint64_t now = mpq_load(queue->attempts[mpq_place_of(queue, seq)]);
-    return (now & ~(MPQ_ATTEMPTS_WAITS | 0xFFFF)) == MPQ_ATTEMPTS_OF(seq) ? (uint32_t)(now & 0xFFFF)
-                                                                          : 0;
+    const uint64_t now = mpq_load(queue->attempts[mpq_window_index(queue, seq)]);
+    return (now & ~(MPQ_ATTEMPTS_DELAYED | 0xFFFF)) == MPQ_ATTEMPTS_TAG(seq)
+               ? (uint32_t)(now & 0xFFFF)
+               : 0;
 }
 
-bool mpq_waits_in_place(const struct mpq_queue *queue, uint64_t seq)
+bool mpq_is_delayed_in_place(const struct mpq_queue *queue, uint64_t seq)
 {
-    const uint64_t now = mpq_load(queue->attempts[mpq_place_of(queue, seq)]);
-    return (now & ~0xFFFFULL) == (MPQ_ATTEMPTS_WAITS | MPQ_ATTEMPTS_OF(seq));
+    const uint64_t now = mpq_load(queue->attempts[mpq_window_index(queue, seq)]);
+    return (now & ~0xFFFFULL) == (MPQ_ATTEMPTS_DELAYED | MPQ_ATTEMPTS_TAG(seq));
 }
 
-void mpq_wait_in_place(struct mpq_queue *queue, uint64_t seq, bool waits)
+void mpq_set_delayed_in_place(struct mpq_queue *queue, uint64_t seq, bool waits)
 {
-    mpq_store(queue->attempts[mpq_place_of(queue, seq)], MPQ_ATTEMPTS_OF(seq) |
-                                                             mpq_attempts_of(queue, seq) |
-                                                             (waits ? MPQ_ATTEMPTS_WAITS : 0));
+    mpq_store(queue->attempts[mpq_window_index(queue, seq)],
+              MPQ_ATTEMPTS_TAG(seq) | mpq_attempts_of(queue, seq) |
+                  (waits ? MPQ_ATTEMPTS_DELAYED : 0));
 }
 
-bool mpq_attempts_recall(struct mpq_consumer *consumer)
+bool mpq_retried_load(struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const uint64_t floor = consumer->record.floor;
     for (uint64_t seq = floor; seq - floor < (uint64_t)consumer->queue->window_words * 32; seq++) {
-        if (mpq_waits_in_place(consumer->queue, seq)) /* for the consumer before */
-            mpq_wait_in_place(consumer->queue, seq, false);
-        if (mpq_attempts_of(consumer->queue, seq) > 1 && !mpq_acked(consumer->queue, seq) &&
-            !mpq_attempt_remember(consumer, seq))
+        if (mpq_is_delayed_in_place(consumer->queue, seq)) /* for the consumer before */
+            mpq_set_delayed_in_place(consumer->queue, seq, false);
+        if (mpq_attempts_of(consumer->queue, seq) > 1 && !mpq_is_acked(consumer->queue, seq) &&
+            !mpq_retried_add(consumer, seq))
             return false;
     }
     return true;
 }
 
-uint32_t mpq_attempt_count(struct mpq_consumer *consumer, uint64_t seq)
+uint32_t mpq_attempts_increment(struct mpq_consumer *consumer, uint64_t seq)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
-    _Atomic uint64_t *slot = &queue->attempts[mpq_place_of(queue, seq)];
+    _Atomic uint64_t *slot = &queue->attempts[mpq_window_index(queue, seq)];
     uint32_t attempts = mpq_attempts_of(queue, seq);
     if (attempts < 0xFFFF)
         attempts++;
-    mpq_store(*slot, MPQ_ATTEMPTS_OF(seq) | attempts);
+    mpq_store(*slot, MPQ_ATTEMPTS_TAG(seq) | attempts);
     return attempts;
 }
 
-void mpq_attempt_undo(struct mpq_consumer *consumer, uint64_t seq)
+void mpq_attempts_decrement(struct mpq_consumer *consumer, uint64_t seq)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
     const uint32_t attempts = mpq_attempts_of(queue, seq);
     if (attempts == 0 || attempts == 0xFFFF) /* at its bound it no longer counts */
         return;
-    mpq_store(queue->attempts[mpq_place_of(queue, seq)], MPQ_ATTEMPTS_OF(seq) | (attempts - 1));
+    mpq_store(queue->attempts[mpq_window_index(queue, seq)],
+              MPQ_ATTEMPTS_TAG(seq) | (attempts - 1));
     for (uint32_t i = consumer->retried_count; attempts == 2 && i-- > 0;)
         if (consumer->retried[i] == seq) {
             consumer->retried[i] = consumer->retried[--consumer->retried_count];
@@ -92,8 +94,8 @@ void mpq_attempt_undo(struct mpq_consumer *consumer, uint64_t seq)
         }
 }
 
-uint32_t mpq_attempts_before(const struct mpq_consumer *consumer, const struct mpq_segment *segment,
-                             uint64_t offset, const struct mpq_frame *header)
+uint32_t mpq_attempts_total(const struct mpq_consumer *consumer, const struct mpq_segment *segment,
+                            uint64_t offset, const struct mpq_frame *header)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const uint8_t *ext = segment->base + offset + MPQ_FRAME_HEADER;

@@ -34,30 +34,31 @@ static void tell_of(struct mpq_queue *queue, uint64_t generation, uint64_t offse
     }
 }
 
-mpq_status mpq_corrupt(struct mpq_consumer *consumer, uint64_t generation, uint64_t offset,
-                       uint64_t items, uint64_t bytes, struct mpq_error *error)
+mpq_status mpq_report_corruption(struct mpq_consumer *consumer, uint64_t generation,
+                                 uint64_t offset, uint64_t items, uint64_t bytes,
+                                 struct mpq_error *error)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
-    mpq_bump(queue->control->loss_events, 1);
+    mpq_counter_add(queue->control->loss_events, 1);
     queue->event_info.lost_items += items;
     queue->event_info.lost_bytes += bytes;
-    mpq_event(queue, MPQ_EVENT_LOSS);
+    mpq_event_post(queue, MPQ_EVENT_LOSS);
     tell_of(queue, generation, offset, items, bytes, error);
     return MPQ_CORRUPT;
 }
 
-mpq_status mpq_damage_ahead(struct mpq_queue *queue, struct mpq_error *error)
+mpq_status mpq_fail_peek_corrupt(struct mpq_queue *queue, struct mpq_error *error)
 {
     return mpq_fail(error, MPQ_CORRUPT,
                     "%s: the next bytes are damaged; reserve books and passes them", queue->path);
 }
 
-void mpq_mark_damaged(struct mpq_queue *queue, uint64_t generation)
+void mpq_segment_mark_corrupt(struct mpq_queue *queue, uint64_t generation)
 {
     struct mpq_ring_entry *entry = mpq_ring_at(queue, generation);
     if (mpq_load(entry->generation) == generation)
-        atomic_fetch_or(&entry->bytes, MPQ_RING_DAMAGED);
+        atomic_fetch_or(&entry->bytes, MPQ_RING_CORRUPT);
 }
 
 /* How many of the seqs first..upto - 1 the current epoch skipped: nobody ever had them. */
@@ -88,8 +89,8 @@ static uint64_t first_seq_at(struct mpq_consumer *consumer, uint64_t from)
 /* Books the seqs first..next_seq - 1, which lay in from..to, as lost unless they were settled
  * before or never issued. The walk goes on at `to`. The first of them is settled last and keeps the
  * floor until then: who dies between two flips leaves the rest to be counted. */
-mpq_status mpq_lose(struct mpq_consumer *consumer, uint64_t first, uint64_t from, uint64_t to,
-                    uint64_t next_seq, bool headed, struct mpq_error *error)
+mpq_status mpq_record_loss(struct mpq_consumer *consumer, uint64_t first, uint64_t from,
+                           uint64_t to, uint64_t next_seq, bool headed, struct mpq_error *error)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
@@ -97,14 +98,14 @@ mpq_status mpq_lose(struct mpq_consumer *consumer, uint64_t first, uint64_t from
     if (next_seq > first && mpq_window_blocks(consumer, next_seq - 1))
         return MPQ_EMPTY;
     if (consumer->peeking)
-        return mpq_damage_ahead(queue, error);
+        return mpq_fail_peek_corrupt(queue, error);
     uint64_t lost = 0;
     if (next_seq > first) {
-        const bool first_lost = !mpq_acked(queue, first);
-        mpq_entry_walked(consumer, first, from, 0, 0, MPQ_ENTRY_LOST);
+        const bool first_lost = !mpq_is_acked(queue, first);
+        mpq_entry_append(consumer, first, from, 0, 0, MPQ_ENTRY_LOST);
         uint64_t seq = first + 1;
         for (; seq < next_seq && mpq_in_window(consumer, seq); seq++) {
-            if (mpq_acked(queue, seq) || skipped(queue, seq, seq + 1) != 0)
+            if (mpq_is_acked(queue, seq) || skipped(queue, seq, seq + 1) != 0)
                 continue;
             lost++;
             mpq_settle(consumer, seq, !first_lost && lost == 1 ? extent : 0, MPQ_SETTLE_LOST);
@@ -125,16 +126,16 @@ mpq_status mpq_lose(struct mpq_consumer *consumer, uint64_t first, uint64_t from
     mpq_settle_commit(consumer);
     if (lost == 0)
         return MPQ_OK;
-    mpq_mark_damaged(queue, MPQ_POSITION_GEN(from));
+    mpq_segment_mark_corrupt(queue, MPQ_POSITION_GEN(from));
     if (!headed) /* else its bytes are known: a walk over the backlog would find the same */
         mpq_recount(consumer);
-    return mpq_corrupt(consumer, MPQ_POSITION_GEN(from), MPQ_POSITION_OFF(from), lost, extent,
-                       error);
+    return mpq_report_corruption(consumer, MPQ_POSITION_GEN(from), MPQ_POSITION_OFF(from), lost,
+                                 extent, error);
 }
 
 /* Where the seqs of a segment end: what its successor recorded, or the tail. */
 static uint64_t seq_at_end(struct mpq_consumer *consumer, uint64_t generation,
-                           const struct mpq_tail_now *tail)
+                           const struct mpq_tail_snapshot *tail)
 {
     struct mpq_queue *queue = consumer->queue;
     for (uint64_t next = generation + 1; next <= MPQ_POSITION_GEN(tail->position); next++) {
@@ -142,10 +143,10 @@ static uint64_t seq_at_end(struct mpq_consumer *consumer, uint64_t generation,
         mpq_guarded_lock(queue);
         struct mpq_segment *segment = mpq_segment_map(queue, next, NULL);
         bool found = segment != NULL && mpq_roll_read(queue, segment, &roll);
-        struct mpq_seen seen;
+        struct mpq_frame_info seen;
         if (!found && segment != NULL &&
-            mpq_frame_see(queue, segment, MPQ_SEGMENT_FIRST, consumer->read_seq, &seen) ==
-                MPQ_SEE_FRAME) {
+            mpq_frame_read(queue, segment, MPQ_SEGMENT_FIRST, consumer->read_seq, &seen) ==
+                MPQ_FRAME_VALID) {
             roll.previous_seq = seen.header.seq;
             found = true;
         }
@@ -153,14 +154,14 @@ static uint64_t seq_at_end(struct mpq_consumer *consumer, uint64_t generation,
         if (found)
             return roll.previous_seq;
     }
-    return mpq_walked_end(queue->control, tail->next_seq);
+    return mpq_issued_seq_end(queue->control, tail->next_seq);
 }
 
-bool mpq_cut_short(struct mpq_consumer *consumer, const struct mpq_segment *segment)
+bool mpq_segment_is_truncated(struct mpq_consumer *consumer, const struct mpq_segment *segment)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
-    const struct mpq_tail_now tail = mpq_tail_read(queue->control);
+    const struct mpq_tail_snapshot tail = mpq_tail_read(queue->control);
     return mpq_segment_header_check(queue, segment->base, segment->bytes, segment->generation) !=
                MPQ_OK &&
            seq_at_end(consumer, segment->generation, &tail) > consumer->read_seq;
@@ -181,15 +182,15 @@ static uint64_t missing_from(struct mpq_queue *queue, uint64_t generation, uint6
     return count;
 }
 
-mpq_status mpq_cross_damage(struct mpq_consumer *consumer, struct mpq_segment *segment,
-                            struct mpq_error *error)
+mpq_status mpq_skip_corruption(struct mpq_consumer *consumer, struct mpq_segment *segment,
+                               struct mpq_error *error)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
-    struct mpq_tail_now tail; /* it may say where the damage ends */
-    mpq_status status = mpq_control_ours(queue, error);
-    if (status == MPQ_OK && !mpq_tail_read_proved(queue->control, &tail))
-        status = mpq_overwritten(queue, error);
+    struct mpq_tail_snapshot tail; /* it may say where the damage ends */
+    mpq_status status = mpq_check_control_identity(queue, error);
+    if (status == MPQ_OK && !mpq_tail_read_verified(queue->control, &tail))
+        status = mpq_fail_overwritten(queue, error);
     if (status != MPQ_OK)
         return status;
     const uint64_t from = consumer->read_position;
@@ -197,7 +198,7 @@ mpq_status mpq_cross_damage(struct mpq_consumer *consumer, struct mpq_segment *s
     const bool last = MPQ_POSITION_GEN(tail.position) == generation;
     const uint64_t limit = last ? MPQ_POSITION_OFF(tail.position) : UINT64_MAX;
     uint64_t to, next_seq;
-    struct mpq_seen seen;
+    struct mpq_frame_info seen;
     uint64_t found = 0;
     if (segment != NULL)
         found = mpq_frame_scan(queue, segment, offset + MPQ_FRAME_ALIGN, limit, consumer->read_seq,
@@ -215,43 +216,45 @@ mpq_status mpq_cross_damage(struct mpq_consumer *consumer, struct mpq_segment *s
     if (segment != NULL)
         mpq_quarantine(queue, segment, offset,
                        found != 0 ? found : mpq_min64(limit, segment->bytes));
-    status = mpq_lose(consumer, first_seq_at(consumer, from), from, to, next_seq, false, error);
+    status =
+        mpq_record_loss(consumer, first_seq_at(consumer, from), from, to, next_seq, false, error);
     if (status == MPQ_CORRUPT && segment == NULL && !consumer->peeking)
-        mpq_bump(queue->control->lost_segments, missing_from(queue, generation, tail.position));
+        mpq_counter_add(queue->control->lost_segments,
+                        missing_from(queue, generation, tail.position));
     return status;
 }
 
-void mpq_tell_later(struct mpq_consumer *consumer, const struct mpq_error *error)
+void mpq_defer_error_locked(struct mpq_consumer *consumer, const struct mpq_error *error)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    struct mpq_error *kept = &consumer->untold;
-    if (consumer->tell && kept->status == MPQ_CORRUPT) { /* one telling for both */
+    struct mpq_error *kept = &consumer->pending_error;
+    if (consumer->has_pending_error && kept->status == MPQ_CORRUPT) { /* one telling for both */
         const uint64_t items = kept->lost_items + error->lost_items;
         const uint64_t bytes = kept->lost_bytes + error->lost_bytes;
         *kept = *error;
         tell_of(consumer->queue, error->generation, error->offset, items, bytes, kept);
-    } else if (!consumer->tell) {
+    } else if (!consumer->has_pending_error) {
         *kept = *error;
     }
-    consumer->tell = true;
+    consumer->has_pending_error = true;
 }
 
-void mpq_keep_loss(struct mpq_consumer *consumer, const struct mpq_error *error)
+void mpq_defer_error(struct mpq_consumer *consumer, const struct mpq_error *error)
 {
     mpq_mutex_lock(&consumer->mutex);
-    mpq_tell_later(consumer, error);
+    mpq_defer_error_locked(consumer, error);
     mpq_mutex_unlock(&consumer->mutex);
 }
 
-bool mpq_untold_loss(struct mpq_consumer *consumer, struct mpq_error *error)
+bool mpq_take_pending_loss(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     if (mpq_consumer_check(consumer, NULL) != MPQ_OK)
         return false;
     mpq_mutex_lock(&consumer->mutex);
-    const bool loss = consumer->tell && consumer->untold.status == MPQ_CORRUPT;
+    const bool loss = consumer->has_pending_error && consumer->pending_error.status == MPQ_CORRUPT;
     if (loss) {
-        *error = consumer->untold;
-        consumer->tell = false;
+        *error = consumer->pending_error;
+        consumer->has_pending_error = false;
     }
     mpq_mutex_unlock(&consumer->mutex);
     return loss;

@@ -27,7 +27,7 @@
 
 static uint64_t slot_bytes(const struct mpq_queue *queue)
 {
-    return MPQ_CURSOR_SLOT_BYTES(queue->created.ack_window);
+    return MPQ_CURSOR_SLOT_BYTES(queue->initial_options.ack_window);
 }
 
 static uint64_t slot_hash(const struct mpq_queue *queue, uint8_t *slot)
@@ -40,14 +40,14 @@ static uint64_t slot_hash(const struct mpq_queue *queue, uint8_t *slot)
     return hash;
 }
 
-void mpq_cursor_seal(struct mpq_queue *queue, uint8_t *slot)
+void mpq_cursor_finalize(struct mpq_queue *queue, uint8_t *slot)
 {
     struct mpq_cursor_slot *head = (void *)slot;
     head->magic = MPQ_CURSOR_MAGIC;
     head->version = MPQ_FORMAT_VERSION;
     head->slot_bytes = (uint32_t)slot_bytes(queue);
     memcpy(head->uuid, queue->uuid, 16);
-    head->window = queue->created.ack_window;
+    head->window = queue->initial_options.ack_window;
     head->hash = slot_hash(queue, slot);
 }
 
@@ -64,7 +64,7 @@ int mpq_cursor_read(struct mpq_queue *queue, int fd, int index, uint8_t *slot)
         return -1;
     return head->magic == MPQ_CURSOR_MAGIC && head->version == MPQ_FORMAT_VERSION &&
                    head->slot_bytes == bytes && memcmp(head->uuid, queue->uuid, 16) == 0 &&
-                   head->window == queue->created.ack_window &&
+                   head->window == queue->initial_options.ack_window &&
                    head->attempts_count <= MPQ_CURSOR_ATTEMPTS && head->floor <= MPQ_SEQ_MAX &&
                    head->next_seq <= MPQ_SEQ_MAX && head->hash == slot_hash(queue, slot)
                ? 0
@@ -79,7 +79,7 @@ static int create_cursor(struct mpq_queue *queue)
     if (io->unlink(io, directory, "cursor-new") != 0 && errno != ENOENT)
         return -1;
     const int fd = io->open(io, directory, "cursor-new", O_RDWR | O_CREAT | O_EXCL, 0600);
-    if (fd < 0 || (io->chmod(io, fd, queue->created.file_mode) == 0 &&
+    if (fd < 0 || (io->chmod(io, fd, queue->initial_options.file_mode) == 0 &&
                    io->rename(io, directory, "cursor-new", "cursor") == 0))
         return fd;
     const int saved = errno;
@@ -152,7 +152,7 @@ static void fill_bitmap(const struct mpq_queue *queue, uint64_t floor, uint32_t 
 {
     const uint64_t first = floor >> 5;
     for (uint32_t i = 0; i < queue->window_words; i++) {
-        const struct mpq_window_word *word = mpq_word_of(queue, (first + i) << 5);
+        const struct mpq_window_word *word = mpq_window_word_at(queue, (first + i) << 5);
         uint64_t value = mpq_load(word->value);
         bool counts =
             value == ~mpq_load(word->complement) && value >> 32 == ((first + i) & 0xFFFFFFFFu);
@@ -166,7 +166,7 @@ static void fill_attempts(struct mpq_consumer *consumer, struct mpq_cursor_slot 
     uint32_t count = 0;
     for (uint32_t i = consumer->retried_count; i-- > 0 && count < MPQ_CURSOR_ATTEMPTS;) {
         uint64_t seq = consumer->retried[i];
-        if (seq < consumer->record.floor || mpq_acked(consumer->queue, seq))
+        if (seq < consumer->record.floor || mpq_is_acked(consumer->queue, seq))
             continue;
         attempts[count].seq = seq;
         attempts[count].attempts = mpq_attempts_of(consumer->queue, seq);
@@ -188,11 +188,11 @@ static void snapshot(struct mpq_consumer *consumer)
     struct mpq_control *control = queue->control;
     memset(consumer->cursor_buffer, 0, consumer->cursor_bytes);
     struct mpq_cursor_slot *head = (void *)consumer->cursor_buffer;
-    const struct mpq_consumer_now *record = &consumer->record;
+    const struct mpq_consumer_snapshot *record = &consumer->record;
     head->number = consumer->cursor_number + 1;
     head->floor = record->floor;
     head->floor_position = record->floor_position;
-    const struct mpq_tail_now tail = mpq_tail_read(control);
+    const struct mpq_tail_snapshot tail = mpq_tail_read(control);
     head->next_seq = tail.next_seq;
     head->claimed_items = tail.items;
     head->claimed_bytes = tail.bytes;
@@ -213,20 +213,20 @@ static void snapshot(struct mpq_consumer *consumer)
     head->expired_leases = mpq_load(control->expired_leases);
     head->dead_items = mpq_load(control->dead_items);
     head->moved_items = mpq_load(control->moved_items);
-    consumer->cursor_moves = moves(control);
+    consumer->cursor_activity = moves(control);
     uint8_t *at = consumer->cursor_buffer + MPQ_CURSOR_HEADER;
     fill_bitmap(queue, record->floor, (uint32_t *)(void *)at);
-    fill_attempts(consumer, head, (void *)(at + queue->created.ack_window / 8));
-    mpq_cursor_seal(queue, consumer->cursor_buffer);
+    fill_attempts(consumer, head, (void *)(at + queue->initial_options.ack_window / 8));
+    mpq_cursor_finalize(queue, consumer->cursor_buffer);
 }
 
 static mpq_status snapshot_guarded(struct mpq_consumer *consumer, struct mpq_error *error)
 {
-    MPQ_CONSUMER_INSIDE(consumer, guard, error);
+    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     mpq_settle_commit(consumer);
     snapshot(consumer);
     consumer->cursor_dirty = false;
-    MPQ_CONSUMER_OUTSIDE(consumer, guard);
+    MPQ_CONSUMER_UNLOCK(consumer, guard);
     return status;
 }
 
@@ -238,10 +238,10 @@ static mpq_status write_slot(struct mpq_consumer *consumer, struct mpq_error *er
     if (consumer->cursor_file.number < 0) /* the role was given back by another thread */
         return mpq_fail(error, MPQ_CLOSED, "%s: this consumer was closed", queue->path);
     if (mpq_load(queue->control->poison_errno) != 0)
-        return mpq_poisoned(queue, error);
+        return mpq_fail_poisoned(queue, error);
     mpq_status status = snapshot_guarded(consumer, error);
     if (status == MPQ_OK) /* what was taken from a control that is not ours must not last */
-        status = mpq_usable(queue, error);
+        status = mpq_check_control(queue, error);
     if (status != MPQ_OK)
         return status;
     const struct mpq_cursor_slot *head = (void *)consumer->cursor_buffer;
@@ -249,7 +249,7 @@ static mpq_status write_slot(struct mpq_consumer *consumer, struct mpq_error *er
     /* The policy `none` does not flush the copy of a retried item. The original may be durable, so
      * its ack must not reach the disk before the copy does. The policy may have changed since. */
     if (head->moved_items != consumer->moves_flushed &&
-        (status = mpq_flush_once(queue, error)) != MPQ_OK) {
+        (status = mpq_flush_now(queue, error)) != MPQ_OK) {
         consumer->cursor_dirty = true;
         return status;
     }
@@ -285,7 +285,7 @@ static mpq_status write_slot(struct mpq_consumer *consumer, struct mpq_error *er
         return MPQ_FLUSH_FAILED;
     }
     /* A cursor that no opener will find makes no ack durable. */
-    if (mpq_still_there(queue, error) == MPQ_REMOVED)
+    if (mpq_check_files_exist(queue, error) == MPQ_REMOVED)
         return MPQ_REMOVED;
     consumer->cursor_number = head->number;
     consumer->moves_flushed = head->moved_items;
@@ -294,7 +294,7 @@ static mpq_status write_slot(struct mpq_consumer *consumer, struct mpq_error *er
     consumer->slot_floor_position[slot] = head->floor_position;
     mpq_store(queue->control->cursor_floor,
               mpq_min64(consumer->slot_floor[0], consumer->slot_floor[1]));
-    mpq_bump(queue->control->cursor_writes, 1);
+    mpq_counter_add(queue->control->cursor_writes, 1);
     return MPQ_OK;
 }
 
@@ -314,7 +314,7 @@ static mpq_status sync_inside(struct mpq_consumer *consumer, struct mpq_error *e
     /* A write that began after our acks has covered them. */
     mpq_mutex_lock(&consumer->mutex);
     bool dirty = consumer->cursor_dirty || consumer->record_open || consumer->record_changed ||
-                 consumer->cursor_moves != moves(consumer->queue->control);
+                 consumer->cursor_activity != moves(consumer->queue->control);
     mpq_mutex_unlock(&consumer->mutex);
     if (dirty)
         status = write_slot(consumer, error);
@@ -332,7 +332,7 @@ mpq_status mpq_consumer_sync(struct mpq_consumer *consumer, struct mpq_error *er
     return status;
 }
 
-mpq_status mpq_cursor_leave(struct mpq_consumer *consumer, struct mpq_error *error)
+mpq_status mpq_cursor_sync_on_close(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     mpq_status status = mpq_consumer_sync(consumer, error);
     const uint64_t behind =
@@ -363,20 +363,20 @@ static bool left_behind(const struct mpq_consumer *consumer)
 static bool linger(struct mpq_consumer *consumer, uint64_t ns)
 {
     mpq_io *io = consumer->queue->io;
-    const uint32_t seen = mpq_load(consumer->helper_event);
-    consumer->helper_asleep = true;
+    const uint32_t seen = mpq_load(consumer->writer_event);
+    consumer->writer_asleep = true;
     mpq_mutex_unlock(&consumer->mutex);
-    const bool in_time = io->futex_wait(io, &consumer->helper_event, seen, ns) == 0;
+    const bool in_time = io->futex_wait(io, &consumer->writer_event, seen, ns) == 0;
     mpq_mutex_lock(&consumer->mutex);
-    consumer->helper_asleep = false;
-    return in_time || mpq_load(consumer->helper_event) != seen;
+    consumer->writer_asleep = false;
+    return in_time || mpq_load(consumer->writer_event) != seen;
 }
 
 static void wake_helper(struct mpq_consumer *consumer)
 {
-    mpq_bump(consumer->helper_event, 1);
-    if (consumer->helper_asleep)
-        (void)consumer->queue->io->futex_wake(consumer->queue->io, &consumer->helper_event, 1);
+    mpq_counter_add(consumer->writer_event, 1);
+    if (consumer->writer_asleep)
+        (void)consumer->queue->io->futex_wake(consumer->queue->io, &consumer->writer_event, 1);
 }
 
 static void *helper_main(void *argument)
@@ -384,8 +384,8 @@ static void *helper_main(void *argument)
     struct mpq_consumer *consumer = argument;
     struct mpq_queue *queue = consumer->queue;
     mpq_mutex_lock(&consumer->mutex);
-    while (!consumer->helper_stop) {
-        if (!consumer->helper_wanted && !consumer->helper_reclaim) {
+    while (!consumer->writer_stop) {
+        if (!consumer->writer_sync_requested && !consumer->writer_reclaim_requested) {
             if (!left_behind(consumer)) {
                 (void)linger(consumer, FOREVER_NS);
                 continue;
@@ -397,19 +397,20 @@ static void *helper_main(void *argument)
             }
             continue;
         }
-        if (!consumer->helper_reclaim) {
+        if (!consumer->writer_reclaim_requested) {
             uint64_t end =
                 queue->io->monotonic_ns(queue->io) + mpq_load(queue->control->ack_linger_ns);
-            for (uint64_t now = end; !consumer->helper_stop && !consumer->helper_reclaim;) {
+            for (uint64_t now = end;
+                 !consumer->writer_stop && !consumer->writer_reclaim_requested;) {
                 now = queue->io->monotonic_ns(queue->io);
                 if (now >= end || !linger(consumer, end - now))
                     break;
             }
         }
-        if (consumer->helper_stop)
+        if (consumer->writer_stop)
             break;
-        bool reclaim = consumer->helper_reclaim;
-        consumer->helper_wanted = consumer->helper_reclaim = false;
+        bool reclaim = consumer->writer_reclaim_requested;
+        consumer->writer_sync_requested = consumer->writer_reclaim_requested = false;
         mpq_mutex_unlock(&consumer->mutex);
         /* A failed flush is latched as poison, and a failed write leaves the cursor dirty: whoever
          * needs durability next is told. */
@@ -421,7 +422,8 @@ static void *helper_main(void *argument)
             mpq_reclaim(consumer, false);
         mpq_mutex_lock(&consumer->mutex);
         if (floor_generation(consumer) <= consumer->reclaimed)
-            consumer->helper_reclaim = false; /* acks meanwhile asked for what is done now */
+            consumer->writer_reclaim_requested =
+                false; /* acks meanwhile asked for what is done now */
     }
     mpq_mutex_unlock(&consumer->mutex);
     return NULL;
@@ -430,22 +432,23 @@ static void *helper_main(void *argument)
 static void poke(struct mpq_consumer *consumer, bool reclaim, bool persist)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    if ((!reclaim || consumer->helper_reclaim) && (!persist || consumer->helper_wanted))
+    if ((!reclaim || consumer->writer_reclaim_requested) &&
+        (!persist || consumer->writer_sync_requested))
         return;
-    if (consumer->helper_stop || mpq_load(consumer->queue->control->poison_errno) != 0)
+    if (consumer->writer_stop || mpq_load(consumer->queue->control->poison_errno) != 0)
         return;
-    consumer->helper_wanted |= persist;
-    consumer->helper_reclaim |= reclaim;
-    if (!consumer->helper_started) {
+    consumer->writer_sync_requested |= persist;
+    consumer->writer_reclaim_requested |= reclaim;
+    if (!consumer->writer_started) {
         mpq_io *queue_io = consumer->queue->io;
-        consumer->helper_started =
-            queue_io->spawn(queue_io, &consumer->helper, helper_main, consumer) == 0;
+        consumer->writer_started =
+            queue_io->spawn(queue_io, &consumer->writer_thread, helper_main, consumer) == 0;
         return;
     }
     wake_helper(consumer);
 }
 
-void mpq_helper_poke(struct mpq_consumer *consumer)
+void mpq_cursor_writer_notify(struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const uint32_t durability = mpq_load(consumer->queue->control->durability);
@@ -454,21 +457,21 @@ void mpq_helper_poke(struct mpq_consumer *consumer)
              (durability == MPQ_DURABILITY_GROUP || durability == MPQ_DURABILITY_INTERVAL));
 }
 
-void mpq_helper_start(struct mpq_consumer *consumer)
+void mpq_cursor_writer_start(struct mpq_consumer *consumer)
 {
     mpq_mutex_lock(&consumer->mutex);
     poke(consumer, floor_generation(consumer) > consumer->reclaimed, false);
     mpq_mutex_unlock(&consumer->mutex);
 }
 
-void mpq_helper_stop(struct mpq_consumer *consumer)
+void mpq_cursor_writer_stop(struct mpq_consumer *consumer)
 {
     mpq_mutex_lock(&consumer->mutex);
-    consumer->helper_stop = true;
+    consumer->writer_stop = true;
     wake_helper(consumer);
-    bool started = consumer->helper_started;
-    consumer->helper_started = false;
+    bool started = consumer->writer_started;
+    consumer->writer_started = false;
     mpq_mutex_unlock(&consumer->mutex);
     if (started)
-        pthread_join(consumer->helper, NULL);
+        pthread_join(consumer->writer_thread, NULL);
 }

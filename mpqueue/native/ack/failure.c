@@ -32,7 +32,7 @@ static struct note **place_of(const struct mpq_consumer *consumer, uint64_t seq)
     return at;
 }
 
-uint32_t mpq_text_cut(const char *text, size_t length, uint32_t most)
+uint32_t mpq_utf8_truncate(const char *text, size_t length, uint32_t most)
 {
     if (length <= most)
         return (uint32_t)length;
@@ -41,7 +41,7 @@ uint32_t mpq_text_cut(const char *text, size_t length, uint32_t most)
     return most;
 }
 
-void mpq_failure_note(struct mpq_consumer *consumer, uint64_t seq, const char *text, size_t length)
+void mpq_failure_add(struct mpq_consumer *consumer, uint64_t seq, const char *text, size_t length)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     mpq_io *io = consumer->queue->io;
@@ -52,7 +52,7 @@ void mpq_failure_note(struct mpq_consumer *consumer, uint64_t seq, const char *t
     if (consumer->failures == NULL)
         return;
     struct note **at = place_of(consumer, seq), *note = *at;
-    const uint32_t bytes = mpq_text_cut(text, length, MPQ_FAILURE_TEXT);
+    const uint32_t bytes = mpq_utf8_truncate(text, length, MPQ_FAILURE_TEXT_MAX);
     if (note == NULL) {
         if (consumer->failures->count == NOTES_MAX || (note = io->alloc(io, sizeof *note)) == NULL)
             return;
@@ -78,7 +78,7 @@ bool mpq_failure_find(const struct mpq_consumer *consumer, uint64_t seq,
     return note != NULL;
 }
 
-void mpq_failure_forget(struct mpq_consumer *consumer, uint64_t seq)
+void mpq_failure_remove(struct mpq_consumer *consumer, uint64_t seq)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct note **at = place_of(consumer, seq), *note = *at;
@@ -101,18 +101,18 @@ void mpq_failures_free(struct mpq_consumer *consumer)
     consumer->failures = NULL;
 }
 
-bool mpq_keeps_failures(struct mpq_consumer *consumer)
+bool mpq_records_failures(struct mpq_consumer *consumer)
 {
     return mpq_consumer_check(consumer, NULL) == MPQ_OK &&
            mpq_load(consumer->queue->control->max_attempts) != 0;
 }
 
-mpq_status mpq_failed(struct mpq_consumer *consumer, uint64_t seq, uint64_t token, const char *text,
-                      size_t length, struct mpq_error *error)
+mpq_status mpq_record_failure(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
+                              const char *text, size_t length, struct mpq_error *error)
 {
-    MPQ_CONSUMER_INSIDE(consumer, guard, error);
-    if (mpq_entry_held(consumer, mpq_entry_of(consumer, seq), seq, token))
-        mpq_failure_note(consumer, seq, text, length);
-    MPQ_CONSUMER_OUTSIDE(consumer, guard);
+    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
+    if (mpq_entry_is_in_flight(consumer, mpq_entry_of(consumer, seq), seq, token))
+        mpq_failure_add(consumer, seq, text, length);
+    MPQ_CONSUMER_UNLOCK(consumer, guard);
     return status;
 }

@@ -4,24 +4,24 @@
 
 #include "include/mpq.h"
 
-#define MPQ_FAILURE_TEXT 1000u /* bytes; what is longer is cut */
+#define MPQ_FAILURE_TEXT_MAX 1000u /* bytes; what is longer is cut */
 
 struct mpq_failure {
     uint64_t first_ns, last_ns; /* wall clock */
     uint32_t first_length, last_length;
-    char first[MPQ_FAILURE_TEXT], last[MPQ_FAILURE_TEXT]; /* UTF-8 */
+    char first[MPQ_FAILURE_TEXT_MAX], last[MPQ_FAILURE_TEXT_MAX]; /* UTF-8 */
 };
 
 /* At most `most` bytes of UTF-8, whole characters. */
-uint32_t mpq_text_cut(const char *text, size_t length, uint32_t most);
+uint32_t mpq_utf8_truncate(const char *text, size_t length, uint32_t most);
 
 /* Nothing without max_attempts, or without memory. */
-void mpq_failure_note(struct mpq_consumer *consumer, uint64_t seq, const char *text, size_t length);
+void mpq_failure_add(struct mpq_consumer *consumer, uint64_t seq, const char *text, size_t length);
 bool mpq_failure_find(const struct mpq_consumer *consumer, uint64_t seq,
                       struct mpq_failure *failure);
 
 /* There are some. */
-void mpq_failure_forget(struct mpq_consumer *consumer, uint64_t seq);
+void mpq_failure_remove(struct mpq_consumer *consumer, uint64_t seq);
 void mpq_failures_free(struct mpq_consumer *consumer);
 
 #endif

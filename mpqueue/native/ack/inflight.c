@@ -32,15 +32,15 @@ bool mpq_consumer_is_closed(const struct mpq_consumer *consumer)
     return consumer->closed || mpq_load(consumer->queue->closing) != 0;
 }
 
-bool mpq_again_push(struct mpq_consumer *consumer, uint64_t seq)
+bool mpq_ready_push(struct mpq_consumer *consumer, uint64_t seq)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     mpq_io *io = consumer->queue->io;
-    if (consumer->again_count == consumer->again_room &&
-        !mpq_array_grow(io, &consumer->again, consumer->again_count, &consumer->again_room))
+    if (consumer->ready_count == consumer->ready_capacity &&
+        !mpq_array_grow(io, &consumer->ready, consumer->ready_count, &consumer->ready_capacity))
         return false;
-    uint32_t at = consumer->again_count++;
-    uint64_t *heap = consumer->again;
+    uint32_t at = consumer->ready_count++;
+    uint64_t *heap = consumer->ready;
     while (at > 0 && heap[(at - 1) / 2] > seq) {
         heap[at] = heap[(at - 1) / 2];
         at = (at - 1) / 2;
@@ -49,18 +49,18 @@ bool mpq_again_push(struct mpq_consumer *consumer, uint64_t seq)
     return true;
 }
 
-uint64_t mpq_again_pop(struct mpq_consumer *consumer)
+uint64_t mpq_ready_pop(struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    uint64_t *heap = consumer->again;
+    uint64_t *heap = consumer->ready;
     uint64_t lowest = heap[0];
-    uint64_t last = heap[--consumer->again_count];
+    uint64_t last = heap[--consumer->ready_count];
     uint32_t at = 0;
     for (;;) {
         uint32_t child = 2 * at + 1;
-        if (child >= consumer->again_count)
+        if (child >= consumer->ready_count)
             break;
-        if (child + 1 < consumer->again_count && heap[child + 1] < heap[child])
+        if (child + 1 < consumer->ready_count && heap[child + 1] < heap[child])
             child++;
         if (heap[child] >= last)
             break;
@@ -76,7 +76,7 @@ bool mpq_consumer_is_local(const struct mpq_consumer *consumer)
     return !mpq_forked(consumer->queue) && consumer->queue->incarnation == consumer->incarnation;
 }
 
-bool mpq_look_begin(struct mpq_consumer *consumer)
+bool mpq_consumer_lock_if_local(struct mpq_consumer *consumer)
 {
     const bool ours = mpq_consumer_is_local(consumer);
     if (MPQ_LIKELY(ours))
@@ -84,7 +84,7 @@ bool mpq_look_begin(struct mpq_consumer *consumer)
     return ours;
 }
 
-void mpq_look_end(struct mpq_consumer *consumer, bool ours)
+void mpq_consumer_unlock_if_local(struct mpq_consumer *consumer, bool ours)
 {
     if (MPQ_LIKELY(ours))
         mpq_mutex_unlock(&consumer->mutex);
@@ -92,7 +92,7 @@ void mpq_look_end(struct mpq_consumer *consumer, bool ours)
 
 bool mpq_nothing_pending(const struct mpq_consumer *consumer)
 {
-    return (consumer->again_count | consumer->later | consumer->moving) == 0 &&
+    return (consumer->ready_count | consumer->delayed | consumer->moving) == 0 &&
            consumer->read_position >= mpq_tail_read(consumer->queue->control).position;
 }
 
@@ -100,47 +100,48 @@ bool mpq_drained(const struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const struct mpq_queue *queue = consumer->queue;
-    return mpq_load(queue->shut) == MPQ_SHUT_AT_ONCE ||
-           (mpq_input_over(queue) && consumer->out == 0 && mpq_nothing_pending(consumer));
+    return mpq_load(queue->shutdown) == MPQ_SHUTDOWN_IMMEDIATE ||
+           (mpq_input_closed(queue) && consumer->in_flight == 0 && mpq_nothing_pending(consumer));
 }
 
-bool mpq_acked(const struct mpq_queue *queue, uint64_t seq)
+bool mpq_is_acked(const struct mpq_queue *queue, uint64_t seq)
 {
-    const struct mpq_window_word *word = mpq_word_of(queue, seq);
+    const struct mpq_window_word *word = mpq_window_word_at(queue, seq);
     uint64_t value = mpq_load(word->value);
     return value == ~mpq_load(word->complement) && value >> 32 == ((seq >> 5) & 0xFFFFFFFFu) &&
            (value >> (seq & 31) & 1) != 0;
 }
 
-void mpq_count_out(struct mpq_consumer *consumer, int64_t items, int64_t bytes)
+void mpq_count_in_flight(struct mpq_consumer *consumer, int64_t items, int64_t bytes)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_control *control = consumer->queue->control;
-    consumer->out += (uint64_t)items;
-    consumer->out_bytes += (uint64_t)bytes;
-    mpq_store(control->reserved_items, consumer->out);
-    mpq_store(control->reserved_bytes, consumer->out_bytes);
+    consumer->in_flight += (uint64_t)items;
+    consumer->in_flight_bytes += (uint64_t)bytes;
+    mpq_store(control->reserved_items, consumer->in_flight);
+    mpq_store(control->reserved_bytes, consumer->in_flight_bytes);
 }
 
 void mpq_count_delayed(struct mpq_consumer *consumer, const struct mpq_entry *entry, int by)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_control *control = consumer->queue->control;
-    consumer->later += (uint32_t)by;
-    if (entry->due != MPQ_DUE_LATER)
-        mpq_store(control->waiting_items, mpq_load(control->waiting_items) + (uint64_t)(int64_t)by);
+    consumer->delayed += (uint32_t)by;
+    if (entry->due != MPQ_DUE_PENDING)
+        mpq_store(control->delayed_in_place,
+                  mpq_load(control->delayed_in_place) + (uint64_t)(int64_t)by);
 }
 
-void mpq_again_remove(struct mpq_consumer *consumer, uint64_t seq)
+void mpq_ready_remove(struct mpq_consumer *consumer, uint64_t seq)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    uint64_t *heap = consumer->again;
+    uint64_t *heap = consumer->ready;
     uint32_t at = 0;
-    while (at < consumer->again_count && heap[at] != seq)
+    while (at < consumer->ready_count && heap[at] != seq)
         at++;
-    if (at == consumer->again_count)
+    if (at == consumer->ready_count)
         return;
     for (; at > 0; at = (at - 1) / 2) /* shift its ancestors down, which frees the root */
         heap[at] = heap[(at - 1) / 2];
-    (void)mpq_again_pop(consumer);
+    (void)mpq_ready_pop(consumer);
 }

@@ -37,7 +37,7 @@ static bool may_keep(const struct mpq_queue *queue, uint64_t oldest)
     uint32_t kept = kept_now(queue, oldest);
     uint64_t live = MPQ_POSITION_GEN(mpq_tail_read(control).position) + 2 - oldest;
     return kept < mpq_load(control->keep_segments) && kept < 64 &&
-           live + kept <= mpq_load(control->max_segments) && !queue->weak;
+           live + kept <= mpq_load(control->max_segments) && !queue->weak_lock;
 }
 
 static bool free_segment(struct mpq_queue *queue, uint64_t generation, bool *kept)
@@ -54,10 +54,10 @@ static bool free_segment(struct mpq_queue *queue, uint64_t generation, bool *kep
     char name[MPQ_NAME_MAX];
     mpq_segment_name(generation, name);
     if (queue->io->unlink(queue->io, mpq_dir_fd(queue), name) != 0 && errno != ENOENT &&
-        (errno != EISDIR || !mpq_set_aside(queue, generation)))
+        (errno != EISDIR || !mpq_segment_quarantine(queue, generation)))
         return false;
     if (known) {
-        mpq_store(entry->bytes, 0); /* the file is gone: see mpq_segments_forget_freed */
+        mpq_store(entry->bytes, 0); /* the file is gone: see mpq_segments_evict_freed */
         atomic_store(&entry->state, MPQ_STATE(0, MPQ_RING_EMPTY));
     }
     atomic_fetch_add_explicit(&control->segments_removed, 1, memory_order_relaxed);
@@ -104,7 +104,7 @@ static void reclaim_inside(struct mpq_consumer *consumer, bool pressed)
     while (oldest < MPQ_POSITION_GEN(durable) && !retained(queue, oldest, pressed)) {
         bool kept;
         /* With the frames go their keys: those that are remembered are in a file by then. */
-        if (!(moved || mpq_keys_save(queue, &error) == MPQ_OK) ||
+        if (!(moved || mpq_dedup_save(queue, &error) == MPQ_OK) ||
             !free_segment(queue, oldest, &kept)) {
             mpq_store(control->unreclaimed, MPQ_POSITION_GEN(durable) - oldest);
             break;
@@ -117,7 +117,7 @@ static void reclaim_inside(struct mpq_consumer *consumer, bool pressed)
         moved = true;
     }
     mpq_guarded_lock(queue);
-    mpq_segments_forget_freed(queue);
+    mpq_segments_evict_freed(queue);
     mpq_guarded_unlock(queue);
     mpq_mutex_lock(&consumer->mutex);
     consumer->reclaimed = mpq_max64(consumer->reclaimed, MPQ_POSITION_GEN(durable));
@@ -130,17 +130,17 @@ void mpq_reclaim(struct mpq_consumer *consumer, bool pressed)
 {
     MPQ_ASSERT_UNLOCKED(&consumer->mutex);
     struct mpq_queue *queue = consumer->queue;
-    if (mpq_load(queue->control->poison_errno) != 0 || mpq_usable(queue, NULL) != MPQ_OK)
+    if (mpq_load(queue->control->poison_errno) != 0 || mpq_check_control(queue, NULL) != MPQ_OK)
         return;
     pthread_mutex_lock(&consumer->cursor_mutex);
     struct mpq_guard guard;
-    mpq_guard_push(&guard);
+    mpq_guard_init(&guard);
     if (sigsetjmp(guard.jump, 0) != 0) {
         (void)mpq_guard_recover(&guard, queue, NULL);
     } else {
         MPQ_GUARD_ARM(&guard);
         reclaim_inside(consumer, pressed);
-        MPQ_GUARD_DROP(&guard);
+        MPQ_GUARD_DISARM(&guard);
     }
     pthread_mutex_unlock(&consumer->cursor_mutex);
 }

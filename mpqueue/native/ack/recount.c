@@ -17,8 +17,8 @@ static void count_segment(struct mpq_queue *queue, struct mpq_segment *segment, 
                           uint64_t limit, uint64_t *min_seq, struct unsettled *found)
 {
     while (offset + MPQ_FRAME_HEADER <= limit) {
-        struct mpq_seen seen;
-        if (mpq_frame_see(queue, segment, offset, *min_seq, &seen) != MPQ_SEE_FRAME) {
+        struct mpq_frame_info seen;
+        if (mpq_frame_read(queue, segment, offset, *min_seq, &seen) != MPQ_FRAME_VALID) {
             offset = mpq_frame_scan(queue, segment, offset + MPQ_FRAME_ALIGN, limit, *min_seq, true,
                                     &seen);
             if (offset == 0)
@@ -26,10 +26,10 @@ static void count_segment(struct mpq_queue *queue, struct mpq_segment *segment, 
         }
         if (seen.code != MPQ_PAD) {
             *min_seq = seen.header.seq + 1;
-            if (!mpq_acked(queue, seen.header.seq)) {
+            if (!mpq_is_acked(queue, seen.header.seq)) {
                 found->items++;
                 found->bytes += seen.extent;
-                found->scheduled += (seen.header.flags & MPQ_FLAG_LATER) != 0;
+                found->scheduled += (seen.header.flags & MPQ_FLAG_DELAYED) != 0;
             }
         }
         offset += seen.extent;
@@ -40,10 +40,10 @@ void mpq_recount(struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
-    struct mpq_tail_now tail;
-    if (!mpq_tail_read_proved(queue->control, &tail))
+    struct mpq_tail_snapshot tail;
+    if (!mpq_tail_read_verified(queue->control, &tail))
         return;
-    struct mpq_consumer_now *record = &consumer->record;
+    struct mpq_consumer_snapshot *record = &consumer->record;
     struct unsettled found = {0};
     uint64_t min_seq = record->floor;
     uint64_t generation = MPQ_POSITION_GEN(record->floor_position);
@@ -71,6 +71,6 @@ void mpq_recount(struct mpq_consumer *consumer)
     record->totals.settled_items = tail.items - mpq_min64(found.items, tail.items);
     record->totals.settled_bytes = tail.bytes - mpq_min64(found.bytes, tail.bytes);
     record->scheduled = tail.scheduled - mpq_min64(found.scheduled, tail.scheduled);
-    consumer->record_changed = consumer->record_later = true;
+    consumer->record_changed = consumer->record_delayed_changed = true;
     mpq_settle_commit(consumer);
 }

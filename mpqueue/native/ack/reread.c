@@ -53,10 +53,10 @@ void mpq_item_read_origin(struct mpq_item *item)
     }
 }
 
-void mpq_item_from_frame(struct mpq_consumer *consumer, const struct mpq_met *out,
-                         struct mpq_room *room, struct mpq_item *item)
+void mpq_item_from_frame(struct mpq_consumer *consumer, const struct mpq_scan_result *out,
+                         struct mpq_buffer *room, struct mpq_item *item)
 {
-    const struct mpq_frame *header = &out->seen.header;
+    const struct mpq_frame *header = &out->frame.header;
     item->seq = header->seq;
     item->enqueued_at = header->enqueued_at;
     item->length = header->length;
@@ -65,8 +65,8 @@ void mpq_item_from_frame(struct mpq_consumer *consumer, const struct mpq_met *ou
     item->segment = NULL;
     const size_t bytes = (size_t)header->ext_length + header->length;
     if (room != NULL && bytes <= room->bytes) {
-        item->ext = memcpy(room->to, item->ext, bytes);
-        room->to += bytes;
+        item->ext = memcpy(room->data, item->ext, bytes);
+        room->data += bytes;
         room->bytes -= bytes;
     } else {
         item->segment = out->segment;
@@ -76,14 +76,14 @@ void mpq_item_from_frame(struct mpq_consumer *consumer, const struct mpq_met *ou
     }
     item->body = item->ext + header->ext_length;
     item->origin_seq = item->seq;
-    item->epoch = mpq_epoch_of(consumer->queue, out->segment);
+    item->epoch = mpq_segment_epoch(consumer->queue, out->segment);
     item->attempts = 0;
     if (item->ext_length != 0)
         mpq_item_read_origin(item);
 }
 
 mpq_status mpq_entry_read_frame(struct mpq_consumer *consumer, const struct mpq_entry *entry,
-                                struct mpq_met *out, struct mpq_error *error)
+                                struct mpq_scan_result *out, struct mpq_error *error)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     out->segment = mpq_consumer_segment(consumer, MPQ_POSITION_GEN(entry->position), error);
@@ -91,31 +91,31 @@ mpq_status mpq_entry_read_frame(struct mpq_consumer *consumer, const struct mpq_
         return error->status;
     out->offset = MPQ_POSITION_OFF(entry->position);
     return out->segment != NULL &&
-                   mpq_frame_see(consumer->queue, out->segment, out->offset, entry->seq,
-                                 &out->seen) == MPQ_SEE_FRAME &&
-                   out->seen.header.seq == entry->seq &&
-                   mpq_body_holds(consumer->queue, out->segment, out->offset, &out->seen.header)
+                   mpq_frame_read(consumer->queue, out->segment, out->offset, entry->seq,
+                                  &out->frame) == MPQ_FRAME_VALID &&
+                   out->frame.header.seq == entry->seq &&
+                   mpq_body_is_valid(consumer->queue, out->segment, out->offset, &out->frame.header)
                ? MPQ_OK
                : MPQ_CORRUPT;
 }
 
-mpq_status mpq_entry_lost(struct mpq_consumer *consumer, struct mpq_entry *entry,
-                          struct mpq_error *error)
+mpq_status mpq_entry_record_loss(struct mpq_consumer *consumer, struct mpq_entry *entry,
+                                 struct mpq_error *error)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const uint64_t generation = MPQ_POSITION_GEN(entry->position);
     mpq_settle(consumer, entry->seq, entry->extent, MPQ_SETTLE_LOST);
     mpq_settle_commit(consumer);
-    mpq_mark_damaged(consumer->queue, generation);
-    return mpq_corrupt(consumer, generation, MPQ_POSITION_OFF(entry->position), 1, entry->extent,
-                       error);
+    mpq_segment_mark_corrupt(consumer->queue, generation);
+    return mpq_report_corruption(consumer, generation, MPQ_POSITION_OFF(entry->position), 1,
+                                 entry->extent, error);
 }
 
-mpq_status mpq_entry_show(struct mpq_consumer *consumer, struct mpq_entry *entry,
-                          struct mpq_item *item, struct mpq_error *error)
+mpq_status mpq_entry_read_item(struct mpq_consumer *consumer, struct mpq_entry *entry,
+                               struct mpq_item *item, struct mpq_error *error)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    struct mpq_met out;
+    struct mpq_scan_result out;
     mpq_status status = mpq_entry_read_frame(consumer, entry, &out, error);
     if (status != MPQ_OK)
         return status;
@@ -125,20 +125,20 @@ mpq_status mpq_entry_show(struct mpq_consumer *consumer, struct mpq_entry *entry
     return MPQ_OK;
 }
 
-mpq_status mpq_item_again(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
-                          struct mpq_item *item, struct mpq_error *error)
+mpq_status mpq_item_reread(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
+                           struct mpq_item *item, struct mpq_error *error)
 {
     volatile bool acked = false;
-    MPQ_CONSUMER_INSIDE(consumer, guard, error);
+    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
-    if (mpq_entry_held(consumer, entry, seq, token)) {
-        status = mpq_entry_show(consumer, entry, item, error);
+    if (mpq_entry_is_in_flight(consumer, entry, seq, token)) {
+        status = mpq_entry_read_item(consumer, entry, item, error);
         if (status == MPQ_CORRUPT)
-            status = mpq_entry_lost(consumer, entry, error);
+            status = mpq_entry_record_loss(consumer, entry, error);
     } else {
         status = MPQ_STALE;
-        acked = mpq_entry_acked(entry, seq, token);
+        acked = mpq_entry_is_acked(entry, seq, token);
     }
-    MPQ_CONSUMER_OUTSIDE(consumer, guard);
-    return status == MPQ_STALE ? mpq_stale(consumer, seq, acked, error) : status;
+    MPQ_CONSUMER_UNLOCK(consumer, guard);
+    return status == MPQ_STALE ? mpq_fail_stale(consumer, seq, acked, error) : status;
 }

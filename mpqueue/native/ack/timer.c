@@ -72,7 +72,7 @@ static void settle_in(struct mpq_consumer *consumer, uint64_t place, uint64_t mo
     put_at(consumer, place, moment);
 }
 
-bool mpq_timers_make(struct mpq_consumer *consumer)
+bool mpq_timers_init(struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     mpq_io *io = consumer->queue->io;
@@ -87,14 +87,14 @@ bool mpq_timers_make(struct mpq_consumer *consumer)
 /* I4 */
 static bool is_hidden(const struct mpq_entry *entry)
 {
-    return entry->state == MPQ_ENTRY_LATER && entry->due != MPQ_DUE_LATER;
+    return entry->state == MPQ_ENTRY_DELAYED && entry->due != MPQ_DUE_PENDING;
 }
 
 void mpq_timer_set(struct mpq_consumer *consumer, struct mpq_entry *entry, uint64_t ns)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     if (is_hidden(entry))
-        mpq_wait_in_place(consumer->queue, entry->seq, true);
+        mpq_set_delayed_in_place(consumer->queue, entry->seq, true);
     const uint64_t table_place = (uint64_t)(entry - consumer->entries);
     const uint64_t place = entry->timer != 0 ? entry->timer : ++consumer->timers->count;
     settle_in(consumer, place, due_after(now_ns(consumer), ns) << ENTRY_BITS | table_place);
@@ -107,20 +107,20 @@ void mpq_timer_stop(struct mpq_consumer *consumer, struct mpq_entry *entry)
     const uint64_t place = entry->timer;
     const uint64_t last = timers->heap[timers->count--];
     if (is_hidden(entry))
-        mpq_wait_in_place(consumer->queue, entry->seq, false);
+        mpq_set_delayed_in_place(consumer->queue, entry->seq, false);
     entry->timer = 0;
     if (place <= timers->count)
         settle_in(consumer, place, last);
 }
 
-uint64_t mpq_timer_left(const struct mpq_consumer *consumer, const struct mpq_entry *entry)
+uint64_t mpq_timer_remaining(const struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const uint64_t due = due_ns(consumer->timers->heap[entry->timer]), now = now_ns(consumer);
     return due > now ? due - now : 0;
 }
 
-uint64_t mpq_timers_left(const struct mpq_consumer *consumer)
+uint64_t mpq_timers_next_timeout(const struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const struct mpq_timers *timers = consumer->timers;
@@ -130,7 +130,7 @@ uint64_t mpq_timers_left(const struct mpq_consumer *consumer)
     return due > now ? due - now : 0;
 }
 
-struct mpq_entry *mpq_timer_past(struct mpq_consumer *consumer, uint64_t *now)
+struct mpq_entry *mpq_timers_next_expired(struct mpq_consumer *consumer, uint64_t *now)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const struct mpq_timers *timers = consumer->timers;
@@ -141,17 +141,17 @@ struct mpq_entry *mpq_timer_past(struct mpq_consumer *consumer, uint64_t *now)
     return due_ns(timers->heap[1]) <= *now ? entry_of(consumer, timers->heap[1]) : NULL;
 }
 
-void mpq_later_end(struct mpq_consumer *consumer, struct mpq_entry *entry)
+void mpq_delay_end(struct mpq_consumer *consumer, struct mpq_entry *entry)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     mpq_timer_stop(consumer, entry);
     mpq_count_delayed(consumer, entry, -1);
 }
 
-bool mpq_entry_held(const struct mpq_consumer *consumer, const struct mpq_entry *entry,
-                    uint64_t seq, uint64_t token)
+bool mpq_entry_is_in_flight(const struct mpq_consumer *consumer, const struct mpq_entry *entry,
+                            uint64_t seq, uint64_t token)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    return entry->seq == seq && entry->state == MPQ_ENTRY_OUT && entry->token == (uint32_t)token &&
-           !mpq_lease_over(consumer, entry);
+    return entry->seq == seq && entry->state == MPQ_ENTRY_IN_FLIGHT &&
+           entry->token == (uint32_t)token && !mpq_lease_is_expired(consumer, entry);
 }

@@ -8,11 +8,11 @@
 #include "ack/inflight.h"
 
 /* The hand-out with this token still has it. */
-bool mpq_entry_held(const struct mpq_consumer *consumer, const struct mpq_entry *entry,
-                    uint64_t seq, uint64_t token);
+bool mpq_entry_is_in_flight(const struct mpq_consumer *consumer, const struct mpq_entry *entry,
+                            uint64_t seq, uint64_t token);
 
 /* Before the first one is set. False: out of memory. */
-bool mpq_timers_make(struct mpq_consumer *consumer);
+bool mpq_timers_init(struct mpq_consumer *consumer);
 
 /* `ns` from now, whether it has one or not. */
 void mpq_timer_set(struct mpq_consumer *consumer, struct mpq_entry *entry, uint64_t ns);
@@ -21,21 +21,21 @@ void mpq_timer_set(struct mpq_consumer *consumer, struct mpq_entry *entry, uint6
 void mpq_timer_stop(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
 /* It has one: time until then, 0 when it has come. */
-uint64_t mpq_timer_left(const struct mpq_consumer *consumer, const struct mpq_entry *entry);
+uint64_t mpq_timer_remaining(const struct mpq_consumer *consumer, const struct mpq_entry *entry);
 
 /* Time until the first one; UINT64_MAX when there is none. */
-uint64_t mpq_timers_left(const struct mpq_consumer *consumer);
+uint64_t mpq_timers_next_timeout(const struct mpq_consumer *consumer);
 
 /* An entry whose moment has come, or NULL. *now: 0, or what the last of these calls left there. */
-struct mpq_entry *mpq_timer_past(struct mpq_consumer *consumer, uint64_t *now);
+struct mpq_entry *mpq_timers_next_expired(struct mpq_consumer *consumer, uint64_t *now);
 
-static inline bool mpq_lease_over(const struct mpq_consumer *consumer,
-                                  const struct mpq_entry *entry)
+static inline bool mpq_lease_is_expired(const struct mpq_consumer *consumer,
+                                        const struct mpq_entry *entry)
 {
-    return MPQ_UNLIKELY(entry->timer != 0) && mpq_timer_left(consumer, entry) == 0;
+    return MPQ_UNLIKELY(entry->timer != 0) && mpq_timer_remaining(consumer, entry) == 0;
 }
 
 /* It is in that state, and the caller sets another one. */
-void mpq_later_end(struct mpq_consumer *consumer, struct mpq_entry *entry);
+void mpq_delay_end(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
 #endif

@@ -17,12 +17,12 @@ struct mpq_segment *mpq_item_view(struct mpq_consumer *consumer, const struct mp
     struct mpq_queue *queue = consumer->queue;
     mpq_io *io = queue->io;
     struct mpq_segment *view = NULL;
-    bool ours = mpq_look_begin(consumer);
+    bool ours = mpq_consumer_lock_if_local(consumer);
     if (ours && consumer->view != NULL && consumer->view->generation == item->segment->generation) {
         view = consumer->view;
         mpq_segment_retain(view);
     }
-    mpq_look_end(consumer, ours);
+    mpq_consumer_unlock_if_local(consumer, ours);
     if (view == NULL) {
         char name[MPQ_NAME_MAX];
         mpq_segment_name(item->segment->generation, name);
@@ -40,13 +40,13 @@ struct mpq_segment *mpq_item_view(struct mpq_consumer *consumer, const struct mp
         view->generation = item->segment->generation;
         view->bytes = item->segment->bytes;
         struct mpq_segment *before = NULL;
-        ours = mpq_look_begin(consumer);
+        ours = mpq_consumer_lock_if_local(consumer);
         mpq_store(view->references, ours ? 2 : 1); /* the caller's, and the consumer's */
         if (ours) {
             before = consumer->view;
             consumer->view = view;
         }
-        mpq_look_end(consumer, ours);
+        mpq_consumer_unlock_if_local(consumer, ours);
         mpq_segment_release(before);
     }
     *body = view->base + (item->body - item->segment->base);
@@ -61,15 +61,15 @@ bool mpq_item_intact(const struct mpq_consumer *consumer, const struct mpq_item 
     return mpq_load(consumer->queue->control->oldest_generation) <= item->segment->generation;
 }
 
-mpq_status mpq_item_settled(struct mpq_consumer *consumer, struct mpq_error *error)
+mpq_status mpq_check_item_settled(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     struct mpq_queue *queue = consumer->queue;
-    mpq_status status = mpq_usable(queue, error);
+    mpq_status status = mpq_check_control(queue, error);
     /* Segments are freed below the floor alone, and its keeper is this process. */
-    const bool ours = mpq_look_begin(consumer);
+    const bool ours = mpq_consumer_lock_if_local(consumer);
     const uint64_t floor = MPQ_POSITION_GEN(consumer->record.floor_position);
-    mpq_look_end(consumer, ours);
+    mpq_consumer_unlock_if_local(consumer, ours);
     if (status == MPQ_OK && mpq_load(queue->control->oldest_generation) > floor)
-        status = mpq_overwritten(queue, error);
+        status = mpq_fail_overwritten(queue, error);
     return status;
 }

@@ -5,7 +5,7 @@
 #include <stdatomic.h>
 #include <stdint.h>
 
-static inline void mpq_relax(void) /* between two looks of a short spin */
+static inline void mpq_cpu_relax(void) /* between two looks of a short spin */
 {
 #if defined(__x86_64__)
     __builtin_ia32_pause();
@@ -14,7 +14,7 @@ static inline void mpq_relax(void) /* between two looks of a short spin */
 #endif
 }
 
-static inline void mpq_raise_to(_Atomic uint64_t *word, uint64_t value)
+static inline void mpq_atomic_max(_Atomic uint64_t *word, uint64_t value)
 {
     uint64_t seen = atomic_load_explicit(word, memory_order_relaxed);
     while (seen < value &&
@@ -27,6 +27,6 @@ static inline void mpq_raise_to(_Atomic uint64_t *word, uint64_t value)
 #define mpq_store(word, value) atomic_store_explicit(&(word), (value), memory_order_relaxed)
 
 /* a counter with one writing thread at a time */
-#define mpq_bump(word, by) mpq_store(word, mpq_load(word) + (by))
+#define mpq_counter_add(word, by) mpq_store(word, mpq_load(word) + (by))
 
 #endif

@@ -69,7 +69,7 @@ struct mpq_io {
     int (*sem_post)(mpq_io *io, void *sem); /* only when nobody has posted already */
     void (*pause)(mpq_io *io, uint64_t ns);
     /* a descriptor that is readable while it is set: an eventfd; neither call waits */
-    int (*event_make)(mpq_io *io);
+    int (*event_create)(mpq_io *io);
     int (*event_set)(mpq_io *io, int fd);
     int (*event_clear)(mpq_io *io, int fd);
     /* the rest */

@@ -28,7 +28,7 @@ void mpq_mutex_wait(struct mpq_mutex *mutex)
     for (int i = 0; i < SPINS; i++) {
         if (take(mutex))
             return;
-        mpq_relax();
+        mpq_cpu_relax();
     }
     for (int i = 0; i < YIELDS; i++) {
         if (take(mutex))

@@ -11,7 +11,7 @@
 #define MPQ_INLINE inline __attribute__((always_inline))
 
 /* Never part of its caller: one that calls sigsetjmp keeps its variables out of registers. */
-#define MPQ_APART __attribute__((noinline))
+#define MPQ_NOINLINE __attribute__((noinline))
 
 #define MPQ_MS 1000000ULL
 #define MPQ_MILLION 1000000u

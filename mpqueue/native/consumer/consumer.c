@@ -40,13 +40,13 @@ static mpq_status take_over(struct mpq_consumer *consumer, struct mpq_error *err
 {
     struct mpq_queue *queue = consumer->queue;
     struct mpq_control *control = queue->control;
-    mpq_status status = mpq_usable(queue, error);
-    if (status == MPQ_OK && !mpq_consumer_proved(control))
-        status = mpq_overwritten(queue, error);
+    mpq_status status = mpq_check_control(queue, error);
+    if (status == MPQ_OK && !mpq_consumer_record_is_valid(control))
+        status = mpq_fail_overwritten(queue, error);
     if (status != MPQ_OK)
         return status;
-    consumer->record = mpq_consumer_read(control);
-    struct mpq_consumer_now *record = &consumer->record;
+    consumer->record = mpq_consumer_record_read(control);
+    struct mpq_consumer_snapshot *record = &consumer->record;
     record->due = 0; /* as far as this consumer knows */
     /* The last flip may have been made without its window word. */
     bool recount = false;
@@ -63,13 +63,13 @@ static mpq_status take_over(struct mpq_consumer *consumer, struct mpq_error *err
     consumer->reclaimed = mpq_load(control->oldest_generation);
     mpq_store(control->reserved_items, 0);
     mpq_store(control->reserved_bytes, 0);
-    mpq_store(control->waiting_items, 0);
+    mpq_store(control->delayed_in_place, 0);
     mpq_store(control->blocked_on_claim, 0);
     mpq_store(control->blocked_on_window, 0);
     status = mpq_cursor_attach(consumer, error);
     if (status == MPQ_OK && recount)
         mpq_recount(consumer);
-    if (status == MPQ_OK && !mpq_attempts_recall(consumer))
+    if (status == MPQ_OK && !mpq_retried_load(consumer))
         status = mpq_fail(error, MPQ_MEMORY, "%s: out of memory", queue->path);
     mpq_store(control->read_seq, consumer->read_seq);
     mpq_store(control->read_position, consumer->read_position);
@@ -80,12 +80,12 @@ static mpq_status take_over(struct mpq_consumer *consumer, struct mpq_error *err
 static mpq_status take_over_guarded(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     struct mpq_guard guard;
-    mpq_guard_push(&guard);
+    mpq_guard_init(&guard);
     if (sigsetjmp(guard.jump, 0) != 0)
         return mpq_guard_recover(&guard, consumer->queue, error);
     MPQ_GUARD_ARM(&guard);
     mpq_status status = take_over(consumer, error);
-    MPQ_GUARD_DROP(&guard);
+    MPQ_GUARD_DISARM(&guard);
     return status;
 }
 
@@ -101,25 +101,25 @@ static void discard(struct mpq_consumer *consumer)
 {
     mpq_io *io = consumer->queue->io;
     mpq_descriptor_close(io, &consumer->cursor_file);
-    mpq_descriptor_close(io, &consumer->bell_file);
+    mpq_descriptor_close(io, &consumer->notify_file);
     let_go(consumer);
     io->free(io, consumer->entries);
     io->free(io, consumer->timers);
     mpq_failures_free(consumer);
-    mpq_dead_free(consumer);
-    io->free(io, consumer->again);
+    mpq_dead_letter_free(consumer);
+    io->free(io, consumer->ready);
     io->free(io, consumer->retried);
     io->free(io, consumer->cursor_buffer);
     consumer->entries = NULL;
     consumer->timers = NULL;
-    consumer->again = consumer->retried = NULL;
+    consumer->ready = consumer->retried = NULL;
     consumer->cursor_buffer = NULL;
 }
 
 static mpq_status busy(struct mpq_queue *queue, struct mpq_error *error)
 {
     uint64_t holder = mpq_load(queue->control->consumer);
-    int64_t pid = holder == 0 ? -1 : mpq_pid_of(queue, holder);
+    int64_t pid = holder == 0 ? -1 : mpq_member_pid(queue, holder);
     char who[64] = "another process"; /* that begins or ends just now, or has no entry here */
     if (pid > 0)
         snprintf(who, sizeof who, "process %lld", (long long)pid);
@@ -142,24 +142,24 @@ static mpq_status open_inside(struct mpq_queue *queue, const struct mpq_call *ca
                               struct mpq_consumer **out, struct mpq_error *error)
 {
     mpq_io *io = queue->io;
-    struct mpq_pin pin = MPQ_NO_PIN;
+    struct mpq_file_lock pin = MPQ_NO_FILE_LOCK;
     mpq_status status =
-        mpq_pin_wait(queue, MPQ_BYTE_CONSUMER, call, &pin, "the consumer role", error);
+        mpq_file_lock_acquire(queue, MPQ_BYTE_CONSUMER, call, &pin, "the consumer role", error);
     if (status == MPQ_TIMEOUT)
         return busy(queue, error);
     if (status != MPQ_OK)
         return status;
     struct mpq_consumer *consumer = io->alloc(io, sizeof *consumer);
     uint64_t table = 64;
-    while (table < queue->created.ack_window)
+    while (table < queue->initial_options.ack_window)
         table *= 2;
     if (consumer != NULL) {
         consumer->queue = queue;
         atomic_store(&consumer->references, 1);
-        consumer->cursor_file.number = consumer->bell_file.number = -1;
+        consumer->cursor_file.number = consumer->notify_file.number = -1;
         consumer->entry_mask = table - 1;
         consumer->entries = io->alloc(io, table * sizeof *consumer->entries);
-        consumer->cursor_bytes = MPQ_CURSOR_SLOT_BYTES(queue->created.ack_window);
+        consumer->cursor_bytes = MPQ_CURSOR_SLOT_BYTES(queue->initial_options.ack_window);
         consumer->cursor_buffer = io->alloc(io, consumer->cursor_bytes);
     }
     if (consumer == NULL || consumer->entries == NULL || consumer->cursor_buffer == NULL) {
@@ -167,7 +167,7 @@ static mpq_status open_inside(struct mpq_queue *queue, const struct mpq_call *ca
     } else {
         mpq_mutex_init(&consumer->mutex);
         pthread_mutex_init(&consumer->cursor_mutex, NULL);
-        consumer->pin = pin;
+        consumer->role_lock = pin;
         consumer->incarnation = queue->incarnation;
         mpq_mutex_lock(&consumer->mutex); /* a recount can start the cursor writer thread */
         status = take_over_guarded(consumer, error);
@@ -175,22 +175,22 @@ static mpq_status open_inside(struct mpq_queue *queue, const struct mpq_call *ca
     }
     if (status == MPQ_OK) {
         mpq_mutex_lock(&queue->mutex);
-        if (atomic_load(&queue->leaving) == 0) {
+        if (atomic_load(&queue->close_started) == 0) {
             mpq_store(queue->control->consumer, queue->incarnation);
-            if (!queue->me_shared)
-                mpq_store(queue->me->role, MPQ_ROLE_PRODUCER | MPQ_ROLE_CONSUMER);
+            if (!queue->member_is_shared)
+                mpq_store(queue->member->role, MPQ_ROLE_PRODUCER | MPQ_ROLE_CONSUMER);
             queue->consumer = consumer; /* from here on closing the handle closes it too */
         } else {
             status = mpq_fail(error, MPQ_CLOSED, "%s: this handle was closed", queue->path);
         }
         mpq_mutex_unlock(&queue->mutex);
         if (status == MPQ_OK)
-            mpq_helper_start(consumer);
+            mpq_cursor_writer_start(consumer);
         else
-            mpq_helper_stop(consumer); /* a recount may have woken it */
+            mpq_cursor_writer_stop(consumer); /* a recount may have woken it */
     }
     if (status != MPQ_OK) {
-        mpq_pin_drop(queue, &pin);
+        mpq_file_lock_release(queue, &pin);
         if (consumer != NULL) {
             discard(consumer);
             io->free(io, consumer);
@@ -216,7 +216,7 @@ static mpq_status wait_for_own(struct mpq_queue *queue, const struct mpq_call *c
             return busy(queue, error);
         if (status != MPQ_OK)
             return status;
-        if (atomic_load(&queue->leaving) != 0)
+        if (atomic_load(&queue->close_started) != 0)
             return mpq_fail(error, MPQ_CLOSED, "%s: this handle was closed", queue->path);
     }
 }
@@ -237,35 +237,35 @@ mpq_status mpq_consumer_open(struct mpq_queue *queue, const struct mpq_call *cal
 static mpq_status give_up_role(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     struct mpq_queue *queue = consumer->queue;
-    mpq_bell_stop(consumer);
-    mpq_helper_stop(consumer);
-    mpq_dead_close(consumer);
+    mpq_notify_stop(consumer);
+    mpq_cursor_writer_stop(consumer);
+    mpq_dead_letter_close(consumer);
     mpq_status status = MPQ_OK;
     if (mpq_load(queue->control->poison_errno) == 0)
-        status = mpq_cursor_leave(consumer, error);
+        status = mpq_cursor_sync_on_close(consumer, error);
     if (status == MPQ_REMOVED) /* nothing is left that acks could be kept in */
         status = MPQ_OK;
     else if (status == MPQ_OK)
         mpq_reclaim(consumer, false);
     mpq_mutex_lock(&consumer->mutex);
     consumer->closed = true; /* whoever takes the mutex after this touches nothing */
-    consumer->out = consumer->out_bytes = 0;
+    consumer->in_flight = consumer->in_flight_bytes = 0;
     mpq_store(queue->control->reserved_items, 0);
     mpq_store(queue->control->reserved_bytes, 0);
-    mpq_store(queue->control->waiting_items, 0);
+    mpq_store(queue->control->delayed_in_place, 0);
     let_go(consumer);
     mpq_mutex_unlock(&consumer->mutex);
     pthread_mutex_lock(&consumer->cursor_mutex);
     mpq_descriptor_close(queue->io, &consumer->cursor_file);
     pthread_mutex_unlock(&consumer->cursor_mutex);
     mpq_store(queue->control->consumer, 0);
-    if (!queue->me_shared)
-        mpq_store(queue->me->role, MPQ_ROLE_PRODUCER);
+    if (!queue->member_is_shared)
+        mpq_store(queue->member->role, MPQ_ROLE_PRODUCER);
     mpq_mutex_lock(&queue->mutex);
     if (queue->consumer == consumer)
         queue->consumer = NULL;
     mpq_mutex_unlock(&queue->mutex);
-    mpq_pin_drop(queue, &consumer->pin);
+    mpq_file_lock_release(queue, &consumer->role_lock);
     return status;
 }
 
@@ -279,13 +279,13 @@ mpq_status mpq_consumer_close(struct mpq_consumer *consumer, struct mpq_error *e
     }
     if (atomic_exchange(&consumer->closing, 1) != 0) {
         /* Another thread does it: acks are durable when this returns, too. */
-        while (atomic_load(&consumer->gone) == 0)
+        while (atomic_load(&consumer->close_finished) == 0)
             queue->io->pause(queue->io, MPQ_MS);
         return MPQ_OK;
     }
-    while (atomic_load(&consumer->moves) != 0)
+    while (atomic_load(&consumer->active_moves) != 0)
         queue->io->pause(queue->io, MPQ_MS);
-    mpq_status status = mpq_enter_leaving(queue, &unbounded, NULL);
+    mpq_status status = mpq_enter_for_close(queue, &unbounded, NULL);
     if (status == MPQ_OK) {
         status = give_up_role(consumer, error);
         mpq_exit(queue);
@@ -293,11 +293,11 @@ mpq_status mpq_consumer_close(struct mpq_consumer *consumer, struct mpq_error *e
         consumer->closed = true;
         status = MPQ_OK;
     }
-    atomic_store(&consumer->gone, 1);
+    atomic_store(&consumer->close_finished, 1);
     return status;
 }
 
-struct mpq_consumer *mpq_consumer_hold(struct mpq_queue *queue)
+struct mpq_consumer *mpq_consumer_retain(struct mpq_queue *queue)
 {
     mpq_mutex_lock(&queue->mutex);
     struct mpq_consumer *consumer = queue->consumer; /* until it is closed, so not freed yet */

@@ -5,6 +5,6 @@
 #include "include/mpq.h"
 
 /* The consumer of this handle, or NULL: it is not freed before mpq_consumer_free. */
-struct mpq_consumer *mpq_consumer_hold(struct mpq_queue *queue);
+struct mpq_consumer *mpq_consumer_retain(struct mpq_queue *queue);
 
 #endif

@@ -34,29 +34,29 @@ static bool due(const struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
-    return consumer->again_count != 0 || consumer->tell || mpq_moment_due(consumer) ||
-           mpq_dead_due(consumer) || mpq_unpin_due(consumer) ||
-           mpq_visible_limit(queue) > consumer->read_position || mpq_drained(consumer) ||
-           mpq_usable(queue, NULL) != MPQ_OK;
+    return consumer->ready_count != 0 || consumer->has_pending_error ||
+           mpq_deadline_due(consumer) || mpq_dead_letter_due(consumer) ||
+           mpq_relocate_due(consumer) || mpq_visible_limit(queue) > consumer->read_position ||
+           mpq_drained(consumer) || mpq_check_control(queue, NULL) != MPQ_OK;
 }
 
 static void ring(struct mpq_consumer *consumer)
 {
     mpq_io *io = consumer->queue->io;
-    consumer->bell_armed = false;
-    (void)io->event_set(io, mpq_descriptor_get(io, &consumer->bell_file));
+    consumer->notify_armed = false;
+    (void)io->event_set(io, mpq_descriptor_get(io, &consumer->notify_file));
 }
 
-void mpq_bell_arm(struct mpq_consumer *consumer)
+void mpq_notify_arm(struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     mpq_io *io = consumer->queue->io;
-    if (consumer->bell_armed || atomic_load(&consumer->closing) != 0)
+    if (consumer->notify_armed || atomic_load(&consumer->closing) != 0)
         return;
-    (void)io->event_clear(io, mpq_descriptor_get(io, &consumer->bell_file));
-    consumer->bell_armed = true;
-    mpq_bump(consumer->bell_event, 1);
-    (void)io->futex_wake(io, &consumer->bell_event, 1);
+    (void)io->event_clear(io, mpq_descriptor_get(io, &consumer->notify_file));
+    consumer->notify_armed = true;
+    mpq_counter_add(consumer->notify_event, 1);
+    (void)io->futex_wake(io, &consumer->notify_event, 1);
 }
 
 /* One sleep of an armed bell; consumer->mutex held. */
@@ -68,11 +68,11 @@ static void listen(struct mpq_consumer *consumer)
     mpq_mutex_unlock(&consumer->mutex);
     const mpq_status status = mpq_reserve_wait(consumer, &unbounded, &error);
     mpq_mutex_lock(&consumer->mutex);
-    if (status != MPQ_OK && status != MPQ_CLOSED && !consumer->tell) {
-        consumer->untold = error; /* as a reserve that blocks would have raised it */
-        consumer->tell = true;
+    if (status != MPQ_OK && status != MPQ_CLOSED && !consumer->has_pending_error) {
+        consumer->pending_error = error; /* as a reserve that blocks would have raised it */
+        consumer->has_pending_error = true;
     }
-    if (consumer->bell_armed && due(consumer))
+    if (consumer->notify_armed && due(consumer))
         ring(consumer);
 }
 
@@ -82,13 +82,13 @@ static void *bell_main(void *argument)
     mpq_io *io = consumer->queue->io;
     mpq_mutex_lock(&consumer->mutex);
     while (atomic_load(&consumer->closing) == 0) {
-        if (consumer->bell_armed) {
+        if (consumer->notify_armed) {
             listen(consumer);
             continue;
         }
-        const uint32_t seen = mpq_load(consumer->bell_event);
+        const uint32_t seen = mpq_load(consumer->notify_event);
         mpq_mutex_unlock(&consumer->mutex);
-        (void)io->futex_wait(io, &consumer->bell_event, seen, FOREVER_NS);
+        (void)io->futex_wait(io, &consumer->notify_event, seen, FOREVER_NS);
         mpq_mutex_lock(&consumer->mutex);
     }
     mpq_mutex_unlock(&consumer->mutex);
@@ -102,55 +102,55 @@ static mpq_status make(struct mpq_consumer *consumer, struct mpq_error *error)
     struct mpq_queue *queue = consumer->queue;
     mpq_io *io = queue->io;
     const bool now = due(consumer);
-    const int fd = io->event_make(io);
+    const int fd = io->event_create(io);
     if (fd < 0)
         return mpq_fail_errno(error, "%s: cannot make an eventfd for fileno()", queue->path);
-    mpq_descriptor_adopt(io, &consumer->bell_file, fd);
-    if (consumer
-            ->bell_made) { /* other code closed the previous descriptor; the thread still runs */
+    mpq_descriptor_adopt(io, &consumer->notify_file, fd);
+    if (consumer->notify_started) { /* other code closed the previous descriptor; the thread still
+                                       runs */
         ring(consumer);
         return MPQ_OK;
     }
-    consumer->bell_armed = true;
+    consumer->notify_armed = true;
     if (now)
         ring(consumer);
-    const int failed = io->spawn(io, &consumer->bell, bell_main, consumer);
+    const int failed = io->spawn(io, &consumer->notify_thread, bell_main, consumer);
     if (failed == 0) {
-        consumer->bell_made = true;
+        consumer->notify_started = true;
         return MPQ_OK;
     }
-    mpq_descriptor_close(io, &consumer->bell_file);
+    mpq_descriptor_close(io, &consumer->notify_file);
     errno = failed;
     return mpq_fail_errno(error, "%s: cannot start the thread behind fileno()", queue->path);
 }
 
 mpq_status mpq_consumer_fd(struct mpq_consumer *consumer, int *fd, struct mpq_error *error)
 {
-    MPQ_CONSUMER_INSIDE(consumer, guard, error);
+    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     if (atomic_load(&consumer->closing) != 0)
         status = mpq_fail(error, MPQ_CLOSED, "%s: this consumer was closed", consumer->queue->path);
-    else if (mpq_descriptor_get(consumer->queue->io, &consumer->bell_file) < 0)
+    else if (mpq_descriptor_get(consumer->queue->io, &consumer->notify_file) < 0)
         status = make(consumer, error);
-    *fd = consumer->bell_file.number;
-    MPQ_CONSUMER_OUTSIDE(consumer, guard);
+    *fd = consumer->notify_file.number;
+    MPQ_CONSUMER_UNLOCK(consumer, guard);
     return status;
 }
 
 /* The consumer is closing, so that nobody arms it any more. */
-void mpq_bell_stop(struct mpq_consumer *consumer)
+void mpq_notify_stop(struct mpq_consumer *consumer)
 {
     struct mpq_queue *queue = consumer->queue;
     mpq_mutex_lock(&consumer->mutex);
-    const bool made = consumer->bell_made;
+    const bool made = consumer->notify_started;
     if (made) {
         ring(consumer); /* for good: whoever polls it must learn of the end */
-        mpq_bump(consumer->bell_event, 1);
-        (void)queue->io->futex_wake(queue->io, &consumer->bell_event, 1);
+        mpq_counter_add(consumer->notify_event, 1);
+        (void)queue->io->futex_wake(queue->io, &consumer->notify_event, 1);
     }
     mpq_mutex_unlock(&consumer->mutex);
     if (!made)
         return;
     /* SYNC wait: its look, after it armed the flag, loads `closing` */
     mpq_wake(queue, &queue->control->items_event, &queue->control->items_waiting);
-    pthread_join(consumer->bell, NULL);
+    pthread_join(consumer->notify_thread, NULL);
 }

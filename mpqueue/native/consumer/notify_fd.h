@@ -5,9 +5,9 @@
 #include "include/mpq.h"
 
 /* A look found nothing; consumer->mutex held. */
-void mpq_bell_arm(struct mpq_consumer *consumer);
+void mpq_notify_arm(struct mpq_consumer *consumer);
 
 /* nothing held */
-void mpq_bell_stop(struct mpq_consumer *consumer);
+void mpq_notify_stop(struct mpq_consumer *consumer);
 
 #endif

@@ -24,15 +24,15 @@ static int ascending(const void *left, const void *right)
 static uint64_t *lowest_ready(const struct mpq_consumer *consumer, struct mpq_error *error)
 {
     mpq_io *io = consumer->queue->io;
-    const size_t bytes = consumer->again_count * sizeof(uint64_t);
+    const size_t bytes = consumer->ready_count * sizeof(uint64_t);
     uint64_t *seqs = io->alloc(io, bytes + 1);
     if (seqs == NULL) {
         mpq_fail(error, MPQ_MEMORY, "%s: out of memory", consumer->queue->path);
         return NULL;
     }
     if (bytes != 0)
-        memcpy(seqs, consumer->again, bytes);
-    qsort(seqs, consumer->again_count, sizeof *seqs, ascending);
+        memcpy(seqs, consumer->ready, bytes);
+    qsort(seqs, consumer->ready_count, sizeof *seqs, ascending);
     return seqs;
 }
 
@@ -43,10 +43,10 @@ static mpq_status look(struct mpq_consumer *consumer, struct mpq_item *items, ui
     uint64_t *seqs = lowest_ready(consumer, error);
     if (seqs == NULL)
         return MPQ_MEMORY;
-    for (uint32_t i = 0; i < consumer->again_count && *found < count; i++) {
+    for (uint32_t i = 0; i < consumer->ready_count && *found < count; i++) {
         struct mpq_item *item = &items[*found];
         /* Damage is left to the reserve that meets it, and what was tried too often to dead/. */
-        if (mpq_entry_show(consumer, mpq_entry_of(consumer, seqs[i]), item, error) != MPQ_OK)
+        if (mpq_entry_read_item(consumer, mpq_entry_of(consumer, seqs[i]), item, error) != MPQ_OK)
             continue;
         if (most == 0 || item->attempts < most)
             ++*found;
@@ -61,16 +61,16 @@ mpq_status mpq_peek_many(struct mpq_consumer *consumer, struct mpq_item *items, 
                          uint32_t *found, struct mpq_error *error)
 {
     *found = 0;
-    MPQ_CONSUMER_INSIDE(consumer, guard, error);
-    if (mpq_has_moments(consumer))
-        status = mpq_moments_pass(consumer, error);
+    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
+    if (mpq_has_deadlines(consumer))
+        status = mpq_process_deadlines(consumer, error);
     consumer->peeking = true;
-    while (status == MPQ_OK && consumer->again_count < count)
-        status = mpq_walk_ahead(consumer, error);
+    while (status == MPQ_OK && consumer->ready_count < count)
+        status = mpq_scan_ahead(consumer, error);
     consumer->peeking = false;
     if (status == MPQ_OK || status == MPQ_EMPTY || status == MPQ_CORRUPT)
         status = look(consumer, items, count, found, error);
-    MPQ_CONSUMER_OUTSIDE(consumer, guard);
+    MPQ_CONSUMER_UNLOCK(consumer, guard);
     return status;
 }
 
@@ -78,16 +78,16 @@ mpq_status mpq_peek_many(struct mpq_consumer *consumer, struct mpq_item *items, 
 static uint64_t drop_walked(struct mpq_consumer *consumer, uint64_t seq)
 {
     uint64_t dropped = 0;
-    while (consumer->again_count != 0 && consumer->again[0] < seq) {
-        const uint64_t one = mpq_again_pop(consumer);
+    while (consumer->ready_count != 0 && consumer->ready[0] < seq) {
+        const uint64_t one = mpq_ready_pop(consumer);
         mpq_settle(consumer, one, mpq_entry_of(consumer, one)->extent, MPQ_SETTLE_SKIP);
         dropped++;
     }
     uint64_t at = consumer->record.floor;
-    while (consumer->later != 0 && at < seq && at < consumer->read_seq) {
+    while (consumer->delayed != 0 && at < seq && at < consumer->read_seq) {
         const struct mpq_entry *entry = mpq_entry_of(consumer, at);
         const uint64_t behind = entry->next;
-        if (entry->state == MPQ_ENTRY_LATER) {
+        if (entry->state == MPQ_ENTRY_DELAYED) {
             mpq_settle(consumer, at, entry->extent, MPQ_SETTLE_SKIP);
             dropped++;
         }
@@ -103,15 +103,15 @@ mpq_status mpq_discard_until(struct mpq_consumer *consumer, uint64_t seq, uint64
                              struct mpq_error *error)
 {
     *dropped = 0;
-    MPQ_CONSUMER_INSIDE(consumer, guard, error);
-    if (mpq_has_moments(consumer))
-        status = mpq_moments_pass(consumer, error);
+    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
+    if (mpq_has_deadlines(consumer))
+        status = mpq_process_deadlines(consumer, error);
     while (status == MPQ_OK) {
         while (consumer->read_seq < seq && status == MPQ_OK) {
-            status = mpq_walk_ahead(consumer, error);
+            status = mpq_scan_ahead(consumer, error);
             if (status != MPQ_CORRUPT)
                 continue;
-            mpq_tell_later(consumer, error);
+            mpq_defer_error_locked(consumer, error);
             status = MPQ_OK;
         }
         const uint64_t now = drop_walked(consumer, seq);
@@ -123,7 +123,7 @@ mpq_status mpq_discard_until(struct mpq_consumer *consumer, uint64_t seq, uint64
     }
     if (status == MPQ_EMPTY)
         status = MPQ_OK;
-    MPQ_CONSUMER_OUTSIDE(consumer, guard);
+    MPQ_CONSUMER_UNLOCK(consumer, guard);
     return status;
 }
 
@@ -138,8 +138,8 @@ mpq_status mpq_next_delay(struct mpq_consumer *consumer, uint64_t *ns, struct mp
         return MPQ_OK;
     if (status != MPQ_EMPTY)
         return status;
-    const bool ours = mpq_look_begin(consumer);
-    *ns = mpq_timers_left(consumer);
-    mpq_look_end(consumer, ours);
+    const bool ours = mpq_consumer_lock_if_local(consumer);
+    *ns = mpq_timers_next_timeout(consumer);
+    mpq_consumer_unlock_if_local(consumer, ours);
     return MPQ_OK;
 }

@@ -27,103 +27,103 @@ static void hand_out(struct mpq_consumer *consumer, struct mpq_entry *entry, str
 {
     struct mpq_control *control = consumer->queue->control;
     entry->token = ++consumer->next_token;
-    entry->state = MPQ_ENTRY_OUT;
+    entry->state = MPQ_ENTRY_IN_FLIGHT;
     entry->prefetched = false;
     item->token = entry->token;
-    const uint32_t attempts = mpq_attempt_count(consumer, item->seq);
+    const uint32_t attempts = mpq_attempts_increment(consumer, item->seq);
     item->attempts += attempts;
-    mpq_count_out(consumer, 1, entry->extent);
-    mpq_bump(control->delivered_items, 1);
+    mpq_count_in_flight(consumer, 1, entry->extent);
+    mpq_counter_add(control->delivered_items, 1);
     if (MPQ_UNLIKELY(item->attempts > 1)) {
-        mpq_bump(control->redelivered_items, 1);
+        mpq_counter_add(control->redelivered_items, 1);
         if (attempts == 2) /* once: recalled ones are in the list */
-            (void)mpq_attempt_remember(consumer, item->seq);
+            (void)mpq_retried_add(consumer, item->seq);
     }
     if (MPQ_UNLIKELY(consumer->timers != NULL))
         mpq_lease_begin(consumer, entry);
-    if (MPQ_UNLIKELY(entry->due == MPQ_DUE_LATER)) {
-        mpq_later_came(consumer, entry);
+    if (MPQ_UNLIKELY(entry->due == MPQ_DUE_PENDING)) {
+        mpq_delay_mark_due(consumer, entry);
         mpq_settle_commit(consumer);
     }
     mpq_store(control->read_seq, consumer->read_seq);
     mpq_store(control->read_position, consumer->read_position);
-    consumer->idle_slices = 0;
+    consumer->idle_waits = 0;
 }
 
 /* Reads an item that is ready for redelivery. */
-static mpq_status next_again(struct mpq_consumer *consumer, uint64_t seq, struct mpq_met *out,
-                             struct mpq_error *error)
+static mpq_status next_again(struct mpq_consumer *consumer, uint64_t seq,
+                             struct mpq_scan_result *out, struct mpq_error *error)
 {
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
     mpq_status status = mpq_entry_read_frame(consumer, entry, out, error);
     if (status != MPQ_CORRUPT)
         return status;
     if (consumer->peeking)
-        return mpq_damage_ahead(consumer->queue, error);
-    mpq_again_remove(consumer, seq);
-    return mpq_entry_lost(consumer, entry, error);
+        return mpq_fail_peek_corrupt(consumer->queue, error);
+    mpq_ready_remove(consumer, seq);
+    return mpq_entry_record_loss(consumer, entry, error);
 }
 
 static mpq_status next_in_range(struct mpq_consumer *consumer, const struct mpq_range *range,
-                                struct mpq_met *out, struct mpq_error *error)
+                                struct mpq_scan_result *out, struct mpq_error *error)
 {
-    if (consumer->again_count != 0) {
+    if (consumer->ready_count != 0) {
         /* The heap cannot be searched in order, but the entry table can. */
-        const uint64_t lowest = consumer->again[0];
+        const uint64_t lowest = consumer->ready[0];
         const uint64_t end =
             mpq_min64(mpq_min64(range->end, consumer->read_seq), lowest + consumer->entry_mask + 1);
         for (uint64_t seq = mpq_max64(range->first, lowest); seq < end; seq++) {
             const struct mpq_entry *entry = mpq_entry_of(consumer, seq);
-            if (entry->seq == seq && entry->state == MPQ_ENTRY_AGAIN)
+            if (entry->seq == seq && entry->state == MPQ_ENTRY_READY)
                 return next_again(consumer, seq, out, error);
         }
     }
-    const mpq_status status = mpq_walk(consumer, out, error);
-    return status == MPQ_OK && out->seen.header.seq >= range->end ? MPQ_EMPTY : status;
+    const mpq_status status = mpq_scan_next(consumer, out, error);
+    return status == MPQ_OK && out->frame.header.seq >= range->end ? MPQ_EMPTY : status;
 }
 
 static inline mpq_status next_met(struct mpq_consumer *consumer, const struct mpq_range *range,
-                                  struct mpq_met *out, struct mpq_error *error)
+                                  struct mpq_scan_result *out, struct mpq_error *error)
 {
     if (range != NULL)
         return next_in_range(consumer, range, out, error);
-    return MPQ_UNLIKELY(consumer->again_count != 0)
-               ? next_again(consumer, consumer->again[0], out, error)
-               : mpq_walk(consumer, out, error);
+    return MPQ_UNLIKELY(consumer->ready_count != 0)
+               ? next_again(consumer, consumer->ready[0], out, error)
+               : mpq_scan_next(consumer, out, error);
 }
 
-mpq_status mpq_walk_ahead(struct mpq_consumer *consumer, struct mpq_error *error)
+mpq_status mpq_scan_ahead(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    struct mpq_met out;
-    mpq_status status = mpq_walk(consumer, &out, error);
+    struct mpq_scan_result out;
+    mpq_status status = mpq_scan_next(consumer, &out, error);
     if (status != MPQ_OK)
         return status;
-    const uint64_t seq = out.seen.header.seq;
-    if (!mpq_again_push(consumer, seq))
+    const uint64_t seq = out.frame.header.seq;
+    if (!mpq_ready_push(consumer, seq))
         return mpq_fail(error, MPQ_MEMORY, "%s: out of memory", consumer->queue->path);
-    mpq_entry_walked(consumer, seq, consumer->read_position, out.seen.extent, out.seen.header.flags,
-                     MPQ_ENTRY_AGAIN);
+    mpq_entry_append(consumer, seq, consumer->read_position, out.frame.extent,
+                     out.frame.header.flags, MPQ_ENTRY_READY);
     return MPQ_OK;
 }
 
 /* The first one, from *out on, that may be handed out once more; the others are doomed. */
 static mpq_status next_bearable(struct mpq_consumer *consumer, const struct mpq_range *range,
-                                struct mpq_met *out, struct mpq_error *error)
+                                struct mpq_scan_result *out, struct mpq_error *error)
 {
     const uint32_t most = mpq_load(consumer->queue->control->max_attempts);
-    while (mpq_attempts_before(consumer, out->segment, out->offset, &out->seen.header) >= most) {
-        const uint64_t seq = out->seen.header.seq;
+    while (mpq_attempts_total(consumer, out->segment, out->offset, &out->frame.header) >= most) {
+        const uint64_t seq = out->frame.header.seq;
         if (seq < consumer->read_seq)
-            mpq_again_remove(consumer, seq);
+            mpq_ready_remove(consumer, seq);
         else
-            mpq_entry_walked(consumer, seq, consumer->read_position, out->seen.extent,
-                             out->seen.header.flags, MPQ_ENTRY_AGAIN);
-        if (!mpq_doom(consumer, seq)) {
-            (void)mpq_again_push(consumer, seq);
+            mpq_entry_append(consumer, seq, consumer->read_position, out->frame.extent,
+                             out->frame.header.flags, MPQ_ENTRY_READY);
+        if (!mpq_dead_letter_schedule(consumer, seq)) {
+            (void)mpq_ready_push(consumer, seq);
             return mpq_fail(error, MPQ_MEMORY, "%s: out of memory", consumer->queue->path);
         }
-        if (mpq_dead_due(consumer))
+        if (mpq_dead_letter_due(consumer))
             return MPQ_AGAIN;
         mpq_status status = next_met(consumer, range, out, error);
         if (status != MPQ_OK)
@@ -134,11 +134,11 @@ static mpq_status next_bearable(struct mpq_consumer *consumer, const struct mpq_
 
 /* What reserve would hand out: what is past max_attempts is set aside for dead/. */
 static inline mpq_status next_ready(struct mpq_consumer *consumer, const struct mpq_range *range,
-                                    struct mpq_met *out, struct mpq_error *error)
+                                    struct mpq_scan_result *out, struct mpq_error *error)
 {
-    if (MPQ_UNLIKELY(mpq_load(consumer->queue->shut) == MPQ_SHUT_AT_ONCE))
+    if (MPQ_UNLIKELY(mpq_load(consumer->queue->shutdown) == MPQ_SHUTDOWN_IMMEDIATE))
         return MPQ_EMPTY;
-    if (mpq_dead_due(consumer) || mpq_unpin_due(consumer))
+    if (mpq_dead_letter_due(consumer) || mpq_relocate_due(consumer))
         return MPQ_AGAIN;
     mpq_status status = next_met(consumer, range, out, error);
     if (MPQ_LIKELY(mpq_load(consumer->queue->control->max_attempts) == 0) || status != MPQ_OK)
@@ -150,44 +150,45 @@ static inline mpq_status next_ready(struct mpq_consumer *consumer, const struct 
  * be made ready, or something happened that nobody was told of yet. */
 static bool untold_now(struct mpq_consumer *consumer, struct mpq_error *error)
 {
-    if (mpq_has_moments(consumer) && mpq_moments_pass(consumer, error) != MPQ_OK)
+    if (mpq_has_deadlines(consumer) && mpq_process_deadlines(consumer, error) != MPQ_OK)
         return true;
-    if (!consumer->tell)
+    if (!consumer->has_pending_error)
         return false;
-    consumer->tell = consumer->peeking;
-    *error = consumer->untold;
+    consumer->has_pending_error = consumer->peeking;
+    *error = consumer->pending_error;
     return true;
 }
 
 static inline bool untold(struct mpq_consumer *consumer, struct mpq_error *error)
 {
-    return MPQ_UNLIKELY(mpq_has_moments(consumer) || consumer->tell) && untold_now(consumer, error);
+    return MPQ_UNLIKELY(mpq_has_deadlines(consumer) || consumer->has_pending_error) &&
+           untold_now(consumer, error);
 }
 
-static inline void take(struct mpq_consumer *consumer, const struct mpq_met *out,
+static inline void take(struct mpq_consumer *consumer, const struct mpq_scan_result *out,
                         struct mpq_item *item)
 {
-    const uint64_t seq = out->seen.header.seq;
+    const uint64_t seq = out->frame.header.seq;
     if (MPQ_UNLIKELY(seq < consumer->read_seq))
-        mpq_again_remove(consumer, seq);
+        mpq_ready_remove(consumer, seq);
     else
-        mpq_entry_walked(consumer, seq, consumer->read_position, out->seen.extent,
-                         out->seen.header.flags, MPQ_ENTRY_OUT);
+        mpq_entry_append(consumer, seq, consumer->read_position, out->frame.extent,
+                         out->frame.header.flags, MPQ_ENTRY_IN_FLIGHT);
     hand_out(consumer, mpq_entry_of(consumer, seq), item);
 }
 
 /* MPQ_EMPTY also when the next item is larger than `most` payload bytes. */
 static mpq_status reserve_one(struct mpq_consumer *consumer, const struct mpq_range *range,
-                              struct mpq_item *item, uint64_t most, struct mpq_room *room,
+                              struct mpq_item *item, uint64_t most, struct mpq_buffer *room,
                               struct mpq_error *error)
 {
-    struct mpq_met out;
+    struct mpq_scan_result out;
     if (untold(consumer, error))
         return error->status;
     mpq_status status = next_ready(consumer, range, &out, error);
     if (status != MPQ_OK)
         return status;
-    if (out.seen.header.length > most)
+    if (out.frame.header.length > most)
         return MPQ_EMPTY;
     mpq_item_from_frame(consumer, &out, room, item);
     take(consumer, &out, item);
@@ -198,17 +199,17 @@ static mpq_status empty_or_sealed(struct mpq_consumer *consumer, struct mpq_erro
 {
     struct mpq_queue *queue = consumer->queue;
     if (!mpq_drained(consumer)) {
-        mpq_status status = mpq_usable(queue, error);
+        mpq_status status = mpq_check_control(queue, error);
         if (status != MPQ_OK)
             return status;
-        if (consumer->bell_made)
-            mpq_bell_arm(consumer);
-        return mpq_unpin_due(consumer) || mpq_head_orphaned(consumer, false) ? MPQ_AGAIN
-                                                                             : MPQ_EMPTY;
+        if (consumer->notify_started)
+            mpq_notify_arm(consumer);
+        return mpq_relocate_due(consumer) || mpq_head_orphaned(consumer, false) ? MPQ_AGAIN
+                                                                                : MPQ_EMPTY;
     }
     return mpq_fail(error, MPQ_SEALED, "%s: %s: no item will come any more", queue->path,
-                    mpq_load(queue->shut) == MPQ_SHUT_NOT ? "sealed and drained"
-                                                          : "this handle was shut down");
+                    mpq_load(queue->shutdown) == MPQ_SHUTDOWN_NONE ? "sealed and drained"
+                                                                   : "this handle was shut down");
 }
 
 static void find_obstacle(const struct mpq_consumer *consumer, struct mpq_range *range)
@@ -227,25 +228,25 @@ static void find_obstacle(const struct mpq_consumer *consumer, struct mpq_range 
 }
 
 static mpq_status reserve_inside(struct mpq_consumer *consumer, struct mpq_range *range,
-                                 struct mpq_room *room, struct mpq_item *item,
+                                 struct mpq_buffer *room, struct mpq_item *item,
                                  struct mpq_error *error)
 {
-    MPQ_CONSUMER_INSIDE(consumer, guard, error);
+    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     const bool past_end = range != NULL && consumer->read_seq >= range->end;
-    if (MPQ_UNLIKELY(past_end || !mpq_streak_one(consumer, room, item)))
-        status = room != NULL && room->lacks != 0 && room->lacks <= room->grows_to
+    if (MPQ_UNLIKELY(past_end || !mpq_reserve_fast_one(consumer, room, item)))
+        status = room != NULL && room->needed_bytes != 0 && room->needed_bytes <= room->max_bytes
                      ? MPQ_TOO_LARGE
                      : reserve_one(consumer, range, item, UINT64_MAX, room, error);
     if (status == MPQ_EMPTY && range != NULL)
         find_obstacle(consumer, range);
     if (status == MPQ_EMPTY)
         status = empty_or_sealed(consumer, error);
-    MPQ_CONSUMER_OUTSIDE(consumer, guard);
+    MPQ_CONSUMER_UNLOCK(consumer, guard);
     return status;
 }
 
 mpq_status mpq_reserve_into(struct mpq_consumer *consumer, struct mpq_range *range,
-                            struct mpq_room *room, struct mpq_item *item, struct mpq_error *told)
+                            struct mpq_buffer *room, struct mpq_item *item, struct mpq_error *told)
 {
     struct mpq_error local;
     return reserve_inside(consumer, range, room, item, told != NULL ? told : &local);
@@ -257,13 +258,13 @@ mpq_status mpq_reserve_try(struct mpq_consumer *consumer, struct mpq_item *item,
     return mpq_reserve_into(consumer, NULL, NULL, item, told);
 }
 
-static mpq_status many_inside(struct mpq_consumer *consumer, struct mpq_room *room,
+static mpq_status many_inside(struct mpq_consumer *consumer, struct mpq_buffer *room,
                               struct mpq_item *items, uint32_t count, uint64_t max_bytes,
                               uint32_t *taken, struct mpq_error *error)
 {
     *taken = 0;
     volatile uint64_t bytes = 0;
-    MPQ_CONSUMER_INSIDE(consumer, guard, error);
+    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     while (*taken < count) {
         uint64_t most = UINT64_MAX;
         if (max_bytes != 0 && *taken != 0) {
@@ -272,8 +273,8 @@ static mpq_status many_inside(struct mpq_consumer *consumer, struct mpq_room *ro
             most = max_bytes - bytes;
         }
         struct mpq_item *next = &items[*taken];
-        uint32_t more = mpq_streak_many(consumer, room, next, count - *taken,
-                                        max_bytes != 0 ? max_bytes - bytes : UINT64_MAX);
+        uint32_t more = mpq_reserve_fast_many(consumer, room, next, count - *taken,
+                                              max_bytes != 0 ? max_bytes - bytes : UINT64_MAX);
         if (more == 0) {
             status = reserve_one(consumer, NULL, next, most, room, error);
             if (status != MPQ_OK)
@@ -285,14 +286,14 @@ static mpq_status many_inside(struct mpq_consumer *consumer, struct mpq_room *ro
         *taken += more;
     }
     if (*taken != 0 && status == MPQ_CORRUPT) /* booked, so it must be told: by the next call */
-        mpq_tell_later(consumer, error);
+        mpq_defer_error_locked(consumer, error);
     if (*taken == 0 && status == MPQ_EMPTY)
         status = empty_or_sealed(consumer, error);
-    MPQ_CONSUMER_OUTSIDE(consumer, guard);
+    MPQ_CONSUMER_UNLOCK(consumer, guard);
     return *taken != 0 ? MPQ_OK : status;
 }
 
-mpq_status mpq_reserve_many_into(struct mpq_consumer *consumer, struct mpq_room *room,
+mpq_status mpq_reserve_many_into(struct mpq_consumer *consumer, struct mpq_buffer *room,
                                  struct mpq_item *items, uint32_t count, uint64_t max_bytes,
                                  uint32_t *taken, struct mpq_error *told)
 {
@@ -313,13 +314,13 @@ mpq_status mpq_reserve_many_try(struct mpq_consumer *consumer, struct mpq_item *
 static mpq_status run_more(struct mpq_consumer *consumer, struct mpq_run *run,
                            struct mpq_error *error)
 {
-    struct mpq_met out;
+    struct mpq_scan_result out;
     if (untold(consumer, error))
         return error->status;
     mpq_status status = next_ready(consumer, NULL, &out, error);
     if (MPQ_UNLIKELY(status != MPQ_OK))
         return status;
-    const struct mpq_frame *header = &out.seen.header;
+    const struct mpq_frame *header = &out.frame.header;
     struct mpq_item item = {
         .seq = header->seq,
         .ext = out.segment->base + out.offset + MPQ_FRAME_HEADER,
@@ -333,7 +334,7 @@ static mpq_status run_more(struct mpq_consumer *consumer, struct mpq_run *run,
     if (run->count == 0) {
         run->body = body;
         run->seq = header->seq;
-        run->stride = out.seen.extent;
+        run->stride = out.frame.extent;
         run->segment = out.segment;
         mpq_segment_retain(run->segment);
     } else if (out.segment != run->segment || body != run->body + run->count * run->stride ||
@@ -345,7 +346,7 @@ static mpq_status run_more(struct mpq_consumer *consumer, struct mpq_run *run,
     take(consumer, &out, &item);
     if (run->count++ == 0)
         run->token = item.token;
-    mpq_streak_run(consumer, run);
+    mpq_reserve_fast_run(consumer, run);
     return MPQ_OK;
 }
 
@@ -354,14 +355,14 @@ static mpq_status run_inside(struct mpq_consumer *consumer, struct mpq_run *run,
 {
     run->count = 0;
     run->segment = NULL;
-    MPQ_CONSUMER_INSIDE(consumer, guard, error);
+    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     while (status == MPQ_OK && run->count < run->wanted)
         status = run_more(consumer, run, error);
     if (run->count != 0 && status == MPQ_CORRUPT) /* as in many_inside */
-        mpq_tell_later(consumer, error);
+        mpq_defer_error_locked(consumer, error);
     if (run->count == 0 && status == MPQ_EMPTY)
         status = empty_or_sealed(consumer, error);
-    MPQ_CONSUMER_OUTSIDE(consumer, guard);
+    MPQ_CONSUMER_UNLOCK(consumer, guard);
     return run->count != 0 ? MPQ_OK : status;
 }
 
@@ -374,26 +375,26 @@ mpq_status mpq_reserve_run(struct mpq_consumer *consumer, struct mpq_run *run,
 
 mpq_status mpq_end_seq(struct mpq_consumer *consumer, uint64_t *seq, struct mpq_error *error)
 {
-    MPQ_CONSUMER_INSIDE(consumer, guard, error);
+    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     *seq = mpq_tail_read(consumer->queue->control).next_seq;
-    MPQ_CONSUMER_OUTSIDE(consumer, guard);
+    MPQ_CONSUMER_UNLOCK(consumer, guard);
     return status;
 }
 
 mpq_status mpq_consumer_at_end(struct mpq_consumer *consumer, bool *at_end, struct mpq_error *error)
 {
     *at_end = false;
-    MPQ_CONSUMER_INSIDE(consumer, guard, error);
-    *at_end = mpq_input_over(consumer->queue) && mpq_nothing_pending(consumer);
-    MPQ_CONSUMER_OUTSIDE(consumer, guard);
+    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
+    *at_end = mpq_input_closed(consumer->queue) && mpq_nothing_pending(consumer);
+    MPQ_CONSUMER_UNLOCK(consumer, guard);
     return status;
 }
 
 static mpq_status peek_inside(struct mpq_consumer *consumer, struct mpq_item *item,
                               struct mpq_error *error)
 {
-    MPQ_CONSUMER_INSIDE(consumer, guard, error);
-    struct mpq_met out;
+    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
+    struct mpq_scan_result out;
     consumer->peeking = true;
     if (untold(consumer, error))
         status = error->status;
@@ -407,7 +408,7 @@ static mpq_status peek_inside(struct mpq_consumer *consumer, struct mpq_item *it
     } else if (status == MPQ_EMPTY) {
         status = empty_or_sealed(consumer, error);
     }
-    MPQ_CONSUMER_OUTSIDE(consumer, guard);
+    MPQ_CONSUMER_UNLOCK(consumer, guard);
     return status;
 }
 
@@ -420,28 +421,28 @@ mpq_status mpq_consumer_peek(struct mpq_consumer *consumer, struct mpq_item *ite
 
 static mpq_status skip_inside(struct mpq_consumer *consumer, uint64_t *seq, struct mpq_error *error)
 {
-    MPQ_CONSUMER_INSIDE(consumer, guard, error);
-    struct mpq_met out;
+    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
+    struct mpq_scan_result out;
     if (untold(consumer, error)) {
         status = error->status;
-    } else if (consumer->again_count != 0) {
-        *seq = mpq_again_pop(consumer);
+    } else if (consumer->ready_count != 0) {
+        *seq = mpq_ready_pop(consumer);
         mpq_settle(consumer, *seq, mpq_entry_of(consumer, *seq)->extent, MPQ_SETTLE_SKIP);
         mpq_settle_commit(consumer);
     } else {
-        status = mpq_walk(consumer, &out, error);
+        status = mpq_scan_next(consumer, &out, error);
         if (status == MPQ_OK) {
-            *seq = out.seen.header.seq;
-            mpq_entry_walked(consumer, *seq, consumer->read_position, out.seen.extent,
-                             out.seen.header.flags, MPQ_ENTRY_SETTLED);
-            mpq_settle(consumer, *seq, out.seen.extent, MPQ_SETTLE_SKIP);
+            *seq = out.frame.header.seq;
+            mpq_entry_append(consumer, *seq, consumer->read_position, out.frame.extent,
+                             out.frame.header.flags, MPQ_ENTRY_SETTLED);
+            mpq_settle(consumer, *seq, out.frame.extent, MPQ_SETTLE_SKIP);
             mpq_settle_commit(consumer);
             mpq_store(consumer->queue->control->read_seq, consumer->read_seq);
         } else if (status == MPQ_EMPTY) {
             status = empty_or_sealed(consumer, error);
         }
     }
-    MPQ_CONSUMER_OUTSIDE(consumer, guard);
+    MPQ_CONSUMER_UNLOCK(consumer, guard);
     return status;
 }
 

@@ -6,6 +6,6 @@
 
 /* consumer->mutex held. The walk meets one more item, which joins the ready ones.
  * MPQ_EMPTY: there is none. */
-mpq_status mpq_walk_ahead(struct mpq_consumer *consumer, struct mpq_error *error);
+mpq_status mpq_scan_ahead(struct mpq_consumer *consumer, struct mpq_error *error);
 
 #endif

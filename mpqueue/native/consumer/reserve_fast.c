@@ -28,16 +28,16 @@ struct wanted {
     uint32_t count;
     uint64_t length; /* of each one */
     uint64_t below_bytes; /* of all together */
-    struct mpq_room *room; /* NULL: they stay where they lie */
+    struct mpq_buffer *room; /* NULL: they stay where they lie */
 };
 
 /* Nothing comes before the next frame, and no hand-out has a timer. */
 static MPQ_INLINE bool calm(const struct mpq_consumer *consumer)
 {
-    return (consumer->again_count | consumer->idle_slices) == 0 && !consumer->tell &&
+    return (consumer->ready_count | consumer->idle_waits) == 0 && !consumer->has_pending_error &&
            !consumer->blocked_on_claim && !consumer->blocked_on_window &&
-           !mpq_has_moments(consumer) && !mpq_dead_due(consumer) &&
-           mpq_load(consumer->queue->shut) != MPQ_SHUT_AT_ONCE;
+           !mpq_has_deadlines(consumer) && !mpq_dead_letter_due(consumer) &&
+           mpq_load(consumer->queue->shutdown) != MPQ_SHUTDOWN_IMMEDIATE;
 }
 
 /* Offset up to which frames of the consumer's segment are visible; 0 = the walk has to
@@ -67,7 +67,7 @@ static uint32_t in_window(const struct mpq_consumer *consumer, uint32_t count)
 /* No consumer before this one has had it. */
 static MPQ_INLINE bool fresh(const struct mpq_queue *queue, uint64_t seq)
 {
-    return !mpq_acked(queue, seq) && mpq_attempts_of(queue, seq) == 0;
+    return !mpq_is_acked(queue, seq) && mpq_attempts_of(queue, seq) == 0;
 }
 
 static MPQ_INLINE uint32_t look(struct mpq_consumer *consumer, const struct wanted *wanted,
@@ -77,19 +77,19 @@ static MPQ_INLINE uint32_t look(struct mpq_consumer *consumer, const struct want
     const uint64_t first = consumer->read_seq, end = end_of(consumer);
     const struct mpq_queue *queue = consumer->queue;
     struct mpq_segment *segment = consumer->segment;
-    struct mpq_room *room = wanted->room;
+    struct mpq_buffer *room = wanted->room;
     uint64_t offset = MPQ_POSITION_OFF(consumer->read_position), left = wanted->below_bytes;
     uint32_t found = 0;
     for (; found < count && offset < end; found++) {
         if (MPQ_UNLIKELY(offset >= segment->read_ahead))
             mpq_read_ahead(consumer, segment, offset);
         struct mpq_frame header;
-        if (!mpq_frame_usual(queue, segment, offset, end, first + found, &header) ||
+        if (!mpq_frame_read_fast(queue, segment, offset, end, first + found, &header) ||
             header.ext_length != 0 || !fresh(queue, header.seq) || header.length >= left ||
             (wanted->length != ANY_LENGTH && header.length != wanted->length))
             break;
         if (room != NULL && header.length > room->bytes) {
-            room->lacks = header.length;
+            room->needed_bytes = header.length;
             break;
         }
         const uint8_t *body = segment->base + offset + MPQ_FRAME_HEADER;
@@ -98,18 +98,18 @@ static MPQ_INLINE uint32_t look(struct mpq_consumer *consumer, const struct want
         const uint64_t seed =
             mpq_body_seed(mpq_header_seed(queue->hash_seed, segment->generation, offset),
                           header.seq);
-        const uint64_t hash = room != NULL ? xxh64_of(true, room->to, body, header.length, seed)
+        const uint64_t hash = room != NULL ? xxh64_of(true, room->data, body, header.length, seed)
                                            : xxh64_of(false, NULL, body, header.length, seed);
         if (hash != header.body_hash)
             break;
         if (room != NULL) {
-            body = room->to;
-            room->to += header.length;
+            body = room->data;
+            room->data += header.length;
             room->bytes -= header.length;
         }
         struct mpq_item *item = &items[found];
         item->seq = item->origin_seq = header.seq;
-        item->epoch = mpq_epoch_of(queue, segment);
+        item->epoch = mpq_segment_epoch(queue, segment);
         item->enqueued_at = header.enqueued_at;
         item->attempts = 1;
         item->length = header.length;
@@ -129,7 +129,7 @@ static MPQ_INLINE void book(struct mpq_consumer *consumer, struct mpq_item *item
     const uint64_t from = consumer->read_position;
     uint64_t seq = consumer->read_seq, position = from;
     uint32_t token = consumer->next_token;
-    mpq_entry_chain(consumer, seq, position);
+    mpq_entry_link(consumer, seq, position);
     for (uint32_t i = 0; i < count; i++, seq++) {
         struct mpq_entry *entry = mpq_entry_of(consumer, seq);
         const uint32_t extent = (uint32_t)MPQ_FRAME_EXTENT(0, items[i].length);
@@ -139,18 +139,18 @@ static MPQ_INLINE void book(struct mpq_consumer *consumer, struct mpq_item *item
             .next = i + 1 < count ? seq + 1 : 0,
             .extent = extent,
             .token = ++token,
-            .state = MPQ_ENTRY_OUT,
+            .state = MPQ_ENTRY_IN_FLIGHT,
         };
         items[i].token = token;
-        mpq_store(queue->attempts[mpq_place_of(queue, seq)], MPQ_ATTEMPTS_OF(seq) | 1);
+        mpq_store(queue->attempts[mpq_window_index(queue, seq)], MPQ_ATTEMPTS_TAG(seq) | 1);
         position += extent >> 5;
     }
     consumer->next_token = token;
-    consumer->last_walked = seq - 1;
+    consumer->last_scanned = seq - 1;
     consumer->read_seq = seq;
     consumer->read_position = position;
-    mpq_count_out(consumer, count, (int64_t)((position - from) << 5));
-    mpq_bump(control->delivered_items, count);
+    mpq_count_in_flight(consumer, count, (int64_t)((position - from) << 5));
+    mpq_counter_add(control->delivered_items, count);
     mpq_store(control->read_seq, seq);
     mpq_store(control->read_position, position);
 }
@@ -167,21 +167,22 @@ static MPQ_INLINE uint32_t streak(struct mpq_consumer *consumer, struct wanted w
     return count;
 }
 
-MPQ_APART bool mpq_streak_one(struct mpq_consumer *consumer, struct mpq_room *room,
-                              struct mpq_item *item)
+MPQ_NOINLINE bool mpq_reserve_fast_one(struct mpq_consumer *consumer, struct mpq_buffer *room,
+                                       struct mpq_item *item)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     return streak(consumer, (struct wanted){1, ANY_LENGTH, UINT64_MAX, room}, item) != 0;
 }
 
-MPQ_APART uint32_t mpq_streak_many(struct mpq_consumer *consumer, struct mpq_room *room,
-                                   struct mpq_item *items, uint32_t count, uint64_t below_bytes)
+MPQ_NOINLINE uint32_t mpq_reserve_fast_many(struct mpq_consumer *consumer, struct mpq_buffer *room,
+                                            struct mpq_item *items, uint32_t count,
+                                            uint64_t below_bytes)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     return streak(consumer, (struct wanted){count, ANY_LENGTH, below_bytes, room}, items);
 }
 
-MPQ_APART void mpq_streak_run(struct mpq_consumer *consumer, struct mpq_run *run)
+MPQ_NOINLINE void mpq_reserve_fast_run(struct mpq_consumer *consumer, struct mpq_run *run)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_item items[RUN_CHUNK];

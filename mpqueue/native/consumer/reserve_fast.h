@@ -5,13 +5,14 @@
 
 #include "include/mpq.h"
 
-bool mpq_streak_one(struct mpq_consumer *consumer, struct mpq_room *room, struct mpq_item *item);
+bool mpq_reserve_fast_one(struct mpq_consumer *consumer, struct mpq_buffer *room,
+                          struct mpq_item *item);
 
 /* How many; their lengths together stay below below_bytes. */
-uint32_t mpq_streak_many(struct mpq_consumer *consumer, struct mpq_room *room,
-                         struct mpq_item *items, uint32_t count, uint64_t below_bytes);
+uint32_t mpq_reserve_fast_many(struct mpq_consumer *consumer, struct mpq_buffer *room,
+                               struct mpq_item *items, uint32_t count, uint64_t below_bytes);
 
 /* Lengthens a run that has begun. */
-void mpq_streak_run(struct mpq_consumer *consumer, struct mpq_run *run);
+void mpq_reserve_fast_run(struct mpq_consumer *consumer, struct mpq_run *run);
 
 #endif

@@ -31,8 +31,8 @@ static bool progress_possible(struct mpq_consumer *consumer, bool *pending)
 {
     struct mpq_queue *queue = consumer->queue;
     *pending = mpq_tail_read(queue->control).position > consumer->read_position;
-    if (consumer->again_count != 0 || consumer->tell || mpq_moment_due(consumer) ||
-        mpq_dead_due(consumer) || mpq_unpin_due(consumer) ||
+    if (consumer->ready_count != 0 || consumer->has_pending_error || mpq_deadline_due(consumer) ||
+        mpq_dead_letter_due(consumer) || mpq_relocate_due(consumer) ||
         mpq_drained(consumer)) /* sealed since the last try */
         return true;
     return mpq_visible_limit(queue) > consumer->read_position && !consumer->blocked_on_claim &&
@@ -43,10 +43,10 @@ static bool progress_possible(struct mpq_consumer *consumer, bool *pending)
 static bool look(struct mpq_consumer *consumer, bool *pending, uint32_t *slices, uint64_t *slice)
 {
     mpq_mutex_lock(&consumer->mutex);
-    /* SYNC wait: `closing` is set before the wake of mpq_bell_stop */
+    /* SYNC wait: `closing` is set before the wake of mpq_notify_stop */
     bool now = atomic_load(&consumer->closing) != 0 || progress_possible(consumer, pending);
-    *slices = consumer->idle_slices;
-    *slice = mpq_min64(MPQ_SLICE_NS, mpq_timers_left(consumer));
+    *slices = consumer->idle_waits;
+    *slice = mpq_min64(MPQ_WAIT_INTERVAL_NS, mpq_timers_next_timeout(consumer));
     mpq_mutex_unlock(&consumer->mutex);
     return now;
 }
@@ -55,7 +55,7 @@ enum head { HEAD_NONE, HEAD_UNSEEN, HEAD_SEEN };
 
 /* The frame at the read position, when it is above the watermark. */
 static enum head look_at_head(struct mpq_consumer *consumer, bool map, struct mpq_segment **segment,
-                              uint64_t *offset, struct mpq_seen *seen)
+                              uint64_t *offset, struct mpq_frame_info *seen)
 {
     struct mpq_queue *queue = consumer->queue;
     const uint64_t position = consumer->read_position;
@@ -69,8 +69,8 @@ static enum head look_at_head(struct mpq_consumer *consumer, bool map, struct mp
     *segment = consumer->segment;
     if (*segment == NULL || (*segment)->generation != generation)
         *segment = map ? mpq_consumer_segment(consumer, generation, &error) : NULL;
-    return *segment != NULL && mpq_frame_see(queue, *segment, *offset, consumer->read_seq, seen) ==
-                                   MPQ_SEE_FRAME
+    return *segment != NULL && mpq_frame_read(queue, *segment, *offset, consumer->read_seq, seen) ==
+                                   MPQ_FRAME_VALID
                ? HEAD_SEEN
                : HEAD_UNSEEN;
 }
@@ -80,14 +80,14 @@ bool mpq_head_orphaned(struct mpq_consumer *consumer, bool map)
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
     struct mpq_segment *segment;
-    struct mpq_seen seen;
+    struct mpq_frame_info seen;
     uint64_t offset;
     if (!mpq_visible_is_durable(queue) || mpq_load(queue->control->poison_errno) != 0)
         return false;
     const enum head head = look_at_head(consumer, map, &segment, &offset, &seen);
     if (head != HEAD_SEEN)
         return head == HEAD_UNSEEN;
-    return seen.code == MPQ_GAP || mpq_dead(queue, MPQ_STATE_INC(seen.header.state));
+    return seen.code == MPQ_GAP || mpq_member_is_dead(queue, MPQ_STATE_INC(seen.header.state));
 }
 
 /* True: a flush would move the watermark beyond the head. */
@@ -95,19 +95,19 @@ static bool settle_head(struct mpq_consumer *consumer)
 {
     struct mpq_queue *queue = consumer->queue;
     struct mpq_segment *segment;
-    struct mpq_seen seen;
+    struct mpq_frame_info seen;
     uint64_t offset;
     const enum head head = look_at_head(consumer, true, &segment, &offset, &seen);
     consumer->claimed_at = 0;
     if (head != HEAD_SEEN || seen.code != MPQ_CLAIMED)
         return head != HEAD_NONE;
     const uint64_t claimant = MPQ_STATE_INC(seen.header.state);
-    if (!mpq_dead(queue, claimant)) {
+    if (!mpq_member_is_dead(queue, claimant)) {
         consumer->claimed_at = consumer->read_position;
         mpq_store(queue->control->blocked_on_claim, claimant);
         return false;
     }
-    (void)mpq_gap_frames(queue, segment, offset, &seen);
+    (void)mpq_mark_claim_as_gap(queue, segment, offset, &seen);
     return true;
 }
 
@@ -116,13 +116,13 @@ static mpq_status clear_the_way(struct mpq_consumer *consumer, bool orphans_only
 {
     struct mpq_queue *queue = consumer->queue;
     *cleared = false;
-    MPQ_CONSUMER_INSIDE(consumer, guard, error);
+    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     const uint64_t position = consumer->read_position;
     bool flush = (!orphans_only || mpq_head_orphaned(consumer, true)) && settle_head(consumer);
-    MPQ_CONSUMER_OUTSIDE(consumer, guard);
+    MPQ_CONSUMER_UNLOCK(consumer, guard);
     if (!flush || mpq_load(queue->control->poison_errno) != 0)
         return MPQ_OK; /* poisoned: what is durable can still be read */
-    status = mpq_flush_once(queue, error);
+    status = mpq_flush_now(queue, error);
     *cleared = status == MPQ_OK && mpq_visible_limit(queue) > position;
     return status == MPQ_POISONED ? MPQ_OK : status;
 }
@@ -130,15 +130,15 @@ static mpq_status clear_the_way(struct mpq_consumer *consumer, bool orphans_only
 /* The walk stands at a claim; *over: that is published or given up by now. */
 static mpq_status look_at_claim(struct mpq_consumer *consumer, bool *over, struct mpq_error *error)
 {
-    MPQ_CONSUMER_INSIDE(consumer, guard, error);
+    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     const struct mpq_segment *segment = consumer->segment;
     const uint64_t offset = MPQ_POSITION_OFF(consumer->read_position);
     /* SYNC wait: after the flag was armed; partner is the CAS in mpq_claim_publish */
     *over = consumer->blocked_on_claim && segment != NULL &&
             segment->generation == MPQ_POSITION_GEN(consumer->read_position) &&
-            mpq_state_decode(atomic_load(mpq_state_of((void *)(segment->base + offset)))) !=
+            mpq_state_decode(atomic_load(mpq_frame_state((void *)(segment->base + offset)))) !=
                 MPQ_CLAIMED;
-    MPQ_CONSUMER_OUTSIDE(consumer, guard);
+    MPQ_CONSUMER_UNLOCK(consumer, guard);
     return status;
 }
 
@@ -157,7 +157,7 @@ static mpq_status wait_inside(struct mpq_consumer *consumer, const struct mpq_ca
     const uint64_t walked_to = consumer->limit;
     mpq_mutex_unlock(&consumer->mutex);
     for (int i = 0; i < SPINS && mpq_visible_limit(queue) <= walked_to; i++)
-        mpq_relax();
+        mpq_cpu_relax();
     struct mpq_waiter waiter = mpq_wait_arm(&control->items_event, &control->items_waiting);
     uint64_t slice;
     if (look(consumer, &pending, &slices, &slice))
@@ -174,14 +174,15 @@ static mpq_status wait_inside(struct mpq_consumer *consumer, const struct mpq_ca
     if (status != MPQ_OK)
         return status;
     mpq_flush_if_due(queue);
-    status = mpq_control_ours(queue, error);
+    status = mpq_check_control_identity(queue, error);
     if (status != MPQ_OK || look(consumer, &pending, &slices, &slice))
         return status;
-    status = mpq_still_there(queue, error); /* nothing came: is there anything to come from? */
+    status =
+        mpq_check_files_exist(queue, error); /* nothing came: is there anything to come from? */
     if (status != MPQ_OK)
         return status;
     mpq_mutex_lock(&consumer->mutex);
-    consumer->idle_slices = pending ? consumer->idle_slices + 1 : 0;
+    consumer->idle_waits = pending ? consumer->idle_waits + 1 : 0;
     mpq_mutex_unlock(&consumer->mutex);
     if (pending && slices >= OWN_FLUSH_SLICES && mpq_visible_is_durable(queue))
         status = clear_the_way(consumer, false, &cleared, error);
@@ -194,7 +195,7 @@ mpq_status mpq_reserve_wait(struct mpq_consumer *consumer, const struct mpq_call
     mpq_status status = mpq_consumer_enter(consumer, error);
     if (status != MPQ_OK)
         return status;
-    if (!mpq_dead_run(consumer) && !mpq_unpin_run(consumer))
+    if (!mpq_dead_letter_run(consumer) && !mpq_relocate_run(consumer))
         status = wait_inside(consumer, call, error);
     mpq_exit(consumer->queue);
     return status;

@@ -34,82 +34,82 @@ uint64_t mpq_visible_limit(const struct mpq_queue *queue)
 
 enum step { STEP_ON, STEP_ITEM, STEP_STOP };
 
-static enum step stop(struct mpq_met *out, mpq_status status)
+static enum step stop(struct mpq_scan_result *out, mpq_status status)
 {
     out->status = status;
     return STEP_STOP;
 }
 
-static enum step settle_gap(struct mpq_consumer *consumer, struct mpq_met *out)
+static enum step settle_gap(struct mpq_consumer *consumer, struct mpq_scan_result *out)
 {
-    const uint64_t seq = out->seen.header.seq;
-    if ((out->seen.header.flags & MPQ_FLAG_BATCH_FIRST) != 0)
-        (void)mpq_gap_frames(consumer->queue, out->segment, out->offset, &out->seen);
-    bool before = mpq_acked(consumer->queue, seq);
-    mpq_entry_walked(consumer, seq, consumer->read_position, out->seen.extent,
-                     out->seen.header.flags, MPQ_ENTRY_SETTLED);
+    const uint64_t seq = out->frame.header.seq;
+    if ((out->frame.header.flags & MPQ_FLAG_BATCH_FIRST) != 0)
+        (void)mpq_mark_claim_as_gap(consumer->queue, out->segment, out->offset, &out->frame);
+    bool before = mpq_is_acked(consumer->queue, seq);
+    mpq_entry_append(consumer, seq, consumer->read_position, out->frame.extent,
+                     out->frame.header.flags, MPQ_ENTRY_SETTLED);
     if (!before) {
-        if (consumer->queue->keys != NULL)
-            mpq_keys_void(consumer->queue, seq);
-        mpq_settle(consumer, seq, out->seen.extent, MPQ_SETTLE_GAP);
+        if (consumer->queue->dedup != NULL)
+            mpq_dedup_invalidate(consumer->queue, seq);
+        mpq_settle(consumer, seq, out->frame.extent, MPQ_SETTLE_GAP);
     }
     return STEP_ON;
 }
 
 /* An item with a due time: passed while that is to come. */
-static enum step step_later(struct mpq_consumer *consumer, struct mpq_met *out,
+static enum step step_later(struct mpq_consumer *consumer, struct mpq_scan_result *out,
                             struct mpq_error *error)
 {
-    const struct mpq_frame *header = &out->seen.header;
+    const struct mpq_frame *header = &out->frame.header;
     const uint8_t *ext = out->segment->base + out->offset + MPQ_FRAME_HEADER;
     const uint64_t left =
-        mpq_later_left(consumer->queue, ext, header->ext_length, header->enqueued_at);
+        mpq_delay_remaining(consumer->queue, ext, header->ext_length, header->enqueued_at);
     if (left == 0)
         return STEP_ITEM;
-    if (!mpq_timers_make(consumer))
+    if (!mpq_timers_init(consumer))
         return stop(out, mpq_fail(error, MPQ_MEMORY, "%s: out of memory", consumer->queue->path));
-    mpq_entry_walked(consumer, header->seq, consumer->read_position, out->seen.extent,
-                     header->flags, MPQ_ENTRY_LATER);
-    mpq_later_begin(consumer, mpq_entry_of(consumer, header->seq), left);
+    mpq_entry_append(consumer, header->seq, consumer->read_position, out->frame.extent,
+                     header->flags, MPQ_ENTRY_DELAYED);
+    mpq_delay_begin(consumer, mpq_entry_of(consumer, header->seq), left);
     return STEP_ON;
 }
 
-static enum step step_frame(struct mpq_consumer *consumer, struct mpq_met *out,
+static enum step step_frame(struct mpq_consumer *consumer, struct mpq_scan_result *out,
                             struct mpq_error *error)
 {
     struct mpq_queue *queue = consumer->queue;
-    const struct mpq_frame *header = &out->seen.header;
-    if (out->seen.code == MPQ_PAD) {
-        consumer->read_position += out->seen.extent >> 5;
+    const struct mpq_frame *header = &out->frame.header;
+    if (out->frame.code == MPQ_PAD) {
+        consumer->read_position += out->frame.extent >> 5;
         return STEP_ON;
     }
     if (mpq_window_blocks(consumer, header->seq))
         return stop(out, MPQ_EMPTY);
-    if (out->seen.code == MPQ_GAP)
+    if (out->frame.code == MPQ_GAP)
         return settle_gap(consumer, out);
-    if (out->seen.code == MPQ_CLAIMED) {
+    if (out->frame.code == MPQ_CLAIMED) {
         const uint64_t claimant = MPQ_STATE_INC(header->state);
-        if (!mpq_dead(queue, claimant)) {
+        if (!mpq_member_is_dead(queue, claimant)) {
             consumer->blocked_on_claim = true;
             mpq_store(queue->control->blocked_on_claim, claimant);
             return stop(out, MPQ_EMPTY);
         }
-        if (!mpq_gap_frames(queue, out->segment, out->offset, &out->seen))
+        if (!mpq_mark_claim_as_gap(queue, out->segment, out->offset, &out->frame))
             return STEP_ON; /* the same frame again: it is an item by now */
         return settle_gap(consumer, out);
     }
-    if (mpq_acked(queue, header->seq)) {
-        mpq_entry_walked(consumer, header->seq, consumer->read_position, out->seen.extent, 0,
+    if (mpq_is_acked(queue, header->seq)) {
+        mpq_entry_append(consumer, header->seq, consumer->read_position, out->frame.extent, 0,
                          MPQ_ENTRY_SETTLED);
         return STEP_ON;
     }
-    const bool later = (header->flags & MPQ_FLAG_LATER) != 0;
-    if (MPQ_LIKELY(mpq_body_holds(queue, out->segment, out->offset, header)))
+    const bool later = (header->flags & MPQ_FLAG_DELAYED) != 0;
+    if (MPQ_LIKELY(mpq_body_is_valid(queue, out->segment, out->offset, header)))
         return MPQ_UNLIKELY(later) ? step_later(consumer, out, error) : STEP_ITEM;
-    mpq_quarantine(queue, out->segment, out->offset, out->offset + out->seen.extent);
-    mpq_status status =
-        mpq_lose(consumer, header->seq, consumer->read_position,
-                 consumer->read_position + (out->seen.extent >> 5), header->seq + 1, !later, error);
+    mpq_quarantine(queue, out->segment, out->offset, out->offset + out->frame.extent);
+    mpq_status status = mpq_record_loss(consumer, header->seq, consumer->read_position,
+                                        consumer->read_position + (out->frame.extent >> 5),
+                                        header->seq + 1, !later, error);
     return status == MPQ_OK ? STEP_ON : stop(out, status);
 }
 
@@ -125,11 +125,12 @@ void mpq_read_ahead(struct mpq_consumer *consumer, struct mpq_segment *segment, 
     to = mpq_min64((to + MPQ_PAGE - 1) & ~(uint64_t)(MPQ_PAGE - 1), from + READ_AHEAD);
     /* Who keeps up with the producers has one new page at a time, for which a fault is cheaper. */
     if (to > from + 2 * MPQ_PAGE && to <= segment->bytes)
-        mpq_segment_read(segment, from, to);
+        mpq_segment_prefetch(segment, from, to);
     segment->read_ahead = mpq_max64(to, offset + 1);
 }
 
-static enum step step(struct mpq_consumer *consumer, struct mpq_met *out, struct mpq_error *error)
+static enum step step(struct mpq_consumer *consumer, struct mpq_scan_result *out,
+                      struct mpq_error *error)
 {
     struct mpq_queue *queue = consumer->queue;
     if (consumer->read_position >= consumer->limit) {
@@ -142,7 +143,7 @@ static enum step step(struct mpq_consumer *consumer, struct mpq_met *out, struct
         const uint64_t oldest = mpq_load(queue->control->oldest_generation);
         if (oldest > MPQ_POSITION_GEN(mpq_tail_position(queue->control)) + 1 ||
             MPQ_POSITION_GEN(consumer->limit) > oldest + MPQ_RING)
-            return stop(out, mpq_overwritten(queue, error)); /* or it would walk for ages */
+            return stop(out, mpq_fail_overwritten(queue, error)); /* or it would walk for ages */
         const bool none = generation < oldest;
         consumer->read_position =
             none ? MPQ_POSITION(generation + 1, 0) : MPQ_POSITION(generation, MPQ_SEGMENT_FIRST);
@@ -152,31 +153,32 @@ static enum step step(struct mpq_consumer *consumer, struct mpq_met *out, struct
     if (out->segment == NULL) {
         if (error->status != MPQ_CORRUPT)
             return stop(out, error->status);
-        mpq_status status = mpq_cross_damage(consumer, NULL, error);
+        mpq_status status = mpq_skip_corruption(consumer, NULL, error);
         return status == MPQ_OK ? STEP_ON : stop(out, status);
     }
     out->offset = MPQ_POSITION_OFF(consumer->read_position);
     if (MPQ_UNLIKELY(out->offset >= out->segment->read_ahead))
         mpq_read_ahead(consumer, out->segment, out->offset);
-    enum mpq_sight sight =
-        mpq_frame_see(queue, out->segment, out->offset, consumer->read_seq, &out->seen);
-    if (MPQ_LIKELY(sight == MPQ_SEE_FRAME))
+    enum mpq_frame_result sight =
+        mpq_frame_read(queue, out->segment, out->offset, consumer->read_seq, &out->frame);
+    if (MPQ_LIKELY(sight == MPQ_FRAME_VALID))
         return step_frame(consumer, out, error);
-    if (sight == MPQ_SEE_END && out->offset + MPQ_FRAME_ALIGN >= out->segment->bytes &&
-        !mpq_cut_short(consumer, out->segment)) {
+    if (sight == MPQ_FRAME_END && out->offset + MPQ_FRAME_ALIGN >= out->segment->bytes &&
+        !mpq_segment_is_truncated(consumer, out->segment)) {
         consumer->read_position = MPQ_POSITION(generation + 1, 0);
         return STEP_ON;
     }
-    mpq_status status = mpq_cross_damage(consumer, out->segment, error);
+    mpq_status status = mpq_skip_corruption(consumer, out->segment, error);
     return status == MPQ_OK ? STEP_ON : stop(out, status);
 }
 
-mpq_status mpq_walk(struct mpq_consumer *consumer, struct mpq_met *out, struct mpq_error *error)
+mpq_status mpq_scan_next(struct mpq_consumer *consumer, struct mpq_scan_result *out,
+                         struct mpq_error *error)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_control *control = consumer->queue->control;
     const bool waited =
-        consumer->blocked_on_claim || consumer->blocked_on_window || consumer->idle_slices != 0;
+        consumer->blocked_on_claim || consumer->blocked_on_window || consumer->idle_waits != 0;
     consumer->blocked_on_claim = consumer->blocked_on_window = false;
     enum step next;
     do {
@@ -184,7 +186,7 @@ mpq_status mpq_walk(struct mpq_consumer *consumer, struct mpq_met *out, struct m
     } while (next == STEP_ON);
     if (next == STEP_ITEM) {
         /* The frame after the next one is in the cache of the producer that wrote it. */
-        mpq_prefetch_frame(out->segment->base + out->offset + 2 * out->seen.extent);
+        mpq_prefetch_frame(out->segment->base + out->offset + 2 * out->frame.extent);
         if (MPQ_UNLIKELY(waited)) {
             mpq_store(control->blocked_on_claim, 0);
             mpq_store(control->blocked_on_window, 0);

@@ -10,7 +10,8 @@
 uint64_t mpq_visible_limit(const struct mpq_queue *queue);
 
 /* MPQ_OK: the read position stands at an item, which is *out. */
-mpq_status mpq_walk(struct mpq_consumer *consumer, struct mpq_met *out, struct mpq_error *error);
+mpq_status mpq_scan_next(struct mpq_consumer *consumer, struct mpq_scan_result *out,
+                         struct mpq_error *error);
 
 /* Reads pages from offset on, not beyond the limit. */
 void mpq_read_ahead(struct mpq_consumer *consumer, struct mpq_segment *segment, uint64_t offset);

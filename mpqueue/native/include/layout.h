@@ -32,7 +32,7 @@
 
 /* ---- kernel lock bytes, all on meta, far beyond its end ------------------------------------- */
 
-#define MPQ_BYTE_GATE (1ULL << 61) /* held while opening and joining */
+#define MPQ_BYTE_OPEN (1ULL << 61) /* held while opening and joining */
 #define MPQ_BYTE_CONSUMER ((1ULL << 61) + 1) /* the consumer role */
 #define MPQ_BYTE_META ((1ULL << 61) + 2) /* held while meta is written by a member */
 #define MPQ_BYTE_MEMBERS (1ULL << 62) /* + incarnation */
@@ -61,7 +61,7 @@
 #define MPQ_FLAG_BATCH_FIRST 0x0004u /* ... its first */
 #define MPQ_FLAG_BATCH_LAST                                                                        \
     0x0008u /* ... its last; a batch is complete when first..last is dense */
-#define MPQ_FLAG_LATER 0x0010u /* its extension has MPQ_EXT_NOT_BEFORE */
+#define MPQ_FLAG_DELAYED 0x0010u /* its extension has MPQ_EXT_NOT_BEFORE */
 
 struct mpq_frame {
     uint64_t state; /* MPQ_STATE; the only word that changes after the claim */
@@ -93,8 +93,8 @@ _Static_assert(offsetof(struct mpq_frame, header_hash) == 32, "hashed bytes are 
 #define MPQ_EXT_NOT_BEFORE 1u /* u64 wall clock ns */
 #define MPQ_EXT_ATTEMPTS 2u /* u32 */
 #define MPQ_EXT_ORIGIN 3u /* u8 uuid[16], u64 epoch, u64 seq */
-#define MPQ_EXT_KEY 4u /* producer key, 1 .. MPQ_KEY_MAX bytes */
-#define MPQ_KEY_MAX 1024u /* before encryption, which adds 16 bytes */
+#define MPQ_EXT_KEY 4u /* producer key, 1 .. MPQ_DEDUP_KEY_MAX bytes */
+#define MPQ_DEDUP_KEY_MAX 1024u /* before encryption, which adds 16 bytes */
 #define MPQ_DEDUP_MASK 32u
 #define MPQ_EXT_HEADERS 5u /* repeated {u16 key_length, u16 value_length, key, value}, UTF-8 */
 #define MPQ_EXT_CONTENT_TYPE 6u /* UTF-8 */
@@ -195,19 +195,19 @@ struct mpq_options { /* 0 means "none" where an option can be absent */
 };
 _Static_assert(sizeof(struct mpq_options) == 400, "options are 400 bytes");
 
-#define MPQ_KEYS 16u
+#define MPQ_MAX_ENCRYPTION_KEYS 16u
 
-struct mpq_key { /* a key that items are encrypted with; the key itself is nowhere */
+struct mpq_encryption_key { /* a key that items are encrypted with; the key itself is nowhere */
     uint32_t id; /* the user's number of it, as it stands in the items */
     uint32_t reserved;
     uint64_t since; /* wall clock ns: when it was recorded */
     uint8_t check[16]; /* made from the key and the queue's uuid: tells another key */
 };
-_Static_assert(sizeof(struct mpq_key) == 32, "a key's entry is 32 bytes");
+_Static_assert(sizeof(struct mpq_encryption_key) == 32, "a key's entry is 32 bytes");
 
-#define MPQ_LIVES 32u
+#define MPQ_MAX_PREVIOUS_UUIDS 32u
 
-struct mpq_life { /* what a queue was before it was copied */
+struct mpq_previous_uuid { /* what a queue was before it was copied */
     uint8_t uuid[16]; /* of the ids of items that were put then */
     uint64_t epoch; /* the last one of it */
 };
@@ -231,14 +231,16 @@ struct mpq_meta_slot { /* both slots are written, one after the other, each sync
     uint32_t reserved0;
     struct mpq_options options;
     uint8_t own_uuid[16]; /* of a backup: what it is itself, and what ids begin with */
-    uint32_t lives_count; /* 0 = no backup: uuid is its own. Of the newest MPQ_LIVES */
+    uint32_t previous_uuid_count; /* 0 = no backup: uuid is its own. Of the newest
+                                     MPQ_MAX_PREVIOUS_UUIDS */
     uint32_t reserved3;
-    struct mpq_life lives[MPQ_LIVES]; /* oldest first; while the last one's epoch is this one's,
-                                         nobody has opened the backup */
+    struct mpq_previous_uuid previous_uuids[MPQ_MAX_PREVIOUS_UUIDS]; /* oldest first; while the last
+                                         one's epoch is this one's, nobody has opened the backup */
     uint8_t reserved[744];
-    uint32_t keys_count; /* of the newest MPQ_KEYS; 0 = not encrypted, or no key was used yet */
+    uint32_t keys_count; /* of the newest MPQ_MAX_ENCRYPTION_KEYS; 0 = not encrypted, or no key was
+                            used yet */
     uint32_t reserved1;
-    struct mpq_key keys[MPQ_KEYS]; /* oldest first */
+    struct mpq_encryption_key keys[MPQ_MAX_ENCRYPTION_KEYS]; /* oldest first */
     uint8_t dedup_mask[MPQ_DEDUP_MASK]; /* the dedup secret, wrapped by the newest key */
     uint8_t reserved2[1488];
     uint64_t hash; /* of the bytes before it, seed 0 */
@@ -328,31 +330,32 @@ _Static_assert(sizeof(struct mpq_cursor_slot) == MPQ_CURSOR_HEADER, "cursor head
 
 /* Slots of the ring of keys, in control and in the file; slot = key number modulo this. More than
  * key_window: what a claim stores never overwrites what is remembered. */
-#define MPQ_KEY_SLOTS(window) ((uint64_t)(window) + MPQ_BATCH_MAX)
+#define MPQ_DEDUP_SLOTS(window) ((uint64_t)(window) + MPQ_BATCH_MAX)
 
-struct mpq_key_saved { /* the file: MPQ_KEY_SLOTS of them. All zero: none. Each stands for itself */
+struct mpq_dedup_record { /* the file: MPQ_DEDUP_SLOTS of them. All zero: none. Each stands for
+                             itself */
     uint64_t hash[2]; /* SipHash-2-4-128 of the key, keyed with hash seed and uuid */
     uint64_t seq; /* of the item that was accepted with it */
     uint64_t check; /* of the bytes before it, seeded with hash seed + slot * SEED_OFFSET */
 };
-_Static_assert(sizeof(struct mpq_key_saved) == 32, "never torn by a sector");
+_Static_assert(sizeof(struct mpq_dedup_record) == 32, "never torn by a sector");
 
-struct mpq_key_slot { /* in control; numbers of keys grow from 1 in the order of their seqs */
+struct mpq_dedup_slot { /* in control; numbers of keys grow from 1 in the order of their seqs */
     _Atomic uint64_t hash[2];
     _Atomic uint64_t seq;
     _Atomic uint64_t position; /* of its claim's first frame, or MPQ_KEY_* */
     _Atomic uint64_t previous; /* number of the key met before it in its bucket, 0 = none */
 };
-#define MPQ_KEY_PROVED 0u /* position: accepted for sure, and durable */
-#define MPQ_KEY_VOID UINT64_MAX /* position: its claim became a gap */
+#define MPQ_DEDUP_DURABLE 0u /* position: accepted for sure, and durable */
+#define MPQ_DEDUP_INVALID UINT64_MAX /* position: its claim became a gap */
 
-struct mpq_key_ring { /* the end of control, only with key_window; buckets and slots follow */
+struct mpq_dedup_ring { /* the end of control, only with key_window; buckets and slots follow */
     _Atomic uint64_t count; /* number of the newest key */
     _Atomic uint64_t saved; /* keys up to this number are in the file, as far as they hold */
-    _Atomic uint64_t damaged; /* entries of the file that did not hold at the last rebuild */
+    _Atomic uint64_t corrupt; /* entries of the file that did not hold at the last rebuild */
     _Atomic uint64_t reserved[13];
 };
-_Static_assert(sizeof(struct mpq_key_ring) == 128, "one line");
+_Static_assert(sizeof(struct mpq_dedup_ring) == 128, "one line");
 
 /* ---- control --------------------------------------------------------------------------------- */
 
@@ -377,7 +380,7 @@ struct mpq_tail { /* written under the header lock; read by selector, copy, sele
     _Atomic uint64_t next_seq;
     _Atomic uint64_t items; /* claimed, lifetime */
     _Atomic uint64_t bytes;
-    _Atomic uint64_t scheduled; /* of the items: those with MPQ_FLAG_LATER */
+    _Atomic uint64_t scheduled; /* of the items: those with MPQ_FLAG_DELAYED */
     _Atomic uint64_t check; /* over the words before it: tells whether control can be trusted */
 };
 
@@ -386,7 +389,7 @@ struct mpq_consumer_record { /* written by the consumer process under its mutex 
     _Atomic uint64_t floor_position;
     _Atomic uint64_t word_index; /* seq / 32 modulo the window's words: the last word stored ... */
     _Atomic uint64_t word_value; /* ... and its value: a new consumer stores it again */
-    _Atomic uint64_t scheduled; /* settled items with MPQ_FLAG_LATER, lifetime */
+    _Atomic uint64_t scheduled; /* settled items with MPQ_FLAG_DELAYED, lifetime */
     _Atomic uint64_t due; /* unsettled ones whose time has come, as far as this consumer knows */
     _Atomic uint64_t reserved;
     _Atomic uint64_t totals[8]; /* struct mpq_totals */
@@ -402,8 +405,8 @@ struct mpq_window_word { /* value = (seq / 32) << 32 | ack bits; another tag or 
 /* attempts, one word for each seq of the window, at seq modulo ack_window:
  * (seq & (2^47 - 1)) << 16 | hand-outs, at most 65535; another seq = none yet. The highest bit: a
  * consumer lets it wait in its place for a time that its frame does not say. */
-#define MPQ_ATTEMPTS_WAITS (1ULL << 63)
-#define MPQ_ATTEMPTS_OF(seq) (((seq) & ((1ULL << 47) - 1)) << 16)
+#define MPQ_ATTEMPTS_DELAYED (1ULL << 63)
+#define MPQ_ATTEMPTS_TAG(seq) (((seq) & ((1ULL << 47) - 1)) << 16)
 
 #define MPQ_HISTOGRAM 20u /* flush time buckets: upper bounds 16 us * 2^i, the last unbounded */
 
@@ -474,10 +477,10 @@ struct mpq_control {
     _Atomic uint64_t oldest_generation; /* lowest live generation; moved by reclaim only */
     _Atomic uint64_t epoch_first_seq; /* next seq when this epoch began ... */
     _Atomic uint64_t epoch_previous_seq; /* ... and where the walk before it had ended */
-    _Atomic uint32_t gateless; /* some member sleeps on the owner word: it has no semaphore */
+    _Atomic uint32_t futex_fallback; /* some member sleeps on the owner word: it has no semaphore */
     _Atomic uint64_t generation_mark; /* meta's is at least this */
-    _Atomic uint64_t gate_device; /* st_dev of the first opener's semaphore, 0 = unknown ... */
-    _Atomic uint64_t gate_inode; /* ... and its st_ino */
+    _Atomic uint64_t semaphore_device; /* st_dev of the first opener's semaphore, 0 = unknown ... */
+    _Atomic uint64_t semaphore_inode; /* ... and its st_ino */
     _Atomic uint64_t spare_generation; /* newest that was made beyond the producers' bound */
     /* options that `set` may change; readers load them one by one */
     _Alignas(MPQ_LINE) _Atomic uint64_t capacity;
@@ -520,11 +523,12 @@ struct mpq_control {
     _Atomic uint64_t corrupt_skipped;
     _Atomic uint64_t reserved_bytes; /* gauge: frames of reserved_items */
     _Atomic uint64_t lost_segments; /* files with unsettled items that were missing or unreadable */
-    _Atomic uint64_t waiting_items; /* gauge: put off in their places, by no due time of a frame */
+    _Atomic uint64_t
+        delayed_in_place; /* gauge: put off in their places, by no due time of a frame */
     /* flush */
     _Alignas(MPQ_LINE) _Atomic uint64_t flush_owner; /* the leader's incarnation */
-    _Atomic uint64_t flush_pair[2]; /* the last two incarnations that waited for a flush */
-    _Atomic uint64_t flush_crowd; /* above 0: a third one did, not many puts ago */
+    _Atomic uint64_t flush_last_waiters[2]; /* the last two incarnations that waited for a flush */
+    _Atomic uint64_t flush_contention; /* above 0: a third one did, not many puts ago */
     _Atomic uint64_t flush_started;
     _Atomic uint64_t flush_done;
     _Atomic uint64_t durable_position; /* the watermark; everything below is settled and durable */

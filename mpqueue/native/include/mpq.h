@@ -124,8 +124,8 @@ MPQ_CHECKED mpq_status mpq_options_check(const struct mpq_options *options,
 struct mpq_open_args {
     const char *path; /* absolute, NUL-terminated bytes */
     bool create; /* make the directory and the queue when missing */
-    bool inner; /* the path ends in a name that others may have made: no link is followed there */
-    int outer; /* with inner and create: descriptor of the directory in which that name lies */
+    bool nested; /* the path ends in a name that others may have made: no link is followed there */
+    int parent_fd; /* with inner and create: descriptor of the directory in which that name lies */
     uint32_t given; /* MPQ_GIVEN_* */
     struct mpq_options options; /* start from mpq_options_default() */
     const char *allow_filesystem; /* comma-separated type names that may be used anyway, or NULL */
@@ -140,13 +140,14 @@ MPQ_CHECKED mpq_status mpq_open(const struct mpq_open_args *args, const struct m
 
 /* The named semaphore that puts waiters for the header lock to sleep; made by posix_ipc beforehand.
  * Missing: waits use a futex instead, and it costs latency only. NULL name: futex. */
-void mpq_open_gate(struct mpq_queue *queue, const char *semaphore_name);
+void mpq_semaphore_open(struct mpq_queue *queue, const char *semaphore_name);
 /* Which file stands for that semaphore: st_dev and st_ino, both 0 where it is hidden. Call it right
- * after mpq_open_gate. When the processes that were here before use another one (another /dev/shm
- * is mounted here, or theirs was unlinked), this handle's waits use a futex: MPQ_EVENT_GATE. */
-void mpq_gate_identity(struct mpq_queue *queue, uint64_t device, uint64_t inode);
+ * after mpq_semaphore_open. When the processes that were here before use another one (another
+ * /dev/shm is mounted here, or theirs was unlinked), this handle's waits use a futex:
+ * MPQ_EVENT_NO_SEMAPHORE. */
+void mpq_semaphore_set_identity(struct mpq_queue *queue, uint64_t device, uint64_t inode);
 /* "/mpq-<32 hex digits of the uuid>"; valid until mpq_free. */
-const char *mpq_gate_name(const struct mpq_queue *queue);
+const char *mpq_semaphore_name(const struct mpq_queue *queue);
 
 /* Leaves the queue: flushes what this handle published unless the queue is poisoned (a failed
  * flush is reported, the handle is closed all the same), closes the consumer, waits for calls of
@@ -168,27 +169,29 @@ MPQ_CHECKED mpq_status mpq_options_set(struct mpq_queue *queue, uint32_t given,
                                        const struct mpq_call *call, struct mpq_error *error);
 /* ---- keys: which ones a queue's items are encrypted with. The core knows none of them. */
 
-struct mpq_look { /* what a queue says of itself before anybody joins it */
+struct mpq_meta_info { /* what a queue says of itself before anybody joins it */
     uint8_t uuid[16];
     char codec[32]; /* NUL padded */
     uint32_t keys_count;
-    struct mpq_key keys[MPQ_KEYS]; /* oldest first */
+    struct mpq_encryption_key keys[MPQ_MAX_ENCRYPTION_KEYS]; /* oldest first */
     uint8_t dedup_mask[MPQ_DEDUP_MASK];
 };
 /* Reads meta; nothing is joined, recovered or written. io: NULL is the system. Refusals as of
  * mpq_open. */
-MPQ_CHECKED mpq_status mpq_look(const char *path, const struct mpq_io *io, struct mpq_look *look,
-                                struct mpq_error *error);
+MPQ_CHECKED mpq_status mpq_meta_info_read(const char *path, const struct mpq_io *io,
+                                          struct mpq_meta_info *look, struct mpq_error *error);
 /* The same of an open queue, as meta is now. */
-MPQ_CHECKED mpq_status mpq_keys_get(struct mpq_queue *queue, struct mpq_look *look,
-                                    const struct mpq_call *call, struct mpq_error *error);
-/* Records a key, durably, as the newest one; beyond MPQ_KEYS the oldest is forgotten. `newest` is
- * the one that the caller judged the list by, NULL for an empty list: MPQ_STALE, and nothing
- * changes, when another one is the newest by now. Of a key only id and check count. */
-MPQ_CHECKED mpq_status mpq_key_add(struct mpq_queue *queue, const struct mpq_key *newest,
-                                   const struct mpq_key *key,
-                                   const uint8_t dedup_mask[MPQ_DEDUP_MASK],
-                                   const struct mpq_call *call, struct mpq_error *error);
+MPQ_CHECKED mpq_status mpq_meta_info_get(struct mpq_queue *queue, struct mpq_meta_info *look,
+                                         const struct mpq_call *call, struct mpq_error *error);
+/* Records a key, durably, as the newest one; beyond MPQ_MAX_ENCRYPTION_KEYS the oldest is
+ * forgotten. `newest` is the one that the caller judged the list by, NULL for an empty list:
+ * MPQ_STALE, and nothing changes, when another one is the newest by now. Of a key only id and check
+ * count. */
+MPQ_CHECKED mpq_status mpq_encryption_key_add(struct mpq_queue *queue,
+                                              const struct mpq_encryption_key *newest,
+                                              const struct mpq_encryption_key *key,
+                                              const uint8_t dedup_mask[MPQ_DEDUP_MASK],
+                                              const struct mpq_call *call, struct mpq_error *error);
 
 /* Shared and persisted: puts raise MPQ_SEALED in every process; undo lifts it. */
 MPQ_CHECKED mpq_status mpq_seal(struct mpq_queue *queue, bool undo, const struct mpq_call *call,
@@ -196,9 +199,9 @@ MPQ_CHECKED mpq_status mpq_seal(struct mpq_queue *queue, bool undo, const struct
 /* For this handle alone, which a forked child inherits, and until it is closed: puts raise
  * MPQ_SEALED, and its consumer gets that when nothing is left, or with at_once from now on. What it
  * does not take any more stays in the queue. Wakes whoever waits. */
-MPQ_CHECKED mpq_status mpq_shut(struct mpq_queue *queue, bool at_once, const struct mpq_call *call,
-                                struct mpq_error *error);
-bool mpq_is_shut(const struct mpq_queue *queue);
+MPQ_CHECKED mpq_status mpq_shutdown(struct mpq_queue *queue, bool at_once,
+                                    const struct mpq_call *call, struct mpq_error *error);
+bool mpq_is_shut_down(const struct mpq_queue *queue);
 /* Whether a producer has waited for space since space was last freed. Advisory. */
 bool mpq_producer_blocked(const struct mpq_queue *queue);
 /* Removes the queue's files and the directory when it is then empty. MPQ_ATTACHED while any
@@ -207,7 +210,7 @@ bool mpq_producer_blocked(const struct mpq_queue *queue);
 MPQ_CHECKED mpq_status mpq_destroy(const char *path, const struct mpq_io *io, char gate_name[48],
                                    struct mpq_error *error);
 
-struct mpq_repair {
+struct mpq_repair_report {
     uint64_t items, gaps, lost_items, lost_bytes, torn_items;
     uint64_t quarantined; /* files or extents saved in corrupt/ */
     uint32_t cleared_poison, rebuilt;
@@ -217,8 +220,8 @@ struct mpq_repair {
  * corrupt/, loss is booked once, later readers see no damage. dry_run: reports only, changes
  * nothing. io: NULL is the system. */
 MPQ_CHECKED mpq_status mpq_repair_queue(const char *path, const struct mpq_io *io, bool dry_run,
-                                        const struct mpq_call *call, struct mpq_repair *report,
-                                        struct mpq_error *error);
+                                        const struct mpq_call *call,
+                                        struct mpq_repair_report *report, struct mpq_error *error);
 
 /* ---- producing ----------------------------------------------------------------------------- */
 
@@ -227,7 +230,7 @@ struct mpq_item_in {
     uint32_t length;
     const void *ext; /* encoded extension entries, or NULL */
     uint16_t ext_length; /* multiple of 8 */
-    bool later; /* one of them is MPQ_EXT_NOT_BEFORE: not handed out before that time */
+    bool delayed; /* one of them is MPQ_EXT_NOT_BEFORE: not handed out before that time */
     uint64_t enqueued_at; /* wall clock ns of a first put before this one; 0 = now */
 };
 
@@ -259,38 +262,38 @@ MPQ_CHECKED mpq_status mpq_put_batch(struct mpq_queue *queue, const struct mpq_i
 const uint8_t *mpq_extension_find(const uint8_t *ext, size_t ext_length, unsigned type,
                                   size_t *length);
 
-struct mpq_key_in { /* of one item of a keyed put */
+struct mpq_dedup_key { /* of one item of a keyed put */
     uint64_t hash[2];
     uint64_t seq; /* of the item itself, or of the first one with its key */
-    uint32_t twin; /* index of the first item of the call with the same key */
-    bool keyed; /* else the item has no key, and is always accepted */
+    uint32_t first_index; /* index of the first item of the call with the same key */
+    bool has_key; /* else the item has no key, and is always accepted */
     bool duplicate;
 };
-struct mpq_keyed { /* a put of items with keys: begin, put, end */
+struct mpq_dedup_batch { /* a put of items with keys: begin, put, end */
     const struct mpq_item_in *items;
-    struct mpq_key_in *keys;
-    struct mpq_item_in *fresh; /* the items that are accepted now ... */
+    struct mpq_dedup_key *keys;
+    struct mpq_item_in *new_items; /* the items that are accepted now ... */
     uint32_t count;
-    uint32_t fresh_count; /* ... and how many they are */
+    uint32_t new_count; /* ... and how many they are */
     uint64_t newest; /* position of the newest item that was met, 0 = all are durable */
     uint64_t wait_position; /* of a claim in the way that is not settled */
     uint64_t wait_since_ns, lost_generation;
-    struct mpq_key_in one_key; /* room for a put of one */
+    struct mpq_dedup_key one_key; /* room for a put of one */
     struct mpq_item_in one_item;
 };
 /* Items carry their keys in their extensions (MPQ_EXT_KEY); those without one are put like any
  * other. MPQ_INVALID: the queue remembers no keys (option key_window). `items` stay the caller's
- * until mpq_keyed_end. */
-MPQ_CHECKED mpq_status mpq_keyed_begin(struct mpq_queue *queue, struct mpq_keyed *keyed,
-                                       const struct mpq_item_in *items, uint32_t count,
-                                       struct mpq_error *error);
-void mpq_keyed_end(struct mpq_queue *queue, struct mpq_keyed *keyed);
+ * until mpq_dedup_batch_free. */
+MPQ_CHECKED mpq_status mpq_dedup_batch_init(struct mpq_queue *queue, struct mpq_dedup_batch *keyed,
+                                            const struct mpq_item_in *items, uint32_t count,
+                                            struct mpq_error *error);
+void mpq_dedup_batch_free(struct mpq_queue *queue, struct mpq_dedup_batch *keyed);
 /* Items whose key was accepted before, by any process and within the last key_window keyed items,
  * are left out, and get the seq of the first; the others are put as by mpq_put_batch. Both in one
  * lock hold. MPQ_FLUSH also when an item that was put before is not durable yet. A claim with one
  * of the keys that is not settled is waited for: MPQ_LOCK_TIMEOUT when its process does not go on.
  * call NULL: a try call. */
-MPQ_CHECKED mpq_status mpq_put_keyed(struct mpq_queue *queue, struct mpq_keyed *keyed,
+MPQ_CHECKED mpq_status mpq_put_dedup(struct mpq_queue *queue, struct mpq_dedup_batch *keyed,
                                      const struct mpq_call *call, uint64_t *ticket,
                                      struct mpq_error *error);
 /* How many of these items one batch may take now (at least 1 when the first item fits at all). */
@@ -330,12 +333,12 @@ struct mpq_item {
 /* Memory of the caller. Items are copied there, one behind the other, up to the first that does not
  * fit, before they count as handed out, and refer to no segment: for small ones cheaper than a
  * reference. */
-struct mpq_room {
-    uint8_t *to;
+struct mpq_buffer {
+    uint8_t *data;
     size_t bytes;
     /* mpq_reserve_into may answer MPQ_TOO_LARGE, having taken nothing: with a room of `lacks`
      * bytes, at most grows_to, the next item is copied and verified in one pass. */
-    uint32_t grows_to, lacks;
+    uint32_t max_bytes, needed_bytes;
 };
 
 /* Takes the consumer role. Waits for a live holder until the deadline, then MPQ_CONSUMER_BUSY.
@@ -347,11 +350,11 @@ mpq_status mpq_consumer_close(struct mpq_consumer *consumer, struct mpq_error *e
 void mpq_consumer_free(struct mpq_consumer *consumer);
 /* For who closes it next: a loss that was booked and is kept for the next reserve, which would have
  * told it. False: there is none. */
-bool mpq_untold_loss(struct mpq_consumer *consumer, struct mpq_error *error);
+bool mpq_take_pending_loss(struct mpq_consumer *consumer, struct mpq_error *error);
 bool mpq_consumer_is_closed(const struct mpq_consumer *consumer);
 
 /* Hands out the lowest ready item, both hashes verified. Under lease_timeout it is ready again when
- * that time has passed without an ack, nack or mpq_extend; the token is stale from then on.
+ * that time has passed without an ack, nack or mpq_lease_extend; the token is stale from then on.
  *  MPQ_OK       *item filled
  *  MPQ_EMPTY    nothing ready now
  *  MPQ_AGAIN    a segment must be mapped, a dead claim examined, an item past max_attempts moved to
@@ -369,7 +372,7 @@ struct mpq_range {
 };
 /* Like mpq_reserve_try. `first` is 0 or follows a delivered seq. A NULL range allows any seq. */
 MPQ_CHECKED mpq_status mpq_reserve_into(struct mpq_consumer *consumer, struct mpq_range *range,
-                                        struct mpq_room *room, struct mpq_item *item,
+                                        struct mpq_buffer *room, struct mpq_item *item,
                                         struct mpq_error *error);
 /* Stores the seq that the next put will get. */
 MPQ_CHECKED mpq_status mpq_end_seq(struct mpq_consumer *consumer, uint64_t *seq,
@@ -379,7 +382,7 @@ MPQ_CHECKED mpq_status mpq_end_seq(struct mpq_consumer *consumer, uint64_t *seq,
 MPQ_CHECKED mpq_status mpq_reserve_many_try(struct mpq_consumer *consumer, struct mpq_item *items,
                                             uint32_t count, uint64_t max_bytes, uint32_t *taken,
                                             struct mpq_error *error);
-MPQ_CHECKED mpq_status mpq_reserve_many_into(struct mpq_consumer *consumer, struct mpq_room *room,
+MPQ_CHECKED mpq_status mpq_reserve_many_into(struct mpq_consumer *consumer, struct mpq_buffer *room,
                                              struct mpq_item *items, uint32_t count,
                                              uint64_t max_bytes, uint32_t *taken,
                                              struct mpq_error *error);
@@ -436,7 +439,8 @@ MPQ_CHECKED bool mpq_copy_out(void *to, const void *from, size_t bytes);
 bool mpq_item_intact(const struct mpq_consumer *consumer, const struct mpq_item *item);
 /* MPQ_OK: it is not, because it was settled, so the next look finds another one. MPQ_INTERNAL:
  * control was overwritten, and it would be found for ever. */
-MPQ_CHECKED mpq_status mpq_item_settled(struct mpq_consumer *consumer, struct mpq_error *error);
+MPQ_CHECKED mpq_status mpq_check_item_settled(struct mpq_consumer *consumer,
+                                              struct mpq_error *error);
 /* A second mapping of the item's segment for zero-copy views: as long as a reference to it lives,
  * in this process or a forked child, the file is not reused. *body points into it. NULL when it
  * cannot be made. */
@@ -467,8 +471,8 @@ MPQ_CHECKED mpq_status mpq_nack(struct mpq_consumer *consumer, uint64_t seq, uin
  * failures. Where that has no room or no disk, it waits in its place, and is ready at once for the
  * next consumer. At once, too, after the last hand-out that max_attempts allows. attempts: of this
  * hand-out; 0: it is not counted. Sleeps. */
-MPQ_CHECKED mpq_status mpq_nack_later(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
-                                      uint32_t attempts, uint64_t ns, struct mpq_error *error);
+MPQ_CHECKED mpq_status mpq_nack_delayed(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
+                                        uint32_t attempts, uint64_t ns, struct mpq_error *error);
 /* How long an item that failed at its `attempts`th hand-out waits, by the option backoff; 0 = not.
  */
 uint64_t mpq_backoff(struct mpq_queue *queue, uint32_t attempts);
@@ -486,17 +490,18 @@ MPQ_CHECKED mpq_status mpq_unreserve(struct mpq_consumer *consumer, uint64_t seq
                                      struct mpq_error *error);
 /* The lease of this hand-out ends `ns` from now, sooner or later than it would have. Without one
  * (the queue had no lease_timeout when it was handed out) nothing changes. */
-MPQ_CHECKED mpq_status mpq_extend(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
-                                  uint64_t ns, struct mpq_error *error);
+MPQ_CHECKED mpq_status mpq_lease_extend(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
+                                        uint64_t ns, struct mpq_error *error);
 /* This hand-out is neither settled nor given back, nor did its lease run out. The consumer is open.
  */
-bool mpq_handed_out(struct mpq_consumer *consumer, uint64_t seq, uint64_t token);
+bool mpq_is_in_flight(struct mpq_consumer *consumer, uint64_t seq, uint64_t token);
 /* Is it worth to make such a text? */
-bool mpq_keeps_failures(struct mpq_consumer *consumer);
+bool mpq_records_failures(struct mpq_consumer *consumer);
 /* What failed, in UTF-8, for the history of a dead letter; the last one and the first are kept
  * while the queue has max_attempts. Changes nothing else; a stale hand-out notes nothing. */
-MPQ_CHECKED mpq_status mpq_failed(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
-                                  const char *text, size_t length, struct mpq_error *error);
+MPQ_CHECKED mpq_status mpq_record_failure(struct mpq_consumer *consumer, uint64_t seq,
+                                          uint64_t token, const char *text, size_t length,
+                                          struct mpq_error *error);
 /* Moves an item in hand to the queue in dead/, made when it is missing: durable there, then acked
  * here. MPQ_STALE, or why dead/ takes nothing (MPQ_FULL, MPQ_NO_SPACE, ...): it is still in hand
  * then. MPQ_CORRUPT: damaged since the hand-out, booked. Sleeps. */
@@ -512,7 +517,7 @@ MPQ_CHECKED mpq_status mpq_redrive(struct mpq_consumer *consumer, const uint64_t
                                    const struct mpq_call *call, uint32_t *moved,
                                    struct mpq_error *error);
 /* One that stays: it is in hand until the consumer closes, and that hand-out does not count. */
-MPQ_CHECKED mpq_status mpq_letter_stays(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
+MPQ_CHECKED mpq_status mpq_redrive_skip(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                         struct mpq_error *error);
 /* Nacks everything handed out; their tokens become stale. */
 MPQ_CHECKED mpq_status mpq_rewind(struct mpq_consumer *consumer, uint64_t *items, uint64_t *bytes,
@@ -563,16 +568,16 @@ struct mpq_stats { /* one consistent-enough snapshot; every field also readable 
 /* A forked child joins with its first call, for which it may have to wait while somebody opens the
  * queue. Calls that have no struct mpq_call wait for that without end: here is how to do it before.
  */
-bool mpq_is_ready(const struct mpq_queue *queue);
-MPQ_CHECKED mpq_status mpq_make_ready(struct mpq_queue *queue, const struct mpq_call *call,
-                                      struct mpq_error *error);
+bool mpq_is_joined(const struct mpq_queue *queue);
+MPQ_CHECKED mpq_status mpq_ensure_joined(struct mpq_queue *queue, const struct mpq_call *call,
+                                         struct mpq_error *error);
 void mpq_stats_get(struct mpq_queue *queue, struct mpq_stats *stats);
 uint64_t mpq_depth(struct mpq_queue *queue);
 /* MPQ_OK, or MPQ_REMOVED: the directory or meta was deleted or replaced under this open handle. */
-MPQ_CHECKED mpq_status mpq_still_there(struct mpq_queue *queue, struct mpq_error *error);
+MPQ_CHECKED mpq_status mpq_check_files_exist(struct mpq_queue *queue, struct mpq_error *error);
 /* MPQ_OK, or why what the looks above returned is not to be believed: control was truncated
  * (MPQ_REMOVED) or overwritten (MPQ_INTERNAL) under this open handle. */
-MPQ_CHECKED mpq_status mpq_usable(struct mpq_queue *queue, struct mpq_error *error);
+MPQ_CHECKED mpq_status mpq_check_control(struct mpq_queue *queue, struct mpq_error *error);
 
 struct mpq_member_info {
     uint64_t incarnation, pid, pid_namespace, start_time, joined_at;
@@ -588,11 +593,12 @@ uint32_t mpq_members(struct mpq_queue *queue, struct mpq_member_info *infos, uin
 /* Events worth a WARNING, each told once per handle: bits are cleared by reading. */
 #define MPQ_EVENT_LOSS (1u << 0)
 #define MPQ_EVENT_TAKEOVER (1u << 1)
-#define MPQ_EVENT_WEAK (1u << 2)
+#define MPQ_EVENT_WEAK_LOCK (1u << 2)
 #define MPQ_EVENT_LOCK_WAIT (1u << 3) /* the header lock was waited for longer than 10 s; pid */
 #define MPQ_EVENT_RECOVERED (1u << 4)
-#define MPQ_EVENT_DEAD (1u << 6) /* dead/ takes nothing: dead_status says why; it is retried */
-#define MPQ_EVENT_GATE (1u << 5) /* the semaphore is missing or not ours: futex waits */
+#define MPQ_EVENT_DEAD_LETTER_FAILED                                                               \
+    (1u << 6) /* dead/ takes nothing: dead_status says why; it is retried */
+#define MPQ_EVENT_NO_SEMAPHORE (1u << 5) /* the semaphore is missing or not ours: futex waits */
 struct mpq_event_info {
     uint64_t lost_items, lost_bytes, lock_holder_pid, torn_items, recovered_at_most;
     mpq_status dead_status;

@@ -53,9 +53,9 @@ uint64_t mpq_flush_ticket(struct mpq_queue *queue, uint64_t items_after)
     default: break;
     }
     /* Read after the publication (sequentially consistent on both sides). */
-    queue->owed_flush = atomic_load(&control->flush_started) + 1;
+    queue->last_put_ticket = atomic_load(&control->flush_started) + 1;
     return mpq_load(control->durability) == MPQ_DURABILITY_SYNC ? MPQ_TICKET_OWN
-                                                                : queue->owed_flush;
+                                                                : queue->last_put_ticket;
 }
 
 /* ---- the snapshot */
@@ -88,20 +88,20 @@ static bool gone_below_floor(struct mpq_queue *queue, uint64_t generation)
 static bool abandon_dead_claim(struct mpq_queue *queue, struct mpq_segment *segment,
                                uint64_t offset, uint64_t state)
 {
-    if (!mpq_dead(queue, MPQ_STATE_INC(state)))
+    if (!mpq_member_is_dead(queue, MPQ_STATE_INC(state)))
         return false;
     /* Before it died, the producer may have published the frame and even reused the file. */
-    struct mpq_seen seen;
-    if (mpq_frame_see(queue, segment, offset, 0, &seen) == MPQ_SEE_FRAME &&
+    struct mpq_frame_info seen;
+    if (mpq_frame_read(queue, segment, offset, 0, &seen) == MPQ_FRAME_VALID &&
         seen.header.state == state)
-        (void)mpq_gap_frames(queue, segment, offset, &seen);
+        (void)mpq_mark_claim_as_gap(queue, segment, offset, &seen);
     return true;
 }
 
 /* Walks one segment from *position towards the tail. Counts what is not settled. */
 static void walk_segment(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t *position,
-                         const struct mpq_tail_now *tail, struct snapshot *snap, bool *contiguous,
-                         uint64_t *unsettled, uint64_t *unsettled_bytes)
+                         const struct mpq_tail_snapshot *tail, struct snapshot *snap,
+                         bool *contiguous, uint64_t *unsettled, uint64_t *unsettled_bytes)
 {
     uint64_t offset = MPQ_POSITION_OFF(*position);
     uint64_t limit = MPQ_POSITION_GEN(tail->position) == segment->generation
@@ -109,11 +109,11 @@ static void walk_segment(struct mpq_queue *queue, struct mpq_segment *segment, u
                          : segment->bytes;
     uint64_t min_seq = 0;
     while (offset < limit) {
-        struct mpq_seen seen;
-        enum mpq_sight sight = mpq_frame_see(queue, segment, offset, min_seq, &seen);
-        if (sight == MPQ_SEE_END)
+        struct mpq_frame_info seen;
+        enum mpq_frame_result sight = mpq_frame_read(queue, segment, offset, min_seq, &seen);
+        if (sight == MPQ_FRAME_END)
             break;
-        if (sight == MPQ_SEE_DAMAGE) {
+        if (sight == MPQ_FRAME_CORRUPT) {
             uint64_t next = mpq_frame_scan(queue, segment, offset + MPQ_FRAME_ALIGN, limit, min_seq,
                                            true, &seen);
             if (next == 0)
@@ -142,10 +142,10 @@ static mpq_status take_snapshot(struct mpq_queue *queue, struct snapshot *snap,
                                 struct mpq_error *error)
 {
     struct mpq_control *control = queue->control;
-    struct mpq_tail_now tail;
-    if (!mpq_tail_read_proved(control, &tail))
-        return mpq_overwritten(queue, error);
-    struct mpq_consumer_now consumer = mpq_consumer_read(control);
+    struct mpq_tail_snapshot tail;
+    if (!mpq_tail_read_verified(control, &tail))
+        return mpq_fail_overwritten(queue, error);
+    struct mpq_consumer_snapshot consumer = mpq_consumer_record_read(control);
     uint64_t watermark = atomic_load_explicit(&control->durable_position, memory_order_acquire);
     /* What was acked is settled, but a crash may undo acks that are not durable: it is written too.
      */
@@ -223,9 +223,10 @@ static mpq_status still_named(struct mpq_queue *queue, const struct mpq_segment 
         return mpq_fail_errno(error, "%s: cannot look at %s", queue->path, name);
     if (there && now.st_ino == segment->inode && (uint64_t)now.st_size >= segment->bytes)
         return MPQ_OK;
-    if (segment->generation < MPQ_POSITION_GEN(mpq_consumer_read(queue->control).floor_position))
+    if (segment->generation <
+        MPQ_POSITION_GEN(mpq_consumer_record_read(queue->control).floor_position))
         return MPQ_OK;
-    mpq_status status = mpq_still_there(queue, error);
+    mpq_status status = mpq_check_files_exist(queue, error);
     if (status != MPQ_OK)
         return status;
     mpq_store(queue->removed, 1);
@@ -281,9 +282,9 @@ static void count_flush(struct mpq_queue *queue, uint64_t took_ns)
     unsigned bucket = 0;
     while (bucket < MPQ_HISTOGRAM - 1 && took_ns > (16000ULL << bucket))
         bucket++;
-    atomic_fetch_add_explicit(&queue->me->flushes, 1, memory_order_relaxed);
-    atomic_fetch_add_explicit(&queue->me->flush_ns, took_ns, memory_order_relaxed);
-    atomic_fetch_add_explicit(&queue->me->flush_histogram[bucket], 1, memory_order_relaxed);
+    atomic_fetch_add_explicit(&queue->member->flushes, 1, memory_order_relaxed);
+    atomic_fetch_add_explicit(&queue->member->flush_ns, took_ns, memory_order_relaxed);
+    atomic_fetch_add_explicit(&queue->member->flush_histogram[bucket], 1, memory_order_relaxed);
     uint64_t recent = mpq_load(control->flush_recent_ns);
     mpq_store(control->flush_recent_ns, recent == 0 ? took_ns : (recent * 7 + took_ns) / 8);
 }
@@ -299,14 +300,14 @@ static mpq_status flush_locked(struct mpq_queue *queue, struct mpq_error *error)
 {
     struct mpq_control *control = queue->control;
     if (mpq_load(control->poison_errno) != 0)
-        return mpq_poisoned(queue, error);
-    mpq_status status = mpq_still_there(queue, error);
+        return mpq_fail_poisoned(queue, error);
+    mpq_status status = mpq_check_files_exist(queue, error);
     if (status != MPQ_OK)
         return status;
     uint64_t began = queue->io->monotonic_ns(queue->io);
     uint64_t number = atomic_fetch_add(&control->flush_started, 1) + 1;
     struct snapshot snap;
-    mpq_members_mark(queue);
+    mpq_members_snapshot_bytes(queue);
     status = take_snapshot(queue, &snap, error);
     if (status == MPQ_OK)
         status = write_out(queue, &snap, error);
@@ -314,11 +315,11 @@ static mpq_status flush_locked(struct mpq_queue *queue, struct mpq_error *error)
         return status;
     uint64_t ended = queue->io->monotonic_ns(queue->io);
     const bool in_turn = mpq_load(control->flush_done) + 1 == number;
-    mpq_raise_to(&control->flush_done, number);
-    mpq_raise_to(&control->durable_items, snap.items);
-    mpq_raise_to(&control->durable_bytes, snap.bytes);
-    mpq_raise_to(&control->durable_position, snap.settled);
-    mpq_raise_to(&control->flushed_at_ns, ended);
+    mpq_atomic_max(&control->flush_done, number);
+    mpq_atomic_max(&control->durable_items, snap.items);
+    mpq_atomic_max(&control->durable_bytes, snap.bytes);
+    mpq_atomic_max(&control->durable_position, snap.settled);
+    mpq_atomic_max(&control->flushed_at_ns, ended);
     mpq_members_flushed(queue);
     count_flush(queue, ended - began);
     (void)resign(queue); /* first: one of those who wake up is to lead the next */
@@ -332,12 +333,12 @@ static mpq_status flush_locked(struct mpq_queue *queue, struct mpq_error *error)
 static mpq_status flush_guarded(struct mpq_queue *queue, struct mpq_error *error)
 {
     struct mpq_guard guard;
-    mpq_guard_push(&guard);
+    mpq_guard_init(&guard);
     if (sigsetjmp(guard.jump, 0) != 0)
         return mpq_guard_recover(&guard, queue, error);
     MPQ_GUARD_ARM(&guard);
     mpq_status status = flush_locked(queue, error);
-    MPQ_GUARD_DROP(&guard);
+    MPQ_GUARD_DISARM(&guard);
     return status;
 }
 
@@ -355,7 +356,7 @@ static mpq_status flush_unless_done(struct mpq_queue *queue, uint64_t ticket,
     return status;
 }
 
-mpq_status mpq_flush_once(struct mpq_queue *queue, struct mpq_error *error)
+mpq_status mpq_flush_now(struct mpq_queue *queue, struct mpq_error *error)
 {
     MPQ_ASSERT_MAY_SLEEP(queue);
     return flush_unless_done(queue, UINT64_MAX, error);
@@ -368,7 +369,7 @@ static bool lead(struct mpq_queue *queue)
 {
     struct mpq_control *control = queue->control;
     uint64_t owner = atomic_load(&control->flush_owner);
-    if (owner != 0 && !mpq_dead(queue, owner))
+    if (owner != 0 && !mpq_member_is_dead(queue, owner))
         return false;
     return atomic_compare_exchange_strong(&control->flush_owner, &owner, queue->incarnation);
 }
@@ -377,7 +378,7 @@ static mpq_status lead_flush(struct mpq_queue *queue, uint64_t ticket, struct mp
 {
     mpq_status status = flush_unless_done(queue, ticket, error);
     if (resign(queue)) /* it failed, or somebody else's flush had served */
-        mpq_wake_flushes(queue);
+        mpq_wake_flush_waiters(queue);
     return status;
 }
 
@@ -389,16 +390,17 @@ static bool crowded(struct mpq_queue *queue)
 {
     struct mpq_control *control = queue->control;
     const uint64_t me = queue->incarnation;
-    if (mpq_load(queue->inflight) > CROWD_THREADS)
+    if (mpq_load(queue->active_calls) > CROWD_THREADS)
         return true;
-    if (mpq_load(control->flush_pair[0]) != me && mpq_load(control->flush_pair[1]) != me) {
-        mpq_store(control->flush_pair[mpq_load(control->flush_started) & 1], me);
-        mpq_store(control->flush_crowd, CROWD_PUTS);
+    if (mpq_load(control->flush_last_waiters[0]) != me &&
+        mpq_load(control->flush_last_waiters[1]) != me) {
+        mpq_store(control->flush_last_waiters[mpq_load(control->flush_started) & 1], me);
+        mpq_store(control->flush_contention, CROWD_PUTS);
         return true;
     }
-    const uint64_t crowd = mpq_load(control->flush_crowd);
+    const uint64_t crowd = mpq_load(control->flush_contention);
     if (crowd != 0)
-        mpq_store(control->flush_crowd, crowd - 1);
+        mpq_store(control->flush_contention, crowd - 1);
     return crowd != 0;
 }
 
@@ -427,11 +429,11 @@ static mpq_status wait_ticket(struct mpq_queue *queue, uint64_t ticket, const st
         /* SYNC done: acquire here, CAS-max in flush_locked */
         const uint64_t done = atomic_load(&control->flush_done);
         if (done >= ticket && done > atomic_load(&control->flush_started))
-            return mpq_overwritten(queue, error);
+            return mpq_fail_overwritten(queue, error);
         if (done >= ticket)
-            return mpq_load(control->poison_errno) != 0 ? mpq_poisoned(queue, error) : MPQ_OK;
+            return mpq_load(control->poison_errno) != 0 ? mpq_fail_poisoned(queue, error) : MPQ_OK;
         if (mpq_load(control->poison_errno) != 0)
-            return mpq_poisoned(queue, error);
+            return mpq_fail_poisoned(queue, error);
         mpq_status status;
         if (lead(queue)) {
             if (crowd)
@@ -445,14 +447,14 @@ static mpq_status wait_ticket(struct mpq_queue *queue, uint64_t ticket, const st
             if (give_up == 0)
                 give_up = now + patience;
             if (now >= give_up)
-                return mpq_flush_once(queue, error); /* the leader is stopped */
+                return mpq_flush_now(queue, error); /* the leader is stopped */
             struct mpq_waiter waiter = mpq_wait_arm(&control->flush_event[ticket & 1],
                                                     &control->flush_waiting[ticket & 1]);
             if (atomic_load(&control->flush_done) >= ticket ||
                 atomic_load(&control->flush_owner) == 0)
                 continue;
-            status =
-                mpq_wait_sleep(queue, &waiter, &patient, mpq_min64(patience, MPQ_SLICE_NS), error);
+            status = mpq_wait_sleep(queue, &waiter, &patient,
+                                    mpq_min64(patience, MPQ_WAIT_INTERVAL_NS), error);
         }
         if (status != MPQ_OK)
             return status;
@@ -484,14 +486,14 @@ static mpq_status outcome_unknown(mpq_status status, struct mpq_error *error)
 static mpq_status sync_watermark(struct mpq_queue *queue, struct mpq_error *error)
 {
     struct mpq_guard guard;
-    mpq_guard_push(&guard);
+    mpq_guard_init(&guard);
     if (sigsetjmp(guard.jump, 0) != 0) {
         (void)mpq_guard_recover(&guard, queue, NULL);
         return MPQ_OK; /* The segment was truncated. The next open counts the loss. */
     }
     MPQ_GUARD_ARM(&guard);
     const int failed = mpq_watermark_write(queue, true);
-    MPQ_GUARD_DROP(&guard);
+    MPQ_GUARD_DISARM(&guard);
     if (failed == 0)
         return MPQ_OK;
     mpq_poison(queue, failed, MPQ_STAGE_SEGMENT);
@@ -503,28 +505,28 @@ static mpq_status sync_watermark(struct mpq_queue *queue, struct mpq_error *erro
     return MPQ_FLUSH_FAILED;
 }
 
-mpq_status mpq_flush_leave(struct mpq_queue *queue, struct mpq_error *error)
+mpq_status mpq_flush_on_close(struct mpq_queue *queue, struct mpq_error *error)
 {
     struct mpq_control *control = queue->control;
-    const bool owed = queue->owed_flush > atomic_load(&control->flush_done);
+    const bool owed = queue->last_put_ticket > atomic_load(&control->flush_done);
     mpq_status status = MPQ_OK;
     int failed = (int)mpq_load(control->poison_errno);
     if (failed == 0 && (owed || (queue->published && !mpq_visible_is_durable(queue)))) {
-        status = mpq_load(queue->vanished) != 0 ? mpq_vanished(queue, error)
-                                                : mpq_flush_once(queue, error);
+        status = mpq_load(queue->control_truncated) != 0 ? mpq_fail_truncated(queue, error)
+                                                         : mpq_flush_now(queue, error);
         if (status != MPQ_OK)
             failed = (int)mpq_load(control->poison_errno);
         if (status != MPQ_OK && failed == 0)
             failed = error->os_errno != 0 ? error->os_errno : EIO;
     }
     /* SYNC parted: before the release of mpq_leave, after which the handle looks like a child's */
-    atomic_store(&queue->parted, 1 + (uint32_t)failed);
+    atomic_store(&queue->close_flush_result, 1 + (uint32_t)failed);
     if (status == MPQ_OK && queue->fork->timer.failed)
-        return mpq_poisoned(queue, error); /* The timer had no caller to report to. */
-    if (failed != 0 || mpq_load(queue->vanished) != 0 || mpq_load(queue->removed) != 0)
+        return mpq_fail_poisoned(queue, error); /* The timer had no caller to report to. */
+    if (failed != 0 || mpq_load(queue->control_truncated) != 0 || mpq_load(queue->removed) != 0)
         return status;
     /* These items belong to other producers, which may have died with their timers. */
-    if (mpq_interval_unsynced(queue) && mpq_flush_once(queue, error) == MPQ_FLUSH_FAILED)
+    if (mpq_interval_unsynced(queue) && mpq_flush_now(queue, error) == MPQ_FLUSH_FAILED)
         return MPQ_FLUSH_FAILED;
     if (mpq_load(queue->fork->flushed) || queue->published)
         status = sync_watermark(queue, error);
@@ -542,7 +544,7 @@ static mpq_status flush_of_close(struct mpq_queue *queue, const struct mpq_call 
         /* SYNC parted: acquire here, release in mpq_leave */
         const bool forked =
             atomic_load_explicit(&queue->fork->incarnation, memory_order_acquire) == 0;
-        parted = atomic_load(&queue->parted);
+        parted = atomic_load(&queue->close_flush_result);
         if (parted != 0 || forked || io->monotonic_ns(io) >= call->deadline_ns)
             break; /* forked: that close is the parent's */
         io->pause(io, MPQ_MS);
@@ -569,23 +571,23 @@ mpq_status mpq_put_flush(struct mpq_queue *queue, uint64_t ticket, const struct 
     if (status != MPQ_OK)
         return status;
     if (ticket == MPQ_TICKET_OWN)
-        status = mpq_flush_once(queue, error);
+        status = mpq_flush_now(queue, error);
     else if (ticket != 0)
         status = wait_ticket(queue, ticket, call, error);
     status = outcome_unknown(status, error);
     if (status == MPQ_OK) {
-        struct mpq_tail_now tail = mpq_tail_read(queue->control);
+        struct mpq_tail_snapshot tail = mpq_tail_read(queue->control);
         uint64_t next = MPQ_POSITION_GEN(tail.position) + 1;
         uint64_t now = queue->io->monotonic_ns(queue->io);
         /* Behind an item larger than a segment, another one may follow: a segment of the usual
          * size would be passed, and take a place of the ring. */
         if (MPQ_POSITION_OFF(tail.position) > queue->segment_size / 2 &&
             MPQ_POSITION_OFF(tail.position) <= queue->segment_size &&
-            !mpq_ring_ready(queue, next) && mpq_ring_room(queue, next) &&
+            !mpq_ring_ready(queue, next) && mpq_ring_has_space(queue, next) &&
             now >= queue->prepare_after_ns) {
             /* Ahead of need, so a failure is nobody's yet: it only holds off the next try. */
             if (mpq_segment_prepare(queue, next, queue->segment_size, call, NULL) != MPQ_OK)
-                queue->prepare_after_ns = now + MPQ_SLICE_NS;
+                queue->prepare_after_ns = now + MPQ_WAIT_INTERVAL_NS;
         }
     }
     mpq_exit(queue);

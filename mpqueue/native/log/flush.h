@@ -7,7 +7,7 @@
 #define MPQ_TICKET_OWN UINT64_MAX /* put_flush: a flush of its own, whatever others do */
 
 /* The one act of flushing: number, snapshot, msync, done, watermark, wake. Nothing held. */
-mpq_status mpq_flush_once(struct mpq_queue *queue, struct mpq_error *error);
+mpq_status mpq_flush_now(struct mpq_queue *queue, struct mpq_error *error);
 
 /* Marks pages as changed, without changing them: the next msync writes them again. */
 void mpq_redirty(struct mpq_segment *segment, uint64_t from, uint64_t to);
@@ -20,7 +20,7 @@ struct mpq_segment *mpq_flush_map(struct mpq_queue *queue, uint64_t generation,
                                   struct mpq_error *error);
 
 /* Closing, nobody inside: what was published since, or waits for its flush, is flushed. */
-mpq_status mpq_flush_leave(struct mpq_queue *queue, struct mpq_error *error);
+mpq_status mpq_flush_on_close(struct mpq_queue *queue, struct mpq_error *error);
 bool mpq_visible_is_durable(const struct mpq_queue *queue);
 
 #endif

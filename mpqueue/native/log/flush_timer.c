@@ -43,14 +43,15 @@ static bool timer_step(struct mpq_queue *queue)
     uint64_t sleep_ns = time_left_ns(queue);
     /* Items keep their guarantee if the policy changes after they were put. */
     if (sleep_ns == 0 || mpq_load(queue->control->durability) != MPQ_DURABILITY_INTERVAL) {
-        const mpq_status status = mpq_flush_once(queue, NULL);
+        const mpq_status status = mpq_flush_now(queue, NULL);
         timer->failed |= status == MPQ_FLUSH_FAILED;
         if (status != MPQ_SYSTEM && status != MPQ_MEMORY && status != MPQ_NO_SPACE)
             return status == MPQ_OK;
-        sleep_ns = MPQ_SLICE_NS;
+        sleep_ns = MPQ_WAIT_INTERVAL_NS;
     }
     /* The sleep is limited because another process may flush or change the options. */
-    (void)queue->io->futex_wait(queue->io, &timer->disabled, 0, mpq_min64(sleep_ns, MPQ_SLICE_NS));
+    (void)queue->io->futex_wait(queue->io, &timer->disabled, 0,
+                                mpq_min64(sleep_ns, MPQ_WAIT_INTERVAL_NS));
     return true;
 }
 
@@ -108,7 +109,7 @@ bool mpq_interval_unsynced(const struct mpq_queue *queue)
 void mpq_flush_if_due(struct mpq_queue *queue)
 {
     if (mpq_interval_unsynced(queue) && flush_due(queue, mpq_tail_read(queue->control).items))
-        (void)mpq_flush_once(queue, NULL); /* The next put reports a failure. */
+        (void)mpq_flush_now(queue, NULL); /* The next put reports a failure. */
 }
 
 void mpq_interval_open(struct mpq_queue *queue)
@@ -139,7 +140,7 @@ mpq_status mpq_flush_at_exit(struct mpq_queue *queue, struct mpq_error *error)
     mpq_mutex_lock(&queue->mutex);
     const bool pending = timer_pending(queue);
     mpq_mutex_unlock(&queue->mutex);
-    const mpq_status status = pending ? mpq_flush_once(queue, error) : MPQ_OK;
+    const mpq_status status = pending ? mpq_flush_now(queue, error) : MPQ_OK;
     mpq_exit(queue);
     return status;
 }

@@ -53,12 +53,12 @@ static void load_header(const struct mpq_segment *segment, uint64_t offset,
 {
     struct mpq_frame *frame = (void *)(segment->base + offset);
     /* SYNC publish: acquire here, release in mpq_claim_publish */
-    header->state = atomic_load_explicit(mpq_state_of(frame), memory_order_acquire);
+    header->state = atomic_load_explicit(mpq_frame_state(frame), memory_order_acquire);
     memcpy(&header->seq, &frame->seq, MPQ_FRAME_HEADER - 8);
 }
 
 static bool plausible(const struct mpq_segment *segment, uint64_t offset, uint64_t min_seq,
-                      struct mpq_seen *seen)
+                      struct mpq_frame_info *seen)
 {
     const struct mpq_frame *header = &seen->header;
     if (header->seq - min_seq > MPQ_SEQ_MAX - min_seq || header->ext_length % 8 != 0)
@@ -70,24 +70,25 @@ static bool plausible(const struct mpq_segment *segment, uint64_t offset, uint64
     return true;
 }
 
-enum mpq_sight mpq_frame_see(const struct mpq_queue *queue, const struct mpq_segment *segment,
-                             uint64_t offset, uint64_t min_seq, struct mpq_seen *seen)
+enum mpq_frame_result mpq_frame_read(const struct mpq_queue *queue,
+                                     const struct mpq_segment *segment, uint64_t offset,
+                                     uint64_t min_seq, struct mpq_frame_info *seen)
 {
     if (segment->bytes < offset + MPQ_FRAME_HEADER)
-        return MPQ_SEE_END;
+        return MPQ_FRAME_END;
     const uint64_t seed = mpq_header_seed(queue->hash_seed, segment->generation, offset);
     load_header(segment, offset, &seen->header);
-    seen->healed = false;
+    seen->corrected = false;
     if (MPQ_UNLIKELY(header_hash(&seen->header, seed) != seen->header.header_hash)) {
         if (!heal(&seen->header, seed))
-            return MPQ_SEE_DAMAGE;
-        seen->healed = true;
+            return MPQ_FRAME_CORRUPT;
+        seen->corrected = true;
     }
-    return plausible(segment, offset, min_seq, seen) ? MPQ_SEE_FRAME : MPQ_SEE_DAMAGE;
+    return plausible(segment, offset, min_seq, seen) ? MPQ_FRAME_VALID : MPQ_FRAME_CORRUPT;
 }
 
-bool mpq_body_holds(const struct mpq_queue *queue, const struct mpq_segment *segment,
-                    uint64_t offset, const struct mpq_frame *header)
+bool mpq_body_is_valid(const struct mpq_queue *queue, const struct mpq_segment *segment,
+                       uint64_t offset, const struct mpq_frame *header)
 {
     const uint64_t seed = mpq_header_seed(queue->hash_seed, segment->generation, offset);
     return mpq_xxh64(segment->base + offset + MPQ_FRAME_HEADER,
@@ -95,8 +96,8 @@ bool mpq_body_holds(const struct mpq_queue *queue, const struct mpq_segment *seg
                      mpq_body_seed(seed, header->seq)) == header->body_hash;
 }
 
-uint64_t mpq_frame_likely(const struct mpq_segment *segment, uint64_t offset, uint64_t before,
-                          uint64_t min_seq)
+uint64_t mpq_frame_next_candidate(const struct mpq_segment *segment, uint64_t offset,
+                                  uint64_t before, uint64_t min_seq)
 {
     const uint8_t *seqs = segment->base + offsetof(struct mpq_frame, seq);
     before = mpq_min64(before, segment->bytes - MPQ_FRAME_HEADER + 1);
@@ -108,9 +109,9 @@ uint64_t mpq_frame_likely(const struct mpq_segment *segment, uint64_t offset, ui
     return 0;
 }
 
-bool mpq_frame_found(const struct mpq_queue *queue, const struct mpq_segment *segment,
-                     uint64_t offset, uint64_t limit, uint64_t min_seq, bool live,
-                     struct mpq_seen *seen)
+bool mpq_frame_check_candidate(const struct mpq_queue *queue, const struct mpq_segment *segment,
+                               uint64_t offset, uint64_t limit, uint64_t min_seq, bool live,
+                               struct mpq_frame_info *seen)
 {
     load_header(segment, offset, &seen->header);
     if (!plausible(segment, offset, min_seq, seen) || seen->extent > limit - offset)
@@ -118,24 +119,24 @@ bool mpq_frame_found(const struct mpq_queue *queue, const struct mpq_segment *se
     const uint64_t seed = mpq_header_seed(queue->hash_seed, segment->generation, offset);
     if (header_hash(&seen->header, seed) != seen->header.header_hash || seen->code == MPQ_PAD)
         return false;
-    seen->healed = false;
+    seen->corrected = false;
     return seen->code == MPQ_GAP || (live && seen->code == MPQ_CLAIMED) ||
-           mpq_body_holds(queue, segment, offset, &seen->header);
+           mpq_body_is_valid(queue, segment, offset, &seen->header);
 }
 
 uint64_t mpq_frame_scan(const struct mpq_queue *queue, const struct mpq_segment *segment,
                         uint64_t offset, uint64_t limit, uint64_t min_seq, bool live,
-                        struct mpq_seen *seen)
+                        struct mpq_frame_info *seen)
 {
     const uint64_t before = limit - mpq_min64(limit, MPQ_FRAME_HEADER - 1);
-    while ((offset = mpq_frame_likely(segment, offset, before, min_seq)) != 0 &&
-           !mpq_frame_found(queue, segment, offset, limit, min_seq, live, seen))
+    while ((offset = mpq_frame_next_candidate(segment, offset, before, min_seq)) != 0 &&
+           !mpq_frame_check_candidate(queue, segment, offset, limit, min_seq, live, seen))
         offset += MPQ_FRAME_ALIGN;
     return offset;
 }
 
 static bool pad_at(const struct mpq_queue *queue, const struct mpq_segment *segment,
-                   uint64_t offset, uint64_t min_seq, struct mpq_seen *seen)
+                   uint64_t offset, uint64_t min_seq, struct mpq_frame_info *seen)
 {
     load_header(segment, offset, &seen->header);
     return (seen->header.flags & MPQ_FLAG_PAD) != 0 && plausible(segment, offset, min_seq, seen) &&
@@ -147,7 +148,7 @@ uint64_t mpq_frame_pads_before(const struct mpq_queue *queue, const struct mpq_s
                                uint64_t from, uint64_t end, uint64_t min_seq, uint64_t *seq)
 {
     for (; from + MPQ_FRAME_HEADER <= end; from += MPQ_FRAME_ALIGN) {
-        struct mpq_seen seen;
+        struct mpq_frame_info seen;
         if (!pad_at(queue, segment, from, min_seq, &seen))
             continue;
         const uint64_t first = seen.header.seq;
@@ -180,16 +181,17 @@ const uint8_t *mpq_extension_find(const uint8_t *ext, size_t ext_length, unsigne
     return NULL;
 }
 
-bool mpq_gap_frames(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t offset,
-                    const struct mpq_seen *first)
+bool mpq_mark_claim_as_gap(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t offset,
+                           const struct mpq_frame_info *first)
 {
     /* It may have published between the look that found a claim and its death. The first frame is
      * published last: READY there, after the death, means that everything is. */
-    if (mpq_state_decode(atomic_load(mpq_state_of((void *)(segment->base + offset)))) == MPQ_READY)
+    if (mpq_state_decode(atomic_load(mpq_frame_state((void *)(segment->base + offset)))) ==
+        MPQ_READY)
         return false;
     uint64_t offsets[MPQ_BATCH_MAX];
     uint32_t count = 0;
-    struct mpq_seen seen = *first;
+    struct mpq_frame_info seen = *first;
     for (;;) {
         offsets[count++] = offset;
         if ((seen.header.flags & MPQ_FLAG_BATCH) == 0 ||
@@ -197,12 +199,12 @@ bool mpq_gap_frames(struct mpq_queue *queue, struct mpq_segment *segment, uint64
             break;
         uint64_t seq = seen.header.seq;
         offset += seen.extent;
-        if (mpq_frame_see(queue, segment, offset, seq + 1, &seen) != MPQ_SEE_FRAME ||
+        if (mpq_frame_read(queue, segment, offset, seq + 1, &seen) != MPQ_FRAME_VALID ||
             seen.header.seq != seq + 1 || seen.code == MPQ_PAD)
             break;
     }
     while (count-- > 0) {
-        _Atomic uint64_t *state = mpq_state_of((void *)(segment->base + offsets[count]));
+        _Atomic uint64_t *state = mpq_frame_state((void *)(segment->base + offsets[count]));
         uint64_t now = atomic_load(state);
         /* If the caller is not the consumer, the file may have been reused in the meantime. */
         while (MPQ_STATE_INC(now) == MPQ_STATE_INC(first->header.state) &&

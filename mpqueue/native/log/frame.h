@@ -8,17 +8,17 @@
 #include "shm/handle.h"
 #include "shm/meta.h"
 
-enum mpq_sight {
-    MPQ_SEE_FRAME, /* header whole (as read or with one flipped bit undone) */
-    MPQ_SEE_END, /* too little room left in the segment for a header */
-    MPQ_SEE_DAMAGE, /* no header here */
+enum mpq_frame_result {
+    MPQ_FRAME_VALID, /* header whole (as read or with one flipped bit undone) */
+    MPQ_FRAME_END, /* too little room left in the segment for a header */
+    MPQ_FRAME_CORRUPT, /* no header here */
 };
 
-struct mpq_seen {
+struct mpq_frame_info {
     struct mpq_frame header; /* state as loaded (acquire) */
     uint64_t extent;
     unsigned code; /* decoded state; PAD by flag */
-    bool healed; /* one bit of the header was wrong */
+    bool corrected; /* one bit of the header was wrong */
 };
 
 static inline uint64_t mpq_header_seed(uint64_t hash_seed, uint64_t generation, uint64_t offset)
@@ -40,16 +40,16 @@ static MPQ_INLINE void mpq_prefetch_frame(const uint8_t *at)
 }
 
 /* The usual frame: seq, published, without a due time, its header whole, ending by `end`. *header
- * is filled then. No says nothing: mpq_frame_see tells what lies there. */
-static MPQ_INLINE bool mpq_frame_usual(const struct mpq_queue *queue,
-                                       const struct mpq_segment *segment, uint64_t offset,
-                                       uint64_t end, uint64_t seq, struct mpq_frame *header)
+ * is filled then. No says nothing: mpq_frame_read tells what lies there. */
+static MPQ_INLINE bool mpq_frame_read_fast(const struct mpq_queue *queue,
+                                           const struct mpq_segment *segment, uint64_t offset,
+                                           uint64_t end, uint64_t seq, struct mpq_frame *header)
 {
     if (offset + MPQ_FRAME_HEADER > end)
         return false;
     struct mpq_frame *frame = (void *)(segment->base + offset);
     /* SYNC publish: acquire here, release in mpq_claim_publish */
-    const uint64_t state = atomic_load_explicit(mpq_state_of(frame), memory_order_acquire);
+    const uint64_t state = atomic_load_explicit(mpq_frame_state(frame), memory_order_acquire);
     if (MPQ_STATE_CODE(state) != MPQ_READY)
         return false;
     /* Word by word, so that they stay in registers. */
@@ -66,7 +66,7 @@ static MPQ_INLINE bool mpq_frame_usual(const struct mpq_queue *queue,
         .body_hash = frame->body_hash,
     };
     return header->seq == seq && seq <= MPQ_SEQ_MAX && header->ext_length % 8 == 0 &&
-           (header->flags & (MPQ_FLAG_PAD | MPQ_FLAG_LATER)) == 0 &&
+           (header->flags & (MPQ_FLAG_PAD | MPQ_FLAG_DELAYED)) == 0 &&
            MPQ_FRAME_EXTENT(header->ext_length, header->length) <= end - offset &&
            mpq_xxh64_24(words, mpq_header_seed(queue->hash_seed, segment->generation, offset)) ==
                header->header_hash;
@@ -76,24 +76,25 @@ static MPQ_INLINE bool mpq_frame_usual(const struct mpq_queue *queue,
 unsigned mpq_state_decode(uint64_t state);
 
 /* Looks at an offset. last_seq: frames must have a seq >= min_seq (pads too). */
-enum mpq_sight mpq_frame_see(const struct mpq_queue *queue, const struct mpq_segment *segment,
-                             uint64_t offset, uint64_t min_seq, struct mpq_seen *seen);
-bool mpq_body_holds(const struct mpq_queue *queue, const struct mpq_segment *segment,
-                    uint64_t offset, const struct mpq_frame *header);
+enum mpq_frame_result mpq_frame_read(const struct mpq_queue *queue,
+                                     const struct mpq_segment *segment, uint64_t offset,
+                                     uint64_t min_seq, struct mpq_frame_info *seen);
+bool mpq_body_is_valid(const struct mpq_queue *queue, const struct mpq_segment *segment,
+                       uint64_t offset, const struct mpq_frame *header);
 
 /* From offset on, in steps of 32: the next frame with seq >= min_seq that is an item, a gap with a
  * whole header, or (live) a claim; limit bounds the scan. Returns its offset or 0. */
 uint64_t mpq_frame_scan(const struct mpq_queue *queue, const struct mpq_segment *segment,
                         uint64_t offset, uint64_t limit, uint64_t min_seq, bool live,
-                        struct mpq_seen *seen);
+                        struct mpq_frame_info *seen);
 
 /* Its two halves: the next place ahead of `before` whose seq makes sense, or 0, which rules out
  * nearly all; and whether such a frame lies there. */
-uint64_t mpq_frame_likely(const struct mpq_segment *segment, uint64_t offset, uint64_t before,
-                          uint64_t min_seq);
-bool mpq_frame_found(const struct mpq_queue *queue, const struct mpq_segment *segment,
-                     uint64_t offset, uint64_t limit, uint64_t min_seq, bool live,
-                     struct mpq_seen *seen);
+uint64_t mpq_frame_next_candidate(const struct mpq_segment *segment, uint64_t offset,
+                                  uint64_t before, uint64_t min_seq);
+bool mpq_frame_check_candidate(const struct mpq_queue *queue, const struct mpq_segment *segment,
+                               uint64_t offset, uint64_t limit, uint64_t min_seq, bool live,
+                               struct mpq_frame_info *seen);
 
 /* Padding that ends exactly at `end`, where such a frame begins: its offset, or 0, and its seq, the
  * first of those that whoever wrote it settled. Damage ahead of it took none of them. */
@@ -117,12 +118,12 @@ static MPQ_INLINE void mpq_frame_header_write(const struct mpq_queue *queue,
     frame->flags = header->flags;
     frame->enqueued_at = header->enqueued_at;
     frame->header_hash = mpq_xxh64_24(words, seed);
-    mpq_store(*mpq_state_of(frame), header->state);
+    mpq_store(*mpq_frame_state(frame), header->state);
 }
 
 /* A dead claimant's frame, and the rest of its batch, become gaps: last to first. False: it had
  * published them, and nothing was changed. */
-bool mpq_gap_frames(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t offset,
-                    const struct mpq_seen *seen);
+bool mpq_mark_claim_as_gap(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t offset,
+                           const struct mpq_frame_info *seen);
 
 #endif

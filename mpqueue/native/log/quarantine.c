@@ -14,14 +14,15 @@
 #define SAVED_FILES_MAX 64
 #define SAVED_BYTES_MAX (64u << 20)
 
-bool mpq_saved_make(struct mpq_queue *queue)
+bool mpq_quarantine_mkdir(struct mpq_queue *queue)
 {
     mpq_io *io = queue->io;
     struct stat now;
-    if (io->stat(io, mpq_dir_fd(queue), MPQ_SAVED, &now) == 0)
+    if (io->stat(io, mpq_dir_fd(queue), MPQ_QUARANTINE_DIR, &now) == 0)
         return S_ISDIR(now.st_mode);
-    (void)io->mkdir(io, mpq_dir_fd(queue), MPQ_SAVED, mpq_directory_mode(queue->created.file_mode));
-    return io->stat(io, mpq_dir_fd(queue), MPQ_SAVED, &now) == 0 && S_ISDIR(now.st_mode);
+    (void)io->mkdir(io, mpq_dir_fd(queue), MPQ_QUARANTINE_DIR,
+                    mpq_directory_mode(queue->initial_options.file_mode));
+    return io->stat(io, mpq_dir_fd(queue), MPQ_QUARANTINE_DIR, &now) == 0 && S_ISDIR(now.st_mode);
 }
 
 struct shelf {
@@ -56,7 +57,7 @@ static bool make_room(struct mpq_queue *queue, int dirfd, uint64_t bytes)
             return true;
         if (shelf.oldest[0] == '\0' || queue->io->unlink(queue->io, dirfd, shelf.oldest) != 0)
             return false;
-        mpq_bump(queue->control->corrupt_skipped, 1);
+        mpq_counter_add(queue->control->corrupt_skipped, 1);
     }
     return false;
 }
@@ -70,8 +71,8 @@ void mpq_quarantine(struct mpq_queue *queue, const struct mpq_segment *segment, 
     const uint64_t bytes = to - from;
     bool saved = false;
     int dirfd = -1;
-    if (mpq_saved_make(queue))
-        dirfd = io->open(io, mpq_dir_fd(queue), MPQ_SAVED, O_RDONLY | O_DIRECTORY, 0);
+    if (mpq_quarantine_mkdir(queue))
+        dirfd = io->open(io, mpq_dir_fd(queue), MPQ_QUARANTINE_DIR, O_RDONLY | O_DIRECTORY, 0);
     if (dirfd >= 0 && bytes <= SAVED_BYTES_MAX && make_room(queue, dirfd, bytes)) {
         char name[96];
         snprintf(name, sizeof name, "%020llu-segment-%012llu-offset-%010llu",
@@ -79,7 +80,7 @@ void mpq_quarantine(struct mpq_queue *queue, const struct mpq_segment *segment, 
                  (unsigned long long)from);
         int fd = io->open(io, dirfd, name, O_WRONLY | O_CREAT | O_EXCL, 0600);
         if (fd >= 0) {
-            saved = io->chmod(io, fd, queue->created.file_mode) == 0 &&
+            saved = io->chmod(io, fd, queue->initial_options.file_mode) == 0 &&
                     mpq_io_write(io, fd, segment->base + from, bytes, 0) == 0 &&
                     io->datasync(io, fd) == 0 && io->sync(io, dirfd) == 0;
             io->close(io, fd);
@@ -90,7 +91,7 @@ void mpq_quarantine(struct mpq_queue *queue, const struct mpq_segment *segment, 
     if (dirfd >= 0)
         io->close(io, dirfd);
     if (saved)
-        mpq_bump(queue->control->corrupt_saved, 1);
+        mpq_counter_add(queue->control->corrupt_saved, 1);
     else
-        mpq_bump(queue->control->corrupt_skipped, 1);
+        mpq_counter_add(queue->control->corrupt_skipped, 1);
 }

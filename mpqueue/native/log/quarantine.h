@@ -8,9 +8,9 @@
 void mpq_quarantine(struct mpq_queue *queue, const struct mpq_segment *segment, uint64_t from,
                     uint64_t to);
 
-#define MPQ_SAVED "corrupt"
+#define MPQ_QUARANTINE_DIR "corrupt"
 
 /* The directory is there, and is one. */
-bool mpq_saved_make(struct mpq_queue *queue);
+bool mpq_quarantine_mkdir(struct mpq_queue *queue);
 
 #endif

@@ -32,7 +32,7 @@ void mpq_segment_name(uint64_t generation, char name[MPQ_NAME_MAX])
     snprintf(name, MPQ_NAME_MAX, "segment-%012llu", (unsigned long long)generation);
 }
 
-bool mpq_segment_parse(const char *name, uint64_t *generation)
+bool mpq_segment_parse_name(const char *name, uint64_t *generation)
 {
     if (strncmp(name, "segment-", 8) != 0 || strlen(name) != 20)
         return false;
@@ -76,8 +76,8 @@ mpq_status mpq_segment_header_check(struct mpq_queue *queue, const uint8_t *base
     return stated != 0 && stated <= bytes ? MPQ_OK : MPQ_CORRUPT;
 }
 
-bool mpq_segment_as_made(const struct mpq_queue *queue, const uint8_t *base, uint64_t bytes,
-                         uint64_t generation)
+bool mpq_segment_matches_header(const struct mpq_queue *queue, const uint8_t *base, uint64_t bytes,
+                                uint64_t generation)
 {
     return stated_bytes(queue, base, generation) == bytes;
 }
@@ -131,7 +131,7 @@ void mpq_segment_release(struct mpq_segment *segment)
 
 /* A mapping marked random is read a page at a time. Asked for like this the pages stay single ones:
  * a later store dirties 4 KiB, not a large folio. */
-void mpq_segment_read(const struct mpq_segment *segment, uint64_t from, uint64_t to)
+void mpq_segment_prefetch(const struct mpq_segment *segment, uint64_t from, uint64_t to)
 {
     (void)segment->io->advise(segment->io, segment->base + from, to - from, MADV_WILLNEED);
 }
@@ -143,28 +143,28 @@ static void forget(struct mpq_queue *queue, unsigned slot)
     mpq_segment_release(segment);
 }
 
-void mpq_segments_forget(struct mpq_queue *queue)
+void mpq_segments_evict_all(struct mpq_queue *queue)
 {
-    for (unsigned i = 0; i < MPQ_MAPS; i++)
+    for (unsigned i = 0; i < MPQ_MAX_MAPPINGS; i++)
         if (queue->maps[i] != NULL)
             forget(queue, i);
 }
 
-void mpq_segment_forget(struct mpq_queue *queue, uint64_t generation)
+void mpq_segment_evict(struct mpq_queue *queue, uint64_t generation)
 {
     MPQ_ASSERT_QUEUE_LOCKED(queue);
     if (mpq_segment_mapped(queue, generation) != NULL)
-        forget(queue, generation % MPQ_MAPS);
+        forget(queue, generation % MPQ_MAX_MAPPINGS);
 }
 
 /* Mappings of deleted files would pin their disk blocks in every process. Those of files that are
  * kept, or were reused, stay: under its next name the file's pages are mapped already. */
-void mpq_segments_forget_freed(struct mpq_queue *queue)
+void mpq_segments_evict_freed(struct mpq_queue *queue)
 {
     MPQ_ASSERT_QUEUE_LOCKED(queue);
     const uint64_t oldest = mpq_load(queue->control->oldest_generation);
     const uint64_t most = mpq_load(queue->control->max_segments);
-    for (unsigned i = 0; i < MPQ_MAPS; i++) {
+    for (unsigned i = 0; i < MPQ_MAX_MAPPINGS; i++) {
         const struct mpq_segment *segment = queue->maps[i];
         if (segment == NULL || segment->generation >= oldest)
             continue;
@@ -180,7 +180,7 @@ void mpq_segments_forget_freed(struct mpq_queue *queue)
 static struct mpq_segment *mapped_before(struct mpq_queue *queue, const struct stat *now)
 {
     const uint64_t oldest = mpq_load(queue->control->oldest_generation);
-    for (unsigned i = 0; i < MPQ_MAPS; i++) {
+    for (unsigned i = 0; i < MPQ_MAX_MAPPINGS; i++) {
         struct mpq_segment *segment = queue->maps[i];
         if (segment != NULL && segment->generation < oldest && segment->inode == now->st_ino &&
             segment->device == now->st_dev && segment->bytes == (uint64_t)now->st_size &&
@@ -245,7 +245,7 @@ static mpq_status map_file(struct mpq_queue *queue, uint64_t generation, int fd,
     if (again &&
         (MPQ_POSITION_GEN(mpq_load(queue->control->durable_position)) >= segment->generation ||
          generation - segment->generation > BACKLOG_SEGMENTS))
-        memset(segment->touched, 0, sizeof segment->touched);
+        memset(segment->prefaulted, 0, sizeof segment->prefaulted);
     segment->generation = generation;
     segment->flushed_before = false;
     segment->read_ahead = again ? segment->bytes : 0;
@@ -259,7 +259,7 @@ static mpq_status map_file(struct mpq_queue *queue, uint64_t generation, int fd,
 static bool owes_items(struct mpq_queue *queue, uint64_t generation)
 {
     return generation <= MPQ_POSITION_GEN(mpq_tail_position(queue->control)) &&
-           (mpq_load(mpq_ring_at(queue, generation)->bytes) & MPQ_RING_DAMAGED) == 0;
+           (mpq_load(mpq_ring_at(queue, generation)->bytes) & MPQ_RING_CORRUPT) == 0;
 }
 
 struct mpq_segment *mpq_segment_map(struct mpq_queue *queue, uint64_t generation,
@@ -286,7 +286,7 @@ struct mpq_segment *mpq_segment_map(struct mpq_queue *queue, uint64_t generation
         } else if (saved != ENOENT) {
             errno = saved;
             mpq_fail_errno(error, "%s: cannot open %s", queue->path, name);
-        } else if (mpq_still_there(queue, error) == MPQ_OK) {
+        } else if (mpq_check_files_exist(queue, error) == MPQ_OK) {
             mpq_fail(error, MPQ_CORRUPT, "%s: %s is missing", queue->path, name);
             if (error != NULL)
                 error->generation = generation;
@@ -297,10 +297,10 @@ struct mpq_segment *mpq_segment_map(struct mpq_queue *queue, uint64_t generation
     io->close(io, fd);
     if (status != MPQ_OK)
         return NULL;
-    mpq_segments_forget_freed(queue);
-    if (queue->maps[generation % MPQ_MAPS] != NULL)
-        forget(queue, generation % MPQ_MAPS);
-    queue->maps[generation % MPQ_MAPS] = segment;
+    mpq_segments_evict_freed(queue);
+    if (queue->maps[generation % MPQ_MAX_MAPPINGS] != NULL)
+        forget(queue, generation % MPQ_MAX_MAPPINGS);
+    queue->maps[generation % MPQ_MAX_MAPPINGS] = segment;
     return segment;
 }
 
@@ -314,7 +314,7 @@ static uint64_t ring_used(const struct mpq_queue *queue, uint64_t generation)
 
 /* A producer may have segments up to the ring's bound less the one that is spared for copies which
  * make room. */
-bool mpq_ring_room(const struct mpq_queue *queue, uint64_t generation)
+bool mpq_ring_has_space(const struct mpq_queue *queue, uint64_t generation)
 {
     return ring_used(queue, generation) <= (uint64_t)mpq_load(queue->control->max_segments) - 1;
 }
@@ -339,7 +339,7 @@ static int sweep_dead(void *argument, const char *name)
     struct mpq_queue *queue = argument;
     unsigned long long incarnation;
     if (sscanf(name, "preparing-%llu-", &incarnation) == 1 &&
-        mpq_name_kind(name) == MPQ_NAME_NEW_SEGMENT && mpq_dead(queue, incarnation))
+        mpq_name_kind(name) == MPQ_NAME_NEW_SEGMENT && mpq_member_is_dead(queue, incarnation))
         (void)queue->io->unlink(queue->io, mpq_dir_fd(queue), name);
     return 0;
 }
@@ -350,7 +350,7 @@ static int take_kept(struct mpq_queue *queue, uint64_t bytes, const char *name)
     struct mpq_control *control = queue->control;
     mpq_io *io = queue->io;
     uint64_t oldest = mpq_load(control->oldest_generation);
-    if (queue->weak || bytes != queue->segment_size)
+    if (queue->weak_lock || bytes != queue->segment_size)
         return -1;
     for (uint64_t back = 1; back <= 64 && back <= oldest; back++) {
         uint64_t generation = oldest - back;
@@ -387,8 +387,8 @@ static mpq_status make_file(struct mpq_queue *queue, uint64_t bytes, const char 
     if (fd < 0)
         return mpq_fail_errno(error, "%s: cannot make a segment file", queue->path);
     struct stat now;
-    if (io->chmod(io, fd, queue->created.file_mode) != 0 || io->allocate(io, fd, bytes) != 0 ||
-        io->fstat(io, fd, &now) != 0)
+    if (io->chmod(io, fd, queue->initial_options.file_mode) != 0 ||
+        io->allocate(io, fd, bytes) != 0 || io->fstat(io, fd, &now) != 0)
         goto failed;
     if ((uint64_t)now.st_blocks * 512 < bytes) { /* emulated or compressed: not real room */
         errno = ENOSPC;
@@ -488,14 +488,15 @@ static mpq_status raise_marks(struct mpq_queue *queue, uint64_t generation,
     struct mpq_control *control = queue->control;
     const uint64_t ahead = 4 * (queue->segment_size / MPQ_FRAME_ALIGN / 2) + MPQ_BATCH_MAX;
     uint64_t seq = 0, mark = 0;
-    struct mpq_tail_now tail;
-    if (!mpq_tail_read_proved(control, &tail))
-        return mpq_overwritten(queue, error);
+    struct mpq_tail_snapshot tail;
+    if (!mpq_tail_read_verified(control, &tail))
+        return mpq_fail_overwritten(queue, error);
     if (tail.next_seq + ahead > mpq_load(control->seq_mark))
         seq = tail.next_seq + ahead + MPQ_SEQ_BLOCK;
     if (generation >= mpq_load(control->generation_mark))
         mark = generation + MPQ_GENERATION_BLOCK;
-    return seq == 0 && mark == 0 ? MPQ_OK : mpq_mark_raise(queue, seq, mark, call, error);
+    return seq == 0 && mark == 0 ? MPQ_OK
+                                 : mpq_raise_high_water_marks(queue, seq, mark, call, error);
 }
 
 static mpq_status build(struct mpq_queue *queue, uint64_t generation, uint64_t bytes,
@@ -505,7 +506,7 @@ static mpq_status build(struct mpq_queue *queue, uint64_t generation, uint64_t b
     mpq_io *io = queue->io;
     char name[MPQ_NAME_MAX];
     preparing_name(queue, name);
-    mpq_status status = mpq_still_there(queue, error);
+    mpq_status status = mpq_check_files_exist(queue, error);
     if (status != MPQ_OK)
         return status;
     (void)io->list(io, mpq_dir_fd(queue), sweep_dead, queue); /* while others keep the queue open */
@@ -550,7 +551,7 @@ static bool take_entry(struct mpq_queue *queue, struct mpq_ring_entry *entry, ui
     unsigned code = MPQ_STATE_CODE(state);
     if (code == MPQ_RING_PREPARED && mpq_load(entry->generation) == generation)
         return false; /* just now, by somebody else */
-    if (code == MPQ_RING_PREPARING && !mpq_dead(queue, MPQ_STATE_INC(state)))
+    if (code == MPQ_RING_PREPARING && !mpq_member_is_dead(queue, MPQ_STATE_INC(state)))
         return false;
     return atomic_compare_exchange_strong(&entry->state, &state,
                                           MPQ_STATE(queue->incarnation, MPQ_RING_PREPARING));
@@ -591,9 +592,9 @@ static mpq_status prepare(struct mpq_queue *queue, uint64_t generation, uint64_t
     struct mpq_ring_entry *entry = mpq_ring_at(queue, generation);
     uint64_t patience = 0;
     for (;;) {
-        if (mpq_ring_ready(queue, generation) && (spare || !mpq_ring_spared(queue, generation)))
+        if (mpq_ring_ready(queue, generation) && (spare || !mpq_ring_is_spare(queue, generation)))
             return MPQ_OK;
-        if (!(spare ? spare_room : mpq_ring_room)(queue, generation))
+        if (!(spare ? spare_room : mpq_ring_has_space)(queue, generation))
             return ring_full(queue, generation, bytes, error);
         uint64_t now = queue->io->monotonic_ns(queue->io);
         if (patience == 0)
@@ -625,7 +626,8 @@ mpq_status mpq_segment_prepare(struct mpq_queue *queue, uint64_t generation, uin
 mpq_status mpq_segment_prepare_spare(struct mpq_queue *queue, uint64_t generation, uint64_t bytes,
                                      const struct mpq_call *call, struct mpq_error *error)
 {
-    if (!mpq_ring_room(queue, generation)) /* before it is there: producers must not enter it */
-        mpq_raise_to(&queue->control->spare_generation, generation);
+    if (!mpq_ring_has_space(queue,
+                            generation)) /* before it is there: producers must not enter it */
+        mpq_atomic_max(&queue->control->spare_generation, generation);
     return prepare(queue, generation, bytes, true, call, error);
 }

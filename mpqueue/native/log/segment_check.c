@@ -32,14 +32,14 @@ enum mpq_intact mpq_segment_intact(struct mpq_queue *queue, uint64_t generation)
     uint8_t head[MPQ_SEGMENT_HEADER_B + sizeof(struct mpq_segment_header)];
     enum mpq_intact intact = MPQ_INTACT_UNKNOWN;
     if (mpq_io_read(io, fd, head, sizeof head, 0) == 0)
-        intact = mpq_segment_as_made(queue, head, (uint64_t)now.st_size, generation)
+        intact = mpq_segment_matches_header(queue, head, (uint64_t)now.st_size, generation)
                      ? MPQ_INTACT_YES
                      : MPQ_INTACT_NO;
     io->close(io, fd);
     return intact;
 }
 
-bool mpq_set_aside(struct mpq_queue *queue, uint64_t generation)
+bool mpq_segment_quarantine(struct mpq_queue *queue, uint64_t generation)
 {
     mpq_io *io = queue->io;
     char name[MPQ_NAME_MAX], kept[96];
@@ -49,9 +49,10 @@ bool mpq_set_aside(struct mpq_queue *queue, uint64_t generation)
         return errno == ENOENT;
     if (S_ISREG(now.st_mode) && now.st_size == 0)
         return io->unlink(io, mpq_dir_fd(queue), name) == 0;
-    snprintf(kept, sizeof kept, MPQ_SAVED "/%020llu-%s", (unsigned long long)io->wall_ns(io), name);
-    if (!mpq_saved_make(queue) || io->rename(io, mpq_dir_fd(queue), name, kept) != 0)
+    snprintf(kept, sizeof kept, MPQ_QUARANTINE_DIR "/%020llu-%s",
+             (unsigned long long)io->wall_ns(io), name);
+    if (!mpq_quarantine_mkdir(queue) || io->rename(io, mpq_dir_fd(queue), name, kept) != 0)
         return false;
-    mpq_bump(queue->control->corrupt_saved, 1);
+    mpq_counter_add(queue->control->corrupt_saved, 1);
     return true;
 }

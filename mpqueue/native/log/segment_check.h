@@ -12,6 +12,6 @@ enum mpq_intact mpq_segment_intact(struct mpq_queue *queue, uint64_t generation)
 
 /* Takes what has that name away: into corrupt/, or for good where it is an empty file. True: the
  * name is free. */
-bool mpq_set_aside(struct mpq_queue *queue, uint64_t generation);
+bool mpq_segment_quarantine(struct mpq_queue *queue, uint64_t generation);
 
 #endif

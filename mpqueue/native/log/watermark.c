@@ -45,8 +45,8 @@ static struct mpq_watermark current(const struct mpq_queue *queue)
     struct mpq_watermark record = {.position = atomic_load(&control->durable_position),
                                    .items = atomic_load(&control->durable_items),
                                    .epoch = control->epoch};
-    struct mpq_tail_now tail;
-    if (!mpq_tail_read_proved(control, &tail) || record.position > tail.position)
+    struct mpq_tail_snapshot tail;
+    if (!mpq_tail_read_verified(control, &tail) || record.position > tail.position)
         return (struct mpq_watermark){0};
     record.items = mpq_min64(record.items, tail.items);
     record.hash = record_hash(queue, &record);

@@ -49,7 +49,7 @@ static MPQ_INLINE uint64_t stamp(struct mpq_queue *queue)
     return queue->stamp_ns;
 }
 
-static MPQ_INLINE mpq_status refused(struct mpq_queue *queue, enum mpq_terms terms,
+static MPQ_INLINE mpq_status refused(struct mpq_queue *queue, enum mpq_claim_kind terms,
                                      struct mpq_error *error)
 {
     struct mpq_control *control = queue->control;
@@ -65,12 +65,12 @@ static MPQ_INLINE mpq_status refused(struct mpq_queue *queue, enum mpq_terms ter
             "vanished); close every process that has it open and open it again",
             queue->path);
     if (mpq_load(control->poison_errno) != 0)
-        return mpq_poisoned(queue, error);
-    if (mpq_load(control->sealed) != 0 && terms == MPQ_TERMS_PUT)
+        return mpq_fail_poisoned(queue, error);
+    if (mpq_load(control->sealed) != 0 && terms == MPQ_CLAIM_PUT)
         return mpq_fail(error, MPQ_SEALED,
                         "%s: the queue is sealed: no more puts; `mpqueue seal --undo` lifts it",
                         queue->path);
-    if (mpq_load(queue->shut) != MPQ_SHUT_NOT && terms == MPQ_TERMS_PUT)
+    if (mpq_load(queue->shutdown) != MPQ_SHUTDOWN_NONE && terms == MPQ_CLAIM_PUT)
         return mpq_fail(error, MPQ_SEALED,
                         "%s: this handle was shut down: no more puts; open the queue again",
                         queue->path);
@@ -89,11 +89,11 @@ static mpq_status full(struct mpq_queue *queue, uint32_t reason, struct mpq_erro
     return MPQ_FULL;
 }
 
-static mpq_status later_left(struct mpq_queue *queue, const struct mpq_tail_now *tail,
+static mpq_status later_left(struct mpq_queue *queue, const struct mpq_tail_snapshot *tail,
                              const struct mpq_claim *claim, struct mpq_error *error)
 {
-    const uint64_t most = mpq_waiting_max(queue->created.ack_window, claim->terms);
-    const struct mpq_consumer_now consumer = mpq_consumer_read(queue->control);
+    const uint64_t most = mpq_max_delayed(queue->initial_options.ack_window, claim->kind);
+    const struct mpq_consumer_snapshot consumer = mpq_consumer_record_read(queue->control);
     const uint64_t over = consumer.scheduled + consumer.due;
     const uint64_t waiting = tail->scheduled > over ? tail->scheduled - over : 0;
     if (waiting + claim->scheduled <= most)
@@ -119,14 +119,15 @@ static mpq_status pinned(struct mpq_queue *queue, struct mpq_error *error)
     return MPQ_FULL;
 }
 
-static MPQ_INLINE mpq_status room_left(struct mpq_queue *queue, const struct mpq_tail_now *tail,
-                                       uint32_t count, uint64_t bytes, struct mpq_error *error)
+static MPQ_INLINE mpq_status room_left(struct mpq_queue *queue,
+                                       const struct mpq_tail_snapshot *tail, uint32_t count,
+                                       uint64_t bytes, struct mpq_error *error)
 {
     struct mpq_control *control = queue->control;
     uint64_t capacity = mpq_load(control->capacity), max_bytes = mpq_load(control->max_bytes);
     if (MPQ_LIKELY(capacity == 0 && max_bytes == 0))
         return MPQ_OK;
-    struct mpq_consumer_now consumer = mpq_consumer_read(control);
+    struct mpq_consumer_snapshot consumer = mpq_consumer_record_read(control);
     uint64_t items = tail->items > consumer.totals.settled_items
                          ? tail->items - consumer.totals.settled_items
                          : 0;
@@ -140,16 +141,16 @@ static MPQ_INLINE mpq_status room_left(struct mpq_queue *queue, const struct mpq
     return MPQ_OK;
 }
 
-static MPQ_INLINE mpq_status bounds(struct mpq_queue *queue, const struct mpq_tail_now *tail,
+static MPQ_INLINE mpq_status bounds(struct mpq_queue *queue, const struct mpq_tail_snapshot *tail,
                                     uint32_t count, uint64_t bytes, const struct mpq_claim *claim,
                                     struct mpq_error *error)
 {
-    if (MPQ_UNLIKELY(claim->terms == MPQ_TERMS_UNPIN))
+    if (MPQ_UNLIKELY(claim->kind == MPQ_CLAIM_RELOCATE))
         return MPQ_OK;
     mpq_status status = MPQ_OK;
-    if (MPQ_LIKELY(claim->terms == MPQ_TERMS_PUT))
+    if (MPQ_LIKELY(claim->kind == MPQ_CLAIM_PUT))
         status = room_left(queue, tail, count, bytes, error);
-    if (status == MPQ_OK && mpq_ring_spared(queue, MPQ_POSITION_GEN(tail->position)))
+    if (status == MPQ_OK && mpq_ring_is_spare(queue, MPQ_POSITION_GEN(tail->position)))
         status = pinned(queue, error);
     if (status == MPQ_OK && MPQ_UNLIKELY(claim->scheduled != 0))
         status = later_left(queue, tail, claim, error);
@@ -171,7 +172,7 @@ static void touch(struct mpq_segment *segment, uint64_t offset, uint64_t bytes)
  * interval pages are made ready in chunks, after a claim. */
 static MPQ_INLINE void touch_before(struct mpq_queue *queue, uint64_t bytes, uint32_t count)
 {
-    if (!mpq_visible_is_durable(queue) && bytes <= MPQ_TOUCH_BYTES / 2)
+    if (!mpq_visible_is_durable(queue) && bytes <= MPQ_PREFAULT_BYTES / 2)
         return;
     const uint64_t position = mpq_tail_position(queue->control);
     struct mpq_segment *active = mpq_segment_mapped(queue, MPQ_POSITION_GEN(position));
@@ -179,23 +180,23 @@ static MPQ_INLINE void touch_before(struct mpq_queue *queue, uint64_t bytes, uin
         touch(active, MPQ_POSITION_OFF(position), count == 1 ? MPQ_FRAME_HEADER : bytes);
 }
 
-void mpq_touch_ahead(struct mpq_queue *queue, const struct mpq_claim *claim)
+void mpq_prefault_ahead(struct mpq_queue *queue, const struct mpq_claim *claim)
 {
     MPQ_ASSERT_HEADER_UNLOCKED(queue);
     struct mpq_segment *segment = claim->segment;
     const uint64_t next = claim->offset + claim->bytes + MPQ_PAGE;
-    const uint64_t part = next / MPQ_TOUCH_BYTES;
-    if (part >= MPQ_TOUCH_MAX || mpq_visible_is_durable(queue))
+    const uint64_t part = next / MPQ_PREFAULT_BYTES;
+    if (part >= MPQ_PREFAULT_MAX_CHUNKS || mpq_visible_is_durable(queue))
         return;
-    uint64_t *word = &segment->touched[part / 64];
+    uint64_t *word = &segment->prefaulted[part / 64];
     const uint64_t bit = 1ULL << part % 64;
     if (MPQ_LIKELY((*word & bit) != 0))
         return;
     *word |= bit;
-    const uint64_t from = part * MPQ_TOUCH_BYTES;
+    const uint64_t from = part * MPQ_PREFAULT_BYTES;
     if (from < segment->bytes)
         mpq_prefault_for_write(queue->io, segment->base + from,
-                               mpq_min64(MPQ_TOUCH_BYTES, segment->bytes - from));
+                               mpq_min64(MPQ_PREFAULT_BYTES, segment->bytes - from));
 }
 
 static void write_pad(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t offset,
@@ -213,21 +214,21 @@ static void write_pad(struct mpq_queue *queue, struct mpq_segment *segment, uint
 }
 
 static void enter_segment(struct mpq_queue *queue, struct mpq_segment *segment,
-                          const struct mpq_tail_now *tail, uint64_t now_ns)
+                          const struct mpq_tail_snapshot *tail, uint64_t now_ns)
 {
     struct mpq_roll record;
     memset(&record, 0, sizeof record);
     record.base_seq = tail->next_seq;
     record.epoch = queue->control->epoch;
     record.previous_end = tail->position;
-    record.previous_seq = mpq_walked_end(queue->control, tail->next_seq);
+    record.previous_seq = mpq_issued_seq_end(queue->control, tail->next_seq);
     record.durable_position = mpq_load(queue->control->durable_position);
     record.entered_at = now_ns;
     mpq_roll_write(queue, segment, &record);
 }
 
 /* Where the claim goes. MPQ_AGAIN with claim->need when something must be made first. */
-static MPQ_INLINE mpq_status place(struct mpq_queue *queue, const struct mpq_tail_now *tail,
+static MPQ_INLINE mpq_status place(struct mpq_queue *queue, const struct mpq_tail_snapshot *tail,
                                    uint64_t bytes, struct mpq_claim *claim,
                                    uint64_t generations[ENTER_MAX + 1])
 {
@@ -253,7 +254,7 @@ static MPQ_INLINE mpq_status place(struct mpq_queue *queue, const struct mpq_tai
     for (unsigned i = 0; i < ENTER_MAX; i++) {
         uint64_t next = generation + 1 + i;
         if (!mpq_ring_ready(queue, next) ||
-            (claim->terms != MPQ_TERMS_UNPIN && mpq_ring_spared(queue, next))) {
+            (claim->kind != MPQ_CLAIM_RELOCATE && mpq_ring_is_spare(queue, next))) {
             claim->need = MPQ_NEED_SEGMENT;
             claim->need_generation = next;
             claim->need_bytes = need;
@@ -276,7 +277,7 @@ static MPQ_INLINE mpq_status place(struct mpq_queue *queue, const struct mpq_tai
     return MPQ_AGAIN;
 }
 
-static void roll(struct mpq_queue *queue, struct mpq_tail_now *tail, const uint64_t *entered,
+static void roll(struct mpq_queue *queue, struct mpq_tail_snapshot *tail, const uint64_t *entered,
                  uint64_t now_ns)
 {
     MPQ_ASSERT_HEADER_LOCKED(queue);
@@ -305,7 +306,7 @@ static MPQ_INLINE void write_headers(struct mpq_queue *queue, const struct mpq_i
             .length = items[i].length,
             .ext_length = items[i].ext_length,
             .enqueued_at = claim->enqueued_at,
-            .flags = items[i].later ? MPQ_FLAG_LATER : 0,
+            .flags = items[i].delayed ? MPQ_FLAG_DELAYED : 0,
         };
         if (MPQ_UNLIKELY(items[i].enqueued_at != 0))
             header.enqueued_at = items[i].enqueued_at;
@@ -324,11 +325,11 @@ static MPQ_INLINE mpq_status sizes(struct mpq_queue *queue, const struct mpq_ite
     struct mpq_control *control = queue->control;
     uint64_t max_item = mpq_load(control->max_item), max_bytes = mpq_load(control->max_bytes);
     uint64_t capacity = mpq_load(control->capacity);
-    const bool moves = claim->terms != MPQ_TERMS_PUT; /* what was accepted before fits */
+    const bool moves = claim->kind != MPQ_CLAIM_PUT; /* what was accepted before fits */
     *bytes = 0;
     claim->scheduled = 0;
     for (uint32_t i = 0; i < count; i++) {
-        claim->scheduled += items[i].later;
+        claim->scheduled += items[i].delayed;
         if (items[i].length > max_item && !moves)
             return mpq_fail(
                 error, MPQ_TOO_LARGE,
@@ -352,11 +353,11 @@ static MPQ_INLINE mpq_status sizes(struct mpq_queue *queue, const struct mpq_ite
             "half a segment (%llu bytes) and capacity; put_many(atomic=False) splits it",
             queue->path, count, (unsigned long long)*bytes, MPQ_BATCH_MAX,
             (unsigned long long)queue->segment_size / 2);
-    if (claim->scheduled > queue->created.ack_window / 2)
+    if (claim->scheduled > queue->initial_options.ack_window / 2)
         return mpq_fail(error, MPQ_TOO_LARGE,
                         "%s: a batch of %u items that wait for their time can never fit: half of "
                         "ack_window (%u) may; split it",
-                        queue->path, claim->scheduled, queue->created.ack_window / 2);
+                        queue->path, claim->scheduled, queue->initial_options.ack_window / 2);
     return MPQ_OK;
 }
 
@@ -369,8 +370,8 @@ static bool map_missing(struct mpq_queue *queue, uint64_t generation, uint64_t *
     struct mpq_segment *segment = mpq_segment_map(queue, generation, &local);
     const bool ahead = generation > MPQ_POSITION_GEN(mpq_tail_position(queue->control));
     if (segment != NULL && ahead &&
-        !mpq_segment_as_made(queue, segment->base, segment->bytes, generation)) {
-        mpq_segment_forget(queue, generation);
+        !mpq_segment_matches_header(queue, segment->base, segment->bytes, generation)) {
+        mpq_segment_evict(queue, generation);
         *broken = generation;
         return true;
     }
@@ -390,14 +391,14 @@ static bool map_missing(struct mpq_queue *queue, uint64_t generation, uint64_t *
 
 /* Claims go on behind a generation that nobody can enter; the walk meets it, and no seq lay there.
  * Its file is left to reclaim. */
-static void pass(struct mpq_queue *queue, struct mpq_tail_now *tail, uint64_t broken,
+static void pass(struct mpq_queue *queue, struct mpq_tail_snapshot *tail, uint64_t broken,
                  const uint64_t *entered, uint64_t now_ns)
 {
     roll(queue, tail, entered, now_ns);
     tail->position = MPQ_POSITION(broken, 0);
     mpq_tail_write(queue->control, tail);
     struct mpq_ring_entry *entry = mpq_ring_at(queue, broken);
-    atomic_fetch_or(&entry->bytes, MPQ_RING_DAMAGED);
+    atomic_fetch_or(&entry->bytes, MPQ_RING_CORRUPT);
 }
 
 /* A ring may be full of segments that were prepared ahead and are too small for a large item: they
@@ -409,7 +410,7 @@ static MPQ_INLINE mpq_status claim_frames(struct mpq_queue *queue, const struct 
 {
     struct mpq_control *control = queue->control;
     uint64_t bytes;
-    mpq_status status = mpq_control_ours(queue, error);
+    mpq_status status = mpq_check_control_identity(queue, error);
     if (status == MPQ_OK)
         status = sizes(queue, items, count, claim, &bytes, error);
     if (status != MPQ_OK)
@@ -421,32 +422,32 @@ static MPQ_INLINE mpq_status claim_frames(struct mpq_queue *queue, const struct 
     uint64_t broken = 0;
     /* One round a segment that must be mapped first; more only under a racing tail. */
     for (unsigned tries = 0; tries < 2 * ENTER_MAX; tries++) {
-        struct mpq_tail_now tail;
+        struct mpq_tail_snapshot tail;
         touch_before(queue, bytes, count);
         if (!mpq_lock_try(queue, wait)) {
             claim->need = MPQ_NEED_LOCK;
             return MPQ_AGAIN;
         }
-        status = refused(queue, claim->terms, error);
+        status = refused(queue, claim->kind, error);
         if (status == MPQ_OK) {
-            if (!mpq_tail_read_proved(control, &tail))
-                status = mpq_overwritten(queue, error);
-            else if (MPQ_UNLIKELY(claim->keyed != NULL))
-                status = mpq_keys_meet(queue, claim);
+            if (!mpq_tail_read_verified(control, &tail))
+                status = mpq_fail_overwritten(queue, error);
+            else if (MPQ_UNLIKELY(claim->dedup != NULL))
+                status = mpq_dedup_lookup(queue, claim);
             if (status == MPQ_OK)
                 status = bounds(queue, &tail, count, bytes, claim, error);
             if (status == MPQ_FULL)
-                claim->need = MPQ_NEED_ROOM;
+                claim->need = MPQ_NEED_SPACE;
         }
         if (status == MPQ_OK && tail.next_seq + count > mpq_load(control->seq_mark)) {
-            claim->need = MPQ_NEED_MARK;
+            claim->need = MPQ_NEED_HIGH_WATER_MARK;
             claim->need_generation = MPQ_POSITION_GEN(tail.position);
             status = MPQ_AGAIN;
         }
         if (status == MPQ_OK)
             status = place(queue, &tail, bytes, claim, entered);
         const bool stuck = status == MPQ_AGAIN && claim->need == MPQ_NEED_SEGMENT &&
-                           entered[0] != 0 && !mpq_ring_room(queue, claim->need_generation);
+                           entered[0] != 0 && !mpq_ring_has_space(queue, claim->need_generation);
         if (stuck) {
             roll(queue, &tail, entered, now_ns);
             mpq_tail_write(control, &tail);
@@ -482,8 +483,8 @@ static MPQ_INLINE mpq_status claim_frames(struct mpq_queue *queue, const struct 
         guard->claimed_state = MPQ_STATE(queue->incarnation, MPQ_CLAIMED);
         guard->claimed_count = count;
         guard->claimed = (_Atomic uint64_t *)(void *)(claim->segment->base + claim->offset);
-        if (MPQ_UNLIKELY(claim->keyed != NULL))
-            mpq_keys_add(queue, claim);
+        if (MPQ_UNLIKELY(claim->dedup != NULL))
+            mpq_dedup_add_claim(queue, claim);
         mpq_lock_release(queue);
         claim->bytes = bytes;
         claim->past_half = claim->offset + bytes > claim->segment->bytes / 2;
@@ -493,18 +494,18 @@ static MPQ_INLINE mpq_status claim_frames(struct mpq_queue *queue, const struct 
     return MPQ_AGAIN;
 }
 
-MPQ_APART mpq_status mpq_claim(struct mpq_queue *queue, const struct mpq_item_in *items,
-                               uint32_t count, const struct mpq_lock_wait *wait,
-                               struct mpq_guard *guard, struct mpq_claim *claim,
-                               struct mpq_error *error)
+MPQ_NOINLINE mpq_status mpq_claim(struct mpq_queue *queue, const struct mpq_item_in *items,
+                                  uint32_t count, const struct mpq_lock_wait *wait,
+                                  struct mpq_guard *guard, struct mpq_claim *claim,
+                                  struct mpq_error *error)
 {
     MPQ_ASSERT_QUEUE_LOCKED(queue);
     return count == 1 ? claim_frames(queue, items, 1, wait, guard, claim, error)
                       : claim_frames(queue, items, count, wait, guard, claim, error);
 }
 
-MPQ_APART void mpq_claim_write(struct mpq_queue *queue, const struct mpq_item_in *items,
-                               uint32_t count, const struct mpq_claim *claim)
+MPQ_NOINLINE void mpq_claim_write(struct mpq_queue *queue, const struct mpq_item_in *items,
+                                  uint32_t count, const struct mpq_claim *claim)
 {
     uint64_t offset = claim->offset;
     const uint64_t generation = claim->segment->generation;
@@ -539,9 +540,9 @@ mpq_status mpq_claim_publish(struct mpq_queue *queue, const struct mpq_item_in *
         offset -= extent_of(&items[i]);
         struct mpq_frame *frame = (void *)(claim->segment->base + offset);
         uint64_t expected = MPQ_STATE(queue->incarnation, MPQ_CLAIMED);
-        /* SYNC publish: release here, acquire in load_header and mpq_frame_usual.
+        /* SYNC publish: release here, acquire in load_header and mpq_frame_read_fast.
          * Sequentially consistent for the waiters flag that mpq_wake looks at next. */
-        if (!atomic_compare_exchange_strong(mpq_state_of(frame), &expected,
+        if (!atomic_compare_exchange_strong(mpq_frame_state(frame), &expected,
                                             MPQ_STATE(queue->incarnation, MPQ_READY))) {
             mpq_store(queue->control->fault, 1);
             return mpq_fail(error, MPQ_INTERNAL,

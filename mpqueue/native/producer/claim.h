@@ -10,22 +10,22 @@ enum mpq_need {
     MPQ_NEED_NOTHING,
     MPQ_NEED_LOCK,
     MPQ_NEED_SEGMENT,
-    MPQ_NEED_MARK,
-    MPQ_NEED_ROOM,
-    MPQ_NEED_KEY, /* see mpq_keys_wait */
-    MPQ_NEED_FEWER /* keyed->fresh is less than what was given */
+    MPQ_NEED_HIGH_WATER_MARK,
+    MPQ_NEED_SPACE,
+    MPQ_NEED_DEDUP_WAIT, /* see mpq_dedup_wait */
+    MPQ_NEED_SMALLER_BATCH /* keyed->new_items is less than what was given */
 };
 
-enum mpq_terms { /* whose claim it is, and so what stands against it */
-                 MPQ_TERMS_PUT, /* a producer's: every bound */
-                 MPQ_TERMS_MOVE, /* a copy of what is in the queue: no bound but disk, ring and
-                                    delayed items */
-                 MPQ_TERMS_UNPIN /* ... that makes room: it may use the spare segments */
+enum mpq_claim_kind { /* whose claim it is, and so what stands against it */
+                      MPQ_CLAIM_PUT, /* a producer's: every bound */
+                      MPQ_CLAIM_REQUEUE, /* a copy of what is in the queue: no bound but disk, ring
+                                         and delayed items */
+                      MPQ_CLAIM_RELOCATE /* ... that makes room: it may use the spare segments */
 };
 
 struct mpq_claim {
-    struct mpq_keyed *keyed; /* NULL: keys play no part */
-    enum mpq_terms terms;
+    struct mpq_dedup_batch *dedup; /* NULL: keys play no part */
+    enum mpq_claim_kind kind;
     uint32_t scheduled; /* how many of the items have a due time */
     struct mpq_segment *segment;
     uint64_t offset, bytes; /* of the frames */
@@ -40,22 +40,22 @@ struct mpq_claim {
 /* How many items may wait for their time. They lie in the consumer's window, whose words it passes
  * whole: so one word is left to the others at the least. Producers leave room to what fails: with
  * half of the window full of reminders a retry would otherwise have to wait at the floor. */
-static inline uint64_t mpq_waiting_max(uint64_t ack_window, enum mpq_terms terms)
+static inline uint64_t mpq_max_delayed(uint64_t ack_window, enum mpq_claim_kind terms)
 {
-    if (terms == MPQ_TERMS_PUT)
+    if (terms == MPQ_CLAIM_PUT)
         return ack_window / 2;
     return ack_window - (ack_window / 8 > 32 ? ack_window / 8 : 32);
 }
 
-/* queue->mutex held; claim->keyed and claim->terms as the caller set them, the items being the
+/* queue->mutex held; claim->dedup and claim->kind as the caller set them, the items being the
  * fresh ones of the former. MPQ_OK: claimed, the guard knows. MPQ_AGAIN: see need. MPQ_FULL: room
- * (need = MPQ_NEED_ROOM). */
+ * (need = MPQ_NEED_SPACE). */
 mpq_status mpq_claim(struct mpq_queue *queue, const struct mpq_item_in *items, uint32_t count,
                      const struct mpq_lock_wait *wait, struct mpq_guard *guard,
                      struct mpq_claim *claim, struct mpq_error *error);
 
 /* Makes pages behind a claim ready for the next ones; outside the lock. */
-void mpq_touch_ahead(struct mpq_queue *queue, const struct mpq_claim *claim);
+void mpq_prefault_ahead(struct mpq_queue *queue, const struct mpq_claim *claim);
 void mpq_claim_write(struct mpq_queue *queue, const struct mpq_item_in *items, uint32_t count,
                      const struct mpq_claim *claim);
 mpq_status mpq_claim_publish(struct mpq_queue *queue, const struct mpq_item_in *items,

@@ -76,8 +76,8 @@ void mpq_siphash128(const uint64_t secret[2], const uint8_t *data, size_t length
     hash[1] = sip.v[0] ^ sip.v[1] ^ sip.v[2] ^ sip.v[3];
 }
 
-void mpq_key_hash(const struct mpq_queue *queue, const uint8_t *key, size_t length,
-                  uint64_t hash[2])
+void mpq_dedup_hash(const struct mpq_queue *queue, const uint8_t *key, size_t length,
+                    uint64_t hash[2])
 {
     const uint64_t secret[2] = {queue->hash_seed,
                                 xxh64_load64(queue->uuid) ^ xxh64_load64(queue->uuid + 8)};
@@ -87,7 +87,7 @@ void mpq_key_hash(const struct mpq_queue *queue, const uint8_t *key, size_t leng
 /* ---- one put's keys */
 
 struct order {
-    const struct mpq_key_in *key;
+    const struct mpq_dedup_key *key;
     uint32_t index;
 };
 
@@ -99,83 +99,85 @@ static int by_hash(const void *left, const void *right)
 }
 
 /* The same key twice in one put: the first one is accepted. */
-static bool find_twins(struct mpq_queue *queue, struct mpq_keyed *keyed)
+static bool find_twins(struct mpq_queue *queue, struct mpq_dedup_batch *keyed)
 {
     struct order *order = queue->io->alloc(queue->io, keyed->count * sizeof *order);
     uint32_t count = 0;
     if (order == NULL)
         return false;
     for (uint32_t i = 0; i < keyed->count; i++)
-        if (keyed->keys[i].keyed)
+        if (keyed->keys[i].has_key)
             order[count++] = (struct order){&keyed->keys[i], i};
     qsort(order, count, sizeof *order, by_hash);
     for (uint32_t i = 1; i < count; i++)
         if (memcmp(order[i].key->hash, order[i - 1].key->hash, sizeof order[i].key->hash) == 0)
-            keyed->keys[order[i].index].twin = order[i - 1].key->twin;
+            keyed->keys[order[i].index].first_index = order[i - 1].key->first_index;
     queue->io->free(queue->io, order);
     return true;
 }
 
-static void choose_fresh(struct mpq_keyed *keyed)
+static void choose_fresh(struct mpq_dedup_batch *keyed)
 {
-    keyed->fresh_count = 0;
+    keyed->new_count = 0;
     for (uint32_t i = 0; i < keyed->count; i++)
-        if (keyed->keys[i].twin == i && !keyed->keys[i].duplicate)
-            keyed->fresh[keyed->fresh_count++] = keyed->items[i];
+        if (keyed->keys[i].first_index == i && !keyed->keys[i].duplicate)
+            keyed->new_items[keyed->new_count++] = keyed->items[i];
 }
 
-mpq_status mpq_keyed_begin(struct mpq_queue *queue, struct mpq_keyed *keyed,
-                           const struct mpq_item_in *items, uint32_t count, struct mpq_error *error)
+mpq_status mpq_dedup_batch_init(struct mpq_queue *queue, struct mpq_dedup_batch *keyed,
+                                const struct mpq_item_in *items, uint32_t count,
+                                struct mpq_error *error)
 {
     mpq_io *io = queue->io;
     memset(keyed, 0, sizeof *keyed);
     keyed->items = items;
     keyed->count = count;
     keyed->keys = &keyed->one_key;
-    keyed->fresh = &keyed->one_item;
-    if (queue->created.key_window == 0)
+    keyed->new_items = &keyed->one_item;
+    if (queue->initial_options.key_window == 0)
         return mpq_fail(error, MPQ_MISMATCH,
                         "%s: this queue remembers no keys: key_window is none; put without a key, "
                         "or init another queue with key_window",
                         queue->path);
     if (count > 1) {
         keyed->keys = io->alloc(io, count * sizeof *keyed->keys);
-        keyed->fresh = io->alloc(io, count * sizeof *keyed->fresh);
+        keyed->new_items = io->alloc(io, count * sizeof *keyed->new_items);
     }
-    bool made = keyed->keys != NULL && keyed->fresh != NULL;
+    bool made = keyed->keys != NULL && keyed->new_items != NULL;
     for (uint32_t i = 0; i < count && made; i++) {
-        struct mpq_key_in *key = &keyed->keys[i];
+        struct mpq_dedup_key *key = &keyed->keys[i];
         size_t length;
         const uint8_t *bytes =
             mpq_extension_find(items[i].ext, items[i].ext_length, MPQ_EXT_KEY, &length);
-        key->twin = i;
-        key->keyed = bytes != NULL;
-        if (key->keyed)
-            mpq_key_hash(queue, bytes, length, key->hash);
+        key->first_index = i;
+        key->has_key = bytes != NULL;
+        if (key->has_key)
+            mpq_dedup_hash(queue, bytes, length, key->hash);
     }
     if (made && (count <= 1 || find_twins(queue, keyed))) {
         choose_fresh(keyed);
         return MPQ_OK;
     }
-    mpq_keyed_end(queue, keyed);
+    mpq_dedup_batch_free(queue, keyed);
     return mpq_fail(error, MPQ_MEMORY, "%s: out of memory", queue->path);
 }
 
-void mpq_keyed_end(struct mpq_queue *queue, struct mpq_keyed *keyed)
+void mpq_dedup_batch_free(struct mpq_queue *queue, struct mpq_dedup_batch *keyed)
 {
     if (keyed->keys != &keyed->one_key)
         queue->io->free(queue->io, keyed->keys);
-    if (keyed->fresh != &keyed->one_item)
-        queue->io->free(queue->io, keyed->fresh);
+    if (keyed->new_items != &keyed->one_item)
+        queue->io->free(queue->io, keyed->new_items);
     keyed->keys = NULL;
-    keyed->fresh = NULL;
+    keyed->new_items = NULL;
 }
 
 /* ---- looking up */
 
 static _Atomic uint64_t *bucket_of(const struct mpq_queue *queue, const uint64_t hash[2])
 {
-    return &mpq_key_buckets(queue)[hash[0] & (mpq_key_bucket_count(queue->created.key_window) - 1)];
+    return &mpq_dedup_buckets(
+        queue)[hash[0] & (mpq_dedup_bucket_count(queue->initial_options.key_window) - 1)];
 }
 
 struct bounds { /* read before the keys: what was settled below the floor is voided by then */
@@ -188,9 +190,9 @@ static enum found judge(struct mpq_queue *queue, const struct bounds *bounds, ui
                         uint64_t position, uint64_t lost_generation)
 {
     const uint64_t generation = MPQ_POSITION_GEN(position), offset = MPQ_POSITION_OFF(position);
-    if (position == MPQ_KEY_VOID)
+    if (position == MPQ_DEDUP_INVALID)
         return FOUND_NONE;
-    if (position == MPQ_KEY_PROVED || seq < bounds->floor || generation < bounds->oldest ||
+    if (position == MPQ_DEDUP_DURABLE || seq < bounds->floor || generation < bounds->oldest ||
         generation == lost_generation)
         return FOUND_ITEM;
     const struct mpq_segment *segment = mpq_segment_mapped(queue, generation);
@@ -199,7 +201,7 @@ static enum found judge(struct mpq_queue *queue, const struct bounds *bounds, ui
     if (offset < MPQ_SEGMENT_FIRST || offset + MPQ_FRAME_HEADER > segment->bytes)
         return FOUND_ITEM; /* never stored here */
     /* SYNC publish: acquire here, release in mpq_claim_publish */
-    switch (mpq_state_decode(atomic_load(mpq_state_of((void *)(segment->base + offset))))) {
+    switch (mpq_state_decode(atomic_load(mpq_frame_state((void *)(segment->base + offset))))) {
     case MPQ_GAP: return FOUND_NONE;
     case MPQ_CLAIMED: return FOUND_PENDING;
     default: return FOUND_ITEM; /* damaged ones too: counted as a loss, not accepted twice */
@@ -207,12 +209,14 @@ static enum found judge(struct mpq_queue *queue, const struct bounds *bounds, ui
 }
 
 static enum found look_up(struct mpq_queue *queue, const struct bounds *bounds,
-                          const struct mpq_keyed *keyed, struct mpq_key_in *key, uint64_t *position)
+                          const struct mpq_dedup_batch *keyed, struct mpq_dedup_key *key,
+                          uint64_t *position)
 {
-    const uint64_t count = mpq_load(queue->keys->count), window = queue->created.key_window;
+    const uint64_t count = mpq_load(queue->dedup->count),
+                   window = queue->initial_options.key_window;
     uint64_t number = mpq_load(*bucket_of(queue, key->hash));
     while (number != 0 && number <= count && count - number < window) {
-        const struct mpq_key_slot *at = mpq_key_at(queue, number);
+        const struct mpq_dedup_slot *at = mpq_dedup_slot_at(queue, number);
         if (mpq_load(at->hash[0]) == key->hash[0] && mpq_load(at->hash[1]) == key->hash[1]) {
             *position = atomic_load(&at->position);
             key->seq = mpq_load(at->seq);
@@ -230,32 +234,32 @@ static enum found look_up(struct mpq_queue *queue, const struct bounds *bounds,
 }
 
 /* What was found accepted stays so, and is not looked at again. */
-mpq_status mpq_keys_meet(struct mpq_queue *queue, struct mpq_claim *claim)
+mpq_status mpq_dedup_lookup(struct mpq_queue *queue, struct mpq_claim *claim)
 {
     MPQ_ASSERT_HEADER_LOCKED(queue);
-    struct mpq_keyed *keyed = claim->keyed;
+    struct mpq_dedup_batch *keyed = claim->dedup;
     struct mpq_control *control = queue->control;
     /* SYNC keys: acquire here; the consumer voids a gap's key, then settles it (release) */
     const struct bounds bounds = {
-        .floor = mpq_consumer_read(control).floor,
+        .floor = mpq_consumer_record_read(control).floor,
         .oldest = atomic_load(&control->oldest_generation),
         .durable = mpq_visible_is_durable(queue) ? atomic_load(&control->durable_position) : 0};
     claim->need = MPQ_NEED_NOTHING;
     for (uint32_t i = 0; i < keyed->count; i++) {
-        struct mpq_key_in *key = &keyed->keys[i];
-        uint64_t position = MPQ_KEY_PROVED;
-        if (!key->keyed || key->twin != i || key->duplicate)
+        struct mpq_dedup_key *key = &keyed->keys[i];
+        uint64_t position = MPQ_DEDUP_DURABLE;
+        if (!key->has_key || key->first_index != i || key->duplicate)
             continue;
         const enum found found = look_up(queue, &bounds, keyed, key, &position);
         if (found == FOUND_NONE)
             continue;
         if (found != FOUND_ITEM) {
             keyed->wait_position = position;
-            claim->need = MPQ_NEED_KEY;
+            claim->need = MPQ_NEED_DEDUP_WAIT;
             return MPQ_AGAIN;
         }
         key->duplicate = true;
-        claim->need = MPQ_NEED_FEWER;
+        claim->need = MPQ_NEED_SMALLER_BATCH;
         if (position >= bounds.durable && key->seq >= bounds.floor)
             keyed->newest = mpq_max64(keyed->newest, position);
     }
@@ -267,12 +271,12 @@ mpq_status mpq_keys_meet(struct mpq_queue *queue, struct mpq_claim *claim)
 
 /* ---- storing */
 
-void mpq_keys_append(struct mpq_queue *queue, const uint64_t hash[2], uint64_t seq,
-                     uint64_t position)
+void mpq_dedup_append(struct mpq_queue *queue, const uint64_t hash[2], uint64_t seq,
+                      uint64_t position)
 {
-    struct mpq_key_ring *keys = queue->keys;
+    struct mpq_dedup_ring *keys = queue->dedup;
     const uint64_t number = mpq_load(keys->count) + 1;
-    struct mpq_key_slot *at = mpq_key_at(queue, number);
+    struct mpq_dedup_slot *at = mpq_dedup_slot_at(queue, number);
     _Atomic uint64_t *bucket = bucket_of(queue, hash);
     /* SYNC slots: whoever reads a word stored below sees `count` as it was before */
     atomic_thread_fence(memory_order_release);
@@ -285,26 +289,26 @@ void mpq_keys_append(struct mpq_queue *queue, const uint64_t hash[2], uint64_t s
     atomic_store_explicit(bucket, number, memory_order_release);
 }
 
-void mpq_count_duplicates(struct mpq_queue *queue, const struct mpq_keyed *keyed)
+void mpq_count_duplicates(struct mpq_queue *queue, const struct mpq_dedup_batch *keyed)
 {
-    if (keyed->fresh_count != keyed->count)
-        atomic_fetch_add_explicit(&queue->me->duplicate_items, keyed->count - keyed->fresh_count,
+    if (keyed->new_count != keyed->count)
+        atomic_fetch_add_explicit(&queue->member->duplicate_items, keyed->count - keyed->new_count,
                                   memory_order_relaxed);
 }
 
-void mpq_keys_add(struct mpq_queue *queue, const struct mpq_claim *claim)
+void mpq_dedup_add_claim(struct mpq_queue *queue, const struct mpq_claim *claim)
 {
     MPQ_ASSERT_HEADER_LOCKED(queue);
-    struct mpq_keyed *keyed = claim->keyed;
+    struct mpq_dedup_batch *keyed = claim->dedup;
     const uint64_t position = MPQ_POSITION(claim->segment->generation, claim->offset);
     uint64_t seq = claim->first_seq;
     for (uint32_t i = 0; i < keyed->count; i++) {
-        struct mpq_key_in *key = &keyed->keys[i];
-        if (key->duplicate || key->twin != i)
+        struct mpq_dedup_key *key = &keyed->keys[i];
+        if (key->duplicate || key->first_index != i)
             continue;
         key->seq = seq++;
-        if (key->keyed)
-            mpq_keys_append(queue, key->hash, key->seq, position);
+        if (key->has_key)
+            mpq_dedup_append(queue, key->hash, key->seq, position);
     }
     mpq_count_duplicates(queue, keyed);
 }
@@ -312,8 +316,8 @@ void mpq_keys_add(struct mpq_queue *queue, const struct mpq_claim *claim)
 /* Number of the first key in the window whose seq is not below; slots are in the order of seqs. */
 static uint64_t number_of(struct mpq_queue *queue, uint64_t seq)
 {
-    const uint64_t window = queue->created.key_window;
-    uint64_t count = atomic_load(&queue->keys->count), before, low;
+    const uint64_t window = queue->initial_options.key_window;
+    uint64_t count = atomic_load(&queue->dedup->count), before, low;
     do {
         uint64_t high = count + 1;
         before = count;
@@ -321,12 +325,13 @@ static uint64_t number_of(struct mpq_queue *queue, uint64_t seq)
         while (low < high) {
             const uint64_t middle = low + (high - low) / 2;
             /* SYNC slots: acquire each, so that `count` is read after them */
-            if (atomic_load_explicit(&mpq_key_at(queue, middle)->seq, memory_order_acquire) < seq)
+            if (atomic_load_explicit(&mpq_dedup_slot_at(queue, middle)->seq, memory_order_acquire) <
+                seq)
                 low = middle + 1;
             else
                 high = middle;
         }
-        count = atomic_load(&queue->keys->count);
+        count = atomic_load(&queue->dedup->count);
     } while (count - before >= MPQ_BATCH_MAX); /* some were stored anew: out of order */
     return low;
 }
@@ -334,18 +339,18 @@ static uint64_t number_of(struct mpq_queue *queue, uint64_t seq)
 /* Whoever stores the slot anew meanwhile has brought it beyond the window, and gives it another
  * position. A key that a rebuild proved stays: a power cut made a gap of an item that had moved,
  * and left its copy. */
-void mpq_keys_void(struct mpq_queue *queue, uint64_t seq)
+void mpq_dedup_invalidate(struct mpq_queue *queue, uint64_t seq)
 {
-    struct mpq_key_slot *at = mpq_key_at(queue, number_of(queue, seq));
+    struct mpq_dedup_slot *at = mpq_dedup_slot_at(queue, number_of(queue, seq));
     uint64_t position = atomic_load(&at->position);
-    if (mpq_load(at->seq) == seq && position != MPQ_KEY_PROVED)
-        (void)atomic_compare_exchange_strong(&at->position, &position, MPQ_KEY_VOID);
+    if (mpq_load(at->seq) == seq && position != MPQ_DEDUP_DURABLE)
+        (void)atomic_compare_exchange_strong(&at->position, &position, MPQ_DEDUP_INVALID);
 }
 
 /* ---- a claim in the way */
 
 /* Of the frame at wait_position; 0: it is settled now, or the dead one's claim is a gap now. */
-static uint64_t claimant_of(struct mpq_queue *queue, struct mpq_keyed *keyed, bool *dead,
+static uint64_t claimant_of(struct mpq_queue *queue, struct mpq_dedup_batch *keyed, bool *dead,
                             mpq_status *status, struct mpq_error *error)
 {
     const uint64_t generation = MPQ_POSITION_GEN(keyed->wait_position);
@@ -360,36 +365,36 @@ static uint64_t claimant_of(struct mpq_queue *queue, struct mpq_keyed *keyed, bo
         *status = error->status == MPQ_CORRUPT ? MPQ_OK : error->status;
         return 0;
     }
-    struct mpq_seen seen;
+    struct mpq_frame_info seen;
     uint64_t claimant = 0;
-    if (mpq_frame_see(queue, segment, offset, 0, &seen) != MPQ_SEE_FRAME) {
+    if (mpq_frame_read(queue, segment, offset, 0, &seen) != MPQ_FRAME_VALID) {
         keyed->lost_generation = generation;
     } else if (seen.code == MPQ_CLAIMED) {
         claimant = MPQ_STATE_INC(seen.header.state);
-        *dead = mpq_dead(queue, claimant);
+        *dead = mpq_member_is_dead(queue, claimant);
         if (*dead) /* now: a power cut might show what it wrote as an item, beside the new one */
-            (void)mpq_gap_frames(queue, segment, offset, &seen);
+            (void)mpq_mark_claim_as_gap(queue, segment, offset, &seen);
     }
     mpq_segment_release(segment);
     return claimant;
 }
 
-static mpq_status look_at_claim(struct mpq_queue *queue, struct mpq_keyed *keyed,
+static mpq_status look_at_claim(struct mpq_queue *queue, struct mpq_dedup_batch *keyed,
                                 uint64_t *claimant, bool *dead, struct mpq_error *error)
 {
     struct mpq_guard guard;
     mpq_status status = MPQ_OK;
-    mpq_guard_push(&guard);
+    mpq_guard_init(&guard);
     if (sigsetjmp(guard.jump, 0) != 0)
         return mpq_guard_recover(&guard, queue, error);
     MPQ_GUARD_ARM(&guard);
     *claimant = claimant_of(queue, keyed, dead, &status, error);
-    MPQ_GUARD_DROP(&guard);
+    MPQ_GUARD_DISARM(&guard);
     return status;
 }
 
-mpq_status mpq_keys_wait(struct mpq_queue *queue, struct mpq_keyed *keyed,
-                         const struct mpq_call *call, struct mpq_error *error)
+mpq_status mpq_dedup_wait(struct mpq_queue *queue, struct mpq_dedup_batch *keyed,
+                          const struct mpq_call *call, struct mpq_error *error)
 {
     MPQ_ASSERT_MAY_SLEEP(queue);
     struct mpq_error local;
@@ -407,7 +412,7 @@ mpq_status mpq_keys_wait(struct mpq_queue *queue, struct mpq_keyed *keyed,
     status = mpq_pause(queue, &patient, MPQ_MS, error);
     if (status != MPQ_TIMEOUT)
         return status;
-    const int64_t pid = mpq_pid_of(queue, claimant);
+    const int64_t pid = mpq_member_pid(queue, claimant);
     mpq_fail(error, MPQ_LOCK_TIMEOUT,
              "%s: a put with the same key by process %lld has begun and does not go on (stopped, "
              "in a debugger, or frozen?); let it continue or kill it: nothing was changed",

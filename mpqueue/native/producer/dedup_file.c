@@ -18,41 +18,42 @@
 #include "shm/meta.h"
 #include "producer/dedup.h"
 
-uint64_t mpq_dedup_record_checksum(const struct mpq_queue *queue, const struct mpq_key_saved *saved,
-                                   uint64_t slot)
+uint64_t mpq_dedup_record_checksum(const struct mpq_queue *queue,
+                                   const struct mpq_dedup_record *saved, uint64_t slot)
 {
-    return mpq_xxh64(saved, offsetof(struct mpq_key_saved, check),
+    return mpq_xxh64(saved, offsetof(struct mpq_dedup_record, check),
                      queue->hash_seed + slot * MPQ_SEED_OFFSET);
 }
 
 static uint64_t file_bytes(const struct mpq_queue *queue)
 {
-    return MPQ_KEY_SLOTS(queue->created.key_window) * sizeof(struct mpq_key_saved);
+    return MPQ_DEDUP_SLOTS(queue->initial_options.key_window) * sizeof(struct mpq_dedup_record);
 }
 
 /* All zero when that key is not remembered, or not any more. */
-static void slot_of(struct mpq_queue *queue, uint64_t number, struct mpq_key_saved *saved)
+static void slot_of(struct mpq_queue *queue, uint64_t number, struct mpq_dedup_record *saved)
 {
-    const struct mpq_key_slot *at = mpq_key_at(queue, number);
-    /* SYNC slots: acquire each, so that `count` is read after them; partner in mpq_keys_append. A
+    const struct mpq_dedup_slot *at = mpq_dedup_slot_at(queue, number);
+    /* SYNC slots: acquire each, so that `count` is read after them; partner in mpq_dedup_append. A
      * slot that was stored anew has left the window. */
     const uint64_t position = atomic_load_explicit(&at->position, memory_order_acquire);
     saved->hash[0] = atomic_load_explicit(&at->hash[0], memory_order_acquire);
     saved->hash[1] = atomic_load_explicit(&at->hash[1], memory_order_acquire);
     saved->seq = atomic_load_explicit(&at->seq, memory_order_acquire);
-    const uint64_t count = mpq_load(queue->keys->count);
-    if (position == MPQ_KEY_VOID || count - number >= queue->created.key_window)
+    const uint64_t count = mpq_load(queue->dedup->count);
+    if (position == MPQ_DEDUP_INVALID || count - number >= queue->initial_options.key_window)
         memset(saved, 0, sizeof *saved);
     else
-        saved->check = mpq_dedup_record_checksum(queue, saved,
-                                                 number % MPQ_KEY_SLOTS(queue->created.key_window));
+        saved->check =
+            mpq_dedup_record_checksum(queue, saved,
+                                      number % MPQ_DEDUP_SLOTS(queue->initial_options.key_window));
 }
 
 /* Numbers first..end-1; they may go round the ring. */
 static int write_slots(struct mpq_queue *queue, int fd, uint64_t first, uint64_t end)
 {
-    const uint64_t slots = MPQ_KEY_SLOTS(queue->created.key_window);
-    struct mpq_key_saved chunk[MPQ_DEDUP_CHUNK];
+    const uint64_t slots = MPQ_DEDUP_SLOTS(queue->initial_options.key_window);
+    struct mpq_dedup_record chunk[MPQ_DEDUP_CHUNK];
     while (first < end) {
         const uint64_t slot = first % slots;
         const uint64_t count = mpq_min64(mpq_min64(end - first, slots - slot), MPQ_DEDUP_CHUNK);
@@ -67,10 +68,10 @@ static int write_slots(struct mpq_queue *queue, int fd, uint64_t first, uint64_t
 
 uint64_t mpq_dedup_end_below(const struct mpq_queue *queue, uint64_t first, uint64_t floor)
 {
-    const uint64_t count = atomic_load(&queue->keys->count);
+    const uint64_t count = atomic_load(&queue->dedup->count);
     /* SYNC slots: acquire each, so that `count` is read after them */
-    while (first <= count &&
-           atomic_load_explicit(&mpq_key_at(queue, first)->seq, memory_order_acquire) < floor)
+    while (first <= count && atomic_load_explicit(&mpq_dedup_slot_at(queue, first)->seq,
+                                                  memory_order_acquire) < floor)
         first++;
     return first;
 }
@@ -96,7 +97,7 @@ mpq_status mpq_dedup_write_file(struct mpq_queue *queue, uint64_t first, uint64_
     if (fd < 0)
         return mpq_fail_errno(error, "%s: cannot make the file of keys", queue->path);
     mpq_status status = MPQ_OK;
-    if (io->chmod(io, fd, queue->created.file_mode) != 0 ||
+    if (io->chmod(io, fd, queue->initial_options.file_mode) != 0 ||
         io->allocate(io, fd, file_bytes(queue)) != 0)
         status = mpq_fail_errno(error, "%s: cannot allocate the file of keys (%llu bytes)",
                                 queue->path, (unsigned long long)file_bytes(queue));
@@ -109,15 +110,16 @@ mpq_status mpq_dedup_write_file(struct mpq_queue *queue, uint64_t first, uint64_
     return status;
 }
 
-mpq_status mpq_keys_save(struct mpq_queue *queue, struct mpq_error *error)
+mpq_status mpq_dedup_save(struct mpq_queue *queue, struct mpq_error *error)
 {
     mpq_io *io = queue->io;
-    struct mpq_key_ring *keys = queue->keys;
+    struct mpq_dedup_ring *keys = queue->dedup;
     if (keys == NULL)
         return MPQ_OK;
-    const uint64_t saved = mpq_load(keys->saved), floor = mpq_consumer_read(queue->control).floor;
+    const uint64_t saved = mpq_load(keys->saved),
+                   floor = mpq_consumer_record_read(queue->control).floor;
     /* Also some that left the window unsaved: what the file has in their slots is older still. */
-    const uint64_t back = queue->created.key_window + MPQ_BATCH_MAX / 2;
+    const uint64_t back = queue->initial_options.key_window + MPQ_BATCH_MAX / 2;
     uint64_t count, first, end;
     do {
         count = atomic_load(&keys->count);
@@ -132,7 +134,7 @@ mpq_status mpq_keys_save(struct mpq_queue *queue, struct mpq_error *error)
     if (fd < 0 && errno != ENOENT)
         return mpq_fail_errno(error, "%s: cannot open the file of keys", queue->path);
     if (fd < 0 || io->fstat(io, fd, &now) != 0 || (uint64_t)now.st_size != file_bytes(queue)) {
-        const uint64_t window = queue->created.key_window;
+        const uint64_t window = queue->initial_options.key_window;
         status = mpq_dedup_write_file(queue, end > window ? end - window : 1, end, error);
         if (status == MPQ_OK && flush(queue, io->sync(io, mpq_dir_fd(queue))) != 0)
             status = mpq_fail_errno(error, "%s: cannot sync the directory", queue->path);

@@ -8,10 +8,10 @@
 #define MPQ_DEDUP_CHUNK 512 /* slots written at once */
 
 /* The file has every remembered key below the floor. The consumer, or the range is held. */
-mpq_status mpq_keys_save(struct mpq_queue *queue, struct mpq_error *error);
+mpq_status mpq_dedup_save(struct mpq_queue *queue, struct mpq_error *error);
 
-uint64_t mpq_dedup_record_checksum(const struct mpq_queue *queue, const struct mpq_key_saved *saved,
-                                   uint64_t slot);
+uint64_t mpq_dedup_record_checksum(const struct mpq_queue *queue,
+                                   const struct mpq_dedup_record *saved, uint64_t slot);
 
 uint64_t mpq_dedup_end_below(const struct mpq_queue *queue, uint64_t first, uint64_t floor);
 

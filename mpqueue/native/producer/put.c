@@ -21,14 +21,14 @@
 
 static void count_in(struct mpq_queue *queue, uint64_t items, uint64_t bytes)
 {
-    struct mpq_member *me = queue->me;
-    if (MPQ_UNLIKELY(queue->me_shared)) {
+    struct mpq_member *me = queue->member;
+    if (MPQ_UNLIKELY(queue->member_is_shared)) {
         atomic_fetch_add_explicit(&me->enqueued_items, items, memory_order_relaxed);
         atomic_fetch_add_explicit(&me->enqueued_bytes, bytes, memory_order_relaxed);
         return;
     }
-    mpq_bump(me->enqueued_items, items);
-    mpq_bump(me->enqueued_bytes, bytes);
+    mpq_counter_add(me->enqueued_items, items);
+    mpq_counter_add(me->enqueued_bytes, bytes);
 }
 
 struct once {
@@ -43,7 +43,7 @@ static bool preparation_due(const struct mpq_queue *queue)
     const struct mpq_ring_entry *entry = mpq_ring_at(queue, generation);
     return !mpq_ring_ready(queue, generation) &&
            MPQ_STATE_CODE(mpq_load(entry->state)) != MPQ_RING_PREPARING &&
-           mpq_ring_room(queue, generation);
+           mpq_ring_has_space(queue, generation);
 }
 
 static void published(struct mpq_queue *queue, struct once *once)
@@ -51,7 +51,7 @@ static void published(struct mpq_queue *queue, struct once *once)
     struct mpq_control *control = queue->control;
     if (!mpq_visible_is_durable(queue))
         mpq_wake(queue, &control->items_event, &control->items_waiting);
-    mpq_touch_ahead(queue, &once->claim);
+    mpq_prefault_ahead(queue, &once->claim);
     once->ticket = mpq_flush_ticket(queue, once->claim.items_after);
     once->prepare = once->ticket == 0 && once->claim.past_half && preparation_due(queue);
 }
@@ -69,7 +69,7 @@ static mpq_status put_once(struct mpq_queue *queue, const struct mpq_item_in *it
         mpq_mutex_unlock(&queue->mutex);
         return mpq_fail(error, MPQ_CLOSED, "%s: this handle was closed", queue->path);
     }
-    mpq_guard_push(&guard);
+    mpq_guard_init(&guard);
     mpq_status status;
     if (MPQ_UNLIKELY(sigsetjmp(guard.jump, 0) != 0)) {
         status = mpq_guard_recover(&guard, queue, error);
@@ -82,7 +82,7 @@ static mpq_status put_once(struct mpq_queue *queue, const struct mpq_item_in *it
             if (MPQ_UNLIKELY(bytes > COPY_UNLOCKED_BYTES)) {
                 unlocked = once->claim.segment;
                 mpq_segment_retain(unlocked);
-                atomic_fetch_add(&queue->inflight, 1); /* close waits for the copy */
+                atomic_fetch_add(&queue->active_calls, 1); /* close waits for the copy */
                 held = false;
                 mpq_mutex_unlock(&queue->mutex);
             }
@@ -98,13 +98,13 @@ static mpq_status put_once(struct mpq_queue *queue, const struct mpq_item_in *it
                 published(queue, once);
             }
         }
-        MPQ_GUARD_DROP(&guard);
+        MPQ_GUARD_DISARM(&guard);
     }
     if (MPQ_LIKELY(held))
         mpq_mutex_unlock(&queue->mutex);
     if (MPQ_UNLIKELY(unlocked != NULL)) {
         mpq_segment_release(unlocked);
-        atomic_fetch_sub(&queue->inflight, 1);
+        atomic_fetch_sub(&queue->active_calls, 1);
     }
     return status;
 }
@@ -112,7 +112,7 @@ static mpq_status put_once(struct mpq_queue *queue, const struct mpq_item_in *it
 /* Nothing is left to claim: all of it had been accepted before, but may not be durable yet. */
 static mpq_status known_once(struct mpq_queue *queue, struct once *once, struct mpq_error *error)
 {
-    const struct mpq_keyed *keyed = once->claim.keyed;
+    const struct mpq_dedup_batch *keyed = once->claim.dedup;
     struct mpq_guard guard;
     volatile mpq_status status = MPQ_OK;
     mpq_mutex_lock(&queue->mutex);
@@ -120,7 +120,7 @@ static mpq_status known_once(struct mpq_queue *queue, struct once *once, struct 
         mpq_mutex_unlock(&queue->mutex);
         return mpq_fail(error, MPQ_CLOSED, "%s: this handle was closed", queue->path);
     }
-    mpq_guard_push(&guard);
+    mpq_guard_init(&guard);
     if (sigsetjmp(guard.jump, 0) != 0) {
         status = mpq_guard_recover(&guard, queue, error);
     } else {
@@ -131,24 +131,24 @@ static mpq_status known_once(struct mpq_queue *queue, struct once *once, struct 
         if (keyed->newest != 0)
             once->ticket = mpq_flush_ticket(queue, mpq_tail_read(queue->control).items);
         mpq_count_duplicates(queue, keyed);
-        MPQ_GUARD_DROP(&guard);
+        MPQ_GUARD_DISARM(&guard);
     }
     mpq_mutex_unlock(&queue->mutex);
     return status;
 }
 
 /* put_once of what is fresh of a keyed put, whose keys tell what that is. */
-static mpq_status keyed_once(struct mpq_queue *queue, struct mpq_keyed *keyed,
+static mpq_status keyed_once(struct mpq_queue *queue, struct mpq_dedup_batch *keyed,
                              const struct mpq_lock_wait *wait, struct once *once,
                              struct mpq_error *error)
 {
     mpq_status status;
     do {
         once->claim.need = MPQ_NEED_NOTHING;
-        status = keyed->fresh_count == 0
+        status = keyed->new_count == 0
                      ? known_once(queue, once, error)
-                     : put_once(queue, keyed->fresh, keyed->fresh_count, wait, once, error);
-    } while (status == MPQ_AGAIN && once->claim.need == MPQ_NEED_FEWER);
+                     : put_once(queue, keyed->new_items, keyed->new_count, wait, once, error);
+    } while (status == MPQ_AGAIN && once->claim.need == MPQ_NEED_SMALLER_BATCH);
     return status;
 }
 
@@ -161,8 +161,8 @@ static mpq_status accepted(const struct once *once, uint64_t *seq, uint64_t *tic
 }
 
 static inline mpq_status batch_try(struct mpq_queue *queue, const struct mpq_item_in *items,
-                                   uint32_t count, struct mpq_keyed *keyed, uint64_t *first_seq,
-                                   uint64_t *ticket, struct mpq_error *error)
+                                   uint32_t count, struct mpq_dedup_batch *keyed,
+                                   uint64_t *first_seq, uint64_t *ticket, struct mpq_error *error)
 {
     if (mpq_forked(queue)) {
         if (atomic_load(&queue->closing) != 0)
@@ -170,8 +170,8 @@ static inline mpq_status batch_try(struct mpq_queue *queue, const struct mpq_ite
         return MPQ_AGAIN;
     }
     struct once once;
-    once.claim.keyed = keyed;
-    once.claim.terms = MPQ_TERMS_PUT;
+    once.claim.dedup = keyed;
+    once.claim.kind = MPQ_CLAIM_PUT;
     mpq_status status = keyed != NULL ? keyed_once(queue, keyed, NULL, &once, error)
                                       : put_once(queue, items, count, NULL, &once, error);
     if (MPQ_LIKELY(status == MPQ_OK))
@@ -202,25 +202,25 @@ static mpq_status wait_for_room(struct mpq_queue *queue, const struct mpq_call *
     if (atomic_load(&control->consumer_select) != before ||
         mpq_load(control->oldest_generation) != oldest)
         return MPQ_OK;
-    mpq_status status = mpq_wait_sleep(queue, &waiter, call, MPQ_SLICE_NS, error);
+    mpq_status status = mpq_wait_sleep(queue, &waiter, call, MPQ_WAIT_INTERVAL_NS, error);
     if (status == MPQ_OK)
-        status = mpq_still_there(queue, error);
+        status = mpq_check_files_exist(queue, error);
     return status;
 }
 
 static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *items,
-                            uint32_t count, struct mpq_keyed *keyed, enum mpq_terms terms,
-                            const struct mpq_call *call, uint64_t *first_seq, uint64_t *ticket,
-                            struct mpq_error *error)
+                            uint32_t count, struct mpq_dedup_batch *keyed,
+                            enum mpq_claim_kind terms, const struct mpq_call *call,
+                            uint64_t *first_seq, uint64_t *ticket, struct mpq_error *error)
 {
     mpq_status status = mpq_enter(queue, call, error);
     if (status != MPQ_OK)
         return status;
     struct mpq_lock_wait wait = {0};
     struct once once;
-    once.claim.keyed = keyed;
-    once.claim.terms = terms;
-    bool counted_full = terms != MPQ_TERMS_PUT;
+    once.claim.dedup = keyed;
+    once.claim.kind = terms;
+    bool counted_full = terms != MPQ_CLAIM_PUT;
     for (;;) {
         status = keyed != NULL ? keyed_once(queue, keyed, &wait, &once, error)
                                : put_once(queue, items, count, &wait, &once, error);
@@ -231,19 +231,20 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
         struct mpq_error full;
         bool is_full = status == MPQ_FULL;
         if (status == MPQ_AGAIN && once.claim.need == MPQ_NEED_SEGMENT) {
-            status = (terms == MPQ_TERMS_UNPIN
+            status = (terms == MPQ_CLAIM_RELOCATE
                           ? mpq_segment_prepare_spare
                           : mpq_segment_prepare)(queue, once.claim.need_generation,
                                                  once.claim.need_bytes, call, error);
             is_full = status == MPQ_FULL;
-        } else if (status == MPQ_AGAIN && once.claim.need == MPQ_NEED_MARK) {
-            struct mpq_tail_now tail; /* a mark lasts: never one out of an overwritten control */
-            status = mpq_tail_read_proved(queue->control, &tail)
-                         ? mpq_mark_raise(queue, tail.next_seq + 2 * MPQ_SEQ_BLOCK,
-                                          once.claim.need_generation + 2, call, error)
-                         : mpq_overwritten(queue, error);
-        } else if (status == MPQ_AGAIN && once.claim.need == MPQ_NEED_KEY) {
-            status = mpq_keys_wait(queue, keyed, call, error);
+        } else if (status == MPQ_AGAIN && once.claim.need == MPQ_NEED_HIGH_WATER_MARK) {
+            struct mpq_tail_snapshot
+                tail; /* a mark lasts: never one out of an overwritten control */
+            status = mpq_tail_read_verified(queue->control, &tail)
+                         ? mpq_raise_high_water_marks(queue, tail.next_seq + 2 * MPQ_SEQ_BLOCK,
+                                                      once.claim.need_generation + 2, call, error)
+                         : mpq_fail_overwritten(queue, error);
+        } else if (status == MPQ_AGAIN && once.claim.need == MPQ_NEED_DEDUP_WAIT) {
+            status = mpq_dedup_wait(queue, keyed, call, error);
         } else if (status == MPQ_AGAIN) {
             status = mpq_lock_sleep(queue, &wait, call, error);
         }
@@ -251,7 +252,7 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
             if (error != NULL)
                 full = *error;
             if (!counted_full)
-                atomic_fetch_add_explicit(&queue->me->full, 1, memory_order_relaxed);
+                atomic_fetch_add_explicit(&queue->member->full, 1, memory_order_relaxed);
             counted_full = true;
             status = wait_for_room(queue, call, error);
             if (status == MPQ_TIMEOUT) {
@@ -275,29 +276,29 @@ mpq_status mpq_put_batch(struct mpq_queue *queue, const struct mpq_item_in *item
                          const struct mpq_call *call, uint64_t *first_seq, uint64_t *ticket,
                          struct mpq_error *error)
 {
-    return batch_put(queue, items, count, NULL, MPQ_TERMS_PUT, call, first_seq, ticket, error);
+    return batch_put(queue, items, count, NULL, MPQ_CLAIM_PUT, call, first_seq, ticket, error);
 }
 
-mpq_status mpq_put_keyed(struct mpq_queue *queue, struct mpq_keyed *keyed,
+mpq_status mpq_put_dedup(struct mpq_queue *queue, struct mpq_dedup_batch *keyed,
                          const struct mpq_call *call, uint64_t *ticket, struct mpq_error *error)
 {
     uint64_t first_seq;
     const mpq_status status =
         call == NULL
             ? batch_try(queue, NULL, 0, keyed, &first_seq, ticket, error)
-            : batch_put(queue, NULL, 0, keyed, MPQ_TERMS_PUT, call, &first_seq, ticket, error);
+            : batch_put(queue, NULL, 0, keyed, MPQ_CLAIM_PUT, call, &first_seq, ticket, error);
     if (status != MPQ_OK && status != MPQ_FLUSH)
         return status;
     for (uint32_t i = 0; i < keyed->count; i++)
-        if (keyed->keys[i].twin != i) {
-            keyed->keys[i].seq = keyed->keys[keyed->keys[i].twin].seq;
+        if (keyed->keys[i].first_index != i) {
+            keyed->keys[i].seq = keyed->keys[keyed->keys[i].first_index].seq;
             keyed->keys[i].duplicate = true;
         }
     return status;
 }
 
 mpq_status mpq_put_copies(struct mpq_queue *queue, const struct mpq_item_in *items, uint32_t count,
-                          enum mpq_terms terms, struct mpq_error *error)
+                          enum mpq_claim_kind terms, struct mpq_error *error)
 {
     static const struct mpq_call hasty = {0, NULL, NULL}, unbounded = {UINT64_MAX, NULL, NULL};
     uint64_t first_seq, ticket = 0;
@@ -337,8 +338,8 @@ uint32_t mpq_batch_fit(struct mpq_queue *queue, const struct mpq_item_in *items,
 
 void mpq_count_dropped(struct mpq_queue *queue, uint64_t items)
 {
-    if (queue->me != NULL)
-        atomic_fetch_add_explicit(&queue->me->dropped_items, items, memory_order_relaxed);
+    if (queue->member != NULL)
+        atomic_fetch_add_explicit(&queue->member->dropped_items, items, memory_order_relaxed);
 }
 
 bool mpq_producer_blocked(const struct mpq_queue *queue)

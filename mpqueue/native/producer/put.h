@@ -8,6 +8,6 @@
 /* Copies of what is in the queue, durable when this returns MPQ_OK (not under none); waits
  * for no room. */
 mpq_status mpq_put_copies(struct mpq_queue *queue, const struct mpq_item_in *items, uint32_t count,
-                          enum mpq_terms terms, struct mpq_error *error);
+                          enum mpq_claim_kind terms, struct mpq_error *error);
 
 #endif

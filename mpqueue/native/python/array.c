@@ -17,20 +17,20 @@ PyObject *queue_put_rows(PyObject *object, PyObject *args)
     if (!PyArg_ParseTuple(args, "y*npOO:_put_rows", &data, &size, &atomic, &seconds, &later))
         return NULL;
     const size_t count = size > 0 ? (size_t)(data.len / size) : 0;
-    struct bundle bundle = {.bytes = (uint64_t)data.len};
+    struct put_batch bundle = {.bytes = (uint64_t)data.len};
     if (size <= 0 || size > UINT32_MAX || count > UINT32_MAX)
         PyErr_SetString(PyExc_ValueError, "a row has 1 to 2**32 - 1 bytes, and so many are there");
     else if (!(bundle.in = PyMem_Calloc(count, sizeof *bundle.in)))
         PyErr_NoMemory();
     else if (timeout_parse(seconds, &timeout) == 0 && delay_parse(later, 0, &delay) == 0 &&
-             handle_open(self)) {
+             handle_if_open(self)) {
         for (; bundle.count < count; bundle.count++) {
             bundle.in[bundle.count].body = (const uint8_t *)data.buf + bundle.count * (size_t)size;
             bundle.in[bundle.count].length = (uint32_t)size;
         }
-        bundle_delay(&bundle, delay);
-        result = atomic ? bundle_put_whole(self, &bundle, timeout)
-                        : bundle_put_split(self, &bundle, timeout);
+        batch_set_delay(&bundle, delay);
+        result = atomic ? batch_put_atomic(self, &bundle, timeout)
+                        : batch_put_split(self, &bundle, timeout);
     }
     PyMem_Free(bundle.in);
     PyBuffer_Release(&data);
@@ -59,7 +59,7 @@ static int run_wait(struct consumer_object *self, struct mpq_run *run, uint64_t 
         }
         if (last || (status == MPQ_EMPTY && timeout == 0))
             return 0;
-        const int more = slice_wait(self, deadline);
+        const int more = wait_for_items(self, deadline);
         if (more < 0)
             return -1;
         last = more == 0;
@@ -107,7 +107,7 @@ PyObject *consumer_reserve_run(PyObject *object, PyObject *args)
         if (shown)
             return (PyObject *)found;
         if (found)
-            reserved_return(found);
+            reserved_unreserve(found);
         Py_XDECREF((PyObject *)found);
         if (PyErr_Occurred())
             return NULL;

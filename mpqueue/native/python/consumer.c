@@ -14,7 +14,7 @@
 enum act { ACT_RESERVE, ACT_PEEK, ACT_WAIT, ACT_SKIP };
 
 static mpq_status act_try(struct role *role, enum act act, struct mpq_range *range,
-                          struct mpq_room *room, struct mpq_item *item, struct mpq_error *error)
+                          struct mpq_buffer *room, struct mpq_item *item, struct mpq_error *error)
 {
     if (UNLIKELY(role_check(role, error) != MPQ_OK))
         return MPQ_CLOSED;
@@ -26,7 +26,7 @@ static mpq_status act_try(struct role *role, enum act act, struct mpq_range *ran
     }
 }
 
-int slice_wait(struct consumer_object *self, uint64_t deadline)
+int wait_for_items(struct consumer_object *self, uint64_t deadline)
 {
     struct mpq_call call = {.deadline_ns = deadline};
     struct mpq_error error;
@@ -46,7 +46,7 @@ int slice_wait(struct consumer_object *self, uint64_t deadline)
 
 /* 1: *item is filled; 2: the room is to grow; 0: nothing came in time; -1: an exception is set. */
 static int act_wait(struct consumer_object *self, enum act act, uint64_t timeout,
-                    struct mpq_range *range, struct mpq_room *room, struct mpq_item *item)
+                    struct mpq_range *range, struct mpq_buffer *room, struct mpq_item *item)
 {
     struct role *role = self->role ? self->role : role_of(self);
     if (UNLIKELY(!role || loss_raise(self) < 0))
@@ -81,7 +81,7 @@ static int act_wait(struct consumer_object *self, enum act act, uint64_t timeout
         }
         if (last)
             return 0;
-        int more = slice_wait(self, deadline);
+        int more = wait_for_items(self, deadline);
         if (more < 0)
             return -1;
         last = more == 0;
@@ -98,19 +98,20 @@ static inline PyObject *item_next(struct consumer_object *self, uint64_t timeout
     for (;;) {
         struct mpq_item item;
         uint8_t small[SMALL_BYTES];
-        struct mpq_room room = {.to = small};
+        struct mpq_buffer room = {.data = small};
         if (!self->views) {
             room.bytes = sizeof small;
-            room.grows_to = ONE_PASS_BYTES;
+            room.max_bytes = ONE_PASS_BYTES;
         }
         PyObject *body = NULL, *wrapped = NULL;
         int found = act_wait(self, ACT_RESERVE, timeout, range, &room, &item);
         if (found == 0)
             Py_RETURN_NONE;
         if (found == 2) {
-            if (!(body = PyBytes_FromStringAndSize(NULL, room.lacks)))
+            if (!(body = PyBytes_FromStringAndSize(NULL, room.needed_bytes)))
                 return NULL;
-            room = (struct mpq_room){.to = (uint8_t *)PyBytes_AsString(body), .bytes = room.lacks};
+            room = (struct mpq_buffer){.data = (uint8_t *)PyBytes_AsString(body),
+                                       .bytes = room.needed_bytes};
             found = act_wait(self, ACT_RESERVE, 0, range, &room, &item);
         }
         if (LIKELY(found > 0)) { /* it is another one where the one that lacked room was damaged */
@@ -250,7 +251,7 @@ static PyObject *consumer_skip(PyObject *object, PyObject *ignored)
 /* ---- settling ------------------------------------------------------------------------------- */
 
 /* The item as one of this consumer's, or NULL: TypeError, or StaleItem for another's. */
-struct item_object *item_own(struct consumer_object *self, PyObject *object)
+struct item_object *item_check_owner(struct consumer_object *self, PyObject *object)
 {
     if (!PyObject_TypeCheck(object, self->state->item_type)) {
         PyErr_SetString(PyExc_TypeError, "only an Item can be acked or nacked");
@@ -285,7 +286,7 @@ static PyObject *consumer_ack(PyObject *object, PyObject *const *args, Py_ssize_
             return NULL;
         one = given[0];
     }
-    struct item_object *item = item_own(self, one);
+    struct item_object *item = item_check_owner(self, one);
     if (!item || item_ack(item, durable) < 0)
         return NULL;
     Py_RETURN_NONE;
@@ -312,7 +313,7 @@ static int many_ack(struct consumer_object *self, PyObject *items, bool durable)
         PyObject *object = at(items, i);
         struct item_object *item = (struct item_object *)object;
         if (UNLIKELY(Py_TYPE(object) != self->items || item->role != self->role) &&
-            !item_own(self, object)) {
+            !item_check_owner(self, object)) {
             PyMem_Free(numbers);
             return -1;
         }
@@ -415,9 +416,9 @@ static int role_close(struct consumer_object *self)
     struct role *role = self->role;
     if (!role->closing) { /* else by what was told of a loss, or by another thread */
         role->closing = true;
-        role->close_later = waiter_inside(role->handle, role);
+        role->close_deferred = waiter_is_active(role->handle, role);
     }
-    if (role->close_later)
+    if (role->close_deferred)
         return 0;
     struct mpq_error error;
     PyThreadState *thread = PyEval_SaveThread();
@@ -432,11 +433,11 @@ static int role_close(struct consumer_object *self)
 static PyObject *consumer_close(PyObject *object, PyObject *ignored)
 {
     struct consumer_object *self = (struct consumer_object *)object;
-    if (!self->role || self->role->close_later)
+    if (!self->role || self->role->close_deferred)
         Py_RETURN_NONE;
     /* Where another thread closes it, this waits for it: acks are durable when it returns. */
     PyObject *told =
-        self->role->closing ? Py_NewRef(Py_None) : consumer_tell_losses(object, ignored);
+        self->role->closing ? Py_NewRef(Py_None) : consumer_report_losses(object, ignored);
     PyObject *type = NULL, *value = NULL, *traceback = NULL;
     if (!told) /* it closes all the same */
         PyErr_Fetch(&type, &value, &traceback);
@@ -502,7 +503,7 @@ static PyObject *consumer_new(PyTypeObject *type, PyObject *args, PyObject *kwar
 static int consumer_adopt(struct consumer_object *self, struct queue_object *queue,
                           uint64_t timeout)
 {
-    struct handle *handle = handle_open(queue);
+    struct handle *handle = handle_if_open(queue);
     struct role *role = handle ? PyMem_Calloc(1, sizeof *role) : NULL;
     if (!role) {
         if (handle)
@@ -594,7 +595,7 @@ static void consumer_dealloc(PyObject *object)
     PyObject_GC_UnTrack(object);
     Py_CLEAR(self->on_loss);
     Py_CLEAR(self->pending);
-    role_drop(self->role);
+    role_release(self->role);
     Py_CLEAR(self->queue);
     Py_CLEAR(self->items);
     freefunc release = (freefunc)PyType_GetSlot(type, Py_tp_free);
@@ -651,9 +652,9 @@ static PyMethodDef consumer_methods[] = {
      "many that were.\nOutOfRange beyond what was delivered."},
     {"_redrive", consumer_redrive, METH_VARARGS,
      "_redrive(items, queue, timeout=0, /) -> how many of the first ones went; 0: one was damaged"},
-    {"_stays", consumer_stays, METH_O,
+    {"_stays", consumer_redrive_skip, METH_O,
      "_stays(item) -> None\n\nIn hand until the consumer closes, without an object, uncounted."},
-    {"_tell_losses", consumer_tell_losses, METH_NOARGS,
+    {"_tell_losses", consumer_report_losses, METH_NOARGS,
      "_tell_losses() -> None\n\nHand on_loss what was kept for the next call."},
     {"nack", (PyCFunction)(void (*)(void))consumer_nack, METH_FASTCALL | METH_KEYWORDS,
      "nack($self, /, item, delay=None)\n--\n\nSee Item.nack()."},

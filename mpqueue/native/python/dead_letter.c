@@ -24,7 +24,8 @@ static const char *text_of(const struct role *role, PyObject *object, PyObject *
 static void note(struct item_object *item, const char *text, Py_ssize_t length)
 {
     if (role_check(item->role, NULL) == MPQ_OK)
-        (void)!mpq_failed(item->role->consumer, item->seq, item->token, text, (size_t)length, NULL);
+        (void)!mpq_record_failure(item->role->consumer, item->seq, item->token, text,
+                                  (size_t)length, NULL);
 }
 
 /* An exception's message may quote the item, and a raw handle cannot encrypt it. */
@@ -41,7 +42,7 @@ static bool may_quote(const struct role *role)
 
 PyObject *failure_text(const struct role *role, PyObject *type, PyObject *value)
 {
-    if (role_check(role, NULL) != MPQ_OK || !mpq_keeps_failures(role->consumer))
+    if (role_check(role, NULL) != MPQ_OK || !mpq_records_failures(role->consumer))
         return NULL;
     PyObject *old_type, *old_value, *old_traceback, *kept = NULL;
     PyErr_Fetch(&old_type, &old_value, &old_traceback);
@@ -59,7 +60,7 @@ PyObject *failure_text(const struct role *role, PyObject *type, PyObject *value)
     return kept;
 }
 
-void item_failed(struct item_object *item, PyObject *type, PyObject *value)
+void item_record_failure(struct item_object *item, PyObject *type, PyObject *value)
 {
     PyObject *text = failure_text(item->role, type, value);
     if (text)
@@ -71,14 +72,14 @@ PyObject *item_method_nack(PyObject *object, PyObject *const *args, Py_ssize_t n
                            PyObject *kwnames)
 {
     struct item_object *self = (struct item_object *)object;
-    uint64_t delay_ns = BY_BACKOFF;
+    uint64_t delay_ns = DELAY_FROM_BACKOFF;
     if (UNLIKELY(nargs || kwnames)) {
         PyObject *given[ARGUMENTS_MAX], *kept;
         Py_ssize_t length;
         if (arguments_parse(self->role->state, SIGNATURE_ITEM_NACK, args, nargs, kwnames, given) <
             0)
             return NULL;
-        if (delay_parse(given[0], BY_BACKOFF, &delay_ns) < 0)
+        if (delay_parse(given[0], DELAY_FROM_BACKOFF, &delay_ns) < 0)
             return NULL;
         if (given[1] && given[1] != Py_None) {
             const char *text = text_of(self->role, given[1], &kept, &length);
@@ -93,14 +94,15 @@ PyObject *item_method_nack(PyObject *object, PyObject *const *args, Py_ssize_t n
     Py_RETURN_NONE;
 }
 
-PyObject *item_method_dead(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
-                           PyObject *kwnames)
+PyObject *item_method_dead_letter(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
+                                  PyObject *kwnames)
 {
     struct item_object *self = (struct item_object *)object;
     PyObject *given[ARGUMENTS_MAX], *kept = NULL;
     const char *reason = "rejected";
     Py_ssize_t length = (Py_ssize_t)strlen(reason);
-    if (arguments_parse(self->role->state, SIGNATURE_ITEM_DEAD, args, nargs, kwnames, given) < 0)
+    if (arguments_parse(self->role->state, SIGNATURE_ITEM_DEAD_LETTER, args, nargs, kwnames,
+                        given) < 0)
         return NULL;
     if (given[0] && !(reason = text_of(self->role, given[0], &kept, &length)))
         return NULL;
@@ -136,13 +138,13 @@ PyObject *consumer_redrive(PyObject *object, PyObject *args)
     struct item_object *items[TOGETHER];
     uint32_t count = 0, moved = 0;
     for (; count < TOGETHER && count < PyTuple_Size(given); count++) {
-        items[count] = item_own(self, PyTuple_GetItem(given, count));
+        items[count] = item_check_owner(self, PyTuple_GetItem(given, count));
         if (!items[count])
             return NULL;
         seqs[count] = items[count]->seq;
         tokens[count] = items[count]->token;
     }
-    struct handle *handle = count ? handle_open((struct queue_object *)queue) : NULL;
+    struct handle *handle = count ? handle_if_open((struct queue_object *)queue) : NULL;
     if (!handle)
         return count ? NULL : PyLong_FromLong(0);
     struct role *role = items[0]->role;
@@ -160,14 +162,14 @@ PyObject *consumer_redrive(PyObject *object, PyObject *args)
     return PyLong_FromUnsignedLong(moved);
 }
 
-PyObject *consumer_stays(PyObject *object, PyObject *one)
+PyObject *consumer_redrive_skip(PyObject *object, PyObject *one)
 {
     struct consumer_object *self = (struct consumer_object *)object;
-    struct item_object *item = item_own(self, one);
+    struct item_object *item = item_check_owner(self, one);
     if (!item)
         return NULL;
     if (!item->settled) /* what is stale has nothing that could stay */
-        (void)!mpq_letter_stays(item->role->consumer, item->seq, item->token, NULL);
+        (void)!mpq_redrive_skip(item->role->consumer, item->seq, item->token, NULL);
     item->settled = 1;
     Py_RETURN_NONE;
 }

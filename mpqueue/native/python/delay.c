@@ -52,11 +52,11 @@ int delay_append(uint64_t delay_ns, uint8_t **ext, struct mpq_item_in *in)
     delay_write(delay_ns, grown + in->ext_length);
     *ext = grown;
     in->ext_length = (uint16_t)whole;
-    in->later = true;
+    in->delayed = true;
     return 0;
 }
 
-void bundle_delay(struct bundle *bundle, uint64_t delay_ns)
+void batch_set_delay(struct put_batch *bundle, uint64_t delay_ns)
 {
     if (delay_ns == 0)
         return;
@@ -64,11 +64,11 @@ void bundle_delay(struct bundle *bundle, uint64_t delay_ns)
     for (uint32_t i = 0; i < bundle->count; i++) {
         bundle->in[i].ext = bundle->delay;
         bundle->in[i].ext_length = sizeof bundle->delay;
-        bundle->in[i].later = true;
+        bundle->in[i].delayed = true;
     }
 }
 
-int bundle_delays(struct bundle *bundle, PyObject *tuple)
+int batch_set_delays(struct put_batch *bundle, PyObject *tuple)
 {
     if ((uint64_t)PyTuple_Size(tuple) != bundle->count) {
         PyErr_SetString(PyExc_ValueError, "one delay an item, or None");
@@ -89,7 +89,7 @@ int bundle_delays(struct bundle *bundle, PyObject *tuple)
         delay_write(delay_ns, entry);
         bundle->in[i].ext = entry;
         bundle->in[i].ext_length = DELAY_ENTRY;
-        bundle->in[i].later = true;
+        bundle->in[i].delayed = true;
     }
     return 0;
 }
@@ -103,9 +103,9 @@ PyObject *consumer_nack(PyObject *object, PyObject *const *args, Py_ssize_t narg
     PyObject *given[ARGUMENTS_MAX];
     uint64_t delay_ns;
     if (arguments_parse(self->state, SIGNATURE_NACK, args, nargs, kwnames, given) < 0 ||
-        delay_parse(given[1], BY_BACKOFF, &delay_ns) < 0)
+        delay_parse(given[1], DELAY_FROM_BACKOFF, &delay_ns) < 0)
         return NULL;
-    struct item_object *item = item_own(self, given[0]);
+    struct item_object *item = item_check_owner(self, given[0]);
     if (!item || item_nack(item, delay_ns) < 0)
         return NULL;
     Py_RETURN_NONE;
@@ -114,7 +114,7 @@ PyObject *consumer_nack(PyObject *object, PyObject *const *args, Py_ssize_t narg
 PyObject *consumer_requeue(PyObject *object, PyObject *one)
 {
     struct consumer_object *self = (struct consumer_object *)object;
-    struct item_object *item = item_own(self, one);
+    struct item_object *item = item_check_owner(self, one);
     if (!item)
         return NULL;
     struct mpq_error error;

@@ -2,11 +2,11 @@
  * Python: the core neither sees nor stores one. */
 #include "python/module.h"
 
-static PyObject *keys_tuple(const struct mpq_look *look)
+static PyObject *keys_tuple(const struct mpq_meta_info *look)
 {
     PyObject *tuple = PyTuple_New((Py_ssize_t)look->keys_count);
     for (uint32_t i = 0; tuple && i < look->keys_count; i++) {
-        const struct mpq_key *key = &look->keys[i];
+        const struct mpq_encryption_key *key = &look->keys[i];
         PyObject *entry = Py_BuildValue("(Iy#)", (unsigned)key->id, (const char *)key->check,
                                         (Py_ssize_t)sizeof key->check);
         if (!entry || PyTuple_SetItem(tuple, (Py_ssize_t)i, entry) < 0)
@@ -15,7 +15,7 @@ static PyObject *keys_tuple(const struct mpq_look *look)
     return tuple;
 }
 
-static PyObject *look_tuple(const struct mpq_look *look)
+static PyObject *look_tuple(const struct mpq_meta_info *look)
 {
     char uuid[33];
     uuid_text(look->uuid, uuid);
@@ -30,36 +30,36 @@ static PyObject *look_tuple(const struct mpq_look *look)
                          (Py_ssize_t)sizeof look->dedup_mask);
 }
 
-PyObject *module_look(PyObject *module, PyObject *path)
+PyObject *module_read_meta(PyObject *module, PyObject *path)
 {
     const char *name = PyBytes_AsString(path);
-    struct mpq_look look;
+    struct mpq_meta_info look;
     struct mpq_error error;
     if (!name)
         return NULL;
-    mpq_status status = mpq_look(name, NULL, &look, &error);
+    mpq_status status = mpq_meta_info_read(name, NULL, &look, &error);
     if (status != MPQ_OK)
         return error_raise(PyModule_GetState(module), status, &error);
     return look_tuple(&look);
 }
 
-PyObject *queue_keys(PyObject *object, PyObject *ignored)
+PyObject *queue_encryption_keys(PyObject *object, PyObject *ignored)
 {
     (void)ignored;
     struct queue_object *self = (struct queue_object *)object;
-    struct handle *handle = handle_open(self);
-    struct mpq_look look;
+    struct handle *handle = handle_if_open(self);
+    struct mpq_meta_info look;
     struct mpq_error error;
     if (!handle)
         return NULL;
     struct waiter waiter;
     waiter_begin(&waiter, handle, NULL, FOREVER);
-    mpq_status status = mpq_keys_get(handle->queue, &look, &waiter.call, &error);
+    mpq_status status = mpq_meta_info_get(handle->queue, &look, &waiter.call, &error);
     status = waiter_end(&waiter, status);
     return status == MPQ_OK ? look_tuple(&look) : error_raise(self->state, status, &error);
 }
 
-static int key_set(struct mpq_key *key, unsigned id, PyObject *check)
+static int key_set(struct mpq_encryption_key *key, unsigned id, PyObject *check)
 {
     char *bytes;
     Py_ssize_t length;
@@ -69,20 +69,20 @@ static int key_set(struct mpq_key *key, unsigned id, PyObject *check)
         PyErr_SetString(PyExc_ValueError, "the check value of a key has 16 bytes");
         return -1;
     }
-    *key = (struct mpq_key){.id = id};
+    *key = (struct mpq_encryption_key){.id = id};
     memcpy(key->check, bytes, sizeof key->check);
     return 0;
 }
 
-PyObject *queue_add_key(PyObject *object, PyObject *args)
+PyObject *queue_add_encryption_key(PyObject *object, PyObject *args)
 {
     struct queue_object *self = (struct queue_object *)object;
-    struct handle *handle = handle_open(self);
+    struct handle *handle = handle_if_open(self);
     PyObject *newest, *check, *newest_check;
     const char *mask;
     Py_ssize_t mask_length;
     unsigned id, newest_id;
-    struct mpq_key key, seen;
+    struct mpq_encryption_key key, seen;
     struct mpq_error error;
     if (!handle ||
         !PyArg_ParseTuple(args, "OIOy#:_add_key", &newest, &id, &check, &mask, &mask_length) ||
@@ -95,8 +95,8 @@ PyObject *queue_add_key(PyObject *object, PyObject *args)
         return NULL;
     struct waiter waiter;
     waiter_begin(&waiter, handle, NULL, FOREVER);
-    mpq_status status = mpq_key_add(handle->queue, newest != Py_None ? &seen : NULL, &key,
-                                    (const uint8_t *)mask, &waiter.call, &error);
+    mpq_status status = mpq_encryption_key_add(handle->queue, newest != Py_None ? &seen : NULL,
+                                               &key, (const uint8_t *)mask, &waiter.call, &error);
     status = waiter_end(&waiter, status);
     if (status != MPQ_OK && status != MPQ_STALE)
         return error_raise(self->state, status, &error);

@@ -56,14 +56,14 @@ int item_nack(struct item_object *item, uint64_t delay_ns)
     mpq_status status = role_check(item->role, &error);
     if (LIKELY(status == MPQ_OK)) {
         struct mpq_consumer *consumer = item->role->consumer;
-        if (delay_ns == BY_BACKOFF)
+        if (delay_ns == DELAY_FROM_BACKOFF)
             delay_ns = mpq_backoff(item->role->handle->queue, item->attempts);
         if (LIKELY(delay_ns == 0)) {
             status = mpq_nack(consumer, item->seq, item->token, &error);
         } else {
             PyThreadState *thread = PyEval_SaveThread();
-            status =
-                mpq_nack_later(consumer, item->seq, item->token, item->attempts, delay_ns, &error);
+            status = mpq_nack_delayed(consumer, item->seq, item->token, item->attempts, delay_ns,
+                                      &error);
             PyEval_RestoreThread(thread);
         }
     }
@@ -75,7 +75,7 @@ int item_nack(struct item_object *item, uint64_t delay_ns)
     return -1;
 }
 
-void item_return(struct item_object *item)
+void item_unreserve(struct item_object *item)
 {
     if (!item->settled && role_check(item->role, NULL) == MPQ_OK)
         (void)!mpq_nack(item->role->consumer, item->seq, item->token, NULL);
@@ -86,7 +86,7 @@ static bool item_in_flight(const struct item_object *item)
 {
     return !item->settled && role_check(item->role, NULL) == MPQ_OK &&
            !mpq_consumer_is_closed(item->role->consumer) &&
-           mpq_handed_out(item->role->consumer, item->seq, item->token);
+           mpq_is_in_flight(item->role->consumer, item->seq, item->token);
 }
 
 static bool item_abandon(struct item_object *item)
@@ -185,15 +185,15 @@ static struct item_object *item_new(struct state *state, PyTypeObject *type)
         allocfunc allocate = (allocfunc)PyType_GetSlot(type, Py_tp_alloc);
         return (struct item_object *)allocate(type, 0);
     }
-    if (LIKELY(state->spares))
-        return (struct item_object *)PyObject_Init(state->spare[--state->spares], type);
+    if (LIKELY(state->free_count))
+        return (struct item_object *)PyObject_Init(state->free_list[--state->free_count], type);
     return PyObject_New(struct item_object, type);
 }
 
 static void item_free(struct state *state, PyTypeObject *type, PyObject *object)
 {
-    if (LIKELY(type == state->item_type && state->spares < SPARE_ITEMS)) {
-        state->spare[state->spares++] = object;
+    if (LIKELY(type == state->item_type && state->free_count < FREE_LIST_MAX)) {
+        state->free_list[state->free_count++] = object;
     } else {
         freefunc release = (freefunc)PyType_GetSlot(type, Py_tp_free);
         release(object);
@@ -211,7 +211,7 @@ bool item_intact(struct role *role, const struct mpq_item *item)
     if (LIKELY(status == MPQ_OK)) {
         if (LIKELY(mpq_item_intact(role->consumer, item)))
             return true;
-        status = mpq_item_settled(role->consumer, &error);
+        status = mpq_check_item_settled(role->consumer, &error);
         if (status == MPQ_OK)
             return false;
     }
@@ -259,7 +259,7 @@ PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *ite
     mpq_segment_release(item->segment);
     if (LIKELY(whole))
         return (PyObject *)self;
-    item_return(self);
+    item_unreserve(self);
     Py_DECREF(self);
     return NULL;
 }
@@ -274,7 +274,7 @@ static void item_dealloc(PyObject *object)
     Py_XDECREF(self->on_drop);
     Py_XDECREF(self->body);
     Py_XDECREF(self->ext);
-    role_drop(self->role);
+    role_release(self->role);
     item_free(state, type, object);
 }
 
@@ -307,7 +307,7 @@ static mpq_status unreserve(struct item_object *self, uint64_t delay_ns, struct 
     if (delay_ns == 0)
         return mpq_unreserve(consumer, self->seq, self->token, error);
     PyThreadState *thread = PyEval_SaveThread();
-    status = mpq_nack_later(consumer, self->seq, self->token, 0, delay_ns, error);
+    status = mpq_nack_delayed(consumer, self->seq, self->token, 0, delay_ns, error);
     PyEval_RestoreThread(thread);
     return status;
 }
@@ -388,7 +388,7 @@ static PyObject *item_exit(PyObject *object, PyObject *args)
     if (self->settled)
         Py_RETURN_FALSE;
     if (PyTuple_Size(args) > 0 && PyTuple_GetItem(args, 0) != Py_None) {
-        item_failed(self, PyTuple_GetItem(args, 0), PyTuple_GetItem(args, 1));
+        item_record_failure(self, PyTuple_GetItem(args, 0), PyTuple_GetItem(args, 1));
         PyObject *kind = PyTuple_GetItem(args, 0);
         const bool exiting = PyErr_GivenExceptionMatches(kind, PyExc_KeyboardInterrupt) ||
                              PyErr_GivenExceptionMatches(kind, PyExc_SystemExit);
@@ -396,7 +396,7 @@ static PyObject *item_exit(PyObject *object, PyObject *args)
          */
         if (!exiting && !PyErr_GivenExceptionMatches(kind, PyExc_Exception))
             (void)item_abandon(self);
-        else if (item_nack(self, exiting ? 0 : BY_BACKOFF) < 0)
+        else if (item_nack(self, exiting ? 0 : DELAY_FROM_BACKOFF) < 0)
             PyErr_Clear(); /* the exception of the block matters more */
         self->settled = 1;
         Py_RETURN_FALSE;
@@ -503,7 +503,7 @@ static PyObject *item_get_settled(PyObject *object, void *closure)
     (void)closure;
     struct item_object *self = (struct item_object *)object;
     if (!self->settled && role_check(self->role, NULL) == MPQ_OK) /* by ack_up_to, rewind */
-        return PyBool_FromLong(!mpq_handed_out(self->role->consumer, self->seq, self->token));
+        return PyBool_FromLong(!mpq_is_in_flight(self->role->consumer, self->seq, self->token));
     return PyBool_FromLong(self->settled);
 }
 
@@ -574,7 +574,7 @@ static PyMethodDef item_methods[] = {
      "own place; later is at the end of the queue, under the same id,\nand on disk like a put. "
      "`reason` is kept for a dead letter, while the queue has max_attempts.\nStaleItem as for "
      "ack()."},
-    {"dead", (PyCFunction)(void (*)(void))item_method_dead, METH_FASTCALL | METH_KEYWORDS,
+    {"dead", (PyCFunction)(void (*)(void))item_method_dead_letter, METH_FASTCALL | METH_KEYWORDS,
      "dead($self, /, reason='rejected')\n--\n\nMove it to the dead letters: durable there, then "
      "acked here. When they take nothing (Full,\nNoSpace, ...) it is still in hand. StaleItem as "
      "for "
@@ -584,7 +584,7 @@ static PyMethodDef item_methods[] = {
      "without "
      "a copy. None: as the codec numpy,\nor numpy.save(), has written it, with its shape. "
      "ValueError when it is none."},
-    {"extend", item_extend, METH_O,
+    {"extend", item_extend_lease, METH_O,
      "extend($self, seconds, /)\n--\n\nThe lease ends that many seconds from now, whatever was "
      "left of "
      "it. No effect where the\nqueue had no lease_timeout at the hand-out. StaleItem as for "

@@ -1,7 +1,7 @@
 /* lease.c - item.extend(): more time, or less, for whoever holds an item. */
 #include "python/module.h"
 
-PyObject *item_extend(PyObject *object, PyObject *seconds)
+PyObject *item_extend_lease(PyObject *object, PyObject *seconds)
 {
     struct item_object *item = (struct item_object *)object;
     uint64_t ns;
@@ -18,7 +18,7 @@ PyObject *item_extend(PyObject *object, PyObject *seconds)
     struct mpq_error error;
     mpq_status status = role_check(item->role, &error);
     if (status == MPQ_OK)
-        status = mpq_extend(item->role->consumer, item->seq, item->token, ns, &error);
+        status = mpq_lease_extend(item->role->consumer, item->seq, item->token, ns, &error);
     if (status == MPQ_STALE)
         item->settled = 1;
     if (status == MPQ_OK)

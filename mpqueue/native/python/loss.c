@@ -18,7 +18,7 @@ static int loss_tell(PyObject *on_loss, PyObject *exception)
 int loss_report(struct consumer_object *self, const struct mpq_error *error, bool keep)
 {
     events_report((struct queue_object *)self->queue);
-    PyObject *exception = error_make(self->state, MPQ_CORRUPT, error);
+    PyObject *exception = error_create(self->state, MPQ_CORRUPT, error);
     if (!exception)
         return -1;
     int result = 0;
@@ -60,12 +60,12 @@ static int loss_last(struct consumer_object *self)
             return -1;
     }
     if (!self->on_loss || role_check(self->role, NULL) != MPQ_OK ||
-        !mpq_untold_loss(self->role->consumer, &error))
+        !mpq_take_pending_loss(self->role->consumer, &error))
         return 0;
     return loss_report(self, &error, false);
 }
 
-PyObject *consumer_tell_losses(PyObject *object, PyObject *ignored)
+PyObject *consumer_report_losses(PyObject *object, PyObject *ignored)
 {
     (void)ignored;
     struct consumer_object *self = (struct consumer_object *)object;

@@ -27,7 +27,7 @@ static const struct signature signatures[SIGNATURES] = {
     [SIGNATURE_NACK] = {"nack", 1, 2, 2, {"item", "delay"}},
     [SIGNATURE_ITEM_ACK] = {"ack", 0, 1, 1, {"durable"}},
     [SIGNATURE_ITEM_NACK] = {"nack", 0, 1, 2, {"delay", "reason"}},
-    [SIGNATURE_ITEM_DEAD] = {"dead", 0, 1, 1, {"reason"}},
+    [SIGNATURE_ITEM_DEAD_LETTER] = {"dead", 0, 1, 1, {"reason"}},
 };
 
 /* ---- arguments ------------------------------------------------------------------------------ */
@@ -187,7 +187,7 @@ static PyObject *error_named(struct state *state, const char *name, mpq_status s
                                  (unsigned long long)error->accepted);
 }
 
-PyObject *error_make(struct state *state, mpq_status status, const struct mpq_error *error)
+PyObject *error_create(struct state *state, mpq_status status, const struct mpq_error *error)
 {
     const char *name = NULL;
     if ((size_t)status < sizeof exception_names / sizeof exception_names[0])
@@ -208,7 +208,7 @@ PyObject *error_raise(struct state *state, mpq_status status, const struct mpq_e
 {
     if (status == MPQ_INTERRUPTED && PyErr_Occurred())
         return NULL;
-    return raise(error_make(state, status, error));
+    return raise(error_create(state, status, error));
 }
 
 PyObject *error_raise_item(struct state *state, mpq_status status, const struct mpq_error *error)
@@ -224,8 +224,8 @@ static _Thread_local struct waiter *innermost;
 
 static bool close_waits(const struct waiter *waiter)
 {
-    return (waiter->handle && waiter->handle->close_later) ||
-           (waiter->role && waiter->role->close_later);
+    return (waiter->handle && waiter->handle->close_deferred) ||
+           (waiter->role && waiter->role->close_deferred);
 }
 
 static int check_signals(void *arg)
@@ -269,7 +269,7 @@ void waiter_begin_put(struct waiter *waiter, struct queue_object *queue, uint64_
         waiter->producer = (PyObject *)queue;
 }
 
-bool waiter_inside(const struct handle *handle, const struct role *role)
+bool waiter_is_active(const struct handle *handle, const struct role *role)
 {
     for (const struct waiter *at = innermost; at; at = at->outer)
         if (at->handle == handle && (!role || at->role == role))
@@ -285,16 +285,16 @@ static void close_now(struct handle *handle, struct role *role)
     struct mpq_error error;
     mpq_status status = MPQ_OK;
     PyThreadState *thread = PyEval_SaveThread();
-    if (role && role->close_later)
+    if (role && role->close_deferred)
         status = mpq_consumer_close(role->consumer, &error);
-    if (status == MPQ_OK && handle->close_later) {
+    if (status == MPQ_OK && handle->close_deferred) {
         const struct mpq_call call = {.deadline_ns = FOREVER};
         status = mpq_close(handle->queue, &call, &error);
     }
     PyEval_RestoreThread(thread);
-    handle->close_later = false;
+    handle->close_deferred = false;
     if (role)
-        role->close_later = false;
+        role->close_deferred = false;
     if (status != MPQ_OK) {
         error_raise(handle->state, status, &error);
         PyErr_WriteUnraisable(NULL);
@@ -306,18 +306,18 @@ mpq_status waiter_end(struct waiter *waiter, mpq_status status)
 {
     PyEval_RestoreThread(waiter->thread);
     innermost = waiter->outer;
-    if (close_waits(waiter) && !waiter_inside(waiter->handle, NULL))
+    if (close_waits(waiter) && !waiter_is_active(waiter->handle, NULL))
         close_now(waiter->handle, waiter->role);
     return PyErr_Occurred() ? MPQ_INTERRUPTED : status;
 }
 
 int handle_join(struct handle *handle)
 {
-    if (LIKELY(handle->closing || mpq_is_ready(handle->queue)))
+    if (LIKELY(handle->closing || mpq_is_joined(handle->queue)))
         return 0;
     struct waiter waiter;
     waiter_begin(&waiter, handle, NULL, FOREVER);
-    const mpq_status status = mpq_make_ready(handle->queue, &waiter.call, NULL);
+    const mpq_status status = mpq_ensure_joined(handle->queue, &waiter.call, NULL);
     return waiter_end(&waiter, status) == MPQ_INTERRUPTED ? -1
                                                           : 0; /* other errors: the look's own */
 }
@@ -345,7 +345,7 @@ static PyObject *module_repair(PyObject *module, PyObject *args)
     int dry_run = 0;
     if (!PyArg_ParseTuple(args, "y|p:repair", &path, &dry_run))
         return NULL;
-    struct mpq_repair report = {0};
+    struct mpq_repair_report report = {0};
     struct mpq_error error = {0};
     struct waiter waiter;
     waiter_begin(&waiter, NULL, NULL, FOREVER);
@@ -379,7 +379,7 @@ static PyMethodDef functions[] = {
     {"repair", module_repair, METH_VARARGS,
      "repair(path, dry_run=False, /) -> items, gaps, lost_items, lost_bytes, torn_items, "
      "quarantined, cleared_poison, rebuilt"},
-    {"look", module_look, METH_O,
+    {"look", module_read_meta, METH_O,
      "look(path, /) -> uuid, codec, keys: what a queue says of itself, which is not joined"},
     {"body_of", module_body_of, METH_O,
      "body_of(item, /) -> its bytes as they are now, for a put that comes later"},
@@ -445,11 +445,11 @@ static int module_exec(PyObject *module)
         return -1;
     if (PyModule_AddIntConstant(module, "EVENT_LOSS", MPQ_EVENT_LOSS) < 0 ||
         PyModule_AddIntConstant(module, "EVENT_TAKEOVER", MPQ_EVENT_TAKEOVER) < 0 ||
-        PyModule_AddIntConstant(module, "EVENT_WEAK", MPQ_EVENT_WEAK) < 0 ||
+        PyModule_AddIntConstant(module, "EVENT_WEAK", MPQ_EVENT_WEAK_LOCK) < 0 ||
         PyModule_AddIntConstant(module, "EVENT_LOCK_WAIT", MPQ_EVENT_LOCK_WAIT) < 0 ||
         PyModule_AddIntConstant(module, "EVENT_RECOVERED", MPQ_EVENT_RECOVERED) < 0 ||
-        PyModule_AddIntConstant(module, "EVENT_GATE", MPQ_EVENT_GATE) < 0 ||
-        PyModule_AddIntConstant(module, "EVENT_DEAD", MPQ_EVENT_DEAD) < 0 ||
+        PyModule_AddIntConstant(module, "EVENT_GATE", MPQ_EVENT_NO_SEMAPHORE) < 0 ||
+        PyModule_AddIntConstant(module, "EVENT_DEAD", MPQ_EVENT_DEAD_LETTER_FAILED) < 0 ||
         PyModule_AddIntConstant(module, "ROLE_CONSUMER", MPQ_ROLE_CONSUMER) < 0)
         return -1;
 #ifdef NDEBUG
@@ -487,8 +487,8 @@ static int module_clear(PyObject *module)
             Py_CLEAR(state->names[i][j]);
     Py_CLEAR(state->raise);
     Py_CLEAR(state->drop);
-    while (state->spares)
-        PyObject_Free(state->spare[--state->spares]);
+    while (state->free_count)
+        PyObject_Free(state->free_list[--state->free_count]);
     return 0;
 }
 

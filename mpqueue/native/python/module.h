@@ -49,11 +49,11 @@ enum signature_index {
     SIGNATURE_NACK,
     SIGNATURE_ITEM_ACK,
     SIGNATURE_ITEM_NACK,
-    SIGNATURE_ITEM_DEAD,
+    SIGNATURE_ITEM_DEAD_LETTER,
     SIGNATURES
 };
 
-#define SPARE_ITEMS 256
+#define FREE_LIST_MAX 256
 
 struct state {
     PyObject *make_error; /* mpqueue.exceptions._from_native */
@@ -61,8 +61,9 @@ struct state {
     PyTypeObject *reserved_type;
     PyObject *names[SIGNATURES][ARGUMENTS_MAX]; /* interned argument names */
     PyObject *raise, *drop; /* interned values of on_full */
-    PyObject *spare[SPARE_ITEMS]; /* memory of dead Items: new ones come as soon, or a batch */
-    unsigned spares;
+    PyObject
+        *free_list[FREE_LIST_MAX]; /* memory of dead Items: new ones come as soon, or a batch */
+    unsigned free_count;
 };
 
 /* The core's queue, shared by the Queue object and the roles opened on it. */
@@ -73,7 +74,7 @@ struct handle {
     struct mpq_options last_options;
     bool closing; /* I3 */
     PyObject *cipher; /* NULL or a FieldCipher, which must not refer back to the queue */
-    bool close_runs, close_later; /* see waiter_end */
+    bool close_in_progress, close_deferred; /* see waiter_end */
     struct state *state;
 };
 
@@ -84,7 +85,7 @@ struct role {
     struct handle *handle;
     struct state *state;
     bool closing; /* I3; the handle's counts too */
-    bool close_later; /* see waiter_end */
+    bool close_deferred; /* see waiter_end */
 };
 
 struct queue_object {
@@ -129,13 +130,13 @@ struct typed_object {
 struct reserved_object {
     PyObject_HEAD struct role *role;
     PyObject *data; /* of a batch a bytearray, of a run bytes or a View */
-    struct mark {
+    struct reserved_entry {
         uint64_t seq, token, end; /* end: of its body in data */
-    } *marks; /* NULL: a run */
+    } *entries; /* NULL: a run */
     uint8_t *done; /* NULL, or for each one whether it was settled here */
     uint64_t seq, token, stride; /* of a run */
     size_t length; /* of each body of a run */
-    size_t count, room; /* marks in use, and allocated */
+    size_t count, capacity; /* marks in use, and allocated */
     size_t used; /* bytes of bodies in a batch */
     char settled; /* all of them were, here */
 };
@@ -153,7 +154,7 @@ int number_parse(PyObject *object, const char *name, uint64_t *number);
 int flag_parse(PyObject *object, bool *flag);
 uint64_t deadline_after(uint64_t timeout_ns);
 /* A new exception for a status, or NULL with another one set. */
-PyObject *error_make(struct state *state, mpq_status status, const struct mpq_error *error);
+PyObject *error_create(struct state *state, mpq_status status, const struct mpq_error *error);
 /* Sets it; always NULL. MPQ_INTERRUPTED leaves what the signal handler raised. */
 PyObject *error_raise(struct state *state, mpq_status status, const struct mpq_error *error);
 /* ... of a call that settles an item: with its consumer a hand-out has ended, too. */
@@ -182,7 +183,7 @@ mpq_status waiter_end(struct waiter *waiter, mpq_status status);
  * signal handler raised. */
 int handle_join(struct handle *handle);
 /* Does this thread run a handler inside a call on that handle, or role? */
-bool waiter_inside(const struct handle *handle, const struct role *role);
+bool waiter_is_active(const struct handle *handle, const struct role *role);
 
 /* ---- options.c */
 
@@ -203,12 +204,12 @@ int options_set(PyObject *dict, struct mpq_options *options, uint32_t *given);
 /* ---- queue.c */
 
 extern PyType_Spec queue_spec;
-void handle_drop(struct handle *handle);
+void handle_release(struct handle *handle);
 /* Hands events worth a WARNING to the object's _report_events. What that raises is not the
  * caller's business: it is printed as unraisable. */
 void events_report(struct queue_object *queue);
 /* NULL with Closed set once close began, and before __init__ ran. */
-struct handle *handle_open(struct queue_object *queue);
+struct handle *handle_if_open(struct queue_object *queue);
 
 /* ---- put.c: METH_FASTCALL | METH_KEYWORDS methods of Queue */
 
@@ -227,12 +228,12 @@ PyObject *queue_await_flush(PyObject *object, PyObject *number);
 /* Waits for what the policy promises. */
 mpq_status flush_wait(struct queue_object *self, uint64_t ticket, struct mpq_error *error);
 /* Raises what is set, which did not come from the core, and says by it what went in before. */
-PyObject *accepted_raise(uint64_t accepted);
+PyObject *raise_with_accepted(uint64_t accepted);
 PyObject *module_body_of(PyObject *module, PyObject *object);
 /* Adds to the error of a put_many in parts how much of it went in before. */
-void accepted_say(mpq_status status, struct mpq_error *error, uint32_t done, uint32_t count);
+void error_set_accepted(mpq_status status, struct mpq_error *error, uint32_t done, uint32_t count);
 
-struct bundle { /* the items of one put_many */
+struct put_batch { /* the items of one put_many */
     PyObject *objects; /* a tuple; keeps the bytes alive */
     struct mpq_item_in *in;
     Py_buffer *views; /* NULL while every object is exact bytes */
@@ -242,33 +243,34 @@ struct bundle { /* the items of one put_many */
     uint8_t *delays; /* ... by a time of its own, else NULL */
 };
 
-PyObject *bundle_put_whole(struct queue_object *self, struct bundle *bundle, uint64_t timeout);
+PyObject *batch_put_atomic(struct queue_object *self, struct put_batch *bundle, uint64_t timeout);
 /* As many batches as needed. What went in before an error stays in; the exception says how much. */
-PyObject *bundle_put_split(struct queue_object *self, struct bundle *bundle, uint64_t timeout);
+PyObject *batch_put_split(struct queue_object *self, struct put_batch *bundle, uint64_t timeout);
 
 /* ---- put_dedup.c */
 
 /* Adds a key to an extension, which PyMem_Malloc made, or none; -1 with an exception set. */
-int key_append(const struct handle *handle, PyObject *key, uint8_t **ext, uint16_t *ext_length);
+int dedup_key_append(const struct handle *handle, PyObject *key, uint8_t **ext,
+                     uint16_t *ext_length);
 /* The first part of a put of one item with a key in its extension. may_wait false: a try call. */
-mpq_status keyed_claim(struct queue_object *self, const struct mpq_item_in *in, uint64_t timeout,
+mpq_status dedup_claim(struct queue_object *self, const struct mpq_item_in *in, uint64_t timeout,
                        bool may_wait, uint64_t *seq, bool *duplicate, uint64_t *ticket,
                        struct mpq_error *error);
 /* Raises what a put with that key raises for it. */
 PyObject *queue_check_key(PyObject *object, PyObject *key);
 PyObject *item_get_key(PyObject *item, void *closure);
 /* A list with the seq of every item; not atomic: in as many batches as needed. */
-PyObject *bundle_put_keyed(struct queue_object *self, struct bundle *bundle, PyObject *key_list,
-                           bool atomic, uint64_t timeout);
+PyObject *batch_put_dedup(struct queue_object *self, struct put_batch *bundle, PyObject *key_list,
+                          bool atomic, uint64_t timeout);
 
 /* ---- delay.c */
 
 #define DELAY_MAX_NS 1000000000000000000ull
-#define BY_BACKOFF UINT64_MAX /* item_nack: as the option says */
+#define DELAY_FROM_BACKOFF UINT64_MAX /* item_nack: as the option says */
 /* Every item of it is put off; nothing where delay_ns is 0. */
-void bundle_delay(struct bundle *bundle, uint64_t delay_ns);
+void batch_set_delay(struct put_batch *bundle, uint64_t delay_ns);
 /* ... each by its own of a tuple. -1 with an exception set. */
-int bundle_delays(struct bundle *bundle, PyObject *tuple);
+int batch_set_delays(struct put_batch *bundle, PyObject *tuple);
 /* Seconds from 0 to 1e9; ValueError. NULL and None are `otherwise`. */
 int delay_parse(PyObject *object, uint64_t otherwise, uint64_t *delay_ns);
 /* Adds a due time to an extension, which PyMem_Malloc made, or none; nothing where delay_ns is 0.
@@ -285,7 +287,7 @@ PyObject *consumer_discard_until(PyObject *object, PyObject *number);
 
 /* Adds what is known of an item that was put before: (origin, enqueued_at, not_before, attempts,
  * history), as the format has them; b"" and 0 are unknown. The last of the appends. */
-int past_append(PyObject *past, uint8_t **ext, struct mpq_item_in *in);
+int imported_metadata_append(PyObject *past, uint8_t **ext, struct mpq_item_in *in);
 
 /* ---- headers.c: the user's headers as an extension entry, and back */
 
@@ -295,17 +297,17 @@ PyObject *headers_decode(const uint8_t *ext, size_t ext_length);
 
 /* ---- encryption_keys.c: which keys a queue's items are encrypted with */
 
-PyObject *module_look(PyObject *module, PyObject *path);
-PyObject *queue_keys(PyObject *object, PyObject *ignored);
-PyObject *queue_add_key(PyObject *object, PyObject *args);
+PyObject *module_read_meta(PyObject *module, PyObject *path);
+PyObject *queue_encryption_keys(PyObject *object, PyObject *ignored);
+PyObject *queue_add_encryption_key(PyObject *object, PyObject *args);
 
 /* ---- role.c */
 
-void role_end(struct role *role);
-static inline void role_drop(struct role *role)
+void role_destroy(struct role *role);
+static inline void role_release(struct role *role)
 {
     if (role && UNLIKELY(--role->references == 0))
-        role_end(role);
+        role_destroy(role);
 }
 /* MPQ_CLOSED, with *error filled unless it is NULL, once close began; else MPQ_OK. */
 mpq_status role_check(const struct role *role, struct mpq_error *error);
@@ -319,22 +321,22 @@ PyObject *consumer_fileno(PyObject *object, PyObject *ignored);
 int loss_report(struct consumer_object *self, const struct mpq_error *error, bool keep);
 /* -1 with what an earlier call has kept. */
 int loss_raise(struct consumer_object *self);
-PyObject *consumer_tell_losses(PyObject *object, PyObject *ignored);
+PyObject *consumer_report_losses(PyObject *object, PyObject *ignored);
 
 /* ---- lease.c */
 
-PyObject *item_extend(PyObject *object, PyObject *seconds);
+PyObject *item_extend_lease(PyObject *object, PyObject *seconds);
 
 /* ---- dead_letter.c: METH_FASTCALL | METH_KEYWORDS methods of Item, and one of Consumer */
 
 PyObject *item_method_nack(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
                            PyObject *kwnames);
-PyObject *item_method_dead(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
-                           PyObject *kwnames);
+PyObject *item_method_dead_letter(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
+                                  PyObject *kwnames);
 PyObject *consumer_redrive(PyObject *object, PyObject *args);
-PyObject *consumer_stays(PyObject *object, PyObject *one);
+PyObject *consumer_redrive_skip(PyObject *object, PyObject *one);
 /* An exception leaves the block of an item: its text is kept for a dead letter. Raises nothing. */
-void item_failed(struct item_object *item, PyObject *type, PyObject *value);
+void item_record_failure(struct item_object *item, PyObject *type, PyObject *value);
 /* What a dead letter may say of that exception, as bytes. NULL, without an exception: nothing, or
  * the queue keeps none. */
 PyObject *failure_text(const struct role *role, PyObject *type, PyObject *value);
@@ -357,17 +359,17 @@ struct reserved_object *reserved_new(struct consumer_object *consumer, PyObject 
 int reserved_begin(struct reserved_object *self, size_t bytes);
 /* Where the core may copy the next items to; then reserved_add takes them over, also when it fails:
  * then those that are not in are ready again. */
-struct mpq_room reserved_room(struct reserved_object *self);
+struct mpq_buffer reserved_buffer(struct reserved_object *self);
 int reserved_add(struct reserved_object *self, struct mpq_item *items, uint32_t taken);
 /* Nothing is added any more. Returns how many bytes it has. */
 size_t reserved_end(struct reserved_object *self);
 /* Gives back what is in hand, without a warning. */
-void reserved_return(struct reserved_object *self);
+void reserved_unreserve(struct reserved_object *self);
 
 /* ---- consumer.c, item.c */
 
 /* One slice of waiting for items. 1: try again; 0: time is up; -1: an exception is set. */
-int slice_wait(struct consumer_object *self, uint64_t deadline);
+int wait_for_items(struct consumer_object *self, uint64_t deadline);
 extern PyType_Spec consumer_spec;
 extern PyType_Spec item_spec;
 extern PyType_Spec typed_item_spec;
@@ -384,9 +386,9 @@ PyObject *item_exporter(struct state *state, struct role *role, const struct mpq
  * is its own. False without an exception: somebody did; look again. */
 bool item_intact(struct role *role, const struct mpq_item *item);
 /* Gives an item of a failed call back without a warning. */
-void item_return(struct item_object *item);
+void item_unreserve(struct item_object *item);
 /* The item as one of this consumer's, or NULL: TypeError, or StaleItem for another's. */
-struct item_object *item_own(struct consumer_object *self, PyObject *object);
+struct item_object *item_check_owner(struct consumer_object *self, PyObject *object);
 /* Makes the value of a TypedItem unless it is there; -1 with what its decoder raised. */
 int typed_decode(struct typed_object *typed);
 /* -1 with an exception set. Acks are synced where the policy or the caller wants it. */

@@ -66,7 +66,7 @@ static inline __attribute__((always_inline)) int bytes_take(struct state *state,
     view->obj = NULL;
     in->ext = NULL;
     in->ext_length = 0;
-    in->later = false;
+    in->delayed = false;
     in->enqueued_at = 0;
     if (LIKELY(PyBytes_CheckExact(object))) {
         in->body = PyBytes_AsString(object);
@@ -97,13 +97,13 @@ mpq_status flush_wait(struct queue_object *self, uint64_t ticket, struct mpq_err
 {
     struct waiter waiter;
     /* A close waits for the call that a signal handler runs in, so this must not wait for it. */
-    const bool nested = waiter_inside(self->handle, NULL);
+    const bool nested = waiter_is_active(self->handle, NULL);
     waiter_begin(&waiter, self->handle, NULL, nested ? 0 : FOREVER);
     const mpq_status status = mpq_put_flush(self->handle->queue, ticket, &waiter.call, error);
     return waiter_end(&waiter, status);
 }
 
-PyObject *accepted_raise(uint64_t accepted)
+PyObject *raise_with_accepted(uint64_t accepted)
 {
     PyObject *type, *value, *traceback;
     PyErr_Fetch(&type, &value, &traceback);
@@ -143,12 +143,12 @@ static PyObject *one_put(struct queue_object *self, const struct mpq_item_in *in
     uint64_t seq, ticket;
     struct mpq_error error;
     mpq_status status = UNLIKELY(keyed)
-                            ? keyed_claim(self, in, timeout, true, &seq, NULL, &ticket, &error)
+                            ? dedup_claim(self, in, timeout, true, &seq, NULL, &ticket, &error)
                             : one_claim(self, in, timeout, &seq, &ticket, &error);
     if (status == MPQ_FLUSH) {
         status = flush_wait(self, ticket, &error);
         if (UNLIKELY(status == MPQ_INTERRUPTED))
-            return accepted_raise(1);
+            return raise_with_accepted(1);
         if (UNLIKELY(status != MPQ_OK))
             error.accepted = 1;
     }
@@ -180,11 +180,11 @@ static PyObject *object_put(struct queue_object *self, PyObject *object, uint64_
         const bool keyed = key && key != Py_None;
         if ((!headers || headers == Py_None ||
              headers_encode(headers, &ext, &in.ext_length) == 0) &&
-            (!keyed || key_append(self->handle, key, &ext, &in.ext_length) == 0) &&
+            (!keyed || dedup_key_append(self->handle, key, &ext, &in.ext_length) == 0) &&
             delay_append(delay, &ext, &in) == 0) {
             in.ext = ext;
             /* Asked last: encoders and buffers may run Python, and so may have closed it. */
-            if (LIKELY(handle_open(self) != NULL))
+            if (LIKELY(handle_if_open(self) != NULL))
                 result = one_put(self, &in, timeout, drop, keyed);
         }
         PyMem_Free(ext);
@@ -202,7 +202,7 @@ static inline PyObject *plain_put(struct queue_object *self, PyObject *object, u
         return object_put(self, object, timeout, false, NULL, NULL, 0);
     const struct mpq_item_in in = {.body = PyBytes_AsString(object),
                                    .length = (uint32_t)Py_SIZE(object)};
-    return handle_open(self) ? one_put(self, &in, timeout, false, false) : NULL;
+    return handle_if_open(self) ? one_put(self, &in, timeout, false, false) : NULL;
 }
 
 /* on_full="raise" or "drop" */
@@ -276,15 +276,16 @@ PyObject *queue_claim(PyObject *object, PyObject *args)
     struct mpq_error error;
     const bool keyed = key != Py_None;
     if ((headers == Py_None || headers_encode(headers, &ext, &in.ext_length) == 0) &&
-        (!keyed || key_append(self->handle, key, &ext, &in.ext_length) == 0) &&
+        (!keyed || dedup_key_append(self->handle, key, &ext, &in.ext_length) == 0) &&
         delay_append(delay, &ext, &in) == 0 &&
-        (past == Py_None || past_append(past, &ext, &in) == 0) && handle_open(self)) {
+        (past == Py_None || imported_metadata_append(past, &ext, &in) == 0) &&
+        handle_if_open(self)) {
         in.ext = ext;
         mpq_status status = MPQ_AGAIN;
         bool duplicate = false;
         if (keyed)
             status =
-                keyed_claim(self, &in, timeout, wait != Py_None, &seq, &duplicate, &ticket, &error);
+                dedup_claim(self, &in, timeout, wait != Py_None, &seq, &duplicate, &ticket, &error);
         else if (wait != Py_None)
             status = one_claim(self, &in, timeout, &seq, &ticket, &error);
         else if (in.length <= GIL_BYTES)
@@ -310,21 +311,21 @@ PyObject *queue_await_flush(PyObject *object, PyObject *number)
 {
     struct queue_object *self = (struct queue_object *)object;
     uint64_t ticket;
-    if (number_parse(number, "ticket", &ticket) < 0 || (!self->handle && !handle_open(self)))
+    if (number_parse(number, "ticket", &ticket) < 0 || (!self->handle && !handle_if_open(self)))
         return NULL;
     struct mpq_error error;
     mpq_status status = flush_wait(self, ticket, &error); /* closed or not: it was put before */
     if (status == MPQ_OK)
         Py_RETURN_NONE;
     if (status == MPQ_INTERRUPTED)
-        return accepted_raise(1);
+        return raise_with_accepted(1);
     error.accepted = 1;
     return error_raise(self->state, status, &error);
 }
 
 /* ---- many items ----------------------------------------------------------------------------- */
 
-static void bundle_release(struct bundle *bundle)
+static void bundle_release(struct put_batch *bundle)
 {
     if (bundle->views)
         for (uint32_t i = 0; i < bundle->count; i++)
@@ -350,7 +351,7 @@ static PyObject *encode_all(PyObject *encode, PyObject *objects)
 }
 
 static int bundle_take(struct queue_object *self, PyObject *items, PyObject *encode,
-                       struct bundle *bundle)
+                       struct put_batch *bundle)
 {
     memset(bundle, 0, sizeof *bundle);
     if (PyBytes_Check(items) || PyUnicode_Check(items)) {
@@ -416,7 +417,7 @@ static PyObject *range_new(uint64_t first, uint64_t count)
                                  (unsigned long long)(first + count));
 }
 
-PyObject *bundle_put_whole(struct queue_object *self, struct bundle *bundle, uint64_t timeout)
+PyObject *batch_put_atomic(struct queue_object *self, struct put_batch *bundle, uint64_t timeout)
 {
     uint64_t first, ticket;
     struct mpq_error error;
@@ -426,7 +427,7 @@ PyObject *bundle_put_whole(struct queue_object *self, struct bundle *bundle, uin
     if (status == MPQ_FLUSH) {
         status = flush_wait(self, ticket, &error);
         if (status == MPQ_INTERRUPTED)
-            return accepted_raise(bundle->count);
+            return raise_with_accepted(bundle->count);
         if (status != MPQ_OK)
             error.accepted = bundle->count;
     }
@@ -435,7 +436,7 @@ PyObject *bundle_put_whole(struct queue_object *self, struct bundle *bundle, uin
     return range_new(first, bundle->count);
 }
 
-void accepted_say(mpq_status status, struct mpq_error *error, uint32_t done, uint32_t count)
+void error_set_accepted(mpq_status status, struct mpq_error *error, uint32_t done, uint32_t count)
 {
     if (status == MPQ_INTERRUPTED) /* its exception is set; the error is not */
         return;
@@ -444,7 +445,7 @@ void accepted_say(mpq_status status, struct mpq_error *error, uint32_t done, uin
              done, count);
 }
 
-PyObject *bundle_put_split(struct queue_object *self, struct bundle *bundle, uint64_t timeout)
+PyObject *batch_put_split(struct queue_object *self, struct put_batch *bundle, uint64_t timeout)
 {
     uint64_t deadline = deadline_after(timeout), ticket = 0;
     uint32_t done = 0;
@@ -455,16 +456,16 @@ PyObject *bundle_put_split(struct queue_object *self, struct bundle *bundle, uin
     while (ranges && done < bundle->count) {
         uint64_t first;
         const struct mpq_item_in *in = bundle->in + done;
-        if (!handle_open(self)) { /* another thread closed it meanwhile */
+        if (!handle_if_open(self)) { /* another thread closed it meanwhile */
             Py_DECREF(ranges);
-            return done != 0 ? accepted_raise(done) : NULL;
+            return done != 0 ? raise_with_accepted(done) : NULL;
         }
         uint32_t fit = mpq_batch_fit(self->handle->queue, in, bundle->count - done);
         if (fit == 0)
             fit = 1; /* let the core say why */
         status = batch_claim(self, in, fit, false, deadline, &first, &ticket, &error);
         if (status != MPQ_OK && status != MPQ_FLUSH) {
-            accepted_say(status, &error, done, bundle->count);
+            error_set_accepted(status, &error, done, bundle->count);
             break;
         }
         owes_flush |= status == MPQ_FLUSH;
@@ -487,7 +488,7 @@ PyObject *bundle_put_split(struct queue_object *self, struct bundle *bundle, uin
         return ranges;
     Py_XDECREF(ranges);
     if (status == MPQ_INTERRUPTED && done != 0)
-        return accepted_raise(done);
+        return raise_with_accepted(done);
     error.accepted = done;
     return error_raise(self->state, status, &error);
 }
@@ -506,21 +507,21 @@ static PyObject *many_put(struct queue_object *self, PyObject *encode, bool enco
     PyObject *each = encoded && given[5] && PyTuple_Check(given[5]) ? given[5] : NULL;
     if (!each && delay_parse(given[5], 0, &delay) < 0)
         return NULL;
-    struct bundle bundle;
+    struct put_batch bundle;
     PyObject *result = NULL;
-    if (bundle_take(self, given[0], encode, &bundle) == 0 && handle_open(self) &&
-        (!each || bundle_delays(&bundle, each) == 0)) {
-        bundle_delay(&bundle, delay);
+    if (bundle_take(self, given[0], encode, &bundle) == 0 && handle_if_open(self) &&
+        (!each || batch_set_delays(&bundle, each) == 0)) {
+        batch_set_delay(&bundle, delay);
         if (!block)
             timeout = 0;
         if (given[4] && given[4] != Py_None)
-            result = bundle_put_keyed(self, &bundle, given[4], atomic, timeout);
+            result = batch_put_dedup(self, &bundle, given[4], atomic, timeout);
         else if (!atomic)
-            result = bundle_put_split(self, &bundle, timeout);
+            result = batch_put_split(self, &bundle, timeout);
         else if (bundle.count == 0)
             result = range_new(0, 0);
         else
-            result = bundle_put_whole(self, &bundle, timeout);
+            result = batch_put_atomic(self, &bundle, timeout);
     }
     bundle_release(&bundle);
     return result;

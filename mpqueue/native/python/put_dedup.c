@@ -25,8 +25,9 @@ static int key_bytes(PyObject *key, const char **bytes, size_t *length)
         PyErr_SetString(PyExc_TypeError, "a key is bytes or str");
         return -1;
     }
-    if (size == 0 || size > (Py_ssize_t)MPQ_KEY_MAX) {
-        PyErr_Format(PyExc_ValueError, "a key has 1 to %d bytes, not %zd", (int)MPQ_KEY_MAX, size);
+    if (size == 0 || size > (Py_ssize_t)MPQ_DEDUP_KEY_MAX) {
+        PyErr_Format(PyExc_ValueError, "a key has 1 to %d bytes, not %zd", (int)MPQ_DEDUP_KEY_MAX,
+                     size);
         return -1;
     }
     *length = (size_t)size;
@@ -78,7 +79,8 @@ static int stored_append(PyObject *stored, uint8_t **ext, uint16_t *ext_length)
     return 0;
 }
 
-int key_append(const struct handle *handle, PyObject *key, uint8_t **ext, uint16_t *ext_length)
+int dedup_key_append(const struct handle *handle, PyObject *key, uint8_t **ext,
+                     uint16_t *ext_length)
 {
     PyObject *stored = key_stored(handle, key);
     const int result = stored ? stored_append(stored, ext, ext_length) : -1;
@@ -86,29 +88,29 @@ int key_append(const struct handle *handle, PyObject *key, uint8_t **ext, uint16
     return result;
 }
 
-mpq_status keyed_claim(struct queue_object *self, const struct mpq_item_in *in, uint64_t timeout,
+mpq_status dedup_claim(struct queue_object *self, const struct mpq_item_in *in, uint64_t timeout,
                        bool may_wait, uint64_t *seq, bool *duplicate, uint64_t *ticket,
                        struct mpq_error *error)
 {
     struct mpq_queue *queue = self->handle->queue;
-    struct mpq_keyed keyed;
-    mpq_status status = mpq_keyed_begin(queue, &keyed, in, 1, error);
+    struct mpq_dedup_batch keyed;
+    mpq_status status = mpq_dedup_batch_init(queue, &keyed, in, 1, error);
     if (status != MPQ_OK)
         return status;
     status = MPQ_AGAIN;
     if (in->length <= GIL_BYTES)
-        status = mpq_put_keyed(queue, &keyed, NULL, ticket, error);
+        status = mpq_put_dedup(queue, &keyed, NULL, ticket, error);
     if (may_wait && (status == MPQ_FULL || status == MPQ_AGAIN)) {
         struct waiter waiter;
         waiter_begin_put(&waiter, self, deadline_after(timeout));
-        status = mpq_put_keyed(queue, &keyed, &waiter.call, ticket, error);
+        status = mpq_put_dedup(queue, &keyed, &waiter.call, ticket, error);
         status = waiter_end(&waiter, status);
         events_report(self);
     }
     *seq = keyed.keys[0].seq;
     if (duplicate)
         *duplicate = keyed.keys[0].duplicate;
-    mpq_keyed_end(queue, &keyed);
+    mpq_dedup_batch_free(queue, &keyed);
     return status;
 }
 
@@ -117,15 +119,15 @@ PyObject *queue_check_key(PyObject *object, PyObject *key)
     struct queue_object *self = (struct queue_object *)object;
     const char *bytes;
     size_t length;
-    if (!handle_open(self) || key_bytes(key, &bytes, &length) < 0)
+    if (!handle_if_open(self) || key_bytes(key, &bytes, &length) < 0)
         return NULL;
     const struct mpq_item_in none = {0};
-    struct mpq_keyed keyed;
+    struct mpq_dedup_batch keyed;
     struct mpq_error error;
-    const mpq_status status = mpq_keyed_begin(self->handle->queue, &keyed, &none, 1, &error);
+    const mpq_status status = mpq_dedup_batch_init(self->handle->queue, &keyed, &none, 1, &error);
     if (status != MPQ_OK)
         return error_raise(self->state, status, &error);
-    mpq_keyed_end(self->handle->queue, &keyed);
+    mpq_dedup_batch_free(self->handle->queue, &keyed);
     Py_RETURN_NONE;
 }
 
@@ -191,7 +193,7 @@ static PyObject *keys_stored(const struct handle *handle, PyObject *key_list)
 }
 
 /* One buffer with the keys of all items, which refer to it; NULL with an exception set. */
-static uint8_t *keys_encode(PyObject *keys, struct bundle *bundle)
+static uint8_t *keys_encode(PyObject *keys, struct put_batch *bundle)
 {
     size_t whole = 1;
     if ((uint64_t)PyTuple_Size(keys) != bundle->count) {
@@ -230,7 +232,7 @@ static uint8_t *keys_encode(PyObject *keys, struct bundle *bundle)
 }
 
 /* Appends the seqs of one batch. */
-static int seqs_append(PyObject *seqs, const struct mpq_keyed *keyed)
+static int seqs_append(PyObject *seqs, const struct mpq_dedup_batch *keyed)
 {
     for (uint32_t i = 0; i < keyed->count; i++) {
         PyObject *seq = PyLong_FromUnsignedLongLong(keyed->keys[i].seq);
@@ -247,24 +249,24 @@ static mpq_status batch_put(struct queue_object *self, const struct mpq_item_in 
                             struct mpq_error *error)
 {
     struct mpq_queue *queue = self->handle->queue;
-    struct mpq_keyed keyed;
+    struct mpq_dedup_batch keyed;
     struct waiter waiter;
     waiter_begin_put(&waiter, self, deadline);
-    mpq_status status = mpq_keyed_begin(queue, &keyed, in, count, error);
+    mpq_status status = mpq_dedup_batch_init(queue, &keyed, in, count, error);
     const bool begun = status == MPQ_OK;
     if (begun)
-        status = mpq_put_keyed(queue, &keyed, &waiter.call, ticket, error);
+        status = mpq_put_dedup(queue, &keyed, &waiter.call, ticket, error);
     status = waiter_end(&waiter, status);
     events_report(self);
     if ((status == MPQ_OK || status == MPQ_FLUSH) && seqs_append(seqs, &keyed) < 0)
         status = MPQ_INTERRUPTED; /* with the exception that is set */
     if (begun)
-        mpq_keyed_end(queue, &keyed);
+        mpq_dedup_batch_free(queue, &keyed);
     return status;
 }
 
-PyObject *bundle_put_keyed(struct queue_object *self, struct bundle *bundle, PyObject *key_list,
-                           bool atomic, uint64_t timeout)
+PyObject *batch_put_dedup(struct queue_object *self, struct put_batch *bundle, PyObject *key_list,
+                          bool atomic, uint64_t timeout)
 {
     const uint64_t deadline = deadline_after(timeout);
     uint64_t ticket = 0, newest = 0;
@@ -282,7 +284,7 @@ PyObject *bundle_put_keyed(struct queue_object *self, struct bundle *bundle, PyO
     PyObject *seqs = buffer ? PyList_New(0) : NULL;
     while (seqs && done < bundle->count && status == MPQ_OK) {
         const struct mpq_item_in *in = bundle->in + done;
-        if (!handle_open(self)) { /* another thread closed it meanwhile */
+        if (!handle_if_open(self)) { /* another thread closed it meanwhile */
             status = MPQ_INTERRUPTED;
             break;
         }
@@ -295,7 +297,7 @@ PyObject *bundle_put_keyed(struct queue_object *self, struct bundle *bundle, PyO
             status = MPQ_OK;
             done += fit;
         } else if (!atomic) {
-            accepted_say(status, &error, done, bundle->count);
+            error_set_accepted(status, &error, done, bundle->count);
         }
     }
     if (owes_flush) {
@@ -315,7 +317,7 @@ PyObject *bundle_put_keyed(struct queue_object *self, struct bundle *bundle, PyO
     if (!failed || (status == MPQ_INTERRUPTED && done == 0))
         return NULL;
     if (status == MPQ_INTERRUPTED)
-        return accepted_raise(done);
+        return raise_with_accepted(done);
     error.accepted = done;
     return error_raise(self->state, status, &error);
 }

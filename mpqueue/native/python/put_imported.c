@@ -19,7 +19,7 @@ static uint8_t *entry_write(uint8_t *at, uint16_t type, const void *value, size_
     return at + ENTRY(length);
 }
 
-int past_append(PyObject *past, uint8_t **ext, struct mpq_item_in *in)
+int imported_metadata_append(PyObject *past, uint8_t **ext, struct mpq_item_in *in)
 {
     const char *origin, *history;
     Py_ssize_t origin_length, history_length;
@@ -48,7 +48,7 @@ int past_append(PyObject *past, uint8_t **ext, struct mpq_item_in *in)
     at = entry_write(at, MPQ_EXT_HISTORY, history, (size_t)history_length);
     *ext = grown;
     in->ext_length = (uint16_t)(at - grown);
-    in->later = not_before != 0;
+    in->delayed = not_before != 0;
     in->enqueued_at = enqueued_at;
     return 0;
 }

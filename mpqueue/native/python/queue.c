@@ -3,7 +3,7 @@
 
 /* ---- handles -------------------------------------------------------------------------------- */
 
-void handle_drop(struct handle *handle)
+void handle_release(struct handle *handle)
 {
     if (!handle || --handle->references)
         return;
@@ -27,7 +27,7 @@ static struct handle *handle_of(struct queue_object *queue)
     return NULL;
 }
 
-struct handle *handle_open(struct queue_object *queue)
+struct handle *handle_if_open(struct queue_object *queue)
 {
     struct handle *handle = handle_of(queue);
     if (LIKELY(handle && !handle->closing))
@@ -69,7 +69,7 @@ static bool usable(struct state *state, struct handle *handle)
     struct mpq_error error;
     if (handle->closing)
         return true;
-    mpq_status status = mpq_usable(handle->queue, &error);
+    mpq_status status = mpq_check_control(handle->queue, &error);
     if (status != MPQ_OK)
         (void)error_raise(state, status, &error);
     return status == MPQ_OK;
@@ -92,7 +92,7 @@ static PyObject *queue_options(PyObject *object, PyObject *ignored)
 static PyObject *queue_set_options(PyObject *object, PyObject *dict)
 {
     struct queue_object *self = (struct queue_object *)object;
-    struct handle *handle = handle_open(self);
+    struct handle *handle = handle_if_open(self);
     if (!handle)
         return NULL;
     if (!PyDict_Check(dict)) {
@@ -235,8 +235,8 @@ static int queue_truth(PyObject *object)
 static PyObject *queue_members(PyObject *object, PyObject *ignored)
 {
     (void)ignored;
-    struct handle *handle = handle_open((struct queue_object *)object);
-    if (!handle || handle_join(handle) < 0 || !handle_open((struct queue_object *)object))
+    struct handle *handle = handle_if_open((struct queue_object *)object);
+    if (!handle || handle_join(handle) < 0 || !handle_if_open((struct queue_object *)object))
         return NULL;
     uint32_t room = 64, count;
     struct mpq_member_info *infos = NULL;
@@ -293,11 +293,11 @@ static PyObject *queue_still_there(PyObject *object, PyObject *ignored)
 {
     (void)ignored;
     struct queue_object *self = (struct queue_object *)object;
-    struct handle *handle = handle_open(self);
+    struct handle *handle = handle_if_open(self);
     struct mpq_error error;
     if (!handle)
         return NULL;
-    mpq_status status = mpq_still_there(handle->queue, &error);
+    mpq_status status = mpq_check_files_exist(handle->queue, &error);
     if (status != MPQ_OK)
         return error_raise(self->state, status, &error);
     Py_RETURN_NONE;
@@ -307,7 +307,7 @@ static PyObject *queue_flush(PyObject *object, PyObject *ignored)
 {
     (void)ignored;
     struct queue_object *self = (struct queue_object *)object;
-    struct handle *handle = handle_open(self);
+    struct handle *handle = handle_if_open(self);
     if (!handle)
         return NULL;
     struct mpq_error error;
@@ -327,7 +327,7 @@ static PyObject *queue_seal(PyObject *object, PyObject *const *args, Py_ssize_t 
     struct queue_object *self = (struct queue_object *)object;
     PyObject *given[ARGUMENTS_MAX];
     bool undo = false;
-    struct handle *handle = handle_open(self);
+    struct handle *handle = handle_if_open(self);
     if (!handle || arguments_parse(self->state, SIGNATURE_SEAL, args, nargs, kwnames, given) < 0 ||
         flag_parse(given[0], &undo) < 0)
         return NULL;
@@ -345,13 +345,13 @@ static PyObject *queue_shut(PyObject *object, PyObject *at_once)
 {
     struct queue_object *self = (struct queue_object *)object;
     bool now = false;
-    struct handle *handle = handle_open(self);
+    struct handle *handle = handle_if_open(self);
     if (!handle || flag_parse(at_once, &now) < 0)
         return NULL;
     struct mpq_error error;
     struct waiter waiter;
     waiter_begin(&waiter, handle, NULL, FOREVER);
-    mpq_status status = mpq_shut(handle->queue, now, &waiter.call, &error);
+    mpq_status status = mpq_shutdown(handle->queue, now, &waiter.call, &error);
     status = waiter_end(&waiter, status);
     if (status != MPQ_OK)
         return error_raise(self->state, status, &error);
@@ -362,7 +362,7 @@ static PyObject *queue_get_is_shutdown(PyObject *object, void *closure)
 {
     (void)closure;
     struct handle *handle = ((struct queue_object *)object)->handle;
-    return PyBool_FromLong(handle && mpq_is_shut(handle->queue));
+    return PyBool_FromLong(handle && mpq_is_shut_down(handle->queue));
 }
 
 static PyObject *queue_share(PyObject *object, PyObject *source)
@@ -373,7 +373,7 @@ static PyObject *queue_share(PyObject *object, PyObject *source)
         return NULL;
     }
     struct queue_object *other = (struct queue_object *)source;
-    self->handle = handle_open(other);
+    self->handle = handle_if_open(other);
     if (!self->handle)
         return NULL;
     self->handle->references++;
@@ -384,7 +384,7 @@ static PyObject *queue_share(PyObject *object, PyObject *source)
 static PyObject *queue_producer_blocked(PyObject *object, PyObject *ignored)
 {
     (void)ignored;
-    struct handle *handle = handle_open((struct queue_object *)object);
+    struct handle *handle = handle_if_open((struct queue_object *)object);
     return handle ? PyBool_FromLong(mpq_producer_blocked(handle->queue)) : NULL;
 }
 
@@ -401,17 +401,17 @@ static PyObject *queue_close(PyObject *object, PyObject *ignored)
         mpq_options_get(handle->queue, &handle->last_options);
         handle->closing = true;
     }
-    if (waiter_inside(handle, NULL)) {
-        handle->close_later = !handle->close_runs;
+    if (waiter_is_active(handle, NULL)) {
+        handle->close_deferred = !handle->close_in_progress;
         Py_RETURN_NONE;
     }
-    handle->close_runs = true;
+    handle->close_in_progress = true;
     struct mpq_error error;
     struct waiter waiter;
     waiter_begin(&waiter, handle, NULL, FOREVER);
     mpq_status status = mpq_close(handle->queue, &waiter.call, &error);
     status = waiter_end(&waiter, status);
-    handle->close_runs = false;
+    handle->close_in_progress = false;
     if (status != MPQ_OK && status != MPQ_FORKED)
         return error_raise(self->state, status, &error);
     Py_RETURN_NONE;
@@ -435,13 +435,13 @@ static PyObject *queue_flush_at_exit(PyObject *object, PyObject *ignored)
 static PyObject *queue_open_gate(PyObject *object, PyObject *args)
 {
     struct queue_object *self = (struct queue_object *)object;
-    struct handle *handle = handle_open(self);
+    struct handle *handle = handle_if_open(self);
     const char *name;
     unsigned long long device, inode;
     if (!handle || !PyArg_ParseTuple(args, "zKK:_open_gate", &name, &device, &inode))
         return NULL;
-    mpq_open_gate(handle->queue, name);
-    mpq_gate_identity(handle->queue, device, inode);
+    mpq_semaphore_open(handle->queue, name);
+    mpq_semaphore_set_identity(handle->queue, device, inode);
     events_report(self);
     Py_RETURN_NONE;
 }
@@ -531,7 +531,7 @@ static PyObject *queue_get_gate_name(PyObject *object, void *closure)
 {
     (void)closure;
     struct handle *handle = handle_of((struct queue_object *)object);
-    return handle ? PyUnicode_FromString(mpq_gate_name(handle->queue)) : NULL;
+    return handle ? PyUnicode_FromString(mpq_semaphore_name(handle->queue)) : NULL;
 }
 
 static PyObject *queue_get_closed(PyObject *object, void *closure)
@@ -616,7 +616,7 @@ static void queue_dealloc(PyObject *object)
     struct queue_object *self = (struct queue_object *)object;
     PyObject_GC_UnTrack(object);
     (void)queue_clear(object);
-    handle_drop(self->handle);
+    handle_release(self->handle);
     freefunc release = (freefunc)PyType_GetSlot(type, Py_tp_free);
     release(object);
     Py_DECREF(type);
@@ -689,8 +689,9 @@ static PyMethodDef queue_methods[] = {
     {"_members", queue_members, METH_NOARGS, "One tuple a member."},
     {"_options", queue_options, METH_NOARGS, "Options as stored."},
     {"_set_options", queue_set_options, METH_O, "Change stored options."},
-    {"_keys", queue_keys, METH_NOARGS, "What look() tells, of this queue."},
-    {"_add_key", queue_add_key, METH_VARARGS, "Record a key, durably; False: keys changed."},
+    {"_keys", queue_encryption_keys, METH_NOARGS, "What look() tells, of this queue."},
+    {"_add_key", queue_add_encryption_key, METH_VARARGS,
+     "Record a key, durably; False: keys changed."},
     {"_stats", queue_stats, METH_NOARGS, "Counters and gauges as stored."},
     {"_still_there", queue_still_there, METH_NOARGS, "QueueRemoved when its files are gone."},
     {"_flush_at_exit", queue_flush_at_exit, METH_NOARGS,

@@ -23,7 +23,7 @@ static int list_extend(PyObject **list, PyObject **items, uint32_t count)
         if (LIKELY(more)) {
             (void)PyList_SetItem(more, i, items[i]);
         } else {
-            item_return((struct item_object *)items[i]);
+            item_unreserve((struct item_object *)items[i]);
             Py_DECREF(items[i]);
         }
     }
@@ -35,7 +35,7 @@ static int list_extend(PyObject **list, PyObject **items, uint32_t count)
     }
     const int result = PyList_SetSlice(*list, PY_SSIZE_T_MAX, PY_SSIZE_T_MAX, more);
     for (uint32_t i = 0; result < 0 && i < count; i++)
-        item_return((struct item_object *)items[i]);
+        item_unreserve((struct item_object *)items[i]);
     Py_DECREF(more);
     return result;
 }
@@ -99,9 +99,9 @@ static int harvest_step(struct consumer_object *self, struct harvest *harvest, b
     uint32_t ask = missing < CHUNK ? (uint32_t)missing : CHUNK;
     uint64_t most = harvest->bytes_max ? harvest->bytes_max - harvest->bytes : 0;
     uint8_t small[CHUNK * SMALL_BYTES / 4];
-    struct mpq_room room = {.to = small, .bytes = self->views ? 0 : sizeof small};
+    struct mpq_buffer room = {.data = small, .bytes = self->views ? 0 : sizeof small};
     if (harvest->batch)
-        room = reserved_room(harvest->batch);
+        room = reserved_buffer(harvest->batch);
     mpq_status status = role_check(self->role, &error);
     if (status == MPQ_OK)
         status =
@@ -129,7 +129,7 @@ static void harvest_set_prefetched(struct role *role, struct harvest *harvest, b
     for (uint64_t i = prefetched ? harvest->prefetched : 0;
          i < end && role_check(role, NULL) == MPQ_OK; i++) {
         if (harvest->batch) {
-            const struct mark *mark = &harvest->batch->marks[i];
+            const struct reserved_entry *mark = &harvest->batch->entries[i];
             mpq_set_prefetched(role->consumer, mark->seq, mark->token, prefetched);
         } else {
             const struct item_object *item = (void *)PyList_GetItem(harvest->list, (Py_ssize_t)i);
@@ -162,7 +162,7 @@ static int harvest_run(struct consumer_object *self, struct harvest *harvest, ui
         if (last || (lingering && linger == 0))
             break;
         harvest_set_prefetched(self->role, harvest, true);
-        int more = slice_wait(self, deadline);
+        int more = wait_for_items(self, deadline);
         if (more < 0)
             return -1;
         last = more == 0;
@@ -200,7 +200,7 @@ PyObject *consumer_reserve_many(PyObject *object, PyObject *const *args, Py_ssiz
     if (harvest_run(self, &harvest, linger, timeout) == 0)
         return harvest.list ? harvest.list : PyList_New(0);
     for (Py_ssize_t i = 0; harvest.list && i < PyList_Size(harvest.list); i++)
-        item_return((struct item_object *)PyList_GetItem(harvest.list, i));
+        item_unreserve((struct item_object *)PyList_GetItem(harvest.list, i));
     Py_XDECREF(harvest.list);
     return NULL;
 }
@@ -226,7 +226,7 @@ PyObject *consumer_reserve_batch(PyObject *object, PyObject *args)
         return (PyObject *)harvest.batch;
     }
     if (harvest.batch)
-        reserved_return(harvest.batch);
+        reserved_unreserve(harvest.batch);
     Py_XDECREF((PyObject *)harvest.batch);
     return NULL;
 }

@@ -13,12 +13,12 @@
 
 static uint64_t seq_of(const struct reserved_object *self, size_t index)
 {
-    return self->marks ? self->marks[index].seq : self->seq + index;
+    return self->entries ? self->entries[index].seq : self->seq + index;
 }
 
 static uint64_t token_of(const struct reserved_object *self, size_t index)
 {
-    return self->marks ? self->marks[index].token : self->token + index;
+    return self->entries ? self->entries[index].token : self->token + index;
 }
 
 /* ---- making --------------------------------------------------------------------------------- */
@@ -40,16 +40,16 @@ struct reserved_object *reserved_new(struct consumer_object *consumer, PyObject 
 
 static int marks_grow(struct reserved_object *self, size_t count)
 {
-    if (count <= self->room)
+    if (count <= self->capacity)
         return 0;
-    const size_t room = count < 2 * self->room ? 2 * self->room : count;
-    struct mark *marks = PyMem_Realloc(self->marks, room * sizeof *marks);
+    const size_t room = count < 2 * self->capacity ? 2 * self->capacity : count;
+    struct reserved_entry *marks = PyMem_Realloc(self->entries, room * sizeof *marks);
     if (!marks) {
         PyErr_NoMemory();
         return -1;
     }
-    self->marks = marks;
-    self->room = room;
+    self->entries = marks;
+    self->capacity = room;
     return 0;
 }
 
@@ -59,10 +59,10 @@ int reserved_begin(struct reserved_object *self, size_t bytes)
     return self->data ? marks_grow(self, 1) : -1;
 }
 
-struct mpq_room reserved_room(struct reserved_object *self)
+struct mpq_buffer reserved_buffer(struct reserved_object *self)
 {
-    return (struct mpq_room){
-        .to = (uint8_t *)PyByteArray_AsString(self->data) + self->used,
+    return (struct mpq_buffer){
+        .data = (uint8_t *)PyByteArray_AsString(self->data) + self->used,
         .bytes = (size_t)PyByteArray_Size(self->data) - self->used,
     };
 }
@@ -70,7 +70,7 @@ struct mpq_room reserved_room(struct reserved_object *self)
 /* Appends one body. 1, or 0: the item was settled meanwhile; -1 with an exception set. */
 static int body_add(struct reserved_object *self, const struct mpq_item *item)
 {
-    uint8_t *to = reserved_room(self).to;
+    uint8_t *to = reserved_buffer(self).data;
     if (LIKELY(!item->segment)) { /* copied by the core, behind its extension if it has one */
         if (item->body != to)
             memmove(to, item->body, item->length);
@@ -80,7 +80,7 @@ static int body_add(struct reserved_object *self, const struct mpq_item *item)
     if (needed > size) {
         if (PyByteArray_Resize(self->data, (Py_ssize_t)(needed < 2 * size ? 2 * size : needed)) < 0)
             return -1;
-        to = reserved_room(self).to;
+        to = reserved_buffer(self).data;
     }
     bool whole;
     if (item->length <= GIL_BYTES) {
@@ -108,8 +108,8 @@ int reserved_add(struct reserved_object *self, struct mpq_item *items, uint32_t 
         mpq_segment_release(items[i].segment);
         if (LIKELY(added > 0)) {
             self->used += items[i].length;
-            self->marks[self->count++] =
-                (struct mark){.seq = items[i].seq, .token = items[i].token, .end = self->used};
+            self->entries[self->count++] = (struct reserved_entry){
+                .seq = items[i].seq, .token = items[i].token, .end = self->used};
         } else if (added < 0) {
             result = -1;
             if (role_check(self->role, NULL) == MPQ_OK)
@@ -247,7 +247,7 @@ static size_t in_hand(const struct reserved_object *self, bool any)
         return 0;
     for (size_t i = 0; i < self->count && !(any && held); i++)
         if (!self->done || !self->done[i])
-            held += mpq_handed_out(self->role->consumer, seq_of(self, i), token_of(self, i));
+            held += mpq_is_in_flight(self->role->consumer, seq_of(self, i), token_of(self, i));
     return held;
 }
 
@@ -305,7 +305,7 @@ static int settle(struct reserved_object *self, PyObject *which, enum way way, b
     return -1;
 }
 
-void reserved_return(struct reserved_object *self)
+void reserved_unreserve(struct reserved_object *self)
 {
     struct settling settling = {.way = WAY_NACK, .status = MPQ_OK, .count = 0};
     if (role_check(self->role, NULL) == MPQ_OK) {
@@ -322,7 +322,7 @@ static void reserved_dealloc(PyObject *object)
     struct reserved_object *self = (struct reserved_object *)object;
     const size_t dropped = in_hand(self, false);
     if (dropped) {
-        reserved_return(self);
+        reserved_unreserve(self);
         PyObject *kind, *value, *traceback;
         PyErr_Fetch(&kind, &value, &traceback);
         if (PyErr_WarnFormat(PyExc_RuntimeWarning, 1,
@@ -332,10 +332,10 @@ static void reserved_dealloc(PyObject *object)
             PyErr_WriteUnraisable((PyObject *)type);
         PyErr_Restore(kind, value, traceback);
     }
-    PyMem_Free(self->marks);
+    PyMem_Free(self->entries);
     PyMem_Free(self->done);
     Py_XDECREF(self->data);
-    role_drop(self->role);
+    role_release(self->role);
     freefunc release = (freefunc)PyType_GetSlot(type, Py_tp_free);
     release(object);
     Py_DECREF(type);
@@ -377,10 +377,10 @@ static PyObject *reserved_exit(PyObject *object, PyObject *args)
                                       PyTuple_GetItem(args, 1));
         for (size_t i = 0; text && !self->settled && i < self->count; i++)
             if (!self->done || !self->done[i])
-                (void)!mpq_failed(self->role->consumer, seq_of(self, i), token_of(self, i),
-                                  PyBytes_AsString(text), (size_t)PyBytes_Size(text), NULL);
+                (void)!mpq_record_failure(self->role->consumer, seq_of(self, i), token_of(self, i),
+                                          PyBytes_AsString(text), (size_t)PyBytes_Size(text), NULL);
         Py_XDECREF(text);
-        reserved_return(self);
+        reserved_unreserve(self);
         Py_RETURN_FALSE;
     }
     if (!self->settled && settle(self, NULL, WAY_ACK, false) < 0)
@@ -409,14 +409,14 @@ static PyObject *reserved_item(PyObject *object, Py_ssize_t index)
         PyErr_Format(PyExc_IndexError, "no item %zd: there are %zu", index, self->count);
         return NULL;
     }
-    if (self->marks) {
+    if (self->entries) {
         if ((size_t)PyByteArray_Size(self->data) < self->used) { /* memoryview.obj leads to it */
             PyErr_SetString(PyExc_BufferError, "the buffer of this batch was cut short");
             return NULL;
         }
-        const uint64_t from = index ? self->marks[index - 1].end : 0;
+        const uint64_t from = index ? self->entries[index - 1].end : 0;
         return PyBytes_FromStringAndSize(PyByteArray_AsString(self->data) + from,
-                                         (Py_ssize_t)(self->marks[index].end - from));
+                                         (Py_ssize_t)(self->entries[index].end - from));
     }
     Py_buffer view;
     if (PyObject_GetBuffer(self->data, &view, PyBUF_SIMPLE) < 0)
@@ -441,7 +441,7 @@ static PyObject *numbers_new(const struct reserved_object *self, bool offsets)
     if (offsets)
         numbers[0] = 0;
     for (size_t i = 0; i < self->count; i++)
-        numbers[i + more] = offsets ? self->marks[i].end : self->marks[i].seq;
+        numbers[i + more] = offsets ? self->entries[i].end : self->entries[i].seq;
     PyObject *memory = PyMemoryView_FromObject(bytes);
     Py_DECREF(bytes);
     PyObject *cast = memory ? PyObject_CallMethod(memory, "cast", "s", offsets ? "q" : "Q") : NULL;
@@ -453,7 +453,7 @@ static PyObject *reserved_get_seqs(PyObject *object, void *closure)
 {
     (void)closure;
     struct reserved_object *self = (struct reserved_object *)object;
-    if (self->marks)
+    if (self->entries)
         return numbers_new(self, false);
     return PyObject_CallFunction((PyObject *)&PyRange_Type, "KK", (unsigned long long)self->seq,
                                  (unsigned long long)(self->seq + self->count));

@@ -1,14 +1,14 @@
 /* role.c - the role that a Consumer and its items share: its end, and its descriptor. */
 #include "python/module.h"
 
-void role_end(struct role *role)
+void role_destroy(struct role *role)
 {
     /* Closing persists acks; a failure is latched in the queue. */
     PyThreadState *thread = PyEval_SaveThread();
     (void)mpq_consumer_close(role->consumer, NULL);
     mpq_consumer_free(role->consumer);
     PyEval_RestoreThread(thread);
-    handle_drop(role->handle);
+    handle_release(role->handle);
     PyMem_Free(role);
 }
 

@@ -36,7 +36,7 @@ mpq_status mpq_seal(struct mpq_queue *queue, bool undo, const struct mpq_call *c
     uint32_t sealed = undo ? 0 : 1;
     status = mpq_meta_update(queue, set_sealed, &sealed, call, error);
     if (status == MPQ_OK)
-        status = mpq_lock_take(queue, call, error);
+        status = mpq_lock_acquire(queue, call, error);
     if (status == MPQ_OK) {
         mpq_store(queue->control->sealed, sealed);
         mpq_lock_release(queue);
@@ -47,19 +47,19 @@ mpq_status mpq_seal(struct mpq_queue *queue, bool undo, const struct mpq_call *c
     return status;
 }
 
-bool mpq_is_shut(const struct mpq_queue *queue)
+bool mpq_is_shut_down(const struct mpq_queue *queue)
 {
-    return mpq_load(queue->shut) != MPQ_SHUT_NOT;
+    return mpq_load(queue->shutdown) != MPQ_SHUTDOWN_NONE;
 }
 
-mpq_status mpq_shut(struct mpq_queue *queue, bool at_once, const struct mpq_call *call,
-                    struct mpq_error *error)
+mpq_status mpq_shutdown(struct mpq_queue *queue, bool at_once, const struct mpq_call *call,
+                        struct mpq_error *error)
 {
     mpq_status status = mpq_enter(queue, call, error);
     if (status != MPQ_OK)
         return status;
-    if (at_once || mpq_load(queue->shut) == MPQ_SHUT_NOT)
-        atomic_store(&queue->shut, at_once ? MPQ_SHUT_AT_ONCE : MPQ_SHUT_DRAINS);
+    if (at_once || mpq_load(queue->shutdown) == MPQ_SHUTDOWN_NONE)
+        atomic_store(&queue->shutdown, at_once ? MPQ_SHUTDOWN_IMMEDIATE : MPQ_SHUTDOWN_DRAIN);
     atomic_thread_fence(memory_order_seq_cst); /* it is set before the look at who waits */
     mpq_wake(queue, &queue->control->space_event, &queue->control->space_waiting);
     mpq_wake(queue, &queue->control->items_event, &queue->control->items_waiting);
@@ -71,7 +71,7 @@ mpq_status mpq_shut(struct mpq_queue *queue, bool at_once, const struct mpq_call
 
 struct alone {
     struct mpq_queue *queue;
-    struct mpq_pin gate, range;
+    struct mpq_file_lock gate, range;
 };
 
 static int64_t somebody(struct mpq_queue *queue)
@@ -82,10 +82,10 @@ static int64_t somebody(struct mpq_queue *queue)
     if (fd < 0)
         return pid;
     if (mpq_io_read(queue->io, fd, &head, sizeof head, 0) == 0 && head.magic == MPQ_CONTROL_MAGIC &&
-        mpq_control_map(queue, fd, mpq_control_bytes(&queue->created), NULL) == MPQ_OK) {
-        for (uint32_t i = 0; i < queue->created.max_members && pid < 0; i++) {
+        mpq_control_map(queue, fd, mpq_control_bytes(&queue->initial_options), NULL) == MPQ_OK) {
+        for (uint32_t i = 0; i < queue->initial_options.max_members && pid < 0; i++) {
             uint64_t incarnation = mpq_load(queue->members[i].incarnation);
-            if (incarnation != 0 && !mpq_dead(queue, incarnation))
+            if (incarnation != 0 && !mpq_member_is_dead(queue, incarnation))
                 pid = (int64_t)mpq_load(queue->members[i].pid);
         }
         mpq_control_unmap(queue);
@@ -110,18 +110,19 @@ static mpq_status attached(struct mpq_queue *queue, const char *what, struct mpq
 static mpq_status take_alone(struct alone *alone, const struct mpq_open_args *args,
                              const struct mpq_call *call, const char *what, struct mpq_error *error)
 {
-    alone->gate = MPQ_NO_PIN;
-    alone->range = MPQ_NO_PIN;
+    alone->gate = MPQ_NO_FILE_LOCK;
+    alone->range = MPQ_NO_FILE_LOCK;
     mpq_guard_install();
     mpq_status status = mpq_handle_open(args, false, &alone->queue, error);
     if (status != MPQ_OK)
         return status;
-    status = mpq_pin_wait(alone->queue, MPQ_BYTE_GATE, call, &alone->gate, "the gate", error);
+    status =
+        mpq_file_lock_acquire(alone->queue, MPQ_BYTE_OPEN, call, &alone->gate, "the gate", error);
     if (status == MPQ_TIMEOUT)
         status = attached(alone->queue, what, error);
     if (status != MPQ_OK)
         return status;
-    int rc = mpq_pin_take(alone->queue, MPQ_BYTE_MEMBERS, 0, &alone->range);
+    int rc = mpq_file_lock_try(alone->queue, MPQ_BYTE_MEMBERS, 0, &alone->range);
     if (rc < 0)
         return mpq_fail_errno(error, "%s: cannot lock the members' bytes", args->path);
     return rc == 0 ? MPQ_OK : attached(alone->queue, what, error);
@@ -131,8 +132,8 @@ static void leave_alone(struct alone *alone)
 {
     if (alone->queue == NULL)
         return;
-    mpq_pin_drop(alone->queue, &alone->range);
-    mpq_pin_drop(alone->queue, &alone->gate);
+    mpq_file_lock_release(alone->queue, &alone->range);
+    mpq_file_lock_release(alone->queue, &alone->gate);
     atomic_store(&alone->queue->closing, 1);
     mpq_free(alone->queue);
 }
@@ -155,7 +156,7 @@ static void persist_acks(const struct mpq_open_args *args, const struct mpq_call
 }
 
 static mpq_status repair_one(const struct mpq_open_args *args, bool dry_run,
-                             const struct mpq_call *call, struct mpq_repair *report,
+                             const struct mpq_call *call, struct mpq_repair_report *report,
                              struct mpq_error *error)
 {
     struct alone alone = {.queue = NULL};
@@ -170,8 +171,8 @@ static mpq_status repair_one(const struct mpq_open_args *args, bool dry_run,
     if (status == MPQ_OK && alone.queue->io->boot_id(alone.queue->io, boot_id) != 0)
         status = mpq_fail_errno(error, "%s: cannot read the kernel's boot id", args->path);
     if (status == MPQ_OK) {
-        const struct mpq_rebuild_how how = {
-            .repair = true, .dry = dry_run, .poisoned = meta.poison_errno != 0};
+        const struct mpq_rebuild_options how = {
+            .repair = true, .dry_run = dry_run, .poisoned = meta.poison_errno != 0};
         status = mpq_rebuild(alone.queue, &meta, boot_id, &how, report, error);
     }
     leave_alone(&alone);
@@ -180,14 +181,14 @@ static mpq_status repair_one(const struct mpq_open_args *args, bool dry_run,
 
 /* The dead letters are repaired with the queue, and before it: they may be attached alone. */
 mpq_status mpq_repair_queue(const char *path, const struct mpq_io *io, bool dry_run,
-                            const struct mpq_call *call, struct mpq_repair *report,
+                            const struct mpq_call *call, struct mpq_repair_report *report,
                             struct mpq_error *error)
 {
-    struct mpq_repair inner = {0};
+    struct mpq_repair_report inner = {0};
     char name[PATH_MAX];
     const struct mpq_open_args args = {.path = path, .io = io};
-    const struct mpq_open_args dead = {.path = name, .inner = true, .io = io};
-    const int length = snprintf(name, sizeof name, "%s/" MPQ_DEAD, path);
+    const struct mpq_open_args dead = {.path = name, .nested = true, .io = io};
+    const int length = snprintf(name, sizeof name, "%s/" MPQ_DEAD_LETTER_DIR, path);
     mpq_status status = MPQ_OK;
     if (length > 0 && (size_t)length < sizeof name)
         status = repair_one(&dead, dry_run, call, &inner, error);
@@ -251,9 +252,9 @@ static void remove_shelf(mpq_io *io, int dirfd, const char *name,
 static bool dead_path(struct mpq_queue *queue, char name[PATH_MAX])
 {
     struct stat now;
-    const int length = snprintf(name, PATH_MAX, "%s/" MPQ_DEAD, queue->path);
+    const int length = snprintf(name, PATH_MAX, "%s/" MPQ_DEAD_LETTER_DIR, queue->path);
     return length > 0 && length < PATH_MAX &&
-           queue->io->stat(queue->io, mpq_dir_fd(queue), MPQ_DEAD, &now) == 0;
+           queue->io->stat(queue->io, mpq_dir_fd(queue), MPQ_DEAD_LETTER_DIR, &now) == 0;
 }
 
 /* The dead letters can be destroyed: nobody has them open. Something else of that name is no
@@ -265,7 +266,7 @@ static mpq_status dead_is_free(struct mpq_queue *queue, struct mpq_error *error)
     char name[PATH_MAX];
     if (!dead_path(queue, name))
         return MPQ_OK;
-    const struct mpq_open_args args = {.path = name, .inner = true, .io = queue->io};
+    const struct mpq_open_args args = {.path = name, .nested = true, .io = queue->io};
     mpq_status status = take_alone(&alone, &args, &call, "destroy", error);
     leave_alone(&alone);
     return status == MPQ_NOT_A_QUEUE ? MPQ_OK : status;
@@ -279,11 +280,12 @@ static mpq_status destroy_dead(struct mpq_queue *queue, struct mpq_error *error)
     char name[PATH_MAX], no_gate[48];
     if (!dead_path(queue, name))
         return MPQ_OK;
-    const struct mpq_open_args args = {.path = name, .inner = true, .io = queue->io};
+    const struct mpq_open_args args = {.path = name, .nested = true, .io = queue->io};
     mpq_status status = destroy(&args, no_gate, error);
     if (status != MPQ_NOT_A_QUEUE)
         return status;
-    remove_shelf(queue->io, mpq_dir_fd(queue), MPQ_DEAD, remove_ours); /* it was never made whole */
+    remove_shelf(queue->io, mpq_dir_fd(queue), MPQ_DEAD_LETTER_DIR,
+                 remove_ours); /* it was never made whole */
     return MPQ_OK;
 }
 
@@ -294,7 +296,7 @@ static mpq_status remove_files(struct mpq_queue *queue, struct mpq_error *error)
     if (status != MPQ_OK)
         return status;
     struct shelf shelf = {io, mpq_dir_fd(queue)};
-    remove_shelf(io, mpq_dir_fd(queue), MPQ_SAVED, remove_saved);
+    remove_shelf(io, mpq_dir_fd(queue), MPQ_QUARANTINE_DIR, remove_saved);
     if (io->list(io, mpq_dir_fd(queue), remove_ours, &shelf) != 0)
         return mpq_fail_errno(error, "%s: cannot list the directory", queue->path);
     if (io->unlink(io, mpq_dir_fd(queue), DESTROYED) != 0)
@@ -318,8 +320,8 @@ static mpq_status read_destroyed(struct mpq_queue *queue, int fd, struct mpq_met
     return MPQ_EMPTY;
 }
 
-mpq_status mpq_destroy_rest(struct mpq_queue *queue, const struct mpq_call *call,
-                            char gate_name[48], struct mpq_error *error)
+mpq_status mpq_destroy_resume(struct mpq_queue *queue, const struct mpq_call *call,
+                              char gate_name[48], struct mpq_error *error)
 {
     mpq_io *io = queue->io;
     int fd = io->open(io, mpq_dir_fd(queue), DESTROYED, O_RDWR, 0);
@@ -330,12 +332,12 @@ mpq_status mpq_destroy_rest(struct mpq_queue *queue, const struct mpq_call *call
     struct mpq_meta_slot slot;
     mpq_status status = read_destroyed(queue, fd, &slot, error);
     struct stat now;
-    while (status == MPQ_OK && io->lock(io, fd, F_WRLCK, MPQ_BYTE_GATE, 1) != 0)
+    while (status == MPQ_OK && io->lock(io, fd, F_WRLCK, MPQ_BYTE_OPEN, 1) != 0)
         status = errno == EAGAIN || errno == EACCES
                      ? mpq_pause(queue, call, MPQ_MS, error)
                      : mpq_fail_errno(error, "%s: cannot lock what was meta", queue->path);
     if (status == MPQ_OK && io->stat(io, mpq_dir_fd(queue), DESTROYED, &now) == 0) {
-        mpq_gate_of(&slot, gate_name);
+        mpq_semaphore_name_from_meta(&slot, gate_name);
         status = remove_files(queue, error);
     }
     io->close(io, fd);
@@ -349,7 +351,7 @@ static mpq_status destroy_half(const struct mpq_open_args *args, const struct mp
     mpq_status status = mpq_handle_open(args, true, &queue, error);
     if (status != MPQ_OK)
         return status;
-    status = mpq_destroy_rest(queue, call, gate_name, error);
+    status = mpq_destroy_resume(queue, call, gate_name, error);
     if (status == MPQ_OK)
         (void)queue->io->rmdir(queue->io, AT_FDCWD, args->path);
     atomic_store(&queue->closing, 1);
@@ -367,7 +369,7 @@ static mpq_status destroy(const struct mpq_open_args *args, char gate_name[48],
         status = MPQ_OK;
     else if (status == MPQ_OK) {
         struct mpq_queue *queue = alone.queue;
-        memcpy(gate_name, queue->gate_name, sizeof queue->gate_name);
+        memcpy(gate_name, queue->semaphore_name, sizeof queue->semaphore_name);
         status = dead_is_free(queue, error);
         if (status == MPQ_OK &&
             queue->io->rename(queue->io, mpq_dir_fd(queue), "meta", DESTROYED) != 0)

@@ -5,7 +5,7 @@
 #include "include/mpq.h"
 
 /* Waits for a living destroyer, ends what a dead one began; MPQ_EMPTY: there was none. */
-mpq_status mpq_destroy_rest(struct mpq_queue *queue, const struct mpq_call *call,
-                            char gate_name[48], struct mpq_error *error);
+mpq_status mpq_destroy_resume(struct mpq_queue *queue, const struct mpq_call *call,
+                              char gate_name[48], struct mpq_error *error);
 
 #endif

@@ -11,7 +11,7 @@
 #include "shm/meta.h"
 #include "queue/open.h"
 
-static void copy(struct mpq_look *look, const struct mpq_meta_slot *meta)
+static void copy(struct mpq_meta_info *look, const struct mpq_meta_slot *meta)
 {
     memcpy(look->uuid, meta->uuid, sizeof look->uuid);
     memcpy(look->codec, meta->options.codec, sizeof look->codec);
@@ -20,8 +20,8 @@ static void copy(struct mpq_look *look, const struct mpq_meta_slot *meta)
     memcpy(look->dedup_mask, meta->dedup_mask, sizeof look->dedup_mask);
 }
 
-mpq_status mpq_look(const char *path, const struct mpq_io *io, struct mpq_look *look,
-                    struct mpq_error *error)
+mpq_status mpq_meta_info_read(const char *path, const struct mpq_io *io, struct mpq_meta_info *look,
+                              struct mpq_error *error)
 {
     const struct mpq_open_args args = {.path = path, .io = io};
     struct mpq_queue *queue;
@@ -37,8 +37,8 @@ mpq_status mpq_look(const char *path, const struct mpq_io *io, struct mpq_look *
     return status;
 }
 
-mpq_status mpq_keys_get(struct mpq_queue *queue, struct mpq_look *look, const struct mpq_call *call,
-                        struct mpq_error *error)
+mpq_status mpq_meta_info_get(struct mpq_queue *queue, struct mpq_meta_info *look,
+                             const struct mpq_call *call, struct mpq_error *error)
 {
     struct mpq_meta_slot meta;
     mpq_status status = mpq_enter(queue, call, error);
@@ -51,14 +51,14 @@ mpq_status mpq_keys_get(struct mpq_queue *queue, struct mpq_look *look, const st
     return status;
 }
 
-static bool same(const struct mpq_key *left, const struct mpq_key *right)
+static bool same(const struct mpq_encryption_key *left, const struct mpq_encryption_key *right)
 {
     return left->id == right->id && memcmp(left->check, right->check, sizeof left->check) == 0;
 }
 
 struct addition {
-    const struct mpq_key *newest;
-    struct mpq_key key;
+    const struct mpq_encryption_key *newest;
+    struct mpq_encryption_key key;
     const uint8_t *dedup_mask;
     bool stale;
 };
@@ -66,20 +66,22 @@ struct addition {
 static void add_key(struct mpq_meta_slot *meta, void *arg)
 {
     struct addition *addition = arg;
-    const struct mpq_key *newest = meta->keys_count != 0 ? &meta->keys[meta->keys_count - 1] : NULL;
+    const struct mpq_encryption_key *newest =
+        meta->keys_count != 0 ? &meta->keys[meta->keys_count - 1] : NULL;
     addition->stale = (newest == NULL) != (addition->newest == NULL) ||
                       (newest != NULL && !same(newest, addition->newest));
     if (addition->stale)
         return;
-    if (meta->keys_count == MPQ_KEYS)
+    if (meta->keys_count == MPQ_MAX_ENCRYPTION_KEYS)
         memmove(meta->keys, meta->keys + 1, --meta->keys_count * sizeof meta->keys[0]);
     meta->keys[meta->keys_count++] = addition->key;
     memcpy(meta->dedup_mask, addition->dedup_mask, sizeof meta->dedup_mask);
 }
 
-mpq_status mpq_key_add(struct mpq_queue *queue, const struct mpq_key *newest,
-                       const struct mpq_key *key, const uint8_t dedup_mask[MPQ_DEDUP_MASK],
-                       const struct mpq_call *call, struct mpq_error *error)
+mpq_status mpq_encryption_key_add(struct mpq_queue *queue, const struct mpq_encryption_key *newest,
+                                  const struct mpq_encryption_key *key,
+                                  const uint8_t dedup_mask[MPQ_DEDUP_MASK],
+                                  const struct mpq_call *call, struct mpq_error *error)
 {
     struct addition addition = {.newest = newest, .key = *key, .dedup_mask = dedup_mask};
     mpq_status status = mpq_enter(queue, call, error);
@@ -87,7 +89,7 @@ mpq_status mpq_key_add(struct mpq_queue *queue, const struct mpq_key *newest,
         return status;
     addition.key.reserved = 0;
     addition.key.since = queue->io->wall_ns(queue->io);
-    status = mpq_usable(queue, error);
+    status = mpq_check_control(queue, error);
     if (status == MPQ_OK)
         status = mpq_meta_update(queue, add_key, &addition, call, error);
     mpq_exit(queue);

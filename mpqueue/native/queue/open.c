@@ -76,16 +76,16 @@ static mpq_status open_directory(struct mpq_queue *queue, const struct mpq_open_
                                  bool *made, struct mpq_error *error)
 {
     mpq_io *io = queue->io;
-    const int flags = O_RDONLY | O_DIRECTORY | (args->inner ? O_NOFOLLOW : 0);
+    const int flags = O_RDONLY | O_DIRECTORY | (args->nested ? O_NOFOLLOW : 0);
     *made = false;
     int fd = io->open(io, AT_FDCWD, queue->path, flags, 0);
     if (fd < 0 && errno == ENOENT && args->create) {
         mpq_status status = mpq_options_check(&args->options, error);
         if (status != MPQ_OK)
             return status; /* not even the directory is made */
-        const int rc = args->inner ? io->mkdir(io, args->outer, strrchr(queue->path, '/') + 1,
-                                               mpq_directory_mode(args->options.file_mode))
-                                   : io->mkdir(io, AT_FDCWD, queue->path, 0700);
+        const int rc = args->nested ? io->mkdir(io, args->parent_fd, strrchr(queue->path, '/') + 1,
+                                                mpq_directory_mode(args->options.file_mode))
+                                    : io->mkdir(io, AT_FDCWD, queue->path, 0700);
         if (rc != 0 && errno != EEXIST)
             return mpq_fail_errno(error,
                                   errno == ENOENT
@@ -105,7 +105,7 @@ static mpq_status open_directory(struct mpq_queue *queue, const struct mpq_open_
     if (errno == ENOTDIR)
         return mpq_fail(error, MPQ_NOT_A_QUEUE,
                         "%s: not a directory%s; a queue is a directory: check the path",
-                        queue->path, args->inner ? ", or a link to one" : "");
+                        queue->path, args->nested ? ", or a link to one" : "");
     return mpq_fail_errno(error, "%s: cannot open the directory", queue->path);
 }
 
@@ -153,18 +153,18 @@ static mpq_status make_queue(struct mpq_queue *queue, const struct mpq_open_args
     char before[48];
     mpq_status status = mpq_options_check(&args->options, error);
     if (status == MPQ_OK)
-        status = mpq_destroy_rest(queue, call, before, error);
+        status = mpq_destroy_resume(queue, call, before, error);
     if (status != MPQ_OK && status != MPQ_EMPTY)
         return status;
     /* A stray file in dead/ must not stop the consumer from dead-lettering items. */
-    struct contents contents = {.allow_foreign = args->inner};
+    struct contents contents = {.allow_foreign = args->nested};
     if (io->list(io, mpq_dir_fd(queue), find_obstacle, &contents) != 0)
         return mpq_fail_errno(error, "%s: cannot list the directory", queue->path);
     /* Another process may have created the queue just now, and may even be destroying it. */
     const bool occupied = contents.obstacle[0] != '\0' && !mpq_meta_exists(queue);
     struct stat now;
     if (occupied &&
-        (mpq_destroy_rest(queue, call, before, NULL) == MPQ_OK ||
+        (mpq_destroy_resume(queue, call, before, NULL) == MPQ_OK ||
          (io->stat(io, mpq_dir_fd(queue), contents.obstacle, &now) != 0 && errno == ENOENT)))
         return mpq_fail(error, MPQ_REMOVED, "%s: the queue was destroyed during creation",
                         queue->path);
@@ -216,11 +216,11 @@ static mpq_status open_meta(struct mpq_queue *queue, struct mpq_error *error)
     mpq_status status = mpq_meta_read(queue, &meta, error);
     if (status != MPQ_OK)
         return status;
-    queue->created = meta.options;
+    queue->initial_options = meta.options;
     queue->hash_seed = meta.hash_seed;
     queue->segment_size = meta.options.segment_size;
     memcpy(queue->uuid, meta.uuid, 16);
-    mpq_identify(queue, &meta);
+    mpq_load_identity(queue, &meta);
     return MPQ_OK;
 }
 
@@ -228,7 +228,7 @@ static mpq_status open_meta(struct mpq_queue *queue, struct mpq_error *error)
 
 static mpq_status sync_acks(struct mpq_queue *queue, struct mpq_error *error)
 {
-    struct mpq_consumer *consumer = mpq_consumer_hold(queue);
+    struct mpq_consumer *consumer = mpq_consumer_retain(queue);
     if (consumer == NULL)
         return MPQ_OK;
     mpq_status status = mpq_consumer_sync(consumer, error);
@@ -274,7 +274,7 @@ static mpq_status join_living(struct mpq_queue *queue, struct mpq_error *error)
     else if (head.magic != MPQ_CONTROL_MAGIC || head.version != MPQ_FORMAT_VERSION ||
              head.identity_hash !=
                  mpq_xxh64(&head, offsetof(struct mpq_control, identity_hash), 0) ||
-             head.total_bytes != mpq_control_bytes(&queue->created) ||
+             head.total_bytes != mpq_control_bytes(&queue->initial_options) ||
              head.total_bytes > (uint64_t)now.st_size || memcmp(head.uuid, queue->uuid, 16) != 0 ||
              head.ring_entries != MPQ_RING)
         status = mpq_fail(error, MPQ_FORMAT,
@@ -285,33 +285,33 @@ static mpq_status join_living(struct mpq_queue *queue, struct mpq_error *error)
     else
         status = mpq_control_map(queue, fd, head.total_bytes, error);
     io->close(io, fd);
-    if (status == MPQ_OK && queue->lives_count != 0) {
+    if (status == MPQ_OK && queue->previous_uuid_count != 0) {
         struct mpq_meta_slot meta;
         status = mpq_meta_read(queue, &meta, error);
         if (status == MPQ_OK)
-            mpq_identify(queue, &meta);
+            mpq_load_identity(queue, &meta);
     }
     return status;
 }
 
 mpq_status mpq_attach(struct mpq_queue *queue, const struct mpq_call *call, struct mpq_error *error)
 {
-    struct mpq_pin gate = MPQ_NO_PIN, range = MPQ_NO_PIN;
-    mpq_status status = mpq_pin_wait(queue, MPQ_BYTE_GATE, call, &gate, "the gate", error);
+    struct mpq_file_lock gate = MPQ_NO_FILE_LOCK, range = MPQ_NO_FILE_LOCK;
+    mpq_status status = mpq_file_lock_acquire(queue, MPQ_BYTE_OPEN, call, &gate, "the gate", error);
     if (status != MPQ_OK)
         return status;
-    int alone = mpq_pin_take(queue, MPQ_BYTE_MEMBERS, 0, &range);
+    int alone = mpq_file_lock_try(queue, MPQ_BYTE_MEMBERS, 0, &range);
     if (alone < 0) {
         status = mpq_fail_errno(error, "%s: cannot lock the members' bytes", queue->path);
     } else if (alone == 0) {
         status = mpq_recover(queue, error);
-        mpq_pin_drop(queue, &range);
+        mpq_file_lock_release(queue, &range);
     } else {
         status = join_living(queue, error);
     }
     if (status == MPQ_OK)
         status = mpq_join(queue, error);
-    mpq_pin_drop(queue, &gate);
+    mpq_file_lock_release(queue, &gate);
     return status;
 }
 
@@ -324,7 +324,7 @@ static struct mpq_queue *handle_new(const struct mpq_open_args *args)
     queue->io = io;
     queue->callbacks = &callbacks;
     queue->directory.number = queue->meta_file.number = -1;
-    queue->pin = MPQ_NO_PIN;
+    queue->member_lock = MPQ_NO_FILE_LOCK;
     queue->path = io->alloc(io, strlen(args->path) + 1);
     queue->fork = mpq_fork_page_alloc();
     if (queue->path == NULL || queue->fork == NULL) {
@@ -389,7 +389,7 @@ static mpq_status open_inside(struct mpq_queue *queue, const struct mpq_open_arg
             status = no_queue(queue, "no file `meta`", error);
     }
     if (status == MPQ_OK) /* before joining, which may recover: a refusal touches nothing */
-        status = mpq_options_agree(queue, args->given, &args->options, error);
+        status = mpq_options_check_match(queue, args->given, &args->options, error);
     if (status == MPQ_OK)
         status = mpq_attach(queue, call, error);
     if (status == MPQ_SYSTEM && directory_is_gone(queue))
@@ -443,10 +443,10 @@ mpq_status mpq_open(const struct mpq_open_args *args, const struct mpq_call *cal
 static void wait_for_calls(struct mpq_queue *queue)
 {
     struct mpq_control *control = queue->control;
-    while (atomic_load(&queue->inflight) != 0) {
+    while (atomic_load(&queue->active_calls) != 0) {
         mpq_wake(queue, &control->items_event, &control->items_waiting);
         mpq_wake(queue, &control->space_event, &control->space_waiting);
-        mpq_wake_flushes(queue);
+        mpq_wake_flush_waiters(queue);
         mpq_wake(queue, &control->segment_event, &control->segment_waiting);
         queue->io->pause(queue->io, MPQ_MS);
     }
@@ -476,12 +476,12 @@ static mpq_status worth_telling(struct mpq_queue *queue, mpq_status status, bool
 static void release(struct mpq_queue *queue)
 {
     mpq_io *io = queue->io;
-    mpq_pin_drop(queue, &queue->pin);
-    if (queue->gate != NULL)
-        io->sem_close(io, queue->gate);
+    mpq_file_lock_release(queue, &queue->member_lock);
+    if (queue->semaphore != NULL)
+        io->sem_close(io, queue->semaphore);
     mpq_descriptor_close(io, &queue->meta_file);
     mpq_descriptor_close(io, &queue->directory);
-    queue->gate = NULL;
+    queue->semaphore = NULL;
 }
 
 mpq_status mpq_close(struct mpq_queue *queue, const struct mpq_call *call, struct mpq_error *error)
@@ -493,14 +493,14 @@ mpq_status mpq_close(struct mpq_queue *queue, const struct mpq_call *call, struc
     bool was_told = false;
     if (joined) {
         mpq_mutex_lock(&queue->mutex);
-        const bool other = atomic_exchange(&queue->leaving, 1) != 0;
+        const bool other = atomic_exchange(&queue->close_started, 1) != 0;
         mpq_mutex_unlock(&queue->mutex);
         if (other) { /* another thread does it: what is promised holds when this returns, too */
-            while (atomic_load(&queue->left) == 0)
+            while (atomic_load(&queue->close_finished) == 0)
                 queue->io->pause(queue->io, MPQ_MS);
             return MPQ_OK;
         }
-        struct mpq_consumer *consumer = mpq_consumer_hold(queue);
+        struct mpq_consumer *consumer = mpq_consumer_retain(queue);
         if (consumer != NULL) {
             status = mpq_consumer_close(consumer, error);
             mpq_consumer_free(consumer);
@@ -512,7 +512,7 @@ mpq_status mpq_close(struct mpq_queue *queue, const struct mpq_call *call, struc
         mpq_stats_get(queue, &queue->last_stats);
     } else { /* at the fork a thread of the parent may have held it, which does not exist here */
         mpq_mutex_init(&queue->mutex);
-        queue->pin.map = NULL; /* not inherited: another mapping may lie there by now */
+        queue->member_lock.map = NULL; /* not inherited: another mapping may lie there by now */
     }
     mpq_mutex_lock(&queue->mutex);
     const uint32_t closing = atomic_exchange(&queue->closing, 1);
@@ -525,28 +525,28 @@ mpq_status mpq_close(struct mpq_queue *queue, const struct mpq_call *call, struc
         wait_for_calls(queue);
         /* What was put while it flushed, or has yet to call for its flush, is flushed as well. */
         const mpq_status flushed =
-            mpq_flush_leave(queue, status == MPQ_OK && error != NULL ? error : &local);
+            mpq_flush_on_close(queue, status == MPQ_OK && error != NULL ? error : &local);
         if (status == MPQ_OK)
             status = worth_telling(queue, flushed, was_told);
         mpq_leave(queue);
     }
     mpq_mutex_lock(&queue->mutex);
-    mpq_segments_forget(queue);
+    mpq_segments_evict_all(queue);
     mpq_mutex_unlock(&queue->mutex);
     mpq_control_unmap(queue);
     release(queue);
-    atomic_store(&queue->left, 1);
+    atomic_store(&queue->close_finished, 1);
     return status;
 }
 
 void mpq_free(struct mpq_queue *queue)
 {
     mpq_io *io = queue->io;
-    mpq_segments_forget(queue);
+    mpq_segments_evict_all(queue);
     mpq_control_unmap(queue);
     release(queue);
     mpq_fork_page_free(queue->fork);
-    io->free(io, queue->flush_marks);
+    io->free(io, queue->member_bytes);
     io->free(io, queue->path);
     io->free(io, queue);
 }

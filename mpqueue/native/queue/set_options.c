@@ -66,14 +66,14 @@ mpq_status mpq_options_set(struct mpq_queue *queue, uint32_t given,
     struct mpq_options checked;
     mpq_options_get(queue, &checked);
     apply(given, options, &checked);
-    status = mpq_usable(queue, error);
+    status = mpq_check_control(queue, error);
     if (status == MPQ_OK)
         status = mpq_options_check(&checked, error);
     struct set_options set = {.given = given, .options = options};
     if (status == MPQ_OK)
         status = mpq_meta_update(queue, set_options, &set, call, error);
     if (status == MPQ_OK)
-        status = mpq_lock_take(queue, call, error);
+        status = mpq_lock_acquire(queue, call, error);
     if (status == MPQ_OK) {
         mpq_config_store(queue->control, &set.result);
         mpq_lock_release(queue);

@@ -36,14 +36,14 @@ static void add_members(struct mpq_queue *queue, struct mpq_stats *stats)
     struct mpq_control *control = queue->control;
     add_member(stats, &control->retired);
     add_member(stats, &control->shared);
-    for (uint32_t i = 0; i < queue->created.max_members; i++) {
+    for (uint32_t i = 0; i < queue->initial_options.max_members; i++) {
         const struct mpq_member *member = &queue->members[i];
         uint64_t incarnation = mpq_load(member->incarnation);
         if (incarnation == 0)
             continue;
         add_member(stats, member);
         stats->members++;
-        if (mpq_load(member->role) != 0 && !mpq_dead(queue, incarnation)) {
+        if (mpq_load(member->role) != 0 && !mpq_member_is_dead(queue, incarnation)) {
             stats->members_alive++;
             stats->weak |= mpq_load(member->weak);
         }
@@ -62,7 +62,7 @@ static void add_segments(struct mpq_queue *queue, struct mpq_stats *stats, uint6
         if (!mpq_ring_ready(queue, generation))
             continue;
         stats->segments++;
-        stats->disk_bytes += mpq_load(entry->bytes) & ~MPQ_RING_DAMAGED;
+        stats->disk_bytes += mpq_load(entry->bytes) & ~MPQ_RING_CORRUPT;
     }
     for (uint64_t back = 1; back <= 64 && back <= oldest; back++) {
         const struct mpq_ring_entry *entry = mpq_ring_at(queue, oldest - back);
@@ -72,11 +72,11 @@ static void add_segments(struct mpq_queue *queue, struct mpq_stats *stats, uint6
             stats->disk_bytes += mpq_load(entry->bytes);
         }
     }
-    stats->disk_bytes +=
-        2 * MPQ_PAGE + queue->control_bytes + 2 * MPQ_CURSOR_SLOT_BYTES(queue->created.ack_window);
-    if (queue->keys != NULL)
+    stats->disk_bytes += 2 * MPQ_PAGE + queue->control_bytes +
+                         2 * MPQ_CURSOR_SLOT_BYTES(queue->initial_options.ack_window);
+    if (queue->dedup != NULL)
         stats->disk_bytes +=
-            MPQ_KEY_SLOTS(queue->created.key_window) * sizeof(struct mpq_key_saved);
+            MPQ_DEDUP_SLOTS(queue->initial_options.key_window) * sizeof(struct mpq_dedup_record);
     stats->capacity_bytes = mpq_load(control->max_bytes);
     if (stats->capacity_bytes == 0)
         stats->capacity_bytes = (uint64_t)(mpq_load(control->max_segments) - 1) *
@@ -87,7 +87,7 @@ static void add_segments(struct mpq_queue *queue, struct mpq_stats *stats, uint6
 static uint64_t ready_since(const struct mpq_queue *queue, const struct mpq_segment *segment,
                             uint64_t offset, const struct mpq_frame *header)
 {
-    if ((header->flags & MPQ_FLAG_LATER) == 0)
+    if ((header->flags & MPQ_FLAG_DELAYED) == 0)
         return header->enqueued_at;
     const uint8_t *ext = segment->base + offset + MPQ_FRAME_HEADER;
     size_t length;
@@ -103,20 +103,21 @@ static uint64_t ready_since(const struct mpq_queue *queue, const struct mpq_segm
 static uint64_t oldest_ready(struct mpq_queue *queue, uint64_t position, uint64_t seq,
                              bool some_wait)
 {
-    const uint64_t tail = mpq_tail_position(queue->control), last = seq + queue->created.ack_window;
+    const uint64_t tail = mpq_tail_position(queue->control),
+                   last = seq + queue->initial_options.ack_window;
     uint64_t offset = MPQ_POSITION_OFF(position), since = 0;
     for (uint64_t generation = MPQ_POSITION_GEN(position);
          generation <= MPQ_POSITION_GEN(tail) && seq < last && since == 0; generation++) {
         const struct mpq_segment *segment = mpq_segment_map(queue, generation, NULL);
-        struct mpq_seen seen;
+        struct mpq_frame_info seen;
         offset = mpq_max64(offset, MPQ_SEGMENT_FIRST);
         while (segment != NULL && since == 0 && seq < last &&
                MPQ_POSITION(generation, offset) < tail &&
-               mpq_frame_see(queue, segment, offset, seq, &seen) == MPQ_SEE_FRAME) {
+               mpq_frame_read(queue, segment, offset, seq, &seen) == MPQ_FRAME_VALID) {
             if (seen.code != MPQ_PAD) {
                 seq = seen.header.seq + 1;
-                if (!mpq_acked(queue, seen.header.seq) &&
-                    !(some_wait && mpq_waits_in_place(queue, seen.header.seq)))
+                if (!mpq_is_acked(queue, seen.header.seq) &&
+                    !(some_wait && mpq_is_delayed_in_place(queue, seen.header.seq)))
                     since = ready_since(queue, segment, offset, &seen.header);
             }
             offset += seen.extent;
@@ -140,24 +141,24 @@ static uint64_t oldest_age(struct mpq_queue *queue, uint64_t position, uint64_t 
 }
 
 /* What a consumer has in hand, and waits for, ended with it: a dead one leaves its gauges. */
-static void add_consumer(struct mpq_queue *queue, const struct mpq_consumer_now *consumer,
+static void add_consumer(struct mpq_queue *queue, const struct mpq_consumer_snapshot *consumer,
                          struct mpq_stats *stats)
 {
     const struct mpq_control *control = queue->control;
     const uint64_t holder = mpq_load(control->consumer);
     stats->read_seq = consumer->floor;
-    if (holder == 0 || mpq_dead(queue, holder))
+    if (holder == 0 || mpq_member_is_dead(queue, holder))
         return;
-    int64_t pid = mpq_pid_of(queue, holder);
+    int64_t pid = mpq_member_pid(queue, holder);
     stats->consumer_attached = 1;
     stats->consumer_pid = pid > 0 ? (uint64_t)pid : 0;
     stats->read_seq = mpq_max64(consumer->floor, mpq_load(control->read_seq));
     stats->reserved_items = mpq_load(control->reserved_items);
     stats->reserved_bytes = mpq_load(control->reserved_bytes);
-    stats->scheduled_items = mpq_load(control->waiting_items);
+    stats->scheduled_items = mpq_load(control->delayed_in_place);
     stats->blocked_on_window = mpq_load(control->blocked_on_window);
     const uint64_t claimant = mpq_load(control->blocked_on_claim);
-    pid = claimant != 0 ? mpq_pid_of(queue, claimant) : 0;
+    pid = claimant != 0 ? mpq_member_pid(queue, claimant) : 0;
     stats->blocked_on_claim_pid = pid > 0 ? (uint64_t)pid : 0;
 }
 
@@ -165,8 +166,8 @@ static void fill(struct mpq_queue *queue, struct mpq_stats *stats)
 {
     struct mpq_control *control = queue->control;
     /* Consumer first: depth read this way errs upwards, never below zero. */
-    const struct mpq_consumer_now consumer = mpq_consumer_read(control);
-    const struct mpq_tail_now tail = mpq_tail_read(control);
+    const struct mpq_consumer_snapshot consumer = mpq_consumer_record_read(control);
+    const struct mpq_tail_snapshot tail = mpq_tail_read(control);
     const struct mpq_totals *totals = &consumer.totals;
     stats->enqueued_items = tail.items;
     stats->enqueued_bytes = tail.bytes;
@@ -213,9 +214,10 @@ static void fill(struct mpq_queue *queue, struct mpq_stats *stats)
     stats->corrupt_skipped = mpq_load(control->corrupt_skipped);
     stats->recoveries = mpq_load(control->recoveries);
     stats->recovered_at_most = mpq_load(control->recovered_at_most);
-    if (queue->keys != NULL) {
-        stats->keys_remembered = mpq_min64(mpq_load(queue->keys->count), queue->created.key_window);
-        stats->keys_damaged = mpq_load(queue->keys->damaged);
+    if (queue->dedup != NULL) {
+        stats->keys_remembered =
+            mpq_min64(mpq_load(queue->dedup->count), queue->initial_options.key_window);
+        stats->keys_damaged = mpq_load(queue->dedup->corrupt);
     }
     stats->sealed = mpq_load(control->sealed);
     stats->poison_errno = mpq_load(control->poison_errno);
@@ -242,13 +244,13 @@ void mpq_stats_get(struct mpq_queue *queue, struct mpq_stats *stats)
         return;
     }
     struct mpq_guard guard;
-    mpq_guard_push(&guard);
+    mpq_guard_init(&guard);
     if (sigsetjmp(guard.jump, 0) != 0) {
         (void)mpq_guard_recover(&guard, queue, NULL);
     } else {
         MPQ_GUARD_ARM(&guard);
         fill(queue, stats);
-        MPQ_GUARD_DROP(&guard);
+        MPQ_GUARD_DISARM(&guard);
     }
     const uint64_t disk_bytes = mpq_disk_bytes(queue);
     if (disk_bytes != 0) /* else as far as control knows */
@@ -260,8 +262,8 @@ uint64_t mpq_depth(struct mpq_queue *queue)
 {
     if (unusable(queue))
         return queue->last_stats.depth;
-    const struct mpq_consumer_now consumer = mpq_consumer_read(queue->control);
-    const struct mpq_tail_now tail = mpq_tail_read(queue->control);
+    const struct mpq_consumer_snapshot consumer = mpq_consumer_record_read(queue->control);
+    const struct mpq_tail_snapshot tail = mpq_tail_read(queue->control);
     mpq_exit(queue);
     return difference(tail.items, consumer.totals.settled_items);
 }
@@ -271,7 +273,7 @@ uint32_t mpq_members(struct mpq_queue *queue, struct mpq_member_info *infos, uin
     if (unusable(queue))
         return 0;
     uint32_t count = 0;
-    for (uint32_t i = 0; i < queue->created.max_members; i++) {
+    for (uint32_t i = 0; i < queue->initial_options.max_members; i++) {
         const struct mpq_member *member = &queue->members[i];
         uint64_t incarnation = mpq_load(member->incarnation);
         if (incarnation == 0 || mpq_load(member->role) == 0)
@@ -296,7 +298,7 @@ uint32_t mpq_members(struct mpq_queue *queue, struct mpq_member_info *infos, uin
             info->flush_ns = mpq_load(member->flush_ns);
             info->role = mpq_load(member->role);
             info->weak = mpq_load(member->weak);
-            info->alive = !mpq_dead(queue, incarnation);
+            info->alive = !mpq_member_is_dead(queue, incarnation);
             memcpy(info->command, member->command, sizeof info->command);
         }
         count++;

@@ -14,10 +14,10 @@ static int collect(void *argument, const char *name)
 {
     struct mpq_generations *found = argument;
     uint64_t generation;
-    if (!mpq_segment_parse(name, &generation))
+    if (!mpq_segment_parse_name(name, &generation))
         return 0;
-    if (found->count == found->room &&
-        !mpq_array_grow(found->io, &found->list, found->count, &found->room)) {
+    if (found->count == found->capacity &&
+        !mpq_array_grow(found->io, &found->list, found->count, &found->capacity)) {
         found->failed = true;
         return 1;
     }
@@ -31,7 +31,7 @@ static int ascending(const void *left, const void *right)
     return a < b ? -1 : a > b;
 }
 
-mpq_status mpq_generations_find(struct mpq_queue *queue, struct mpq_generations *found,
+mpq_status mpq_generations_list(struct mpq_queue *queue, struct mpq_generations *found,
                                 struct mpq_error *error)
 {
     memset(found, 0, sizeof *found);
@@ -66,7 +66,7 @@ void mpq_sweep_segments(struct mpq_queue *queue, const struct mpq_generations *f
             atomic_store(&entry->state, MPQ_STATE(0, MPQ_RING_KEPT));
             keep--;
         } else if (queue->io->unlink(queue->io, mpq_dir_fd(queue), name) != 0) {
-            (void)mpq_set_aside(queue, generation);
+            (void)mpq_segment_quarantine(queue, generation);
         }
     }
 }

@@ -7,12 +7,12 @@
 
 struct mpq_generations { /* of the segment files in the directory, ascending */
     uint64_t *list;
-    uint32_t count, room;
+    uint32_t count, capacity;
     bool failed;
     const struct mpq_io *io;
 };
 
-mpq_status mpq_generations_find(struct mpq_queue *queue, struct mpq_generations *found,
+mpq_status mpq_generations_list(struct mpq_queue *queue, struct mpq_generations *found,
                                 struct mpq_error *error);
 
 /* Segment files below `oldest`: kept for reuse up to keep_segments, else removed. */

@@ -24,14 +24,14 @@ static bool half_holds(const struct mpq_tail *half)
 {
     uint64_t words[sizeof *half / 8];
     memcpy(words, half, sizeof words);
-    return mpq_record_holds(words, sizeof words / 8);
+    return mpq_record_is_valid(words, sizeof words / 8);
 }
 
 static bool consumer_holds(const struct mpq_consumer_record *half)
 {
     uint64_t words[sizeof *half / 8];
     memcpy(words, half, sizeof words);
-    return mpq_record_holds(words, sizeof words / 8);
+    return mpq_record_is_valid(words, sizeof words / 8);
 }
 
 static bool is_older_self(const struct mpq_control *head, const struct mpq_meta_slot *meta)
@@ -42,7 +42,8 @@ static bool is_older_self(const struct mpq_control *head, const struct mpq_meta_
 }
 
 /* A half whose check holds was true once; totals only grow, so the greater one is newer. */
-static void from_halves(const struct mpq_control *head, bool same_boot, struct mpq_evidence *known)
+static void from_halves(const struct mpq_control *head, bool same_boot,
+                        struct mpq_loss_bounds *known)
 {
     for (int i = 0; i < 2; i++) {
         const struct mpq_tail *tail = &head->tail[i];
@@ -92,9 +93,9 @@ static bool is_of(const struct mpq_control *head, const char *boot_id)
     return strncmp(head->boot_id, boot_id, sizeof head->boot_id) == 0;
 }
 
-mpq_status mpq_evidence_read(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
-                             const char *boot_id, struct mpq_evidence *known,
-                             struct mpq_error *error)
+mpq_status mpq_loss_bounds_read(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
+                                const char *boot_id, struct mpq_loss_bounds *known,
+                                struct mpq_error *error)
 {
     struct mpq_control head;
     int fd;
@@ -107,9 +108,9 @@ mpq_status mpq_evidence_read(struct mpq_queue *queue, const struct mpq_meta_slot
     return MPQ_OK;
 }
 
-mpq_status mpq_evidence_acks(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
-                             const char *boot_id, struct mpq_evidence *known,
-                             struct mpq_error *error)
+mpq_status mpq_loss_bounds_load_acks(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
+                                     const char *boot_id, struct mpq_loss_bounds *known,
+                                     struct mpq_error *error)
 {
     struct mpq_control head;
     int fd;
@@ -124,7 +125,8 @@ mpq_status mpq_evidence_acks(struct mpq_queue *queue, const struct mpq_meta_slot
             last = half;
     }
     const uint64_t bytes = (uint64_t)queue->window_words * sizeof *queue->window;
-    if (last != NULL && is_of(&head, boot_id) && head.ack_window == queue->created.ack_window &&
+    if (last != NULL && is_of(&head, boot_id) &&
+        head.ack_window == queue->initial_options.ack_window &&
         mpq_io_read(queue->io, fd, (uint8_t *)queue->window, bytes, head.window_offset) == 0) {
         struct mpq_window_word *word =
             &queue->window[mpq_load(last->word_index) % queue->window_words];
@@ -146,8 +148,8 @@ mpq_status mpq_quarantine_abandoned(struct mpq_queue *queue, const struct mpq_me
     if (fd < 0)
         return status;
     queue->io->close(queue->io, fd);
-    struct mpq_tail_now tail;
-    if (!mpq_tail_read_proved(&head, &tail))
+    struct mpq_tail_snapshot tail;
+    if (!mpq_tail_read_verified(&head, &tail))
         return MPQ_OK;
     uint32_t kept = 0;
     for (uint32_t i = 0; i < found->count; i++) {
@@ -158,8 +160,8 @@ mpq_status mpq_quarantine_abandoned(struct mpq_queue *queue, const struct mpq_me
         struct mpq_roll roll;
         struct mpq_segment *segment = mpq_segment_map(queue, generation, NULL);
         if (segment != NULL && mpq_roll_read(queue, segment, &roll) && roll.epoch != meta->epoch) {
-            mpq_segment_forget(queue, generation);
-            if (mpq_set_aside(queue, generation))
+            mpq_segment_evict(queue, generation);
+            if (mpq_segment_quarantine(queue, generation))
                 kept--;
         }
     }

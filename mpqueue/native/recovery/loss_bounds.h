@@ -6,7 +6,7 @@
 #include "recovery/generations.h"
 
 /* Lifetime totals that control proves, though it is not of this boot or not whole. */
-struct mpq_evidence {
+struct mpq_loss_bounds {
     uint64_t accepted; /* items; 0 = nothing is known */
     uint64_t position; /* all before it was accepted since the machine started */
     uint64_t floor, floor_position; /* 0 = as the cursor says */
@@ -14,15 +14,15 @@ struct mpq_evidence {
     bool settled_known;
 };
 
-mpq_status mpq_evidence_read(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
-                             const char *boot_id, struct mpq_evidence *known,
-                             struct mpq_error *error);
+mpq_status mpq_loss_bounds_read(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
+                                const char *boot_id, struct mpq_loss_bounds *known,
+                                struct mpq_error *error);
 
 /* A dry run cannot have them written first: the acks of this boot, as control has them, go into the
  * queue's window. */
-mpq_status mpq_evidence_acks(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
-                             const char *boot_id, struct mpq_evidence *known,
-                             struct mpq_error *error);
+mpq_status mpq_loss_bounds_load_acks(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
+                                     const char *boot_id, struct mpq_loss_bounds *known,
+                                     struct mpq_error *error);
 
 /* A restore leaves newer segments in place. Those of another epoch do not continue the restored
  * history, and a rebuild would count the sequence numbers in between as lost items. They are moved

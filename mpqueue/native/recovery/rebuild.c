@@ -24,11 +24,11 @@
 
 /* ---- cursor */
 
-static mpq_status load_cursor(struct rebuild *r, struct mpq_error *error)
+static mpq_status load_cursor(struct mpq_rebuild_state *r, struct mpq_error *error)
 {
     struct mpq_queue *queue = r->queue;
     mpq_status status = MPQ_OK;
-    if (r->how->dry) { /* as it is: missing or short is not made good */
+    if (r->options->dry_run) { /* as it is: missing or short is not made good */
         r->cursor_fd = queue->io->open(queue->io, mpq_dir_fd(queue), "cursor", O_RDWR, 0);
         if (r->cursor_fd < 0 && errno != ENOENT)
             status = mpq_fail_errno(error, "%s: cannot open the cursor file", queue->path);
@@ -37,7 +37,7 @@ static mpq_status load_cursor(struct rebuild *r, struct mpq_error *error)
     }
     if (status != MPQ_OK)
         return status;
-    const uint64_t bytes = MPQ_CURSOR_SLOT_BYTES(queue->created.ack_window);
+    const uint64_t bytes = MPQ_CURSOR_SLOT_BYTES(queue->initial_options.ack_window);
     bool holds[2];
     for (int i = 0; i < 2; i++) {
         r->slots[i] = queue->io->alloc(queue->io, bytes);
@@ -61,23 +61,23 @@ static mpq_status load_cursor(struct rebuild *r, struct mpq_error *error)
     return MPQ_OK;
 }
 
-static void restore_window(struct rebuild *r)
+static void restore_window(struct mpq_rebuild_state *r)
 {
     struct mpq_queue *queue = r->queue;
     const struct mpq_cursor_slot *head = (void *)r->slots[0];
     const uint32_t *bitmap = (const void *)(r->slots[0] + MPQ_CURSOR_HEADER);
     const uint64_t first = head->floor >> 5;
     for (uint32_t i = 0; r->valid != 0 && i < queue->window_words; i++) {
-        struct mpq_window_word *word = mpq_word_of(queue, (first + i) << 5);
+        struct mpq_window_word *word = mpq_window_word_at(queue, (first + i) << 5);
         uint64_t value = (first + i) << 32 | bitmap[i];
         mpq_store(word->value, value);
         mpq_store(word->complement, ~value);
     }
     const struct mpq_cursor_attempt *attempts =
-        (const void *)(r->slots[0] + MPQ_CURSOR_HEADER + queue->created.ack_window / 8);
+        (const void *)(r->slots[0] + MPQ_CURSOR_HEADER + queue->initial_options.ack_window / 8);
     for (uint32_t i = 0; i < head->attempts_count; i++)
-        mpq_store(queue->attempts[mpq_place_of(queue, attempts[i].seq)],
-                  MPQ_ATTEMPTS_OF(attempts[i].seq) | mpq_min64(attempts[i].attempts, 0xFFFF));
+        mpq_store(queue->attempts[mpq_window_index(queue, attempts[i].seq)],
+                  MPQ_ATTEMPTS_TAG(attempts[i].seq) | mpq_min64(attempts[i].attempts, 0xFFFF));
 }
 
 /* ---- the whole of it */
@@ -89,28 +89,29 @@ static uint64_t new_epoch(struct mpq_queue *queue, const struct mpq_meta_slot *m
     return mpq_max64(meta->epoch + 1 + (salt & 0xFFFFF), queue->io->wall_ns(queue->io) / 1000);
 }
 
-static mpq_status conclude(struct rebuild *r, struct mpq_meta_slot *meta, const char *boot_id,
-                           struct mpq_generations *found, struct mpq_error *error)
+static mpq_status conclude(struct mpq_rebuild_state *r, struct mpq_meta_slot *meta,
+                           const char *boot_id, struct mpq_generations *found,
+                           struct mpq_error *error)
 {
     mpq_status status = load_cursor(r, error);
-    if (status == MPQ_OK && !r->how->dry)
+    if (status == MPQ_OK && !r->options->dry_run)
         status = mpq_quarantine_abandoned(r->queue, meta, found, error);
     if (status == MPQ_OK) {
         restore_window(r);
-        if (r->how->dry)
-            status = mpq_evidence_acks(r->queue, meta, boot_id, &r->known, error);
+        if (r->options->dry_run)
+            status = mpq_loss_bounds_load_acks(r->queue, meta, boot_id, &r->bounds, error);
     }
     if (status == MPQ_OK) {
-        status = mpq_rebuild_walk(r, found, meta, error);
+        status = mpq_rebuild_scan(r, found, meta, error);
     }
-    if (status == MPQ_OK && r->how->dry) {
+    if (status == MPQ_OK && r->options->dry_run) {
         r->report->torn_items = r->torn;
         r->report->lost_items = r->lost;
         r->report->lost_bytes = r->lost_bytes;
     } else if (status == MPQ_OK) {
-        status = mpq_rebuild_finish(r, meta, found, error);
+        status = mpq_rebuild_commit(r, meta, found, error);
     }
-    r->report->cleared_poison = status == MPQ_OK && r->how->poisoned;
+    r->report->cleared_poison = status == MPQ_OK && r->options->poisoned;
     return status;
 }
 
@@ -140,29 +141,29 @@ static mpq_status fill_holes(struct mpq_queue *queue, const struct mpq_generatio
 }
 
 /* The guard holds nothing but what mpq_rebuild gives back. */
-static mpq_status conclude_guarded(struct rebuild *r, struct mpq_meta_slot *meta,
+static mpq_status conclude_guarded(struct mpq_rebuild_state *r, struct mpq_meta_slot *meta,
                                    const char *boot_id, struct mpq_generations *found,
                                    struct mpq_error *error)
 {
     struct mpq_guard guard;
-    mpq_guard_push(&guard);
+    mpq_guard_init(&guard);
     if (sigsetjmp(guard.jump, 0) != 0)
         return mpq_guard_recover(&guard, r->queue, error);
     MPQ_GUARD_ARM(&guard);
     mpq_status status = conclude(r, meta, boot_id, found, error);
-    MPQ_GUARD_DROP(&guard);
+    MPQ_GUARD_DISARM(&guard);
     return status;
 }
 
 mpq_status mpq_rebuild(struct mpq_queue *queue, struct mpq_meta_slot *meta, const char *boot_id,
-                       const struct mpq_rebuild_how *how, struct mpq_repair *report,
+                       const struct mpq_rebuild_options *how, struct mpq_repair_report *report,
                        struct mpq_error *error)
 {
     mpq_io *io = queue->io;
     memset(report, 0, sizeof *report);
-    struct rebuild *r = io->alloc(io, sizeof *r);
+    struct mpq_rebuild_state *r = io->alloc(io, sizeof *r);
     struct mpq_generations found;
-    mpq_status status = mpq_generations_find(queue, &found, error);
+    mpq_status status = mpq_generations_list(queue, &found, error);
     int control_fd = -1;
     if (r == NULL)
         status = mpq_fail(error, MPQ_MEMORY, "%s: out of memory", queue->path);
@@ -170,22 +171,22 @@ mpq_status mpq_rebuild(struct mpq_queue *queue, struct mpq_meta_slot *meta, cons
         r->cursor_fd = -1;
     if (status == MPQ_OK && how->repair) /* Otherwise mpq_recover has checked them. */
         status = mpq_versions_check(queue, &found, error);
-    if (status == MPQ_OK && !how->dry)
+    if (status == MPQ_OK && !how->dry_run)
         status = fill_holes(queue, &found, error);
     if (status == MPQ_OK) {
         struct mpq_meta_slot next = *meta;
         next.epoch = new_epoch(queue, meta);
         r->queue = queue;
-        r->how = how;
+        r->options = how;
         r->report = report;
-        status = mpq_evidence_read(queue, meta, boot_id, &r->known, error);
+        status = mpq_loss_bounds_read(queue, meta, boot_id, &r->bounds, error);
         if (status == MPQ_OK)
-            status = mpq_control_make(queue, &next, boot_id, &control_fd, error);
+            status = mpq_control_create(queue, &next, boot_id, &control_fd, error);
     }
     if (status == MPQ_OK)
         status = conclude_guarded(r, meta, boot_id, &found, error);
-    if (status != MPQ_OK || how->dry) {
-        mpq_segments_forget(queue);
+    if (status != MPQ_OK || how->dry_run) {
+        mpq_segments_evict_all(queue);
         mpq_control_unmap(queue);
         (void)io->unlink(io, mpq_dir_fd(queue), "control-new");
     }

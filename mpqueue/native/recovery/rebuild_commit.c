@@ -1,6 +1,6 @@
 /* rebuild_commit.c - a rebuild's conclusions, made durable: segments, meta, cursor, then the name.
  *
- * I2 of rebuild.c is the order of mpq_rebuild_finish. */
+ * I2 of rebuild.c is the order of mpq_rebuild_commit. */
 
 #include <errno.h>
 #include <string.h>
@@ -16,7 +16,7 @@
 #include "recovery/generations.h"
 #include "recovery/rebuild.h"
 
-static mpq_status sync_segments(struct rebuild *r, const struct mpq_generations *found,
+static mpq_status sync_segments(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                                 struct mpq_error *error)
 {
     struct mpq_queue *queue = r->queue;
@@ -33,7 +33,7 @@ static mpq_status sync_segments(struct rebuild *r, const struct mpq_generations 
         }
         if (generation == r->last && r->end >= MPQ_SEGMENT_FIRST)
             mpq_rebuild_pad(r, segment, r->end, segment->bytes);
-        if (r->how->poisoned)
+        if (r->options->poisoned)
             mpq_redirty(segment, 0, segment->bytes);
         int rc = queue->io->msync(queue->io, segment->base, segment->bytes);
         int failed = errno;
@@ -51,12 +51,12 @@ static mpq_status sync_segments(struct rebuild *r, const struct mpq_generations 
     return MPQ_OK;
 }
 
-static mpq_status write_cursor(struct rebuild *r, const struct mpq_tail_now *tail, uint64_t epoch,
-                               struct mpq_error *error)
+static mpq_status write_cursor(struct mpq_rebuild_state *r, const struct mpq_tail_snapshot *tail,
+                               uint64_t epoch, struct mpq_error *error)
 {
     struct mpq_queue *queue = r->queue;
     mpq_io *io = queue->io;
-    const uint64_t bytes = MPQ_CURSOR_SLOT_BYTES(queue->created.ack_window);
+    const uint64_t bytes = MPQ_CURSOR_SLOT_BYTES(queue->initial_options.ack_window);
     struct mpq_cursor_slot *head = (void *)r->slots[0];
     head->floor = r->floor;
     head->floor_position = r->floor_position;
@@ -77,7 +77,7 @@ static mpq_status write_cursor(struct rebuild *r, const struct mpq_tail_now *tai
     for (int i = 0; i < 2; i++) { /* the older slot first: the newest stays whole meanwhile */
         int slot = i == 0 ? 1 - r->newest_index : r->newest_index;
         head->number++;
-        mpq_cursor_seal(queue, r->slots[0]);
+        mpq_cursor_finalize(queue, r->slots[0]);
         if (mpq_io_write(io, r->cursor_fd, r->slots[0], bytes, (uint64_t)slot * bytes) != 0 ||
             io->datasync(io, r->cursor_fd) != 0)
             return mpq_fail_errno(error, "%s: cannot write the cursor file", queue->path);
@@ -87,11 +87,12 @@ static mpq_status write_cursor(struct rebuild *r, const struct mpq_tail_now *tai
 
 /* What is missing at the end is met by the consumer as a file that is not there: the tail lies
  * behind a generation that never was. */
-static struct mpq_tail_now tail_from(const struct rebuild *r, const struct mpq_meta_slot *meta,
-                                     const struct mpq_generations *found)
+static struct mpq_tail_snapshot tail_from(const struct mpq_rebuild_state *r,
+                                          const struct mpq_meta_slot *meta,
+                                          const struct mpq_generations *found)
 {
     const struct mpq_cursor_slot *head = (void *)r->slots[0];
-    struct mpq_tail_now tail = {.next_seq = mpq_max64(r->next, 1)};
+    struct mpq_tail_snapshot tail = {.next_seq = mpq_max64(r->next, 1)};
     if (r->last != 0 && r->missing_end != 0) {
         tail.position = MPQ_POSITION(r->last + 2, 0);
     } else if (r->last != 0) {
@@ -117,15 +118,15 @@ static struct mpq_tail_now tail_from(const struct rebuild *r, const struct mpq_m
     return tail;
 }
 
-static void fill_control(struct rebuild *r, const struct mpq_meta_slot *meta,
-                         const struct mpq_tail_now *tail, uint64_t oldest)
+static void fill_control(struct mpq_rebuild_state *r, const struct mpq_meta_slot *meta,
+                         const struct mpq_tail_snapshot *tail, uint64_t oldest)
 {
     struct mpq_control *control = r->queue->control;
     const struct mpq_cursor_slot *head = (void *)r->slots[0];
-    struct mpq_consumer_now record = {
+    struct mpq_consumer_snapshot record = {
         .floor = r->floor, .floor_position = r->floor_position, .totals = head->totals};
     mpq_tail_write(control, tail);
-    mpq_consumer_write(control, &record);
+    mpq_consumer_record_write(control, &record);
     mpq_store(control->sealed, meta->sealed);
     mpq_store(control->seq_mark, meta->seq_mark);
     mpq_store(control->generation_mark, meta->generation_mark);
@@ -159,7 +160,7 @@ static void fill_control(struct rebuild *r, const struct mpq_meta_slot *meta,
 
 /* Files behind the last item hold nothing that was accepted; but only what is well formed is
  * thrown away, and only when nothing is missing: the rest is kept aside. */
-static void clear_behind(struct rebuild *r, const struct mpq_generations *found,
+static void clear_behind(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                          uint64_t floor_generation)
 {
     struct mpq_queue *queue = r->queue;
@@ -179,19 +180,19 @@ static void clear_behind(struct rebuild *r, const struct mpq_generations *found,
             mpq_segment_header_check(queue, segment->base, segment->bytes, generation) == MPQ_OK;
         if (generation <= r->last) {
             if (segment == NULL && !empty)
-                r->report->quarantined += mpq_set_aside(queue, generation);
+                r->report->quarantined += mpq_segment_quarantine(queue, generation);
             continue;
         }
         if (formed || empty)
             (void)queue->io->unlink(queue->io, mpq_dir_fd(queue), name);
         else
-            r->report->quarantined += mpq_set_aside(queue, generation);
+            r->report->quarantined += mpq_segment_quarantine(queue, generation);
     }
-    mpq_segments_forget(queue);
+    mpq_segments_evict_all(queue);
 }
 
-static void ring_from(struct rebuild *r, const struct mpq_generations *found, uint64_t oldest,
-                      uint64_t tail_generation)
+static void ring_from(struct mpq_rebuild_state *r, const struct mpq_generations *found,
+                      uint64_t oldest, uint64_t tail_generation)
 {
     struct mpq_queue *queue = r->queue;
     for (uint32_t i = 0; i < found->count; i++) {
@@ -209,12 +210,12 @@ static void ring_from(struct rebuild *r, const struct mpq_generations *found, ui
     }
 }
 
-mpq_status mpq_rebuild_finish(struct rebuild *r, struct mpq_meta_slot *meta,
+mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot *meta,
                               const struct mpq_generations *found, struct mpq_error *error)
 {
     struct mpq_queue *queue = r->queue;
     mpq_io *io = queue->io;
-    struct mpq_tail_now tail = tail_from(r, meta, found);
+    struct mpq_tail_snapshot tail = tail_from(r, meta, found);
     mpq_status status = sync_segments(r, found, error);
     if (status != MPQ_OK)
         return status;
@@ -223,8 +224,9 @@ mpq_status mpq_rebuild_finish(struct rebuild *r, struct mpq_meta_slot *meta,
     if (r->last == 0) /* nothing is left: the floor is where the next segment will begin */
         r->floor_position = r->missing_end != 0 ? MPQ_POSITION(behind - 1, 0) : tail.position;
     /* Each place that a backup is restored to is a queue of its own. */
-    r->restored = meta->lives_count != 0 && meta->lives[meta->lives_count - 1].epoch == meta->epoch;
-    if (r->restored && mpq_uuid_make(io, meta->own_uuid) != 0)
+    r->restored = meta->previous_uuid_count != 0 &&
+                  meta->previous_uuids[meta->previous_uuid_count - 1].epoch == meta->epoch;
+    if (r->restored && mpq_uuid_generate(io, meta->own_uuid) != 0)
         return mpq_fail_errno(error, "%s: no random numbers", queue->path);
     meta->epoch = queue->control->epoch;
     meta->inode = queue->meta_inode;
@@ -235,11 +237,11 @@ mpq_status mpq_rebuild_finish(struct rebuild *r, struct mpq_meta_slot *meta,
     /* The seq mark first: a second crash must not issue these seqs again. */
     status = mpq_meta_write(queue, meta, error);
     if (status == MPQ_OK) {
-        mpq_identify(queue, meta);
+        mpq_load_identity(queue, meta);
         status = write_cursor(r, &tail, meta->epoch, error);
     }
-    if (status == MPQ_OK && queue->keys != NULL)
-        status = mpq_keys_rebuild(r, found, error); /* before any frame goes */
+    if (status == MPQ_OK && queue->dedup != NULL)
+        status = mpq_rebuild_dedup(r, found, error); /* before any frame goes */
     if (status != MPQ_OK)
         return status;
     uint64_t oldest = r->last == 0 ? behind + 1 : behind;
@@ -270,11 +272,11 @@ mpq_status mpq_rebuild_finish(struct rebuild *r, struct mpq_meta_slot *meta,
         if (r->lost != 0) {
             queue->event_info.lost_items += r->lost;
             queue->event_info.lost_bytes += r->lost_bytes;
-            mpq_event(queue, MPQ_EVENT_LOSS);
+            mpq_event_post(queue, MPQ_EVENT_LOSS);
         }
         queue->event_info.torn_items = r->torn;
         queue->event_info.recovered_at_most = mpq_load(queue->control->recovered_at_most);
-        mpq_event(queue, MPQ_EVENT_RECOVERED);
+        mpq_event_post(queue, MPQ_EVENT_RECOVERED);
     }
     return MPQ_OK;
 }

@@ -46,19 +46,19 @@ static void trim(struct shelf *shelf, uint64_t window)
     }
 }
 
-static void remember(struct rebuild *r, struct shelf *shelf, const struct known *known)
+static void remember(struct mpq_rebuild_state *r, struct shelf *shelf, const struct known *known)
 {
     if (shelf->count == shelf->room)
-        trim(shelf, r->queue->created.key_window);
+        trim(shelf, r->queue->initial_options.key_window);
     shelf->list[shelf->count++] = *known;
 }
 
-static mpq_status read_file(struct rebuild *r, struct shelf *shelf,
+static mpq_status read_file(struct mpq_rebuild_state *r, struct shelf *shelf,
                             const struct mpq_generations *found, struct mpq_error *error)
 {
     struct mpq_queue *queue = r->queue;
     mpq_io *io = queue->io;
-    const uint64_t slots = MPQ_KEY_SLOTS(queue->created.key_window);
+    const uint64_t slots = MPQ_DEDUP_SLOTS(queue->initial_options.key_window);
     const int fd = io->open(io, mpq_dir_fd(queue), "keys", O_RDWR, 0);
     if (fd < 0 && errno != ENOENT)
         return mpq_fail_errno(error, "%s: cannot open the file of keys", queue->path);
@@ -71,16 +71,16 @@ static mpq_status read_file(struct rebuild *r, struct shelf *shelf,
     if (io->fstat(io, fd, &now) != 0)
         status = mpq_fail_errno(error, "%s: cannot look at the file of keys", queue->path);
     const uint64_t whole =
-        status == MPQ_OK ? mpq_min64((uint64_t)now.st_size / sizeof(struct mpq_key_saved), slots)
+        status == MPQ_OK ? mpq_min64((uint64_t)now.st_size / sizeof(struct mpq_dedup_record), slots)
                          : 0;
     shelf->damaged += status == MPQ_OK && whole != slots;
-    struct mpq_key_saved chunk[MPQ_DEDUP_CHUNK];
+    struct mpq_dedup_record chunk[MPQ_DEDUP_CHUNK];
     for (uint64_t slot = 0; slot < whole && status == MPQ_OK; slot += MPQ_DEDUP_CHUNK) {
         const uint64_t count = mpq_min64(MPQ_DEDUP_CHUNK, whole - slot);
         if (mpq_io_read(io, fd, chunk, count * sizeof *chunk, slot * sizeof *chunk) != 0)
             status = mpq_fail_errno(error, "%s: cannot read the file of keys", queue->path);
         for (uint64_t i = 0; i < count && status == MPQ_OK; i++) {
-            static const struct mpq_key_saved none;
+            static const struct mpq_dedup_record none;
             if (memcmp(&chunk[i], &none, sizeof none) == 0)
                 continue;
             if (chunk[i].check != mpq_dedup_record_checksum(queue, &chunk[i], slot + i))
@@ -110,19 +110,20 @@ static uint64_t first_seq(const struct mpq_queue *queue, const uint8_t *ext, siz
 }
 
 /* The walk before has made every item READY, and what is none something else. */
-static void read_frames(struct rebuild *r, struct mpq_segment *segment, struct shelf *shelf)
+static void read_frames(struct mpq_rebuild_state *r, struct mpq_segment *segment,
+                        struct shelf *shelf)
 {
     struct mpq_queue *queue = r->queue;
     uint64_t offset = MPQ_SEGMENT_FIRST, min_seq = 0;
     for (;;) {
-        struct mpq_seen seen;
-        enum mpq_sight sight = mpq_frame_see(queue, segment, offset, min_seq, &seen);
-        if (sight == MPQ_SEE_DAMAGE) {
+        struct mpq_frame_info seen;
+        enum mpq_frame_result sight = mpq_frame_read(queue, segment, offset, min_seq, &seen);
+        if (sight == MPQ_FRAME_CORRUPT) {
             offset = mpq_frame_scan(queue, segment, offset + MPQ_FRAME_ALIGN, UINT64_MAX, min_seq,
                                     false, &seen);
-            sight = offset == 0 ? MPQ_SEE_END : MPQ_SEE_FRAME;
+            sight = offset == 0 ? MPQ_FRAME_END : MPQ_FRAME_VALID;
         }
-        if (sight == MPQ_SEE_END)
+        if (sight == MPQ_FRAME_END)
             return;
         const uint8_t *ext = segment->base + offset + MPQ_FRAME_HEADER;
         const size_t ext_length = seen.header.ext_length;
@@ -130,9 +131,9 @@ static void read_frames(struct rebuild *r, struct mpq_segment *segment, struct s
         const uint8_t *key = seen.code == MPQ_READY
                                  ? mpq_extension_find(ext, ext_length, MPQ_EXT_KEY, &length)
                                  : NULL;
-        if (key != NULL && mpq_body_holds(queue, segment, offset, &seen.header)) {
+        if (key != NULL && mpq_body_is_valid(queue, segment, offset, &seen.header)) {
             struct known known = {.seq = first_seq(queue, ext, ext_length, seen.header.seq)};
-            mpq_key_hash(queue, key, length, known.hash);
+            mpq_dedup_hash(queue, key, length, known.hash);
             remember(r, shelf, &known);
         }
         min_seq = seen.header.seq + (seen.code != MPQ_PAD);
@@ -140,7 +141,7 @@ static void read_frames(struct rebuild *r, struct mpq_segment *segment, struct s
     }
 }
 
-static mpq_status gather(struct rebuild *r, struct shelf *shelf,
+static mpq_status gather(struct mpq_rebuild_state *r, struct shelf *shelf,
                          const struct mpq_generations *found, struct mpq_error *error)
 {
     const uint64_t last = mpq_max64(r->last, MPQ_POSITION_GEN(r->floor_position));
@@ -152,29 +153,29 @@ static mpq_status gather(struct rebuild *r, struct shelf *shelf,
         read_frames(r, segment, shelf);
         mpq_segment_release(segment);
     }
-    trim(shelf, r->queue->created.key_window);
+    trim(shelf, r->queue->initial_options.key_window);
     return status;
 }
 
-mpq_status mpq_keys_rebuild(struct rebuild *r, const struct mpq_generations *found,
-                            struct mpq_error *error)
+mpq_status mpq_rebuild_dedup(struct mpq_rebuild_state *r, const struct mpq_generations *found,
+                             struct mpq_error *error)
 {
     struct mpq_queue *queue = r->queue;
-    struct shelf shelf = {.room = 2 * MPQ_KEY_SLOTS(queue->created.key_window)};
+    struct shelf shelf = {.room = 2 * MPQ_DEDUP_SLOTS(queue->initial_options.key_window)};
     shelf.list = queue->io->alloc(queue->io, shelf.room * sizeof *shelf.list);
     if (shelf.list == NULL)
         return mpq_fail(error, MPQ_MEMORY, "%s: out of memory", queue->path);
     mpq_status status = gather(r, &shelf, found, error);
     for (uint64_t i = 0; i < shelf.count && status == MPQ_OK; i++)
-        mpq_keys_append(queue, shelf.list[i].hash, shelf.list[i].seq, MPQ_KEY_PROVED);
+        mpq_dedup_append(queue, shelf.list[i].hash, shelf.list[i].seq, MPQ_DEDUP_DURABLE);
     queue->io->free(queue->io, shelf.list);
     if (status != MPQ_OK)
         return status;
-    mpq_store(queue->keys->damaged, shelf.damaged);
+    mpq_store(queue->dedup->corrupt, shelf.damaged);
     const uint64_t end = mpq_dedup_end_below(queue, 1, r->floor);
     status = mpq_dedup_write_file(queue, 1, end, error);
     if (status == MPQ_OK && queue->io->sync(queue->io, mpq_dir_fd(queue)) != 0)
         status = mpq_fail_errno(error, "%s: cannot sync the directory", queue->path);
-    mpq_store(queue->keys->saved, end - 1);
+    mpq_store(queue->dedup->saved, end - 1);
     return status;
 }

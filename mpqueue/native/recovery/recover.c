@@ -79,15 +79,16 @@ static uint64_t data_end(struct mpq_queue *queue, uint64_t generation, uint64_t 
 static bool has_item(struct mpq_queue *queue, uint64_t generation, uint64_t offset,
                      uint64_t min_seq)
 {
-    struct mpq_seen seen;
+    struct mpq_frame_info seen;
     struct mpq_segment *segment = mpq_segment_map(queue, generation, NULL);
     if (segment == NULL)
         return false;
     const uint64_t end = data_end(queue, generation, offset);
     /* It begins before `end`. Its body may be zeros that a sparse copy has left out. */
-    for (; (offset = mpq_frame_likely(segment, offset, end, min_seq)) != 0;
+    for (; (offset = mpq_frame_next_candidate(segment, offset, end, min_seq)) != 0;
          offset += MPQ_FRAME_ALIGN)
-        if (mpq_frame_found(queue, segment, offset, segment->bytes, min_seq, false, &seen) &&
+        if (mpq_frame_check_candidate(queue, segment, offset, segment->bytes, min_seq, false,
+                                      &seen) &&
             seen.code != MPQ_GAP)
             return true;
     return false;
@@ -99,10 +100,11 @@ static bool proved_fresh(struct mpq_queue *queue, const struct mpq_generations *
                          bool *active_gone)
 {
     struct mpq_control *control = queue->control;
-    if (!mpq_tail_proved(control) || !mpq_consumer_proved(control) || mpq_load(control->fault) != 0)
+    if (!mpq_tail_is_valid(control) || !mpq_consumer_record_is_valid(control) ||
+        mpq_load(control->fault) != 0)
         return false;
-    const struct mpq_tail_now tail = mpq_tail_read(control);
-    const struct mpq_consumer_now consumer = mpq_consumer_read(control);
+    const struct mpq_tail_snapshot tail = mpq_tail_read(control);
+    const struct mpq_consumer_snapshot consumer = mpq_consumer_record_read(control);
     const uint64_t active = MPQ_POSITION_GEN(tail.position);
     if (consumer.floor > tail.next_seq || consumer.floor_position > tail.position ||
         mpq_load(control->next_incarnation) > MPQ_INCARNATION_MAX / 2)
@@ -130,9 +132,10 @@ static bool proved_fresh(struct mpq_queue *queue, const struct mpq_generations *
 static uint64_t oldest_needed(struct mpq_queue *queue, const struct mpq_generations *found,
                               mpq_status *status, struct mpq_error *error)
 {
-    uint64_t oldest = MPQ_POSITION_GEN(mpq_consumer_read(queue->control).floor_position);
+    uint64_t oldest = MPQ_POSITION_GEN(mpq_consumer_record_read(queue->control).floor_position);
     uint64_t newest = 0;
-    uint8_t *slot = queue->io->alloc(queue->io, MPQ_CURSOR_SLOT_BYTES(queue->created.ack_window));
+    uint8_t *slot =
+        queue->io->alloc(queue->io, MPQ_CURSOR_SLOT_BYTES(queue->initial_options.ack_window));
     int fd = queue->io->open(queue->io, mpq_dir_fd(queue), "cursor", O_RDWR, 0);
     if (slot == NULL || (fd < 0 && errno != ENOENT))
         *status = mpq_fail_errno(error, "%s: cannot open the cursor file", queue->path);
@@ -152,7 +155,7 @@ static uint64_t oldest_needed(struct mpq_queue *queue, const struct mpq_generati
     queue->io->free(queue->io, slot);
     /* Files that reclaim had freed before are not needed by anybody. */
     uint64_t was = mpq_load(queue->control->oldest_generation);
-    uint64_t floor = MPQ_POSITION_GEN(mpq_consumer_read(queue->control).floor_position);
+    uint64_t floor = MPQ_POSITION_GEN(mpq_consumer_record_read(queue->control).floor_position);
     if (was <= mpq_max64(floor, 1))
         oldest = mpq_max64(oldest, was);
     while (oldest < floor) { /* the lowest of them that still exists */
@@ -171,7 +174,7 @@ static void restore_ring(struct mpq_queue *queue, const struct mpq_generations *
     uint32_t damaged_count = 0;
     for (uint32_t i = 0; i < MPQ_RING; i++) {
         struct mpq_ring_entry *entry = &queue->ring[i];
-        if ((mpq_load(entry->bytes) & MPQ_RING_DAMAGED) != 0 && damaged_count < 64)
+        if ((mpq_load(entry->bytes) & MPQ_RING_CORRUPT) != 0 && damaged_count < 64)
             damaged[damaged_count++] = mpq_load(entry->generation);
         mpq_store(entry->state, 0);
         mpq_store(entry->bytes, 0);
@@ -187,7 +190,7 @@ static void restore_ring(struct mpq_queue *queue, const struct mpq_generations *
         uint64_t bytes = (uint64_t)now.st_size;
         for (uint32_t k = 0; k < damaged_count; k++)
             if (damaged[k] == generation)
-                bytes |= MPQ_RING_DAMAGED;
+                bytes |= MPQ_RING_CORRUPT;
         mpq_store(entry->generation, generation);
         mpq_store(entry->bytes, bytes);
         mpq_store(entry->freed_at, 0);
@@ -199,9 +202,9 @@ static void restore_ring(struct mpq_queue *queue, const struct mpq_generations *
 static mpq_status write_again(struct mpq_queue *queue, struct mpq_error *error)
 {
     struct mpq_control *control = queue->control;
-    const struct mpq_tail_now tail = mpq_tail_read(control);
+    const struct mpq_tail_snapshot tail = mpq_tail_read(control);
     uint64_t from = mpq_load(control->durable_position);
-    const uint64_t floor = mpq_consumer_read(control).floor_position;
+    const uint64_t floor = mpq_consumer_record_read(control).floor_position;
     if (from > tail.position || from < floor) {
         from = floor;
         mpq_store(control->durable_position, floor);
@@ -233,16 +236,16 @@ static mpq_status write_again(struct mpq_queue *queue, struct mpq_error *error)
 /* Claims go on behind the missing file; the consumer meets it, and books what it held, by seq. */
 static void pass_active(struct mpq_queue *queue, const struct mpq_generations *found)
 {
-    struct mpq_tail_now tail = mpq_tail_read(queue->control);
+    struct mpq_tail_snapshot tail = mpq_tail_read(queue->control);
     const uint64_t active = MPQ_POSITION_GEN(tail.position);
     for (uint32_t i = 0; i < found->count; i++)
         if (found->list[i] > active) { /* prepared, never entered */
             char name[MPQ_NAME_MAX];
             mpq_segment_name(found->list[i], name);
             if (queue->io->unlink(queue->io, mpq_dir_fd(queue), name) != 0)
-                (void)mpq_set_aside(queue, found->list[i]);
+                (void)mpq_segment_quarantine(queue, found->list[i]);
         }
-    mpq_segments_forget(queue);
+    mpq_segments_evict_all(queue);
     tail.position = MPQ_POSITION(active + 1, 0);
     mpq_tail_write(queue->control, &tail);
 }
@@ -255,8 +258,8 @@ static void clear_ahead(struct mpq_queue *queue, const struct mpq_generations *f
         const uint64_t generation = found->list[i];
         if (generation <= active || mpq_segment_intact(queue, generation) != MPQ_INTACT_NO)
             continue;
-        mpq_segment_forget(queue, generation);
-        (void)mpq_set_aside(queue, generation);
+        mpq_segment_evict(queue, generation);
+        (void)mpq_segment_quarantine(queue, generation);
     }
 }
 
@@ -275,11 +278,11 @@ static mpq_status trust(struct mpq_queue *queue, const struct mpq_meta_slot *met
     mpq_store(control->consumer, 0);
     mpq_store(control->reserved_items, 0);
     mpq_store(control->reserved_bytes, 0);
-    mpq_store(control->waiting_items, 0);
+    mpq_store(control->delayed_in_place, 0);
     mpq_store(control->blocked_on_claim, 0);
-    mpq_store(control->gateless, 0);
-    mpq_store(control->gate_device, 0);
-    mpq_store(control->gate_inode, 0);
+    mpq_store(control->futex_fallback, 0);
+    mpq_store(control->semaphore_device, 0);
+    mpq_store(control->semaphore_inode, 0);
     mpq_store(control->sealed, meta->sealed);
     mpq_store(control->seq_mark, meta->seq_mark);
     mpq_store(control->generation_mark, meta->generation_mark);
@@ -289,8 +292,8 @@ static mpq_status trust(struct mpq_queue *queue, const struct mpq_meta_slot *met
     }
     mpq_config_store(control, &meta->options);
     /* At most one member joins in a microsecond, so a number that was damaged is passed as well. */
-    mpq_raise_to(&control->next_incarnation,
-                 mpq_max64(meta->epoch, queue->io->wall_ns(queue->io) / 1000));
+    mpq_atomic_max(&control->next_incarnation,
+                   mpq_max64(meta->epoch, queue->io->wall_ns(queue->io) / 1000));
     /* Nobody holds a ticket. */
     mpq_store(control->flush_started, 0);
     mpq_store(control->flush_done, 0);
@@ -302,7 +305,7 @@ static mpq_status trust(struct mpq_queue *queue, const struct mpq_meta_slot *met
     restore_ring(queue, found, oldest);
     /* Where the disk fails, the queue opens poisoned; files stay. */
     struct mpq_error unsaved;
-    if (mpq_keys_save(queue, &unsaved) == MPQ_OK)
+    if (mpq_dedup_save(queue, &unsaved) == MPQ_OK)
         mpq_sweep_segments(queue, found, oldest);
     return mpq_visible_is_durable(queue) ? write_again(queue, error) : MPQ_OK;
 }
@@ -342,7 +345,7 @@ static mpq_status decide(struct mpq_queue *queue, struct mpq_meta_slot *meta, co
     mpq_status status = open_control(queue, meta, boot_id, &usable, error);
     if (status != MPQ_OK)
         return status;
-    struct mpq_rebuild_how how = {.poisoned = meta->poison_errno != 0};
+    struct mpq_rebuild_options how = {.poisoned = meta->poison_errno != 0};
     if (usable)
         how.poisoned |= mpq_load(queue->control->poison_errno) != 0;
     bool active_gone = false;
@@ -350,9 +353,9 @@ static mpq_status decide(struct mpq_queue *queue, struct mpq_meta_slot *meta, co
     (void)queue->io->list(queue->io, mpq_dir_fd(queue), sweep_name, queue);
     if (fresh && !how.poisoned && !was_restored(queue))
         return trust(queue, meta, found, active_gone, error);
-    mpq_segments_forget(queue);
+    mpq_segments_evict_all(queue);
     mpq_control_unmap(queue);
-    struct mpq_repair report;
+    struct mpq_repair_report report;
     status = mpq_rebuild(queue, meta, boot_id, &how, &report, error);
     if (status == MPQ_FLUSH_FAILED && fresh) {
         /* The disk still fails: the queue opens as it was, poisoned. */
@@ -369,12 +372,12 @@ static mpq_status decide_guarded(struct mpq_queue *queue, struct mpq_meta_slot *
                                  struct mpq_error *error)
 {
     struct mpq_guard guard;
-    mpq_guard_push(&guard);
+    mpq_guard_init(&guard);
     if (sigsetjmp(guard.jump, 0) != 0)
         return mpq_guard_recover(&guard, queue, error);
     MPQ_GUARD_ARM(&guard);
     mpq_status status = decide(queue, meta, boot_id, found, error);
-    MPQ_GUARD_DROP(&guard);
+    MPQ_GUARD_DISARM(&guard);
     return status;
 }
 
@@ -385,11 +388,11 @@ mpq_status mpq_recover(struct mpq_queue *queue, struct mpq_error *error)
     mpq_status status = mpq_meta_read(queue, &meta, error);
     if (status != MPQ_OK)
         return status;
-    mpq_identify(queue, &meta);
+    mpq_load_identity(queue, &meta);
     if (queue->io->boot_id(queue->io, boot_id) != 0)
         return mpq_fail_errno(error, "%s: cannot read the kernel's boot id", queue->path);
     struct mpq_generations found;
-    status = mpq_generations_find(queue, &found, error);
+    status = mpq_generations_list(queue, &found, error);
     if (status == MPQ_OK)
         status = mpq_versions_check(queue, &found, error);
     if (status == MPQ_OK)

@@ -89,7 +89,7 @@ mpq_status mpq_versions_check(struct mpq_queue *queue, const struct mpq_generati
                               struct mpq_error *error)
 {
     const uint64_t identity = offsetof(struct mpq_control, identity_hash);
-    const uint64_t slot = MPQ_CURSOR_SLOT_BYTES(queue->created.ack_window);
+    const uint64_t slot = MPQ_CURSOR_SLOT_BYTES(queue->initial_options.ack_window);
     const uint64_t header = offsetof(struct mpq_segment_header, hash);
     const struct file_kind control = {MPQ_CONTROL_MAGIC, 0, identity, identity, 0};
     const struct file_kind cursor = {MPQ_CURSOR_MAGIC, slot, offsetof(struct mpq_cursor_slot, hash),

@@ -27,7 +27,7 @@
 #define WINDOW_MAX (1u << 22)
 #define SEGMENTS_MAX (MPQ_RING / 2)
 
-struct mpq_dead {
+struct mpq_dead_letters {
     pthread_mutex_t mutex; /* one move at a time */
     struct mpq_queue *queue; /* NULL: not open. With mutex */
     /* with consumer->mutex: seqs in state MPQ_ENTRY_MOVING that nobody moves yet */
@@ -39,19 +39,20 @@ struct mpq_dead {
 
 /* ---- consumer->mutex held */
 
-static struct mpq_dead *dead_of(struct mpq_consumer *consumer)
+static struct mpq_dead_letters *dead_of(struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     mpq_io *io = consumer->queue->io;
-    if (consumer->dead == NULL && (consumer->dead = io->alloc(io, sizeof *consumer->dead)) != NULL)
-        pthread_mutex_init(&consumer->dead->mutex, NULL);
-    return consumer->dead;
+    if (consumer->dead_letters == NULL &&
+        (consumer->dead_letters = io->alloc(io, sizeof *consumer->dead_letters)) != NULL)
+        pthread_mutex_init(&consumer->dead_letters->mutex, NULL);
+    return consumer->dead_letters;
 }
 
 static bool keep_seq(struct mpq_consumer *consumer, uint64_t seq)
 {
     mpq_io *io = consumer->queue->io;
-    struct mpq_dead *dead = dead_of(consumer);
+    struct mpq_dead_letters *dead = dead_of(consumer);
     if (dead == NULL)
         return false;
     if (dead->count == dead->room && !mpq_array_grow(io, &dead->doomed, dead->count, &dead->room))
@@ -60,7 +61,7 @@ static bool keep_seq(struct mpq_consumer *consumer, uint64_t seq)
     return true;
 }
 
-bool mpq_doom(struct mpq_consumer *consumer, uint64_t seq)
+bool mpq_dead_letter_schedule(struct mpq_consumer *consumer, uint64_t seq)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     if (!keep_seq(consumer, seq))
@@ -70,11 +71,12 @@ bool mpq_doom(struct mpq_consumer *consumer, uint64_t seq)
     return true;
 }
 
-bool mpq_dead_late(const struct mpq_consumer *consumer)
+bool mpq_dead_letter_has_work(const struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    return consumer->dead->count != 0 &&
-           consumer->queue->io->monotonic_ns(consumer->queue->io) >= consumer->dead->after_ns;
+    return consumer->dead_letters->count != 0 &&
+           consumer->queue->io->monotonic_ns(consumer->queue->io) >=
+               consumer->dead_letters->after_ns;
 }
 
 /* ---- opening dead/; dead->mutex held */
@@ -104,13 +106,14 @@ static mpq_status open_dead(struct mpq_consumer *consumer, struct mpq_error *err
     const struct mpq_call call = {io->monotonic_ns(io) + AGAIN_NS, NULL, NULL};
     char name[4096];
     mpq_status status = at_home(queue, error);
-    if (status != MPQ_OK || consumer->dead->queue != NULL)
+    if (status != MPQ_OK || consumer->dead_letters->queue != NULL)
         return status;
-    (void)snprintf(name, sizeof name, "%s/" MPQ_DEAD, queue->path); /* shorter than meta's */
+    (void)snprintf(name, sizeof name, "%s/" MPQ_DEAD_LETTER_DIR,
+                   queue->path); /* shorter than meta's */
     struct mpq_open_args args = {.path = name,
                                  .create = true,
-                                 .inner = true,
-                                 .outer = mpq_dir_fd(queue),
+                                 .nested = true,
+                                 .parent_fd = mpq_dir_fd(queue),
                                  .io = io,
                                  .allow_filesystem = "*"};
     mpq_options_default(&args.options);
@@ -132,12 +135,13 @@ static mpq_status open_dead(struct mpq_consumer *consumer, struct mpq_error *err
     status = queue->callbacks->open_child(&args, &call, &opened, error);
     if (status != MPQ_OK)
         return status;
-    mpq_open_gate(opened, NULL); /* contention is rare here, and a semaphore would outlive it */
-    consumer->dead->queue = opened;
+    mpq_semaphore_open(opened,
+                       NULL); /* contention is rare here, and a semaphore would outlive it */
+    consumer->dead_letters->queue = opened;
     return MPQ_OK;
 }
 
-static void close_dead(struct mpq_dead *dead)
+static void close_dead(struct mpq_dead_letters *dead)
 {
     if (dead->queue == NULL)
         return;
@@ -145,38 +149,39 @@ static void close_dead(struct mpq_dead *dead)
     dead->queue = NULL;
 }
 
-void mpq_dead_close(struct mpq_consumer *consumer)
+void mpq_dead_letter_close(struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_UNLOCKED(&consumer->mutex);
-    if (consumer->dead == NULL)
+    if (consumer->dead_letters == NULL)
         return;
-    pthread_mutex_lock(&consumer->dead->mutex);
-    close_dead(consumer->dead);
-    pthread_mutex_unlock(&consumer->dead->mutex);
+    pthread_mutex_lock(&consumer->dead_letters->mutex);
+    close_dead(consumer->dead_letters);
+    pthread_mutex_unlock(&consumer->dead_letters->mutex);
 }
 
-void mpq_dead_free(struct mpq_consumer *consumer)
+void mpq_dead_letter_free(struct mpq_consumer *consumer)
 {
     mpq_io *io = consumer->queue->io;
-    if (consumer->dead == NULL)
+    if (consumer->dead_letters == NULL)
         return;
-    close_dead(consumer->dead); /* in a forked child its mutex may be a thread's of the parent */
-    io->free(io, consumer->dead->doomed);
-    io->free(io, consumer->dead);
-    consumer->dead = NULL;
+    close_dead(
+        consumer->dead_letters); /* in a forked child its mutex may be a thread's of the parent */
+    io->free(io, consumer->dead_letters->doomed);
+    io->free(io, consumer->dead_letters);
+    consumer->dead_letters = NULL;
 }
 
 /* ---- the move; dead->mutex held */
 
 static mpq_status settle_moved(struct mpq_consumer *consumer, uint64_t seq, struct mpq_error *error)
 {
-    MPQ_CONSUMER_INSIDE(consumer, guard, error);
+    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
     entry->token = 0; /* its hand-out did not ack it */
     mpq_settle(consumer, seq, entry->extent, MPQ_SETTLE_ACK);
-    mpq_bump(consumer->queue->control->dead_items, 1);
+    mpq_counter_add(consumer->queue->control->dead_items, 1);
     mpq_settle_commit(consumer);
-    MPQ_CONSUMER_OUTSIDE(consumer, guard);
+    MPQ_CONSUMER_UNLOCK(consumer, guard);
     return status;
 }
 
@@ -186,27 +191,28 @@ static mpq_status move(struct mpq_consumer *consumer, uint64_t seq, const char *
     static const struct mpq_call hasty = {0, NULL, NULL};
     mpq_io *io = consumer->queue->io;
     struct mpq_failure failure;
-    struct mpq_why why = {.way = MPQ_WAY_DEAD, .reason = reason, .length = reason_length};
+    struct mpq_copy_args why = {
+        .target = MPQ_COPY_TO_DEAD_LETTERS, .reason = reason, .length = reason_length};
     struct mpq_item item;
-    struct mpq_letter *letter;
+    struct mpq_item_copy *letter;
     bool failed = false;
     uint64_t put;
-    mpq_status status = mpq_moving_show(consumer, seq, &item, &failure, &failed, error);
+    mpq_status status = mpq_move_read_item(consumer, seq, &item, &failure, &failed, error);
     if (status != MPQ_OK)
         return status;
     why.failure = failed ? &failure : NULL;
-    status = mpq_letter_make(consumer->queue, &item, &why, &letter, error);
+    status = mpq_item_copy_create(consumer->queue, &item, &why, &letter, error);
     mpq_segment_release(item.segment);
     if (status != MPQ_OK)
         return status;
     status = open_dead(consumer, error);
     if (status == MPQ_OK)
-        status = mpq_letter_send(consumer->dead->queue, letter, &hasty, &put, error);
+        status = mpq_item_copy_put(consumer->dead_letters->queue, letter, &hasty, &put, error);
     io->free(io, letter);
     if (status == MPQ_OK)
         return settle_moved(consumer, seq, error);
     if (status != MPQ_FULL)
-        close_dead(consumer->dead); /* opened anew it may have been repaired */
+        close_dead(consumer->dead_letters); /* opened anew it may have been repaired */
     return status;
 }
 
@@ -215,16 +221,16 @@ static mpq_status move(struct mpq_consumer *consumer, uint64_t seq, const char *
 static bool next_doomed(struct mpq_consumer *consumer, uint64_t *seq)
 {
     mpq_mutex_lock(&consumer->mutex);
-    const bool due = mpq_dead_due(consumer);
+    const bool due = mpq_dead_letter_due(consumer);
     if (due)
-        *seq = consumer->dead->doomed[--consumer->dead->count];
+        *seq = consumer->dead_letters->doomed[--consumer->dead_letters->count];
     mpq_mutex_unlock(&consumer->mutex);
     return due;
 }
 
 static void try_later(struct mpq_consumer *consumer, uint64_t seq, const struct mpq_error *error)
 {
-    struct mpq_dead *dead = consumer->dead;
+    struct mpq_dead_letters *dead = consumer->dead_letters;
     struct mpq_queue *queue = consumer->queue;
     mpq_mutex_lock(&consumer->mutex);
     dead->doomed[dead->count++] = seq; /* its place is still there */
@@ -235,33 +241,33 @@ static void try_later(struct mpq_consumer *consumer, uint64_t seq, const struct 
         queue->event_info.dead_status = error->status;
     mpq_mutex_unlock(&consumer->mutex);
     if (tell)
-        mpq_event(queue, MPQ_EVENT_DEAD);
+        mpq_event_post(queue, MPQ_EVENT_DEAD_LETTER_FAILED);
 }
 
-bool mpq_dead_run(struct mpq_consumer *consumer)
+bool mpq_dead_letter_run(struct mpq_consumer *consumer)
 {
     static const char reason[] = "attempts";
     struct mpq_error error;
     uint64_t seq;
     bool moved = false;
     mpq_mutex_lock(&consumer->mutex);
-    const bool due = mpq_dead_due(consumer);
+    const bool due = mpq_dead_letter_due(consumer);
     mpq_mutex_unlock(&consumer->mutex);
     if (!due)
         return false;
-    pthread_mutex_lock(&consumer->dead->mutex);
+    pthread_mutex_lock(&consumer->dead_letters->mutex);
     while (next_doomed(consumer, &seq)) {
         const mpq_status status = move(consumer, seq, reason, sizeof reason - 1, &error);
         if (status == MPQ_CORRUPT)
-            mpq_keep_loss(consumer, &error);
+            mpq_defer_error(consumer, &error);
         if (status == MPQ_OK || status == MPQ_CORRUPT) {
-            consumer->dead->told = false;
+            consumer->dead_letters->told = false;
             moved = true;
         } else {
             try_later(consumer, seq, &error);
         }
     }
-    pthread_mutex_unlock(&consumer->dead->mutex);
+    pthread_mutex_unlock(&consumer->dead_letters->mutex);
     return moved;
 }
 
@@ -283,13 +289,13 @@ mpq_status mpq_dead_letter(struct mpq_consumer *consumer, uint64_t seq, uint64_t
         return status;
     status = make_ready(consumer, error);
     if (status == MPQ_OK)
-        status = mpq_take_away(consumer, seq, token, error);
+        status = mpq_move_detach(consumer, seq, token, error);
     if (status == MPQ_OK) {
-        pthread_mutex_lock(&consumer->dead->mutex);
+        pthread_mutex_lock(&consumer->dead_letters->mutex);
         status = move(consumer, seq, reason, length, error);
-        pthread_mutex_unlock(&consumer->dead->mutex);
+        pthread_mutex_unlock(&consumer->dead_letters->mutex);
         if (status != MPQ_OK && status != MPQ_CORRUPT)
-            mpq_hand_back(consumer, seq);
+            mpq_move_abort(consumer, seq);
     }
     mpq_move_exit(consumer);
     return status;

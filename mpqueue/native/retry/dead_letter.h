@@ -6,21 +6,21 @@
 #include "base/util.h"
 #include "ack/inflight.h"
 
-#define MPQ_DEAD "dead" /* the directory inside that of the queue */
+#define MPQ_DEAD_LETTER_DIR "dead" /* the directory inside that of the queue */
 
 /* consumer->mutex held. An entry that was walked and is not out. False: out of memory. */
-bool mpq_doom(struct mpq_consumer *consumer, uint64_t seq);
-bool mpq_dead_late(const struct mpq_consumer *consumer);
+bool mpq_dead_letter_schedule(struct mpq_consumer *consumer, uint64_t seq);
+bool mpq_dead_letter_has_work(const struct mpq_consumer *consumer);
 
 /* Something is to be moved, and now is the time. */
-static inline bool mpq_dead_due(const struct mpq_consumer *consumer)
+static inline bool mpq_dead_letter_due(const struct mpq_consumer *consumer)
 {
-    return MPQ_UNLIKELY(consumer->dead != NULL) && mpq_dead_late(consumer);
+    return MPQ_UNLIKELY(consumer->dead_letters != NULL) && mpq_dead_letter_has_work(consumer);
 }
 
 /* Nothing held. True: something was moved. */
-bool mpq_dead_run(struct mpq_consumer *consumer);
-void mpq_dead_close(struct mpq_consumer *consumer);
-void mpq_dead_free(struct mpq_consumer *consumer);
+bool mpq_dead_letter_run(struct mpq_consumer *consumer);
+void mpq_dead_letter_close(struct mpq_consumer *consumer);
+void mpq_dead_letter_free(struct mpq_consumer *consumer);
 
 #endif

@@ -5,7 +5,7 @@
  * away: so no item waits for longer than it was put off for. What is due is ready in its place: the
  * lowest seq goes first, whatever was put off.
  *
- * I1 an entry in state LATER has a timer. I2 consumer->later counts them. I3 for the totals, what
+ * I1 an entry in state LATER has a timer. I2 consumer->delayed counts them. I3 for the totals, what
  * is due counts as ready from when a consumer has noticed, until it is settled. I4 what waits by no
  * time in its frame is a gauge of the consumer's. */
 #include "retry/delay.h"
@@ -22,8 +22,8 @@
 
 #define CLOCK_SET_NS (1000 * MPQ_MS) /* less than that may be a slow reader of two clocks */
 
-uint64_t mpq_later_left(const struct mpq_queue *queue, const uint8_t *ext, size_t ext_length,
-                        uint64_t enqueued_at)
+uint64_t mpq_delay_remaining(const struct mpq_queue *queue, const uint8_t *ext, size_t ext_length,
+                             uint64_t enqueued_at)
 {
     size_t length;
     uint64_t due = 0;
@@ -42,32 +42,32 @@ static uint64_t ahead(const struct mpq_consumer *consumer)
     return io->wall_ns(io) - io->monotonic_ns(io);
 }
 
-bool mpq_clock_was_set(const struct mpq_consumer *consumer)
+bool mpq_wall_clock_jumped(const struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    const uint64_t moved = ahead(consumer) - consumer->clock_ahead;
+    const uint64_t moved = ahead(consumer) - consumer->wall_clock_offset;
     return moved + CLOCK_SET_NS > 2 * CLOCK_SET_NS;
 }
 
 /* The frames' due times may be nearer by the clock as it is now. */
 static void reckon_anew(struct mpq_consumer *consumer)
 {
-    consumer->clock_ahead = ahead(consumer);
+    consumer->wall_clock_offset = ahead(consumer);
     uint64_t seq = consumer->record.floor;
-    for (uint32_t met = 0; met < consumer->later && seq != 0;) {
+    for (uint32_t met = 0; met < consumer->delayed && seq != 0;) {
         struct mpq_entry *entry = mpq_entry_of(consumer, seq);
         if (entry->seq != seq)
             return;
         struct mpq_item item;
         struct mpq_error error;
-        if (entry->state == MPQ_ENTRY_LATER) {
+        if (entry->state == MPQ_ENTRY_DELAYED) {
             met++;
-            if (entry->due == MPQ_DUE_LATER &&
-                mpq_entry_show(consumer, entry, &item, &error) == MPQ_OK) {
-                const uint64_t left =
-                    mpq_later_left(consumer->queue, item.ext, item.ext_length, item.enqueued_at);
+            if (entry->due == MPQ_DUE_PENDING &&
+                mpq_entry_read_item(consumer, entry, &item, &error) == MPQ_OK) {
+                const uint64_t left = mpq_delay_remaining(consumer->queue, item.ext,
+                                                          item.ext_length, item.enqueued_at);
                 mpq_segment_release(item.segment);
-                if (left < mpq_timer_left(consumer, entry))
+                if (left < mpq_timer_remaining(consumer, entry))
                     mpq_timer_set(consumer, entry, left);
             }
         }
@@ -75,54 +75,54 @@ static void reckon_anew(struct mpq_consumer *consumer)
     }
 }
 
-void mpq_later_begin(struct mpq_consumer *consumer, struct mpq_entry *entry, uint64_t ns)
+void mpq_delay_begin(struct mpq_consumer *consumer, struct mpq_entry *entry, uint64_t ns)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    entry->state = MPQ_ENTRY_LATER;
+    entry->state = MPQ_ENTRY_DELAYED;
     entry->token = 0;
-    if (consumer->later == 0)
-        consumer->clock_ahead = ahead(consumer);
+    if (consumer->delayed == 0)
+        consumer->wall_clock_offset = ahead(consumer);
     mpq_count_delayed(consumer, entry, 1);
     mpq_timer_set(consumer, entry, ns);
 }
 
-void mpq_later_came(struct mpq_consumer *consumer, struct mpq_entry *entry)
+void mpq_delay_mark_due(struct mpq_consumer *consumer, struct mpq_entry *entry)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     entry->due = MPQ_DUE_NOW;
     consumer->record.due++;
-    consumer->record_changed = consumer->record_later = true;
+    consumer->record_changed = consumer->record_delayed_changed = true;
 }
 
 static mpq_status become_ready(struct mpq_consumer *consumer, struct mpq_entry *entry,
                                struct mpq_error *error)
 {
-    if (!mpq_again_push(consumer, entry->seq))
+    if (!mpq_ready_push(consumer, entry->seq))
         return mpq_fail(error, MPQ_MEMORY, "%s: out of memory", consumer->queue->path);
-    mpq_later_end(consumer, entry);
-    entry->state = MPQ_ENTRY_AGAIN;
-    if (entry->due == MPQ_DUE_LATER)
-        mpq_later_came(consumer, entry);
+    mpq_delay_end(consumer, entry);
+    entry->state = MPQ_ENTRY_READY;
+    if (entry->due == MPQ_DUE_PENDING)
+        mpq_delay_mark_due(consumer, entry);
     return MPQ_OK;
 }
 
-mpq_status mpq_moments_pass(struct mpq_consumer *consumer, struct mpq_error *error)
+mpq_status mpq_process_deadlines(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    if (!mpq_timers_make(consumer))
+    if (!mpq_timers_init(consumer))
         return mpq_fail(error, MPQ_MEMORY, "%s: out of memory", consumer->queue->path);
-    if (consumer->later != 0 && mpq_clock_was_set(consumer))
+    if (consumer->delayed != 0 && mpq_wall_clock_jumped(consumer))
         reckon_anew(consumer);
     uint64_t now = 0;
     struct mpq_entry *entry;
-    while ((entry = mpq_timer_past(consumer, &now)) != NULL) {
-        const mpq_status status = entry->state == MPQ_ENTRY_LATER
+    while ((entry = mpq_timers_next_expired(consumer, &now)) != NULL) {
+        const mpq_status status = entry->state == MPQ_ENTRY_DELAYED
                                       ? become_ready(consumer, entry, error)
                                       : mpq_lease_expire(consumer, entry, error);
         if (status != MPQ_OK)
             return status;
     }
-    if (consumer->record_later)
+    if (consumer->record_delayed_changed)
         mpq_settle_commit(consumer);
     return MPQ_OK;
 }

@@ -16,7 +16,8 @@
 #define ENTRY(length) ((4u + (length) + 7u) & ~7u)
 /* The most that is added: origin, attempts, time, reason, history. */
 #define ADDED_MAX                                                                                  \
-    (ENTRY(32) + ENTRY(4) + ENTRY(8) + ENTRY(MPQ_FAILURE_TEXT) + ENTRY(17 + 2 * MPQ_FAILURE_TEXT))
+    (ENTRY(32) + ENTRY(4) + ENTRY(8) + ENTRY(MPQ_FAILURE_TEXT_MAX) +                               \
+     ENTRY(17 + 2 * MPQ_FAILURE_TEXT_MAX))
 
 static const char parked[] = MPQ_REASON_PARKED;
 
@@ -30,11 +31,11 @@ struct known { /* entries that are made anew, as they were found */
 };
 
 /* False: there is no room for it. */
-static bool append(struct mpq_letter *letter, uint16_t type, const void *value, uint16_t length)
+static bool append(struct mpq_item_copy *letter, uint16_t type, const void *value, uint16_t length)
 {
     const uint32_t used = letter->in.ext_length, bytes = ENTRY(length);
     uint8_t *at = letter->bytes + used;
-    if (used + bytes > letter->ext_room)
+    if (used + bytes > letter->ext_capacity)
         return false;
     memset(at, 0, bytes);
     memcpy(at, &type, 2);
@@ -45,7 +46,7 @@ static bool append(struct mpq_letter *letter, uint16_t type, const void *value, 
 }
 
 /* Takes over what is the item's own. */
-static void take_over(struct mpq_letter *letter, const uint8_t *ext, uint32_t length,
+static void take_over(struct mpq_item_copy *letter, const uint8_t *ext, uint32_t length,
                       struct known *known)
 {
     for (uint32_t at = 0; at + 4 <= length;) {
@@ -81,7 +82,7 @@ static void take_over(struct mpq_letter *letter, const uint8_t *ext, uint32_t le
     }
 }
 
-static void append_origin(struct mpq_letter *letter, const struct mpq_queue *from,
+static void append_origin(struct mpq_item_copy *letter, const struct mpq_queue *from,
                           const struct mpq_item *item)
 {
     uint8_t origin[32];
@@ -92,7 +93,7 @@ static void append_origin(struct mpq_letter *letter, const struct mpq_queue *fro
 }
 
 /* Its time is that of its death. */
-static void take_whole(struct mpq_letter *letter, const struct mpq_queue *from,
+static void take_whole(struct mpq_item_copy *letter, const struct mpq_queue *from,
                        const struct mpq_item *item, const uint8_t *ext)
 {
     size_t length;
@@ -104,10 +105,10 @@ static void take_whole(struct mpq_letter *letter, const struct mpq_queue *from,
 }
 
 /* The first failure of all that are known, and the newest one. */
-static void append_history(struct mpq_letter *letter, const struct known *known,
+static void append_history(struct mpq_item_copy *letter, const struct known *known,
                            const struct mpq_failure *newer)
 {
-    uint8_t history[17 + 2 * MPQ_FAILURE_TEXT];
+    uint8_t history[17 + 2 * MPQ_FAILURE_TEXT_MAX];
     uint8_t *at = history + 16;
     if (newer == NULL) {
         if (known->history != NULL)
@@ -119,8 +120,8 @@ static void append_history(struct mpq_letter *letter, const struct known *known,
     memcpy(history, known->history != NULL ? known->history : (const void *)&newer->first_ns, 8);
     memcpy(history + 8, &newer->last_ns, 8);
     memcpy(at, known->history != NULL ? known->history + 16 : (const void *)newer->first,
-           mpq_min64(first, MPQ_FAILURE_TEXT));
-    for (uint8_t *end = at + mpq_min64(first, MPQ_FAILURE_TEXT); at < end; at++)
+           mpq_min64(first, MPQ_FAILURE_TEXT_MAX));
+    for (uint8_t *end = at + mpq_min64(first, MPQ_FAILURE_TEXT_MAX); at < end; at++)
         if (*at == 0) /* what divides the two */
             *at = ' ';
     *at++ = 0;
@@ -130,40 +131,41 @@ static void append_history(struct mpq_letter *letter, const struct known *known,
 }
 
 /* In the order of what must not be missing where there is little room. */
-static void add(struct mpq_letter *letter, const struct mpq_queue *from,
-                const struct mpq_item *item, const struct known *known, const struct mpq_why *why)
+static void add(struct mpq_item_copy *letter, const struct mpq_queue *from,
+                const struct mpq_item *item, const struct known *known,
+                const struct mpq_copy_args *why)
 {
-    const bool back = why->way == MPQ_WAY_BACK;
+    const bool back = why->target == MPQ_COPY_TO_ORIGIN;
     if (!known->origin)
         append_origin(letter, from, item);
     uint32_t attempts = back ? known->attempts : item->attempts;
-    if (why->bearable != 0)
-        attempts = (uint32_t)mpq_min64(attempts, why->bearable - 1);
+    if (why->max_attempts != 0)
+        attempts = (uint32_t)mpq_min64(attempts, why->max_attempts - 1);
     if (!back || known->parked)
         (void)append(letter, MPQ_EXT_ATTEMPTS, &attempts, 4);
-    if (why->way == MPQ_WAY_DEAD) {
+    if (why->target == MPQ_COPY_TO_DEAD_LETTERS) {
         (void)append(letter, MPQ_EXT_ENQUEUED, &item->enqueued_at, 8);
         (void)append(letter, MPQ_EXT_REASON, why->reason,
-                     (uint16_t)mpq_text_cut(why->reason, why->length, MPQ_FAILURE_TEXT));
+                     (uint16_t)mpq_utf8_truncate(why->reason, why->length, MPQ_FAILURE_TEXT_MAX));
     }
     if (why->not_before != 0)
-        letter->in.later = append(letter, MPQ_EXT_NOT_BEFORE, &why->not_before, 8);
+        letter->in.delayed = append(letter, MPQ_EXT_NOT_BEFORE, &why->not_before, 8);
     if (!back || known->parked)
         append_history(letter, known, why->failure);
     letter->in.enqueued_at = 0; /* a dead letter's is the time of its move */
-    if (why->way == MPQ_WAY_TAIL)
+    if (why->target == MPQ_COPY_TO_TAIL)
         letter->in.enqueued_at = item->enqueued_at;
     else if (back)
         letter->in.enqueued_at = known->enqueued_at;
 }
 
-mpq_status mpq_letter_make(struct mpq_queue *from, const struct mpq_item *item,
-                           const struct mpq_why *why, struct mpq_letter **out,
-                           struct mpq_error *error)
+mpq_status mpq_item_copy_create(struct mpq_queue *from, const struct mpq_item *item,
+                                const struct mpq_copy_args *why, struct mpq_item_copy **out,
+                                struct mpq_error *error)
 {
     mpq_io *io = from->io;
     const uint32_t ext_room = (uint32_t)mpq_min64(EXT_MAX, item->ext_length + ADDED_MAX);
-    struct mpq_letter *letter = io->alloc(io, sizeof *letter + ext_room + item->length);
+    struct mpq_item_copy *letter = io->alloc(io, sizeof *letter + ext_room + item->length);
     uint8_t *ext = letter == NULL ? NULL : io->alloc(io, (size_t)item->ext_length + 1);
     mpq_status status = MPQ_OK;
     *out = NULL;
@@ -175,10 +177,10 @@ mpq_status mpq_letter_make(struct mpq_queue *from, const struct mpq_item *item,
                           from->path, (unsigned long long)item->seq);
     } else {
         struct known known = {.origin = false};
-        letter->ext_room = ext_room;
+        letter->ext_capacity = ext_room;
         letter->in = (struct mpq_item_in){
             .body = letter->bytes + ext_room, .length = item->length, .ext = letter->bytes};
-        if (why->way == MPQ_WAY_BEHIND) {
+        if (why->target == MPQ_COPY_UNCHANGED) {
             take_whole(letter, from, item, ext);
         } else {
             take_over(letter, ext, item->ext_length, &known);
@@ -194,8 +196,8 @@ mpq_status mpq_letter_make(struct mpq_queue *from, const struct mpq_item *item,
     return MPQ_OK;
 }
 
-mpq_status mpq_letter_send(struct mpq_queue *to, const struct mpq_letter *letter,
-                           const struct mpq_call *call, uint64_t *seq, struct mpq_error *error)
+mpq_status mpq_item_copy_put(struct mpq_queue *to, const struct mpq_item_copy *letter,
+                             const struct mpq_call *call, uint64_t *seq, struct mpq_error *error)
 {
     static const struct mpq_call unbounded = {UINT64_MAX, NULL, NULL};
     uint64_t ticket = 0;

@@ -23,25 +23,25 @@ mpq_status mpq_lease_expire(struct mpq_consumer *consumer, struct mpq_entry *ent
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     static const char ran_out[] = "its lease ran out";
-    mpq_failure_note(consumer, entry->seq, ran_out, sizeof ran_out - 1);
-    const mpq_status status = mpq_entry_return(consumer, entry, error);
+    mpq_failure_add(consumer, entry->seq, ran_out, sizeof ran_out - 1);
+    const mpq_status status = mpq_entry_release(consumer, entry, error);
     if (status == MPQ_OK)
-        mpq_bump(consumer->queue->control->expired_leases, 1);
+        mpq_counter_add(consumer->queue->control->expired_leases, 1);
     return status;
 }
 
-mpq_status mpq_extend(struct mpq_consumer *consumer, uint64_t seq, uint64_t token, uint64_t ns,
-                      struct mpq_error *error)
+mpq_status mpq_lease_extend(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
+                            uint64_t ns, struct mpq_error *error)
 {
     volatile bool acked = false;
-    MPQ_CONSUMER_INSIDE(consumer, guard, error);
+    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
-    if (!mpq_entry_held(consumer, entry, seq, token)) {
+    if (!mpq_entry_is_in_flight(consumer, entry, seq, token)) {
         status = MPQ_STALE;
-        acked = mpq_entry_acked(entry, seq, token);
+        acked = mpq_entry_is_acked(entry, seq, token);
     } else if (entry->timer != 0) {
         mpq_timer_set(consumer, entry, ns);
     }
-    MPQ_CONSUMER_OUTSIDE(consumer, guard);
-    return status == MPQ_STALE ? mpq_stale(consumer, seq, acked, error) : status;
+    MPQ_CONSUMER_UNLOCK(consumer, guard);
+    return status == MPQ_STALE ? mpq_fail_stale(consumer, seq, acked, error) : status;
 }

@@ -20,39 +20,39 @@
 #define TOGETHER 256u
 
 struct copies {
-    struct mpq_letter *letters[TOGETHER];
+    struct mpq_item_copy *letters[TOGETHER];
     struct mpq_item_in in[TOGETHER];
     uint32_t count;
 };
 
 static mpq_status copy(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
-                       const struct mpq_why *why, uint64_t *bytes, struct mpq_letter **letter,
-                       struct mpq_error *error)
+                       const struct mpq_copy_args *why, uint64_t *bytes,
+                       struct mpq_item_copy **letter, struct mpq_error *error)
 {
     struct mpq_item item;
-    mpq_status status = mpq_item_again(consumer, seq, token, &item, error);
+    mpq_status status = mpq_item_reread(consumer, seq, token, &item, error);
     if (status != MPQ_OK)
         return status;
     *bytes += MPQ_FRAME_EXTENT(item.ext_length, item.length);
-    status = mpq_letter_make(consumer->queue, &item, why, letter, error);
+    status = mpq_item_copy_create(consumer->queue, &item, why, letter, error);
     const bool intact = mpq_item_intact(consumer, &item);
     mpq_segment_release(item.segment);
     if (status == MPQ_OK && !intact) {
         consumer->queue->io->free(consumer->queue->io, *letter);
-        status = mpq_stale(consumer, seq, false, error);
+        status = mpq_fail_stale(consumer, seq, false, error);
     }
     return status;
 }
 
 /* As many as make a batch, up to the first one that cannot be copied. */
 static mpq_status gather(struct mpq_consumer *consumer, const uint64_t *seqs,
-                         const uint64_t *tokens, uint32_t count, const struct mpq_why *why,
+                         const uint64_t *tokens, uint32_t count, const struct mpq_copy_args *why,
                          struct copies *copies, struct mpq_error *error)
 {
     uint64_t bytes = 0;
     while (copies->count < count && copies->count < TOGETHER &&
            bytes <= consumer->queue->segment_size / 4) {
-        struct mpq_letter **letter = &copies->letters[copies->count];
+        struct mpq_item_copy **letter = &copies->letters[copies->count];
         const mpq_status status =
             copy(consumer, seqs[copies->count], tokens[copies->count], why, &bytes, letter, error);
         if (status != MPQ_OK)
@@ -67,8 +67,8 @@ static uint32_t room_for(struct mpq_queue *to, const struct copies *copies)
 {
     const uint64_t capacity = mpq_load(to->control->capacity);
     const uint64_t max_bytes = mpq_load(to->control->max_bytes);
-    const struct mpq_tail_now tail = mpq_tail_read(to->control);
-    const struct mpq_consumer_now consumer = mpq_consumer_read(to->control);
+    const struct mpq_tail_snapshot tail = mpq_tail_read(to->control);
+    const struct mpq_consumer_snapshot consumer = mpq_consumer_record_read(to->control);
     uint64_t items = tail.items - mpq_min64(tail.items, consumer.totals.settled_items);
     uint64_t bytes = tail.bytes - mpq_min64(tail.bytes, consumer.totals.settled_bytes);
     const uint32_t fit = mpq_batch_fit(to, copies->in, copies->count);
@@ -103,7 +103,7 @@ static mpq_status send_behind(struct mpq_queue *queue, const struct copies *copi
 {
     static const struct mpq_call unbounded = {UINT64_MAX, NULL, NULL};
     *count = mpq_batch_fit(queue, copies->in, copies->count);
-    const mpq_status status = mpq_put_copies(queue, copies->in, *count, MPQ_TERMS_MOVE, error);
+    const mpq_status status = mpq_put_copies(queue, copies->in, *count, MPQ_CLAIM_REQUEUE, error);
     return status == MPQ_OK ? mpq_flush(queue, &unbounded, error) : status;
 }
 
@@ -112,8 +112,9 @@ mpq_status mpq_redrive(struct mpq_consumer *consumer, const uint64_t *seqs, cons
                        uint32_t *moved, struct mpq_error *error)
 {
     struct mpq_queue *from = consumer->queue;
-    const struct mpq_why why = {.way = to == from ? MPQ_WAY_BEHIND : MPQ_WAY_BACK,
-                                .bearable = mpq_load(to->control->max_attempts)};
+    const struct mpq_copy_args why = {.target =
+                                          to == from ? MPQ_COPY_UNCHANGED : MPQ_COPY_TO_ORIGIN,
+                                      .max_attempts = mpq_load(to->control->max_attempts)};
     struct copies copies = {.count = 0};
     uint32_t stale;
     *moved = 0;
@@ -132,14 +133,14 @@ mpq_status mpq_redrive(struct mpq_consumer *consumer, const uint64_t *seqs, cons
     return status == MPQ_STALE && *moved != 0 ? MPQ_OK : status;
 }
 
-mpq_status mpq_letter_stays(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
+mpq_status mpq_redrive_skip(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                             struct mpq_error *error)
 {
-    MPQ_CONSUMER_INSIDE(consumer, guard, error);
-    if (mpq_entry_held(consumer, mpq_entry_of(consumer, seq), seq, token))
-        mpq_attempt_undo(consumer, seq);
+    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
+    if (mpq_entry_is_in_flight(consumer, mpq_entry_of(consumer, seq), seq, token))
+        mpq_attempts_decrement(consumer, seq);
     else
         status = MPQ_STALE;
-    MPQ_CONSUMER_OUTSIDE(consumer, guard);
-    return status == MPQ_STALE ? mpq_stale(consumer, seq, false, error) : status;
+    MPQ_CONSUMER_UNLOCK(consumer, guard);
+    return status == MPQ_STALE ? mpq_fail_stale(consumer, seq, false, error) : status;
 }

@@ -29,8 +29,8 @@
 static bool ring_short(const struct mpq_consumer *consumer)
 {
     const struct mpq_queue *queue = consumer->queue;
-    const struct mpq_tail_now tail = mpq_tail_read(queue->control);
-    const struct mpq_consumer_now *record = &consumer->record;
+    const struct mpq_tail_snapshot tail = mpq_tail_read(queue->control);
+    const struct mpq_consumer_snapshot *record = &consumer->record;
     const uint64_t used =
         MPQ_POSITION_GEN(tail.position) + 1 - MPQ_POSITION_GEN(record->floor_position);
     const uint64_t live = tail.bytes - mpq_min64(record->totals.settled_bytes, tail.bytes);
@@ -38,26 +38,27 @@ static bool ring_short(const struct mpq_consumer *consumer)
            live * 2 <= used * (queue->segment_size - MPQ_SEGMENT_FIRST);
 }
 
-bool mpq_pins(const struct mpq_consumer *consumer)
+bool mpq_delayed_blocks_floor(const struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const struct mpq_entry *first =
         &consumer->entries[consumer->record.floor & consumer->entry_mask];
-    if (first->seq != consumer->record.floor || first->state != MPQ_ENTRY_LATER ||
-        consumer->unpinning)
+    if (first->seq != consumer->record.floor || first->state != MPQ_ENTRY_DELAYED ||
+        consumer->relocating)
         return false;
     if (!ring_short(consumer) &&
         !(consumer->blocked_on_window &&
-          consumer->later <= mpq_waiting_max(consumer->queue->created.ack_window, MPQ_TERMS_MOVE)))
+          consumer->delayed <=
+              mpq_max_delayed(consumer->queue->initial_options.ack_window, MPQ_CLAIM_REQUEUE)))
         return false;
     mpq_io *io = consumer->queue->io;
-    return consumer->unpin_after_ns == 0 || io->monotonic_ns(io) >= consumer->unpin_after_ns;
+    return consumer->relocate_after_ns == 0 || io->monotonic_ns(io) >= consumer->relocate_after_ns;
 }
 
 struct copies {
     uint64_t seqs[TOGETHER];
     uint64_t left_ns[TOGETHER]; /* until they are due */
-    struct mpq_letter *letters[TOGETHER];
+    struct mpq_item_copy *letters[TOGETHER];
     struct mpq_item_in in[TOGETHER];
     uint32_t count;
 };
@@ -70,15 +71,15 @@ static void gather(struct mpq_consumer *consumer, struct copies *copies)
     while (copies->count < TOGETHER) {
         struct mpq_entry *entry = mpq_entry_of(consumer, seq);
         if (MPQ_POSITION_GEN(entry->position) != generation ||
-            (entry->state != MPQ_ENTRY_LATER && entry->state != MPQ_ENTRY_SETTLED))
+            (entry->state != MPQ_ENTRY_DELAYED && entry->state != MPQ_ENTRY_SETTLED))
             return;
-        if (entry->state == MPQ_ENTRY_LATER) {
+        if (entry->state == MPQ_ENTRY_DELAYED) {
             bytes += entry->extent;
             if (copies->count != 0 && bytes > consumer->queue->segment_size / 4)
                 return;
             copies->seqs[copies->count] = seq;
-            copies->left_ns[copies->count++] = mpq_timer_left(consumer, entry);
-            mpq_later_end(consumer, entry);
+            copies->left_ns[copies->count++] = mpq_timer_remaining(consumer, entry);
+            mpq_delay_end(consumer, entry);
             entry->state = MPQ_ENTRY_MOVING;
             consumer->moving++;
         }
@@ -90,25 +91,25 @@ static void gather(struct mpq_consumer *consumer, struct copies *copies)
 
 /* False: it was damaged, which is booked, or cannot be copied now. */
 static bool write_letter(struct mpq_consumer *consumer, uint64_t seq, uint64_t left_ns,
-                         struct mpq_letter **letter, bool *lost)
+                         struct mpq_item_copy **letter, bool *lost)
 {
     struct mpq_queue *queue = consumer->queue;
-    struct mpq_why why = {.way = MPQ_WAY_TAIL};
+    struct mpq_copy_args why = {.target = MPQ_COPY_TO_TAIL};
     struct mpq_failure failure;
     struct mpq_error error;
     struct mpq_item item;
     bool failed = false;
-    mpq_status status = mpq_moving_show(consumer, seq, &item, &failure, &failed, &error);
+    mpq_status status = mpq_move_read_item(consumer, seq, &item, &failure, &failed, &error);
     *lost = status == MPQ_CORRUPT;
     if (*lost)
-        mpq_keep_loss(consumer, &error);
+        mpq_defer_error(consumer, &error);
     if (status != MPQ_OK)
         return false;
     const uint64_t now = queue->io->wall_ns(queue->io);
     why.failure = failed ? &failure : NULL;
     if (left_ns != 0)
         why.not_before = left_ns < UINT64_MAX - now ? now + left_ns : UINT64_MAX;
-    status = mpq_letter_make(queue, &item, &why, letter, &error);
+    status = mpq_item_copy_create(queue, &item, &why, letter, &error);
     mpq_segment_release(item.segment);
     return status == MPQ_OK;
 }
@@ -121,10 +122,10 @@ static bool write_letters(struct mpq_consumer *consumer, struct copies *copies)
     for (uint32_t i = 0; i < copies->count; i++) {
         bool lost = false;
         const uint64_t seq = copies->seqs[i], left_ns = copies->left_ns[i];
-        struct mpq_letter *letter = NULL;
+        struct mpq_item_copy *letter = NULL;
         if (!write_letter(consumer, seq, left_ns, &letter, &lost) && lost)
             continue;
-        whole &= letter != NULL && letter->in.later == (left_ns != 0);
+        whole &= letter != NULL && letter->in.delayed == (left_ns != 0);
         copies->seqs[kept] = seq;
         copies->left_ns[kept] = left_ns;
         copies->letters[kept] = letter;
@@ -145,9 +146,9 @@ static void stay(struct mpq_consumer *consumer, const struct copies *copies)
         if (entry->seq != copies->seqs[i] || entry->state != MPQ_ENTRY_MOVING)
             continue;
         consumer->moving--;
-        mpq_later_begin(consumer, entry, copies->left_ns[i]);
+        mpq_delay_begin(consumer, entry, copies->left_ns[i]);
     }
-    consumer->unpin_after_ns = io->monotonic_ns(io) + AGAIN_NS;
+    consumer->relocate_after_ns = io->monotonic_ns(io) + AGAIN_NS;
     mpq_mutex_unlock(&consumer->mutex);
 }
 
@@ -157,29 +158,29 @@ static void move_on(struct mpq_consumer *consumer, struct copies *copies)
     struct mpq_error error;
     mpq_status status = write_letters(consumer, copies) ? MPQ_OK : MPQ_MEMORY;
     if (status == MPQ_OK && copies->count != 0)
-        status = mpq_put_copies(queue, copies->in, copies->count, MPQ_TERMS_UNPIN, &error);
+        status = mpq_put_copies(queue, copies->in, copies->count, MPQ_CLAIM_RELOCATE, &error);
     for (uint32_t i = 0; i < copies->count; i++)
         queue->io->free(queue->io, copies->letters[i]);
     if (status == MPQ_OK)
-        status = mpq_moved(consumer, copies->seqs, copies->count, &error);
+        status = mpq_move_commit(consumer, copies->seqs, copies->count, &error);
     if (status != MPQ_OK)
         stay(consumer, copies);
 }
 
-bool mpq_unpin_run(struct mpq_consumer *consumer)
+bool mpq_relocate_run(struct mpq_consumer *consumer)
 {
     mpq_io *io = consumer->queue->io;
     struct copies *copies = NULL;
     if (!mpq_move_begin(consumer))
         return false;
     mpq_mutex_lock(&consumer->mutex);
-    if (mpq_unpin_due(consumer)) {
+    if (mpq_relocate_due(consumer)) {
         copies = io->alloc(io, sizeof *copies);
         if (copies != NULL) {
-            consumer->unpinning = true;
+            consumer->relocating = true;
             gather(consumer, copies);
         } else {
-            consumer->unpin_after_ns = io->monotonic_ns(io) + AGAIN_NS;
+            consumer->relocate_after_ns = io->monotonic_ns(io) + AGAIN_NS;
         }
     }
     mpq_mutex_unlock(&consumer->mutex);
@@ -187,7 +188,7 @@ bool mpq_unpin_run(struct mpq_consumer *consumer)
         move_on(consumer, copies);
         io->free(io, copies);
         mpq_mutex_lock(&consumer->mutex);
-        consumer->unpinning = false;
+        consumer->relocating = false;
         mpq_mutex_unlock(&consumer->mutex);
     }
     mpq_move_end(consumer);

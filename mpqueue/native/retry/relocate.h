@@ -7,14 +7,14 @@
 #include "ack/inflight.h"
 
 /* consumer->mutex held. What waits for its time at the floor stands in the way of others. */
-bool mpq_pins(const struct mpq_consumer *consumer);
+bool mpq_delayed_blocks_floor(const struct mpq_consumer *consumer);
 
-static inline bool mpq_unpin_due(const struct mpq_consumer *consumer)
+static inline bool mpq_relocate_due(const struct mpq_consumer *consumer)
 {
-    return MPQ_UNLIKELY(consumer->later != 0) && mpq_pins(consumer);
+    return MPQ_UNLIKELY(consumer->delayed != 0) && mpq_delayed_blocks_floor(consumer);
 }
 
 /* Nothing held. True: something was moved. */
-bool mpq_unpin_run(struct mpq_consumer *consumer);
+bool mpq_relocate_run(struct mpq_consumer *consumer);
 
 #endif

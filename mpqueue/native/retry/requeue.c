@@ -26,7 +26,8 @@
 
 bool mpq_move_begin(struct mpq_consumer *consumer)
 {
-    atomic_fetch_add(&consumer->moves, 1); /* with mpq_consumer_close: one of both sees the other */
+    atomic_fetch_add(&consumer->active_moves,
+                     1); /* with mpq_consumer_close: one of both sees the other */
     if (atomic_load(&consumer->closing) == 0)
         return true;
     mpq_move_end(consumer);
@@ -35,7 +36,7 @@ bool mpq_move_begin(struct mpq_consumer *consumer)
 
 void mpq_move_end(struct mpq_consumer *consumer)
 {
-    atomic_fetch_sub(&consumer->moves, 1);
+    atomic_fetch_sub(&consumer->active_moves, 1);
 }
 
 mpq_status mpq_move_enter(struct mpq_consumer *consumer, struct mpq_error *error)
@@ -58,28 +59,28 @@ void mpq_move_exit(struct mpq_consumer *consumer)
 static void set_held(struct mpq_consumer *consumer, struct mpq_entry *entry,
                      enum mpq_entry_state state)
 {
-    const int by = state == MPQ_ENTRY_OUT ? 1 : -1;
+    const int by = state == MPQ_ENTRY_IN_FLIGHT ? 1 : -1;
     entry->state = (uint16_t)state;
     consumer->moving -= (uint32_t)by;
-    mpq_count_out(consumer, by, by * (int64_t)entry->extent);
+    mpq_count_in_flight(consumer, by, by * (int64_t)entry->extent);
 }
 
-mpq_status mpq_take_away(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
-                         struct mpq_error *error)
+mpq_status mpq_move_detach(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
+                           struct mpq_error *error)
 {
     volatile bool acked = false;
-    MPQ_CONSUMER_INSIDE(consumer, guard, error);
+    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
-    if (mpq_entry_held(consumer, entry, seq, token)) {
+    if (mpq_entry_is_in_flight(consumer, entry, seq, token)) {
         if (entry->timer != 0)
             mpq_timer_stop(consumer, entry);
         set_held(consumer, entry, MPQ_ENTRY_MOVING);
     } else {
         status = MPQ_STALE;
-        acked = mpq_entry_acked(entry, seq, token);
+        acked = mpq_entry_is_acked(entry, seq, token);
     }
-    MPQ_CONSUMER_OUTSIDE(consumer, guard);
-    return status == MPQ_STALE ? mpq_stale(consumer, seq, acked, error) : status;
+    MPQ_CONSUMER_UNLOCK(consumer, guard);
+    return status == MPQ_STALE ? mpq_fail_stale(consumer, seq, acked, error) : status;
 }
 
 /* The entry, when it still moves, with consumer->mutex held; NULL: not held. */
@@ -96,43 +97,43 @@ static struct mpq_entry *moving_entry(struct mpq_consumer *consumer, uint64_t se
     return NULL;
 }
 
-void mpq_hand_back(struct mpq_consumer *consumer, uint64_t seq)
+void mpq_move_abort(struct mpq_consumer *consumer, uint64_t seq)
 {
     struct mpq_entry *entry = moving_entry(consumer, seq);
     if (entry == NULL)
         return;
-    set_held(consumer, entry, MPQ_ENTRY_OUT);
+    set_held(consumer, entry, MPQ_ENTRY_IN_FLIGHT);
     if (consumer->timers != NULL)
         mpq_lease_begin(consumer, entry);
     mpq_mutex_unlock(&consumer->mutex);
 }
 
-mpq_status mpq_moving_show(struct mpq_consumer *consumer, uint64_t seq, struct mpq_item *item,
-                           struct mpq_failure *failure, bool *failed, struct mpq_error *error)
+mpq_status mpq_move_read_item(struct mpq_consumer *consumer, uint64_t seq, struct mpq_item *item,
+                              struct mpq_failure *failure, bool *failed, struct mpq_error *error)
 {
-    MPQ_CONSUMER_INSIDE(consumer, guard, error);
+    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
-    status = mpq_entry_show(consumer, entry, item, error);
+    status = mpq_entry_read_item(consumer, entry, item, error);
     if (status == MPQ_CORRUPT)
-        status = mpq_entry_lost(consumer, entry, error);
+        status = mpq_entry_record_loss(consumer, entry, error);
     *failed = mpq_failure_find(consumer, seq, failure);
-    MPQ_CONSUMER_OUTSIDE(consumer, guard);
+    MPQ_CONSUMER_UNLOCK(consumer, guard);
     return status;
 }
 
-mpq_status mpq_moved(struct mpq_consumer *consumer, const uint64_t *seqs, uint32_t count,
-                     struct mpq_error *error)
+mpq_status mpq_move_commit(struct mpq_consumer *consumer, const uint64_t *seqs, uint32_t count,
+                           struct mpq_error *error)
 {
-    MPQ_CONSUMER_INSIDE(consumer, guard, error);
+    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     for (uint32_t i = 0; i < count; i++) {
         struct mpq_entry *entry = mpq_entry_of(consumer, seqs[i]);
         entry->token = 0; /* its hand-out did not ack it */
         /* Count first: the cursor writer relies on the count even if this process dies here. */
-        mpq_bump(consumer->queue->control->moved_items, 1);
+        mpq_counter_add(consumer->queue->control->moved_items, 1);
         mpq_settle(consumer, seqs[i], entry->extent, MPQ_SETTLE_ACK);
     }
     mpq_settle_commit(consumer);
-    MPQ_CONSUMER_OUTSIDE(consumer, guard);
+    MPQ_CONSUMER_UNLOCK(consumer, guard);
     return status;
 }
 
@@ -143,12 +144,12 @@ static mpq_status copy(struct mpq_consumer *consumer, uint64_t seq, uint64_t del
                        struct mpq_error *error)
 {
     struct mpq_queue *queue = consumer->queue;
-    struct mpq_why why = {.way = MPQ_WAY_TAIL};
+    struct mpq_copy_args why = {.target = MPQ_COPY_TO_TAIL};
     struct mpq_failure failure;
     struct mpq_item item;
-    struct mpq_letter *letter;
+    struct mpq_item_copy *letter;
     bool failed = false;
-    mpq_status status = mpq_moving_show(consumer, seq, &item, &failure, &failed, error);
+    mpq_status status = mpq_move_read_item(consumer, seq, &item, &failure, &failed, error);
     if (status != MPQ_OK)
         return status;
     item.attempts -= counts ? 0 : 1;
@@ -157,13 +158,13 @@ static mpq_status copy(struct mpq_consumer *consumer, uint64_t seq, uint64_t del
     if (delay_ns != 0)
         why.not_before = delay_ns < UINT64_MAX - now ? now + delay_ns : UINT64_MAX;
     else /* somebody wants it to come again, whatever hand-out this was */
-        why.bearable = mpq_load(queue->control->max_attempts);
-    status = mpq_letter_make(queue, &item, &why, &letter, error);
+        why.max_attempts = mpq_load(queue->control->max_attempts);
+    status = mpq_item_copy_create(queue, &item, &why, &letter, error);
     mpq_segment_release(item.segment);
     if (status != MPQ_OK)
         return status;
-    status = letter->in.later == (delay_ns != 0)
-                 ? mpq_put_copies(queue, &letter->in, 1, MPQ_TERMS_MOVE, error)
+    status = letter->in.delayed == (delay_ns != 0)
+                 ? mpq_put_copies(queue, &letter->in, 1, MPQ_CLAIM_REQUEUE, error)
                  : MPQ_FULL;
     queue->io->free(queue->io, letter);
     return status;
@@ -175,13 +176,13 @@ mpq_status mpq_requeue(struct mpq_consumer *consumer, uint64_t seq, uint64_t tok
     mpq_status status = mpq_move_enter(consumer, error);
     if (status != MPQ_OK)
         return status;
-    status = mpq_take_away(consumer, seq, token, error);
+    status = mpq_move_detach(consumer, seq, token, error);
     if (status == MPQ_OK) {
         status = copy(consumer, seq, 0, true, error);
         if (status == MPQ_OK)
-            status = mpq_moved(consumer, &seq, 1, error);
+            status = mpq_move_commit(consumer, &seq, 1, error);
         if (status != MPQ_OK && status != MPQ_CORRUPT)
-            mpq_hand_back(consumer, seq);
+            mpq_move_abort(consumer, seq);
     }
     mpq_move_exit(consumer);
     return status;
@@ -197,13 +198,13 @@ static void wait_in_place(struct mpq_consumer *consumer, uint64_t seq, uint64_t 
         return;
     consumer->moving--;
     if (!counts)
-        mpq_attempt_undo(consumer, seq);
-    if (mpq_timers_make(consumer)) {
-        mpq_later_begin(consumer, entry, delay_ns);
+        mpq_attempts_decrement(consumer, seq);
+    if (mpq_timers_init(consumer)) {
+        mpq_delay_begin(consumer, entry, delay_ns);
     } else { /* counted in, as what is returned is counted out */
-        mpq_count_out(consumer, 1, entry->extent);
-        entry->state = MPQ_ENTRY_OUT;
-        (void)mpq_entry_return(consumer, entry, &error);
+        mpq_count_in_flight(consumer, 1, entry->extent);
+        entry->state = MPQ_ENTRY_IN_FLIGHT;
+        (void)mpq_entry_release(consumer, entry, &error);
     }
     mpq_mutex_unlock(&consumer->mutex);
 }
@@ -215,28 +216,28 @@ static bool spent(struct mpq_consumer *consumer, uint32_t attempts)
     return most != 0 && attempts >= most;
 }
 
-mpq_status mpq_nack_later(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
-                          uint32_t attempts, uint64_t delay_ns, struct mpq_error *error)
+mpq_status mpq_nack_delayed(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
+                            uint32_t attempts, uint64_t delay_ns, struct mpq_error *error)
 {
     if (delay_ns == 0 || spent(consumer, attempts))
         return mpq_nack(consumer, seq, token, error);
     mpq_status status = mpq_move_enter(consumer, error);
     if (status != MPQ_OK)
         return status;
-    status = mpq_take_away(consumer, seq, token, error);
+    status = mpq_move_detach(consumer, seq, token, error);
     if (status == MPQ_OK) {
         const bool counts = attempts != 0;
         struct mpq_error local;
         status = copy(consumer, seq, delay_ns, counts, &local);
         if (status == MPQ_OK)
-            status = mpq_moved(consumer, &seq, 1, &local);
+            status = mpq_move_commit(consumer, &seq, 1, &local);
         if (status == MPQ_CORRUPT) /* booked; who nacks has no use for it */
-            mpq_keep_loss(consumer, &local);
+            mpq_defer_error(consumer, &local);
         else if (status != MPQ_OK)
             wait_in_place(consumer, seq, delay_ns, counts);
         status = MPQ_OK;
         mpq_mutex_lock(&consumer->mutex);
-        mpq_bump(consumer->queue->control->nacked_items, 1);
+        mpq_counter_add(consumer->queue->control->nacked_items, 1);
         mpq_mutex_unlock(&consumer->mutex);
     }
     mpq_move_exit(consumer);
@@ -246,20 +247,20 @@ mpq_status mpq_nack_later(struct mpq_consumer *consumer, uint64_t seq, uint64_t 
 mpq_status mpq_abandon(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                        uint32_t attempts, struct mpq_error *error)
 {
-    MPQ_CONSUMER_INSIDE(consumer, guard, error);
+    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
     const uint64_t delay_ns =
         spent(consumer, attempts) ? 0 : mpq_backoff(consumer->queue, attempts);
-    const bool delayed =
-        delay_ns != 0 && mpq_entry_held(consumer, entry, seq, token) && mpq_timers_make(consumer);
+    const bool delayed = delay_ns != 0 && mpq_entry_is_in_flight(consumer, entry, seq, token) &&
+                         mpq_timers_init(consumer);
     if (delayed) {
         if (entry->timer != 0)
             mpq_timer_stop(consumer, entry);
-        mpq_count_out(consumer, -1, -(int64_t)entry->extent);
-        mpq_later_begin(consumer, entry, delay_ns);
-        mpq_bump(consumer->queue->control->nacked_items, 1);
+        mpq_count_in_flight(consumer, -1, -(int64_t)entry->extent);
+        mpq_delay_begin(consumer, entry, delay_ns);
+        mpq_counter_add(consumer->queue->control->nacked_items, 1);
     }
-    MPQ_CONSUMER_OUTSIDE(consumer, guard);
+    MPQ_CONSUMER_UNLOCK(consumer, guard);
     return delayed ? MPQ_OK : mpq_nack(consumer, seq, token, error);
 }
 

@@ -31,7 +31,7 @@ static struct offsets offsets_of(const struct mpq_options *options)
     at.window = align_page(at.ring + (uint64_t)MPQ_RING * sizeof(struct mpq_ring_entry));
     at.attempts = align_page(at.window + ack_window / 32 * sizeof(struct mpq_window_word));
     at.keys = align_page(at.attempts + ack_window * 8);
-    at.total = align_page(at.keys + mpq_keys_bytes(options));
+    at.total = align_page(at.keys + mpq_dedup_table_bytes(options));
     return at;
 }
 
@@ -59,11 +59,11 @@ void mpq_config_store(struct mpq_control *control, const struct mpq_options *opt
     for (unsigned i = 0; i < MPQ_BACKOFF_MAX; i++)
         mpq_store(control->backoff_ns[i], options->backoff_ns[i]);
     mpq_store(control->backoff_jitter, options->backoff_jitter);
-    mpq_bump(control->config_number, 1);
+    mpq_counter_add(control->config_number, 1);
 }
 
-mpq_status mpq_control_make(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
-                            const char *boot_id, int *out_fd, struct mpq_error *error)
+mpq_status mpq_control_create(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
+                              const char *boot_id, int *out_fd, struct mpq_error *error)
 {
     mpq_io *io = queue->io;
     const struct mpq_options *options = &meta->options;
@@ -129,27 +129,27 @@ mpq_status mpq_control_map(struct mpq_queue *queue, int fd, uint64_t bytes, stru
     queue->control_bytes = bytes;
     /* Where things lie follows from meta: whatever is stored over control, no index, length or
      * bound of a loop comes from it. */
-    const struct offsets at = offsets_of(&queue->created);
+    const struct offsets at = offsets_of(&queue->initial_options);
     queue->members = (void *)(base + at.members);
     queue->ring = (void *)(base + at.ring);
     queue->window = (void *)(base + at.window);
     queue->attempts = (void *)(base + at.attempts);
-    queue->keys = queue->created.key_window != 0 ? (void *)(base + at.keys) : NULL;
-    queue->window_words = queue->created.ack_window / 32;
-    const uint64_t window = queue->created.ack_window;
+    queue->dedup = queue->initial_options.key_window != 0 ? (void *)(base + at.keys) : NULL;
+    queue->window_words = queue->initial_options.ack_window / 32;
+    const uint64_t window = queue->initial_options.ack_window;
     queue->window_mask = (window & (window - 1)) == 0 ? window - 1 : 0;
-    mpq_guard_watch(queue);
+    mpq_guard_register(queue);
     queue->identity = control->identity_hash;
     return MPQ_OK;
 }
 
 void mpq_control_unmap(struct mpq_queue *queue)
 {
-    mpq_guard_unwatch(queue);
+    mpq_guard_unregister(queue);
     if (queue->control != NULL)
         queue->io->unmap(queue->io, queue->control, queue->control_bytes);
     queue->control = NULL;
-    queue->me = NULL;
+    queue->member = NULL;
 }
 
 /* ---- the two A/B records; both are arrays of words that end with their check */
@@ -187,7 +187,7 @@ static inline void load_half(const _Atomic uint64_t *half, uint64_t *words, unsi
         words[i] = atomic_load_explicit(&half[i], memory_order_acquire);
 }
 
-bool mpq_record_holds(const uint64_t *words, unsigned count)
+bool mpq_record_is_valid(const uint64_t *words, unsigned count)
 {
     return words[count - 1] == check_of(words, count - 1);
 }
@@ -199,9 +199,9 @@ static bool proved(const _Atomic uint64_t *half, unsigned count)
     return words[count - 1] == check_of(words, count - 1);
 }
 
-static inline struct mpq_tail_now tail_half(const struct mpq_tail *half)
+static inline struct mpq_tail_snapshot tail_half(const struct mpq_tail *half)
 {
-    const struct mpq_tail_now now = {
+    const struct mpq_tail_snapshot now = {
         .position = atomic_load_explicit(&half->position, memory_order_acquire),
         .next_seq = atomic_load_explicit(&half->next_seq, memory_order_acquire),
         .items = atomic_load_explicit(&half->items, memory_order_acquire),
@@ -211,9 +211,9 @@ static inline struct mpq_tail_now tail_half(const struct mpq_tail *half)
     return now;
 }
 
-struct mpq_tail_now mpq_tail_read(const struct mpq_control *control)
+struct mpq_tail_snapshot mpq_tail_read(const struct mpq_control *control)
 {
-    struct mpq_tail_now now;
+    struct mpq_tail_snapshot now;
     uint64_t select;
     do {
         /* SYNC tail: acquire here, release in mpq_tail_write */
@@ -223,7 +223,7 @@ struct mpq_tail_now mpq_tail_read(const struct mpq_control *control)
     return now;
 }
 
-bool mpq_tail_read_proved(const struct mpq_control *control, struct mpq_tail_now *now)
+bool mpq_tail_read_verified(const struct mpq_control *control, struct mpq_tail_snapshot *now)
 {
     uint64_t words[TAIL_WORDS];
     uint64_t select;
@@ -232,32 +232,32 @@ bool mpq_tail_read_proved(const struct mpq_control *control, struct mpq_tail_now
         select = atomic_load_explicit(&control->tail_select, memory_order_acquire);
         load_half(&control->tail[select & 1].position, words, TAIL_WORDS);
     } while (mpq_load(control->tail_select) != select);
-    *now = (struct mpq_tail_now){words[0], words[1], words[2], words[3], words[4]};
+    *now = (struct mpq_tail_snapshot){words[0], words[1], words[2], words[3], words[4]};
     return words[TAIL_WORDS - 1] == check_of(words, TAIL_WORDS - 1);
 }
 
-mpq_status mpq_control_ours(struct mpq_queue *queue, struct mpq_error *error)
+mpq_status mpq_check_control_identity(struct mpq_queue *queue, struct mpq_error *error)
 {
-    if (MPQ_UNLIKELY(mpq_load(queue->vanished) != 0))
-        return mpq_vanished(queue, error);
+    if (MPQ_UNLIKELY(mpq_load(queue->control_truncated) != 0))
+        return mpq_fail_truncated(queue, error);
     if (MPQ_LIKELY(queue->control == NULL || (queue->control->identity_hash == queue->identity &&
                                               queue->control->magic == MPQ_CONTROL_MAGIC)))
         return MPQ_OK;
-    if (mpq_load(queue->vanished) != 0) /* it was this look that met it */
-        return mpq_vanished(queue, error);
-    return mpq_overwritten(queue, error);
+    if (mpq_load(queue->control_truncated) != 0) /* it was this look that met it */
+        return mpq_fail_truncated(queue, error);
+    return mpq_fail_overwritten(queue, error);
 }
 
-mpq_status mpq_usable(struct mpq_queue *queue, struct mpq_error *error)
+mpq_status mpq_check_control(struct mpq_queue *queue, struct mpq_error *error)
 {
-    struct mpq_tail_now tail;
-    mpq_status status = mpq_control_ours(queue, error);
-    if (status == MPQ_OK && MPQ_UNLIKELY(!mpq_tail_read_proved(queue->control, &tail)))
-        status = mpq_overwritten(queue, error);
+    struct mpq_tail_snapshot tail;
+    mpq_status status = mpq_check_control_identity(queue, error);
+    if (status == MPQ_OK && MPQ_UNLIKELY(!mpq_tail_read_verified(queue->control, &tail)))
+        status = mpq_fail_overwritten(queue, error);
     return status;
 }
 
-mpq_status mpq_overwritten(struct mpq_queue *queue, struct mpq_error *error)
+mpq_status mpq_fail_overwritten(struct mpq_queue *queue, struct mpq_error *error)
 {
     mpq_store(queue->control->fault, 1); /* nobody claims, and the next to be alone rebuilds it */
     return mpq_fail(error, MPQ_INTERNAL,
@@ -277,7 +277,7 @@ uint64_t mpq_tail_position(const struct mpq_control *control)
     return position;
 }
 
-void mpq_tail_write(struct mpq_control *control, const struct mpq_tail_now *now)
+void mpq_tail_write(struct mpq_control *control, const struct mpq_tail_snapshot *now)
 {
     uint64_t select = mpq_load(control->tail_select);
     uint64_t words[TAIL_WORDS] = {now->position, now->next_seq,  now->items,
@@ -288,21 +288,21 @@ void mpq_tail_write(struct mpq_control *control, const struct mpq_tail_now *now)
     atomic_store_explicit(&control->tail_select, select + 1, memory_order_release);
 }
 
-bool mpq_tail_proved(const struct mpq_control *control)
+bool mpq_tail_is_valid(const struct mpq_control *control)
 {
     return proved(&control->tail[mpq_load(control->tail_select) & 1].position, TAIL_WORDS);
 }
 
-struct mpq_consumer_now mpq_consumer_read(const struct mpq_control *control)
+struct mpq_consumer_snapshot mpq_consumer_record_read(const struct mpq_control *control)
 {
     uint64_t words[CONSUMER_WORDS];
     uint64_t select;
     do {
-        /* SYNC consumer record: acquire here, release in mpq_consumer_write */
+        /* SYNC consumer record: acquire here, release in mpq_consumer_record_write */
         select = atomic_load_explicit(&control->consumer_select, memory_order_acquire);
         load_half(&control->consumer_record[select & 1].floor, words, CONSUMER_WORDS);
     } while (mpq_load(control->consumer_select) != select);
-    struct mpq_consumer_now now = {
+    struct mpq_consumer_snapshot now = {
         .floor = words[0],
         .floor_position = words[1],
         .word_index = words[2],
@@ -315,7 +315,7 @@ struct mpq_consumer_now mpq_consumer_read(const struct mpq_control *control)
     return now;
 }
 
-void mpq_consumer_write(struct mpq_control *control, const struct mpq_consumer_now *now)
+void mpq_consumer_record_write(struct mpq_control *control, const struct mpq_consumer_snapshot *now)
 {
     uint64_t select = mpq_load(control->consumer_select);
     const struct mpq_totals *totals = &now->totals;
@@ -341,17 +341,17 @@ void mpq_consumer_write(struct mpq_control *control, const struct mpq_consumer_n
     atomic_store_explicit(&control->consumer_select, select + 1, memory_order_release);
 }
 
-bool mpq_consumer_proved(const struct mpq_control *control)
+bool mpq_consumer_record_is_valid(const struct mpq_control *control)
 {
     return proved(&control->consumer_record[mpq_load(control->consumer_select) & 1].floor,
                   CONSUMER_WORDS);
 }
 
-uint64_t mpq_keys_bytes(const struct mpq_options *options)
+uint64_t mpq_dedup_table_bytes(const struct mpq_options *options)
 {
     const uint32_t window = options->key_window;
     if (window == 0)
         return 0;
-    return sizeof(struct mpq_key_ring) + mpq_key_bucket_count(window) * 8 +
-           MPQ_KEY_SLOTS(window) * sizeof(struct mpq_key_slot);
+    return sizeof(struct mpq_dedup_ring) + mpq_dedup_bucket_count(window) * 8 +
+           MPQ_DEDUP_SLOTS(window) * sizeof(struct mpq_dedup_slot);
 }

@@ -4,67 +4,69 @@
 
 #include "shm/handle.h"
 
-struct mpq_tail_now {
+struct mpq_tail_snapshot {
     uint64_t position, next_seq, items, bytes, scheduled;
 };
 
-struct mpq_consumer_now {
+struct mpq_consumer_snapshot {
     uint64_t floor, floor_position, word_index, word_value, scheduled, due;
     struct mpq_totals totals;
 };
 
 /* The place of a seq in window and attempts. A division costs as much as a locked instruction, and
  * an item needs three. */
-static inline uint64_t mpq_place_of(const struct mpq_queue *queue, uint64_t seq)
+static inline uint64_t mpq_window_index(const struct mpq_queue *queue, uint64_t seq)
 {
     return MPQ_LIKELY(queue->window_mask != 0) ? seq & queue->window_mask
                                                : seq % ((uint64_t)queue->window_words * 32);
 }
 
-static inline struct mpq_window_word *mpq_word_of(const struct mpq_queue *queue, uint64_t seq)
+static inline struct mpq_window_word *mpq_window_word_at(const struct mpq_queue *queue,
+                                                         uint64_t seq)
 {
-    return &queue->window[mpq_place_of(queue, seq) >> 5];
+    return &queue->window[mpq_window_index(queue, seq) >> 5];
 }
 
 uint64_t mpq_control_bytes(const struct mpq_options *options);
-mpq_status mpq_control_make(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
-                            const char *boot_id, int *fd, struct mpq_error *error);
+mpq_status mpq_control_create(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
+                              const char *boot_id, int *fd, struct mpq_error *error);
 mpq_status mpq_control_map(struct mpq_queue *queue, int fd, uint64_t bytes,
                            struct mpq_error *error);
 void mpq_control_unmap(struct mpq_queue *queue);
 void mpq_config_store(struct mpq_control *control, const struct mpq_options *options);
-struct mpq_tail_now mpq_tail_read(const struct mpq_control *control);
+struct mpq_tail_snapshot mpq_tail_read(const struct mpq_control *control);
 uint64_t mpq_tail_position(const struct mpq_control *control);
 
 /* False: its check does not hold, so somebody else stored over control. */
-bool mpq_tail_read_proved(const struct mpq_control *control, struct mpq_tail_now *now);
+bool mpq_tail_read_verified(const struct mpq_control *control, struct mpq_tail_snapshot *now);
 
 /* Not truncated, and still the control that was mapped. */
-mpq_status mpq_control_ours(struct mpq_queue *queue, struct mpq_error *error);
-mpq_status mpq_overwritten(struct mpq_queue *queue, struct mpq_error *error);
+mpq_status mpq_check_control_identity(struct mpq_queue *queue, struct mpq_error *error);
+mpq_status mpq_fail_overwritten(struct mpq_queue *queue, struct mpq_error *error);
 
 /* Under the header lock (or alone): prepares the inactive half and flips. */
-void mpq_tail_write(struct mpq_control *control, const struct mpq_tail_now *now);
+void mpq_tail_write(struct mpq_control *control, const struct mpq_tail_snapshot *now);
 
 /* Seqs from here to next_seq were never issued when next_seq began an epoch. */
-static inline uint64_t mpq_walked_end(const struct mpq_control *control, uint64_t next_seq)
+static inline uint64_t mpq_issued_seq_end(const struct mpq_control *control, uint64_t next_seq)
 {
     return next_seq == mpq_load(control->epoch_first_seq) ? mpq_load(control->epoch_previous_seq)
                                                           : next_seq;
 }
 
-bool mpq_tail_proved(const struct mpq_control *control);
-struct mpq_consumer_now mpq_consumer_read(const struct mpq_control *control);
-void mpq_consumer_write(struct mpq_control *control, const struct mpq_consumer_now *now);
-bool mpq_consumer_proved(const struct mpq_control *control);
+bool mpq_tail_is_valid(const struct mpq_control *control);
+struct mpq_consumer_snapshot mpq_consumer_record_read(const struct mpq_control *control);
+void mpq_consumer_record_write(struct mpq_control *control,
+                               const struct mpq_consumer_snapshot *now);
+bool mpq_consumer_record_is_valid(const struct mpq_control *control);
 
 /* The words of one half of a record, its check last. */
-bool mpq_record_holds(const uint64_t *words, unsigned count);
+bool mpq_record_is_valid(const uint64_t *words, unsigned count);
 
-uint64_t mpq_keys_bytes(const struct mpq_options *options);
+uint64_t mpq_dedup_table_bytes(const struct mpq_options *options);
 
 /* A power of two above the window. */
-static inline uint64_t mpq_key_bucket_count(uint32_t window)
+static inline uint64_t mpq_dedup_bucket_count(uint32_t window)
 {
     return window == 0 ? 0 : 1ULL << (64 - __builtin_clzll(window));
 }

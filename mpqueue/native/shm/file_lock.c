@@ -31,10 +31,11 @@ static int meta_open(struct mpq_queue *queue)
     return fd;
 }
 
-int mpq_pin_take(struct mpq_queue *queue, uint64_t offset, uint64_t bytes, struct mpq_pin *pin)
+int mpq_file_lock_try(struct mpq_queue *queue, uint64_t offset, uint64_t bytes,
+                      struct mpq_file_lock *pin)
 {
     mpq_io *io = queue->io;
-    *pin = MPQ_NO_PIN;
+    *pin = MPQ_NO_FILE_LOCK;
     int fd = meta_open(queue);
     if (fd < 0)
         return -1;
@@ -79,7 +80,7 @@ int mpq_pin_take(struct mpq_queue *queue, uint64_t offset, uint64_t bytes, struc
     return 0;
 }
 
-void mpq_pin_drop(struct mpq_queue *queue, struct mpq_pin *pin)
+void mpq_file_lock_release(struct mpq_queue *queue, struct mpq_file_lock *pin)
 {
     if (pin->map != NULL)
         queue->io->unmap(queue->io, pin->map, MPQ_PAGE);
@@ -87,18 +88,19 @@ void mpq_pin_drop(struct mpq_queue *queue, struct mpq_pin *pin)
     pin->map = NULL;
 }
 
-mpq_status mpq_pin_wait(struct mpq_queue *queue, uint64_t offset, const struct mpq_call *call,
-                        struct mpq_pin *pin, const char *what, struct mpq_error *error)
+mpq_status mpq_file_lock_acquire(struct mpq_queue *queue, uint64_t offset,
+                                 const struct mpq_call *call, struct mpq_file_lock *pin,
+                                 const char *what, struct mpq_error *error)
 {
     MPQ_ASSERT_MAY_SLEEP(queue);
     uint64_t slice = MPQ_MS / 4;
     struct mpq_call patient = *call;
     mpq_guard_install();
-    if (offset == MPQ_BYTE_GATE)
+    if (offset == MPQ_BYTE_OPEN)
         patient.deadline_ns =
             mpq_max64(call->deadline_ns, queue->io->monotonic_ns(queue->io) + MPQ_GRACE_NS);
     for (;;) {
-        int rc = mpq_pin_take(queue, offset, 1, pin);
+        int rc = mpq_file_lock_try(queue, offset, 1, pin);
         if (rc == 0)
             return MPQ_OK;
         if (rc < 0) {
@@ -109,7 +111,7 @@ mpq_status mpq_pin_wait(struct mpq_queue *queue, uint64_t offset, const struct m
             return mpq_fail_errno(error, "%s: cannot lock %s", queue->path, what);
         }
         mpq_status status = mpq_pause(queue, &patient, slice, error);
-        if (atomic_load(&queue->leaving) != 0)
+        if (atomic_load(&queue->close_started) != 0)
             return mpq_fail(error, MPQ_CLOSED, "%s: this handle was closed", queue->path);
         if (status == MPQ_TIMEOUT)
             return mpq_fail(error, MPQ_TIMEOUT, "%s: %s is still held by another process",

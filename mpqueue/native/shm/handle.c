@@ -7,7 +7,7 @@
 
 #include "base/descriptor.h"
 
-void mpq_event(struct mpq_queue *queue, uint32_t event)
+void mpq_event_post(struct mpq_queue *queue, uint32_t event)
 {
     atomic_fetch_or_explicit(&queue->events, event, memory_order_relaxed);
 }
@@ -23,25 +23,25 @@ uint32_t mpq_events_take(struct mpq_queue *queue, struct mpq_event_info *info)
     return events;
 }
 
-void mpq_gate_of(const struct mpq_meta_slot *meta, char name[48])
+void mpq_semaphore_name_from_meta(const struct mpq_meta_slot *meta, char name[48])
 {
-    const uint8_t *uuid = meta->lives_count != 0 ? meta->own_uuid : meta->uuid;
+    const uint8_t *uuid = meta->previous_uuid_count != 0 ? meta->own_uuid : meta->uuid;
     char *at = name + snprintf(name, 48, "/mpq-");
     for (int i = 0; i < 16; i++)
         at += snprintf(at, 3, "%02x", uuid[i]);
 }
 
-void mpq_identify(struct mpq_queue *queue, const struct mpq_meta_slot *meta)
+void mpq_load_identity(struct mpq_queue *queue, const struct mpq_meta_slot *meta)
 {
-    memcpy(queue->own_uuid, meta->lives_count != 0 ? meta->own_uuid : meta->uuid, 16);
-    memcpy(queue->lives, meta->lives, sizeof queue->lives);
-    queue->lives_count = meta->lives_count;
-    mpq_gate_of(meta, queue->gate_name);
+    memcpy(queue->own_uuid, meta->previous_uuid_count != 0 ? meta->own_uuid : meta->uuid, 16);
+    memcpy(queue->previous_uuids, meta->previous_uuids, sizeof queue->previous_uuids);
+    queue->previous_uuid_count = meta->previous_uuid_count;
+    mpq_semaphore_name_from_meta(meta, queue->semaphore_name);
 }
 
-const char *mpq_gate_name(const struct mpq_queue *queue)
+const char *mpq_semaphore_name(const struct mpq_queue *queue)
 {
-    return queue->gate_name;
+    return queue->semaphore_name;
 }
 
 bool mpq_is_closed(const struct mpq_queue *queue)
@@ -61,9 +61,9 @@ const uint8_t *mpq_files_uuid(const struct mpq_queue *queue)
 
 const uint8_t *mpq_item_uuid(const struct mpq_queue *queue, uint64_t epoch)
 {
-    for (uint32_t i = 0; i < queue->lives_count; i++)
-        if (epoch <= queue->lives[i].epoch)
-            return queue->lives[i].uuid;
+    for (uint32_t i = 0; i < queue->previous_uuid_count; i++)
+        if (epoch <= queue->previous_uuids[i].epoch)
+            return queue->previous_uuids[i].uuid;
     return queue->own_uuid;
 }
 

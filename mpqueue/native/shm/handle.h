@@ -21,7 +21,7 @@
 #include "shm/file_lock.h"
 #include "shm/mapping.h"
 
-#define MPQ_MAPS 256u /* mappings a handle keeps, by generation modulo this */
+#define MPQ_MAX_MAPPINGS 256u /* mappings a handle keeps, by generation modulo this */
 
 struct mpq_flush_timer { /* see flush_timer.c; guarded by queue->mutex */
     pthread_t thread;
@@ -58,12 +58,12 @@ struct mpq_queue {
     uint64_t meta_inode, meta_device;
     uint8_t uuid[16]; /* of its files */
     uint8_t own_uuid[16];
-    uint32_t lives_count;
-    struct mpq_life lives[MPQ_LIVES]; /* before it was copied */
+    uint32_t previous_uuid_count;
+    struct mpq_previous_uuid previous_uuids[MPQ_MAX_PREVIOUS_UUIDS]; /* before it was copied */
     uint64_t hash_seed;
-    char gate_name[48];
-    void *gate; /* semaphore or NULL */
-    uint64_t gate_device, gate_inode; /* of the semaphore's file; 0 = unknown */
+    char semaphore_name[48];
+    void *semaphore; /* semaphore or NULL */
+    uint64_t semaphore_device, semaphore_inode; /* of the semaphore's file; 0 = unknown */
 
     struct mpq_control *control;
     uint64_t control_bytes;
@@ -73,35 +73,38 @@ struct mpq_queue {
     struct mpq_ring_entry *ring;
     struct mpq_window_word *window;
     _Atomic uint64_t *attempts;
-    struct mpq_key_ring *keys; /* NULL without key_window */
+    struct mpq_dedup_ring *dedup; /* NULL without key_window */
     uint32_t window_words;
     uint64_t window_mask; /* ack_window - 1 where that is a power of two, else 0 */
     uint64_t segment_size;
-    struct mpq_options created; /* from meta: what cannot change */
+    struct mpq_options initial_options; /* from meta: what cannot change */
 
     struct mpq_fork_page *fork;
     uint64_t incarnation;
-    struct mpq_member *me;
-    bool me_shared;
-    struct mpq_pin pin;
-    bool weak;
+    struct mpq_member *member;
+    bool member_is_shared;
+    struct mpq_file_lock member_lock;
+    bool weak_lock;
 
     struct mpq_mutex mutex;
     pthread_mutex_t flush_mutex;
-    struct mpq_flush_mark *flush_marks; /* of members, under flush_mutex; NULL = no memory yet */
-    struct mpq_segment *maps[MPQ_MAPS];
+    struct mpq_member_bytes *member_bytes; /* of members, under flush_mutex; NULL = no memory yet */
+    struct mpq_segment *maps[MPQ_MAX_MAPPINGS];
     struct mpq_consumer *consumer;
-    _Atomic uint32_t leaving; /* a close has begun: no consumer registers any more (mutex) */
-    _Atomic uint32_t left; /* ... and has ended */
+    _Atomic uint32_t close_started; /* a close has begun: no consumer registers any more (mutex) */
+    _Atomic uint32_t close_finished; /* ... and has ended */
     _Atomic uint32_t closing;
-    _Atomic uint32_t shut; /* enum mpq_shut: the end of the input for this handle alone */
-    _Atomic uint32_t parted; /* 1 + errno of the last flush of a close; 0 = not yet */
+    _Atomic uint32_t
+        shutdown; /* enum mpq_shutdown_mode: the end of the input for this handle alone */
+    _Atomic uint32_t close_flush_result; /* 1 + errno of the last flush of a close; 0 = not yet */
     _Atomic uint32_t removed; /* files that puts go to were deleted: none is claimed any more */
-    _Atomic uint32_t vanished; /* control was truncated: some of what is mapped is a stand-in */
-    _Atomic uint32_t inflight; /* blocking calls inside */
-    _Atomic uint32_t meetings; /* how often the header lock was met taken since it last yielded */
+    _Atomic uint32_t
+        control_truncated; /* control was truncated: some of what is mapped is a stand-in */
+    _Atomic uint32_t active_calls; /* blocking calls inside */
+    _Atomic uint32_t
+        lock_contentions; /* how often the header lock was met taken since it last yielded */
     bool published; /* something was published by this handle, and not flushed for its close */
-    uint64_t owed_flush; /* the ticket of what it put last (mutex) */
+    uint64_t last_put_ticket; /* the ticket of what it put last (mutex) */
     uint64_t stamp_ns, stamp_ticks; /* the wall clock at the last look, and the counter then */
     _Atomic uint64_t prepare_after_ns; /* preparing ahead failed: not again before this */
     struct mpq_stats last_stats;
@@ -110,20 +113,20 @@ struct mpq_queue {
     struct mpq_event_info event_info;
 };
 
-enum mpq_shut { MPQ_SHUT_NOT, MPQ_SHUT_DRAINS, MPQ_SHUT_AT_ONCE };
+enum mpq_shutdown_mode { MPQ_SHUTDOWN_NONE, MPQ_SHUTDOWN_DRAIN, MPQ_SHUTDOWN_IMMEDIATE };
 
 /* Nothing more is put: by anybody, or through this handle. */
-static inline bool mpq_input_over(const struct mpq_queue *queue)
+static inline bool mpq_input_closed(const struct mpq_queue *queue)
 {
-    return mpq_load(queue->control->sealed) != 0 || mpq_load(queue->shut) != MPQ_SHUT_NOT;
+    return mpq_load(queue->control->sealed) != 0 || mpq_load(queue->shutdown) != MPQ_SHUTDOWN_NONE;
 }
 
-void mpq_gate_of(const struct mpq_meta_slot *meta, char name[48]);
+void mpq_semaphore_name_from_meta(const struct mpq_meta_slot *meta, char name[48]);
 
 /* Who this queue is, as meta has it now: a backup gets its uuid when it is first opened. */
-void mpq_identify(struct mpq_queue *queue, const struct mpq_meta_slot *meta);
+void mpq_load_identity(struct mpq_queue *queue, const struct mpq_meta_slot *meta);
 
-void mpq_event(struct mpq_queue *queue, uint32_t event);
+void mpq_event_post(struct mpq_queue *queue, uint32_t event);
 
 static inline bool mpq_forked(const struct mpq_queue *queue)
 {

@@ -42,14 +42,14 @@ bool mpq_lock_try(struct mpq_queue *queue, const struct mpq_lock_wait *wait)
     const uint64_t mine = queue->incarnation << 1 | (contended ? 1u : 0u);
     bool got = take(queue, 0, mine);
     if (MPQ_UNLIKELY(!got)) {
-        mpq_bump(queue->meetings, 1);
-        if (mpq_load(queue->meetings) >= MEETINGS) {
-            mpq_store(queue->meetings, 0);
+        mpq_counter_add(queue->lock_contentions, 1);
+        if (mpq_load(queue->lock_contentions) >= MEETINGS) {
+            mpq_store(queue->lock_contentions, 0);
             sched_yield();
         }
     }
     for (int i = 0; !got && i < SPINS; i++) {
-        mpq_relax();
+        mpq_cpu_relax();
         if (mpq_load(control->owner) == 0)
             got = take(queue, 0, mine);
     }
@@ -57,10 +57,10 @@ bool mpq_lock_try(struct mpq_queue *queue, const struct mpq_lock_wait *wait)
         uint64_t owner = mpq_load(control->owner);
         if (owner == 0) {
             got = take(queue, 0, mine);
-        } else if (owner >> 1 == wait->seen >> 1 && mpq_dead(queue, owner >> 1) &&
+        } else if (owner >> 1 == wait->last_owner >> 1 && mpq_member_is_dead(queue, owner >> 1) &&
                    take(queue, owner, mine | 1)) {
             atomic_fetch_add_explicit(&control->takeovers, 1, memory_order_relaxed);
-            mpq_event(queue, MPQ_EVENT_TAKEOVER);
+            mpq_event_post(queue, MPQ_EVENT_TAKEOVER);
             got = true;
         }
     }
@@ -77,9 +77,9 @@ static _Atomic uint32_t *owner_half(struct mpq_queue *queue)
 
 static void gate_post(struct mpq_queue *queue)
 {
-    if (queue->gate != NULL)
-        (void)queue->io->sem_post(queue->io, queue->gate);
-    if (mpq_load(queue->control->gateless) != 0)
+    if (queue->semaphore != NULL)
+        (void)queue->io->sem_post(queue->io, queue->semaphore);
+    if (mpq_load(queue->control->futex_fallback) != 0)
         (void)queue->io->futex_wake(queue->io, owner_half(queue), 1);
 }
 
@@ -103,8 +103,8 @@ void mpq_lock_release(struct mpq_queue *queue)
 static mpq_status gate_sleep(struct mpq_queue *queue, uint64_t owner, uint64_t slice_ns)
 {
     mpq_io *io = queue->io;
-    if (queue->gate != NULL) {
-        if (io->sem_wait(io, queue->gate, slice_ns) != 0 && errno == EINVAL)
+    if (queue->semaphore != NULL) {
+        if (io->sem_wait(io, queue->semaphore, slice_ns) != 0 && errno == EINVAL)
             io->pause(io, mpq_min64(slice_ns, MPQ_MS));
     } else {
         (void)io->futex_wait(io, owner_half(queue), (uint32_t)owner, slice_ns);
@@ -114,7 +114,7 @@ static mpq_status gate_sleep(struct mpq_queue *queue, uint64_t owner, uint64_t s
 
 static mpq_status timed_out(struct mpq_queue *queue, uint64_t owner, struct mpq_error *error)
 {
-    int64_t pid = mpq_pid_of(queue, owner >> 1);
+    int64_t pid = mpq_member_pid(queue, owner >> 1);
     mpq_fail(
         error, MPQ_LOCK_TIMEOUT,
         "%s: the header lock is held by process %lld, which is alive but does not go on "
@@ -146,26 +146,26 @@ mpq_status mpq_lock_sleep(struct mpq_queue *queue, struct mpq_lock_wait *wait,
             return MPQ_OK;
         owner |= 1;
     }
-    if (wait->slice_ns == 0 || owner >> 1 != wait->seen >> 1)
-        wait->slice_ns = MPQ_MS;
+    if (wait->interval_ns == 0 || owner >> 1 != wait->last_owner >> 1)
+        wait->interval_ns = MPQ_MS;
     else
-        wait->slice_ns = mpq_min64(wait->slice_ns * 2, 64 * MPQ_MS);
-    wait->seen = owner;
-    (void)gate_sleep(queue, owner, wait->slice_ns);
-    atomic_fetch_add_explicit(&queue->me->lock_waits, 1, memory_order_relaxed);
+        wait->interval_ns = mpq_min64(wait->interval_ns * 2, 64 * MPQ_MS);
+    wait->last_owner = owner;
+    (void)gate_sleep(queue, owner, wait->interval_ns);
+    atomic_fetch_add_explicit(&queue->member->lock_waits, 1, memory_order_relaxed);
     uint64_t waited = io->monotonic_ns(io) - wait->since_ns;
-    mpq_raise_to(&queue->me->lock_wait_max_ns, waited);
+    mpq_atomic_max(&queue->member->lock_wait_max_ns, waited);
     if (waited > MPQ_LOCK_WARN_NS && !wait->warned) {
         wait->warned = true;
-        int64_t pid = mpq_pid_of(queue, owner >> 1);
+        int64_t pid = mpq_member_pid(queue, owner >> 1);
         queue->event_info.lock_holder_pid = pid < 0 ? 0 : (uint64_t)pid;
-        mpq_event(queue, MPQ_EVENT_LOCK_WAIT);
+        mpq_event_post(queue, MPQ_EVENT_LOCK_WAIT);
     }
     return mpq_call_check(queue, call, error);
 }
 
-mpq_status mpq_lock_take(struct mpq_queue *queue, const struct mpq_call *call,
-                         struct mpq_error *error)
+mpq_status mpq_lock_acquire(struct mpq_queue *queue, const struct mpq_call *call,
+                            struct mpq_error *error)
 {
     struct mpq_lock_wait wait = {0};
     mpq_status status = MPQ_OK;
@@ -191,33 +191,34 @@ static bool agrees(_Atomic uint64_t *word, uint64_t mine)
 static bool gate_is_theirs(struct mpq_queue *queue)
 {
     struct mpq_control *control = queue->control;
-    return queue->gate_inode == 0 || (agrees(&control->gate_device, queue->gate_device) &&
-                                      agrees(&control->gate_inode, queue->gate_inode));
+    return queue->semaphore_inode == 0 ||
+           (agrees(&control->semaphore_device, queue->semaphore_device) &&
+            agrees(&control->semaphore_inode, queue->semaphore_inode));
 }
 
-void mpq_gate_join(struct mpq_queue *queue)
+void mpq_semaphore_verify(struct mpq_queue *queue)
 {
-    if (queue->gate != NULL && !gate_is_theirs(queue)) {
-        queue->io->sem_close(queue->io, queue->gate);
-        queue->gate = NULL;
-        mpq_event(queue, MPQ_EVENT_GATE);
+    if (queue->semaphore != NULL && !gate_is_theirs(queue)) {
+        queue->io->sem_close(queue->io, queue->semaphore);
+        queue->semaphore = NULL;
+        mpq_event_post(queue, MPQ_EVENT_NO_SEMAPHORE);
     }
-    if (queue->gate == NULL)
-        mpq_store(queue->control->gateless, 1);
+    if (queue->semaphore == NULL)
+        mpq_store(queue->control->futex_fallback, 1);
 }
 
-void mpq_open_gate(struct mpq_queue *queue, const char *semaphore_name)
+void mpq_semaphore_open(struct mpq_queue *queue, const char *semaphore_name)
 {
-    if (semaphore_name != NULL && queue->gate == NULL)
-        queue->gate = queue->io->sem_open(queue->io, semaphore_name);
-    if (queue->gate == NULL)
-        mpq_event(queue, MPQ_EVENT_GATE);
-    mpq_gate_join(queue);
+    if (semaphore_name != NULL && queue->semaphore == NULL)
+        queue->semaphore = queue->io->sem_open(queue->io, semaphore_name);
+    if (queue->semaphore == NULL)
+        mpq_event_post(queue, MPQ_EVENT_NO_SEMAPHORE);
+    mpq_semaphore_verify(queue);
 }
 
-void mpq_gate_identity(struct mpq_queue *queue, uint64_t device, uint64_t inode)
+void mpq_semaphore_set_identity(struct mpq_queue *queue, uint64_t device, uint64_t inode)
 {
-    queue->gate_device = device;
-    queue->gate_inode = inode;
-    mpq_gate_join(queue);
+    queue->semaphore_device = device;
+    queue->semaphore_inode = inode;
+    mpq_semaphore_verify(queue);
 }

@@ -8,8 +8,8 @@
 
 struct mpq_lock_wait {
     bool contended; /* has slept: takes the lock with the waiters bit set */
-    uint64_t seen;
-    uint64_t slice_ns;
+    uint64_t last_owner;
+    uint64_t interval_ns;
     uint64_t since_ns;
     bool warned;
 };
@@ -22,10 +22,10 @@ mpq_status mpq_lock_sleep(struct mpq_queue *queue, struct mpq_lock_wait *wait,
                           const struct mpq_call *call, struct mpq_error *error);
 
 /* Both, until it is taken; MPQ_CLOSED when the handle is closed meanwhile. */
-mpq_status mpq_lock_take(struct mpq_queue *queue, const struct mpq_call *call,
-                         struct mpq_error *error);
+mpq_status mpq_lock_acquire(struct mpq_queue *queue, const struct mpq_call *call,
+                            struct mpq_error *error);
 
 /* Gives up a semaphore that is not the others', and tells them when this handle has none. */
-void mpq_gate_join(struct mpq_queue *queue);
+void mpq_semaphore_verify(struct mpq_queue *queue);
 
 #endif

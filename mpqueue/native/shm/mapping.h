@@ -5,8 +5,8 @@
 #include "include/mpq.h"
 #include "base/io.h"
 
-#define MPQ_TOUCH_BYTES (256u * 1024u) /* made ready for stores at a time */
-#define MPQ_TOUCH_MAX 4096u /* ... and this often: up to the largest segment_size */
+#define MPQ_PREFAULT_BYTES (256u * 1024u) /* made ready for stores at a time */
+#define MPQ_PREFAULT_MAX_CHUNKS 4096u /* ... and this often: up to the largest segment_size */
 
 struct mpq_segment {
     const struct mpq_io *io;
@@ -18,10 +18,11 @@ struct mpq_segment {
     bool flushed_before; /* false: the first flush re-dirties and covers the head pages */
     uint64_t read_ahead; /* offset up to which pages were faulted in for reading */
     uint64_t epoch; /* of its roll record, once it was looked up */
-    uint64_t touched[MPQ_TOUCH_MAX / 64]; /* a bit for each MPQ_TOUCH_BYTES that were made ready */
+    uint64_t prefaulted[MPQ_PREFAULT_MAX_CHUNKS /
+                        64]; /* a bit for each MPQ_PREFAULT_BYTES that were made ready */
 };
 
-static inline _Atomic uint64_t *mpq_state_of(struct mpq_frame *frame)
+static inline _Atomic uint64_t *mpq_frame_state(struct mpq_frame *frame)
 {
     return (_Atomic uint64_t *)(void *)&frame->state;
 }

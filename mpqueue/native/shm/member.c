@@ -25,13 +25,13 @@
 
 static struct mpq_member *member_find(const struct mpq_queue *queue, uint64_t incarnation)
 {
-    for (uint32_t i = 0; i < queue->created.max_members; i++)
+    for (uint32_t i = 0; i < queue->initial_options.max_members; i++)
         if (mpq_load(queue->members[i].incarnation) == incarnation)
             return &queue->members[i];
     return NULL;
 }
 
-int64_t mpq_pid_of(struct mpq_queue *queue, uint64_t incarnation)
+int64_t mpq_member_pid(struct mpq_queue *queue, uint64_t incarnation)
 {
     struct mpq_member *member = member_find(queue, incarnation);
     return member == NULL ? -1 : (int64_t)mpq_load(member->pid);
@@ -50,7 +50,7 @@ static bool weak_but_alive(struct mpq_queue *queue, uint64_t incarnation)
     return started != 0 && started == mpq_load(member->start_time) && state != 'Z' && state != 'X';
 }
 
-bool mpq_dead(struct mpq_queue *queue, uint64_t incarnation)
+bool mpq_member_is_dead(struct mpq_queue *queue, uint64_t incarnation)
 {
     mpq_io *io = queue->io;
     if (incarnation == queue->incarnation)
@@ -79,7 +79,7 @@ static void fold(struct mpq_control *control, struct mpq_member *member)
     mpq_store(member->name, 0);
     COUNTERS
 #undef X
-    mpq_raise_to(&control->retired.lock_wait_max_ns, mpq_load(member->lock_wait_max_ns));
+    mpq_atomic_max(&control->retired.lock_wait_max_ns, mpq_load(member->lock_wait_max_ns));
     mpq_store(member->lock_wait_max_ns, 0);
     mpq_store(member->flushed_bytes, 0);
     for (unsigned i = 0; i < MPQ_HISTOGRAM; i++) {
@@ -91,7 +91,7 @@ static void fold(struct mpq_control *control, struct mpq_member *member)
 
 void mpq_members_clear(struct mpq_queue *queue)
 {
-    for (uint32_t i = 0; i < queue->created.max_members; i++) {
+    for (uint32_t i = 0; i < queue->initial_options.max_members; i++) {
         struct mpq_member *member = &queue->members[i];
         if (mpq_load(member->incarnation) == 0)
             continue;
@@ -101,22 +101,22 @@ void mpq_members_clear(struct mpq_queue *queue)
     }
 }
 
-struct mpq_flush_mark {
+struct mpq_member_bytes {
     uint64_t incarnation, bytes;
 };
 
 /* I5 a member counts its bytes when they are published: what is counted before the snapshot of a
  * flush lies below its tail and is covered. Entries are taken in order, so a free one ends them. */
-void mpq_members_mark(struct mpq_queue *queue)
+void mpq_members_snapshot_bytes(struct mpq_queue *queue)
 {
     mpq_io *io = queue->io;
-    const uint32_t max = queue->created.max_members;
-    if (queue->flush_marks == NULL)
-        queue->flush_marks = io->alloc(io, max * sizeof *queue->flush_marks);
-    if (queue->flush_marks == NULL)
+    const uint32_t max = queue->initial_options.max_members;
+    if (queue->member_bytes == NULL)
+        queue->member_bytes = io->alloc(io, max * sizeof *queue->member_bytes);
+    if (queue->member_bytes == NULL)
         return; /* then a later flush covers them */
     for (uint32_t i = 0; i < max; i++) {
-        struct mpq_flush_mark *mark = &queue->flush_marks[i];
+        struct mpq_member_bytes *mark = &queue->member_bytes[i];
         mark->incarnation =
             atomic_load_explicit(&queue->members[i].incarnation, memory_order_acquire);
         if (mark->incarnation == 0)
@@ -130,7 +130,7 @@ void mpq_members_sum(struct mpq_queue *queue, uint64_t *full, uint64_t *dropped)
     const struct mpq_control *control = queue->control;
     *full = mpq_load(control->retired.full) + mpq_load(control->shared.full);
     *dropped = mpq_load(control->retired.dropped_items) + mpq_load(control->shared.dropped_items);
-    for (uint32_t i = 0; i < queue->created.max_members; i++) {
+    for (uint32_t i = 0; i < queue->initial_options.max_members; i++) {
         const struct mpq_member *member = &queue->members[i];
         if (mpq_load(member->incarnation) == 0)
             return;
@@ -141,13 +141,13 @@ void mpq_members_sum(struct mpq_queue *queue, uint64_t *full, uint64_t *dropped)
 
 void mpq_members_flushed(struct mpq_queue *queue)
 {
-    const struct mpq_flush_mark *marks = queue->flush_marks;
-    for (uint32_t i = 0; marks != NULL && i < queue->created.max_members; i++) {
+    const struct mpq_member_bytes *marks = queue->member_bytes;
+    for (uint32_t i = 0; marks != NULL && i < queue->initial_options.max_members; i++) {
         struct mpq_member *member = &queue->members[i];
         if (marks[i].incarnation == 0)
             return;
         if (marks[i].incarnation == mpq_load(member->incarnation))
-            mpq_raise_to(&member->flushed_bytes, marks[i].bytes);
+            mpq_atomic_max(&member->flushed_bytes, marks[i].bytes);
     }
 }
 
@@ -155,17 +155,17 @@ static void member_enter(struct mpq_queue *queue)
 {
     struct mpq_control *control = queue->control;
     struct mpq_member *entry = NULL;
-    for (uint32_t i = 0; entry == NULL && i < queue->created.max_members; i++)
+    for (uint32_t i = 0; entry == NULL && i < queue->initial_options.max_members; i++)
         if (mpq_load(queue->members[i].incarnation) == 0)
             entry = &queue->members[i];
-    for (uint32_t i = 0; entry == NULL && i < queue->created.max_members; i++)
-        if (mpq_dead(queue, mpq_load(queue->members[i].incarnation))) {
+    for (uint32_t i = 0; entry == NULL && i < queue->initial_options.max_members; i++)
+        if (mpq_member_is_dead(queue, mpq_load(queue->members[i].incarnation))) {
             entry = &queue->members[i];
-            mpq_bump(control->members_dead, 1);
+            mpq_counter_add(control->members_dead, 1);
         }
-    queue->me_shared = entry == NULL;
+    queue->member_is_shared = entry == NULL;
     if (entry == NULL) {
-        queue->me = &control->shared;
+        queue->member = &control->shared;
         return;
     }
     fold(control, entry);
@@ -175,23 +175,23 @@ static void member_enter(struct mpq_queue *queue)
     mpq_store(entry->start_time, mpq_process_start_time(queue->io, pid, &state));
     mpq_store(entry->pid_namespace, mpq_process_pid_namespace(queue->io));
     mpq_store(entry->role, MPQ_ROLE_PRODUCER);
-    mpq_store(entry->weak, queue->weak ? 1u : 0u);
+    mpq_store(entry->weak, queue->weak_lock ? 1u : 0u);
     mpq_store(entry->joined_at, queue->io->wall_ns(queue->io));
     mpq_process_name(queue->io, entry->command);
     atomic_store_explicit(&entry->incarnation, queue->incarnation, memory_order_release);
-    queue->me = entry;
+    queue->member = entry;
 }
 
 mpq_status mpq_join(struct mpq_queue *queue, struct mpq_error *error)
 {
     struct mpq_control *control = queue->control;
-    mpq_status status = mpq_control_ours(queue, error);
+    mpq_status status = mpq_check_control_identity(queue, error);
     if (status != MPQ_OK)
         return status;
     uint64_t incarnation = atomic_fetch_add(&control->next_incarnation, 1) + 1;
     if (incarnation > MPQ_INCARNATION_MAX)
         return mpq_fail(error, MPQ_INTERNAL, "%s: incarnation numbers are used up", queue->path);
-    int rc = mpq_pin_take(queue, MPQ_BYTE_MEMBERS + incarnation, 1, &queue->pin);
+    int rc = mpq_file_lock_try(queue, MPQ_BYTE_MEMBERS + incarnation, 1, &queue->member_lock);
     if (rc != 0) {
         if (rc > 0)
             errno = EBUSY;
@@ -207,10 +207,10 @@ mpq_status mpq_join(struct mpq_queue *queue, struct mpq_error *error)
         return mpq_fail_errno(error, "%s: cannot take a member's lock byte", queue->path);
     }
     queue->incarnation = incarnation;
-    queue->weak = queue->pin.file.number >= 0;
+    queue->weak_lock = queue->member_lock.file.number >= 0;
     member_enter(queue);
-    if (queue->weak)
-        mpq_event(queue, MPQ_EVENT_WEAK);
+    if (queue->weak_lock)
+        mpq_event_post(queue, MPQ_EVENT_WEAK_LOCK);
     /* Stored last: nothing is owned before it. */
     atomic_store_explicit(&queue->fork->incarnation, incarnation, memory_order_release);
     return MPQ_OK;
@@ -218,13 +218,13 @@ mpq_status mpq_join(struct mpq_queue *queue, struct mpq_error *error)
 
 void mpq_leave(struct mpq_queue *queue)
 {
-    if (queue->me != NULL && !queue->me_shared &&
-        mpq_load(queue->me->incarnation) == queue->incarnation) {
-        mpq_store(queue->me->role, 0);
+    if (queue->member != NULL && !queue->member_is_shared &&
+        mpq_load(queue->member->incarnation) == queue->incarnation) {
+        mpq_store(queue->member->role, 0);
     }
     /* SYNC parted: release here, acquire in flush_of_close */
     atomic_store_explicit(&queue->fork->incarnation, 0, memory_order_release);
-    mpq_pin_drop(queue, &queue->pin);
+    mpq_file_lock_release(queue, &queue->member_lock);
 }
 
 /* A child that has not joined yet keeps nobody out: an opener may have found the queue alone and
@@ -267,8 +267,8 @@ static uint32_t visit(const struct mpq_queue *queue, int change)
 
 mpq_status mpq_rejoin(struct mpq_queue *queue, const struct mpq_call *call, struct mpq_error *error)
 {
-    if (mpq_load(queue->vanished) != 0)
-        return mpq_vanished(queue, error);
+    if (mpq_load(queue->control_truncated) != 0)
+        return mpq_fail_truncated(queue, error);
     uint64_t free_word = 0;
     if (!atomic_compare_exchange_strong(&queue->fork->joining, &free_word, 1)) {
         while (mpq_forked(queue) && mpq_load(queue->fork->joining) != 0) {
@@ -286,37 +286,37 @@ mpq_status mpq_rejoin(struct mpq_queue *queue, const struct mpq_call *call, stru
     /* The parent's mutexes may have been held by a thread that does not exist here. */
     mpq_mutex_init(&queue->mutex);
     pthread_mutex_init(&queue->flush_mutex, NULL);
-    mpq_store(queue->inflight, visit(queue, 0));
+    mpq_store(queue->active_calls, visit(queue, 0));
     mpq_store(queue->events, 0);
-    mpq_descriptor_close(queue->io, &queue->pin.file); /* the parent keeps its lock */
-    queue->pin.map = NULL; /* not inherited */
+    mpq_descriptor_close(queue->io, &queue->member_lock.file); /* the parent keeps its lock */
+    queue->member_lock.map = NULL; /* not inherited */
     queue->consumer = NULL; /* the role stays with the parent, as does a close that it was in */
-    atomic_store(&queue->leaving, 0);
+    atomic_store(&queue->close_started, 0);
     queue->published = false;
-    queue->me = NULL;
-    for (unsigned i = 0; i < MPQ_MAPS; i++)
+    queue->member = NULL;
+    for (unsigned i = 0; i < MPQ_MAX_MAPPINGS; i++)
         if (queue->maps[i] != NULL)
             queue->maps[i]->flushed_before = false;
-    struct mpq_pin gate = MPQ_NO_PIN;
-    mpq_status status = mpq_pin_wait(queue, MPQ_BYTE_GATE, call, &gate, "the gate", error);
+    struct mpq_file_lock gate = MPQ_NO_FILE_LOCK;
+    mpq_status status = mpq_file_lock_acquire(queue, MPQ_BYTE_OPEN, call, &gate, "the gate", error);
     if (status == MPQ_OK) {
         status = same_control(queue, error);
         if (status == MPQ_OK) {
             /* Who was alone since the fork may use another semaphore. Before other threads of this
              * process go on, as they do once it has joined. */
-            mpq_gate_join(queue);
+            mpq_semaphore_verify(queue);
             status = mpq_join(queue, error);
         }
-        mpq_pin_drop(queue, &gate);
+        mpq_file_lock_release(queue, &gate);
     }
     atomic_store(&queue->fork->joining, 0);
     return status;
 }
 
-mpq_status mpq_still_there(struct mpq_queue *queue, struct mpq_error *error)
+mpq_status mpq_check_files_exist(struct mpq_queue *queue, struct mpq_error *error)
 {
     struct stat now;
-    mpq_status status = mpq_control_ours(queue, error);
+    mpq_status status = mpq_check_control_identity(queue, error);
     if (status != MPQ_OK)
         return status;
     if (queue->io->fstat(queue->io, mpq_meta_fd(queue), &now) != 0)
@@ -340,8 +340,8 @@ mpq_status mpq_still_there(struct mpq_queue *queue, struct mpq_error *error)
         queue->path);
 }
 
-mpq_status mpq_enter_leaving(struct mpq_queue *queue, const struct mpq_call *call,
-                             struct mpq_error *error)
+mpq_status mpq_enter_for_close(struct mpq_queue *queue, const struct mpq_call *call,
+                               struct mpq_error *error)
 {
     while (mpq_forked(queue)) {
         if (atomic_load(&queue->closing) != 0)
@@ -350,7 +350,7 @@ mpq_status mpq_enter_leaving(struct mpq_queue *queue, const struct mpq_call *cal
         if (status != MPQ_OK && status != MPQ_AGAIN)
             return status;
     }
-    atomic_fetch_add(&queue->inflight, 1);
+    atomic_fetch_add(&queue->active_calls, 1);
     visit(queue, 1);
     if (atomic_load(&queue->closing) != 0) {
         mpq_exit(queue);
@@ -361,10 +361,10 @@ mpq_status mpq_enter_leaving(struct mpq_queue *queue, const struct mpq_call *cal
 
 mpq_status mpq_enter(struct mpq_queue *queue, const struct mpq_call *call, struct mpq_error *error)
 {
-    mpq_status status = mpq_enter_leaving(queue, call, error);
-    if (status == MPQ_OK && MPQ_UNLIKELY(mpq_load(queue->vanished) != 0)) {
+    mpq_status status = mpq_enter_for_close(queue, call, error);
+    if (status == MPQ_OK && MPQ_UNLIKELY(mpq_load(queue->control_truncated) != 0)) {
         mpq_exit(queue);
-        status = mpq_vanished(queue, error);
+        status = mpq_fail_truncated(queue, error);
     }
     return status;
 }
@@ -389,18 +389,18 @@ mpq_status mpq_call_check(struct mpq_queue *queue, const struct mpq_call *call,
 void mpq_exit(struct mpq_queue *queue)
 {
     visit(queue, -1);
-    atomic_fetch_sub(&queue->inflight, 1);
+    atomic_fetch_sub(&queue->active_calls, 1);
 }
 
 /* ---- descriptors */
 
-bool mpq_is_ready(const struct mpq_queue *queue)
+bool mpq_is_joined(const struct mpq_queue *queue)
 {
     return !mpq_forked(queue);
 }
 
-mpq_status mpq_make_ready(struct mpq_queue *queue, const struct mpq_call *call,
-                          struct mpq_error *error)
+mpq_status mpq_ensure_joined(struct mpq_queue *queue, const struct mpq_call *call,
+                             struct mpq_error *error)
 {
     mpq_status status = mpq_enter(queue, call, error);
     if (status == MPQ_OK)

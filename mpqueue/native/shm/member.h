@@ -5,7 +5,7 @@
 #include "include/mpq.h"
 
 /* True only with the kernel's word for it: monotone. */
-bool mpq_dead(struct mpq_queue *queue, uint64_t incarnation);
+bool mpq_member_is_dead(struct mpq_queue *queue, uint64_t incarnation);
 
 /* Takes an incarnation; the gate is held. */
 mpq_status mpq_join(struct mpq_queue *queue, struct mpq_error *error);
@@ -20,21 +20,21 @@ void mpq_members_clear(struct mpq_queue *queue);
 
 /* What members had published before a flush took its snapshot, and that it is done: for
  * unsynced_bytes. */
-void mpq_members_mark(struct mpq_queue *queue);
+void mpq_members_snapshot_bytes(struct mpq_queue *queue);
 void mpq_members_flushed(struct mpq_queue *queue);
 
 /* Counters of members of now and before that the cursor keeps. */
 void mpq_members_sum(struct mpq_queue *queue, uint64_t *full, uint64_t *dropped);
 
 /* -1 when unknown */
-int64_t mpq_pid_of(struct mpq_queue *queue, uint64_t incarnation);
+int64_t mpq_member_pid(struct mpq_queue *queue, uint64_t incarnation);
 
 /* Entry of a blocking call: rejoins after a fork, refuses a closed handle, counts it in. */
 mpq_status mpq_enter(struct mpq_queue *queue, const struct mpq_call *call, struct mpq_error *error);
 
 /* ... also when control was taken away: for what must be given back all the same. */
-mpq_status mpq_enter_leaving(struct mpq_queue *queue, const struct mpq_call *call,
-                             struct mpq_error *error);
+mpq_status mpq_enter_for_close(struct mpq_queue *queue, const struct mpq_call *call,
+                               struct mpq_error *error);
 
 /* Runs call->check, in a wait. A signal handler may fork there: the child goes on with the call as
  * a process of its own. */

@@ -25,7 +25,8 @@ static bool is_plausible(const struct mpq_meta_slot *slot)
     return slot->version != MPQ_FORMAT_VERSION ||
            (slot->epoch <= MPQ_INCARNATION_MAX / 2 && slot->seq_mark <= MPQ_SEQ_MAX &&
             slot->generation_mark <= MPQ_POSITION_GEN(UINT64_MAX) / 2 &&
-            slot->keys_count <= MPQ_KEYS && slot->lives_count <= MPQ_LIVES &&
+            slot->keys_count <= MPQ_MAX_ENCRYPTION_KEYS &&
+            slot->previous_uuid_count <= MPQ_MAX_PREVIOUS_UUIDS &&
             mpq_options_check(&slot->options, &why) == MPQ_OK);
 }
 
@@ -120,8 +121,8 @@ mpq_status mpq_meta_update(struct mpq_queue *queue,
                            void (*change)(struct mpq_meta_slot *meta, void *arg), void *arg,
                            const struct mpq_call *call, struct mpq_error *error)
 {
-    struct mpq_pin pin = MPQ_NO_PIN;
-    mpq_status status = mpq_pin_wait(queue, MPQ_BYTE_META, call, &pin, "meta", error);
+    struct mpq_file_lock pin = MPQ_NO_FILE_LOCK;
+    mpq_status status = mpq_file_lock_acquire(queue, MPQ_BYTE_META, call, &pin, "meta", error);
     if (status != MPQ_OK)
         return status;
     struct mpq_meta_slot meta;
@@ -130,7 +131,7 @@ mpq_status mpq_meta_update(struct mpq_queue *queue,
         change(&meta, arg);
         status = mpq_meta_write(queue, &meta, error);
     }
-    mpq_pin_drop(queue, &pin);
+    mpq_file_lock_release(queue, &pin);
     return status;
 }
 
@@ -143,7 +144,7 @@ bool mpq_meta_exists(struct mpq_queue *queue)
     return exists;
 }
 
-int mpq_uuid_make(mpq_io *io, uint8_t uuid[16])
+int mpq_uuid_generate(mpq_io *io, uint8_t uuid[16])
 {
     if (io->random(io, uuid, 16) != 0)
         return -1;
@@ -160,7 +161,7 @@ mpq_status mpq_meta_create(struct mpq_queue *queue, const struct mpq_options *op
     char name[MPQ_NAME_MAX];
     uint64_t nonce;
     memset(&meta, 0, sizeof meta);
-    if (mpq_uuid_make(io, meta.uuid) != 0 || io->random(io, &meta.hash_seed, 8) != 0 ||
+    if (mpq_uuid_generate(io, meta.uuid) != 0 || io->random(io, &meta.hash_seed, 8) != 0 ||
         io->random(io, &nonce, 8) != 0)
         return mpq_fail_errno(error, "%s: no random numbers", queue->path);
     meta.magic = MPQ_META_MAGIC;
@@ -217,7 +218,7 @@ void mpq_poison(struct mpq_queue *queue, int failed_errno, uint32_t stage)
     mpq_store(control->poison_stage, stage);
     if (!atomic_compare_exchange_strong(&control->poison_errno, &none, latch))
         return; /* told already */
-    mpq_wake_flushes(queue);
+    mpq_wake_flush_waiters(queue);
     mpq_wake(queue, &control->space_event, &control->space_waiting);
     mpq_wake(queue, &control->items_event, &control->items_waiting);
     /* The medium is failing, so this may fail too: then control and, after a power cut, the
@@ -227,9 +228,9 @@ void mpq_poison(struct mpq_queue *queue, int failed_errno, uint32_t stage)
     (void)mpq_meta_update(queue, set_poison, &poison, &call, NULL);
 }
 
-mpq_status mpq_poisoned(struct mpq_queue *queue, struct mpq_error *error)
+mpq_status mpq_fail_poisoned(struct mpq_queue *queue, struct mpq_error *error)
 {
-    mpq_status status = mpq_control_ours(queue, error);
+    mpq_status status = mpq_check_control_identity(queue, error);
     if (status != MPQ_OK)
         return status;
     static const char *const stages[] = {"?", "segment", "cursor", "meta", "directory", "keys"};
@@ -259,14 +260,14 @@ static void set_marks(struct mpq_meta_slot *meta, void *arg)
     marks->generation = meta->generation_mark = mpq_max64(meta->generation_mark, marks->generation);
 }
 
-mpq_status mpq_mark_raise(struct mpq_queue *queue, uint64_t seq, uint64_t generation,
-                          const struct mpq_call *call, struct mpq_error *error)
+mpq_status mpq_raise_high_water_marks(struct mpq_queue *queue, uint64_t seq, uint64_t generation,
+                                      const struct mpq_call *call, struct mpq_error *error)
 {
     struct marks marks = {seq, generation};
     mpq_status status = mpq_meta_update(queue, set_marks, &marks, call, error);
     if (status == MPQ_OK) {
-        mpq_raise_to(&queue->control->seq_mark, marks.seq);
-        mpq_raise_to(&queue->control->generation_mark, marks.generation);
+        mpq_atomic_max(&queue->control->seq_mark, marks.seq);
+        mpq_atomic_max(&queue->control->generation_mark, marks.generation);
     }
     return status;
 }

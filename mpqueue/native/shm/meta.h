@@ -27,18 +27,18 @@ mpq_status mpq_meta_update(struct mpq_queue *queue,
                            const struct mpq_call *call, struct mpq_error *error);
 
 /* errno is left alone. */
-int mpq_uuid_make(mpq_io *io, uint8_t uuid[16]); /* 0, or -1 and errno */
+int mpq_uuid_generate(mpq_io *io, uint8_t uuid[16]); /* 0, or -1 and errno */
 bool mpq_meta_exists(struct mpq_queue *queue);
 mpq_status mpq_meta_create(struct mpq_queue *queue, const struct mpq_options *options,
                            struct mpq_error *error);
 
 /* Latches a failed flush for every process, present and future. */
 void mpq_poison(struct mpq_queue *queue, int failed_errno, uint32_t stage);
-mpq_status mpq_poisoned(struct mpq_queue *queue, struct mpq_error *error);
+mpq_status mpq_fail_poisoned(struct mpq_queue *queue, struct mpq_error *error);
 
 /* Raises meta's seq mark so that claims up to `seq` may be made; ahead, in blocks. */
-mpq_status mpq_mark_raise(struct mpq_queue *queue, uint64_t seq, uint64_t generation,
-                          const struct mpq_call *call, struct mpq_error *error);
+mpq_status mpq_raise_high_water_marks(struct mpq_queue *queue, uint64_t seq, uint64_t generation,
+                                      const struct mpq_call *call, struct mpq_error *error);
 
 /* The directory's own name is durable. */
 mpq_status mpq_sync_parent(struct mpq_queue *queue, struct mpq_error *error);

@@ -60,10 +60,10 @@ static const char *codec_name(const struct mpq_options *options)
     return options->codec[0] != '\0' ? options->codec : "bytes";
 }
 
-mpq_status mpq_options_agree(struct mpq_queue *queue, uint32_t given,
-                             const struct mpq_options *wanted, struct mpq_error *error)
+mpq_status mpq_options_check_match(struct mpq_queue *queue, uint32_t given,
+                                   const struct mpq_options *wanted, struct mpq_error *error)
 {
-    const struct mpq_options now = queue->created;
+    const struct mpq_options now = queue->initial_options;
     if ((given & MPQ_GIVEN_KEY_WINDOW) != 0 && now.key_window < wanted->key_window)
         return mpq_fail(error, MPQ_MISMATCH,
                         "%s: the queue deduplicates the last %u keys, but key_window = %u was "
@@ -89,7 +89,7 @@ mpq_status mpq_options_agree(struct mpq_queue *queue, uint32_t given,
 
 void mpq_options_get(struct mpq_queue *queue, struct mpq_options *options)
 {
-    *options = queue->created;
+    *options = queue->initial_options;
     struct mpq_control *control = queue->control;
     if (control == NULL)
         return;

@@ -70,7 +70,7 @@ static struct watch *watch_new(void)
     return made;
 }
 
-void mpq_guard_watch(struct mpq_queue *queue)
+void mpq_guard_register(struct mpq_queue *queue)
 {
     struct watch *watch = watch_new();
     if (watch == NULL)
@@ -80,7 +80,7 @@ void mpq_guard_watch(struct mpq_queue *queue)
     atomic_store(&watch->base, (uintptr_t)queue->control);
 }
 
-void mpq_guard_unwatch(struct mpq_queue *queue)
+void mpq_guard_unregister(struct mpq_queue *queue)
 {
     for (struct watch *watch = atomic_load(&watches); watch != NULL; watch = watch->next)
         if (atomic_load(&watch->queue) == queue &&
@@ -92,7 +92,7 @@ void mpq_guard_unwatch(struct mpq_queue *queue)
 static void pretend(struct mpq_queue *queue)
 {
     struct mpq_control *control = queue->control;
-    mpq_config_store(control, &queue->created);
+    mpq_config_store(control, &queue->initial_options);
     mpq_store(control->next_incarnation, MPQ_INCARNATION_MAX); /* who lives is the kernel's word */
     mpq_store(control->oldest_generation, 1);
 }
@@ -109,7 +109,7 @@ static bool stand_in(uintptr_t address)
                  MAP_FIXED | MAP_PRIVATE | MAP_ANONYMOUS, -1, 0) == MAP_FAILED)
             return false;
         struct mpq_queue *queue = atomic_load(&watch->queue);
-        mpq_store(queue->vanished, 1);
+        mpq_store(queue->control_truncated, 1);
         if (from == base)
             pretend(queue);
         mpq_store(queue->control->fault, 1);
@@ -270,9 +270,9 @@ static void give_up_claim(struct mpq_guard *guard, struct mpq_queue *queue)
     volatile uint32_t left = guard->claimed_count;
     guard->claimed = NULL;
     struct mpq_guard second;
-    mpq_guard_push(&second);
+    mpq_guard_init(&second);
     if (sigsetjmp(second.jump, 0) != 0) {
-        MPQ_GUARD_DROP(&second);
+        MPQ_GUARD_DISARM(&second);
         mpq_store(queue->control->fault, 1);
         return;
     }
@@ -287,13 +287,13 @@ static void give_up_claim(struct mpq_guard *guard, struct mpq_queue *queue)
         }
         struct mpq_frame *frame = (void *)(at + offset);
         uint64_t expected = state;
-        (void)atomic_compare_exchange_strong(mpq_state_of(frame), &expected,
+        (void)atomic_compare_exchange_strong(mpq_frame_state(frame), &expected,
                                              MPQ_STATE(MPQ_STATE_INC(state), MPQ_GAP));
     }
-    MPQ_GUARD_DROP(&second);
+    MPQ_GUARD_DISARM(&second);
 }
 
-mpq_status mpq_vanished(struct mpq_queue *queue, struct mpq_error *error)
+mpq_status mpq_fail_truncated(struct mpq_queue *queue, struct mpq_error *error)
 {
     return mpq_fail(
         error, MPQ_REMOVED,
@@ -305,28 +305,28 @@ mpq_status mpq_vanished(struct mpq_queue *queue, struct mpq_error *error)
 bool mpq_copy_out(void *to, const void *from, size_t bytes)
 {
     struct mpq_guard guard;
-    mpq_guard_push(&guard);
+    mpq_guard_init(&guard);
     if (sigsetjmp(guard.jump, 0) != 0) {
-        MPQ_GUARD_DROP(&guard);
+        MPQ_GUARD_DISARM(&guard);
         return false;
     }
     MPQ_GUARD_ARM(&guard);
     memcpy(to, from, bytes);
-    MPQ_GUARD_DROP(&guard);
+    MPQ_GUARD_DISARM(&guard);
     return true;
 }
 
 mpq_status mpq_guard_recover(struct mpq_guard *guard, struct mpq_queue *queue,
                              struct mpq_error *error)
 {
-    MPQ_GUARD_DROP(guard);
+    MPQ_GUARD_DISARM(guard);
     if (guard->mutex != NULL)
         mpq_mutex_unlock(guard->mutex);
     if (guard->claimed != NULL)
         give_up_claim(guard, queue);
     if (guard->locked != NULL)
         mpq_lock_release(guard->locked);
-    mpq_status gone = mpq_still_there(queue, error);
+    mpq_status gone = mpq_check_files_exist(queue, error);
     if (gone != MPQ_OK)
         return gone;
     errno = EFAULT;

@@ -25,7 +25,7 @@ void mpq_guard_install(void);
 mpq_status mpq_guard_recover(struct mpq_guard *guard, struct mpq_queue *queue,
                              struct mpq_error *error);
 
-static inline void mpq_guard_push(struct mpq_guard *guard)
+static inline void mpq_guard_init(struct mpq_guard *guard)
 {
     guard->outer = mpq_guard_top;
     guard->locked = NULL;
@@ -34,7 +34,7 @@ static inline void mpq_guard_push(struct mpq_guard *guard)
 }
 
 #define MPQ_GUARD_ARM(guard) (mpq_guard_top = (guard))
-#define MPQ_GUARD_DROP(guard) (mpq_guard_top = (guard)->outer)
+#define MPQ_GUARD_DISARM(guard) (mpq_guard_top = (guard)->outer)
 
 /* queue->mutex around looks at mappings inside a guard: given back when one of them faults. */
 static inline void mpq_guarded_lock(struct mpq_queue *queue)
@@ -52,9 +52,9 @@ static inline void mpq_guarded_unlock(struct mpq_queue *queue)
 }
 
 /* While it is watched, control is replaced by a stand-in where it faults; see sigbus.c. */
-void mpq_guard_watch(struct mpq_queue *queue);
-void mpq_guard_unwatch(struct mpq_queue *queue);
-mpq_status mpq_vanished(struct mpq_queue *queue, struct mpq_error *error);
+void mpq_guard_register(struct mpq_queue *queue);
+void mpq_guard_unregister(struct mpq_queue *queue);
+mpq_status mpq_fail_truncated(struct mpq_queue *queue, struct mpq_error *error);
 
 /* These assertions read the guard's record of the header lock. The owner word cannot be used,
  * because it is shared memory that another program may overwrite. */

@@ -34,8 +34,8 @@ static mpq_status after_slice(struct mpq_queue *queue, const struct mpq_call *ca
                               struct mpq_error *error)
 {
     mpq_guard_install(); /* the caller reads control next, unguarded */
-    if (queue->me != NULL)
-        atomic_fetch_add_explicit(&queue->me->waits, 1, memory_order_relaxed);
+    if (queue->member != NULL)
+        atomic_fetch_add_explicit(&queue->member->waits, 1, memory_order_relaxed);
     return mpq_call_check(queue, call, error);
 }
 
@@ -89,7 +89,7 @@ void mpq_wake_flush_tickets(struct mpq_queue *queue, uint64_t number, bool in_tu
     mpq_wake(queue, &control->flush_event[served], &control->flush_waiting[served]);
 }
 
-void mpq_wake_flushes(struct mpq_queue *queue)
+void mpq_wake_flush_waiters(struct mpq_queue *queue)
 {
     mpq_wake_flush_tickets(queue, 0, false);
 }

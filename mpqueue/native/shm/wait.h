@@ -5,7 +5,7 @@
 #include "include/mpq.h"
 #include "base/util.h"
 
-#define MPQ_SLICE_NS (100 * MPQ_MS) /* no sleep is longer */
+#define MPQ_WAIT_INTERVAL_NS (100 * MPQ_MS) /* no sleep is longer */
 
 /* The header lock is held for about a microsecond, the gate for about a millisecond, or as long as
  * their owner is off the processor. A call that must not wait for room still gives a living owner
@@ -38,7 +38,7 @@ mpq_status mpq_pause(struct mpq_queue *queue, const struct mpq_call *call, uint6
                      struct mpq_error *error);
 
 /* Whoever waits for a flush looks again. */
-void mpq_wake_flushes(struct mpq_queue *queue);
+void mpq_wake_flush_waiters(struct mpq_queue *queue);
 
 /* Wakes the waiters that flush `number` served, and those of the next flush: all of them, or with
  * `in_turn` one, which then leads that flush. */

@@ -19,15 +19,15 @@ int main(void)
     (void)put_ok(queue, "item", 4);
     struct mpq_consumer *consumer = open_consumer(queue);
     struct mpq_item item = reserve_ok(consumer);
-    CHECK(mpq_handed_out(consumer, item.seq, item.token));
+    CHECK(mpq_is_in_flight(consumer, item.seq, item.token));
 
     mpq_mutex_lock(&consumer->mutex); /* as the helper's thread may have it */
     const pid_t child = fork();
     if (child == 0) {
         alarm(60);
         const uint8_t *body;
-        CHECK(mpq_handed_out(consumer, item.seq, item.token)); /* as far as a child can know */
-        CHECK_STATUS(mpq_item_settled(consumer, &error), MPQ_OK, error);
+        CHECK(mpq_is_in_flight(consumer, item.seq, item.token)); /* as far as a child can know */
+        CHECK_STATUS(mpq_check_item_settled(consumer, &error), MPQ_OK, error);
         struct mpq_segment *view = mpq_item_view(consumer, &item, &body);
         CHECK(view != NULL && memcmp(body, "item", 4) == 0);
         mpq_segment_release(view);

@@ -15,7 +15,7 @@ static void what_is_published_between_look_and_sleep_is_seen(void)
     put_ok(queue, "slow", 4);
     const uint64_t generation = MPQ_POSITION_GEN(mpq_tail_position(queue->control));
     _Atomic uint64_t *state =
-        mpq_state_of((void *)(mpq_segment_mapped(queue, generation)->base + MPQ_SEGMENT_FIRST));
+        mpq_frame_state((void *)(mpq_segment_mapped(queue, generation)->base + MPQ_SEGMENT_FIRST));
     const struct mpq_call hasty = {.deadline_ns = 0}; /* MPQ_TIMEOUT: it would have slept */
     struct mpq_error error;
     struct mpq_item item;

@@ -73,7 +73,8 @@ static void stand_still(uint32_t keep, uint64_t reach)
     args.given |= MPQ_GIVEN_KEEP_SEGMENTS;
     others = open_queue(&args);
     consumer = open_consumer(others);
-    mpq_helper_stop(consumer); /* go_on_to alone frees segments: none goes while they are counted */
+    mpq_cursor_writer_stop(
+        consumer); /* go_on_to alone frees segments: none goes while they are counted */
     struct mpq_io io = mpq_io_system;
     io.link = late_link;
     args.io = &io;

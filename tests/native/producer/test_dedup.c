@@ -25,8 +25,8 @@ static struct {
 static void append(uint64_t count)
 {
     for (uint64_t i = 0; i < count; i++) {
-        const uint64_t seq = mpq_load(queue->keys->count) + 1;
-        mpq_keys_append(queue, (uint64_t[2]){seq, ~seq}, seq, POSITION);
+        const uint64_t seq = mpq_load(queue->dedup->count) + 1;
+        mpq_dedup_append(queue, (uint64_t[2]){seq, ~seq}, seq, POSITION);
     }
 }
 
@@ -42,9 +42,9 @@ static void met(int number)
 static void set_trap(uint64_t number, uint64_t appended)
 {
     struct sigaction action = {.sa_handler = met};
-    const uintptr_t at = (uintptr_t)mpq_key_at(queue, number);
+    const uintptr_t at = (uintptr_t)mpq_dedup_slot_at(queue, number);
     trap.bytes = (size_t)sysconf(_SC_PAGESIZE);
-    trap.page = (uint8_t *)queue->keys + (at / trap.bytes * trap.bytes - (uintptr_t)queue->keys);
+    trap.page = (uint8_t *)queue->dedup + (at / trap.bytes * trap.bytes - (uintptr_t)queue->dedup);
     trap.appended = appended;
     trap.met = 0;
     CHECK(sigaction(SIGSEGV, &action, NULL) == 0);
@@ -53,7 +53,7 @@ static void set_trap(uint64_t number, uint64_t appended)
 
 static uint64_t position_of(uint64_t number)
 {
-    return mpq_load(mpq_key_at(queue, number)->position);
+    return mpq_load(mpq_dedup_slot_at(queue, number)->position);
 }
 
 /* Of a gap whose key is as old as told, while others put so many. */
@@ -68,11 +68,11 @@ static void void_amid(uint64_t age, uint64_t appended)
     append(2 * WINDOW);
     const uint64_t gap = 2 * WINDOW - age;
     set_trap(2 * WINDOW - WINDOW / 2, appended); /* about where a search begins */
-    mpq_keys_void(queue, gap);
+    mpq_dedup_invalidate(queue, gap);
     signal(SIGSEGV, SIG_DFL);
     CHECK_EQ(trap.met, 1);
     const bool remembered = age + appended < WINDOW;
-    CHECK_EQ(position_of(gap), remembered ? MPQ_KEY_VOID : POSITION);
+    CHECK_EQ(position_of(gap), remembered ? MPQ_DEDUP_INVALID : POSITION);
     for (uint64_t number = gap + 1; number <= 2 * WINDOW + appended; number++)
         CHECK_EQ(position_of(number), POSITION);
     close_queue(queue);
@@ -94,7 +94,7 @@ static void what_left_the_window_meanwhile_ends_the_search(void)
 {
     static const uint64_t rounds[] = {1, 2, 5};
     for (size_t i = 0; i < sizeof rounds / sizeof *rounds; i++) /* stored anew as often */
-        void_amid(WINDOW / 8, rounds[i] * MPQ_KEY_SLOTS(WINDOW));
+        void_amid(WINDOW / 8, rounds[i] * MPQ_DEDUP_SLOTS(WINDOW));
 }
 
 int main(void)

@@ -240,7 +240,8 @@ static void a_large_item_passes_segments_that_are_too_small(void)
         CHECK_STATUS(mpq_put(queue, &large, &now, &seq, &ticket, &error), MPQ_FULL, error);
         do /* the walk goes on */
             CHECK(nothing_ready(consumer));
-        while (MPQ_POSITION_GEN(mpq_consumer_read(queue->control).floor_position) < tail + 2);
+        while (MPQ_POSITION_GEN(mpq_consumer_record_read(queue->control).floor_position) <
+               tail + 2);
         CHECK_STATUS(mpq_consumer_sync(consumer, &error), MPQ_OK, error);
         const struct mpq_call soon = {.deadline_ns = mpq_monotonic_ns() + 10000 * MPQ_MS};
         mpq_status status = mpq_put(queue, &large, &soon, &seq, &ticket, &error);
@@ -373,8 +374,8 @@ static void a_damaged_body_is_counted_exactly_without_a_look_at_the_backlog(void
     uint64_t bytes = 0, lost = 0;
     CHECK_EQ(consumer->segment->generation, 1);
     for (uint64_t offset = MPQ_SEGMENT_FIRST, seq = 1; seq <= BROKEN;) {
-        struct mpq_seen seen;
-        if (mpq_frame_see(queue, consumer->segment, offset, 0, &seen) != MPQ_SEE_FRAME ||
+        struct mpq_frame_info seen;
+        if (mpq_frame_read(queue, consumer->segment, offset, 0, &seen) != MPQ_FRAME_VALID ||
             seen.code == MPQ_PAD)
             break;
         if (seq % 3 == 0) {

@@ -61,14 +61,14 @@ static void test_an_item_is_acked_only_when_its_letter_is_on_disk(void)
     CHECK_STATUS(mpq_dead_letter(consumer, item.seq, item.token, "why", 3, &error), MPQ_NO_SPACE,
                  error);
     mkdir_fails = false;
-    CHECK(mpq_handed_out(consumer, item.seq, item.token));
+    CHECK(mpq_is_in_flight(consumer, item.seq, item.token));
     CHECK_STATUS(mpq_dead_letter(consumer, first.seq, first.token, "why", 3, &error), MPQ_OK,
                  error);
     CHECK_EQ(letters(), 1);
     msync_fails = true;
     CHECK_STATUS(mpq_dead_letter(consumer, item.seq, item.token, "why", 3, &error),
                  MPQ_FLUSH_FAILED, error);
-    CHECK(mpq_handed_out(consumer, item.seq, item.token));
+    CHECK(mpq_is_in_flight(consumer, item.seq, item.token));
     CHECK_EQ(mpq_depth(queue), 1);
     msync_fails = false;
     /* Opened anew, dead/ is proved again: whatever the failed flush left there counts. */
@@ -102,7 +102,7 @@ static void test_what_cannot_be_moved_is_passed_and_tried_again(void)
     mkdir_fails = true;
     CHECK_STATUS(mpq_reserve_try(consumer, &next, &error), MPQ_AGAIN, error);
     (void)!mpq_reserve_wait(consumer, &hasty, &error);
-    CHECK_EQ(mpq_events_take(queue, &info), MPQ_EVENT_DEAD);
+    CHECK_EQ(mpq_events_take(queue, &info), MPQ_EVENT_DEAD_LETTER_FAILED);
     CHECK_EQ(info.dead_status, MPQ_NO_SPACE);
     next = reserve_ok(consumer);
     CHECK(next.length == 4);

@@ -47,7 +47,7 @@ static int failing_msync(mpq_io *io, void *address, size_t bytes)
         CHECK_EQ(pthread_create(&closer, NULL, close_it, consumer), 0);
         while (atomic_load(&consumer->closing) == 0)
             sched_yield();
-        for (int i = 0; i < 100 && atomic_load(&consumer->gone) == 0; i++)
+        for (int i = 0; i < 100 && atomic_load(&consumer->close_finished) == 0; i++)
             io->pause(io, MPQ_MS); /* a close that does not wait has ended by now */
     }
     if (!msync_fails)
@@ -103,7 +103,7 @@ static mpq_status put_later(struct mpq_queue *queue, uint32_t id, uint32_t lengt
     if (delay != 0) {
         in.ext = ext;
         in.ext_length = sizeof ext;
-        in.later = true;
+        in.delayed = true;
     }
     const mpq_status status = mpq_put(queue, &in, &call, &seq, &ticket, error);
     return status == MPQ_FLUSH ? MPQ_OK : status;
@@ -234,8 +234,8 @@ static void test_a_retry_is_a_copy_with_its_past(void)
         CHECK_EQ(item.origin_seq, first.seq);
         CHECK_EQ(item.epoch, first.epoch);
         CHECK_EQ(item.enqueued_at, first.enqueued_at);
-        CHECK_STATUS(mpq_nack_later(consumer, item.seq, item.token, item.attempts, 5 * SECOND,
-                                    &error),
+        CHECK_STATUS(mpq_nack_delayed(consumer, item.seq, item.token, item.attempts, 5 * SECOND,
+                                      &error),
                      MPQ_OK, error);
         CHECK_STATUS(mpq_ack(consumer, item.seq, item.token, &error), MPQ_STALE, error);
         mpq_segment_release(item.segment);
@@ -281,7 +281,8 @@ static void test_what_finds_no_disk_for_its_copy_waits_in_its_place(void)
     CHECK_EQ(put_ok(queue, "one", 3), 1);
     item = reserve_ok(consumer);
     msync_fails = true;
-    CHECK_STATUS(mpq_nack_later(consumer, item.seq, item.token, 1, SECOND, &error), MPQ_OK, error);
+    CHECK_STATUS(mpq_nack_delayed(consumer, item.seq, item.token, 1, SECOND, &error), MPQ_OK,
+                 error);
     msync_fails = false;
     mpq_segment_release(item.segment);
     CHECK_STATUS(next(consumer, &item, &error), MPQ_EMPTY, error);
@@ -317,7 +318,7 @@ static void test_a_close_waits_for_what_moves(void)
         mpq_segment_release(item.segment);
         closed_amid = consumer;
         const mpq_status status =
-            delayed ? mpq_nack_later(consumer, item.seq, item.token, 1, SECOND, &error)
+            delayed ? mpq_nack_delayed(consumer, item.seq, item.token, 1, SECOND, &error)
                     : mpq_requeue(consumer, item.seq, item.token, &error);
         CHECK_STATUS(status, MPQ_OK, error);
         CHECK_EQ(pthread_join(closer, NULL), 0);
@@ -378,7 +379,7 @@ static void test_failures_beside_many_reminders_hold_up_nobody(void)
         CHECK_STATUS(put_later(queue, id, 8, 0, &error), MPQ_OK, error);
         CHECK_STATUS(next(consumer, &item, &error), MPQ_OK, error);
         mpq_segment_release(item.segment);
-        CHECK_STATUS(mpq_nack_later(consumer, item.seq, item.token, 1, 900 * SECOND, &error),
+        CHECK_STATUS(mpq_nack_delayed(consumer, item.seq, item.token, 1, 900 * SECOND, &error),
                      MPQ_OK, error);
     }
     CHECK_EQ(scheduled(queue), WINDOW * 7 / 8);
@@ -532,7 +533,7 @@ static void test_random_delays_lose_nothing_and_come_in_time(void)
                 CHECK_STATUS(status, MPQ_EMPTY, error);
                 mpq_mutex_lock(&consumer->mutex);
                 CHECK(waiting_ready() == 0 || consumer->blocked_on_window || put == ITEMS ||
-                      mpq_timers_left(consumer) < SECOND);
+                      mpq_timers_next_timeout(consumer) < SECOND);
                 mpq_mutex_unlock(&consumer->mutex);
                 pass(SECOND);
                 break;
@@ -560,8 +561,8 @@ static void test_random_delays_lose_nothing_and_come_in_time(void)
             switch (dice(4)) {
             case 0: {
                 const uint64_t delay = dice(30) * SECOND, before = copies(queue);
-                CHECK_STATUS(mpq_nack_later(consumer, item.seq, item.token, item.attempts, delay,
-                                            &error),
+                CHECK_STATUS(mpq_nack_delayed(consumer, item.seq, item.token, item.attempts, delay,
+                                              &error),
                              MPQ_OK, error);
                 model[id].due = monotonic + delay;
                 model[id].in_place = copies(queue) == before;

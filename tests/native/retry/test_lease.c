@@ -119,8 +119,8 @@ static void test_a_lease_ends_when_it_is_due_and_no_other(void)
         case 4: {
             const uint64_t more = dice(20) * UNIT * 1000;
             item = model[seq].item;
-            CHECK_EQ(mpq_handed_out(consumer, seq, item.token), held);
-            CHECK_STATUS(mpq_extend(consumer, seq, item.token, more, &error), want, error);
+            CHECK_EQ(mpq_is_in_flight(consumer, seq, item.token), held);
+            CHECK_STATUS(mpq_lease_extend(consumer, seq, item.token, more, &error), want, error);
             if (held)
                 model[seq].due = now + more;
             break;
@@ -163,7 +163,7 @@ static void test_a_look_ends_what_is_overdue(void)
     CHECK_STATUS(mpq_ack(consumer, item.seq, item.token, &error), MPQ_STALE, error);
     CHECK_STATUS(mpq_skip(consumer, &seq, &error), MPQ_OK, error);
     CHECK_EQ(seq, item.seq);
-    CHECK_STATUS(mpq_extend(consumer, item.seq, item.token, 1, &error), MPQ_STALE, error);
+    CHECK_STATUS(mpq_lease_extend(consumer, item.seq, item.token, 1, &error), MPQ_STALE, error);
     mpq_segment_release(item.segment);
     close_consumer(consumer);
     end(queue);
@@ -186,7 +186,7 @@ static void test_leases_follow_the_option_and_count_across_consumers(void)
     struct mpq_item again = reserve_ok(consumer);
     CHECK_EQ(again.seq, with.seq);
     CHECK_EQ(again.attempts, 2);
-    CHECK_STATUS(mpq_extend(consumer, without.seq, without.token, 0, &error), MPQ_OK, error);
+    CHECK_STATUS(mpq_lease_extend(consumer, without.seq, without.token, 0, &error), MPQ_OK, error);
     ack_ok(consumer, &without); /* it never had a lease */
     options.lease_timeout_ns = 0;
     CHECK_STATUS(mpq_options_set(queue, MPQ_GIVEN_LEASE_TIMEOUT, &options, &call, &error), MPQ_OK,

@@ -50,7 +50,7 @@ static void a_fault_in_recovery_gives_the_gate_back(void)
     setenv("MPQ_BOOT_ID", "another boot", 1); /* so that segments are walked */
     CHECK_STATUS(mpq_open(&args, &call, &queue, &error), MPQ_SYSTEM, error);
     CHECK_EQ(error.os_errno, EFAULT);
-    CHECK(!is_held(&fixture, MPQ_BYTE_GATE));
+    CHECK(!is_held(&fixture, MPQ_BYTE_OPEN));
     CHECK(!is_held(&fixture, MPQ_BYTE_MEMBERS + 1));
     cutting.cut = false;
     queue = open_queue(&args);
@@ -99,7 +99,7 @@ static void every_handle_is_watched(void)
     CHECK(truncate(name, 0) == 0);
     for (int i = 0; i < HANDLES; i++) {
         CHECK_EQ(mpq_depth(queues[i]), 0);
-        CHECK_STATUS(mpq_usable(queues[i], &error), MPQ_REMOVED, error);
+        CHECK_STATUS(mpq_check_control(queues[i], &error), MPQ_REMOVED, error);
         close_queue(queues[i]);
     }
     fixture_remove(&fixture);

@@ -347,7 +347,7 @@ static void control_faults_after_a_role(void)
     snprintf(name, sizeof name, "%s/control", fixture.path);
     CHECK(truncate(name, 0) == 0);
     CHECK_EQ(mpq_depth(queue), 0); /* no guard is armed here */
-    CHECK_STATUS(mpq_usable(queue, &error), MPQ_REMOVED, error);
+    CHECK_STATUS(mpq_check_control(queue, &error), MPQ_REMOVED, error);
     _exit(PASSED);
 }
 
