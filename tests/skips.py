@@ -1,6 +1,8 @@
-"""Where a machine has promised all that the tests need, a test that is skipped has failed.
+"""A pytest plugin that keeps skipped tests from going unnoticed in CI.
 
-MPQ_REQUIRE_RIG=1 is that promise; .ci/run makes it. EXCUSED has the reasons that hold even there.
+CI first runs the suite as an unprivileged user with MPQ_SKIPPED_FILE set, which records the skipped
+tests in that file. It then runs those tests as root with MPQ_REQUIRE_RIG=1, which turns every skip
+into a failure unless its reason is listed in EXCUSED.
 """
 
 from __future__ import annotations
@@ -21,6 +23,8 @@ EXCUSED = (
     "systemd does not boot in a container here",
     "needs the right to make networks",
 )
+# Removed from the environment so that nested pytest runs do not write to the file.
+_SKIPPED_FILE = os.environ.pop("MPQ_SKIPPED_FILE", None)
 Report = TypeVar("Report", pytest.TestReport, pytest.CollectReport)
 
 
@@ -54,3 +58,11 @@ def _on_a_disk(tmp_path_factory: pytest.TempPathFactory) -> None:
         where = tmp_path_factory.getbasetemp()
         kind = subprocess.check_output(["stat", "-f", "-c", "%T", where], text=True).strip()
         assert kind not in ("tmpfs", "ramfs"), f"{where} is no disk: name one in TMPDIR"
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Write the ids of the skipped tests in the form that `pytest @FILE` reads."""
+    if _SKIPPED_FILE:
+        with open(_SKIPPED_FILE, "w") as file:
+            for report in terminalreporter.stats.get("skipped", []):
+                print(report.nodeid, file=file)

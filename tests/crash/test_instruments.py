@@ -33,7 +33,7 @@ SHORT_PATHS = (
 NTH, FAILURES = ((), 3_000) if PROOF else (("msync",), 20)
 ROT_APART, FLIPS, HARMS = (36, 160_000, 450) if PROOF else (8_000, 10_000, 50)  # bits
 
-pytestmark = [pytest.mark.slow, pytest.mark.crash, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.exhaustive, pytest.mark.crash, pytest.mark.timeout(1800)]
 
 
 @pytest.fixture

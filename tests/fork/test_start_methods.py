@@ -57,7 +57,7 @@ def test_a_child_replaces_the_handle_of_its_parent(run_script: Script) -> None:
     )
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("method", ["os", "c", "fork", "forkserver"])
 def test_preloaded_handle_serves_eight_workers(run_script: Script, method: str) -> None:
     """As under gunicorn --preload: opened at import in the parent, used after the fork."""

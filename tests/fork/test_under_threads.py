@@ -65,7 +65,7 @@ def test_fork_under_blocked_threads(run_script: Script) -> None:
     )
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("durability", ["none", "group", "sync"])
 def test_fork_under_busy_threads(run_script: Script, durability: str) -> None:
     """Locks of the handle are taken by other threads at the instant of the fork."""

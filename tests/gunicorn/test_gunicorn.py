@@ -34,7 +34,7 @@ HERE = Path(__file__).resolve().parent
 EXAMPLES = HERE.parent.parent / "docs" / "examples"
 SECONDS = 8 if os.environ.get("MPQ_PROOF") == "1" else 2
 CLI = [sys.executable, "-P", "-m", "mpqueue"]
-pytestmark = [pytest.mark.slow, pytest.mark.crash]
+pytestmark = [pytest.mark.exhaustive, pytest.mark.crash]
 
 
 def _need(*modules: str) -> None:

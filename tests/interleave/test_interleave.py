@@ -10,7 +10,7 @@ import pytest
 from instruments import make
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.crash
 @pytest.mark.timeout(600)
 def test_processes_led_against_each_other(build: Path) -> None:

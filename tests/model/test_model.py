@@ -328,7 +328,7 @@ def rounds() -> Iterator[int]:
 
 
 @pytest.mark.crash
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.timeout(600)
 def test_the_queue_keeps_its_obligations(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MPQ_BOOT_ID", "boot-0")

@@ -27,7 +27,7 @@ SUITES = (
 )
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.timeout(900)
 def test_the_api_under_sanitizers(build: Path, tmp_path: Path) -> None:
     need_sanitizer("address,undefined", build)
@@ -45,5 +45,5 @@ def test_the_api_under_sanitizers(build: Path, tmp_path: Path) -> None:
     if run(*python, "-c", "import mpqueue._native as m; print(m.__file__)").strip() != module:
         pytest.skip("an editable installation comes before the copy")
     # A report ends the process: captured by descriptor, it would be lost.
-    options = ("-q", "--capture=sys", "--assert=plain", "-p", "no:cacheprovider")
+    options = ("-q", "-n0", "--capture=sys", "--assert=plain", "-p", "no:cacheprovider")
     run(*python, "-m", "pytest", *options, *(TESTS / suite for suite in SUITES))

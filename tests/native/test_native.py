@@ -8,7 +8,7 @@ import pytest
 
 from instruments import make, need, need_sanitizer
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(900)]
 
 
 @pytest.mark.parametrize(("name", "kind"), [("address,undefined", "asan"), ("thread", "tsan")])

@@ -34,7 +34,7 @@ def _possible(done: subprocess.CompletedProcess[str]) -> None:
         pytest.skip(done.stdout.strip().splitlines()[-1])
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.timeout(1800)
 def test_promises_hold_after_power_cuts(build: Path) -> None:
     each = min(100, max(1, POINTS // 16))  # 16 recordings pair every filesystem with every policy
@@ -46,7 +46,7 @@ def test_promises_hold_after_power_cuts(build: Path) -> None:
     print(done.stdout)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.timeout(600)
 def test_a_skipped_flush_is_noticed(build: Path, tmp_path: Path) -> None:
     """The instrument bites: a core whose msync does nothing loses items, and a kept recording

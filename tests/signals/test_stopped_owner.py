@@ -203,7 +203,7 @@ def test_lock_of_a_killed_owner_is_taken_over_and_told_once(
 
 
 @pytest.mark.crash
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_long_wait_for_the_lock_is_told_once_and_names_the_owner(
     q: mpqueue.Queue, owner: subprocess.Popen[str], caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -13,7 +13,7 @@ HERE = Path(__file__).resolve().parent
 MODELS = sorted(path.stem for path in HERE.glob("*.pml") if path.stem != "mortal")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("model", MODELS)
 def test_model_holds_and_its_broken_variants_fail(model: str) -> None:

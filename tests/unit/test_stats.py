@@ -672,7 +672,7 @@ def test_foreign_semaphore_is_told_once(
     assert "its semaphore is missing" in message
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "call",
     [lambda c: c.reserve(timeout=3), lambda c: c.reserve_many(5, timeout=3), lambda c: c.wait(3)],
