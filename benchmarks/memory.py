@@ -19,7 +19,7 @@ HELD = 32_000  # within the default ack_window
 BACKLOGS = (HELD, 10_000_000)
 
 HOLD = """
-import sys, mpqueue.arrays
+import sys, mpqueue._core.arrays
 
 def anonymous():
     lines = open("/proc/self/smaps_rollup").read().splitlines()

@@ -15,9 +15,13 @@ from __future__ import annotations
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from mpqueue import codecs as codecs
-    from mpqueue.batch import Batch
-    from mpqueue.consumer import Consumer, Item
-    from mpqueue.dead import DeadLetter, DeadLetters
+    from mpqueue._core.batch import Batch
+    from mpqueue._core.consumer import Consumer, Item
+    from mpqueue._core.dead_letters import DeadLetter, DeadLetters
+    from mpqueue._core.queue import Queue, backup, destroy, inspect, repair
+    from mpqueue._core.reserved import ReservedArray, ReservedBatch
+    from mpqueue._model.options import Options
+    from mpqueue._model.stats import Backup, Histogram, Member, Repair, Stats
     from mpqueue.exceptions import (
         Closed,
         CodecError,
@@ -46,10 +50,6 @@ if TYPE_CHECKING:
         UnsettledItem,
         UnsupportedFilesystem,
     )
-    from mpqueue.options import Options
-    from mpqueue.queue import Queue, backup, destroy, inspect, repair
-    from mpqueue.reserved import ReservedArray, ReservedBatch
-    from mpqueue.stats import Backup, Histogram, Member, Repair, Stats
 
 __all__ = [
     "Backup",
@@ -101,7 +101,16 @@ __all__ = [
 _LIBRARIES = ("codecs",)
 """Public modules whose names are not repeated here."""
 
-_PARTS = ("batch", "consumer", "dead", "exceptions", "options", "queue", "reserved", "stats")
+_PARTS = (
+    "_core.batch",
+    "_core.consumer",
+    "_core.dead_letters",
+    "exceptions",
+    "_model.options",
+    "_core.queue",
+    "_core.reserved",
+    "_model.stats",
+)
 """Modules that hold the names above. They are imported at the first use of one."""
 
 
@@ -144,4 +153,4 @@ def _core() -> object:
 
 
 def __dir__() -> list[str]:
-    return sorted({*globals(), *__all__, *_LIBRARIES, *_PARTS, "__version__"})
+    return sorted({*globals(), *__all__, *_LIBRARIES, "__version__"})

@@ -22,9 +22,10 @@ import contextlib
 import time
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from mpqueue import _database, _log
-from mpqueue._begun import refuse_again
-from mpqueue._database import TransactionError, WeakDurability
+from mpqueue._sinks import database
+from mpqueue._sinks.database import TransactionError, WeakDurability
+from mpqueue._util import log
+from mpqueue._util.init_once import refuse_again
 from mpqueue.exceptions import Closed, Poisoned, StaleItem
 from mpqueue.pipeline import identity
 
@@ -33,8 +34,8 @@ if TYPE_CHECKING:
     from types import TracebackType
     from typing import Self
 
-    from mpqueue._database import Connection
-    from mpqueue.consumer import Consumer, Item
+    from mpqueue._core.consumer import Consumer, Item
+    from mpqueue._sinks.database import Connection
 
 __all__ = ["Inbox", "TransactionError", "WeakDurability"]
 
@@ -87,12 +88,12 @@ class Inbox:
         refuse_again(self, "_table")
         if not keep > 0:
             raise ValueError("keep is a number of seconds above 0")
-        self._database = _database.wrap(connection)
+        self._database = database.wrap(connection)
         self._consumer = consumer
         self._keep = keep
         self._acked: list[str] = []
         self._table = self._database.table(table)
-        _database.require_durable(self._database, allow_weak)
+        database.require_durable(self._database, allow_weak)
         self._database.create(
             table,
             f"CREATE TABLE IF NOT EXISTS {self._table} (queue TEXT NOT NULL, id TEXT NOT NULL, "
@@ -194,7 +195,7 @@ class Inbox:
         reason = "its inbox transaction was committed before the end of the block"
         item.dead(reason)
         self._unmark(item)
-        _log.warn(
+        log.warn(
             "item %s was dead-lettered because %s; check its effect, then redrive or drop it",
             item.id,
             reason,

@@ -15,9 +15,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
 import mpqueue
-from mpqueue import _confirmed, reader
+from mpqueue import reader
+from mpqueue._core import forward_state
+from mpqueue._model.stats import Histogram, Stats
 from mpqueue.reader.stats import read_stats
-from mpqueue.stats import Histogram, Stats
 
 if TYPE_CHECKING:
     import prometheus_client.core
@@ -232,7 +233,7 @@ def read(path: StrPath) -> Reading:
 
 
 def _forwarded(directory: str, uuid: str, stats: Stats | None) -> Iterator[tuple[str, object]]:
-    state = _confirmed.read(directory, uuid)
+    state = forward_state.read(directory, uuid)
     if state is not None and state.sink:
         if stats is not None:
             yield "forward_lag_items", stats.depth

@@ -23,7 +23,7 @@ from typing import Any, Literal, overload
 
 import mpqueue
 from mpqueue import metrics
-from mpqueue.stats import Histogram
+from mpqueue._model.stats import Histogram
 
 try:
     from opentelemetry import metrics as api_metrics

@@ -19,9 +19,11 @@ import json
 import time
 from typing import TYPE_CHECKING, Any
 
-from mpqueue import _database, _log, _native
-from mpqueue._begun import refuse_again
-from mpqueue._database import TransactionError, WeakDurability
+from mpqueue import _native
+from mpqueue._sinks import database as _database
+from mpqueue._sinks.database import TransactionError, WeakDurability
+from mpqueue._util import log
+from mpqueue._util.init_once import refuse_again
 from mpqueue.exceptions import Full, LockTimeout, MpqueueError, TooLarge
 from mpqueue.pipeline import ONCE_ID
 
@@ -30,8 +32,8 @@ if TYPE_CHECKING:
     from types import TracebackType
     from typing import Self
 
-    from mpqueue._database import Connection, Database
-    from mpqueue.queue import Queue
+    from mpqueue._core.queue import Queue
+    from mpqueue._sinks.database import Connection, Database
 
 __all__ = ["Outbox", "Relay", "TransactionError", "WeakDurability"]
 
@@ -302,7 +304,7 @@ class Relay:
         self._put.difference_update(done)
         for reason, number in refused:
             self.refused += 1
-            _log.warn("outbox %s: row %d can never be put: %s", self._table, number, reason)
+            log.warn("outbox %s: row %d can never be put: %s", self._table, number, reason)
 
     def run(
         self,

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from mpqueue.consumer import Item
-    from mpqueue.queue import Queue
+    from mpqueue._core.consumer import Item
+    from mpqueue._core.queue import Queue
 
 __all__ = ["ONCE_ID", "forward", "identity", "put"]
 

@@ -6,7 +6,7 @@ import mmap
 import struct
 from pathlib import Path
 
-from mpqueue import layout
+from mpqueue._model import layout
 
 _OWNER = layout.CONTROL.offset("owner")
 _TAKEOVERS = layout.CONTROL.offset("takeovers")

@@ -15,7 +15,8 @@ from pathlib import Path
 import pytest
 
 import mpqueue
-from mpqueue import layout, semaphore
+from mpqueue._core import semaphore
+from mpqueue._model import layout
 
 # A shell that runs this in the background has interrupts ignored, and children inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:

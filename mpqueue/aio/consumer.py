@@ -13,10 +13,10 @@ from collections import OrderedDict, deque
 from functools import partial
 from typing import TYPE_CHECKING, Generic
 
-from mpqueue._begun import refuse_again
-from mpqueue.aio.threads import Ending, deadline_of, slice_of
+from mpqueue._core.iteration import LoopState
+from mpqueue._util.init_once import refuse_again
+from mpqueue.aio.executor import Ending, deadline_of, slice_of
 from mpqueue.exceptions import Closed, ConsumerBusy, Corrupt, Sealed
-from mpqueue.loops import LoopState
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable
@@ -25,9 +25,9 @@ if TYPE_CHECKING:
 
     from typing_extensions import TypeVar
 
-    from mpqueue.aio.threads import Threads
-    from mpqueue.consumer import Consumer, Item
-    from mpqueue.queue import Queue
+    from mpqueue._core.consumer import Consumer, Item
+    from mpqueue._core.queue import Queue
+    from mpqueue.aio.executor import Threads
 
     T = TypeVar("T", default=bytes)
     R = TypeVar("R")

@@ -11,10 +11,10 @@ import asyncio
 import weakref
 from typing import TYPE_CHECKING, Generic
 
-from mpqueue._begun import refuse_again
+from mpqueue._util.init_once import refuse_again
 from mpqueue.aio.consumer import AsyncConsumer
-from mpqueue.aio.threads import Ending, Threads, deadline_of, slice_of
-from mpqueue.aio.together import Together
+from mpqueue.aio.executor import Ending, Threads, deadline_of, slice_of
+from mpqueue.aio.put_coordinator import Together
 from mpqueue.exceptions import Full
 
 if TYPE_CHECKING:
@@ -24,8 +24,8 @@ if TYPE_CHECKING:
 
     from typing_extensions import Buffer, TypeVar
 
+    from mpqueue._core.queue import Queue
     from mpqueue.exceptions import Corrupt
-    from mpqueue.queue import Queue
 
     T = TypeVar("T", default=bytes)
     R = TypeVar("R")

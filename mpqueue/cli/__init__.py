@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
-from mpqueue.cli.watchdog import watchdog
+from mpqueue.cli.support.watchdog import watchdog
 
 if TYPE_CHECKING:
     from _typeshed import SupportsWrite
@@ -106,7 +106,7 @@ def build_parser(configured: Sequence[str] | None = None) -> argparse.ArgumentPa
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Runs one command and returns its exit code; argparse's own exits raise SystemExit."""
-    from mpqueue.cli import common
+    from mpqueue.cli.support import common
 
     signals = _Signals()
     try:
@@ -121,7 +121,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _run(words: list[str]) -> int:
-    from mpqueue.cli import common
+    from mpqueue.cli.support import common
 
     try:
         parser = build_parser([word for word in words[:1] if word in VERBS])
@@ -154,7 +154,7 @@ def _run(words: list[str]) -> int:
 
 def _flushed() -> int:
     """The exit code of what has nothing more to do than to write its output."""
-    from mpqueue.cli import common
+    from mpqueue.cli.support import common
 
     try:
         sys.stdout.flush()
@@ -201,7 +201,7 @@ class _Signals:
         sys.unraisablehook = self._hook
 
     def _raise(self, number: int, frame: FrameType | None) -> None:
-        from mpqueue.cli import common
+        from mpqueue.cli.support import common
 
         self._raised = time.monotonic()
         for other in self._previous:
@@ -216,7 +216,7 @@ class _Signals:
 
     def _unraisable(self, error: sys.UnraisableHookArgs) -> None:
         """An interrupt that struck in a destructor was printed and forgotten there."""
-        from mpqueue.cli import common
+        from mpqueue.cli.support import common
 
         if issubclass(error.exc_type, KeyboardInterrupt):
             _leave(signal.SIGINT)
@@ -234,7 +234,8 @@ def _leave(number: int) -> None:
 
 
 def _verb(name: str) -> Verb:
-    return cast(Verb, importlib.import_module(f"mpqueue.cli.{name}"))
+    module = "import_" if name == "import" else name
+    return cast(Verb, importlib.import_module(f"mpqueue.cli.commands.{module}"))
 
 
 class _Version(argparse.Action):

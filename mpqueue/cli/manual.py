@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Sequence
 
-from mpqueue.cli import common
+from mpqueue.cli.support import common
 from mpqueue.cli.tree import Option, Verb
 
 __all__ = ["page"]

@@ -5,13 +5,13 @@
 ...     Forwarder(queue, open_sink("redis://broker/0")).run()
 
 Reading order: `record` is what travels, `sink` what an engine has to offer, `forwarder` the loop,
-`feed` where its batches come from, `reconcile` what it does on every connect, `mpqueue._confirmed`
+`feed` where its batches come from, `reconcile` what it does on every connect, `mpqueue._core.forward_state`
 what it remembers. One file for each engine follows.
 """
 
 from __future__ import annotations
 
-from mpqueue._marks import Mark
+from mpqueue._sinks.offsets import Mark
 from mpqueue.forward.forwarder import Forwarder
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import (

@@ -19,14 +19,14 @@ import signal
 import subprocess
 from typing import TYPE_CHECKING
 
-from mpqueue._guard import MARK, Guard
-from mpqueue.forward.lines import line
+from mpqueue._util.process_reaper import MARK, Guard
+from mpqueue.forward.jsonl import line
 from mpqueue.forward.sink import RecordRefused, SinkRefused, SinkUnavailable
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from mpqueue._marks import Mark
+    from mpqueue._sinks.offsets import Mark
     from mpqueue.forward.record import Record, Source
     from mpqueue.forward.sink import Terms
 

@@ -11,13 +11,13 @@ from __future__ import annotations
 import contextlib
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from mpqueue._marks import in_order
+from mpqueue._sinks.offsets import in_order
 from mpqueue.exceptions import MpqueueError, StaleItem
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from mpqueue.consumer import Consumer, Item
+    from mpqueue._core.consumer import Consumer, Item
     from mpqueue.forward.record import Record, Records
 
 _LEASE_S = 86_400.0

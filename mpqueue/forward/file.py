@@ -1,6 +1,6 @@
 """A file: `file:/PATH?max_bytes=100000000&backups=9`, a line of JSON for each record.
 
-How it has each record once, through deaths and rotations, is told in `mpqueue.logging.marked`.
+How it has each record once, through deaths and rotations, is told in `mpqueue._sinks.rotating_file`.
 """
 
 from __future__ import annotations
@@ -10,14 +10,14 @@ import os
 from typing import TYPE_CHECKING
 from urllib.parse import parse_qsl, unquote, urlsplit
 
-from mpqueue.forward.lines import line
+from mpqueue._sinks.rotating_file import MarkedFile, written_from
+from mpqueue.forward.jsonl import line
 from mpqueue.forward.sink import SinkRefused, SinkUnavailable
-from mpqueue.logging.marked import MarkedFile, written_from
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from mpqueue._marks import Mark
+    from mpqueue._sinks.offsets import Mark
     from mpqueue.forward.record import Record, Source
     from mpqueue.forward.sink import Terms
 

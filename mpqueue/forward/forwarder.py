@@ -22,13 +22,14 @@ from bisect import bisect_right
 from operator import attrgetter, itemgetter
 from typing import TYPE_CHECKING, Any
 
-from mpqueue import _files, _log, _native
-from mpqueue._confirmed import Confirmed, name_of
-from mpqueue._marks import Marks
-from mpqueue._words import count
+from mpqueue import _native
+from mpqueue._core.forward_state import Confirmed, name_of
+from mpqueue._sinks.offsets import Marks
+from mpqueue._util import descriptors, log
+from mpqueue._util.backoff import Backoff
+from mpqueue._util.plural import count
 from mpqueue.exceptions import Corrupt, MpqueueError, Sealed
 from mpqueue.forward import reconcile
-from mpqueue.forward.backoff import Backoff
 from mpqueue.forward.feed import Batch, Feed
 from mpqueue.forward.record import Records, Source
 from mpqueue.forward.sink import RecordRefused, SinkLost, SinkUnavailable
@@ -36,12 +37,12 @@ from mpqueue.forward.sink import RecordRefused, SinkLost, SinkUnavailable
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-    from mpqueue._confirmed import State
-    from mpqueue._marks import Mark
-    from mpqueue.consumer import Consumer
+    from mpqueue._core.consumer import Consumer
+    from mpqueue._core.forward_state import State
+    from mpqueue._core.queue import Queue
+    from mpqueue._sinks.offsets import Mark
     from mpqueue.forward.record import Record
     from mpqueue.forward.sink import Sink
-    from mpqueue.queue import Queue
 
 _NOTHING: Mark = (0, 0)
 _ASK_S = 5.0
@@ -107,7 +108,7 @@ class Forwarder:
         self._patience = patience
         self._wait = wait
         self._strict = strict
-        self._say = say or (lambda text: _log.warn("%s", text))
+        self._say = say or (lambda text: log.warn("%s", text))
         self._marks = Marks(queue)
         self._records = Records(self._marks)
         self._backoff = Backoff()
@@ -354,7 +355,7 @@ class Forwarder:
         """The sink's last record of a queue, and its receipt."""
         host, line = socket.gethostname(), self._queue._files_uuid
         source = Source(uuid, state.name, host, state.mark, line, state.receipt, self._renamed)
-        _files.reserve_standard_streams()
+        descriptors.reserve_standard_streams()
         self._sink.open(source)
         self._there = self._sink.high_water()
         return self._there, getattr(self._sink, "receipt", 0)

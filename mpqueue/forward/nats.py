@@ -41,7 +41,7 @@ except ImportError as error:
 if TYPE_CHECKING:
     from collections.abc import Coroutine, Sequence
 
-    from mpqueue._marks import Mark
+    from mpqueue._sinks.offsets import Mark
     from mpqueue.forward.record import Record, Source
     from mpqueue.forward.sink import Terms
 

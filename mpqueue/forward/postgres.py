@@ -22,10 +22,10 @@ from itertools import takewhile
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
-from mpqueue._database import Postgres
+from mpqueue._sinks.database import Postgres
 from mpqueue.forward.sink import RecordRefused, SinkRefused, SinkUnavailable, missing
 from mpqueue.forward.url import check
-from mpqueue.forward.watch import Watch
+from mpqueue.forward.watchdog import Watch
 
 try:
     import psycopg
@@ -39,7 +39,7 @@ except ImportError as error:
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from mpqueue._marks import Mark
+    from mpqueue._sinks.offsets import Mark
     from mpqueue.forward.record import Record, Source
     from mpqueue.forward.sink import Terms
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from mpqueue import layout
+from mpqueue._model import layout
 from mpqueue.forward.record import Record
 from mpqueue.forward.sink import SinkRefused
 from mpqueue.pipeline import ONCE_ID
@@ -24,9 +24,9 @@ from mpqueue.reader.segment import list_segments, open_segment
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from mpqueue._confirmed import State
-    from mpqueue._marks import Mark, Marks
-    from mpqueue.queue import Queue
+    from mpqueue._core.forward_state import State
+    from mpqueue._core.queue import Queue
+    from mpqueue._sinks.offsets import Mark, Marks
 
 
 def judge(queue: Queue[Any], marks: Marks, last: Mark, state: State) -> None:

@@ -12,11 +12,11 @@ from operator import attrgetter
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from mpqueue._marks import Mark, Marks
+from mpqueue._sinks.offsets import Mark, Marks
 from mpqueue.pipeline import ONCE_ID
 
 if TYPE_CHECKING:
-    from mpqueue.consumer import Item
+    from mpqueue._core.consumer import Item
 
 _SEQ, _VALUE, _WHEN = map(attrgetter, ("seq", "value", "enqueued_at"))
 _EXTENSION = attrgetter("_extension")

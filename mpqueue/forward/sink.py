@@ -11,13 +11,13 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
-from mpqueue import _log
+from mpqueue._util import log
 from mpqueue.exceptions import MpqueueError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from mpqueue._marks import Mark
+    from mpqueue._sinks.offsets import Mark
     from mpqueue.forward.record import Record, Source
 
 GROUP = "mpqueue.sinks"
@@ -95,7 +95,7 @@ class Terms(NamedTuple):
     """Go on with settings of the engine under which it may lose what it has confirmed."""
     timeout_s: float = 10.0
     """How long to wait for an answer."""
-    say: Callable[[str], object] = partial(_log.warn, "%s")
+    say: Callable[[str], object] = partial(log.warn, "%s")
     """Gets what an operator should know."""
 
 

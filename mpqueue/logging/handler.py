@@ -15,12 +15,12 @@ import threading
 from typing import TYPE_CHECKING, Any
 
 import mpqueue
-from mpqueue._begun import refuse_again
-from mpqueue._words import count
+from mpqueue._util.init_once import refuse_again
+from mpqueue._util.plural import count
 from mpqueue.logging import record as records
 
 if TYPE_CHECKING:
-    from mpqueue.queue import Path
+    from mpqueue._core.queue import Path
 
 __all__ = ["QueueHandler"]
 

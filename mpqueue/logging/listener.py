@@ -20,14 +20,14 @@ import time
 from typing import TYPE_CHECKING, Any
 
 import mpqueue
-from mpqueue._begun import refuse_again
+from mpqueue._util.init_once import refuse_again
 from mpqueue.logging import record as records
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Self
 
-    from mpqueue.queue import Path
+    from mpqueue._core.queue import Path
 
 __all__ = ["QueueListener"]
 

@@ -1,7 +1,7 @@
 """A second, independent reader of queue directories: it looks and never touches.
 
 Shares no code with the C core: only the bytes of the files, the published XXH64 and the tables of
-`mpqueue.layout`. It opens every file read-only, takes no lock, joins nothing, and therefore works
+`mpqueue._model.layout`. It opens every file read-only, takes no lock, joins nothing, and therefore works
 on a read-only medium, on a dead queue and on a live one. On a live queue it shows a snapshot that
 may be a few operations old.
 

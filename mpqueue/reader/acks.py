@@ -9,7 +9,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Mapping
 
-from mpqueue import layout
+from mpqueue._model import layout
 from mpqueue.reader.control import Control
 from mpqueue.reader.files import Cursor
 

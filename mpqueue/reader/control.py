@@ -13,7 +13,8 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from mpqueue import _files, layout
+from mpqueue._model import layout
+from mpqueue._util import descriptors
 from mpqueue.exceptions import Closed
 from mpqueue.reader.files import Meta, check_version, open_file, xxh64
 
@@ -157,7 +158,7 @@ class Liveness:
     def __init__(self, directory: Path) -> None:
         """Raises OSError when meta cannot be opened for reading."""
         self._path = directory
-        self._file = _files.Descriptor(open_file(directory / "meta"), directory / "meta")
+        self._file = descriptors.Descriptor(open_file(directory / "meta"), directory / "meta")
 
     def close(self) -> None:
         """Closes the descriptor. Idempotent."""

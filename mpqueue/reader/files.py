@@ -16,7 +16,8 @@ from typing import Any, NamedTuple
 
 import xxhash
 
-from mpqueue import _files, layout
+from mpqueue._model import layout
+from mpqueue._util import descriptors
 from mpqueue.exceptions import FormatError, NotAQueue
 
 
@@ -102,7 +103,7 @@ def open_file(path: Path) -> int:
     Raises FormatError for what is something else, which may never answer, or lead elsewhere;
     OSError, with advice where it is forbidden.
     """
-    _files.reserve_standard_streams()
+    descriptors.reserve_standard_streams()
     flags = os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK
     try:
         descriptor = os.open(path, flags)

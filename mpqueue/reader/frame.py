@@ -5,11 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 from typing import NamedTuple
 
-from mpqueue import layout
+from mpqueue._model import layout
 from mpqueue.reader.acks import Acks
 from mpqueue.reader.control import Control, Liveness
-from mpqueue.reader.evidence import Evidence
 from mpqueue.reader.files import Cursor, Meta
+from mpqueue.reader.loss_bounds import Evidence
 
 ITEM = "item"
 GAP = "gap"

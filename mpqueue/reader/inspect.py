@@ -9,15 +9,15 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, NamedTuple, Self
 
-from mpqueue import layout
-from mpqueue._begun import refuse_again
+from mpqueue._model import layout
+from mpqueue._util.init_once import refuse_again
 from mpqueue.reader.acks import Acks
 from mpqueue.reader.control import Control, Liveness, Member, members, read_control
-from mpqueue.reader.evidence import read_evidence
 from mpqueue.reader.files import Cursor, Finding, Meta, read_cursor, read_meta, xxh64
 from mpqueue.reader.frame import CLAIMED, DAMAGED, GAP, ITEM, LOST, TORN, Frame, Source
+from mpqueue.reader.loss_bounds import read_evidence
+from mpqueue.reader.scan import Walk
 from mpqueue.reader.segment import open_segment
-from mpqueue.reader.walk import Walk
 
 
 class Record(NamedTuple):

@@ -9,7 +9,8 @@ import stat
 from pathlib import Path
 from typing import NamedTuple
 
-from mpqueue import _files, layout
+from mpqueue._model import layout
+from mpqueue._util import descriptors
 from mpqueue.reader.files import Finding, Meta, check_version, open_file, xxh64
 
 SEGMENT_NAME = re.compile(r"segment-([0-9]{12})")
@@ -60,7 +61,7 @@ class SegmentFile:
         """Opens the file and reads its headers; raises OSError (FileNotFoundError: reclaimed)."""
         self.generation = generation
         self.name = layout.segment_name(generation)
-        self._file = _files.Descriptor(open_file(directory / self.name), directory / self.name)
+        self._file = descriptors.Descriptor(open_file(directory / self.name), directory / self.name)
         # Read-ahead would leave large folios behind in the page cache of a live segment, and every
         # later flush of a small item would write such a folio whole.
         os.posix_fadvise(self._file.fileno(), 0, 0, os.POSIX_FADV_RANDOM)

@@ -16,7 +16,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from mpqueue import layout, stats
+from mpqueue._model import layout, stats
 from mpqueue.reader.files import xxh64
 from mpqueue.reader.inspect import Inspection, extension
 from mpqueue.reader.segment import QUEUE_FILE_NAME, SegmentFile, open_segment

@@ -11,15 +11,15 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from mpqueue import layout
-from mpqueue._words import count
+from mpqueue._model import layout
+from mpqueue._util.plural import count
 from mpqueue.exceptions import MpqueueError
 from mpqueue.reader.acks import Acks
 from mpqueue.reader.files import Finding, check_keys
 from mpqueue.reader.frame import DAMAGED, GAP, LOST, TORN, Frame
 from mpqueue.reader.inspect import Counts, Inspection, Tally, unsettled
+from mpqueue.reader.scan import Walk
 from mpqueue.reader.segment import QUEUE_FILE_NAME, SEGMENT_NAME, list_segments, open_segment
-from mpqueue.reader.walk import Walk
 
 _AHEAD = (
     "it was prepared for the next items and nothing in it is owed: puts pass it, or the next open "

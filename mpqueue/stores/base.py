@@ -8,7 +8,7 @@ import os
 from collections.abc import Sequence
 from typing import Protocol, TypeAlias
 
-from mpqueue import _files
+from mpqueue._util import descriptors
 from mpqueue.exceptions import QueueInUse
 
 __all__ = ["Op", "Store", "hold"]
@@ -45,13 +45,13 @@ class Store(Protocol):
         """Give back what it has open. Idempotent."""
 
 
-def hold(path: str) -> _files.Descriptor:
+def hold(path: str) -> descriptors.Descriptor:
     """A descriptor that keeps other processes, and other stores of this one, out of `path`.
 
     Raises QueueInUse, OSError.
     """
-    _files.reserve_standard_streams()
-    descriptor = _files.Descriptor(os.open(path, os.O_RDWR | os.O_CREAT, 0o600), path)
+    descriptors.reserve_standard_streams()
+    descriptor = descriptors.Descriptor(os.open(path, os.O_RDWR | os.O_CREAT, 0o600), path)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -64,7 +64,7 @@ def hold(path: str) -> _files.Descriptor:
     return descriptor
 
 
-def abandon_if_lost(lock: _files.Descriptor, *handles: object) -> bool:
+def abandon_if_lost(lock: descriptors.Descriptor, *handles: object) -> bool:
     """Leak the database handles and return True if other code closed the store's descriptors.
 
     The database library still has the old numbers. Closing or collecting its handles, even at

@@ -18,12 +18,12 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, cast
 
-from mpqueue import layout
-from mpqueue.dead import PARKED, parked
+from mpqueue._core.dead_letters import PARKED, parked
+from mpqueue._core.iteration import Loops, ack_on_read
+from mpqueue._core.stdlib_compat import check_delay, check_timeout
+from mpqueue._model import layout
 from mpqueue.exceptions import Closed, OutOfRange, Poisoned, Sealed, StaleItem
-from mpqueue.loops import Loops, ack_on_read
 from mpqueue.reader.inspect import extension
-from mpqueue.stdlib import check_delay, check_timeout
 from mpqueue.stores import entry as entries
 from mpqueue.stores.entry import ATTEMPTS, ITEMS, Entry, key_of, seq_of
 from mpqueue.stores.item import StoreItem
@@ -31,7 +31,7 @@ from mpqueue.stores.item import StoreItem
 if TYPE_CHECKING:
     from typing_extensions import TypeVar
 
-    from mpqueue.dead import Select
+    from mpqueue._core.dead_letters import Select
     from mpqueue.stores.base import Op
     from mpqueue.stores.queue import StoreQueue
 

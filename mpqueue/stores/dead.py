@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Generic
 
-from mpqueue.dead import DeadLetter, DeadLetters, _letter_of
+from mpqueue._core.dead_letters import DeadLetter, DeadLetters, _letter_of
 from mpqueue.stores import entry as entries
 from mpqueue.stores.entry import LETTERS, key_of, seq_of
 from mpqueue.stores.item import StoreItem

@@ -11,9 +11,9 @@ import time
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from mpqueue import layout
+from mpqueue._core.stdlib_compat import check_delay
+from mpqueue._model import layout
 from mpqueue.reader.inspect import extension
-from mpqueue.stdlib import check_delay
 
 META = b"\0"
 ITEMS = b"\1"

@@ -7,7 +7,7 @@ import warnings
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Generic, Self
 
-from mpqueue import layout
+from mpqueue._model import layout
 from mpqueue.reader.inspect import extension, headers
 from mpqueue.stores.entry import Entry
 

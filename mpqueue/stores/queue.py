@@ -23,9 +23,12 @@ from itertools import repeat
 from typing import TYPE_CHECKING, Any, Generic, Literal, Self, overload
 from weakref import WeakValueDictionary, finalize, proxy, ref
 
-from mpqueue import _native, layout
-from mpqueue._tasks import Tasks
-from mpqueue.batch import Batch
+from mpqueue import _native
+from mpqueue._core.batch import Batch
+from mpqueue._core.stdlib_compat import StdlibNames, check_timeout
+from mpqueue._core.tasks import Tasks
+from mpqueue._model import layout
+from mpqueue._model.options import to_native
 from mpqueue.exceptions import (
     Closed,
     ConsumerBusy,
@@ -40,11 +43,10 @@ from mpqueue.exceptions import (
     Sealed,
     TooLarge,
 )
-from mpqueue.options import to_native
-from mpqueue.stdlib import StdlibNames, check_timeout
 from mpqueue.stores import entry as entries
 from mpqueue.stores.base import errno_of
 from mpqueue.stores.consumer import SLICE_S, StoreConsumer
+from mpqueue.stores.dedup import Keys, checked
 from mpqueue.stores.entry import (
     ATTEMPTS,
     CIPHERS,
@@ -57,14 +59,13 @@ from mpqueue.stores.entry import (
     key_of,
     seq_of,
 )
-from mpqueue.stores.keys import Keys, checked
 from mpqueue.stores.stats import Tally, stats_of
 
 if TYPE_CHECKING:
     from typing_extensions import TypeVar
 
+    from mpqueue._model.stats import Stats
     from mpqueue.codecs import Codec
-    from mpqueue.stats import Stats
     from mpqueue.stores.base import Op, Store
     from mpqueue.stores.dead import StoreDeadLetters
 

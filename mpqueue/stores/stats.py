@@ -11,8 +11,8 @@ from bisect import bisect_left
 from collections import defaultdict
 from typing import TYPE_CHECKING, Any
 
-from mpqueue.options import DURABILITIES
-from mpqueue.stats import SYNC_BOUNDS, Stats, from_native
+from mpqueue._model.options import DURABILITIES
+from mpqueue._model.stats import SYNC_BOUNDS, Stats, from_native
 from mpqueue.stores import entry as entries
 from mpqueue.stores.entry import key_of, seq_of
 

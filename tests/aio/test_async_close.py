@@ -14,13 +14,13 @@ import pytest
 
 import mpqueue
 from conftest import OpenQueue
-from mpqueue.aio import AsyncConsumer, AsyncQueue, threads
+from mpqueue.aio import AsyncConsumer, AsyncQueue, executor
 
 
 def busy(q: AsyncQueue) -> Callable[[], None]:
     """Holds every thread; call what it returns to let them go."""
     gate = threading.Event()
-    for _ in range(threads.THREADS):
+    for _ in range(executor.THREADS):
         q._threads.start(gate.wait)
     return gate.set
 
@@ -129,7 +129,7 @@ def test_the_error_of_a_close_is_raised_once_to_who_is_there(open_queue: OpenQue
     async def main() -> None:
         async with AsyncQueue(open_queue()) as q:
             failing, let_go = Failing(), busy(q)
-            ending = threads.Ending(q._threads, failing.close)
+            ending = executor.Ending(q._threads, failing.close)
             await cancelled(ending.wait())
             let_go()
             with pytest.raises(mpqueue.FlushFailed):

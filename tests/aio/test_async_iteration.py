@@ -14,7 +14,7 @@ import pytest
 import mpqueue
 from conftest import OpenQueue
 from mpqueue.aio import AsyncConsumer, AsyncQueue
-from mpqueue.aio.threads import THREADS
+from mpqueue.aio.executor import THREADS
 
 
 class Oops(Exception):

@@ -17,7 +17,7 @@ import pytest
 
 import mpqueue
 from conftest import OpenQueue
-from mpqueue.aio import AsyncQueue, threads
+from mpqueue.aio import AsyncQueue, executor
 
 
 class GatedFlush(mpqueue.Queue):
@@ -108,7 +108,7 @@ def test_puts_share_flushes_and_threads(gated: Callable[..., GatedFlush]) -> Non
             stats = handle.stats()
             assert stats.unsynced_items == 0
             assert stats.sync_duration_seconds.count < 10
-            assert len(os.listdir("/proc/self/task")) <= before + threads.THREADS
+            assert len(os.listdir("/proc/self/task")) <= before + executor.THREADS
 
     asyncio.run(main())
 

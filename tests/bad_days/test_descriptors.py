@@ -104,12 +104,12 @@ with contextlib.suppress(OSError):
 COMMIT = "handle.commit([(b'k', b'v')], True)"
 HANDLES = {
     "log": (
-        "from mpqueue.logging.marked import MarkedFile\n"
+        "from mpqueue._sinks.rotating_file import MarkedFile\n"
         "handle = MarkedFile(path, 'q', synced=False)",
         "handle.write([((1, 1), b'line')])",
     ),
     "forward": (
-        "from mpqueue._confirmed import Confirmed\n"
+        "from mpqueue._core.forward_state import Confirmed\n"
         "with mpqueue.Queue(path) as q: handle = Confirmed(q)",
         "handle.save(handle.state)",
     ),

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 import mpqueue
-from mpqueue.cli.common import replace_file
-from mpqueue.logging.marked import MarkedFile
+from mpqueue._sinks.rotating_file import MarkedFile
+from mpqueue.cli.support.common import replace_file
 from rig import make, untouched
 
 SIMILAR = [

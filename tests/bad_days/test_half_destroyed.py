@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 import mpqueue
-from mpqueue import layout
+from mpqueue._model import layout
 from rig import Child, drain, make, until
 
 

@@ -16,8 +16,8 @@ import pytest
 
 import mpqueue
 from mpqueue import metrics
-from mpqueue.cli.doctor import examine
-from mpqueue.cli.top import look_well
+from mpqueue.cli.commands.doctor import examine
+from mpqueue.cli.commands.top import look_well
 from mpqueue.reader import verify
 
 

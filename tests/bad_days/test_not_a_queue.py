@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 import mpqueue
-from mpqueue import layout
+from mpqueue._model import layout
 from mpqueue._native import xxh64
 from rig import advises, drain, make, untouched
 

@@ -16,8 +16,8 @@ from pathlib import Path
 import pytest
 
 import mpqueue
+from mpqueue._model.options import Options
 from mpqueue.logging import QueueHandler
-from mpqueue.options import Options
 from rig import Child, advises, drain, make, untouched
 
 MADE: dict[str, object] = {

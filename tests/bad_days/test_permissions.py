@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 import mpqueue
-from mpqueue import semaphore
+from mpqueue._core import semaphore
 from rig import advises, drain, make, mount, need_root, run, tmpfs, untouched
 
 NOBODY = 65534
@@ -23,7 +23,7 @@ MS_REMOUNT_RDONLY = 32 | 1
 # Imported while the interpreter's own files can be read.
 DROP = """
 import fcntl, logging, posix_ipc
-import mpqueue.reader, mpqueue.stats
+import mpqueue.reader, mpqueue._model.stats
 os.setgid(65534)
 os.setuid(65534)
 def attempt(act):
@@ -208,14 +208,14 @@ def test_what_root_makes_in_a_queue_is_its_owners(
 # Makes every kind of file that a queue in use has, under a umask that would let nobody else in.
 USER = """
 import fcntl, glob, logging, posix_ipc
-import mpqueue._confirmed, mpqueue.dead, mpqueue.reader, mpqueue.stats
+import mpqueue._core.forward_state, mpqueue._core.dead_letters, mpqueue.reader, mpqueue._model.stats
 os.umask(0o077)
 os.setgroups([65534])
 os.setgid(int(args[1]))
 os.setuid(int(args[1]))
 with mpqueue.Queue(args[0], segment_size=65536, key_window=8, mode=int(args[2])) as q:
     if args[3] == b"works":
-        mpqueue._confirmed.Confirmed(q).close()
+        mpqueue._core.forward_state.Confirmed(q).close()
         with q.consumer(on_loss=lambda loss: None) as c:
             for n in range(20):
                 q.put(bytes(9000), key=os.urandom(8))

@@ -13,7 +13,7 @@ from rig import drain, fingerprint, make, run
 
 LIMITED = """
 import contextlib, resource
-import mpqueue.consumer, mpqueue.stats
+import mpqueue._core.consumer, mpqueue._model.stats
 
 @contextlib.contextmanager
 def limit(kind, soft):

@@ -16,7 +16,7 @@ import pytest
 
 import mpqueue
 from conftest import OpenQueue
-from mpqueue import semaphore
+from mpqueue._core import semaphore
 from rig import Child, drain, in_other_shm, make, run
 
 posix_ipc = pytest.importorskip("posix_ipc")

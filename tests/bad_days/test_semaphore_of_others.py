@@ -12,14 +12,14 @@ from pathlib import Path
 import pytest
 
 import mpqueue
-from mpqueue import semaphore
+from mpqueue._core import semaphore
 from rig import Child, in_other_shm, run
 
 pytest.importorskip("posix_ipc")
 
 WARNED = """
 import logging
-from mpqueue.cli import doctor
+from mpqueue.cli.commands import doctor
 told = []
 class Keep(logging.Handler):
     def emit(self, record):
@@ -187,7 +187,7 @@ def test_a_forked_child_finds_another_semaphore_than_it_inherited(tmp_path: Path
 HIDDEN = (
     WARNED
     + """
-from mpqueue import semaphore
+from mpqueue._core import semaphore
 semaphore._file = lambda name: ""
 with mpqueue.Queue(args[0]) as a:
     semaphore.unlink(a.gate_name)

@@ -29,7 +29,8 @@ import xxhash
 
 import mpqueue
 from conftest import OpenQueue, RunPython
-from mpqueue import codecs, layout
+from mpqueue import codecs
+from mpqueue._model import layout
 from mpqueue.outbox import Relay
 from mpqueue.reader import verify
 

@@ -11,8 +11,8 @@ import pytest
 
 import mpqueue
 from mpqueue import codecs
-from mpqueue.cli import common
-from mpqueue.cli.doctor import examine
+from mpqueue.cli.commands.doctor import examine
+from mpqueue.cli.support import common
 
 
 @pytest.fixture

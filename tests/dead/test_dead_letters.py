@@ -21,11 +21,11 @@ import pytest
 
 import mpqueue
 from conftest import OpenQueue
-from mpqueue.dead import DeadLetter, parked
+from mpqueue._core.dead_letters import DeadLetter, parked
 from mpqueue.reader import verify
 
 if TYPE_CHECKING:
-    from mpqueue.dead import Select
+    from mpqueue._core.dead_letters import Select
 
 
 def bury(q: mpqueue.Queue, *bodies: bytes, reason: str = "test") -> list[str]:

@@ -14,7 +14,7 @@ import pytest
 
 import mpqueue
 from exec_rig import EXEC, Gate, Rig, alive, await_end_of, gate, rig, until_said
-from mpqueue import layout
+from mpqueue._model import layout
 from mpqueue.cli import main
 
 __all__ = ["gate", "rig"]

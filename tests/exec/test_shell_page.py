@@ -18,7 +18,8 @@ from pathlib import Path
 import pytest
 
 import mpqueue
-from mpqueue.cli import build_parser, exec_command
+from mpqueue.cli import build_parser
+from mpqueue.cli.commands.exec import process
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 PAGE = (DOCS / "shell.md").read_text()
@@ -79,8 +80,8 @@ def test_everything_that_is_shown_works(home: Path) -> None:
 
 
 def test_the_page_names_all_that_a_command_is_told() -> None:
-    names = [f"MPQUEUE_{name}" for name in exec_command.FACTS]
-    names += [exec_command.MARK.decode(), exec_command.PREFIX.decode() + "NAME"]
+    names = [f"MPQUEUE_{name}" for name in process.FACTS]
+    names += [process.MARK.decode(), process.PREFIX.decode() + "NAME"]
     rows = "".join(re.findall(r"^\| (`.*?) \|", PAGE, re.MULTILINE))
     assert [name for name in names if f"`{name}`" not in rows] == []
 

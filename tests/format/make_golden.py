@@ -21,7 +21,8 @@ from pathlib import Path
 from typing import Any
 
 import mpqueue
-from mpqueue import codecs, layout
+from mpqueue import codecs
+from mpqueue._model import layout
 from mpqueue.reader import inspect, verify
 
 HERE = Path(__file__).resolve().parent

@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import Any
 
 import mpqueue
-from mpqueue.cli import build_parser, common, tree
+from mpqueue.cli import build_parser, tree
+from mpqueue.cli.support import common
 
 FOLDER = Path(__file__).resolve().parent / "api"
 MODULES = (

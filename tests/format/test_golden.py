@@ -17,7 +17,8 @@ import pytest
 import xxhash
 
 import mpqueue
-from mpqueue import codecs, layout
+from mpqueue import codecs
+from mpqueue._model import layout
 from mpqueue.reader import inspect, verify
 
 FOLDER = Path(__file__).resolve().parent

@@ -9,7 +9,8 @@ import pytest
 import xxhash
 
 import mpqueue
-from mpqueue import layout, reader
+from mpqueue import reader
+from mpqueue._model import layout
 from mpqueue.reader.files import read_meta
 
 FILES = ["meta", "control", "cursor", layout.segment_name(1)]

@@ -15,8 +15,8 @@ import pytest
 import mpqueue
 from conftest import OpenQueue, RunPython, roll_back
 from mpqueue import forward, metrics
+from mpqueue._util import backoff
 from mpqueue.cli import main
-from mpqueue.forward import backoff
 
 
 class Memory:

@@ -40,7 +40,7 @@ except mpqueue.Sealed:
 # Forks a forwarder for each line, which spares all but the first the import of the engine's client.
 SUPERVISOR = """
 import os, sys
-import mpqueue.cli.forward
+import mpqueue.cli.commands.forward
 from mpqueue.forward import open_sink
 
 open_sink(sys.argv[2])

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import mpqueue
-from mpqueue import semaphore
+from mpqueue._core import semaphore
 
 ROOT = Path(__file__).resolve().parents[2]
 

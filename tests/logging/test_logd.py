@@ -26,7 +26,8 @@ import pytest
 
 import mpqueue
 from conftest import OpenQueue, roll_back
-from mpqueue.cli import common, main
+from mpqueue.cli import main
+from mpqueue.cli.support import common
 from mpqueue.logging import QueueHandler, decode
 
 PROOF = os.environ.get("MPQ_PROOF") == "1"
@@ -281,7 +282,7 @@ def test_exit_codes(
 def test_one_consumer_and_one_writer_a_file(
     open_queue: OpenQueue, spool: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from mpqueue.logging import marked
+    from mpqueue._sinks import rotating_file as marked
 
     q = open_queue()
     with q.consumer():
@@ -331,8 +332,8 @@ def test_a_rotation_by_others_with_its_hangup(
 
 def test_items_of_before_a_reboot_are_recognised(spool: Path, tmp_path: Path) -> None:
     """Death between mark and ack, then a reboot: the queue is rebuilt and begins a new epoch."""
-    from mpqueue._marks import Marks
-    from mpqueue.logging.marked import MarkedFile
+    from mpqueue._sinks.offsets import Marks
+    from mpqueue._sinks.rotating_file import MarkedFile
 
     def log(*messages: str) -> None:
         handler = QueueHandler(spool, segment_size=1 << 20)
@@ -410,7 +411,7 @@ def test_a_full_disk_uses_no_attempts(
 
     open_queue(max_attempts=1).put(b"kept")
     with monkeypatch.context() as patch:
-        patch.setattr("mpqueue.logging.marked.MarkedFile._write_all", full)
+        patch.setattr("mpqueue._sinks.rotating_file.MarkedFile._write_all", full)
         assert _run(spool, tmp_path / "out", "--raw") == common.IO_ERROR
     assert _run(spool, tmp_path / "out", "--raw") == common.OK
     assert list(_lines(tmp_path / "out")) == ["kept"]

@@ -13,10 +13,10 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from disk import Death, Disk
 
-from mpqueue.logging import marked
-from mpqueue.logging.marked import MarkedFile
+from disk import Death, Disk
+from mpqueue._sinks import rotating_file as marked
+from mpqueue._sinks.rotating_file import MarkedFile
 
 PROOF = os.environ.get("MPQ_PROOF") == "1"
 SEEDS = 6 if PROOF else 1

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 import mpqueue
-from mpqueue import layout
-from mpqueue.options import DURABILITIES
+from mpqueue._model import layout
+from mpqueue._model.options import DURABILITIES
 from mpqueue.reader import verify
 
 BODIES = [b"item-%02d-payload" % number for number in range(10)]

@@ -29,7 +29,7 @@ from prometheus_client.parser import text_string_to_metric_families as parse_tex
 import mpqueue
 from conftest import OpenQueue
 from mpqueue import metrics
-from mpqueue.cli import metrics_http
+from mpqueue.cli.commands import metrics_http
 
 MPQUEUE = [sys.executable, "-P", "-m", "mpqueue", "metrics"]
 Listen = Callable[..., "Listener"]

@@ -29,7 +29,8 @@ from prometheus_client.parser import text_string_to_metric_families as parse_tex
 
 import mpqueue
 from conftest import OpenQueue
-from mpqueue import layout, metrics, reader
+from mpqueue import metrics, reader
+from mpqueue._model import layout
 from mpqueue.reader import control as reader_control
 from mpqueue.reader.stats import read_members, read_stats
 
@@ -77,7 +78,7 @@ def expected(stats: mpqueue.Stats, label: str) -> dict[Key, float]:
 
 def documented_kinds() -> dict[str, str]:
     """Fields of Stats by the word that their docstring begins with."""
-    tree = ast.parse((ROOT / "mpqueue/stats.py").read_text())
+    tree = ast.parse((ROOT / "mpqueue/_model/stats.py").read_text())
     (body,) = (node.body for node in tree.body if getattr(node, "name", "") == "Stats")
     kinds = {}
     for field, text in pairwise(body):
@@ -310,14 +311,14 @@ def test_counters_never_fall_over_reopening(open_queue: OpenQueue, spool: Path) 
 def test_a_scrape_leaves_no_trace(busy: mpqueue.Queue, spool: Path) -> None:
     """Not a byte, name, mode or time; not a member; not the consumer role; not a semaphore."""
     busy.close()
-    mpqueue.semaphore.unlink(busy.gate_name)
+    mpqueue._core.semaphore.unlink(busy.gate_name)
     before = fingerprint(spool)
     for openmetrics in (False, True):
         metrics.render([spool], openmetrics=openmetrics)
     (found,) = {metrics.read(spool).values["members_alive"] for _ in range(3)}
     assert found == 0
     assert fingerprint(spool) == before
-    assert mpqueue.semaphore.inspect(busy.gate_name) is None
+    assert mpqueue._core.semaphore.inspect(busy.gate_name) is None
     mpqueue.destroy(spool)  # nobody has it open
 
 

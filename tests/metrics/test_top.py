@@ -23,7 +23,9 @@ import pytest
 
 import mpqueue
 from conftest import OpenQueue
-from mpqueue.cli import common, top, top_screen
+from mpqueue.cli.commands import top
+from mpqueue.cli.monitor import terminal as top_screen
+from mpqueue.cli.support import common
 
 MPQUEUE = [sys.executable, "-P", "-m", "mpqueue", "top"]
 ENTER, LEAVE = b"\x1b[?1049h", b"\x1b[?1049l"
@@ -98,7 +100,7 @@ def test_rates_are_what_happened_in_the_time(open_queue: OpenQueue, spool: Path)
 
 
 def test_quantiles_are_bounds_of_buckets() -> None:
-    bounds = mpqueue.stats.SYNC_BOUNDS
+    bounds = mpqueue._model.stats.SYNC_BOUNDS
     counts = (0, 90, 0, 9, *[0] * 15, 1)
     histogram = mpqueue.Histogram(bounds=bounds, counts=counts, count=100, sum=1.0)
     assert [top.quantile(histogram, q) for q in (0.5, 0.9, 0.91, 0.99, 0.999)] == [

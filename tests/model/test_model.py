@@ -33,7 +33,7 @@ from hypothesis.stateful import invariant, precondition, rule, run_state_machine
 import mpqueue
 from machine import FEW, MANY, Machine
 from model import GAP, HELD, READY
-from mpqueue import semaphore
+from mpqueue._core import semaphore
 from mpqueue.reader import control as reader_control
 from peer import body_of
 

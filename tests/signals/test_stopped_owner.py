@@ -22,7 +22,7 @@ import pytest
 
 import mpqueue
 from conftest import OpenQueue
-from mpqueue import layout
+from mpqueue._model import layout
 
 _OWNER = """
 import sys, mpqueue

@@ -12,7 +12,8 @@ from pathlib import Path
 import pytest
 
 import mpqueue
-from mpqueue.cli import VERBS, common
+from mpqueue.cli import VERBS
+from mpqueue.cli.support import common
 from mpqueue.reader import Counts, Record
 
 ROOT = Path(__file__).resolve().parent.parent.parent

@@ -16,7 +16,7 @@ import pytest
 import mpqueue
 from conftest import OpenQueue
 from databases import Backend
-from mpqueue import _database
+from mpqueue._sinks import database
 from mpqueue.inbox import Inbox
 from mpqueue.outbox import Outbox, Relay, TransactionError
 
@@ -140,7 +140,7 @@ def test_what_was_put_but_not_deleted_is_skipped(
     box.add(b"1")
     box.add(b"2")
     writer.commit()
-    kind = _database.Sqlite if backend.kind == "sqlite" else _database.Postgres
+    kind = database.Sqlite if backend.kind == "sqlite" else database.Postgres
 
     def fail(*_: object) -> None:
         raise ConnectionError

@@ -18,7 +18,8 @@ import pytest
 import mpqueue
 from conftest import OpenQueue
 from databases import Backend, Server
-from mpqueue.cli import common, main
+from mpqueue.cli import main
+from mpqueue.cli.support import common
 from mpqueue.inbox import Inbox
 from mpqueue.outbox import Outbox, Relay, WeakDurability
 

@@ -20,7 +20,8 @@ from typing import Any
 import pytest
 
 import mpqueue
-from mpqueue import layout, snapshot
+from mpqueue._core import backup
+from mpqueue._model import layout
 from mpqueue.cli import main
 from mpqueue.reader import verify
 
@@ -201,7 +202,7 @@ def before_step(monkeypatch: pytest.MonkeyPatch, which: int, act: Callable[[], o
         return stepped
 
     for name in STEPS:
-        monkeypatch.setattr(snapshot._Moment, name, stepping(getattr(snapshot._Moment, name)))
+        monkeypatch.setattr(backup._Moment, name, stepping(getattr(backup._Moment, name)))
 
 
 def test_what_is_given_back_and_reused_meanwhile_is_copied_as_it_was(

@@ -21,8 +21,9 @@ from typing import Any
 import pytest
 
 import mpqueue
-from mpqueue import layout
-from mpqueue.cli import main, records
+from mpqueue._model import layout
+from mpqueue.cli import main
+from mpqueue.cli.formats import framing
 
 Run = Callable[..., tuple[int, bytes, str]]
 
@@ -83,7 +84,7 @@ def facts(path: Path) -> list[tuple[Any, ...]]:
             (
                 (item.id, item.enqueued_at, item.attempts, item.headers, item.body, item.key),
                 item.due_at if (item.due_at or 0) > time.time() else None,
-                records.as_json(item, b"").get("failures"),
+                framing.as_json(item, b"").get("failures"),
             )
             for item in view.items()
         ]

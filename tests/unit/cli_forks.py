@@ -23,7 +23,13 @@ from mpqueue.cli import build_parser
 Run = Callable[[list[str], Path], subprocess.CompletedProcess[bytes]]
 """Runs the program with these words, in this directory, which is its temporary one too."""
 
-SLOW_IMPORTS = ("mpqueue.queue", "mpqueue.reader", "mpqueue.stats", "mpqueue.metrics", "psycopg")
+SLOW_IMPORTS = (
+    "mpqueue._core.queue",
+    "mpqueue.reader",
+    "mpqueue._model.stats",
+    "mpqueue.metrics",
+    "psycopg",
+)
 
 
 @contextlib.contextmanager

@@ -14,7 +14,7 @@ from typing import Any
 
 import xxhash
 
-from mpqueue import layout
+from mpqueue._model import layout
 
 MASK = (1 << 64) - 1
 SEED = 0x1234_5678_9ABC_DEF0

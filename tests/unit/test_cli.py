@@ -19,8 +19,8 @@ from typing import Any
 import pytest
 
 import mpqueue
-from mpqueue import layout
-from mpqueue.cli import bench_verdict
+from mpqueue._model import layout
+from mpqueue.cli.commands.bench import report as bench_verdict
 from mpqueue.reader import inspect
 
 Run = Callable[..., "subprocess.CompletedProcess[bytes]"]

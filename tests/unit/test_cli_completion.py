@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from mpqueue.cli import VERBS, build_parser, common, tree
+from mpqueue.cli import VERBS, build_parser, tree
+from mpqueue.cli.support import common
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 VERBS_OF = {verb.words: verb for verb in tree.verbs(build_parser())}

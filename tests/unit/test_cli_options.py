@@ -20,7 +20,8 @@ import pytest
 
 import mpqueue
 from cli_forks import Run, forks
-from mpqueue.cli import VERBS, build_parser, common
+from mpqueue.cli import VERBS, build_parser
+from mpqueue.cli.support import common
 
 MPQUEUE = [sys.executable, "-P", "-m", "mpqueue"]
 CODES = {0, 1, 2, 3, 4, 5, 6, 7, 8, 74, 124}

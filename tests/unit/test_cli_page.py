@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 import mpqueue
-from mpqueue import layout
-from mpqueue.cli import stats_past
+from mpqueue._model import layout
+from mpqueue.cli.monitor import history
 
 VOID = {"meta"}
 
@@ -108,16 +108,16 @@ def test_a_page_goes_on_with_the_graph_of_the_one_that_it_replaces(tmp_path: Pat
         for depth in (1, 2, 3):
             q.put(b"x")
             assert written(tmp_path / "spool", file).returncode == 0
-            found = [sample[1:] for sample in stats_past.read(str(file), q.uuid)]
+            found = [sample[1:] for sample in history.read(str(file), q.uuid)]
             assert found == [(n, n) for n in range(1, depth + 1)]
             assert Page(file.read_text()).seen.count("polyline") == (depth > 1)
         assert written(tmp_path / "other", file).returncode == 0
-        assert [s.depth for s in stats_past.read(str(file), other.uuid)] == [0], "of its own"
-        samples = [stats_past.Sample(1000 + n, n, n) for n in range(2000)]
-        file.write_text(f"<p {stats_past.attribute(q.uuid, samples)}>")
+        assert [s.depth for s in history.read(str(file), other.uuid)] == [0], "of its own"
+        samples = [history.Sample(1000 + n, n, n) for n in range(2000)]
+        file.write_text(f"<p {history.attribute(q.uuid, samples)}>")
         assert written(tmp_path / "spool", file).returncode == 0
-        kept = stats_past.read(str(file), q.uuid)
-        assert (len(kept), kept[-1].depth, kept[-2]) == (stats_past.SAMPLES_MAX, 3, samples[-1])
+        kept = history.read(str(file), q.uuid)
+        assert (len(kept), kept[-1].depth, kept[-2]) == (history.SAMPLES_MAX, 3, samples[-1])
 
 
 def test_what_was_lost_is_listed(tmp_path: Path) -> None:

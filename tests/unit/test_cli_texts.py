@@ -16,9 +16,12 @@ import pytest
 
 import mpqueue
 from conftest import OpenQueue
-from mpqueue._words import count
-from mpqueue.cli import VERBS, build_parser, common, doctor, main, top, top_screen
-from mpqueue.cli.stats import histogram_json
+from mpqueue._util.plural import count
+from mpqueue.cli import VERBS, build_parser, main
+from mpqueue.cli.commands import doctor, top
+from mpqueue.cli.commands.stats import histogram_json
+from mpqueue.cli.monitor import terminal
+from mpqueue.cli.support import common
 from mpqueue.reader import inspect
 
 
@@ -48,17 +51,17 @@ def test_a_user_who_may_only_read_gets_the_same_numbers(
 
 def test_buckets_are_keyed_by_their_very_bounds() -> None:
     histogram = mpqueue.Histogram(
-        bounds=mpqueue.stats.SYNC_BOUNDS, counts=(0,) * 20, count=0, sum=0
+        bounds=mpqueue._model.stats.SYNC_BOUNDS, counts=(0,) * 20, count=0, sum=0
     )
     keys = list(histogram_json(histogram)["buckets"])
-    assert [float(key) for key in keys] == list(mpqueue.stats.SYNC_BOUNDS)
+    assert [float(key) for key in keys] == list(mpqueue._model.stats.SYNC_BOUNDS)
     assert "1.048576" in keys
 
 
 def test_nothing_is_cut_off_an_error_on_a_pipe(tmp_path: Path) -> None:
     path = tmp_path / ("long" * 40)
     look = top.look(str(path))
-    text = "\n".join(top_screen.report([top.change(look, look)]))
+    text = "\n".join(terminal.report([top.change(look, look)]))
     assert max(map(len, text.splitlines())) <= 100
     whole = re.sub(r"\s+", "", text)
     assert re.sub(r"\s+", "", look.error) in whole

@@ -14,7 +14,9 @@ from types import SimpleNamespace
 import pytest
 
 from mpqueue import exceptions
-from mpqueue.cli import VERBS, build_parser, common, records
+from mpqueue.cli import VERBS, build_parser
+from mpqueue.cli.formats import framing
+from mpqueue.cli.support import common
 
 
 @pytest.mark.parametrize(
@@ -78,7 +80,7 @@ def test_exit_codes(error: Exception, code: int) -> None:
     assert common.exit_code(error) == code
 
 
-def read(data: bytes, form: str) -> list[records.Entry]:
+def read(data: bytes, form: str) -> list[framing.Entry]:
     """What comes out of a pipe into which `data` is written."""
     reading, writing = os.pipe()
 
@@ -89,7 +91,7 @@ def read(data: bytes, form: str) -> list[records.Entry]:
     writer = threading.Thread(target=write)
     writer.start()
     try:
-        return [entry for batch in records.read_batches(reading, form) for entry in batch]
+        return [entry for batch in framing.read_batches(reading, form) for entry in batch]
     finally:
         os.close(reading)
         writer.join()
@@ -103,13 +105,13 @@ def test_lines_keep_every_byte_but_the_separator() -> None:
 
 
 def test_a_line_longer_than_a_read_is_one_item() -> None:
-    data = b"x" * (3 * records.CHUNK) + b"\nshort\n"
-    assert [len(entry.body) for entry in read(data, "lines")] == [3 * records.CHUNK, 5]
+    data = b"x" * (3 * framing.CHUNK) + b"\nshort\n"
+    assert [len(entry.body) for entry in read(data, "lines")] == [3 * framing.CHUNK, 5]
 
 
 def test_a_lone_line_is_given_out_before_the_input_ends() -> None:
     reading, writing = os.pipe()
-    batches = records.read_batches(reading, "lines")
+    batches = framing.read_batches(reading, "lines")
     os.write(writing, b"first\nsec")
     assert [entry.body for entry in next(batches)] == [b"first"]
     os.write(writing, b"ond\n")
@@ -129,7 +131,7 @@ def test_what_is_written_is_read_back(body: bytes, form: str) -> None:
         pytest.skip("the format cannot hold it")
     out = io.BytesIO()
     for _ in range(3):
-        records.write_item(out, ITEM, body, form)
+        framing.write_item(out, ITEM, body, form)
     entries = read(out.getvalue(), form)
     assert [entry.body for entry in entries] == [body] * 3
     assert all(entry.headers == ({"k": "v"} if form == "jsonl" else None) for entry in entries)
@@ -170,10 +172,10 @@ def test_headers_that_are_no_strings_are_refused_by_number(headers: str, problem
     os.write(writing, b'{"body": "before", "headers": {}}\n')
     threading.Thread(target=lambda: (os.write(writing, line), os.close(writing))).start()
     with pytest.raises(common.UsageError, match=f"line 2 .*{problem}"):
-        for batch in records.read_batches(reading, "jsonl"):
+        for batch in framing.read_batches(reading, "jsonl"):
             entries += batch
     os.close(reading)
-    assert entries == [records.Entry(b"before", None)]
+    assert entries == [framing.Entry(b"before", None)]
 
 
 @pytest.mark.parametrize(
@@ -193,7 +195,7 @@ def test_what_is_good_before_the_bad_is_not_lost(
     os.close(writing)
     bodies = []
     with pytest.raises(common.UsageError):
-        for batch in records.read_batches(reading, form):
+        for batch in framing.read_batches(reading, form):
             bodies += [entry.body for entry in batch]
     os.close(reading)
     assert bodies == before

@@ -44,7 +44,7 @@ def test_every_public_name_comes_on_first_use(run_python: RunPython) -> None:
         "from mpqueue import *; assert Queue.__name__ == 'Queue' and inspect and Full",
         "import mpqueue; assert set(mpqueue.__all__) <= set(dir(mpqueue))",
         "import mpqueue; assert mpqueue.exceptions.Full is mpqueue.Full",
-        "import mpqueue; assert mpqueue.queue.Queue is mpqueue.Queue",
+        "import mpqueue; assert mpqueue._core.queue.Queue is mpqueue.Queue",
         "import mpqueue; assert not hasattr(mpqueue, 'nonsense')",
     ):
         run_python(code)
@@ -56,8 +56,8 @@ def test_every_public_name_comes_on_first_use(run_python: RunPython) -> None:
     [
         "mpqueue.Queue",
         "from mpqueue import Queue",
-        "import mpqueue.consumer",
-        "import mpqueue.logging.marked",
+        "import mpqueue._core.consumer",
+        "import mpqueue._sinks.rotating_file",
         "from mpqueue import _native",
     ],
 )
@@ -86,7 +86,7 @@ def test_a_source_tree_takes_the_installed_core(
             assert str(error).startswith(text) and "pip" in str(error), error
         else:
             assert installed == "True"
-            assert mpqueue.consumer.__file__.startswith(tree), "Python's part is the tree's"
+            assert mpqueue._core.consumer.__file__.startswith(tree), "Python's part is the tree's"
         """,
         str(tmp_path),
         str(installed),

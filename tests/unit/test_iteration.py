@@ -16,7 +16,7 @@ import pytest
 import mpqueue
 from conftest import OpenQueue
 from mpqueue.aio import AsyncQueue
-from mpqueue.cli.get import _Taker
+from mpqueue.cli.commands.get import _Taker
 from mpqueue.stores import MemoryStore, StoreQueue
 
 Filled = Callable[..., tuple[Any, Any]]

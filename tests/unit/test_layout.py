@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from mpqueue import layout
+from mpqueue._model import layout
 
 NATIVE = Path(__file__).resolve().parents[2] / "mpqueue" / "native"
 CONSTANTS = {

@@ -21,7 +21,8 @@ import pytest
 
 import mpqueue
 from conftest import OpenQueue, RunPython
-from mpqueue import _native, semaphore
+from mpqueue import _native
+from mpqueue._core import semaphore
 
 
 class Interrupt(Exception):

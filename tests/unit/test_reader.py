@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from mpqueue import layout
+from mpqueue._model import layout
 from mpqueue.exceptions import Closed, FormatError, NotAQueue
 from mpqueue.reader import inspect, verify
 

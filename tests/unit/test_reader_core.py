@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 import mpqueue
-from mpqueue import layout
+from mpqueue._model import layout
 from mpqueue.reader import inspect, verify
 
 SMALL = {"segment_size": 64 * 1024, "ack_window": 256, "max_members": 8}

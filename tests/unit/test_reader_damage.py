@@ -20,7 +20,8 @@ from hypothesis import HealthCheck, Phase, example, given, settings
 from hypothesis import strategies as st
 
 import mpqueue
-from mpqueue import layout, semaphore
+from mpqueue._core import semaphore
+from mpqueue._model import layout
 from mpqueue.reader import inspect, verify
 
 SMALL = {"segment_size": 64 * 1024, "ack_window": 64, "max_members": 2}

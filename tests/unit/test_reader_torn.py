@@ -21,7 +21,8 @@ from hypothesis import HealthCheck, Phase, example, given, settings
 from hypothesis import strategies as st
 
 import mpqueue
-from mpqueue import layout, semaphore
+from mpqueue._core import semaphore
+from mpqueue._model import layout
 from mpqueue.reader import inspect, verify
 from mpqueue.reader.files import xxh64
 

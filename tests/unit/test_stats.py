@@ -22,7 +22,8 @@ import pytest
 
 import mpqueue
 from conftest import OpenQueue, RunPython
-from mpqueue import layout, semaphore
+from mpqueue._core import semaphore
+from mpqueue._model import layout
 from mpqueue.reader import control as reader_control
 from mpqueue.reader import verify
 from mpqueue.reader.stats import read_members
@@ -106,7 +107,7 @@ def test_every_operation_moves_its_fields_and_no_other(open_queue: OpenQueue) ->
     q.put(body)
     one = {"items_enqueued": 1, "bytes_enqueued": FRAME_100, "depth": 1, "backlog_bytes": FRAME_100}
     owed = {"next_seq": 1, "floor_lag_items": 1, "unsynced_items": 1, "unsynced_bytes": FRAME_100}
-    watch.last = mpqueue.stats.Stats(
+    watch.last = mpqueue._model.stats.Stats(
         **{name: getattr(watch.last, name) for name in mpqueue.Stats.__annotations__}
         | {name: getattr(q.stats(), name) for name in ("segments", "disk_bytes", "segments_made")}
     )  # the first put makes the first segment

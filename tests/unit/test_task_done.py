@@ -20,7 +20,7 @@ import pytest
 
 import mpqueue
 from conftest import OpenQueue
-from mpqueue import _tasks
+from mpqueue._core import tasks as _tasks
 from mpqueue.stores import MemoryStore, StoreQueue
 
 Open = Callable[..., Any]

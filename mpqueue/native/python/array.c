@@ -1,6 +1,6 @@
 /* array.c - records: rows of one buffer put as items, and items taken as rows of a segment.
  *
- * What an array is, is known in mpqueue/arrays.py; here are bytes in rows of one length.
+ * What an array is, is known in mpqueue/_core/arrays.py; here are bytes in rows of one length.
  */
 #include "python/module.h"
 

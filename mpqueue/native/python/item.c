@@ -421,7 +421,7 @@ static PyObject *item_array(PyObject *object, PyObject *args, PyObject *kwargs)
     PyObject *dtype = Py_None;
     if (!PyArg_ParseTupleAndKeywords(args, kwargs, "|O:array", names, &dtype))
         return NULL;
-    PyObject *arrays = PyImport_ImportModule("mpqueue.arrays");
+    PyObject *arrays = PyImport_ImportModule("mpqueue._core.arrays");
     PyObject *array = arrays ? PyObject_CallMethod(arrays, "of_item", "OO", object, dtype) : NULL;
     Py_XDECREF(arrays);
     return array;

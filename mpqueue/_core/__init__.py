@@ -1,0 +1,1 @@
+"""The queue and consumer classes, built on the C extension."""

@@ -1,0 +1,102 @@
+"""numpy records: rows of an array are items of equal length, and come back as one array.
+
+Arrays of any shape, each an item with its dtype and shape, are the business of the codec "numpy".
+"""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import TYPE_CHECKING, Any
+
+import numpy
+
+from mpqueue._core.reserved import ReservedArray
+from mpqueue.codecs.arrays import Numpy
+
+if TYPE_CHECKING:
+    from numpy.typing import DTypeLike, NDArray
+
+    from mpqueue import _native
+
+__all__ = ["of_item", "put", "reserve"]
+
+_ROWS_MAX = 2**32 - 1
+
+
+def put(
+    queue: _native.Queue[Any],
+    array: NDArray[Any],
+    atomic: bool,
+    timeout: float | None,
+    delay: float | None,
+) -> range | list[range]:
+    """Queue.put_array()."""
+    _refuse_codec(queue, queue._encode)
+    if not isinstance(array, numpy.ndarray) or isinstance(array, numpy.ma.MaskedArray):
+        raise TypeError(f"{type(array).__name__} is no plain array: use numpy.asarray() first")
+    if array.dtype.hasobject:
+        raise TypeError(f"dtype {array.dtype} holds objects: records are plain bytes")
+    if not array.ndim:
+        raise ValueError("an array of no dimension has no rows: put(array.tobytes()) is one item")
+    if not len(array):
+        return range(0) if atomic else []
+    size = array.nbytes // len(array)
+    if not size:
+        raise ValueError(f"rows of shape {array.shape[1:]} and dtype {array.dtype} have no bytes")
+    plain = numpy.ascontiguousarray(array).reshape(-1).view(numpy.uint8)
+    return queue._put_rows(plain.data, size, atomic, timeout, delay)
+
+
+def reserve(
+    consumer: _native.Consumer[Any], n: int, dtype: DTypeLike, timeout: float | None
+) -> ReservedArray:
+    """Consumer.reserve_array()."""
+    queue = consumer.queue
+    _refuse_codec(queue, queue._decode)
+    kind = numpy.dtype(dtype)
+    if kind.hasobject or not 0 < kind.itemsize < 2**32:
+        raise TypeError(f"dtype {kind} is none of records: it holds objects, or has no bytes")
+    if n < 1:
+        raise ValueError("reserve_array() wants n >= 1")
+    found = consumer._reserve_run(ReservedArray, min(n, _ROWS_MAX), kind.itemsize, timeout)
+    row = numpy.empty(1, kind)  # numpy unfolds the dimensions of a dtype, however they are nested
+    shape, strides = (len(found), *row.shape[1:]), (found._stride, *row.strides[1:])
+    found.array = numpy.ndarray(shape, row.dtype, found._data, 0, strides)
+    return found
+
+
+def of_item(item: _native.Item[Any], dtype: DTypeLike | None) -> NDArray[Any]:
+    """Item.array()."""
+    body = item.body
+    if dtype is None:
+        try:
+            return _npy().decode(body)
+        except ValueError as error:
+            raise ValueError(
+                f"item {item.seq} does not say what array it is ({error}): "
+                "name the dtype of its elements, item.array(dtype)"
+            ) from None
+    kind = numpy.dtype(dtype)
+    if kind.hasobject or not kind.itemsize:
+        raise TypeError(f"dtype {kind} is none of bytes: it holds objects, or has none")
+    if len(body) % kind.itemsize:
+        raise ValueError(
+            f"item {item.seq} has {len(body)} bytes: no whole number of elements of {kind}, "
+            f"which take {kind.itemsize}"
+        )
+    array: NDArray[Any] = numpy.ndarray((len(body) // kind.itemsize,), kind, body)
+    array.flags.writeable = False
+    return array
+
+
+@cache
+def _npy() -> Numpy:
+    return Numpy()
+
+
+def _refuse_codec(queue: _native.Queue[Any], hook: object) -> None:
+    if hook is not None:
+        raise TypeError(
+            "records are stored as they are, and this queue's codec is "
+            f"{queue._options()['codec']!r}: use put() and reserve(), or open it with raw=True"
+        )

@@ -1,0 +1,60 @@
+"""Flush queues with the "interval" policy when a process exits without closing them.
+
+The timer thread that would flush them ends with the process. Children of `multiprocessing` leave
+through `os._exit()`, which skips `atexit`, so they need that package's own exit hook.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import sys
+from _weakref import ref  # Built in, whereas importing weakref would slow down every start.
+
+from mpqueue import _native
+from mpqueue._util import log
+from mpqueue.exceptions import MpqueueError, QueueRemoved
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
+
+_queues: set[ref[_native.Queue[Any]]] = set()
+_hooked = False
+
+
+def register(queue: _native.Queue[Any]) -> None:
+    """Track a handle, whatever its policy, because the policy can change while it is open."""
+    _queues.add(ref(queue, _queues.discard))
+    _hook_multiprocessing()
+
+
+def _flush_all() -> None:
+    for reference in _queues.copy():
+        if (queue := reference()) is None:
+            continue
+        try:
+            queue._flush_at_exit()
+        except QueueRemoved:
+            pass  # A temporary directory is often deleted before the process exits.
+        except (MpqueueError, OSError) as error:
+            log.warn("the flush at exit failed: %s", error)
+
+
+def _hook_multiprocessing() -> None:
+    global _hooked
+    util = sys.modules.get("multiprocessing.util")
+    # Another thread may still be importing the module.
+    if _hooked or util is None or not hasattr(util, "Finalize"):
+        return
+    _hooked = True
+
+    def add_finalizer(callback: object) -> None:
+        util.Finalize(None, callback, exitpriority=-100)
+
+    add_finalizer(_flush_all)
+    util.register_after_fork(_flush_all, add_finalizer)  # A child discards inherited finalizers.
+
+
+atexit.register(_flush_all)
+os.register_at_fork(before=_hook_multiprocessing)

@@ -1,0 +1,253 @@
+"""Iteration over a consumer, shared by the synchronous, asyncio and store APIs.
+
+Asking for the next item does not prove that the previous one was processed, so iterating never
+acks. A loop instead detects items that can no longer be settled and raises UnsettledItem.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+
+from mpqueue.exceptions import Sealed, UnsettledItem
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from types import TracebackType
+    from typing import Any, Generic, Literal, Self
+
+    from typing_extensions import TypeVar
+
+    from mpqueue._native import Item
+
+    AckWhen = Literal["manual", "on_read"]
+    T = TypeVar("T", default=bytes)
+else:
+    T = "T"
+    Generic = {T: object}
+
+__all__ = ["LoopState", "Loops", "ack_on_read"]
+
+_CHECK_INTERVAL_S = 0.1  # between checks of a waiting loop whose items are settled elsewhere
+_DRAIN_TIMEOUT_S = 1.0  # how long drain() waits for an unfinished put or a full ack window
+_DRAIN_POLL_S = 0.002
+
+
+class LoopState(Generic[T]):
+    """Base class of the iterators. It tracks the items that one loop has delivered."""
+
+    if not TYPE_CHECKING:
+        __class_getitem__ = classmethod(type(list[int]))
+
+    _statement = "for"
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+        self._previous: Item[T] | None = None
+        self._dropped: list[int] = []
+        self._finished = False
+        # Set once the caller keeps an unsettled item beyond its step. Such a loop must not block
+        # indefinitely: the item may be dropped, or be settled only after the loop has ended.
+        self._timeout: float | None = None
+
+    def _begin_step(self) -> None:
+        """Check the previous item. Must be called directly by __next__ or __anext__."""
+        item, self._previous = self._previous, None
+        if item is not None and not item.settled:
+            self._timeout = _CHECK_INTERVAL_S
+            baseline = object()
+            references = sys.getrefcount(item) - sys.getrefcount(baseline)
+            abandoned = references == 0
+            if references == 1 and (caller := sys._getframe(1).f_back) is not None:
+                from mpqueue._util.loop_variable import (
+                    is_loop_variable,  # imports dis, which is slow
+                )
+
+                abandoned = is_loop_variable(caller, item)
+            if not abandoned:
+                item._on_drop = _DropRecorder(self)
+            elif not item.settled:  # another thread may have settled it before the count
+                item.release()
+                self._dropped.append(item.seq)
+        del item  # a traceback must not keep it in flight
+        if self._dropped:
+            raise self._error()
+
+    def _end_step(self, item: Item[T] | None) -> None:
+        """Record the result of a reserve, or undo it if an item was dropped in the meantime."""
+        if self._dropped:
+            if item is not None:
+                item._unreserve()
+            raise self._error()
+        self._previous = item
+
+    def _error(self) -> UnsettledItem:
+        seq = self._dropped[0]
+        self._dropped.clear()
+        return UnsettledItem(
+            f"{self._path}: the loop dropped item {seq} without ack or nack, so the item is still "
+            "queued. Iterating does not ack. Pass the item itself to the code that processes it "
+            "and call item.ack() there, or process it inside the block:\n"
+            f"    {self._statement} item in consumer:\n"
+            "        with item:\n"
+            "            ..."
+        )
+
+
+class _DropRecorder:
+    """Called by the finalizer of an unsettled item. Returns whether the loop will report it."""
+
+    __slots__ = ("_loop",)
+
+    def __init__(self, loop: LoopState[Any]) -> None:
+        import weakref  # deferred to keep `import mpqueue` fast
+
+        self._loop = weakref.ref(loop)
+
+    def __call__(self, seq: int) -> bool:
+        loop = self._loop()
+        if loop is None or loop._finished:
+            return False
+        loop._dropped.append(seq)
+        return True
+
+
+class _Follow(LoopState[T]):
+    def __init__(self, consumer: Loops[T], ack: AckWhen) -> None:
+        if ack not in ("manual", "on_read"):
+            raise ValueError(f"ack must be 'manual' or 'on_read', not {ack!r}")
+        super().__init__(consumer.queue.path)
+        self._consumer = consumer
+        self._on_read = ack == "on_read"
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Item[T]:
+        self._begin_step()
+        try:
+            item = None if self._finished else self._reserve()
+        except Sealed:
+            item = None
+        if item is not None and self._on_read:
+            return ack_on_read(item)
+        self._end_step(item)
+        if item is None:
+            self._finished = True
+            raise StopIteration
+        return item
+
+    def _reserve(self) -> Item[T] | None:
+        while True:
+            item: Item[T] | None = self._consumer.reserve(self._timeout)
+            if item is not None or self._dropped or self._consumer._at_end():
+                return item
+
+
+class _Drain(_Follow[T]):
+    """One pass in seq order. Retried and relocated copies get seqs beyond the end of the pass."""
+
+    def __init__(self, consumer: Loops[T], ack: AckWhen) -> None:
+        super().__init__(consumer, ack)
+        self._first = 0
+        self._end = consumer._end_seq()
+
+    def _reserve(self) -> Item[T] | None:
+        deadline = None
+        while True:
+            found, obstacle = self._consumer._reserve_range(self._first, self._end)
+            item: Item[T] | None = found
+            if item is not None:
+                self._first = item.seq + 1
+            if item is not None or obstacle is None:
+                return item
+            deadline = deadline or time.monotonic() + _DRAIN_TIMEOUT_S
+            if time.monotonic() >= deadline:
+                break
+            time.sleep(_DRAIN_POLL_S)
+        if obstacle == "window":
+            raise UnsettledItem(
+                f"{self._path}: drain() cannot reach the remaining items because they are more "
+                f"than ack_window ({self._consumer.queue.options.ack_window}) items ahead of the "
+                "oldest unacked item; ack the earlier items or nack them with a delay, then call "
+                "drain() again"
+            )
+        return None
+
+
+def ack_on_read(item: Item[T]) -> Item[T]:
+    """Decode, ack and return an item. An exception after the ack carries it as `item`."""
+    _ = item.value
+    try:
+        item.ack()
+        return item
+    except BaseException as error:
+        error.item = item  # type: ignore[attr-defined]
+        raise
+
+
+class Loops(Generic[T]):
+    """Mixin that makes a consumer iterable and a context manager."""
+
+    if TYPE_CHECKING:
+        queue: Any
+
+        def reserve(self, timeout: Any = None) -> Any: ...
+        def close(self) -> None: ...
+        def _at_end(self) -> bool: ...
+        def _end_seq(self) -> int: ...
+        def _reserve_range(self, first: int, end: int, /) -> tuple[Any, str | None]: ...
+    else:
+        __class_getitem__ = classmethod(type(list[int]))
+
+    def __iter__(self) -> Iterator[Item[T]]:
+        return self.follow()
+
+    def follow(self, ack: AckWhen = "manual") -> Iterator[Item[T]]:
+        """Iterate over items as they arrive, until the queue is sealed and drained.
+
+        The end of the loop does not wait for items that the caller has kept to settle later.
+
+        Args:
+            ack: With "manual", the caller settles each item, using `with item:` or a later call
+                from any thread. With "on_read", each item is decoded and acked before it is
+                returned, so delivery is at most once.
+
+        Returns:
+            An iterator of items. Each step can raise the same errors as reserve().
+
+        Raises:
+            UnsettledItem: The loop dropped an item without settling it. The item is still queued.
+            CodecError: With "on_read", an item cannot be decoded. It is not acked.
+        """
+        return _Follow(self, ack)
+
+    def drain(self, ack: AckWhen = "manual") -> Iterator[Item[T]]:
+        """Iterate once over the items that are in the queue now.
+
+        Each item is delivered at most once, even if it is nacked. Items put after this call are
+        left in the queue, as are items that are delayed or in flight when the pass reaches them.
+        The pass waits up to one second for a producer that is in the middle of a put.
+
+        Args:
+            ack: See follow().
+
+        Returns:
+            An iterator of items. Each step can raise the same errors as follow().
+
+        Raises:
+            UnsettledItem: The loop dropped an item, or unacked items fill the ack window.
+        """
+        return _Drain(self, ack)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        self.close()

@@ -1,0 +1,148 @@
+"""Restore a missing or corrupt `meta` file from the snapshot that every segment carries.
+
+A snapshot holds the queue's identity, hash seed, codec and options as they were when the segment
+was created. After `meta` is restored, an ordinary repair rebuilds the rest from the segments.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import os
+import secrets
+import signal
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from mpqueue._model import layout
+from mpqueue._util import descriptors, log
+from mpqueue.exceptions import FormatError, QueueInUse
+from mpqueue.reader.files import check_version, open_file, read_file, xxh64
+from mpqueue.reader.segment import list_segments
+
+# Sequence numbers may have been issued after the snapshot was taken. Skipping far more than one
+# segment can hold ensures that none is issued twice.
+_SEQ_MARGIN = 1 << 32
+
+
+def restore_meta(directory: Path, *, dry_run: bool) -> bool:
+    """Restore `meta` durably if it is lost and a segment has a snapshot of it.
+
+    Returns:
+        Whether `meta` was restored.
+
+    Raises:
+        FormatError: `meta` has to be restored but `dry_run` is true, or the segments have a newer
+            format version.
+        QueueInUse: A process still has the queue open.
+    """
+    if not directory.is_dir() or _meta_is_intact(directory):
+        return False
+    with _locked(directory) as directory_fd:
+        # A queue that is being destroyed has no meta either, and must not be brought back.
+        if _meta_is_intact(directory) or (directory / "destroyed").exists():
+            return False
+        segments = [directory / name for name in list_segments(directory).values()]
+        snapshots = ((path, values) for path in reversed(segments) for values in _snapshots(path))
+        found = next(snapshots, None)
+        if found is None:
+            return False
+        source, values = found
+        check_version(source, values["version"])
+        if dry_run:
+            raise FormatError(
+                f"{directory}: the file `meta` is missing or corrupt, so a dry run cannot count "
+                f"the items; run `mpqueue repair` to restore it from {source.name}"
+            )
+        for path in (directory / "control", *segments):
+            _require_unused(path)
+        _write_meta(directory, values, source.stat())
+        os.fsync(directory_fd)
+    log.warn(
+        "%s: restored the file `meta` from %s. Options that were changed after that segment was "
+        "created have their earlier values; check them with `mpqueue stats`",
+        directory,
+        source.name,
+    )
+    return True
+
+
+@contextlib.contextmanager
+def _locked(directory: Path) -> Iterator[int]:
+    """Serialize concurrent repairs. The queue's usual locks are on `meta`, which may not exist."""
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield descriptor
+    finally:
+        os.close(descriptor)
+
+
+def _checksum(data: bytes) -> bytes:
+    return xxh64(data, 0).to_bytes(8, "little")
+
+
+def _meta_is_intact(directory: Path) -> bool:
+    try:
+        data = read_file(directory / "meta", 2 * layout.PAGE)
+    except FileNotFoundError:
+        return False
+    slots = (data[: layout.PAGE], data[layout.PAGE :])
+    return any(slot[-8:] == _checksum(slot[:-8]) for slot in slots)
+
+
+def _snapshots(segment: Path) -> Iterator[dict[str, Any]]:
+    """Yield the valid snapshots of a segment as the fields of a meta slot."""
+    data = read_file(segment, layout.SEGMENT_FIRST)
+    for header in (layout.SEGMENT_HEADER_A, layout.SEGMENT_HEADER_B):
+        start = header + layout.META_SNAPSHOT_OFFSET
+        end = start + layout.META_SNAPSHOT_BYTES
+        if data[end : end + 8] == _checksum(data[start:end]):
+            yield layout.META_SLOT.unpack(data[start:end].ljust(layout.PAGE, b"\0"))
+
+
+def _require_unused(path: Path) -> None:
+    """Raise QueueInUse if any process has `path` open or mapped for writing.
+
+    The kernel grants a read lease only on a file without writers; see fcntl(2).
+    """
+    try:
+        descriptor = open_file(path)
+    except FileNotFoundError:
+        return
+    try:
+        # A broken lease sends SIGIO, which is fatal by default. SIGURG is ignored by default.
+        fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGURG)
+        fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_RDLCK)
+    except BlockingIOError:
+        raise QueueInUse(
+            errno.EAGAIN,
+            f"{path.parent}: cannot restore `meta` while a process has the queue open; "
+            "stop all producers and the consumer first",
+        ) from None
+    except PermissionError as error:
+        message = "cannot check that the file is unused; run the repair as its owner or as root"
+        raise PermissionError(error.errno, message, str(path)) from None
+    finally:
+        os.close(descriptor)
+
+
+def _write_meta(directory: Path, values: dict[str, Any], segment: os.stat_result) -> None:
+    """Atomically replace `meta`, with the owner and mode of the segment."""
+    slot = layout.META_SLOT.pack({**values, "seq_mark": values["seq_mark"] + _SEQ_MARGIN})[:-8]
+    temporary = directory / f"making-{secrets.token_hex(8)}"
+    try:
+        with open(temporary, "xb") as file:
+            os.fchmod(file.fileno(), segment.st_mode & 0o777)
+            descriptors.inherit_owner(file.fileno(), segment)
+            file.write(2 * (slot + _checksum(slot)))
+            file.flush()
+            os.fsync(file.fileno())
+        with contextlib.suppress(FileNotFoundError):  # Repair never discards unreadable data.
+            (directory / "meta").rename(directory / f".meta-corrupt-{time.time_ns()}")
+        temporary.rename(directory / "meta")
+    finally:
+        temporary.unlink(missing_ok=True)

@@ -1,0 +1,192 @@
+"""The interface of `queue.Queue`, implemented with a consumer's reserve and ack."""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+
+from mpqueue._core.tasks import TOO_MANY, Tasks
+from mpqueue.exceptions import Closed, ConsumerBusy
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from types import EllipsisType
+    from typing import Generic
+
+    from typing_extensions import TypeVar
+
+    from mpqueue._model.stats import Stats
+
+    T = TypeVar("T", default=bytes)
+else:
+    T = "T"
+    Generic = {T: object}
+
+__all__ = ["StdlibNames"]
+
+_JOIN_SLICE = 0.05
+
+
+def check_timeout(timeout: float | None) -> None:
+    """ValueError for what is none."""
+    if timeout is not None and not timeout >= 0:
+        raise ValueError("a timeout is a number of seconds >= 0, or None to wait for ever")
+
+
+def check_delay(delay: float | None) -> None:
+    """ValueError for what is none."""
+    if delay is not None and not 0 <= delay <= 1e9:
+        raise ValueError(f"delay is {delay}: it takes seconds from 0 to 1e9")
+
+
+class StdlibNames(Generic[T]):
+    """What queues have of `queue.Queue`, beside put and put_nowait."""
+
+    _is_shutdown: bool
+    # After shutdown(immediate=True), what nobody has taken is not for join() to wait for.
+    _shut_at_once = False
+
+    if TYPE_CHECKING:
+
+        @property
+        def path(self) -> str: ...
+        @property
+        def closed(self) -> bool: ...
+        def __len__(self) -> int: ...
+        def qsize(self) -> int: ...
+        def full(self) -> bool: ...
+        def stats(self) -> Stats: ...
+        def _new_tasks(self) -> Tasks: ...
+        def _producer_blocked(self) -> bool: ...
+        def _still_there(self) -> None: ...
+    else:
+        __class_getitem__ = classmethod(type(list[int]))
+
+    def _init_tasks(self, auto_ack: bool) -> None:
+        self._auto_ack = auto_ack
+        # Keyed by pid: a forked child must not use its parent's items or locks.
+        self._tasks: dict[int, Tasks] = {}
+        self._role_locks: dict[int, threading.RLock] = {}
+
+    def _take_role(self) -> Tasks:
+        """Take the consumer role for get(), unless another thread has just done so."""
+        pid = os.getpid()
+        with self._role_locks.setdefault(pid, threading.RLock()):
+            tasks = self._tasks.get(pid)
+            if tasks is None:
+                try:
+                    tasks = self._tasks[pid] = self._new_tasks()
+                except ConsumerBusy:
+                    # A signal handler may have called get() in the meantime.
+                    tasks = self._tasks.get(pid)
+                    if tasks is None:
+                        raise
+            return tasks
+
+    def _put_blocked(self) -> None:
+        """Called periodically while a put without a timeout waits for space."""
+        if tasks := self._tasks.get(os.getpid()):
+            tasks.put_blocked(self)
+
+    def get(self, block: bool = True, timeout: float | None = None) -> T:
+        """Return the value of the next item, as `queue.Queue.get` does.
+
+        The item stays in the queue until task_done() acks it, unless the queue was opened with
+        `auto_ack=True`. The first call takes the consumer role, which the handle keeps until it is
+        closed or dropped. The next consumer then receives the unacked items again.
+
+        Args:
+            block: Whether to wait for an item.
+            timeout: Maximum number of seconds to wait, or None for no limit.
+
+        Raises:
+            Empty: No item was ready in time.
+            Sealed: The handle was shut down or the queue is sealed, and no item is left to deliver.
+            UnfinishedTasks: Items without a task_done() call prevent further deliveries.
+            ConsumerBusy: Another consumer has the role.
+            Corrupt: Corrupt data was skipped.
+            CodecError: The item cannot be decoded. Settle `error.item`; do not call task_done().
+        """
+        if not block:
+            timeout = 0
+        elif timeout is not None:
+            check_timeout(timeout)
+        value: T = (self._tasks.get(os.getpid()) or self._take_role()).get(self, timeout)
+        return value
+
+    def get_nowait(self) -> T:
+        """get(block=False)."""
+        return self.get(block=False)
+
+    def task_done(self, value: T | EllipsisType = ...) -> None:
+        """Report, from any thread, that an item returned by get() is finished.
+
+        The ack is as durable as `Item.ack()`. With `auto_ack=True`, this method does nothing.
+
+        Args:
+            value: The object that get() returned. Its item is acked immediately. If it is omitted
+                while several items are unfinished, the ack is deferred until task_done() has been
+                called for all of them.
+
+        Raises:
+            ValueError: No item is unfinished, or `value` is not an unfinished item.
+            StaleItem: A lease expired before the ack, so that item is delivered again.
+            Closed: The queue is closed.
+        """
+        if tasks := self._tasks.get(os.getpid()):
+            if not self._auto_ack:
+                tasks.done(value)
+        elif self.closed:
+            raise Closed(f"{self.path}: the queue is closed; call task_done() before close()")
+        elif not self._auto_ack:
+            raise ValueError(TOO_MANY)
+
+    @property
+    def is_shutdown(self) -> bool:
+        """Whether shutdown() was called on this handle."""
+        return self._is_shutdown
+
+    @property
+    def unfinished_tasks(self) -> int:
+        """The number of items that were put and have not been reported as finished.
+
+        After `shutdown(immediate=True)`, only items that get() has returned are counted.
+        """
+        tasks = self._tasks.get(os.getpid())
+        if self._shut_at_once:
+            return tasks.delivered - tasks.finished if tasks else 0
+        return max(0, len(self) - (tasks.deferred if tasks else 0))
+
+    def join(self, timeout: float | None = None) -> bool:
+        """Block until every item is settled, in whatever process. False when the time is up.
+
+        Raises Closed, QueueRemoved.
+        """
+        check_timeout(timeout)
+        deadline = None if timeout is None else time.monotonic() + timeout
+        pause = 0.001
+        while self.unfinished_tasks if self._shut_at_once else len(self):
+            if deadline is not None:
+                left = deadline - time.monotonic()
+                if left <= 0:
+                    return False
+                pause = min(pause, left)
+            if self.closed:
+                raise Closed(f"{self.path}: the queue was closed while join() waited")
+            self._still_there()
+            time.sleep(pause)
+            pause = min(pause * 2, _JOIN_SLICE)
+        if not self.closed:
+            self._still_there()
+        return True
+
+    def join_thread(self) -> None:
+        """Nothing: there is no thread. For code written for `multiprocessing.Queue`."""
+
+    def cancel_join_thread(self) -> None:
+        """Nothing: what was put is in the queue. For code written for `multiprocessing.Queue`."""
+
+    def empty(self) -> bool:
+        """Nothing is ready now."""
+        return self.qsize() == 0

@@ -1,0 +1,1 @@
+"""Plain data: the file layout, options and statistics."""

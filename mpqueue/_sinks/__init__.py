@@ -1,0 +1,1 @@
+"""Destinations that store an offset with their data, so that redelivery is idempotent."""

@@ -1,0 +1,66 @@
+"""`mpqueue export`: every item that is not acked, read from the files; the queue stays as it is."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from pathlib import Path
+
+from mpqueue._util.plural import count
+from mpqueue.cli.formats import export_format, framing
+from mpqueue.cli.support import common, key_file
+
+
+def configure(parser: argparse.ArgumentParser) -> None:
+    """Adds arguments."""
+    common.add_path(parser)
+    parser.add_argument(
+        "--from", dest="start", metavar="SEQ", type=common.seq, help="first seq to write"
+    )
+    parser.add_argument("--settled", action="store_true", help="also acked items still on disk")
+    framing.add_format(parser, "jsonl", ("jsonl", "frame"), ("u32", "full"))
+    key_file.add_key_file(parser)
+
+
+def _has_dead_letters(path: Path) -> bool:
+    from mpqueue.exceptions import MpqueueError
+    from mpqueue.reader import inspect
+
+    try:
+        with inspect(path / "dead") as view:
+            return any(view.items())
+    except (MpqueueError, OSError):
+        return False
+
+
+def run(args: argparse.Namespace) -> int:
+    """Exit code 5 when items that are owed could not be read, 8 when some could not be decrypted;
+    all others were written."""
+    from mpqueue.exceptions import CodecError
+    from mpqueue.reader import inspect
+
+    out = sys.stdout.buffer
+    code = common.OK
+    with inspect(args.path) as view:
+        codec = view.meta.options["codec"]
+        # Ciphertext is bound to its queue, so an export of it could never be imported.
+        key_file.check(args.path, codec, args.key_file)
+        decryptor = key_file.reader(view, args.key_file)
+        for stored in view.items(args.start, unacked_only=not args.settled):
+            try:
+                record = key_file.decrypted(stored, decryptor)
+            except CodecError as error:
+                common.say(f"{error}; it was left out")
+                code = common.UNDECODABLE
+                continue
+            export_format.write(out, record, codec, args.format)
+        out.flush()
+        if _has_dead_letters(view.path):
+            common.say(f"{args.path}: dead letters are not exported; `mpqueue backup` copies them")
+        if view.unreadable:
+            common.say(
+                f"{args.path}: {count(view.unreadable, 'item', 'are')} damaged and left out; "
+                "`mpqueue verify` says which"
+            )
+            return common.DAMAGE
+    return code

@@ -1,0 +1,241 @@
+"""`mpqueue logd`: the log records of many processes in one file, with rotation, each line once.
+
+It is the consumer of the queue that `mpqueue.logging.QueueHandler` puts into. A batch is written,
+marked in a file beside it, then acked; what comes again after a death is recognised by the mark.
+How that holds at any moment is told in `mpqueue._sinks.rotating_file`.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import logging
+import os
+import signal
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING
+
+from mpqueue.cli.support import common
+from mpqueue.cli.support import key_file as keys
+from mpqueue.cli.support.sd_notify import Manager
+
+if TYPE_CHECKING:
+    import mpqueue
+    from mpqueue._sinks.offsets import Marks
+    from mpqueue._sinks.rotating_file import MarkedFile
+
+BATCH = 1024
+BATCH_BYTES = 8 << 20
+DEFAULT = "%(asctime)s %(levelname)s %(name)s[%(process)s] %(message)s"
+_LEASE_S = 86_400.0
+_ESCAPES = str.maketrans({"\\": "\\\\", "\n": "\\n", "\r": "\\r"})
+
+
+def configure(parser: argparse.ArgumentParser) -> None:
+    """Adds arguments."""
+    common.add_path(parser)
+    parser.add_argument("--file", metavar="F", required=True, help="the file to append to")
+    parser.add_argument(
+        "--max-bytes",
+        metavar="N",
+        type=common.size,
+        help="rotate F to F.1, F.1 to F.2 and so on before it grows beyond (default: never)",
+    )
+    parser.add_argument(
+        "--backups",
+        metavar="N",
+        type=common.whole,
+        help="how many rotated files are kept (default: all)",
+    )
+    form = parser.add_mutually_exclusive_group()
+    form.add_argument(
+        "--format",
+        metavar="FORMAT",
+        default=DEFAULT,
+        help=f"as for logging.Formatter (default: {DEFAULT.replace('%', '%%')})",
+    )
+    form.add_argument("--jsonl", action="store_true", help="write the JSON object of each record")
+    form.add_argument("--raw", action="store_true", help="write bodies as they are, as lines")
+    parser.add_argument(
+        "--one-line",
+        action="store_true",
+        help="write line breaks inside an entry as \\n, and a backslash as two",
+    )
+    parser.add_argument(
+        "--until-empty", action="store_true", help="end when nothing is ready, instead of waiting"
+    )
+    common.add_wait(parser)
+    keys.add_key_file(parser)
+
+
+def run(args: argparse.Namespace) -> int:
+    """Ends with 0 when the queue is sealed and drained, or empty with --until-empty."""
+    from mpqueue._sinks.offsets import Marks
+    from mpqueue._sinks.rotating_file import MarkedFile
+    from mpqueue.exceptions import Corrupt, Sealed
+
+    if args.backups is not None and args.max_bytes is None:
+        raise common.UsageError("--backups is of rotated files: give --max-bytes, which rotates")
+    if args.max_bytes == 0:
+        raise common.UsageError("--max-bytes 0 leaves no room for a line")
+    if os.path.exists(args.file) and not os.path.isfile(args.file):
+        raise common.UsageError(f"{args.file} is no regular file, which alone can be marked")
+    line = _liner(args)
+    manager = Manager()
+    code = common.OK
+    with (
+        _deaf_to_hangups(),
+        _open(args.path, args.key_file) as queue,
+        queue.consumer(wait=args.wait) as consumer,
+    ):
+        try:
+            file = MarkedFile(
+                args.file,
+                queue.uuid,
+                synced=queue.options.durability in ("sync", "group"),
+                max_bytes=args.max_bytes,
+                backups=args.backups,
+                say=common.say,
+            )
+        except BlockingIOError as error:
+            common.say(str(error))
+            return common.BUSY
+        marks = Marks(queue)
+        with file:
+            if not _last_written_is_unacked(queue, file):
+                file.forget_position()
+            manager.tell("READY=1")
+            timeout = 0.0 if args.until_empty else manager.interval
+            while True:
+                manager.live()
+                try:
+                    items = consumer.reserve_many(BATCH, max_bytes=BATCH_BYTES, timeout=timeout)
+                except Sealed:
+                    return code
+                except Corrupt as error:
+                    # Counted and passed: what lies behind it is whole.
+                    code = common.DAMAGE
+                    common.say(str(error))
+                    continue
+                if not items:
+                    if args.until_empty:
+                        return code
+                    continue
+                if not _write(consumer, items, marks, file, line):
+                    code = code or common.UNDECODABLE
+
+
+def _open(path: str, key_file: str | None) -> mpqueue.Queue:
+    """Open the queue with its codec if the stored bodies are not text."""
+    import mpqueue
+
+    codec = keys.recorded(path)
+    if key_file is not None or codec in ("bytes", "json") or keys.is_encrypted(codec):
+        return keys.open_queue(path, key_file)
+    return mpqueue.Queue(path, create=False)
+
+
+def _last_written_is_unacked(queue: mpqueue.Queue, file: MarkedFile) -> bool:
+    """Return whether the last item in the file is still in the queue.
+
+    Only then can written items be redelivered, because they are acked in order. Otherwise the
+    position must not be used to skip items: it may come from a copy of the queue, or from before
+    the queue's files were rolled back.
+    """
+    from mpqueue import reader
+
+    if file.position is None:
+        return False
+    with reader.inspect(queue.path) as view:
+        for found in view.items(file.position[1]):
+            return (found.epoch, found.seq, found.enqueued_at) == (*file.position, file.enqueued_at)
+    return False
+
+
+def _write(
+    consumer: mpqueue.Consumer,
+    reserved: list[mpqueue.Item],
+    marks: Marks,
+    file: MarkedFile,
+    line: Callable[[mpqueue.Item], bytes],
+) -> bool:
+    """Write and ack a batch. Returns False if an undecodable item was dead-lettered."""
+    from mpqueue._sinks.offsets import in_order
+    from mpqueue.exceptions import CodecError
+
+    try:
+        for item in reserved:
+            item.extend(_LEASE_S)
+        items = in_order(consumer, reserved)
+        entries, times, done = [], {}, []
+        for item in items:
+            position = marks.of(item)
+            try:
+                if not file.holds(position):
+                    entries.append((position, line(item)))
+                    times[position] = item.enqueued_at
+                done.append(item)
+            except CodecError:
+                item.dead("cannot be decoded")
+                common.say(f"item {item.id} cannot be decoded and was dead-lettered")
+        file.write(entries, times)
+        consumer.ack_many(done)
+    except BaseException:
+        for item in reserved:  # A full disk must not count towards the queue's max_attempts.
+            item._unreserve()
+        raise
+    return len(done) == len(items)
+
+
+@contextlib.contextmanager
+def _deaf_to_hangups() -> Iterator[None]:
+    """SIGHUP is what logrotate sends to have a file opened again, which each batch looks at anyway.
+
+    On a terminal it says that this has gone, and ends the program as it does others.
+    """
+    try:
+        os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NOCTTY | os.O_NONBLOCK))
+    except OSError:
+        before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    else:
+        before = None
+    try:
+        yield
+    finally:
+        if before is not None:
+            signal.signal(signal.SIGHUP, before)
+
+
+def _liner(args: argparse.Namespace) -> Callable[[mpqueue.Item], bytes]:
+    """Return a function that formats an item, and raises only CodecError."""
+    from mpqueue.logging import record as records
+
+    try:
+        formatter = logging.Formatter(args.format)
+    except ValueError as error:
+        raise common.UsageError(f"--format {args.format!r}: {error}") from None
+    plain = logging.Formatter(DEFAULT)
+
+    def text_of(item: mpqueue.Item) -> str:
+        if args.raw:
+            return records.payload(item).decode("utf-8", "surrogateescape")
+        record = records.from_item(item)
+        if args.jsonl:
+            try:
+                return records.encode(record).decode("ascii")
+            except Exception as error:  # An extra field can shadow a method of the record.
+                why = f"cannot be encoded ({type(error).__name__}: {error})"
+                return records.encode(records.stand_in(item, why)).decode("ascii")
+        try:
+            return formatter.format(record)
+        except Exception as error:  # a field that it lacks, say: it must not hold up the others
+            why = f"does not fit --format ({type(error).__name__}: {error})"
+            return plain.format(records.stand_in(item, why))
+
+    def line(item: mpqueue.Item) -> bytes:
+        text = text_of(item)
+        if args.one_line and not args.jsonl:  # JSON has escaped them already
+            text = text.translate(_ESCAPES)
+        return text.encode("utf-8", "surrogateescape" if args.raw else "backslashreplace") + b"\n"
+
+    return line

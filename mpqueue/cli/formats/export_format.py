@@ -1,0 +1,187 @@
+"""What `export` writes and `import` reads: items with all that is known of them but their seq.
+
+As JSON lines; or, with `--frame full`, as u32 length, u32 length of the extension, extension and
+body, where the extension has entries as a frame of the queue has them (docs/format.md).
+"""
+
+from __future__ import annotations
+
+import base64
+import re
+import struct
+import time
+from collections.abc import Iterator, Mapping
+from typing import Any, BinaryIO
+
+from mpqueue._model import layout
+from mpqueue.cli.formats import framing
+from mpqueue.cli.support.common import UsageError
+from mpqueue.reader.inspect import Record, extension, headers
+
+KEY_WINDOW = 100_000
+"""Of a queue that `import` makes, unless the environment says otherwise."""
+
+EXTENSION_MAX = 1 << 16
+_ID = re.compile(r"([0-9a-f]{32}):(\d{1,19}):(\d{1,19})")
+_NS_MAX = 1 << 63
+_KEPT = (layout.EXT_HEADERS, layout.EXT_NOT_BEFORE, layout.EXT_HISTORY)
+
+
+def write(out: BinaryIO, record: Record, codec: str, form: str) -> None:
+    """Write one decrypted record of a queue with the given codec, without flushing."""
+    body = record.body
+    if form != "full":
+        framing.write_item(out, record, body, form, codec=codec)
+        return
+    entries = {layout.EXT_ORIGIN: _origin(record.id), layout.EXT_CONTENT_TYPE: codec.encode()}
+    entries[layout.EXT_ENQUEUED] = struct.pack("<Q", _ns(record.enqueued_at))
+    if record.attempts:
+        entries[layout.EXT_ATTEMPTS] = struct.pack("<I", record.attempts)
+    if record.key is not None:
+        entries[layout.EXT_KEY] = record.key
+    entries.update({kind: record.extension[kind] for kind in _KEPT if kind in record.extension})
+    packed = b"".join(layout.extension_entry(kind, value) for kind, value in entries.items())
+    out.write(struct.pack("<II", 4 + len(packed) + len(body), len(packed)) + packed)
+    out.write(body)
+
+
+def read(descriptor: int, form: str, most: int) -> Iterator[list[framing.Entry]]:
+    """Entries as they arrive, each with its past.
+    `most`: bytes of the largest item that can be put.
+
+    Raises UsageError for input that is not in the format, OSError.
+    """
+    if form == "u32":
+        yield from framing.read_batches(descriptor, form, most)
+        return
+    full = form == "full"
+    convert = _from_frame if full else _from_line
+    longest = most + EXTENSION_MAX + 4 if full else framing.json_line_max(most)
+    number = 0
+    for parts in framing.read_batches(descriptor, "u32" if full else "lines", longest):
+        entries = []
+        for part in parts:
+            number += 1
+            try:
+                if part.body.strip():
+                    entries.append(convert(part.body, number))
+            except UsageError:
+                yield entries  # what was good before it is put all the same
+                raise
+        yield entries
+
+
+def id_as_key(origin: bytes) -> bytes:
+    """The id of an item, from the origin in its past."""
+    uuid, epoch, seq = struct.unpack("<16sQQ", origin)
+    return f"{uuid.hex()}:{epoch}:{seq}".encode()
+
+
+def _from_line(line: bytes, number: int) -> framing.Entry:
+    value = framing.parse_object(line, number)
+    entry = framing.entry_of(value, number)
+    past = framing.Past(
+        _origin_of(value, number),
+        _time(value.get("enqueued_at") or 0, "an enqueued_at", number),
+        _ns(entry.due_at or 0),
+        _attempts(value, number),
+        _history(value, number),
+    )
+    return _kept(entry.body, entry.headers, _key(value, number), past, entry.codec)
+
+
+def _from_frame(frame: bytes, number: int) -> framing.Entry:
+    length = int.from_bytes(frame[:4], "little")
+    entries = extension(frame[4 : 4 + length])
+    if len(frame) < 4 + length or len(entries.get(layout.EXT_ORIGIN, b"")) not in (0, 32):
+        raise framing.refused(number, "is no full frame: was it written by export --frame full?")
+
+    def whole(kind: int) -> int:
+        return int.from_bytes(entries.get(kind, b"")[:8], "little")
+
+    past = framing.Past(
+        entries.get(layout.EXT_ORIGIN, b""),
+        whole(layout.EXT_ENQUEUED),
+        whole(layout.EXT_NOT_BEFORE),
+        whole(layout.EXT_ATTEMPTS),
+        entries.get(layout.EXT_HISTORY, b""),
+    )
+    found = headers(entries.get(layout.EXT_HEADERS, b""))
+    codec = entries.get(layout.EXT_CONTENT_TYPE, b"").decode("ascii", "replace") or None
+    return _kept(frame[4 + length :], found or None, entries.get(layout.EXT_KEY), past, codec)
+
+
+def _kept(
+    body: bytes,
+    found: Mapping[str, str] | None,
+    key: bytes | None,
+    past: framing.Past,
+    codec: str | None,
+) -> framing.Entry:
+    if past.not_before <= time.time_ns():
+        past = past._replace(not_before=0)
+    return framing.Entry(body, found, key, past=past, codec=codec)
+
+
+# ---- fields of a line ---------------------------------------------------------------------------
+
+
+def _origin(name: str) -> bytes:
+    uuid, epoch, seq = name.split(":")
+    return bytes.fromhex(uuid) + struct.pack("<QQ", int(epoch), int(seq))
+
+
+def _origin_of(value: Mapping[str, Any], number: int) -> bytes:
+    name = value.get("id")
+    if name is None:
+        return b""
+    if not isinstance(name, str) or not _ID.fullmatch(name):
+        raise framing.refused(
+            number, "has an id that export never writes: `mpqueue put --jsonl` takes other lines"
+        )
+    return _origin(name)
+
+
+def _key(value: Mapping[str, Any], number: int) -> bytes | None:
+    key: Any = value.get("key")
+    try:
+        if "key_base64" in value:
+            key = base64.b64decode(value["key_base64"], validate=True)
+        elif key is not None:
+            key = key.encode()
+    except (AttributeError, TypeError, ValueError):
+        raise framing.refused(number, "has a key that is no text and no base64") from None
+    return None if key is None else framing.checked_key(key, number)
+
+
+def _attempts(value: Mapping[str, Any], number: int) -> int:
+    found = value.get("attempts", 0)
+    if not isinstance(found, int) or not 0 <= found < 1 << 32:
+        raise framing.refused(number, "has attempts that are no number of them")
+    return found
+
+
+def _history(value: Mapping[str, Any], number: int) -> bytes:
+    found = value.get("failures")
+    if found is None:
+        return b""
+    try:
+        (first_at, first), (last_at, last) = found
+        texts = [text.encode()[:1000].replace(b"\0", b" ") for text in (first, last)]
+    except (AttributeError, TypeError, ValueError):
+        reason = "has failures that are no two pairs of time and text"
+        raise framing.refused(number, reason) from None
+    times = [_time(when, "a failure", number) for when in (first_at, last_at)]
+    return struct.pack("<QQ", *times) + b"\0".join(texts)
+
+
+def _time(seconds: Any, what: str, number: int) -> int:
+    if not isinstance(seconds, (int, float)) or not 0 <= seconds < _NS_MAX / 1e9:
+        raise framing.refused(number, f"has {what} that is no number of seconds")
+    return _ns(seconds)
+
+
+def _ns(seconds: float) -> int:
+    """Nanoseconds of which `/ 1e9` makes the same number again."""
+    whole = int(seconds)
+    return whole * 1_000_000_000 + round((seconds - whole) * 1e9)

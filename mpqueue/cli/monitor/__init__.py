@@ -1,0 +1,1 @@
+"""Sampling and rendering for `mpqueue top` and `mpqueue stats`."""

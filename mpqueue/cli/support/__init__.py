@@ -1,0 +1,1 @@
+"""Argument parsing, output and process handling shared by the subcommands."""

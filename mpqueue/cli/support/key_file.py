@@ -1,0 +1,171 @@
+"""--key-file: the verbs that move items read and write them in the form within the encryption."""
+
+from __future__ import annotations
+
+import argparse
+import os
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from mpqueue._model import layout
+from mpqueue.cli.support import common
+from mpqueue.exceptions import CodecError, KeyMismatch
+
+if TYPE_CHECKING:
+    import mpqueue
+    from mpqueue._core.dead_letters import DeadLetter
+    from mpqueue.codecs import Aes, Codec
+    from mpqueue.codecs.fields import FieldCipher
+    from mpqueue.reader import Inspection, Record
+
+_AES = "+aes"
+
+
+def add_key_file(parser: argparse.ArgumentParser) -> None:
+    """The option; MPQUEUE_KEY_FILE stands in for it."""
+    parser.add_argument(
+        "--key-file",
+        metavar="F",
+        default=os.environ.get("MPQUEUE_KEY_FILE") or None,
+        help="keys of an encrypted queue: lines of ID HEX, the last is current "
+        "(default: MPQUEUE_KEY_FILE)",
+    )
+
+
+def check(path: str, name: str, key_file: str | None) -> None:
+    """Raise KeyMismatch unless a key is given exactly if the codec `name` encrypts.
+
+    Anyone who can write the directory can replace an encrypted queue with a plain one, so the
+    queue's own record must never switch decryption off.
+    """
+    if key_file is None and is_encrypted(name):
+        raise KeyMismatch(
+            f"{path}: the queue is encrypted (codec {name}), but no key was given; pass --key-file "
+            "or set MPQUEUE_KEY_FILE"
+        )
+    if key_file is not None and not is_encrypted(name):
+        raise KeyMismatch(
+            f"{path}: a key was given, but the queue is not encrypted (codec {name}); if that is "
+            "expected, omit --key-file and unset MPQUEUE_KEY_FILE"
+        )
+
+
+def is_encrypted(name: str) -> bool:
+    """Whether items of this codec are."""
+    return name.endswith(_AES)
+
+
+def encrypted_name(name: str) -> str:
+    """The name of a codec with encryption as its outermost layer."""
+    return name if is_encrypted(name) else name + _AES
+
+
+def codec(name: str, key_file: str) -> Aes[Any]:
+    """Encrypts and decrypts for `name`, and leaves the form within as it is.
+
+    Raises UsageError for a file that holds no keys, OSError, ImportError.
+    """
+    from mpqueue.codecs import Aes, Bytes
+
+    within = Bytes()
+    within.name = name.removesuffix(_AES)
+    try:
+        return Aes(within, key_file=key_file)
+    except ImportError as error:
+        raise common.UsageError(str(error)) from None
+    except (TypeError, ValueError) as error:
+        raise common.UsageError(str(error)) from None
+
+
+def recorded(path: str) -> str:
+    """The name of the codec of the queue at `path`. Raises what opening raises."""
+    from mpqueue import _native
+
+    return _native.look(os.path.abspath(os.fsencode(path)))[1] or "bytes"
+
+
+def open_queue(path: str, key_file: str | None) -> mpqueue.Queue[bytes]:
+    """Opens an existing queue; items are in the form within the encryption, if it has one.
+
+    Raises KeyMismatch, and what opening raises.
+    """
+    import mpqueue
+
+    name = recorded(path)
+    check(path, name, key_file)
+    if key_file is None:
+        return common.open_queue(path)
+    return mpqueue.Queue(path, create=False, codec=codec(name, key_file))
+
+
+def open_or_make(path: str, key_file: str | None, **defaults: Any) -> mpqueue.Queue[Any]:
+    """The same, but a queue that is not there is made, and that is said.
+
+    Its options are from the environment, then from `defaults`.
+    """
+    exists = os.path.exists(os.path.join(path, "meta"))
+    options = {} if exists else {**defaults, **common.environment_options()}
+    name = recorded(path) if exists else options.get("codec", "bytes")
+    if exists or key_file is None:
+        check(path, name, key_file)
+    aes = None if key_file is None else codec(encrypted_name(name), key_file)
+    queue = common.make_queue(path, options, aes)
+    if not exists:
+        common.say(f"{queue.path}: there was no queue, made one")
+    return queue
+
+
+class Decryptor(NamedTuple):
+    """The ciphers for records that are read directly from a queue's files."""
+
+    bodies: Codec[bytes]
+    fields: FieldCipher
+
+
+def reader(view: Inspection, key_file: str | None) -> Decryptor | None:
+    """Return the ciphers for a view, or None if no key is given.
+
+    Raises KeyMismatch if the keys are not the queue's, or if the queue is not encrypted.
+    """
+    meta, path = view.meta, os.fspath(view.path)
+    name = meta.options["codec"]
+    if key_file is None:
+        if is_encrypted(name):
+            common.say(f"{path}: items are encrypted and shown as stored; --key-file decrypts")
+        return None
+    from mpqueue.codecs.fields import FieldCipher
+
+    check(path, name, key_file)
+    aes = codec(name, key_file)
+    look = (meta.files_uuid, name, meta.keys, meta.dedup_mask)
+    aes.ring.judge(look, path)
+    return Decryptor(aes.bind(meta.files_uuid), FieldCipher(aes.ring, look))
+
+
+def decrypted_body(record: Record | DeadLetter, decryptor: Decryptor | None) -> bytes:
+    """Return the decrypted body, or the stored one without a decryptor. Raises CodecError."""
+    if decryptor is None:
+        return record.body
+    try:
+        return decryptor.bodies.decode(record.body)
+    except (ValueError, KeyMismatch) as error:
+        raise CodecError(f"item {record.id} cannot be decrypted: {error}") from None
+
+
+def decrypted(record: Record, decryptor: Decryptor | None) -> Record:
+    """Return the record with its body, dedup key and failures decrypted. Raises CodecError."""
+    if decryptor is None:
+        return record
+    entries = dict(record.extension)
+    stored = entries.pop(layout.EXT_KEY, None)
+    if stored and (key := decryptor.fields.decrypt_key(stored)):
+        entries[layout.EXT_KEY] = key
+    if history := entries.get(layout.EXT_HISTORY):
+        entries[layout.EXT_HISTORY] = map_failures(history, decryptor.fields.decrypt_reason)
+    return record._replace(body=decrypted_body(record, decryptor), extension=entries)
+
+
+def map_failures(history: bytes, convert: Callable[[str], str]) -> bytes:
+    """Apply `convert` to both failure reasons in a history extension."""
+    reasons = history[16:].decode("utf-8", "replace").split("\0", 1)
+    return history[:16] + "\0".join(convert(each).replace("\0", " ") for each in reasons).encode()

@@ -1,0 +1,23 @@
+"""A record as a line of JSON, for sinks that are no engine; `mpqueue put --jsonl` takes it back."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING
+
+from mpqueue._util.json_bytes import text_or_base64
+
+if TYPE_CHECKING:
+    from mpqueue.forward.record import Record
+
+
+def line(queue: str, record: Record) -> bytes:
+    """With its end. queue: the uuid, which begins its id."""
+    (epoch, seq), body, headers, enqueued_at = record
+    value = {
+        "id": f"{queue}:{epoch}:{seq}",
+        "enqueued_at": enqueued_at,
+        "headers": dict(headers),
+        **text_or_base64("body", body),
+    }
+    return json.dumps(value, ensure_ascii=False).encode("utf-8", "surrogatepass") + b"\n"
