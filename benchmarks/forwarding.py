@@ -166,7 +166,7 @@ def _servers(running: contextlib.ExitStack) -> Iterator[tuple[str, _Forward, sys
 def measure(options: harness.Options) -> Sequence[harness.Report]:
     """Measure each broker, using longer runs to amortize connecting and checking the offset."""
     options = replace(options, seconds=4 * options.seconds)
-    sys.path += [str(TESTS), str(TESTS / "forward")]
+    sys.path += [str(TESTS / "support"), str(TESTS / "integration/forward")]
     reports = []
     with contextlib.ExitStack() as running:
         for kind, forwarder, peer in _servers(running):

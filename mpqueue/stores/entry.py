@@ -1,7 +1,7 @@
 """An item as a value of the store, and the keys that a queue has there.
 
 A value is u64 enqueued_at (ns), u64 epoch, u32 length of the extension, the extension, whose
-entries are those of a frame of the ring (docs/format.md), and the body.
+entries are those of a frame of the ring (docs/reference/format.md), and the body.
 """
 
 from __future__ import annotations

@@ -103,7 +103,7 @@ class _Put:
 class StoreQueue(StdlibNames[T], Generic[T]):
     """The producer and consumer API of `mpqueue.Queue` over a `Store`, inside one process.
 
-    Calls, semantics and exceptions are those of `mpqueue.Queue`; docs/stores.md says what is for
+    Calls, semantics and exceptions are those of `mpqueue.Queue`; docs/howto/stores.md says what is for
     that one alone. `len(q)` counts unacked items.
     """
 

@@ -6,7 +6,7 @@
 #   make binding          the extension module under AddressSanitizer and UBSan, for PYTHON
 #   make objects CC=...   compiles the core alone, for cross compilers
 BUILD ?= ../../build/native
-include ../core.mk
+include ../support/core.mk
 PYTHON ?= python3
 SOURCES := $(wildcard */test_*.c)
 TESTS := $(sort $(patsubst test_%.c,%,$(notdir $(SOURCES))))

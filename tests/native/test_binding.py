@@ -16,14 +16,14 @@ import mpqueue
 from instruments import TESTS, make, need_sanitizer, run
 
 SUITES = (
-    "unit/test_arguments.py",
-    "unit/test_consumer_api.py",
-    "unit/test_headers.py",
-    "unit/test_queue_api.py",
-    "unit/test_reserved.py",
-    "keys/test_keys.py",
-    "later/test_retries.py",
-    "leases/test_leases.py",
+    "unit/core/test_arguments.py",
+    "unit/core/test_consumer_api.py",
+    "unit/core/test_headers.py",
+    "unit/core/test_queue_api.py",
+    "unit/core/test_reserved.py",
+    "unit/dedup/test_keys.py",
+    "unit/delays/test_retries.py",
+    "unit/leases/test_leases.py",
 )
 
 

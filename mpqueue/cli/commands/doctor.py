@@ -22,7 +22,7 @@ _COLOURS = {"ok": "32", "warning": "33", "damage": "31"}
 _REFUSED = ("nfs", "cifs", "smb", "9p", "fuse", "virtiofs", "ceph", "gluster", "afs", "lustre")
 _INDENT = 21
 _LATE_S = 300
-"""Age of an item at which the rules in docs/prometheus-rules.yml ring, too."""
+"""Age of an item at which the rules in docs/_static/prometheus-rules.yml ring, too."""
 
 
 class Advice(NamedTuple):

@@ -1,7 +1,7 @@
 """What `export` writes and `import` reads: items with all that is known of them but their seq.
 
 As JSON lines; or, with `--frame full`, as u32 length, u32 length of the extension, extension and
-body, where the extension has entries as a frame of the queue has them (docs/format.md).
+body, where the extension has entries as a frame of the queue has them (docs/reference/format.md).
 """
 
 from __future__ import annotations

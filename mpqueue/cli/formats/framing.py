@@ -32,7 +32,7 @@ class Past(NamedTuple):
     not_before: int = 0
     attempts: int = 0
     history: bytes = b""
-    """Its first and its newest failure, as an extension has them (docs/format.md)."""
+    """Its first and its newest failure, as an extension has them (docs/reference/format.md)."""
 
 
 class Entry(NamedTuple):

@@ -1,0 +1,107 @@
+"""Goal: the units serve under a real systemd, installed word by word as docs/howto/shell.md says.
+
+Method: systemd boots in a container over a copy-on-write view of this machine, runs the steps below
+and ends with their status. Nothing outside it is touched.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+DOCS = Path(__file__).resolve().parents[3] / "docs"
+
+BOOT = r"""
+set -eu
+where=$1; shift
+mount -t tmpfs -o mode=755 tmpfs "$where"
+mkdir -m 755 "$where/upper" "$where/work" "$where/root"
+mount -t overlay -o "lowerdir=/,upperdir=$where/upper,workdir=$where/work" overlay "$where/root"
+cd "$where/root"
+for folder; do # the interpreter may lie where only this user goes
+    while [ "$folder" != / ]; do
+        [ ! -d ".$folder" ] || chmod o+x ".$folder"
+        folder=$(dirname "$folder")
+    done
+done
+cp "$TRIED/mpqueue" usr/local/bin/
+cp "$TRIED/tried.service" etc/systemd/system/
+exec systemd-nspawn --quiet --register=no --keep-unit --private-network --console=read-only \
+    --bind="$TRIED:/tried" --bind-ro="$1" -D "$where/root" -b -- --unit=tried.service
+"""
+
+ALONE = ["unshare", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
+
+UNIT = """
+[Unit]
+SuccessAction=exit
+FailureAction=exit
+[Service]
+Type=oneshot
+TimeoutStartSec=80
+WorkingDirectory=/tried
+ExecStart=/bin/bash -eux /tried/steps
+StandardOutput=file:/tried/said
+StandardError=inherit
+"""
+
+STEPS = r"""
+orders=/var/lib/mpqueue/orders ledger=/var/lib/mpqueue/ledger
+printf '%s\n' 12 fourteen 15 | mpqueue put $orders
+until [ "$(sort $ledger)" = $'12\n15' ]; do sleep 0.1; done
+until systemctl status mpqueue-exec@orders | grep 'Status: "2 done, .* 1 dead letter'; do
+    sleep 0.1
+done
+kill -KILL "$(systemctl show -p MainPID --value mpqueue-exec@orders)"
+echo 16 | mpqueue put $orders
+until grep 16 $ledger; do sleep 0.1; done
+systemctl stop mpqueue-exec@orders
+[ "$(systemctl is-failed mpqueue-exec@orders)" = inactive ]
+
+echo LOGD_OPTIONS=--raw >/etc/mpqueue/app.env
+systemctl start mpqueue-logd@app
+echo a line | mpqueue put /var/lib/mpqueue/app
+until grep 'a line' /var/log/mpqueue/app.log; do sleep 0.1; done
+systemctl stop mpqueue-logd@app
+[ "$(systemctl is-failed mpqueue-logd@app)" = inactive ]
+"""
+
+
+def test_the_units_serve_as_the_page_says(tmp_path: Path) -> None:
+    if os.geteuid() != 0:
+        pytest.skip("this needs root")
+    for tool in ("systemd-nspawn", "unshare"):
+        if shutil.which(tool) is None:
+            pytest.skip(f"there is no {tool}")
+    page = (DOCS / "howto/shell.md").read_text()
+    shown = re.findall(r"^```console\n(.*?)^```$", page, re.DOTALL | re.MULTILINE)
+    (book,) = re.findall(r"^cat >book <<'END'\n(.*?)^END$", page, re.DOTALL | re.MULTILINE)
+    tried, where = tmp_path / "tried", tmp_path / "where"
+    where.mkdir()
+    shutil.copytree(DOCS / "examples", tried / "docs/examples")
+    (tried / "book").write_text(book)
+    (tried / "tried.service").write_text(UNIT)
+    commands = "".join(re.findall(r"^# (.*\n)", shown[-1], re.MULTILINE))
+    assert "systemctl enable --now" in commands
+    (tried / "steps").write_text(f"trap 'journalctl -n 30' ERR\n{commands}{STEPS}")
+    program = f'#!/bin/sh\nexec {shlex.quote(sys.executable)} -P -m mpqueue "$@"\n'
+    (tried / "mpqueue").write_text(program)
+    for name in ("book", "mpqueue"):
+        (tried / name).chmod(0o755)
+    done = subprocess.run(
+        ["timeout", "110", *ALONE, "bash", "-c", BOOT, "boot", where, sys.prefix, sys.base_prefix],
+        env={**os.environ, "TRIED": str(tried)},
+        capture_output=True,
+        text=True,
+    )
+    said = tried / "said"
+    if not said.exists():
+        pytest.skip(f"systemd does not boot in a container here: {done.stdout}{done.stderr}")
+    assert done.returncode == 0, said.read_text()

@@ -1,0 +1,569 @@
+"""Seeded bugs: one-line breaks of the core, each of which an instrument must catch.
+
+usage: python tests/faults/crash/seeded.py [--only NAME ...] [--built DIR] [--trust]
+
+The core is copied, one bug is written into the copy by search and replace, the named instrument is
+built and run with a small count, and must fail. An instrument that passes proves nothing about that
+bug; a search text that is not found exactly once means that the core has moved on and the bug needs
+a new place. First every instrument runs on the core without a bug and must pass (--trust: that was
+seen elsewhere). --built names what `make -C tests/faults/crash BUILD=DIR` built from the same core: a copy
+of it is where each bug is built, so that only what the bug touches is compiled. Each processor
+works on bugs of its own.
+
+A bug in a Python module is written into a copy of the installed package, and a test must fail.
+
+Prints one line per bug and a summary. The exit code is 0 only if every bug was caught.
+"""
+
+from __future__ import annotations
+
+import argparse
+import multiprocessing
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from concurrent.futures import ProcessPoolExecutor
+from dataclasses import dataclass
+from multiprocessing.queues import Queue
+from pathlib import Path
+
+import mpqueue
+
+HERE = Path(__file__).resolve().parent
+NATIVE = HERE.parents[2] / "mpqueue" / "native"
+TIMEOUT_S = 600
+EVERYWHERE = ("log/frame.h",)  # files whose change compiles the whole core
+
+POWER = ("power", "1", "1500", "6")
+ROT = ("rot", "1", "4000")
+BITS = (*ROT, "segment-000000000003")  # where frames of all kinds are short
+HARM = (*ROT, "harm")
+NTH = ("nth", "msync")
+BACKUP = ("pytest", "cli/backup_import/test_backup_durability.py")
+
+
+def copies(scenario: str, every: int = 3) -> tuple[str, ...]:
+    """One path of the death-at-every-instruction instrument."""
+    return ("steps", "1", str(every), "copies", scenario)
+
+
+def stops(scenario: str) -> tuple[str, ...]:
+    """One path whose process is stopped instead, at 300 points."""
+    return ("steps", "1", "3", "300", scenario)
+
+
+@dataclass(frozen=True)
+class Bug:
+    """`search` occurs once in `file` and is replaced; `command` must then fail."""
+
+    name: str
+    file: str
+    search: str
+    replace: str
+    command: tuple[str, ...]
+
+    def apply(self, directory: Path) -> None:
+        """Write the bug into a copy of the sources."""
+        path = directory / self.file
+        text = path.read_text()
+        if text.count(self.search) != 1:
+            raise LookupError(f"{self.file}: {text.count(self.search)} places for {self.name!r}")
+        path.write_text(text.replace(self.search, self.replace))
+
+
+BUGS = (
+    Bug(
+        "no msync before a put returns",
+        "log/flush.c",
+        "if (queue->io->msync(queue->io, segment->base + start, to - start) != 0)",
+        "if (start > to)",
+        POWER,
+    ),
+    Bug(
+        "msync of one page only",
+        "log/flush.c",
+        "msync(queue->io, segment->base + start, to - start)",
+        "msync(queue->io, segment->base + start, 4096)",
+        POWER,
+    ),
+    Bug(
+        "a new segment's name is not synced",
+        "log/segment.c",
+        "    if (io->sync(io, mpq_dir_fd(queue)) != 0) {\n        int saved = errno;\n",
+        "    if (0) {\n        int saved = errno;\n",
+        POWER,
+    ),
+    Bug(
+        "published before it is written",
+        "producer/put.c",
+        "            mpq_claim_write(queue, items, count, &once->claim);\n"
+        "            status = mpq_claim_publish(queue, items, count, &once->claim, error);",
+        "            status = mpq_claim_publish(queue, items, count, &once->claim, error);\n"
+        "            mpq_claim_write(queue, items, count, &once->claim);",
+        copies("put-none"),
+    ),
+    Bug(
+        "the body's hash is not checked",
+        "consumer/scan.c",
+        "if (MPQ_LIKELY(mpq_body_is_valid(queue, out->segment, out->offset, header)))",
+        "if (1)",
+        BITS,
+    ),
+    Bug(
+        "the body's hash is not checked in a streak",
+        "consumer/reserve_fast.c",
+        "if (hash != header.body_hash)",
+        "if (hash == 0)",
+        (*ROT, "segment-000000000002"),
+    ),
+    Bug(
+        "a streak hands out what was acked",
+        "consumer/reserve_fast.c",
+        "return !mpq_is_acked(queue, seq) && ",
+        "return ",
+        POWER,
+    ),
+    Bug(
+        "a header's hash is not checked",
+        "log/frame.c",
+        "        if (!heal(&seen->header, seed))\n            return MPQ_FRAME_CORRUPT;",
+        "",
+        BITS,
+    ),
+    Bug(
+        "the lock is taken from an owner that is not proved dead",
+        "shm/lock.c",
+        "owner >> 1 == wait->last_owner >> 1 && mpq_member_is_dead(queue, owner >> 1) &&",
+        "owner >> 1 == wait->last_owner >> 1 &&",
+        stops("put-stopped"),
+    ),
+    Bug(
+        "who is dead is told by pid",
+        "shm/member.c",
+        "    if (io->locked(io, mpq_meta_fd(queue), MPQ_BYTE_MEMBERS + incarnation) != 0)",
+        "    char entry[32];\n"
+        '    __builtin_sprintf(entry, "/proc/%d", (int)mpq_member_pid(queue, incarnation));\n'
+        "    if (access(entry, F_OK) == 0)",
+        copies("put-none"),
+    ),
+    Bug(
+        "the lock of a dead owner is never taken",
+        "shm/lock.c",
+        "owner >> 1 == wait->last_owner >> 1 && mpq_member_is_dead(queue, owner >> 1) &&",
+        "owner == 0 &&",
+        copies("put-none"),
+    ),
+    Bug(
+        "a claim of the living becomes a gap",
+        "consumer/scan.c",
+        "if (!mpq_member_is_dead(queue, claimant)) {",
+        "if (0) {",
+        stops("batch-stopped"),
+    ),
+    Bug(
+        "the frame of a living claimant at the watermark becomes a gap",
+        "consumer/reserve_wait.c",
+        "    if (!mpq_member_is_dead(queue, claimant)) {",
+        "    if (0) {",
+        stops("put-stopped"),
+    ),
+    Bug(
+        "the tail moves before its record is whole",
+        "shm/control.c",
+        "    store_half(&control->tail[(select + 1) & 1].position, words, TAIL_WORDS);",
+        "    atomic_store(&control->tail_select, select + 1);\n"
+        "    store_half(&control->tail[(select + 1) & 1].position, words, TAIL_WORDS);",
+        copies("put-none"),
+    ),
+    Bug(
+        "an ack is flipped in before its record is whole",
+        "shm/control.c",
+        "    store_half(&control->consumer_record[(select + 1) & 1].floor, words, CONSUMER_WORDS);",
+        "    atomic_store(&control->consumer_select, select + 1);\n"
+        "    store_half(&control->consumer_record[(select + 1) & 1].floor, words, CONSUMER_WORDS);",
+        copies("ack"),
+    ),
+    Bug(
+        "a batch is published first to last",
+        "producer/claim.c",
+        "    for (uint32_t i = count; i-- > 0;) {\n        offset -= extent_of(&items[i]);",
+        "    offset = claim->offset;\n    for (uint32_t i = 0; i < count; i++) {\n"
+        "        offset += i == 0 ? 0 : extent_of(&items[i - 1]);",
+        copies("batch"),
+    ),
+    Bug(
+        "segments go before both cursor slots have passed them",
+        "ack/reclaim.c",
+        "        mpq_min64(consumer->slot_floor_position[0], consumer->slot_floor_position[1]);",
+        "        mpq_max64(consumer->slot_floor_position[0], consumer->slot_floor_position[1]);",
+        ROT,
+    ),
+    Bug(
+        "segments go before the cursor is durable",
+        "ack/reclaim.c",
+        "        mpq_min64(consumer->slot_floor_position[0], consumer->slot_floor_position[1]);",
+        "        consumer->record.floor_position;",
+        ROT,
+    ),
+    Bug(
+        "one cursor slot only",
+        "ack/cursor.c",
+        "    consumer->cursor_next = 1 - slot;",
+        "    consumer->cursor_next = slot;",
+        POWER,
+    ),
+    Bug(
+        "the floor passes a long loss before all of it is counted",
+        "ack/corruption.c",
+        "mpq_entry_append(consumer, first, from, 0, 0, MPQ_ENTRY_LOST);",
+        "mpq_entry_append(consumer, first, from, 0, 0, MPQ_ENTRY_SETTLED), "
+        "consumer->read_seq = next_seq;",
+        copies("lose", every=1),
+    ),
+    Bug(
+        "a cursor write is not synced",
+        "ack/cursor.c",
+        "    if (io->datasync(io, fd) != 0) {",
+        "    if (0) {",
+        POWER,
+    ),
+    Bug(
+        "the cursor counts on data that is not durable",
+        "ack/cursor.c",
+        "    head->durable_items = mpq_min64(mpq_load(control->durable_items), tail.items);",
+        "    head->durable_items = tail.items;",
+        POWER,
+    ),
+    Bug(
+        "the tag of a window word is ignored",
+        "ack/inflight.c",
+        "value >> 32 == ((seq >> 5) & 0xFFFFFFFFu) &&",
+        "value != 1 &&",
+        POWER,
+    ),
+    Bug(
+        "poison is known to the handle that met it only",
+        "producer/claim.c",
+        "if (mpq_load(control->poison_errno) != 0)",
+        "if (mpq_load(control->poison_errno) != 0 && queue->published)",
+        NTH,
+    ),
+    Bug(
+        "a failed write-back is not latched",
+        "log/flush.c",
+        "            mpq_poison(queue, failed, MPQ_STAGE_SEGMENT);",
+        "            (void)failed;",
+        NTH,
+    ),
+    Bug(
+        "the consumer reads above the durable watermark",
+        "consumer/scan.c",
+        "    if (mpq_visible_is_durable(queue))\n",
+        "    if (0)\n",
+        NTH,
+    ),
+    Bug(
+        "what cannot be opened is taken for missing",
+        "log/segment.c",
+        "        } else if (saved != ENOENT) {\n            errno = saved;",
+        "        } else if (0) {\n            errno = saved;",
+        ("nth", "open"),
+    ),
+    Bug(
+        "the next seq comes from what is found only",
+        "recovery/rebuild_commit.c",
+        "    if (meta->epoch != 0)\n"
+        "        tail.next_seq = mpq_max64(tail.next_seq, meta->seq_mark);",
+        "    tail.next_seq = mpq_max64(r->next, 1);",
+        POWER,
+    ),
+    Bug(
+        "what lay where the floor waits is owed",
+        "recovery/rebuild_scan.c",
+        "const bool owed = !here || promised(",
+        "const bool owed = true || promised(",
+        ("power", "2240", "40", "6"),
+    ),
+    Bug(
+        "closing does not sync the watermark",
+        "log/flush.c",
+        "mpq_watermark_write(queue, true)",
+        "mpq_watermark_write(queue, false)",
+        POWER,
+    ),
+    Bug(
+        "a flush does not record the watermark",
+        "log/flush.c",
+        "    (void)mpq_watermark_write(queue, false);\n",
+        "",
+        BITS,
+    ),
+    Bug(
+        "the intact items of a torn batch are not counted",
+        "recovery/rebuild_scan.c",
+        "        r->torn += r->batch_ready[r->batch_count];\n",
+        "",
+        POWER,
+    ),
+    Bug(
+        "recovery is not written back",
+        "recovery/rebuild_commit.c",
+        "        int rc = queue->io->msync(queue->io, segment->base, segment->bytes);",
+        "        int rc = 0;",
+        POWER,
+    ),
+    Bug(
+        "the generation is absent from the hash seed",
+        "log/frame.h",
+        "    return hash_seed + generation * MPQ_SEED_GENERATION + offset * MPQ_SEED_OFFSET;",
+        "    return hash_seed + (generation & 0) + offset * MPQ_SEED_OFFSET;",
+        HARM,
+    ),
+    Bug(
+        "a lost item is not counted",
+        "ack/ack.c",
+        "        totals->lost_items++;\n",
+        "",
+        BITS,
+    ),
+    Bug(
+        "the key of a gap counts",
+        "producer/dedup.c",
+        "case MPQ_GAP: return FOUND_NONE;",
+        "case MPQ_GAP: return FOUND_ITEM;",
+        copies("key"),
+    ),
+    Bug(
+        "a gap is settled with its key",
+        "consumer/scan.c",
+        "mpq_dedup_invalidate(consumer->queue, seq);",
+        "",
+        copies("key"),
+    ),
+    Bug(
+        "segments are freed before their keys are saved",
+        "ack/reclaim.c",
+        "mpq_dedup_save(queue, &error) == MPQ_OK",
+        "true",
+        POWER,
+    ),
+    Bug(
+        "a duplicate does not wait for the flush of the first",
+        "producer/put.c",
+        "if (keyed->newest != 0)",
+        "if (0)",
+        POWER,
+    ),
+    Bug(
+        "an item is acked before its copy at the tail is durable",
+        "producer/put.c",
+        "    return mpq_put_flush(queue, ticket, &unbounded, error);\n",
+        "    return ticket != 0 || unbounded.arg == NULL ? MPQ_OK : MPQ_INTERNAL;\n",
+        POWER,
+    ),
+    Bug(
+        "an item is acked before its copy at the tail is there",
+        "retry/requeue.c",
+        "        status = copy(consumer, seq, 0, true, error);\n"
+        "        if (status == MPQ_OK)\n"
+        "            status = mpq_move_commit(consumer, &seq, 1, error);\n",
+        "        status = mpq_move_commit(consumer, &seq, 1, error);\n"
+        "        if (status == MPQ_OK)\n"
+        "            status = copy(consumer, seq, 0, true, error);\n",
+        copies("retry"),
+    ),
+    Bug(
+        "an item is acked before its dead letter is durable",
+        "retry/item_copy.c",
+        "    return mpq_flush(to, &unbounded, error);",
+        "    return MPQ_OK;",
+        POWER,
+    ),
+    Bug(
+        "the name of dead/ is not synced",
+        "shm/meta.c",
+        "    if (io->sync(io, parent) != 0)",
+        "    if (0)",
+        POWER,
+    ),
+    Bug(
+        "a hand-out is not counted",
+        "ack/attempts.c",
+        "    if (attempts < 0xFFFF)\n        attempts++;",
+        "",
+        copies("attempts"),
+    ),
+    Bug(
+        "who let a lease run out can ack what somebody else has",
+        "consumer/reserve.c",
+        "entry->token = ++consumer->next_token;",
+        "entry->token = 1;",
+        copies("lease"),
+    ),
+    Bug(
+        "redrive acks a dead letter before its copy is flushed",
+        "retry/redrive.c",
+        "    return mpq_flush(to, &unbounded, error);",
+        "    return mpq_put_flush(to, ticket, &unbounded, error);",
+        POWER,
+    ),
+    Bug(
+        "the cursor is written before retried items are flushed",
+        "ack/cursor.c",
+        "head->moved_items != consumer->moves_flushed",
+        "false",
+        POWER,
+    ),
+    Bug(
+        "backup does not fsync its files",
+        "snapshot.py",
+        "yield descriptor\n            os.fsync(descriptor)",
+        "yield descriptor",
+        BACKUP,
+    ),
+)
+
+
+class Rig:
+    """The core, the instruments built from it, and copies of both with a bug in them."""
+
+    def __init__(self, directory: Path, built: Path) -> None:
+        self.directory = directory
+        self.built = built
+
+    def run(self, build: Path, command: tuple[str, ...]) -> subprocess.CompletedProcess[str]:
+        """Runs an instrument."""
+        # A failing instrument leaves its queue for whoever looks into it: here nobody does.
+        memory = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
+        with tempfile.TemporaryDirectory(prefix="mpq-seeded-", dir=memory) as scratch:
+            words = [str(build / command[0]), *command[1:]]
+            if command[0] == "pytest":
+                words = [sys.executable, "-P", "-m", "pytest", "-qrf", "-p", "no:cacheprovider"]
+                words += [f"--basetemp={scratch}", str(HERE.parents[1] / command[1])]
+            return subprocess.run(
+                words,
+                capture_output=True,
+                text=True,
+                errors="replace",
+                timeout=TIMEOUT_S,
+                env={**os.environ, "MPQ_CRASH_DIR": scratch, "PYTHONPATH": str(build)},
+            )
+
+    def with_bug(self, bug: Bug) -> subprocess.CompletedProcess[str]:
+        """Builds and runs the bug's instrument with the bug in the core; raises if it cannot be
+        built."""
+        native, build = self.directory / "native", self.directory / "build"
+        try:
+            if bug.command[0] == "pytest":
+                shutil.copytree(Path(mpqueue.__file__).parent, build / "mpqueue")
+                bug.apply(build / "mpqueue")
+                return self.run(build, bug.command)
+            shutil.copytree(NATIVE, native)  # with its times, as make wants them
+            kind = "asan" if bug.command[0] == "nth" else "fast"
+            others = shutil.ignore_patterns("test_*", "canary")  # of tests/native
+            shutil.copytree(self.built / kind, build / kind, ignore=others)
+            bug.apply(native)
+            _make(native, build, build / bug.command[0], "FAST=-O1", "WERROR=")
+            return self.run(build, bug.command)
+        finally:
+            shutil.rmtree(self.directory)
+
+
+def _make(native: Path, build: Path, *words: object) -> None:
+    """A build that fails raises."""
+    subprocess.run(
+        ["make", "-s", "-C", str(HERE), f"NATIVE={native}", f"BUILD={build}", *map(str, words)],
+        check=True,
+        capture_output=True,
+        text=True,
+    )
+
+
+_rig: Rig  # of a worker
+
+
+def _begin(directory: Path, built: Path, processors: Queue[int]) -> None:
+    """A worker and its children stay on a processor of their own."""
+    global _rig
+    processor = processors.get()
+    os.sched_setaffinity(0, {processor})
+    _rig = Rig(directory / f"processor-{processor}", built)
+
+
+def _reason(done: subprocess.CompletedProcess[str]) -> str:
+    for line in (done.stderr + done.stdout).splitlines():
+        if "FAILED" in line or "ERROR" in line or "memory world" in line:
+            return line.strip()[:110]
+    return f"exit code {done.returncode}"
+
+
+def _passes(command: tuple[str, ...]) -> str:
+    done = _rig.run(_rig.built, command)
+    return "" if done.returncode == 0 else f"{command} fails without a bug: {_reason(done)}"
+
+
+def _catches(bug: Bug) -> bool:
+    began = time.monotonic()
+    try:
+        done = _rig.with_bug(bug)
+        # An instrument that cannot even start has caught nothing.
+        seen = "replay: " in done.stderr and "is not permitted here" not in done.stderr
+        if bug.command[0] == "pytest":
+            seen = done.returncode == 1 and "AssertionError" in done.stdout
+        what = _reason(done) if seen else f"NOT CAUGHT, {_reason(done)}"
+    except subprocess.TimeoutExpired:
+        seen, what = False, f"the instrument hangs for {TIMEOUT_S} s"
+    print(
+        f"{'caught' if seen else 'MISSED'} by {bug.command[0]:5} in "
+        f"{time.monotonic() - began:5.1f} s  {bug.name}: {what}",
+        flush=True,
+    )
+    if not seen:
+        print(f"replay: python {__file__} --only {shlex.quote(bug.name)}", flush=True)
+    return seen
+
+
+def run(bugs: list[Bug], directory: Path, built: Path | None, *, trust: bool) -> int:
+    """Returns how many were caught; prints one line each."""
+    if built is None:
+        built = directory / "built"
+        _make(NATIVE, built, f"-j{os.cpu_count() or 1}")
+    fork = multiprocessing.get_context("fork")
+    processors: Queue[int] = fork.Queue()
+    allowed = sorted(os.sched_getaffinity(0))
+    for processor in allowed:
+        processors.put(processor)
+    with ProcessPoolExecutor(
+        len(allowed), fork, initializer=_begin, initargs=(directory, built, processors)
+    ) as pool:
+        for complaint in pool.map(_passes, () if trust else sorted({b.command for b in bugs})):
+            if complaint:
+                raise AssertionError(complaint)
+        return sum(pool.map(_catches, bugs))
+
+
+def main() -> int:
+    """Runs all bugs, or those whose name contains one of --only."""
+    parser = argparse.ArgumentParser(description="Seeded bugs that the instruments must catch.")
+    parser.add_argument("--only", nargs="*", default=[], help="parts of names")
+    parser.add_argument("--built", type=Path, help="instruments built from this core before")
+    parser.add_argument("--trust", action="store_true", help="no runs without a bug")
+    options = parser.parse_args()
+    bugs = [b for b in BUGS if not options.only or any(part in b.name for part in options.only)]
+    if not bugs:
+        parser.error("no bug has such a name")
+    bugs.sort(key=lambda bug: bug.file not in EVERYWHERE)  # the longest builds first
+    with tempfile.TemporaryDirectory(prefix="mpq-seeded-") as directory:
+        caught = run(bugs, Path(directory), options.built, trust=options.trust)
+    if len(bugs) < len(BUGS):
+        print(f"a short run: {len(bugs)} bugs, a full check has {len(BUGS)}")
+    print(f"seeded: {caught} bugs caught, {len(bugs) - caught} missed")
+    return 0 if caught == len(bugs) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,62 @@
+# Fuzzing of open, walk and repair: see fuzz.c.
+#
+#   make check                      RUNS inputs in each of two processes, from SEED and SEED + 1
+#   make replay INPUT=FILE          one input again: a crash-* that was left in BUILD, or what
+#                                   `base64 -d` makes of the line that a crash prints
+#
+# With clang this is libFuzzer, else a plain mutation loop under the same sanitizers.
+NATIVE := ../../../mpqueue/native
+BUILD ?= ../../../build/fuzz
+PYTHON ?= python3
+CLANG := $(shell command -v clang)
+RUNS ?= 6000
+SEED ?= 1
+CORE := $(filter-out $(NATIVE)/python/%,$(wildcard $(NATIVE)/*/*.c))
+$(if $(CORE),,$(error no C sources found in $(NATIVE)))
+HEADERS := $(wildcard $(NATIVE)/*/*.h) $(wildcard ../crash/*.h)
+FLAGS := -std=c11 -D_GNU_SOURCE -Wall -Wextra -Wshadow -I$(NATIVE) -I../crash -pthread \
+         -O2 -g -fno-omit-frame-pointer -fno-sanitize-recover=all \
+         -DIMAGES='"$(abspath $(BUILD))/images"'
+ifneq ($(CLANG),)
+CC := $(CLANG)
+FLAGS += -fsanitize=fuzzer-no-link,address,undefined
+LINK := -fsanitize=fuzzer,address,undefined
+COMMAND := ./fuzz -runs=$(RUNS) -seed=$$seed -max_len=481 -timeout=20 -rss_limit_mb=1024 \
+           -malloc_limit_mb=256 -verbosity=0 corpus
+else
+CC := cc
+FLAGS += -fsanitize=address,undefined -DFUZZ_ALONE
+LINK := -fsanitize=address,undefined
+COMMAND := ./fuzz $$seed $(RUNS)
+endif
+
+.PHONY: all check replay clean
+all: $(BUILD)/fuzz $(BUILD)/images
+
+$(BUILD)/%.o: $(NATIVE)/%.c $(HEADERS)
+	@mkdir -p $(@D)
+	$(CC) $(FLAGS) -c $< -o $@
+$(BUILD)/fuzz: fuzz.c ../crash/memory.c $(patsubst $(NATIVE)/%.c,$(BUILD)/%.o,$(CORE))
+	$(CC) $(FLAGS) $^ $(LINK) -o $@
+$(BUILD)/images: images.py $(wildcard ../../project/format/v1/*.tar.xz)
+	rm -rf $@
+	$(PYTHON) images.py $(BUILD)
+
+check: all
+	@cd $(BUILD) && rm -f failed-* log-* && for seed in $(SEED) $$(($(SEED) + 1)); do \
+		{ $(COMMAND) >log-$$seed 2>&1 || touch failed-$$seed; } & done; wait; \
+	for seed in $(SEED) $$(($(SEED) + 1)); do \
+		if [ -e failed-$$seed ]; then cat log-$$seed; \
+			input=$$(ls -t | grep -m1 -E '^(crash|timeout|oom|leak)-'); \
+			echo "replay: make -C tests/faults/fuzz replay INPUT=$$PWD/$$input"; \
+			echo "fuzz: seed $$seed, 0 inputs, FAILED"; exit 1; fi; done
+	@awk '/^tried / {all += $$2; some += $$4} END {bites = some * 10 > all; \
+		printf "fuzz: seeds %d..%d, %d inputs, %d edited ones gave items, %s\n", $(SEED), \
+			$(SEED) + 1, all, some, bites ? "0 violations" : "FAILED: too few"; \
+		exit !bites}' $(BUILD)/log-*
+
+replay: all
+	cd $(BUILD) && ./fuzz $(abspath $(INPUT))
+
+clean:
+	rm -rf $(BUILD)

@@ -1,0 +1,26 @@
+# Real processes led against each other; see interleave.c.
+#
+#   make check      a short run: every pair, and random rounds
+#   make every      every instruction of A in every pair: by hand, it takes a while
+BUILD ?= ../../../build/interleave
+include ../../support/core.mk
+CRASH := ../crash
+SEED ?= 1
+SOURCES := $(wildcard *.c) $(CRASH)/tracer.c $(CRASH)/workers.c
+HEADERS := $(CORE_HEADERS) $(wildcard $(CRASH)/*.h) $(wildcard *.h)
+
+.PHONY: all check every clean
+all: $(BUILD)/interleave
+
+# Lazy binding would put thousands of the loader's instructions into every first call.
+$(BUILD)/interleave: $(SOURCES) $(HEADERS) $(fast_core)
+	$(CC) $(FLAGS) $(FAST) -I$(CRASH) $(SOURCES) $(fast_core) -Wl,-z,now -o $@
+
+check: all
+	$(BUILD)/interleave $(SEED) 200 11
+
+every: all
+	$(BUILD)/interleave $(SEED) 20000 1
+
+clean:
+	rm -rf $(BUILD)

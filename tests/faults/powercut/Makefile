@@ -1,0 +1,12 @@
+# Power cuts on a real filesystem (powercut.md). powercut.py calls it.
+BUILD ?= ../../../build/powercut
+include ../../support/core.mk
+
+.PHONY: all clean
+all: $(BUILD)/powercut
+
+$(BUILD)/powercut: $(wildcard *.[ch]) $(CORE_HEADERS) $(fast_core)
+	$(CC) $(FLAGS) $(FAST) $(filter-out %.h,$^) -o $@
+
+clean:
+	rm -rf $(BUILD)

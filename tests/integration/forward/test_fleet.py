@@ -1,0 +1,45 @@
+"""Goal: the example of several machines does what its page shows. Method: run it, compare."""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from databases import absent
+
+DOCS = Path(__file__).resolve().parents[3] / "docs"
+
+
+def may_have_networks() -> bool:
+    if os.geteuid() != 0 or shutil.which("ip") is None or shutil.which("unshare") is None:
+        return False
+    command = ["unshare", "--net", "--mount", "ip", "link", "add", "one", "type", "veth"]
+    return subprocess.run(command, capture_output=True).returncode == 0
+
+
+@pytest.mark.parametrize("words", [[], ["--network"]], ids=["names", "networks"])
+def test_the_page_shows_what_the_example_says(words: list[str]) -> None:
+    if words and not may_have_networks():
+        pytest.skip("needs the right to make networks, and iproute2")
+    for name in ("redis", "gunicorn"):
+        if importlib.util.find_spec(name) is None:
+            absent(f"there is no {name}")
+    if shutil.which("redis-server") is None:
+        absent("there is no redis-server: apt-get install redis-server")
+    done = subprocess.run(
+        [sys.executable, "-P", DOCS / "examples/fleet.py", "50", *words],
+        capture_output=True,
+        text=True,
+    )
+    assert done.returncode == 0, done.stderr
+    page = (DOCS / "howto/scaling_out.md").read_text()
+    (shown,) = re.findall(r"^\$ python docs/examples/fleet.py\n(.*?)^```$", page, re.DOTALL | re.M)
+    numbers = re.compile(r"\b[1-9]\d*\b")
+    assert numbers.sub("N", done.stdout) == numbers.sub("N", shown)

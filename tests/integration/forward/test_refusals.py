@@ -1,0 +1,364 @@
+"""Goal: an engine that is the wrong one, or would lose records, is refused with its reason.
+
+Method: real servers, set up wrongly; the exit code, what is said, and that nothing was acked.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import mpqueue
+from conftest import OpenQueue
+from engines import Postgres, Redis
+from forward_rig import Once, once, server_of
+from mpqueue.cli import main
+from mpqueue.forward import Record, SinkUnavailable, Source, open_sink
+
+__all__ = ["once"]  # a fixture
+
+
+@pytest.fixture(scope="module")
+def redis() -> Iterator[Redis]:
+    yield from server_of("redis")
+
+
+@pytest.fixture
+def q(open_queue: OpenQueue) -> Iterator[mpqueue.Queue]:
+    """Has one item, which stays."""
+    queue = open_queue()
+    queue.put(b"stays")
+    yield queue
+    assert len(queue) == 1
+
+
+@pytest.mark.parametrize(
+    ("url", "why"),
+    [
+        ("postgresql://me:secret@[x/db", "IPv6"),
+        ("postgresql://me:secret%@h/db", "%25"),
+        ("postgresql://me:a@secret@h/db", "%40"),
+        ("host=h password=secret", "no URL"),
+        ("redis://:secret#1@h", "%23"),
+        ("redis://127.0.0.1:1?colour=red", "colour"),
+        ("redis://127.0.0.1:1/orders", "is a number"),
+        ("redis://:secret?1@h", "%3F"),
+        ("redis://:secret?a=b@h", "%3F"),
+        ("redis://:[secret]#@h", "%23"),
+        ("nats://me:secret?1@h", "%3F"),
+        ("nats://secret/1@h", "%2F"),
+        ("postgresql://me:secret%00@h/db", "forbidden"),
+        ("postgresql://me:secret@h/db?sslmode=zz", "sslmode"),
+        ("postgresql://h/db?keepalives=zz", "keepalives"),
+        ("redis://h?retry=3", "retry"),
+        ("redis://h?socket_timeout=-1", "socket_timeout"),
+        ("redis://h?encoding=zz", "encoding"),
+        ("file:a%00b", "no file"),
+        *[(f"{scheme}://me:secret/1@h", "%2F") for scheme in ("redis", "nats", "postgres")],
+        *[(f"{scheme}://a..b", "no host") for scheme in ("redis", "nats", "postgres")],
+    ],
+)
+def test_a_url_that_cannot_be(q: mpqueue.Queue, once: Once, url: str, why: str) -> None:
+    text = once(url, code=2)
+    assert why in text
+    assert "secret" not in text
+
+
+def test_urls_that_can_be() -> None:
+    for url in (
+        "postgresql://me:secret?@h1:5433,h2/db?sslmode=verify-full",
+        "rediss://h/0?password=secret@1&socket_timeout=0.5&ssl_cert_reqs=none",
+        "redis://secret@h/0",
+        "nats://secret@h",
+        "exec:A=secret B='a secret' send",
+        "exec:A=$(echo secret) send",
+    ):
+        assert "secret" not in open_sink(url).name
+
+
+def test_redis_that_cannot_be_reached(q: mpqueue.Queue, once: Once) -> None:
+    assert "refused" in once("redis://:secret@127.0.0.1:1/0", code=74).lower()
+
+
+def test_redis_with_a_wrong_password(redis: Redis, q: mpqueue.Queue, once: Once) -> None:
+    text = once(redis.url.replace("//", "//nobody:secret@"), code=7)
+    assert "invalid username-password" in text
+    assert "secret" not in text
+
+
+def test_redis_with_something_else_in_the_place(redis: Redis, q: mpqueue.Queue, once: Once) -> None:
+    with redis.client() as client:
+        client.set(f"mpq:spool:{q.uuid}", "no stream")
+    assert "WRONGTYPE" in once(redis.url, code=7)
+
+
+def test_redis_that_hides_its_settings(redis: Redis, q: mpqueue.Queue, once: Once) -> None:
+    url = redis.url.replace("//", "//limited:word@")
+    with redis.client() as client:
+        client.execute_command("ACL SETUSER limited on >word ~* +@all -config")
+        once(url)
+        q.put(b"stays")
+        client.config_set("maxmemory-policy", "allkeys-lru")
+        assert "noeviction" in once(url, code=7)
+        client.config_set("maxmemory-policy", "noeviction")
+        client.execute_command("ACL SETUSER limited -info")
+        assert "permit the INFO command" in once(url, code=7)
+
+
+def test_check_fails_on_a_redis_replica(redis: Redis, q: mpqueue.Queue) -> None:
+    with redis.client() as client:
+        client.replicaof("127.0.0.1", 1)
+        code = main(["forward", q.path, redis.url, "--check"])
+        client.replicaof("NO", "ONE")
+    assert code == 74
+
+
+def test_redis_that_evicts(redis: Redis, q: mpqueue.Queue, once: Once) -> None:
+    with redis.client() as client:
+        client.config_set("maxmemory-policy", "allkeys-lru")
+        assert "noeviction" in once(redis.url, code=7)
+        assert "1 sent" in once(redis.url, "--allow-weak")
+        client.config_set("maxmemory-policy", "noeviction")
+    q.put(b"stays")
+
+
+@pytest.fixture(scope="module")
+def postgres() -> Iterator[Postgres]:
+    yield from server_of("postgres")
+
+
+def test_redis_that_keeps_nothing_on_disk(redis: Redis, q: mpqueue.Queue, once: Once) -> None:
+    with redis.client() as client:
+        client.config_set("appendonly", "no")
+        assert "no append-only file" in once(redis.url)
+        client.config_set("appendonly", "yes")
+    q.put(b"stays")
+
+
+def test_postgres_that_cannot_be_reached(q: mpqueue.Queue, once: Once) -> None:
+    text = once("postgresql://me:secret@127.0.0.1:1/x", code=74)
+    assert "refused" in text
+    assert "secret" not in text
+
+
+def test_postgres_without_its_tables_user_or_database(
+    postgres: Postgres, q: mpqueue.Queue, once: Once
+) -> None:
+    assert "--create makes the tables" in once(postgres.url, code=7)
+    assert "nobody" in once(postgres.url.replace("tester", "nobody"), code=7)
+    assert "nowhere" in once(postgres.url.replace("/postgres?", "/nowhere?"), code=7)
+    assert "invalid" in once("postgresql://127.0.0.1/?nonsense=1", code=2)
+
+
+def test_postgres_with_a_wrong_password(postgres: Postgres, q: mpqueue.Queue, once: Once) -> None:
+    with postgres.client() as client:
+        client.execute("CREATE ROLE guarded LOGIN PASSWORD 'right'")
+        rules = Path(client.execute("SHOW hba_file").fetchone()[0])
+        rules.write_text(f"local all guarded scram-sha-256\n{rules.read_text()}")
+        loaded = "SELECT pg_conf_load_time()"
+        before = client.execute(loaded).fetchone()
+        client.execute("SELECT pg_reload_conf()")
+        while client.execute(loaded).fetchone() == before:
+            pass
+    for who, why in (("guarded", "no password"), ("guarded:secret", "authentication failed")):
+        text = once(postgres.url.replace("//", f"//{who}@").replace("&user=tester", ""), code=7)
+        assert why in text
+        assert "secret" not in text
+
+
+def test_postgres_that_does_not_wait_for_its_disk(
+    postgres: Postgres, q: mpqueue.Queue, once: Once
+) -> None:
+    url = postgres.url + "&options=-csynchronous_commit%3Doff"
+    text = once(url, "--create", code=7)
+    assert "synchronous_commit is off" in text
+    assert "--allow-weak" in text
+
+
+def test_postgres_with_something_else_in_the_place(
+    postgres: Postgres, q: mpqueue.Queue, once: Once
+) -> None:
+    with postgres.client() as client:
+        client.execute("CREATE SCHEMA other CREATE TABLE mpq_source (a int)")
+    url = postgres.url + "&options=-csearch_path%3Dother"
+    assert 'column "queue"' in once(url, "--create", code=7)
+
+
+def test_nats_that_cannot_be_reached(q: mpqueue.Queue, once: Once) -> None:
+    assert "Connect call failed" in once("nats://me:secret@127.0.0.1:1", code=74)
+
+
+@pytest.mark.parametrize(
+    ("words", "wrong", "right"),
+    [
+        (["--user", "me", "--pass", "right"], "me:secret", "me:right"),
+        (["--auth", "t"], "secret", "t"),
+    ],
+    ids=["password", "token"],
+)
+def test_nats_with_wrong_credentials(
+    q: mpqueue.Queue, once: Once, words: list[str], wrong: str, right: str
+) -> None:
+    for server in server_of("nats"):
+        server.kill()
+        server.credentials, server.words = right, words
+        server.begin()
+        for who in ("", f"{wrong}@"):
+            text = once(server.url.replace("//", f"//{who}"), "--create", code=7)
+            assert "Authorization" in text
+            assert "secret" not in text
+        assert "1 sent" in once(server.url.replace("//", f"//{right}@"), "--create")
+    q.put(b"stays")
+
+
+def test_nats_without_a_stream(q: mpqueue.Queue, once: Once) -> None:
+    for server in server_of("nats"):
+        assert "--create makes one" in once(server.url, code=74)
+
+
+def test_nats_with_something_else_in_the_place(q: mpqueue.Queue, once: Once) -> None:
+    async def disturb(js: Any) -> None:
+        await js.add_stream(name="mpq", subjects=["mpq.>"])
+        await js.publish(f"mpq.spool.{q.uuid}", b"of somebody else")
+
+    for server in server_of("nats"):
+        server.ask(disturb)
+        assert "messages of somebody else" in once(server.url, code=7)
+
+
+def test_postgres_tells_who_listens(postgres: Postgres, open_queue: OpenQueue, once: Once) -> None:
+    open_queue().put(b"1")
+    with postgres.client() as client:
+        client.execute("LISTEN mpqueue")
+        once(postgres.url, "--create", "--name", "orders")
+        (notice,) = client.notifies(timeout=60, stop_after=1)
+        assert notice.payload == "orders"
+
+
+@pytest.mark.parametrize("kind", ["redis", "postgres"])
+def test_a_writer_that_was_overtaken_writes_nothing(
+    kind: str, request: pytest.FixtureRequest
+) -> None:
+    """As a connection that was given up, whose requests are done late."""
+    server = request.getfixturevalue(kind)
+    uuid = secrets.token_hex(16)
+    first, second = (open_sink(server.url, create=True) for _ in range(2))
+    for sink in (first, second):
+        sink.open(Source(uuid, "orders", "host", None, uuid))
+        assert sink.high_water() is None
+    records = [Record((1, seq), b"%d" % seq, {}, 1e9) for seq in (1, 2, 3)]
+    assert first.write(records[:2]) == 2
+    with pytest.raises(SinkUnavailable):
+        second.write(records[:1])
+    assert second.high_water() == (1, 2)
+    assert second.write(records[2:]) == 1
+    assert [record.body for record in server.stored(uuid)] == [b"1", b"2", b"3"]
+    for sink in (first, second):
+        sink.close()
+
+
+def trigger(does: str, each: str = "ROW WHEN (NEW.seq = 2)") -> str:
+    return (
+        f"CREATE FUNCTION no() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN {does}; END $$; "
+        f"CREATE TRIGGER no BEFORE INSERT ON mpq_message FOR EACH {each} EXECUTE FUNCTION no()"
+    )
+
+
+Schema = tuple[mpqueue.Queue, str, Any]
+
+
+@pytest.fixture
+def schema(postgres: Postgres, open_queue: OpenQueue, once: Once) -> Iterator[Schema]:
+    """A queue, the URL of tables of its own, and a client for these."""
+    q = open_queue()
+    url = f"{postgres.url}&options=-csearch_path%3Dof_{q.uuid}"
+    with postgres.client() as client:
+        client.execute(f"CREATE SCHEMA of_{q.uuid}; SET search_path = of_{q.uuid}")
+        once(url, "--create")
+        yield q, url, client
+
+
+@pytest.mark.parametrize(
+    "rule",
+    [
+        "CREATE UNIQUE INDEX ON mpq_message (md5(payload))",
+        "ALTER TABLE mpq_message ADD hash text GENERATED ALWAYS AS (md5(payload)) STORED "
+        "UNIQUE DEFERRABLE INITIALLY DEFERRED",
+        "CREATE INDEX ON mpq_message (payload) WHERE seq = 2",
+        trigger("RAISE 'no'"),
+        trigger("RAISE 'no' USING ERRCODE = 'U0001'"),
+        trigger("ASSERT false"),
+    ],
+    ids=["index", "deferred", "too large", "trigger", "own code", "assert"],
+)
+def test_a_row_that_a_rule_of_the_user_refuses_is_a_dead_letter(
+    schema: Schema, once: Once, rule: str
+) -> None:
+    q, url, client = schema
+    client.execute(rule)
+    same = secrets.token_bytes(5000)
+    q.put_many([same, same, b"other"])
+    once(url, "--patience", "0s", code=9)
+    assert [letter.body for letter in q.dead] == [same]
+    client.execute("DELETE FROM mpq_source")  # all is sent again, and meets itself
+    once(url)
+    assert client.execute("SELECT seq FROM mpq_message ORDER BY 1").fetchall() == [(1,), (3,)]
+
+
+def test_what_fails_without_a_row_makes_no_dead_letter(schema: Schema, once: Once) -> None:
+    q, url, client = schema
+    client.execute(trigger("RAISE 'closed today'", "STATEMENT"))
+    q.put(b"1")
+    assert "closed today" in once(url, code=7)
+    assert len(q) == 1
+
+
+def test_rows_that_a_trigger_takes_away_are_told_of(schema: Schema, once: Once) -> None:
+    q, url, client = schema
+    client.execute(trigger("RETURN NULL"))
+    q.put_many([b"1", b"2", b"3"])
+    assert "keeps rows out of mpq_message, 1 so far" in once(url)
+
+
+def test_another_row_of_the_same_number_does_not_stand_for_an_item(
+    schema: Schema, once: Once
+) -> None:
+    q, url, client = schema
+    q.put(b"1")
+    row = "INSERT INTO mpq_message VALUES (%s, %s, 1, 'other', NULL, now())"
+    client.execute(row, [q.uuid, q.stats().epoch])
+    assert "another item" in once(url, code=7)
+    client.execute("DELETE FROM mpq_message")
+    assert "1 sent" in once(url)
+
+
+def test_what_is_too_large_for_its_stream_is_a_dead_letter(
+    open_queue: OpenQueue, once: Once
+) -> None:
+    q = open_queue()
+    q.put_many([b"1", bytes(5000), b"2"])
+    for server in server_of("nats"):
+        server.ask(lambda js: js.add_stream(name="mpq", subjects=["mpq.>"], max_msg_size=4096))
+        assert "max_msg_size" in once(server.url, "--patience", "0s", code=9)
+        assert [record.body for record in server.stored(q.uuid)] == [b"1", b"2"]
+    assert len(q.dead) == 1
+
+
+def test_readers_of_postgres_take_turns_as_the_page_says(
+    postgres: Postgres, open_queue: OpenQueue, once: Once
+) -> None:
+    page = (Path(__file__).resolve().parents[3] / "docs/howto/forward.md").read_text()
+    query = page.partition("BEGIN;")[2].partition(";")[0]
+    open_queue().put_many([b"%d" % number for number in range(20)])
+    with postgres.client() as first, postgres.client() as second:
+        first.execute("DELETE FROM mpq_message")
+        once(postgres.url, "--create")
+        with first.transaction(), second.transaction():
+            rows = [*first.execute(query), *second.execute(query)]
+        assert [int(row[-1]) for row in rows] == list(range(20))
+        first.execute("DELETE FROM mpq_message")
+    assert "0 sent again, 0 lost" in once(postgres.url)

@@ -1,0 +1,136 @@
+"""Goal: each example in Python of the README and of the pages runs as it is printed.
+
+Method: each in a process and directory of its own, warnings as errors. Some take for granted what
+the text around them says; that is put around them here, and where they go on for ever, what ends
+them. A page that builds up a story, as the tutorial, has a test of its own.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from textwrap import dedent
+
+import pytest
+
+import mpqueue
+from conftest import RunPython
+from pages import blocks
+
+EXAMPLES: dict[str, str] = {}
+for page, block in blocks("python", ("tutorial.md", "transactions.md")):
+    if not block.startswith('"handlers":'):  # recipes, which tests/unit/logging tries
+        EXAMPLES[f"{page}-{1 + sum(name.startswith(page) for name in EXAMPLES)}"] = block
+
+DRAINED = """
+import mpqueue
+q = mpqueue.Queue("spool")
+q.put_many([b"one", b"two"])
+q.seal()
+seen = []
+"""
+"""A queue with two items, whose consumer gets Sealed behind them."""
+
+AROUND = {
+    "README-2": (
+        """
+        import asyncio, mpqueue
+        async def handle(body):
+            assert body == b"hello"
+            await asyncio.to_thread(mpqueue.Queue("spool").seal)
+        """,
+        "asyncio.run(work())",
+    ),
+    "asyncio-2": (
+        DRAINED + "import trio\nasync def handle(body): seen.append(body)",
+        """
+        with q.consumer() as consumer:
+            try:
+                trio.run(consume, consumer)
+            except mpqueue.Sealed:
+                assert seen == [b"one", b"two"]
+        """,
+    ),
+    "asyncio-3": (
+        DRAINED + "import gevent.socket\nhandle = seen.append",
+        """
+        with q.consumer() as consumer:
+            try:
+                gevent.spawn(consume, consumer).get()
+            except mpqueue.Sealed:
+                assert seen == [b"one", b"two"]
+        """,
+    ),
+    "backup-1": (
+        "import mpqueue\nwith mpqueue.Queue('spool') as q: q.put(b'x')",
+        "assert made.items == 1",
+    ),
+    "codecs-1": ("def fetch(url): q.seal()", "assert len(q) == 0"),
+    "codecs-3": (
+        """
+        import logging as log, mpqueue
+        with mpqueue.Queue("spool", raw=True, codec="json") as q:
+            q.put_many([b"{}", b"no JSON", b"1"])
+            q.seal()
+        q, seen = mpqueue.Queue("spool"), []
+        consumer, handle = q.consumer(), seen.append
+        """,
+        "assert (seen, len(q)) == ([{}, 1], 0)",
+    ),
+    "codecs-4": (
+        "import mpqueue",
+        "q.put({1, 2}); assert q.get() == {1, 2}; q.task_done(); q.join()",
+    ),
+    "codecs-5": (
+        "import mpqueue",
+        """
+        with mpqueue.Queue("lines", codec=Lines()) as q:
+            q.put(["a", "b"])
+            assert q.get() == ["a", "b"]
+        """,
+    ),
+    "forward-1": (
+        """
+        import mpqueue, mpqueue.forward
+        with mpqueue.Queue("spool") as q: q.put(b"x")
+        with mpqueue.Queue("spool") as q: q.seal()
+        found = mpqueue.forward.open_sink
+        mpqueue.forward.open_sink = lambda url: found("file:out")
+        """,
+        'assert "x" in open("out").read()',
+    ),
+    "forward-2": (
+        """
+        from collections.abc import Sequence
+        from typing import Protocol
+        from mpqueue.forward import Mark, Record, Source
+        """,
+        "",
+    ),
+    "metrics-1": (
+        "import mpqueue\nmpqueue.Queue('spool').close()",
+        "assert b'mpqueue_depth' in prometheus_client.generate_latest()",
+    ),
+    "metrics-2": (
+        "import mpqueue\nq = mpqueue.Queue('spool')\nconsumer, seen = q.consumer(), []\n"
+        "work = seen.append",
+        "assert (seen, len(q)) == ([b'hello'], 0)",
+    ),
+}
+"""What stands before and behind an example."""
+
+
+@pytest.mark.parametrize("name", EXAMPLES)
+def test_an_example_runs(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, run_python: RunPython
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    before, behind = AROUND.get(name, ("", ""))
+    try:
+        run_python("\n".join((dedent(before), EXAMPLES[name], dedent(behind))))
+    finally:
+        for meta in tmp_path.glob("*/meta"):
+            mpqueue.destroy(meta.parent)
+
+
+def test_nothing_is_put_around_what_is_not_there() -> None:
+    assert set(AROUND) <= set(EXAMPLES)

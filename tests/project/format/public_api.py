@@ -1,0 +1,93 @@
+"""What a program can rely on, as data: `python tests/project/format/public_api.py` writes that of this
+version to api/VERSION.json. It is run once a release, before it, and never again for that one.
+"""
+
+from __future__ import annotations
+
+import importlib
+import inspect
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import mpqueue
+from mpqueue.cli import build_parser, tree
+from mpqueue.cli.support import common
+
+FOLDER = Path(__file__).resolve().parent / "api"
+MODULES = (
+    "mpqueue",
+    "mpqueue.aio",
+    "mpqueue.codecs",
+    "mpqueue.forward",
+    "mpqueue.inbox",
+    "mpqueue.logging",
+    "mpqueue.metrics",
+    "mpqueue.otel",
+    "mpqueue.outbox",
+    "mpqueue.pipeline",
+    "mpqueue.stores",
+)
+
+
+def describe() -> dict[str, Any]:
+    """Names with what calls them, bases of exceptions, words of the command line, metrics."""
+    found: dict[str, Any] = {}
+    for module in MODULES:
+        loaded = importlib.import_module(module)
+        for name in loaded.__all__:
+            found.update(_names(f"{module}.{name}", getattr(loaded, name)))
+    for verb in tree.verbs(build_parser()):
+        words = " ".join(("mpqueue", *verb.words))
+        found[words] = [place.metavar for place in verb.places]
+        for option in verb.options:
+            found[f"{words} {option.flags[-1]}"] = list(option.choices)
+    for family in importlib.import_module("mpqueue.metrics").FAMILIES:
+        found[f"metric {family.name}"] = family.kind
+    found.update({f"exit code {codes}": None for codes, _ in common.EXIT_CODES})
+    return dict(sorted(found.items()))
+
+
+def _names(name: str, value: Any) -> Iterator[tuple[str, Any]]:
+    if not inspect.isclass(value):
+        yield name, _signature(value) if callable(value) else None
+        return
+    is_error = issubclass(value, BaseException)
+    bases = [base for base in value.__mro__[1:-1] if is_error and base.__name__[0] != "_"]
+    yield name, [f"{base.__module__}.{base.__name__}" for base in bases]
+    if not is_error:
+        yield f"{name}()", _signature(value)
+    for member in dir(value):
+        if member.startswith("_") or (is_error and member not in vars(value)):
+            continue
+        found = inspect.getattr_static(value, member)
+        yield f"{name}.{member}", _signature(getattr(value, member)) if callable(found) else None
+    for field in getattr(value, "__annotations__", ()):
+        yield f"{name}.{field}", None
+
+
+def _signature(value: Any) -> list[list[str]] | None:
+    """Name, kind and default of each parameter; None where nothing tells."""
+    try:
+        parameters = inspect.signature(value).parameters.values()
+    except (TypeError, ValueError):
+        return None
+    return [[each.name, each.kind.name, _default(each)] for each in parameters]
+
+
+def _default(parameter: inspect.Parameter) -> str:
+    text = "" if parameter.default is parameter.empty else repr(parameter.default)
+    return "..." if text.startswith("<") else text  # an object that is made where it is asked for
+
+
+def main() -> None:
+    """Writes the snapshot of the version that is installed."""
+    path = FOLDER / f"{mpqueue.__version__}.json"
+    lines = [f" {json.dumps(name)}: {json.dumps(value)}" for name, value in describe().items()]
+    path.write_text("{\n" + ",\n".join(lines) + "\n}\n")
+    print(path, len(lines), "names")
+
+
+if __name__ == "__main__":
+    main()

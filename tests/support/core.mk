@@ -1,0 +1,26 @@
+# The core as the C tests and the instruments link it: optimised, and under each sanitizer.
+#
+# NDEBUG is never defined here, so the locking assertions are enabled.
+# NATIVE names its sources (another tree: a seeded bug), BUILD what is built. Makefiles that are
+# given the same BUILD share the objects.
+NATIVE := $(abspath $(dir $(lastword $(MAKEFILE_LIST)))../../mpqueue/native)
+WERROR ?= -Werror
+CORE := $(filter-out $(NATIVE)/python/%,$(wildcard $(NATIVE)/*/*.c))
+$(if $(CORE),,$(error no C sources found in $(NATIVE)))
+CORE_HEADERS := $(wildcard $(NATIVE)/*/*.h)
+FLAGS := -std=c11 -D_GNU_SOURCE -Wall -Wextra -Wconversion -Wshadow -Wstrict-prototypes \
+         -Wcast-qual -Wvla $(WERROR) -I$(NATIVE) -pthread
+FAST := -O2 -g
+ASAN := -O1 -g -fno-omit-frame-pointer -fsanitize=address,undefined -fno-sanitize-recover=all
+TSAN := -O1 -g -fsanitize=thread
+
+define core # kind, its flags
+$(BUILD)/$(1)/core/%.o: $(NATIVE)/%.c $(CORE_HEADERS)
+	@mkdir -p $$(@D)
+	$$(CC) $(FLAGS) $(2) -c $$< -o $$@
+$(1)_core := $(patsubst $(NATIVE)/%.c,$(BUILD)/$(1)/core/%.o,$(CORE))
+endef
+$(eval $(call core,fast,$(FAST)))
+$(eval $(call core,asan,$(ASAN) -fPIC))
+$(eval $(call core,tsan,$(TSAN)))
+.SECONDARY:

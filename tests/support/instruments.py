@@ -1,0 +1,66 @@
+"""Builds and runs the programs in C that test the core; in one directory they share its objects.
+
+MPQ_BUILD names a directory that several runs of pytest share.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+TESTS = Path(__file__).resolve().parents[1]
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """What a test prints is not shown when it passes; that it proved less than it could is."""
+    for report in terminalreporter.getreports("passed"):
+        for line in report.capstdout.splitlines():
+            if line.startswith("a short run: "):
+                terminalreporter.line(f"{report.head_line}: {line} (.ci/run proof)")
+
+
+def need(*tools: str) -> None:
+    """Skips the test without them."""
+    missing = [tool for tool in tools if shutil.which(tool) is None]
+    if missing:
+        pytest.skip(f"needs {' and '.join(missing)}")
+
+
+def need_sanitizer(name: str, build: Path) -> None:
+    """Skips the test where the compiler lacks its library, or the kernel does not suit it."""
+    probe = 'echo "int main(void) { return 0; }" | cc -fsanitize="$1" -x c -o "$0" - && "$0"'
+    program = build / f"probe-{os.getpid()}"
+    done = subprocess.run(["sh", "-c", probe, program, name], capture_output=True, text=True)
+    program.unlink(missing_ok=True)
+    if done.returncode != 0:
+        pytest.skip(f"-fsanitize={name} does not work here: {done.stderr.strip()}")
+
+
+@pytest.fixture(scope="session")
+def build(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Where programs are built."""
+    need("cc", "make")
+    directory = Path(os.environ.get("MPQ_BUILD") or tmp_path_factory.mktemp("build"))
+    directory.mkdir(parents=True, exist_ok=True)
+    return directory.resolve()
+
+
+def run(*command: object) -> str:
+    """What a program printed, which has to succeed."""
+    done = subprocess.run(list(map(str, command)), capture_output=True, text=True)
+    for line in done.stderr.splitlines():
+        if "is not permitted here" in line:
+            pytest.skip(line)
+    assert done.returncode == 0, f"{command}\n{done.stdout[-4000:]}{done.stderr[-8000:]}"
+    print(done.stdout, end="")
+    return done.stdout
+
+
+def make(folder: str, build: Path, *targets: str) -> str:
+    """Runs the Makefile of a folder of the tests."""
+    jobs = f"-j{os.cpu_count() or 1}"
+    return run("make", "-s", jobs, "-C", TESTS / folder, f"BUILD={build}", *targets)

@@ -1,0 +1,73 @@
+"""Goal: the recipes of docs/howto/logging.md for `logging.config.dictConfig` work on each Python.
+
+Method: run them as they are printed, in a process of their own, as it is configured once.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from pathlib import Path
+
+import pytest
+
+import mpqueue
+from conftest import RunPython
+from mpqueue.logging import decode
+
+PAGE = (Path(__file__).resolve().parents[3] / "docs/howto/logging.md").read_text()
+FACTORY, LISTENER = re.findall(
+    r'^```python\n("handlers": .*?)^```$', PAGE, re.DOTALL | re.MULTILINE
+)
+WITH_LISTENER = sys.version_info >= (3, 12)
+
+
+def _configured(handlers: str) -> str:
+    return f"""
+import logging, logging.config, logging.handlers
+logging.config.dictConfig({{
+"version": 1,
+"root": {{"level": "INFO", "handlers": ["queue"]}},
+{handlers}
+}})
+"""
+
+
+def test_the_factory_works_everywhere(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, run_python: RunPython
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    run_python(
+        _configured(FACTORY)
+        + """
+logging.getLogger("app").debug("not this")
+logging.getLogger("app").info("this")
+"""
+    )
+    with mpqueue.Queue("spool") as q, q.consumer() as consumer:
+        assert [decode(item.body).getMessage() for item in consumer.drain(ack="on_read")] == [
+            "this"
+        ]
+        assert q.options.durability == "interval"
+    mpqueue.destroy("spool")
+
+
+@pytest.mark.skipif(not WITH_LISTENER, reason="dictConfig knows listeners from Python 3.12 on")
+def test_the_listener_key_works(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, run_python: RunPython
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    run_python(
+        _configured(LISTENER)
+        + """
+listener = logging.getHandlerByName("queue").listener
+assert isinstance(listener, logging.handlers.QueueListener)
+listener.handlers[0].setLevel("WARNING")
+listener.start()
+logging.getLogger("app").warning("this")
+logging.getLogger("app").info("not this")
+listener.stop()
+"""
+    )
+    assert (tmp_path / "app.log").read_text() == "this\n"
+    mpqueue.destroy("spool")

@@ -1,0 +1,184 @@
+"""A StoreQueue keeps its promises over a store that dies at any commit.
+
+Method: random programs over a store that stops at a drawn commit and loses drawn ones that were not
+durable; then a new queue over what is left. No item is lost, none vanishes without an ack, what
+comes again is bounded, and the new queue works.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+import mpqueue
+from faulty import Dead, FaultyStore
+from mpqueue.stores import StoreQueue
+
+STEPS = ("put", "put", "put_many", "reserve", "reserve", "ack", "ack", "nack", "dead", "redrive")
+
+
+class Program:
+    """Runs steps, and knows what is promised after each."""
+
+    def __init__(self, queue: StoreQueue[bytes], store: FaultyStore) -> None:
+        self.queue, self.store = queue, store
+        self.consumer = queue.consumer()
+        self.held: list[Any] = []
+        self.accepted: list[bytes] = []
+        self.acked: dict[bytes, int] = {}  # the commit that did it
+        self.unsure: set[bytes] = set()  # what the last, failed call was about
+        self.number = 0
+
+    def bodies(self, count: int) -> list[bytes]:
+        self.number += count
+        return [b"%d" % (self.number - at) for at in range(count)]
+
+    def run(self, step: str, pick: int) -> None:
+        """One step; raises what the store's death makes of it."""
+        if step in ("put", "put_many"):
+            bodies = self.bodies(1 if step == "put" else 1 + pick % 4)
+            self.unsure = set(bodies)
+            self.queue.put_many(bodies)
+            self.accepted += bodies
+        elif step == "reserve":
+            item = self.consumer.reserve(0)
+            self.held += [item] if item is not None else []
+        elif step == "redrive":
+            self.queue.dead.redrive(limit=1)
+        elif self.held:
+            item = self.held.pop(pick % len(self.held))
+            if step == "ack":
+                self.unsure = {item.body}
+                item.ack(durable=pick % 3 == 0)
+                self.acked[item.body] = self.store.commits
+            elif step == "nack":
+                item.nack()
+            else:
+                item.dead()
+        self.unsure = set()
+
+
+@given(
+    steps=st.lists(st.tuples(st.sampled_from(STEPS), st.integers(0, 11)), max_size=40),
+    dies_at=st.integers(0, 40),
+    lost=st.integers(0, 10),
+    durability=st.sampled_from(["sync", "group", "none"]),
+    max_attempts=st.sampled_from([None, 2]),
+)
+@settings(max_examples=250, deadline=None)
+def test_it_dies_at_any_commit(
+    steps: list[tuple[str, int]],
+    dies_at: int,
+    lost: int,
+    durability: Any,
+    max_attempts: int | None,
+) -> None:
+    store = FaultyStore()
+    queue = StoreQueue(store, durability=durability, max_attempts=max_attempts)
+    store.dies_at = store.commits + dies_at if dies_at else 0
+    program = Program(queue, store)
+    try:
+        for step, pick in steps:
+            program.run(step, pick)
+    except (mpqueue.Poisoned, Dead):
+        assert store.dies_at
+        assert store.commits >= store.dies_at
+    program.consumer.close()
+
+    left = store.survivor(lost)
+    forgotten = len(store.log) - lost
+    again = StoreQueue(left, durability=durability)
+    with again.consumer() as consumer:
+        found = [item.body for item in consumer.drain(ack="on_read")]
+    dead = [letter.body for letter in again.dead]
+    there = found + dead
+    assert len(there) == len(set(there)), "an item is in one place"
+    promised = set(program.accepted) - set(program.acked) - program.unsure
+    if durability == "none":
+        assert not lost or set(there) <= set(program.accepted) | program.unsure
+    else:
+        assert promised <= set(there), "accepted, not acked, and gone"
+    if durability != "none" or not lost:
+        returned = set(there) - promised - program.unsure
+        assert all(program.acked[body] > forgotten for body in returned), "acked long ago"
+        if durability == "sync":
+            assert not returned
+    seq = again.put(b"new")
+    with again.consumer() as consumer:
+        assert [item.seq for item in consumer.drain(ack="on_read")] == [seq]
+
+
+@given(
+    batches=st.lists(st.lists(st.integers(0, 30), min_size=1, max_size=5), max_size=12),
+    dies_at=st.integers(0, 14),
+    lost=st.integers(0, 5),
+    durability=st.sampled_from(["sync", "none"]),
+)
+@settings(max_examples=100, deadline=None)
+def test_a_producer_that_repeats_after_a_crash_has_put_once(
+    batches: list[list[int]], dies_at: int, lost: int, durability: Any
+) -> None:
+    tried = [[b"%d" % number for number in batch] for batch in batches]
+    store = FaultyStore()
+    queue = StoreQueue(store, durability=durability, key_window=31)
+    store.dies_at = store.commits + dies_at if dies_at else 0
+    with contextlib.suppress(mpqueue.Poisoned):
+        for bodies in tried:
+            queue.put_many(bodies, keys=bodies)
+    again = StoreQueue(store.survivor(lost), key_window=31)
+    seqs: dict[bytes, int] = {}
+    for bodies in tried:
+        for body, seq in zip(bodies, again.put_many(bodies, keys=bodies), strict=True):
+            assert seqs.setdefault(body, seq) == seq
+    with again.consumer() as consumer:
+        assert {item.body: item.seq for item in consumer.drain(ack="on_read")} == seqs
+
+
+@pytest.mark.parametrize("durability", ["sync", "group"])
+@pytest.mark.parametrize("dies_at", [3, 17, 50])
+def test_it_dies_under_many_threads(durability: Any, dies_at: int) -> None:
+    store = FaultyStore()
+    queue = StoreQueue(store, durability=durability, capacity=5)
+    store.dies_at = store.commits + dies_at
+    accepted: set[bytes] = set()
+    acked: set[bytes] = set()
+    doubtful: set[bytes] = set()
+
+    def produce(name: int) -> None:
+        for number in range(1000):
+            body = b"%d %d" % (name, number)
+            try:
+                queue.put(body)
+            except (mpqueue.Poisoned, mpqueue.Closed):
+                return
+            accepted.add(body)
+
+    def consume() -> None:
+        with queue.consumer() as consumer:
+            try:
+                while True:
+                    item = consumer.reserve()
+                    doubtful.add(item.body)
+                    item.ack()
+                    acked.add(item.body)
+            except mpqueue.Poisoned:
+                consumer.close()
+
+    threads = [threading.Thread(target=produce, args=(name,)) for name in range(4)]
+    threads.append(threading.Thread(target=consume))
+    for thread in threads:
+        thread.start()
+    threads[-1].join()
+    queue.close()
+    for thread in threads:
+        thread.join()
+    again = StoreQueue(store.survivor(0))
+    with again.consumer() as consumer:
+        found = {item.body for item in consumer.drain(ack="on_read")}
+    assert accepted - doubtful <= found
+    assert found.isdisjoint(acked)
