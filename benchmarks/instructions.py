@@ -19,7 +19,7 @@ ITEMS = 20_000
 LOOPS = {
     "item by item": "for body in bodies: put(body); reserve().ack()",
     "put_many, reserve_many": "q.put_many(bodies); c.ack_many(c.reserve_many(100))",
-    "put_many, reserve_batch": "q.put_many(bodies); c.reserve_batch(100).ack()",
+    "put_many, reserve_buffer": "q.put_many(bodies); c.reserve_buffer(100).ack()",
 }
 PROGRAM = """
 import mpqueue

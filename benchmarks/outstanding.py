@@ -38,7 +38,7 @@ def _round(path: Path, lease: float | None, outstanding: int) -> dict[str, float
             measured["ack"] = (time.perf_counter() - started) / TIMED * 1e6
             if lease is not None and outstanding:
                 for item in held:
-                    item.extend(0)
+                    item.extend_lease(0)
                 time.sleep(0.001)  # Let the leases expire.
                 started = time.perf_counter()
                 first = c.reserve(0)

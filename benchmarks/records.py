@@ -22,7 +22,7 @@ def measure(options: harness.Options) -> Sequence[harness.Report]:
     rows = load("numpy").zeros((RECORDS, SIZE), "u1")
     variants: dict[str, Callable[[Any], Any]] = {
         "reserve_array": lambda consumer: consumer.reserve_array(RECORDS, ("u1", SIZE)),
-        "reserve_batch": lambda consumer: consumer.reserve_batch(RECORDS),
+        "reserve_buffer": lambda consumer: consumer.reserve_buffer(RECORDS),
         "reserve_many": lambda consumer: consumer.reserve_many(RECORDS),
     }
     measured = {name: harness.Row(name, []) for name in variants}

@@ -16,7 +16,7 @@ ITEMS = 10_000
 PAIRS = (  # items per call, producer statement, consumer statement
     (1, "q.put(body)", "c.reserve().ack()"),
     (100, "q.put_many(bodies)", "c.ack_many(c.reserve_many(100))"),
-    (100, "q.put_many(bodies)", "c.reserve_batch(100).ack()"),
+    (100, "q.put_many(bodies)", "c.reserve_buffer(100).ack()"),
 )
 
 

@@ -121,14 +121,14 @@ class Buffers(Mpqueue):
 
     def __init__(self, batch: int, **options: int) -> None:
         super().__init__("none", batch, **options)
-        self.name += ", reserve_batch"
+        self.name += ", reserve_buffer"
 
     def consume(self, count: int) -> Iterator[None]:
         q = self._open()
-        reserve_batch = q.consumer().reserve_batch
+        reserve_buffer = q.consumer().reserve_buffer
         yield
         while count:
-            items = reserve_batch(self.step)
+            items = reserve_buffer(self.step)
             items.ack()
             count -= len(items)
         yield

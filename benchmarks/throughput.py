@@ -53,7 +53,7 @@ def _batched(options: harness.Options, producers: int) -> harness.Report:
     key = "batch" if producers == 1 else f"batch-{producers}"
     for peer in peers:
         report.ratio(f"{key}/{peer.name}", f"rate relative to {peer.name}", ours.name, peer.name)
-    report.ratio(f"{key}/buffer", "reserve_batch relative to pyzmq ipc", buffers.name, "pyzmq ipc")
+    report.ratio(f"{key}/buffer", "reserve_buffer relative to pyzmq ipc", buffers.name, "pyzmq ipc")
     return report
 
 

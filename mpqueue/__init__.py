@@ -120,7 +120,7 @@ def __getattr__(name: str) -> object:
 
         return version("mpqueue")
     if name == "_native":  # each `from mpqueue import _native` asks here first
-        return _core()
+        return _load_extension()
     if name in __all__:
         for part in _PARTS:
             module = __import__(f"mpqueue.{part}", fromlist=["*"])
@@ -133,7 +133,7 @@ def __getattr__(name: str) -> object:
     raise AttributeError(f"module 'mpqueue' has no attribute {name!r}")
 
 
-def _core() -> object:
+def _load_extension() -> object:
     """The compiled core. Python that runs in the source tree finds that first, which has none: it
     takes the one of the installed package then."""
     try:

@@ -193,7 +193,7 @@ class Inbox:
     def _dead_letter(self, item: Item[Any]) -> None:
         """Neither skipping nor repeating a partial effect is safe, so an operator must decide."""
         reason = "its inbox transaction was committed before the end of the block"
-        item.dead(reason)
+        item.dead_letter(reason)
         self._unmark(item)
         log.warn(
             "item %s was dead-lettered because %s; check its effect, then redrive or drop it",

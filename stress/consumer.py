@@ -77,10 +77,10 @@ def _fail(consumer: Any, item: Any, choices: random.Random, scenario: Scenario) 
     if scenario.uses("retries"):
         ways += [lambda: item.nack(delay=choices.uniform(0, 0.1)), lambda: consumer.requeue(item)]
     if scenario.uses("dead_letters"):
-        ways += [item.dead, lambda: consumer.park(item)]
+        ways += [item.dead_letter, lambda: consumer.park(item)]
     if scenario.uses("leases"):
         _expiring[:] = [item, *(other for other in _expiring if not other.settled)]
-        ways += [lambda: item.extend(0.01)]
+        ways += [lambda: item.extend_lease(0.01)]
     with contextlib.suppress(*([mpqueue.StaleItem] if scenario.uses("leases") else [])):
         try:
             choices.choice(ways)()

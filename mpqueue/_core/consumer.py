@@ -69,7 +69,7 @@ class Consumer(_native.Consumer[T], Loops[T]):
         """
         super().__init__(queue, wait=wait, views=views, on_loss=on_loss)
 
-    def reserve_batch(
+    def reserve_buffer(
         self,
         n: int,
         *,
@@ -84,9 +84,9 @@ class Consumer(_native.Consumer[T], Loops[T]):
         from mpqueue._core.reserved import ReservedBatch
 
         if n < 1 or (max_bytes is not None and max_bytes < 1):
-            raise ValueError("reserve_batch() wants n >= 1 and max_bytes >= 1")
+            raise ValueError("reserve_buffer() wants n >= 1 and max_bytes >= 1")
         n, max_bytes = min(n, 2**63), min(max_bytes or 0, 2**63)
-        return self._reserve_batch(ReservedBatch, n, max_bytes, linger, timeout)
+        return self._reserve_buffer(ReservedBatch, n, max_bytes, linger, timeout)
 
     def reserve_array(
         self, n: int, dtype: DTypeLike, *, timeout: float | None = None
@@ -107,13 +107,13 @@ class Consumer(_native.Consumer[T], Loops[T]):
         """Set an item in hand aside: on disk among the dead letters, then acked here.
 
         It costs the queue nothing there, and no sweep drops it. unpark() puts it back, with its id
-        and attempts. Raises what `Item.dead()` raises; the item is still in hand then.
+        and attempts. Raises what `Item.dead_letter()` raises; the item is still in hand then.
         """
         from mpqueue._core.dead_letters import PARKED
 
         if not isinstance(item, Item):
             raise TypeError(f"only an Item can be parked, not {type(item).__name__}")
-        item.dead(PARKED)
+        item.dead_letter(PARKED)
 
     def unpark(self, select: Select | None = None, *, timeout: float | None = 0) -> int:
         """Put parked items back, at the end of the queue; returns how many.

@@ -240,7 +240,7 @@ class Queue(_native.Queue[T], StdlibNames[T]):
         if self._codec is not None or (codec is None and not raw and stored["codec"]):
             self._use_codec(stored["codec"])
         warn_if_ignored(self.path, self._given, stored)
-        gate = self.gate_name
+        gate = self._semaphore_name
         if _holds_dead_letters(self.path):  # nobody would remove it with the queue around this one
             self._open_gate(None, 0, 0)
             return

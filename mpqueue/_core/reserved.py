@@ -1,4 +1,4 @@
-"""What reserve_batch() and reserve_array() return: many items in hand, in one object."""
+"""What reserve_buffer() and reserve_array() return: many items in hand, in one object."""
 
 from __future__ import annotations
 

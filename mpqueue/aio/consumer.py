@@ -323,13 +323,13 @@ class AsyncConsumer(Generic[T]):
         self._threads.check_process()
         await self._threads.start(self.consumer.requeue, item)
 
-    async def dead(self, item: Item[T], reason: str = "rejected") -> None:
-        """As `item.dead()`; it waits for the disk in a thread.
+    async def dead_letter(self, item: Item[T], reason: str = "rejected") -> None:
+        """As `item.dead_letter()`; it waits for the disk in a thread.
 
         Cancelled while it waits: the item may have been moved or not, and if not, is still in hand.
         """
         self._threads.check_process()
-        await self._threads.start(item.dead, reason)
+        await self._threads.start(item.dead_letter, reason)
 
     def __repr__(self) -> str:
         state = " closed" if self.closed else ""

@@ -86,7 +86,7 @@ class Feed:
                 return None
             try:
                 for item in items if lease_s else ():
-                    item.extend(_LEASE_S)
+                    item.extend_lease(_LEASE_S)
                 if items := in_order(self.consumer, items):
                     return Batch(items, self._records.of(items))
             except StaleItem:  # the lease was too short even to collect so many

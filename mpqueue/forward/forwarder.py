@@ -257,7 +257,7 @@ class Forwarder:
                     done += taken
                     consumer.ack_up_to(items[done - 1].seq + 1)
                 else:
-                    items[done].dead(self._refusal)
+                    items[done].dead_letter(self._refusal)
                     self.dead += 1
                     done += 1
         except SinkUnavailable:

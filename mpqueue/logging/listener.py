@@ -190,7 +190,7 @@ class QueueListener(logging.handlers.QueueListener):
         written: set[int] = set()
         attempts = 0
         while True:
-            item.extend(_LEASE_S)
+            item.extend_lease(_LEASE_S)
             attempts += 1
             errors = self._write(item, written)
             stopping = self._stopping.is_set()
@@ -237,7 +237,7 @@ class QueueListener(logging.handlers.QueueListener):
         # The error text may quote the record, and reasons are stored unencrypted.
         reason = f"cannot be logged: {type(error).__name__}"
         try:
-            item.dead(reason)
+            item.dead_letter(reason)
         except (mpqueue.MpqueueError, OSError):
             return False
         self.given_up += 1

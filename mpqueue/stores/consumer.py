@@ -579,7 +579,7 @@ class StoreConsumer(Loops[T], Generic[T]):
 
     def _extend(self, item: StoreItem[T], seconds: float) -> None:
         if not seconds >= 0:
-            raise ValueError("extend() takes a number of seconds >= 0")
+            raise ValueError("extend_lease() takes a number of seconds >= 0")
         with self._lock:
             self._check()
             mine = self._has(item)

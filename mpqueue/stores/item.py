@@ -103,11 +103,11 @@ class StoreItem(Generic[T]):
         reason: goes with a dead letter. Raises StaleItem, Closed, ValueError."""
         self._consumer._nack(self, delay, reason)
 
-    def dead(self, reason: str = "rejected") -> None:
+    def dead_letter(self, reason: str = "rejected") -> None:
         """Move it to the dead letters. Raises StaleItem, Closed, FlushFailed."""
         self._consumer._bury(self, reason)
 
-    def extend(self, seconds: float) -> None:
+    def extend_lease(self, seconds: float) -> None:
         """Its lease ends so much later than now. Raises StaleItem, Closed, ValueError."""
         self._consumer._extend(self, seconds)
 

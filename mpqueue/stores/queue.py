@@ -297,8 +297,6 @@ class StoreQueue(StdlibNames[T], Generic[T]):
                 return None
             raise
 
-    push = put
-
     def put_nowait(
         self,
         item: T,
@@ -310,8 +308,6 @@ class StoreQueue(StdlibNames[T], Generic[T]):
     ) -> int | None:
         """put() that does not wait for room."""
         return self.put(item, False, on_full=on_full, headers=headers, key=key, delay=delay)
-
-    try_push = put_nowait
 
     def put_many(
         self,
@@ -335,8 +331,6 @@ class StoreQueue(StdlibNames[T], Generic[T]):
             bodies, atomic=atomic, timeout=wait, keys=keys, delay=delay
         )
         return seqs
-
-    enqueue_bulk = put_many
 
     def _put_encoded(
         self,

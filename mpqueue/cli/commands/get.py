@@ -119,7 +119,7 @@ class _Taker:
                     error = failure
                     break
                 if self._policy == "dead":
-                    item.dead("cannot be decoded")
+                    item.dead_letter("cannot be decoded")
                 elif self._policy == "skip":
                     item.ack()
                 else:

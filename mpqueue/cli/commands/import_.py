@@ -234,7 +234,7 @@ class _Importer:
 
     def report(self) -> str:
         """What is in the queue now, and how to go on behind it."""
-        own = self._queue.incarnation
+        own = self._queue._incarnation
         members = (m.items_enqueued for m in self._queue.members() if m.incarnation == own)
         put = next(members, self._put)
         text = f"{self._queue.path}: {count(put, 'item', 'were')} put"

@@ -165,7 +165,7 @@ def _write(
 
     try:
         for item in reserved:
-            item.extend(_LEASE_S)
+            item.extend_lease(_LEASE_S)
         items = in_order(consumer, reserved)
         entries, times, done = [], {}, []
         for item in items:
@@ -176,7 +176,7 @@ def _write(
                     times[position] = item.enqueued_at
                 done.append(item)
             except CodecError:
-                item.dead("cannot be decoded")
+                item.dead_letter("cannot be decoded")
                 common.say(f"item {item.id} cannot be decoded and was dead-lettered")
         file.write(entries, times)
         consumer.ack_many(done)

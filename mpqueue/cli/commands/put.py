@@ -78,7 +78,7 @@ class _Putter:
     def put_before(self) -> int:
         """How many items went into the queue; an interrupt may have come before they were counted,
         and what was there by its key did not go in."""
-        own = self._queue.incarnation
+        own = self._queue._incarnation
         entries = (m.items_enqueued for m in self._queue.members() if m.incarnation == own)
         return next(entries, self.accepted)
 

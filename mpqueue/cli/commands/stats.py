@@ -42,7 +42,7 @@ def run(args: argparse.Namespace) -> int:
     try:
         with common.open_queue(args.path) as queue:
             members = queue.members()
-            others = [member for member in members if member.incarnation != queue.incarnation]
+            others = [member for member in members if member.incarnation != queue._incarnation]
             stats = _document(queue.stats(), queue.options._asdict(), others)
             # This command looks, and is gone; where the table is full it has no entry.
             stats["members_alive"] -= len(members) - len(others)

@@ -615,8 +615,8 @@ static PyMethodDef consumer_methods[] = {
      "of at most max_bytes together (the first always fits). Waits up to `timeout`\nseconds for "
      "the first and then up to `linger` for more, never past the timeout nor once the queue is\n"
      "sealed and drained."},
-    {"_reserve_batch", consumer_reserve_batch, METH_VARARGS,
-     "_reserve_batch($self, type, n, max_bytes, linger, timeout, /)\n--\n\nreserve_many into one "
+    {"_reserve_buffer", consumer_reserve_buffer, METH_VARARGS,
+     "_reserve_buffer($self, type, n, max_bytes, linger, timeout, /)\n--\n\nreserve_many into one "
      "buffer."},
     {"_reserve_run", consumer_reserve_run, METH_VARARGS,
      "_reserve_run($self, type, n, length, timeout, /)\n--\n\nUp to n items of `length` bytes, one "

@@ -574,8 +574,10 @@ static PyMethodDef item_methods[] = {
      "own place; later is at the end of the queue, under the same id,\nand on disk like a put. "
      "`reason` is kept for a dead letter, while the queue has max_attempts.\nStaleItem as for "
      "ack()."},
-    {"dead", (PyCFunction)(void (*)(void))item_method_dead_letter, METH_FASTCALL | METH_KEYWORDS,
-     "dead($self, /, reason='rejected')\n--\n\nMove it to the dead letters: durable there, then "
+    {"dead_letter", (PyCFunction)(void (*)(void))item_method_dead_letter,
+     METH_FASTCALL | METH_KEYWORDS,
+     "dead_letter($self, /, reason='rejected')\n--\n\nMove it to the dead letters: durable there, "
+     "then "
      "acked here. When they take nothing (Full,\nNoSpace, ...) it is still in hand. StaleItem as "
      "for "
      "ack()."},
@@ -584,8 +586,9 @@ static PyMethodDef item_methods[] = {
      "without "
      "a copy. None: as the codec numpy,\nor numpy.save(), has written it, with its shape. "
      "ValueError when it is none."},
-    {"extend", item_extend_lease, METH_O,
-     "extend($self, seconds, /)\n--\n\nThe lease ends that many seconds from now, whatever was "
+    {"extend_lease", item_extend_lease, METH_O,
+     "extend_lease($self, seconds, /)\n--\n\nThe lease ends that many seconds from now, whatever "
+     "was "
      "left of "
      "it. No effect where the\nqueue had no lease_timeout at the hand-out. StaleItem as for "
      "ack()."},

@@ -1,4 +1,4 @@
-/* lease.c - item.extend(): more time, or less, for whoever holds an item. */
+/* lease.c - item.extend_lease(): more time, or less, for whoever holds an item. */
 #include "python/module.h"
 
 PyObject *item_extend_lease(PyObject *object, PyObject *seconds)
@@ -6,12 +6,12 @@ PyObject *item_extend_lease(PyObject *object, PyObject *seconds)
     struct item_object *item = (struct item_object *)object;
     uint64_t ns;
     if (seconds == Py_None) {
-        PyErr_SetString(PyExc_TypeError, "extend() takes a number of seconds, not None");
+        PyErr_SetString(PyExc_TypeError, "extend_lease() takes a number of seconds, not None");
         return NULL;
     }
     if (timeout_parse(seconds, &ns) < 0) {
         if (PyErr_ExceptionMatches(PyExc_ValueError))
-            PyErr_Format(PyExc_ValueError, "extend() takes a number of seconds >= 0, not %R",
+            PyErr_Format(PyExc_ValueError, "extend_lease() takes a number of seconds >= 0, not %R",
                          seconds);
         return NULL;
     }

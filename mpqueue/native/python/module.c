@@ -27,7 +27,7 @@ static const struct signature signatures[SIGNATURES] = {
     [SIGNATURE_NACK] = {"nack", 1, 2, 2, {"item", "delay"}},
     [SIGNATURE_ITEM_ACK] = {"ack", 0, 1, 1, {"durable"}},
     [SIGNATURE_ITEM_NACK] = {"nack", 0, 1, 2, {"delay", "reason"}},
-    [SIGNATURE_ITEM_DEAD_LETTER] = {"dead", 0, 1, 1, {"reason"}},
+    [SIGNATURE_ITEM_DEAD_LETTER] = {"dead_letter", 0, 1, 1, {"reason"}},
 };
 
 /* ---- arguments ------------------------------------------------------------------------------ */

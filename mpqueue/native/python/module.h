@@ -102,7 +102,7 @@ struct consumer_object {
     PyObject *on_loss; /* NULL or a callable that gets each Corrupt instead of it being raised */
     PyTypeObject *items; /* Item or a subclass; of TypedItem when typed */
     PyObject *pending; /* NULL or an exception that the next reserve raises */
-    size_t batch_bytes; /* what the last reserve_batch took: room that the next one begins with */
+    size_t batch_bytes; /* what the last reserve_buffer took: room that the next one begins with */
     char views;
     char opening; /* __init__ waits for the role, without the interpreter lock */
     char typed; /* items are decoded by the queue's hook */
@@ -345,7 +345,7 @@ PyObject *failure_text(const struct role *role, PyObject *type, PyObject *value)
 
 PyObject *consumer_reserve_many(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
                                 PyObject *kwnames);
-PyObject *consumer_reserve_batch(PyObject *object, PyObject *args);
+PyObject *consumer_reserve_buffer(PyObject *object, PyObject *args);
 PyObject *consumer_reserve_run(PyObject *object, PyObject *args);
 /* put_many of equal parts of one buffer. */
 PyObject *queue_put_rows(PyObject *object, PyObject *args);

@@ -651,11 +651,8 @@ static void queue_dealloc(PyObject *object)
 
 static PyMethodDef queue_methods[] = {
     {"put", FAST(queue_put), "put" PUT_DOC},
-    {"push", FAST(queue_put), "push" PUT_DOC},
     {"put_nowait", FAST(queue_put_nowait), "put_nowait" PUT_NOWAIT_DOC},
-    {"try_push", FAST(queue_put_nowait), "try_push" PUT_NOWAIT_DOC},
     {"put_many", FAST(queue_put_many), "put_many" PUT_MANY_DOC},
-    {"enqueue_bulk", FAST(queue_put_many), "enqueue_bulk" PUT_MANY_DOC},
     {"_claim", queue_claim, METH_VARARGS,
      "_claim(body, headers, timeout, key=None, delay=None, past=None, /) -> (seq, ticket) | None"
      "\n\nThe first part of a put, of what is encoded already. A ticket that is not None is for\n"
@@ -707,9 +704,9 @@ static PyGetSetDef queue_attributes[] = {
     {"uuid", queue_get_uuid, NULL, "32 hex digits that name this queue.", NULL},
     {"_files_uuid", queue_get_files_uuid, NULL, "The same in all backups of a queue.", NULL},
     {"path", queue_get_path, NULL, "Absolute path of the queue's directory.", NULL},
-    {"incarnation", queue_get_incarnation, NULL,
+    {"_incarnation", queue_get_incarnation, NULL,
      "Number of this process's attachment; never reused.", NULL},
-    {"gate_name", queue_get_gate_name, NULL, "Name of the queue's semaphore.", NULL},
+    {"_semaphore_name", queue_get_gate_name, NULL, "Name of the queue's semaphore.", NULL},
     {"_is_shutdown", queue_get_is_shutdown, NULL, "Whether _shut() was called.", NULL},
     {"closed", queue_get_closed, NULL, "True once close() was called.", NULL},
     {"_cipher", queue_get_cipher, queue_set_cipher,

@@ -1,4 +1,4 @@
-/* reserve_many.c - many items at a time: reserve_many, and reserve_batch into one buffer.
+/* reserve_many.c - many items at a time: reserve_many, and reserve_buffer into one buffer.
  *
  * Both ask the core for a chunk after the other until they have what is wanted, nothing more is
  * ready and the linger is over.
@@ -207,13 +207,13 @@ PyObject *consumer_reserve_many(PyObject *object, PyObject *const *args, Py_ssiz
 
 /* (type, n, max_bytes, linger, timeout): what reserve_many takes, checked by the caller but for its
  * times; max_bytes 0 is no bound. */
-PyObject *consumer_reserve_batch(PyObject *object, PyObject *args)
+PyObject *consumer_reserve_buffer(PyObject *object, PyObject *args)
 {
     struct consumer_object *self = (struct consumer_object *)object;
     PyObject *type, *linger_given, *timeout_given;
     unsigned long long wanted, most;
     uint64_t linger, timeout;
-    if (!PyArg_ParseTuple(args, "O!KKOO:_reserve_batch", &PyType_Type, &type, &wanted, &most,
+    if (!PyArg_ParseTuple(args, "O!KKOO:_reserve_buffer", &PyType_Type, &type, &wanted, &most,
                           &linger_given, &timeout_given) ||
         timeout_parse(linger_given, &linger) < 0 || timeout_parse(timeout_given, &timeout) < 0 ||
         !role_of(self) || loss_raise(self) < 0)

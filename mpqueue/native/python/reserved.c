@@ -504,7 +504,7 @@ static PyGetSetDef reserved_attributes[] = {
 };
 
 static PyType_Slot reserved_slots[] = {
-    {Py_tp_doc, "Native base of what reserve_batch() and reserve_array() return."},
+    {Py_tp_doc, "Native base of what reserve_buffer() and reserve_array() return."},
     {Py_tp_dealloc, reserved_dealloc},
     {Py_tp_methods, reserved_methods},
     {Py_tp_members, reserved_members},

@@ -107,7 +107,7 @@ def test_everything_but_its_own_uuid_is_kept(spool: Path, tmp_path: Path) -> Non
         queue.put(b"later", delay=5000)
         with queue.consumer() as consumer:
             consumer.ack_many(consumer.reserve_many(60))
-            consumer.reserve().dead("broken")
+            consumer.reserve().dead_letter("broken")
             held = consumer.reserve_many(10)
             consumer.ack_many(held[1::2])
             held[0].nack()
@@ -251,13 +251,13 @@ def test_an_item_on_its_way_to_or_from_the_dead_letters_is_not_missed(
         queue.put(b"first")
         queue.put(b"moves")
         with queue.consumer() as consumer:
-            consumer.reserve().dead()
+            consumer.reserve().dead_letter()
             item = consumer.reserve()
             if way == "back":
-                item.dead()
+                item.dead_letter()
                 before_step(monkeypatch, step, queue.dead.redrive)
             else:
-                before_step(monkeypatch, step, item.dead)
+                before_step(monkeypatch, step, item.dead_letter)
             mpqueue.backup(spool, tmp_path / "copy")
     with mpqueue.Queue(tmp_path / "copy") as copy:
         dead = {letter.body for letter in copy.dead}
@@ -297,7 +297,7 @@ def test_killed_anywhere_it_leaves_no_half_queue_and_the_next_one_works(
     with mpqueue.Queue(spool, **SMALL) as queue:
         queue.put_many([b"a" * 30000, b"b" * 30000, b"c" * 30000], atomic=False)
         with queue.consumer() as consumer:
-            consumer.reserve().dead()
+            consumer.reserve().dead_letter()
     copy, partial = tmp_path / "copy", tmp_path / "copy.mpqueue-tmp"
     step = 0
     while killed_at(step, spool, copy):

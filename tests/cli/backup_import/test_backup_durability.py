@@ -24,7 +24,7 @@ def test_a_backup_is_durable(spool: Path, tmp_path: Path, monkeypatch: pytest.Mo
         for number in range(5):
             queue.put(bytes(30_000), key=str(number))
         with queue.consumer() as consumer:
-            consumer.reserve().dead()
+            consumer.reserve().dead_letter()
     target = tmp_path / "backup"
     durable: dict[int, object] = {}
 

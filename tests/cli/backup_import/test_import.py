@@ -108,7 +108,7 @@ def test_what_export_wrote_comes_back_as_what_it_was(
         known = [(item.id, item.enqueued_at, item.attempts - 1) for item in items]
         assert known == [fact[0][:3] for fact in before if not fact[1]]
         assert [item.key for item in items] == [fact[0][5] for fact in before if not fact[1]]
-        items[0].dead()
+        items[0].dead_letter()
         (letter,) = queue.dead
         assert (letter.id, letter.attempts) == (items[0].id, items[0].attempts)
 

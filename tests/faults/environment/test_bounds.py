@@ -30,7 +30,7 @@ BODY = bytes(1000)
 def test_item_larger_than_max_item_is_too_large_even_when_blocking(open_queue: OpenQueue) -> None:
     q = open_queue(max_item=1000, capacity=1)
     q.put(bytes(1000))
-    for put in (q.put, q.push, q.put_nowait, q.try_push):
+    for put in (q.put, q.put_nowait):
         with pytest.raises(mpqueue.TooLarge) as refused:
             put(bytes(1001))
         assert isinstance(refused.value, ValueError)

@@ -46,7 +46,7 @@ files = reuse_descriptors()
 for n in range(20):
     q.put(bytes(9000), key=str(n))
 with q.consumer() as consumer:
-    consumer.reserve().dead()
+    consumer.reserve().dead_letter()
     consumer.ack_many(consumer.reserve_many(15))
 q.seal()
 say(len(q), len(q.dead))

@@ -103,7 +103,7 @@ def test_root_gives_away_what_it_made_and_nothing_else(spool: Path, outside: Pat
 
 def test_destroy_leaves_what_is_not_the_queue_s(tmp_path: Path, spool: Path) -> None:
     with mpqueue.Queue(spool) as q, q.consumer() as consumer:
-        consumer.reserve().dead("out of the way")
+        consumer.reserve().dead_letter("out of the way")
     (spool / "corrupt").mkdir()
     ours = "00000000000000000001-segment-000000000001-offset-0000016384"
     for name in (ours, ours.partition("-offset")[0], "notes", f"notes-{ours}"):
@@ -136,7 +136,7 @@ def test_dead_letters_go_through_no_link(spool: Path, outside: Path) -> None:
     with mpqueue.Queue(spool) as q, q.consumer() as consumer, untouched(outside):
         item = consumer.reserve()
         with pytest.raises(mpqueue.NotAQueue, match="a link to one"):
-            item.dead("no place for it")
+            item.dead_letter("no place for it")
         item.nack()
     (spool / "dead").unlink()
     assert drain(spool) == [b"1", b"2"]

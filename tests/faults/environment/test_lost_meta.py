@@ -50,7 +50,7 @@ def test_repair_keeps_acks_and_dead_letters(spool: Path) -> None:
     with mpqueue.Queue(spool) as queue, queue.consumer() as consumer:
         queue.put_many([b"done", b"failed", b"waiting"])
         consumer.reserve().ack()
-        consumer.reserve().dead("invalid")
+        consumer.reserve().dead_letter("invalid")
     (spool / "meta").unlink()
     (spool / "dead" / "meta").unlink()
     mpqueue.repair(spool)

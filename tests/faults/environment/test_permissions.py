@@ -192,7 +192,7 @@ def test_what_root_makes_in_a_queue_is_its_owners(
             mpqueue.repair(path)
         else:
             with mpqueue.Queue(path) as q:
-                gate = q.gate_name
+                gate = q._semaphore_name
                 q.stats()
                 if act == "work":
                     q.put_many([bytes(9000)] * 20, atomic=False)
@@ -224,7 +224,7 @@ with mpqueue.Queue(args[0], segment_size=65536, key_window=8, mode=int(args[2]))
                 with open(name, "r+b") as file:
                     if (at := file.read().find(spoiled)) >= 0:
                         os.pwrite(file.fileno(), bytes(16), at)
-            c.reserve().dead("no use")
+            c.reserve().dead_letter("no use")
             say(len(list(c.drain(ack="on_read"))), len(q.dead))
             c.checkpoint()
 """
@@ -262,7 +262,7 @@ def test_semaphore_recreated_by_another_user_has_the_queues_group(spool: Path) -
     with mpqueue.Queue(
         spool.parent / "shared", segment_size=65536, key_window=8, mode=0o660
     ) as queue:
-        path, name = queue.path, queue.gate_name
+        path, name = queue.path, queue._semaphore_name
     semaphore.unlink(name)
     run(USER, path, NOBODY - 1, 0o660, "opens")
     found = semaphore.inspect(name)
@@ -274,7 +274,9 @@ def test_queue_and_backup_created_by_root_belong_to_the_service_user(spool: Path
     home, backup = spool.parent / "home", spool.parent / "backup"
     home.mkdir()
     os.chown(home, NOBODY, NOBODY)
-    work = "for _ in range(20): q.put(bytes(9000))\nq.consumer().reserve().dead()\nsay(len(q))"
+    work = (
+        "for _ in range(20): q.put(bytes(9000))\nq.consumer().reserve().dead_letter()\nsay(len(q))"
+    )
     script = "q = mpqueue.Queue(args[0], segment_size=65536)" + DROP + work
     assert run(script, home / "spool") == ["19"]
     mpqueue.backup(home / "spool", backup)

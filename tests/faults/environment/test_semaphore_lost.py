@@ -108,7 +108,7 @@ def test_abused_semaphore_costs_no_item(
     open_queue: OpenQueue, spool: Path, abuse: Callable[[str], None]
 ) -> None:
     q = open_queue(durability="none")
-    name = q.gate_name
+    name = q._semaphore_name
     with _producers(spool) as children:
         abuse(name)
         for child in children:
@@ -128,11 +128,11 @@ def test_abused_semaphore_costs_no_item(
 
 def test_semaphore_is_made_again_by_the_next_open(open_queue: OpenQueue, spool: Path) -> None:
     q = open_queue()
-    semaphore.unlink(q.gate_name)
-    assert semaphore.inspect(q.gate_name) is None
+    semaphore.unlink(q._semaphore_name)
+    assert semaphore.inspect(q._semaphore_name) is None
     q.put(b"x")
     open_queue()
-    assert semaphore.inspect(q.gate_name) is not None
+    assert semaphore.inspect(q._semaphore_name) is not None
 
 
 # ---- /dev/shm

@@ -116,7 +116,7 @@ def test_a_semaphore_made_anew_is_told_while_others_live(tmp_path: Path, others:
         first = _started(stack, path, "first")
         assert _ask(first, "put") == "put"
         with mpqueue.Queue(path) as q:
-            name = q.gate_name
+            name = q._semaphore_name
         if others == "are gone":
             _end(first)
         assert semaphore.unlink(name)
@@ -173,7 +173,7 @@ def test_a_forked_child_finds_another_semaphore_than_it_inherited(tmp_path: Path
     with Child(INHERIT, path) as heir:
         assert {heir.hear(), heir.hear()} == {"child", "parent"}
         with mpqueue.Queue(path) as q:
-            name = q.gate_name
+            name = q._semaphore_name
         assert semaphore.unlink(name)
         with mpqueue.Queue(path) as q:
             heir.tell()
@@ -190,7 +190,7 @@ HIDDEN = (
 from mpqueue._core import semaphore
 semaphore._file = lambda name: ""
 with mpqueue.Queue(args[0]) as a:
-    semaphore.unlink(a.gate_name)
+    semaphore.unlink(a._semaphore_name)
     with mpqueue.Queue(args[0]) as b:
         b.put(b"x")
         b.flush()

@@ -174,10 +174,10 @@ def test_each_generation_of_a_family_joins_anew(run_script: Script) -> None:
     run_script(
         """
         def descend(depth):
-            incarnation = q.incarnation
+            incarnation = q._incarnation
             q.put(b"%d" % depth)
-            seen.append(q.incarnation)
-            assert depth == 0 or q.incarnation != incarnation
+            seen.append(q._incarnation)
+            assert depth == 0 or q._incarnation != incarnation
             if depth < 5:
                 pid = os.fork()
                 if pid == 0:

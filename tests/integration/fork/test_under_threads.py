@@ -222,7 +222,7 @@ def test_fork_in_a_signal_handler_in_the_middle_of_a_call(
             os.write(write, b"1")
         signal.signal(signal.SIGALRM, fork)
         signal.setitimer(signal.ITIMER_REAL, 0.02, 0.02)
-        name, before = sys.argv[2], q.incarnation
+        name, before = sys.argv[2], q._incarnation
         try:
             if name == "put":
                 q.put(b"second", timeout=0.2)
@@ -239,7 +239,7 @@ def test_fork_in_a_signal_handler_in_the_middle_of_a_call(
         signal.setitimer(signal.ITIMER_REAL, 0)
         if children[0] == 0:
             if sys.argv[3] != "used there":
-                assert (q.incarnation == before) == (name not in ("put", "put_many", "join"))
+                assert (q._incarnation == before) == (name not in ("put", "put_many", "join"))
             assert q.stats().fault is False
             for handle in (q, other, standby):
                 handle.close()

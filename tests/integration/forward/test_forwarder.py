@@ -132,7 +132,7 @@ def test_items_that_were_moved_keep_their_identity_and_the_order(open_queue: Ope
     with q.consumer() as consumer:
         item = consumer.reserve()
         name = item.id
-        item.dead()
+        item.dead_letter()
     run(q, sink)
     q.dead.redrive()
     q.put(b"3")

@@ -27,7 +27,7 @@ from mpqueue._model import layout
 _OWNER = """
 import sys, mpqueue
 q = mpqueue.Queue(sys.argv[1], create=False)
-print(q.incarnation, flush=True)
+print(q._incarnation, flush=True)
 batch = [b""] * 4000  # claimed in one hold of the lock
 while True:
     q.put_many(batch)

@@ -416,6 +416,6 @@ def test_a_redriven_item_that_was_applied_is_a_repeat(backend: Backend, q: mpque
         with pytest.raises(TransactionError, match="was committed"), inbox.once(c.reserve()):
             c.rewind()
         c.reserve().nack(0.001)
-        c.reserve().dead()
+        c.reserve().dead_letter()
         q.dead.redrive()
         assert _drain(connection, c, inbox) == [False]

@@ -34,7 +34,7 @@ class Machine(RuleBasedStateMachine):
         self.directory = tempfile.mkdtemp(prefix="mpq-model-")
         self.path = Path(self.directory) / "spool"
         self.boots = 0
-        self.gate_name = ""
+        self._semaphore_name = ""
         os.environ["MPQ_BOOT_ID"] = "boot-0"
         self.queue: mpqueue.Queue | None = None
         self.consumer: mpqueue.Consumer | None = None
@@ -59,7 +59,7 @@ class Machine(RuleBasedStateMachine):
 
     def open(self, **options: object) -> None:
         self.queue = mpqueue.Queue(self.path, **options)
-        self.gate_name = self.queue.gate_name
+        self._semaphore_name = self.queue._semaphore_name
 
     @property
     def q(self) -> mpqueue.Queue:
@@ -189,7 +189,7 @@ class Machine(RuleBasedStateMachine):
         calls: dict[str, Callable[[], int]] = {
             "put": lambda: self.q.put(bodies[0], block=False),
             "nowait": lambda: self.q.put_nowait(bodies[0]),
-            "timeout": lambda: self.q.push(bytearray(bodies[0]), timeout=0.0001),
+            "timeout": lambda: self.q.put(bytearray(bodies[0]), timeout=0.0001),
         }
         self.put(calls[how], bodies)
 

@@ -306,8 +306,8 @@ class TwoProcesses(Machine):
             self.end_peer()
         if self.queue is not None:
             self.q.close()
-        if self.gate_name:
-            semaphore.unlink(self.gate_name)
+        if self._semaphore_name:
+            semaphore.unlink(self._semaphore_name)
         self.held.clear()
         self.stale.clear()
         shutil.rmtree(self.directory)

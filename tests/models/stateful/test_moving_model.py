@@ -170,9 +170,9 @@ class Moving(RuleBasedStateMachine):
         elif how == "park":
             self.c.park(item)
         elif how == "dead":
-            item.dead("broken")
+            item.dead_letter("broken")
         elif how == "lapse":
-            item.extend(0)
+            item.extend_lease(0)
         else:
             item.nack({"soon": SOON, "hours": HOURS, "nack": 0}[how])
         after = {"ack": DONE, "hours": LATER, "park": PARKED, "dead": DEAD}.get(how, READY)

@@ -134,7 +134,7 @@ def letters(path: Path) -> None:
     with mpqueue.Queue(path, **SMALL, max_attempts=2) as queue:
         queue.put_many([b"bad", b"worse", b"good"])
         with queue.consumer() as consumer:
-            consumer.reserve().dead("rejected")
+            consumer.reserve().dead_letter("rejected")
             for _ in range(2):
                 consumer.reserve().nack(reason="no luck")
             consumer.reserve().nack()

@@ -157,7 +157,7 @@ def test_a_backup_and_its_dead_letters_are_read_with_the_same_key(
     q = open_queue(codec=aes(1))
     q.put_many(["dead", SECRET])
     with q.consumer() as c:
-        c.reserve().dead()
+        c.reserve().dead_letter()
         mpqueue.backup(q.path, tmp_path / "copy")
     with mpqueue.Queue(tmp_path / "copy", codec=aes(1)) as copy:
         copy.put("new")

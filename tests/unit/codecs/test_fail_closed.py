@@ -77,7 +77,7 @@ def test_failure_reasons_are_encrypted(opened: Any, spool: Path) -> None:
         with contextlib.suppress(ValueError), consumer.reserve():
             raise ValueError(MARKER)
         consumer.reserve().nack(0.001, reason=MARKER * 100)
-        consumer.reserve().dead(MARKER)
+        consumer.reserve().dead_letter(MARKER)
         (letter,) = queue.dead
         assert (letter.reason, letter.first_failure) == (MARKER, f"ValueError: {MARKER}")
         assert letter.last_failure == (MARKER * 100)[:690]

@@ -57,11 +57,11 @@ def _plant(open_queue: OpenQueue, *bodies: bytes) -> None:
 def test_every_put_encodes_and_every_take_decodes(open_queue: OpenQueue) -> None:
     q = open_queue(codec="json")
     q.put({"a": [1, None]})
-    q.push([], headers={"k": "v"})
+    q.put([], headers={"k": "v"})
     q.put_nowait("text", on_full="drop")
-    q.try_push(3)
+    q.put_nowait(3)
     q.put_many([4.5, True])
-    q.enqueue_bulk(iter([None]), atomic=False)
+    q.put_many(iter([None]), atomic=False)
     with q.batch() as batch:
         batch.append({})
         batch.append(8)

@@ -152,7 +152,7 @@ def test_drain_raises_when_the_ack_window_is_full(open_queue: OpenQueue) -> None
             item.nack()
 
 
-@pytest.mark.parametrize("call", ["__enter__", "nack", "dead", "release"])
+@pytest.mark.parametrize("call", ["__enter__", "nack", "dead_letter", "release"])
 def test_an_acked_item_cannot_be_used(filled: Filled, call: str) -> None:
     q, c = filled(3)
     items = [c.take(), next(c.drain(ack="on_read")), c.reserve()]
@@ -168,7 +168,7 @@ def test_an_acked_batch_cannot_be_used(open_queue: OpenQueue, call: str) -> None
     q = open_queue()
     q.put(b"x")
     with q.consumer() as c:
-        batch = c.reserve_batch(1)
+        batch = c.reserve_buffer(1)
         batch.ack()
         with pytest.raises(mpqueue.StaleItem):
             getattr(batch, call)()

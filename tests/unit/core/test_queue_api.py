@@ -54,7 +54,7 @@ def _raise() -> None:
 def test_put_returns_growing_seqs_and_push_is_the_same(open_queue: OpenQueue) -> None:
     q = open_queue()
     first = q.put(b"a")
-    assert [q.push(b"b"), q.put_nowait(b"c"), q.try_push(b"d")] == [first + i for i in (1, 2, 3)]
+    assert [q.put(b"b"), q.put_nowait(b"c"), q.put_nowait(b"d")] == [first + i for i in (1, 2, 3)]
     assert len(q) == 4
 
 
@@ -428,7 +428,7 @@ def test_queue_pickles_to_path_and_options(open_queue: OpenQueue) -> None:
     q.put(b"x")
     with pickle.loads(pickle.dumps(q)) as copy:
         assert type(copy) is mpqueue.Queue
-        assert copy.incarnation != q.incarnation
+        assert copy._incarnation != q._incarnation
         assert (copy.path, copy.uuid, len(copy)) == (q.path, q.uuid, 1)
         copy.put(b"y")
     assert len(q) == 2
@@ -436,7 +436,7 @@ def test_queue_pickles_to_path_and_options(open_queue: OpenQueue) -> None:
 
 def test_destroy_needs_the_queue_alone(open_queue: OpenQueue, spool: Path) -> None:
     q = open_queue()
-    name = q.gate_name
+    name = q._semaphore_name
     with pytest.raises(mpqueue.QueueInUse) as busy:
         mpqueue.destroy(spool)
     assert busy.value.pid in (os.getpid(), -1)
@@ -454,7 +454,7 @@ def test_mode_is_kept_whatever_the_umask(spool: Path) -> None:
     old = os.umask(0o077)
     try:
         with mpqueue.Queue(spool, segment_size=65536, mode=0o660) as q:
-            found = semaphore.inspect(q.gate_name)
+            found = semaphore.inspect(q._semaphore_name)
     finally:
         os.umask(old)
     assert stat.S_IMODE((spool / "meta").stat().st_mode) == 0o660
@@ -513,7 +513,7 @@ def test_members_show_who_is_attached(open_queue: OpenQueue) -> None:
     q = open_queue()
     q.put(b"x")
     with q.consumer():
-        (me,) = [member for member in q.members() if member.incarnation == q.incarnation]
+        (me,) = [member for member in q.members() if member.incarnation == q._incarnation]
     assert (me.pid, me.alive, me.consumer, me.items_enqueued) == (os.getpid(), True, True, 1)
     assert me.joined_at > 1e9
 

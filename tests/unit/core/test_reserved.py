@@ -168,7 +168,7 @@ def test_arrays_at_the_exit_of_the_process(run_python: RunPython, spool: Path) -
         q = mpqueue.Queue(sys.argv[1])
         q.put_array(numpy.arange(100))
         c = q.consumer()
-        first, second = c.reserve_array(50, "i8"), c.reserve_batch(10)
+        first, second = c.reserve_array(50, "i8"), c.reserve_buffer(10)
         first.ack()
         sys.modules["kept"] = first.array, second, memoryview(second.data)
         print(first.array.sum())
@@ -239,7 +239,7 @@ def test_a_batch_has_all_bodies_in_one_buffer(q: mpqueue.Queue, c: mpqueue.Consu
     for body in bodies:
         q.put(body, headers={"n": body[:1].decode()})
     q.put_many(bodies)
-    with c.reserve_batch(100) as batch:
+    with c.reserve_buffer(100) as batch:
         assert list(batch) == bodies * 2
         assert (len(batch), batch[2]) == (12, bodies[2])
         assert bytes(batch.data) == b"".join(bodies * 2)
@@ -250,13 +250,13 @@ def test_a_batch_has_all_bodies_in_one_buffer(q: mpqueue.Queue, c: mpqueue.Consu
         with pytest.raises(IndexError):
             batch[12]
     assert len(q) == 0
-    empty = c.reserve_batch(5, timeout=0)
+    empty = c.reserve_buffer(5, timeout=0)
     assert (len(empty), len(empty.data), list(empty.offsets), list(empty.seqs)) == (0, 0, [0], [])
 
 
 def test_settling_singly_and_as_a_whole(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:
     q.put_array(np.arange(20))
-    for take in (c.reserve_batch, lambda n: c.reserve_array(n, "i8")):
+    for take in (c.reserve_buffer, lambda n: c.reserve_array(n, "i8")):
         taken = take(10)
         taken.ack(0)
         taken.ack(0)  # a repeat is harmless
@@ -284,7 +284,7 @@ def test_an_exception_gives_all_back_and_dead_letters_know_it(open_queue: OpenQu
     q = open_queue(max_attempts=1)
     q.put_many([b"a", b"b", b"c"])
     with q.consumer() as c:
-        with pytest.raises(RuntimeError), c.reserve_batch(3) as batch:
+        with pytest.raises(RuntimeError), c.reserve_buffer(3) as batch:
             batch.ack(0)
             raise RuntimeError("no room")
         assert q.stats().items_nacked == 2
@@ -295,18 +295,18 @@ def test_an_exception_gives_all_back_and_dead_letters_know_it(open_queue: OpenQu
 
 def test_dropped_ones_are_ready_again_with_a_warning(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:
     q.put_array(np.arange(10))
-    for take in (c.reserve_batch, lambda n: c.reserve_array(n, "i8")):
+    for take in (c.reserve_buffer, lambda n: c.reserve_array(n, "i8")):
         taken = take(10)
         taken.ack(9 if len(q) == 10 else 8)
         with pytest.warns(RuntimeWarning, match=r"^[89] reserved items of"):
             del taken
     assert (len(q), q.stats().reserved_items) == (8, 0)
-    taken = c.reserve_batch(10)
+    taken = c.reserve_buffer(10)
     c.rewind()
     with pytest.raises(mpqueue.StaleItem):
         taken.ack()
     del taken  # in nobody's hands: no warning
-    taken = c.reserve_batch(10)
+    taken = c.reserve_buffer(10)
     c.close()
     assert taken.settled
     with pytest.raises(mpqueue.Closed):
@@ -318,7 +318,7 @@ def test_waits_for_the_first_and_ends_when_sealed(
 ) -> None:
     assert len(c.reserve_array(5, "i8", timeout=0.001)) == 0
     other = open_queue()
-    for take in (lambda: c.reserve_batch(5, linger=0.001), lambda: c.reserve_array(5, "i8")):
+    for take in (lambda: c.reserve_buffer(5, linger=0.001), lambda: c.reserve_array(5, "i8")):
         putter = threading.Thread(target=other.put_array, args=(np.arange(3),))
         putter.start()
         got = 0
@@ -330,7 +330,7 @@ def test_waits_for_the_first_and_ends_when_sealed(
     with pytest.raises(mpqueue.Sealed):
         c.reserve_array(5, "i8")
     with pytest.raises(mpqueue.Sealed):
-        c.reserve_batch(5)
+        c.reserve_buffer(5)
 
 
 @settings(max_examples=25, suppress_health_check=[HealthCheck.function_scoped_fixture])
@@ -351,7 +351,7 @@ def test_every_way_to_take_finds_the_same_items(
                 assert [row.tobytes() for row in taken.array] == list(taken)
                 found += taken
         elif way == "b":
-            with c.reserve_batch(count, max_bytes=count * 500) as taken:
+            with c.reserve_buffer(count, max_bytes=count * 500) as taken:
                 found += taken
         else:
             items = c.reserve_many(count)
@@ -363,13 +363,13 @@ def test_every_way_to_take_finds_the_same_items(
 
 def test_limits_beyond_a_word_are_no_limits(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:
     q.put_many([b"one", b"two"])
-    with c.reserve_batch(2**70, max_bytes=2**70 + 1) as batch:
+    with c.reserve_buffer(2**70, max_bytes=2**70 + 1) as batch:
         assert [*batch] == [b"one", b"two"]
 
 
 def test_a_buffer_that_was_cut_short_is_not_read(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:
     q.put_many([b"one", b"two"])
-    with c.reserve_batch(2) as batch:
+    with c.reserve_buffer(2) as batch:
         batch.data.obj.clear()
         with pytest.raises(BufferError):
             batch[1]

@@ -222,7 +222,7 @@ def test_a_dropped_handle_releases_the_role(opener: Open, codec: Any) -> None:
     try:
         q = opener(codec=codec)
         q.put_many(jobs(3))
-        q.consumer().reserve().dead()
+        q.consumer().reserve().dead_letter()
         assert len(q.dead) == 1
         q.task_done(q.get())
         q.get()

@@ -94,7 +94,7 @@ def test_a_nack_and_a_lease_that_ran_out_are_failures_too(open_queue: OpenQueue)
     with q.consumer() as c:
         c.reserve().nack(reason="no \0 disk")
         item = c.reserve()
-        item.extend(0)
+        item.extend_lease(0)
         assert c.reserve(0.2) is None
         assert item.settled
     letter = q.dead.peek()
@@ -132,18 +132,18 @@ def test_an_item_is_given_up_by_hand(open_queue: OpenQueue) -> None:
     q.put_many([b"a", b"b", b"c"])
     with q.consumer() as c:
         a, b = c.reserve(), c.reserve()
-        b.dead(reason="no such user \u2603")
+        b.dead_letter(reason="no such user \u2603")
         assert (b.settled, q.stats().reserved_items, len(q)) == (True, 1, 2)
         with pytest.raises(mpqueue.StaleItem):
             b.ack()  # whoever acks must not believe that it is done
         with c.reserve() as item:
-            item.dead()
+            item.dead_letter()
         a.ack()
-        for late in (a.dead, lambda: a.dead("again")):
+        for late in (a.dead, lambda: a.dead_letter("again")):
             with pytest.raises(mpqueue.StaleItem, match="acked"):
                 late()
         with pytest.raises(TypeError, match="reason is a str"):
-            a.dead(b"bytes")
+            a.dead_letter(b"bytes")
     assert [(letter.body, letter.reason) for letter in q.dead] == [
         (b"b", "no such user \u2603"),
         (b"c", "rejected"),
@@ -178,7 +178,7 @@ def test_dead_letters_that_take_nothing_keep_the_item_and_stop_nobody(
             third = c.reserve(0)
             assert third.body == b"third", "second stays, unseen"
             with pytest.raises(mpqueue.Full, match="dead"):
-                third.dead()
+                third.dead_letter()
             third.nack()
             with c.reserve(0) as item:
                 assert item.body == b"good"
@@ -200,11 +200,11 @@ def test_an_item_in_hand_stays_in_hand_when_it_cannot_be_moved(open_queue: OpenQ
     with q.consumer() as c:
         item = c.reserve()
         with pytest.raises((mpqueue.NotAQueue, OSError)):
-            item.dead()
+            item.dead_letter()
         assert (q.stats().reserved_items, item.settled) == (1, False)
-        item.extend(1)
+        item.extend_lease(1)
         Path(q.path, "dead").unlink()
-        item.dead()
+        item.dead_letter()
     assert len(q.dead) == 1
 
 
@@ -252,7 +252,7 @@ def test_encrypted_letters_are_read_with_the_keys_of_their_queue(spool: Path) ->
     with mpqueue.Queue(spool, codec=codec) as q:
         q.put({"secret": 5})
         with q.consumer() as c:
-            c.reserve().dead()
+            c.reserve().dead_letter()
         (letter,) = q.dead
         assert b"secret" not in letter.body
         assert q.dead.value(letter) == {"secret": 5}
@@ -273,11 +273,11 @@ def test_a_moved_queue_leaves_no_letter_where_another_one_is(spool: Path) -> Non
             spool.rename(moved)
             mpqueue.Queue(spool).close()
             with pytest.raises(mpqueue.QueueRemoved, match="not at this path"):
-                item.dead()
+                item.dead_letter()
             assert not (spool / "dead").exists()
             shutil.rmtree(spool)
             moved.rename(spool)
-            item.dead()
+            item.dead_letter()
         assert len(q.dead) == 1
 
 
@@ -285,7 +285,7 @@ def test_modes_codec_and_durability_are_those_of_the_queue(spool: Path) -> None:
     with mpqueue.Queue(spool, codec="json", durability="sync", mode=0o660) as q:
         q.put({"user": 5})
         with q.consumer() as c:
-            c.reserve().dead()
+            c.reserve().dead_letter()
         dead = q.dead.queue
         assert (dead.options.codec, dead.options.durability) == ("json", "sync")
         assert (dead.options.capacity, dead.options.max_bytes) == (None, None)

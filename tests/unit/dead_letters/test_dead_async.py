@@ -16,11 +16,11 @@ def test_a_task_moves_an_item_to_the_dead_letters(open_queue: OpenQueue) -> None
         async with AsyncQueue(open_queue()) as q, q.consumer() as c:
             await q.put_many([b"a", b"b"])
             item = await c.reserve()
-            await c.dead(item, reason="no")
+            await c.dead_letter(item, reason="no")
             assert item.settled
             with pytest.raises(mpqueue.StaleItem):
-                await c.dead(item)
-            await c.dead(await c.reserve())
+                await c.dead_letter(item)
+            await c.dead_letter(await c.reserve())
             letters = [(letter.body, letter.reason) for letter in q.queue.dead]
             assert letters == [(b"a", "no"), (b"b", "rejected")]
 
@@ -34,7 +34,7 @@ def test_a_waiting_task_gets_what_another_one_let_lapse(open_queue: OpenQueue) -
             stuck = await c.reserve()
             waiting = asyncio.create_task(c.reserve())
             await asyncio.sleep(0)
-            stuck.extend(0.01)
+            stuck.extend_lease(0.01)
             again = await waiting
             assert (again.seq, again.attempts, stuck.settled) == (stuck.seq, 2, True)
             await c.ack(again)

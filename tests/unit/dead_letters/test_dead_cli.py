@@ -23,7 +23,7 @@ def graves(spool: Path) -> Path:
         with q.consumer() as c:
             c.reserve().nack(reason="no user")
             for item in c.drain():
-                item.dead()
+                item.dead_letter()
     return spool
 
 
@@ -52,7 +52,7 @@ def test_list_and_show(graves: Path) -> None:
     assert "no user" in run("show", graves, 1)
     with mpqueue.Queue(graves) as q, q.consumer() as c:
         q.put(b"\x1b[2J", headers={"h": "\x1b[2J"})
-        c.reserve().dead("\x1b[2J")
+        c.reserve().dead_letter("\x1b[2J")
     assert "\x1b" not in run("show", graves) + run("list", graves), "no terminal obeys an item"
     run("drop", graves, 4)
     assert run("show", graves, 99, code=common.EMPTY) == ""
@@ -73,7 +73,7 @@ def test_letters_of_an_encrypted_queue(spool: Path, tmp_path: Path) -> None:
     with mpqueue.Queue(spool, codec=codecs.Aes(codecs.Json(), key_file=keys)) as q:
         q.put({"user": 5})
         with q.consumer() as c:
-            c.reserve().dead()
+            c.reserve().dead_letter()
     assert "user" not in run("show", spool)
     assert json.loads(run("show", spool, "--json", "--key-file", keys))["body"] == '{"user":5}'
     assert "user" in run("list", spool, MPQUEUE_KEY_FILE=str(keys))
@@ -127,7 +127,7 @@ def test_destroy_wants_a_yes_for_dead_letters(graves: Path) -> None:
     assert not graves.exists()
     with mpqueue.Queue(graves, max_attempts=1) as q, q.consumer() as c:
         q.put(b"x")
-        c.reserve().dead()
+        c.reserve().dead_letter()
         q.dead.purge()
     destroy(code=common.OK)
     assert not graves.exists()

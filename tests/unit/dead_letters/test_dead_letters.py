@@ -1,6 +1,6 @@
 """Goal: dead letters can be looked at, put back, dropped and swept, and belong to their queue.
 
-Method: letters made by item.dead(); what concerns the whole directory (destroy, verify, repair,
+Method: letters made by item.dead_letter(); what concerns the whole directory (destroy, verify, repair,
 copies) is done to a queue that has some.
 """
 
@@ -35,7 +35,7 @@ def bury(q: mpqueue.Queue, *bodies: bytes, reason: str = "test") -> list[str]:
     with q.consumer() as c:
         for item in c.drain():
             ids.append(item.id)
-            item.dead(reason)
+            item.dead_letter(reason)
     return ids
 
 
@@ -139,12 +139,12 @@ def test_a_second_letter_of_one_item_is_dropped(open_queue: OpenQueue, tmp_path:
     bury(q)
     with q.consumer() as c:
         for item in c.drain():
-            item.dead()
+            item.dead_letter()
     q.close()
     shutil.copytree(Path(q.path, "dead"), before / "dead")
     with mpqueue.Queue(before) as copy:
         with copy.consumer() as c, c.reserve(0) as item:
-            item.dead()
+            item.dead_letter()
         assert [letter.body for letter in copy.dead] == [b"x", b"x"]
         one, two = (letter.id.rpartition(":")[2] for letter in copy.dead)
         assert one == two
@@ -202,14 +202,14 @@ def test_another_process_puts_back_while_this_one_consumes(open_queue: OpenQueue
     script = "import mpqueue, sys; print(mpqueue.Queue(sys.argv[1]).dead.redrive())"
     with q.consumer() as c:
         q.put(b"other")
-        c.reserve(0).dead()  # this consumer has the dead letters open from now on
+        c.reserve(0).dead_letter()  # this consumer has the dead letters open from now on
         done = subprocess.run(
             [sys.executable, "-P", "-c", script, q.path], capture_output=True, text=True, check=True
         )
         assert done.stdout == "2\n"
         with c.reserve(0) as item:
             assert item.id == ids[0]
-        c.reserve(0).dead()
+        c.reserve(0).dead_letter()
     assert bodies(q) == [b"other"]
 
 
@@ -310,7 +310,7 @@ def test_codecs_and_forks_work_on_letters_too(spool: Path) -> None:
     with mpqueue.Queue(spool, codec="json") as q:
         q.put({"user": 5})
         with q.consumer() as c:
-            c.reserve().dead()
+            c.reserve().dead_letter()
         child = os.fork()
         if child == 0:
             os._exit(len(q.dead) + 10 * q.dead.redrive())
@@ -339,7 +339,7 @@ def again_and_again(q: mpqueue.Queue, moved: Callable[[], int], park: bool) -> N
         def fail(count: int) -> None:
             for _ in range(count):
                 item = c.reserve()
-                c.park(item) if park else item.dead("again")
+                c.park(item) if park else item.dead_letter("again")
 
         thread = threading.Thread(target=fail, args=(4,))
         thread.start()
@@ -376,7 +376,7 @@ def test_what_comes_meanwhile_is_not_dropped(
 
         def select(letter: DeadLetter) -> bool:
             for item in c.drain():
-                item.dead()
+                item.dead_letter()
             return True
 
         assert q.dead.drop(select) == 2
@@ -387,7 +387,7 @@ def test_what_comes_meanwhile_is_not_dropped(
         def bounds(letters: mpqueue.Queue) -> tuple[int, int]:
             found = real(letters)
             q.put(b"newer")
-            c.reserve().dead()
+            c.reserve().dead_letter()
             return found
 
         monkeypatch.setattr(dead, "_bounds", bounds)

@@ -92,7 +92,7 @@ def test_what_is_refused(keyed: Path, tmp_path: Path) -> None:
         run("put", keyed, *wrong, ends=2)
     plain = tmp_path / "plain"
     with mpqueue.Queue(plain) as queue:
-        gate = queue.gate_name
+        gate = queue._semaphore_name
     done = run("put", plain, "--key-from", ":", stdin="1:one\n", ends=7)
     assert "key_window" in done.stderr
     semaphore.unlink(gate)

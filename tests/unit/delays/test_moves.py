@@ -62,7 +62,7 @@ def test_parked_items_cost_nothing_and_come_back_with_their_attempts(
         with pytest.raises(TypeError, match="only an Item"):
             c.park(5)
         c.park(b)
-        other.dead("broken")
+        other.dead_letter("broken")
         assert (len(q), len(q.dead)) == (0, 3)
         q.checkpoint()  # sweeps what is older than nothing
         assert [(letter.body, letter.reason) for letter in q.dead] == [
@@ -157,7 +157,7 @@ def test_the_largest_headers_move_with_the_item_and_its_past(open_queue: OpenQue
         c.reserve().nack(0.001, reason="x" * 2000)
         item = c.reserve()
         assert (item.id, item.attempts, item.headers) == (first.id, 3, headers)
-        item.dead("y" * 2000)
+        item.dead_letter("y" * 2000)
         assert q.dead.redrive() == 1
         item = c.reserve()
         assert (item.id, item.attempts, item.headers) == (first.id, 1, headers)

@@ -1,6 +1,6 @@
 """Goal: an item whose holder takes too long is ready again, and the late holder can do nothing.
 
-Method: leases that are ended with extend(0), or that are short while a reserve blocks for what they
+Method: leases that are ended with extend_lease(0), or that are short while a reserve blocks for what they
 hold; no test depends on how long anything takes. Orders, clocks and rounding are tried at length by
 tests/native/retry/test_lease.c, under a clock of its own.
 """
@@ -20,7 +20,7 @@ from conftest import OpenQueue, RunPython
 
 def lapsed(consumer: mpqueue.Consumer, item: mpqueue.Item) -> mpqueue.Item:
     """Ends the lease of the lowest item in hand, and takes the item anew."""
-    item.extend(0)
+    item.extend_lease(0)
     again = consumer.reserve()
     assert again is not None and again.seq == item.seq
     return again
@@ -47,7 +47,7 @@ def test_a_late_holder_changes_nothing(open_queue: OpenQueue) -> None:
         for late in (
             first.ack,
             first.nack,
-            lambda: first.extend(5),
+            lambda: first.extend_lease(5),
             lambda: c.ack(first),
             lambda: c.ack_many([first, other]),
         ):
@@ -62,7 +62,7 @@ def test_a_late_holder_changes_nothing(open_queue: OpenQueue) -> None:
         assert (q.stats().reserved_items, again.attempts) == (1, 4)
         again.ack()
         assert len(q) == 0
-        for late in (again.nack, lambda: again.extend(1)):
+        for late in (again.nack, lambda: again.extend_lease(1)):
             with pytest.raises(mpqueue.StaleItem, match="was acked"):
                 late()
 
@@ -99,7 +99,7 @@ def test_a_lease_that_ran_out_is_over_though_nobody_asked(open_queue: OpenQueue)
     q.put(b"job")
     with q.consumer() as c:
         item = c.reserve()
-        item.extend(0)
+        item.extend_lease(0)
         assert c.wait(), "it is ready again"
         with pytest.raises(mpqueue.StaleItem):
             item.ack()
@@ -114,12 +114,12 @@ def test_extend_gives_more_time(open_queue: OpenQueue) -> None:
     q.put_many([b"kept", b"not"])
     with q.consumer() as c:
         kept, _ = c.reserve_many(2)
-        kept.extend(3600)
+        kept.extend_lease(3600)
         for attempts in range(2, 6):  # each of them waits for the other lease
             again = c.reserve()
             assert (again.seq, again.attempts) == (2, attempts)
         kept.ack()
-        again.extend(10**30)  # as good as for ever
+        again.extend_lease(10**30)  # as good as for ever
         again.ack()
     assert len(q) == 0
 
@@ -129,11 +129,11 @@ def test_what_is_no_time_is_refused(open_queue: OpenQueue) -> None:
     q.put(b"job")
     with q.consumer() as c, c.reserve() as item:
         for wrong in (-1, float("nan")):
-            with pytest.raises(ValueError, match=r"extend\(\) takes .* seconds >= 0, not"):
-                item.extend(wrong)
+            with pytest.raises(ValueError, match=r"extend_lease\(\) takes .* seconds >= 0, not"):
+                item.extend_lease(wrong)
         for kind in (None, "soon"):
             with pytest.raises(TypeError):
-                item.extend(kind)
+                item.extend_lease(kind)
     assert len(q) == 0
 
 
@@ -142,7 +142,7 @@ def test_without_the_option_there_are_no_leases(open_queue: OpenQueue) -> None:
     assert q.options.lease_timeout is None
     q.put(b"job")
     with q.consumer() as c, c.reserve() as item:
-        item.extend(0)
+        item.extend_lease(0)
         assert c.reserve(0.001) is None
     assert (len(q), q.stats().leases_expired) == (0, 0)
 
@@ -155,8 +155,8 @@ def test_the_option_is_set_for_what_is_handed_out_from_then_on(open_queue: OpenQ
         open_queue().set_options(lease_timeout=3600)
         assert q.options.lease_timeout == 3600.0
         bound = c.reserve()
-        bound.extend(0)
-        free.extend(0)
+        bound.extend_lease(0)
+        free.extend_lease(0)
         again = c.reserve()
         assert again.seq == bound.seq
         free.ack()
@@ -176,7 +176,7 @@ def test_everything_in_hand_may_lapse_at_once(open_queue: OpenQueue) -> None:
     with q.consumer() as c:
         items = c.reserve_many(3000)
         for item in reversed(items):
-            item.extend(0)
+            item.extend_lease(0)
         again = []
         while len(again) < 3000:
             again += c.reserve_many(3000)
@@ -195,7 +195,7 @@ def test_a_waiting_thread_gets_what_another_one_let_lapse(open_queue: OpenQueue)
         got: list[mpqueue.Item] = []
         waiter = threading.Thread(target=lambda: got.append(c.reserve()))
         waiter.start()
-        item.extend(0.001)
+        item.extend_lease(0.001)
         waiter.join()
         assert got[0].attempts == 2
         got[0].ack()
@@ -232,7 +232,7 @@ def test_items_of_a_parent_or_of_a_closed_consumer_are_nobodys(open_queue: OpenQ
     q.put(b"job")
     c = q.consumer()
     item = c.reserve()
-    calls = (item.ack, item.nack, item.release, item.dead, lambda: item.extend(5))
+    calls = (item.ack, item.nack, item.release, item.dead_letter, lambda: item.extend_lease(5))
 
     def refused() -> int:
         count = 0
@@ -247,7 +247,7 @@ def test_items_of_a_parent_or_of_a_closed_consumer_are_nobodys(open_queue: OpenQ
     if child == 0:
         os._exit(refused())
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == len(calls)
-    item.extend(5)
+    item.extend_lease(5)
     c.close()
     assert refused() == len(calls)
     with q.consumer() as after, after.reserve(0) as item:
@@ -261,7 +261,7 @@ def test_the_count_outlives_a_restart_of_the_machine(spool: Path, run_python: Ru
             q.put(b"job")
             with q.consumer() as c:
                 first = c.reserve()
-                first.extend(0)
+                first.extend_lease(0)
                 c.reserve().ack()
     """
     run_python(script, spool)

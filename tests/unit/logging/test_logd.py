@@ -367,7 +367,7 @@ def test_what_was_put_off_or_put_back_is_written(spool: Path, tmp_path: Path) ->
         q.put(b"dead letter")
         q.put(b"put off", delay=0.2)
         with q.consumer() as consumer:
-            consumer.reserve().dead("no reader")
+            consumer.reserve().dead_letter("no reader")
         q.put(b"plain")
         assert _run(spool, file, "--raw") == common.OK
         q.dead.redrive()

@@ -83,7 +83,7 @@ def test_in_the_last_dead_letter(spool: Path) -> None:
     with mpqueue.Queue(spool, segment_size=SIZE) as queue, queue.consumer() as consumer:
         queue.put_many(BODIES)
         for item in consumer.reserve_many(len(BODIES)):
-            item.dead("rejected")
+            item.dead_letter("rejected")
     check_one_loss(spool / "dead", 9)
 
 

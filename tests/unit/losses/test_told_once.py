@@ -156,7 +156,7 @@ def test_an_item_damaged_in_hand_is_told_once_by_dead(q: mpqueue.Queue) -> None:
     assert item is not None
     damage(q, b"damaged item")
     with pytest.raises(mpqueue.Corrupt):
-        item.dead()
+        item.dead_letter()
     assert c.reserve(0) is None
     c.close()
 

@@ -311,14 +311,14 @@ def test_counters_never_fall_over_reopening(open_queue: OpenQueue, spool: Path) 
 def test_a_scrape_leaves_no_trace(busy: mpqueue.Queue, spool: Path) -> None:
     """Not a byte, name, mode or time; not a member; not the consumer role; not a semaphore."""
     busy.close()
-    mpqueue._core.semaphore.unlink(busy.gate_name)
+    mpqueue._core.semaphore.unlink(busy._semaphore_name)
     before = fingerprint(spool)
     for openmetrics in (False, True):
         metrics.render([spool], openmetrics=openmetrics)
     (found,) = {metrics.read(spool).values["members_alive"] for _ in range(3)}
     assert found == 0
     assert fingerprint(spool) == before
-    assert mpqueue._core.semaphore.inspect(busy.gate_name) is None
+    assert mpqueue._core.semaphore.inspect(busy._semaphore_name) is None
     mpqueue.destroy(spool)  # nobody has it open
 
 

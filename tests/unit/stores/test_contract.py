@@ -70,7 +70,7 @@ def test_items_come_in_order_with_their_facts(open_one: Open) -> None:
     before = time.time()
     assert q.put(b"", headers={"kind": "empty", "\u00e4": ""}) == 1
     assert q.put_many([b"a", bytearray(b"b")]) == range(2, 4)
-    assert q.push(b"c") == q.put_nowait(b"d") - 1 == 4
+    assert q.put(b"c") == q.put_nowait(b"d") - 1 == 4
     with q.consumer() as c:
         assert c.peek().settled
         items = [c.reserve() for _ in range(5)]
@@ -118,7 +118,7 @@ def test_what_is_given_back_comes_first_and_stale_items_settle_nothing(open_one:
         first.nack()
         again = c.reserve()
         assert (again.body, again.attempts, again.id) == (b"0", 2, first.id)
-        for act in (first.ack, first.nack, first.release, lambda: first.extend(1)):
+        for act in (first.ack, first.nack, first.release, lambda: first.extend_lease(1)):
             with pytest.raises(mpqueue.StaleItem):
                 act()
         with pytest.raises(mpqueue.StaleItem):
@@ -250,13 +250,13 @@ def test_leases_run_out(open_one: Open) -> None:
     put(q, 2)
     with q.consumer() as c:
         slow, kept = c.reserve_many(2)
-        kept.extend(60)
+        kept.extend_lease(60)
         again = c.reserve()
         assert (again.seq, again.attempts) == (slow.seq, 2)
         assert slow.settled
         with pytest.raises(mpqueue.StaleItem):
             slow.ack()
-        again.extend(60)
+        again.extend_lease(60)
         again.ack()
         kept.ack()
         assert len(q) == 0
@@ -300,7 +300,7 @@ def test_dead_letters_and_back(open_one: Open) -> None:
                 raise LookupError(text)
         item = c.reserve()
         assert item.body == b"1"
-        item.dead("by hand")
+        item.dead_letter("by hand")
         assert (len(q), len(q.dead)) == (1, 2)
         letter, other = q.dead
         assert (letter.reason, letter.attempts, letter.body) == ("attempts", 2, b"0")
@@ -315,7 +315,7 @@ def test_dead_letters_and_back(open_one: Open) -> None:
         assert len(q.dead) == 0
         last, back = c.reserve_many(5)
         assert (last.body, back.body, back.id, back.attempts) == (b"2", b"0", letter.id, 1)
-        back.dead()
+        back.dead_letter()
         with pytest.raises(mpqueue.StaleItem):
             back.ack()
     del last, back, item
@@ -433,7 +433,7 @@ def test_items_are_encrypted_for_those_with_the_key(open_one: Open, tmp_path: Pa
     with q.consumer() as c:
         item = c.reserve()
         assert (item.value, b"secret" in item.body) == ("secret", False)
-        c.reserve().dead()
+        c.reserve().dead_letter()
     del item
     with pytest.raises(mpqueue.KeyMismatch):
         open_one(codec=Aes("json", keys=wrong))
@@ -537,7 +537,7 @@ def test_a_checkpoint_drops_old_dead_letters(open_one: Open) -> None:
     q = open_one(dead_retain=0.001)
     put(q, 2)
     with q.consumer() as c:
-        c.reserve().dead()
+        c.reserve().dead_letter()
         c.park(c.reserve())
     time.sleep(0.002)
     q.checkpoint()
@@ -565,8 +565,8 @@ def test_of_a_settled_item_only_its_own_ack_can_be_repeated(open_one: Open) -> N
         c.reserve().ack()
         stale = [skipped.ack, overtaken.ack]
         for item in items:
-            stale += [item.nack, item.release, item.dead]
-            stale += [partial(item.extend, 1), partial(c.requeue, item)]
+            stale += [item.nack, item.release, item.dead_letter]
+            stale += [partial(item.extend_lease, 1), partial(c.requeue, item)]
         for call in stale:
             with pytest.raises(mpqueue.StaleItem):
                 call()

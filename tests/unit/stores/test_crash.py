@@ -59,7 +59,7 @@ class Program:
             elif step == "nack":
                 item.nack()
             else:
-                item.dead()
+                item.dead_letter()
         self.unsure = set()
 
 

@@ -187,12 +187,12 @@ def test_a_new_item_does_not_inherit_the_attempts_of_its_seq() -> None:
         assert queue.get_nowait() == b"new"
 
 
-@pytest.mark.parametrize("verb", ["ack", "dead"])
+@pytest.mark.parametrize("verb", ["ack", "dead_letter"])
 def test_an_item_is_not_taken_back_during_the_commit_that_settles_it(verb: str) -> None:
     class Slow(MemoryStore):
         def commit(self, ops: Any, durable: bool) -> None:
             if any(value is None for _, value in ops):  # as another thread would, meanwhile
-                item.extend(0)
+                item.extend_lease(0)
                 consumer.rewind()
             super().commit(ops, durable)
 
@@ -221,7 +221,7 @@ def test_a_full_lmdb_can_be_opened_and_drained_in_every_way(tmp_path: Path) -> N
                     queue.put_many([bytes(500)] * together)
     with StoreQueue(store, max_attempts=5) as queue, queue.consumer() as consumer:
         items = consumer.reserve_many(len(queue))
-        items.pop().dead()
+        items.pop().dead_letter()
         items.pop().nack(3600)
         consumer.requeue(items.pop())
         consumer.ack_many(items[::2])  # which copies every page
@@ -239,7 +239,14 @@ def test_a_locked_database_takes_nothing_and_goes_on(tmp_path: Path) -> None:
         queue.put_many([b"1", b"2"])
         item = consumer.reserve()
         other.execute("BEGIN IMMEDIATE")
-        calls = (item.ack, item.dead, item.release, consumer.reserve, queue.flush, queue.seal)
+        calls = (
+            item.ack,
+            item.dead_letter,
+            item.release,
+            consumer.reserve,
+            queue.flush,
+            queue.seal,
+        )
         for call in (lambda: queue.put(b"no", key="k"), *calls):
             with pytest.raises(mpqueue.LockTimeout, match="nothing was written"):
                 call()

@@ -218,7 +218,7 @@ class Worker:
 
         for item, lease in list(self._leases.items()):
             try:
-                item.extend(lease)
+                item.extend_lease(lease)
             except StaleItem:  # whoever settles it is told
                 self._leases.pop(item, None)
             except MpqueueError as error:
@@ -437,7 +437,7 @@ class Worker:
 
     def _bury(self, item: mpqueue.Item, reason: str) -> None:
         with self._settling([item]):
-            item.dead(reason)
+            item.dead_letter(reason)
             self._dead += 1
 
     @contextlib.contextmanager
