@@ -1,5 +1,5 @@
-# The core's protocols as Spin models: `make check` takes about a minute, `make full` many more and
-# some gigabytes. Needs spin and a C compiler. What is modelled: the header of each .pml.
+# Checks the Spin models of the core's protocols. Requires spin and a C compiler.
+# `make check` takes about a minute. `make full` takes much longer and needs several GB of memory.
 PYTHON ?= python3
 
 .PHONY: check full

@@ -1,33 +1,40 @@
-/* claim.pml - claim, write, publish; the gap of a dead claimant; the A/B record of the tail.
+/* Model of claiming, writing and publishing frames, and of skipping a dead producer's claim.
  *
- * step here                        in C (mpqueue/native)
- * take the lock                    lock.c; one step here, lock.pml proves it
- * read the record                  mpq_claim: mpq_tail_read under the lock
- * headers beyond the tail          write_headers (claim.c), mpq_frame_header_write
- * words of the inactive half       mpq_tail_write: store_half, the check word last (control.c)
- * the selector                     mpq_tail_write: the one commit
- * body, then READY                 mpq_claim_write, mpq_claim_publish: last frame to first
- * the reader's copy                mpq_tail_read without the lock: selector, words, selector
- * walk, gap, settle                step_frame, mpq_mark_claim_as_gap, settle_gap (scan.c)
+ * The tail record has two halves. A writer fills the inactive half and commits it by incrementing
+ * the selector. A gap is a frame that the consumer skips because its producer died.
  *
- * One producer puts a batch of two, another a single item; either may be reborn. Position and seq
- * are the same number here, so a torn copy is one where they differ.
+ * Step                                    Implementation in mpqueue/native
+ * Take the header lock                    shm/lock.c (atomic here; see lock.pml)
+ * Write frame headers after the tail      producer/claim.c
+ * Write the inactive half and selector    shm/control.c: mpq_tail_write
+ * Write bodies, publish last to first     producer/claim.c: mpq_claim_publish
+ * Read the tail without the lock          shm/control.c: mpq_tail_read
+ * Scan and settle frames                  consumer/scan.c
+ * Turn an abandoned claim into a gap      log/frame.c: mpq_mark_claim_as_gap
  *
- * Holds (assertions): a copy of the record is never torn and always agrees with its check, also
- * after a death in the middle of its writing; every frame below the tail has a header; an item is
- * handed out with its whole body; a batch is delivered whole or not at all; what a put returned
- * for is delivered; the claimant alone publishes. Nobody waits for ever (invalid end state).
+ * One producer puts a batch of two items and another puts a single item. Either may restart after
+ * a kill. Positions equal sequence numbers in this model, so a difference indicates a torn read.
  *
- * BREAK_IN_PLACE       the words are written into the active half
- * BREAK_SELECT_FIRST   the selector is stored before the headers
- * BREAK_PUBLISH_FIRST  READY before the body
- * BREAK_FIRST_TO_LAST  a batch is published first to last
- * BREAK_GAP_ALIVE      a claim that was waited for long enough becomes a gap
- * BREAK_GAP_BLIND      ... or one whose claimant published it and ended after the walk's look
- * BREAK_GAP_ORDER      gaps first to last, and not looked after again
- * BREAK_NO_RECHECK     the reader does not look at the selector again */
-#ifndef MORTALS
-#define MORTALS 3 /* 2: the consumer lives on; 1: so does the second producer */
+ * Verified properties:
+ * - A read of the tail record is never torn, even if a writer was killed during an update.
+ * - Every frame before the tail has a header.
+ * - A delivered item has its complete body.
+ * - A batch is delivered completely or not at all.
+ * - Every item whose put returned is delivered.
+ * - A frame remains claimed by its live producer until that producer publishes it.
+ * - There is no deadlock.
+ *
+ * Seeded bugs:
+ * BREAK_IN_PLACE       The producer overwrites the active half of the tail record.
+ * BREAK_SELECT_FIRST   The producer commits the tail before it writes the headers.
+ * BREAK_PUBLISH_FIRST  The producer publishes a frame before it writes the body.
+ * BREAK_FIRST_TO_LAST  The producer publishes a batch from first frame to last.
+ * BREAK_GAP_ALIVE      The consumer turns a live producer's claim into a gap after a timeout.
+ * BREAK_GAP_BLIND      The consumer does not reread the frame after finding its producer dead.
+ * BREAK_GAP_ORDER      The consumer marks gaps first to last and does not resume after a kill.
+ * BREAK_NO_RECHECK     The consumer does not reread the selector after reading the tail record. */
+#ifndef VICTIMS
+#define VICTIMS 3 /* 2 excludes the consumer, and 1 also excludes the second producer. */
 #endif
 #define PRODUCERS 2
 #define CONSUMER 3
@@ -35,14 +42,14 @@
 #define INCARNATIONS 3
 #endif
 #define FRAMES 8
-#include "mortal.pml"
+#include "killer.pml"
 
 #define FREE 0
 #define CLAIMED 1
 #define READY 2
 #define GAP 3
 #define CODE(s) ((s) & 3)
-#define BY(s) ((s) >> 2)
+#define OWNER(s) ((s) >> 2)
 #define ONLY 0
 #define FIRST 1
 #define LAST 2
@@ -53,15 +60,15 @@ bool alive[INCARNATIONS + 1];
 byte selector = 0;
 byte position[2], seq[2], check[2];
 byte state[FRAMES], role[FRAMES], header[FRAMES], body[FRAMES];
-byte floor = 0; /* the consumer's record: what it settled */
-byte returned = 0, delivered = 0; /* one bit a frame */
+byte floor = 0; /* the ack floor: all earlier frames are settled */
+byte returned = 0, delivered = 0; /* one bit per frame */
 bool consumed = false;
 
-active [PRODUCERS] proctype Producer() MORTAL {
+active [PRODUCERS] proctype Producer() KILLABLE {
   byte me, at, half, count, i;
-  bool over;
+  bool finished;
   do
-  :: over -> break
+  :: finished -> break
   :: else ->
      {
        atomic {
@@ -134,28 +141,28 @@ active [PRODUCERS] proctype Producer() MORTAL {
          at = 0; half = 0; i = 0
        };
        alive[me] = false;
-out:   over = true
+out:   finished = true
      } unless { KILLED };
      if
-     :: over -> break
+     :: finished -> break
      :: else ->
-        atomic { BURIED; at = 0; half = 0; count = 0; i = 0 };
+        atomic { FINISH_KILL; at = 0; half = 0; count = 0; i = 0 };
         atomic { alive[me] = false; me = 0 }
      fi
   od;
-  GONE
+  EXIT
 }
 
 inline gap(n) {
   atomic {
     if
-    :: CODE(state[n]) != GAP -> state[n] = BY(state[n]) << 2 | GAP
+    :: CODE(state[n]) != GAP -> state[n] = OWNER(state[n]) << 2 | GAP
     :: else
     fi
   }
 }
 
-active proctype Consumer() MORTAL {
+active proctype Consumer() KILLABLE {
   byte at, pos, num, sum, sel, now;
   do
   :: consumed -> break
@@ -180,7 +187,7 @@ active proctype Consumer() MORTAL {
                 atomic { now = state[at]; assert(CODE(now) != FREE && header[at] == at + 1) };
                 if
                 :: CODE(now) == READY ->
-                   atomic { assert(body[at] == BY(now)); delivered = delivered | (1 << at) };
+                   atomic { assert(body[at] == OWNER(now)); delivered = delivered | (1 << at) };
                    at++; floor = at
                 :: CODE(now) == CLAIMED ->
                    if
@@ -188,11 +195,11 @@ active proctype Consumer() MORTAL {
 #ifdef BREAK_GAP_ALIVE
                    :: true ->
 #else
-                   :: !alive[BY(now)] ->
+                   :: !alive[OWNER(now)] ->
 #endif
                       if
 #ifndef BREAK_GAP_BLIND
-                      :: CODE(state[at]) == READY -> goto again
+                      :: CODE(state[at]) == READY -> goto retry
 #endif
                       :: else
                       fi;
@@ -217,17 +224,17 @@ active proctype Consumer() MORTAL {
 #endif
                    at++; floor = at
                 fi
-             :: at >= pos && (gone & 6) == 6 && selector == sel -> break
-             :: else -> selector != sel || (gone & 6) == 6
+             :: at >= pos && (exited & 6) == 6 && selector == sel -> break
+             :: else -> selector != sel || (exited & 6) == 6
              fi
           fi;
-again:    atomic { pos = 0; num = 0; sum = 0; sel = 0; now = 0 }
+retry:    atomic { pos = 0; num = 0; sum = 0; sel = 0; now = 0 }
        od;
        consumed = true
      } unless { KILLED };
      if
      :: consumed -> break
-     :: else -> atomic { BURIED; at = 0; pos = 0; num = 0; sum = 0; sel = 0; now = 0 }
+     :: else -> atomic { FINISH_KILL; at = 0; pos = 0; num = 0; sum = 0; sel = 0; now = 0 }
      fi
   od;
   atomic {
@@ -240,5 +247,5 @@ again:    atomic { pos = 0; num = 0; sum = 0; sel = 0; now = 0 }
     :: else -> break
     od
   };
-  GONE
+  EXIT
 }

@@ -1,41 +1,49 @@
-/* cursor.pml - settling, the consumer's A/B record, the ack window, cursor slots, reclaim.
+/* Model of settling items, persisting the cursor and reclaiming segments.
  *
- * step here                        in C (mpqueue/native)
- * walk                             step_frame (scan.c): passes what is acked, else hands out
- * settle                           mpq_settle: the window's word, by tag; follow: the floor (ack.c)
- * inactive half, selector          mpq_consumer_record_write (control.c): the one commit
- * word, complement                 mpq_settle_commit, after the flip
- * take over                        take_over (consumer.c): repeats the last word's store
- * snapshot, write, datasync        write_slot (cursor.c); slots alternate
- * reclaim                          reclaim_inside (reclaim.c): below the floor of both slots
- * power cut                        mpq_rebuild: the newest valid slot; both are written again
+ * The consumer record has two halves, and flipping the selector commits the inactive one. The ack
+ * window is a circular bitmap. Each word has a tag that identifies the sequence numbers it covers.
+ * The cursor file stores snapshots of the ack floor and the window in two alternating slots.
  *
- * Seqs 0..SEQS-1 lie there from the beginning; the window has WORDS words of PER bits, so that it
- * is passed one and a half times. The helper thread's steps fall between settles only: the snapshot
- * is taken under the mutex that they hold. POWER: one power cut; a slot that no datasync covered is
- * then torn or whole, as it likes.
+ * Step                                    Implementation in mpqueue/native
+ * Skip acked items and deliver others     consumer/scan.c
+ * Compute the window word and ack floor   ack/ack.c: mpq_settle
+ * Write the inactive half and selector    shm/control.c: mpq_consumer_record_write
+ * Store the word and its complement       ack/ack.c: mpq_settle_commit
+ * Repeat that store in a new consumer     consumer/consumer.c
+ * Write and sync a cursor slot            ack/cursor.c
+ * Reclaim below the floor of both slots   ack/reclaim.c
+ * Recover from the newest valid slot      recovery/rebuild.c: mpq_rebuild
  *
- * Holds (assertions): what was not settled is never taken for settled, in any lap; what a settle
- * has returned for is not handed out again after a death, nor after a power cut when a cursor write
- * that began later has returned; the count of the settled is exact at each flip; the floor never
- * goes back; what a restart may need was not reclaimed. The end is reached (no invalid end state).
+ * The queue starts with items 0..SEQS-1. The window has WORDS words of PER bits, so it wraps around
+ * with the default SEQS. The cursor writer thread runs only between settles, because it takes its
+ * snapshot under the same mutex. POWER adds one power failure, which may tear any unsynced slot.
  *
- * BREAK_UNTAGGED       bits without a tag
- * BREAK_FLOOR_HANDOUT  the floor passes what was handed out: cursor before data
- * BREAK_WORD_FIRST     the word is stored before the flip
- * BREAK_NO_REPEAT      a new consumer does not repeat the last word's store
- * BREAK_WINDOW_BY_SEQ  handed out while seq < floor + window, whatever word that is in
- * BREAK_ONE_SLOT       (POWER) slots do not alternate
- * BREAK_SLOT_RESTART   (POWER) a new consumer begins with slot 0
- * BREAK_RECLAIM_NEWEST (POWER) what the newest slot has passed is reclaimed, the older may not have
- * BREAK_NO_OPEN_SYNC   (POWER) a new consumer writes over a slot while the other is not synced */
-#define MORTALS 1
+ * Verified properties:
+ * - An unsettled item is never treated as settled, even after the window wraps around.
+ * - A settled item is not redelivered after a kill.
+ * - A settled item is not redelivered after a power failure if a later cursor write completed.
+ * - The final count of settled items is exact unless the power failed.
+ * - A settle never lowers the ack floor.
+ * - Items that recovery may need are not reclaimed.
+ * - There is no deadlock.
+ *
+ * Seeded bugs (the last four require POWER):
+ * BREAK_UNTAGGED        The tags of the window words are ignored.
+ * BREAK_FLOOR_DELIVERY  The ack floor advances past items that are still in flight.
+ * BREAK_WORD_FIRST      The window word is stored before the selector flips.
+ * BREAK_NO_REPEAT       A new consumer does not repeat the last store to the window.
+ * BREAK_WINDOW_BY_SEQ   The delivery limit is floor + window, without rounding down to a word.
+ * BREAK_ONE_SLOT        Every cursor write uses the same slot.
+ * BREAK_SLOT_RESTART    A new consumer always writes slot 0 first.
+ * BREAK_RECLAIM_NEWEST  Items are reclaimed up to the floor of a slot that is not yet synced.
+ * BREAK_NO_OPEN_SYNC    A new consumer overwrites one slot while the other is still unsynced. */
+#define VICTIMS 1
 #define WORDS 2
 #define PER 2
 #ifndef SEQS
 #define SEQS 6
 #endif
-#include "mortal.pml"
+#include "killer.pml"
 
 #define BIT(q) (1 << (q))
 #define AT(q) (((q) / PER) % WORDS)
@@ -45,7 +53,7 @@
 #else
 #define SAME(v, q) ((v) >> 2 == TAG(q))
 #endif
-#define ACKED(q) (word[AT(q)] == twin[AT(q)] && SAME(word[AT(q)], q) && \
+#define ACKED(q) (word[AT(q)] == complement[AT(q)] && SAME(word[AT(q)], q) && \
                   (word[AT(q)] & (1 << ((q) % PER))))
 #ifdef BREAK_WINDOW_BY_SEQ
 #define INSIDE(q) ((q) < floors[selector & 1] + WORDS * PER)
@@ -53,30 +61,30 @@
 #define INSIDE(q) ((q) / PER < floors[selector & 1] / PER + WORDS)
 #endif
 
-/* control */
+/* the control file */
 byte selector = 0, floors[2], counts[2], places[2], values[2];
-byte word[WORDS], twin[WORDS]; /* twin: the complement */
+byte word[WORDS], complement[WORDS]; /* The complement is modeled as a plain copy. */
 /* the cursor file */
 byte slot_floor[2], slot_word0[2], slot_word1[2], slot_number[2];
-bool slot_whole[2] = true, slot_synced[2] = true;
+bool slot_intact[2] = true, slot_synced[2] = true;
 byte reclaimed = 0;
-bool cut = false, ended = false;
-/* what the world knows: bits of seqs */
+bool power_failed = false, ended = false;
+/* Bookkeeping for the assertions, with one bit per sequence number. */
 byte settled = 0, covered = 0, writing = 0;
 
 inline settle(q) {
   atomic {
     value = word[AT(q)];
     if
-    :: value == twin[AT(q)] && SAME(value, q) -> value = value | (1 << (q % PER))
+    :: value == complement[AT(q)] && SAME(value, q) -> value = value | (1 << (q % PER))
     :: else -> value = TAG(q) << 2 | (1 << (q % PER))
     fi;
-    out = out & ~BIT(q);
+    in_flight = in_flight & ~BIT(q);
     half = 1 - (selector & 1);
     floors[half] = 0;
-#ifndef BREAK_FLOOR_HANDOUT
+#ifndef BREAK_FLOOR_DELIVERY
     do
-    :: floors[half] < at && !(out & BIT(floors[half])) -> floors[half] = floors[half] + 1
+    :: floors[half] < at && !(in_flight & BIT(floors[half])) -> floors[half] = floors[half] + 1
     :: else -> break
     od;
 #else
@@ -87,7 +95,7 @@ inline settle(q) {
   };
 #ifdef BREAK_WORD_FIRST
   word[AT(q)] = value;
-  twin[AT(q)] = value;
+  complement[AT(q)] = value;
 #endif
   atomic {
     assert(floors[half] >= floors[1 - half]);
@@ -95,20 +103,20 @@ inline settle(q) {
   };
 #ifndef BREAK_WORD_FIRST
   word[AT(q)] = value;
-  twin[AT(q)] = value;
+  complement[AT(q)] = value;
 #endif
   atomic { value = 0; half = 0 }
 }
 
-active proctype Consumer() MORTAL {
-  byte at, out, value, half, i, stage, into, next, kept[2];
+active proctype Consumer() KILLABLE {
+  byte at, in_flight, value, half, i, stage, into, next, kept[2];
   do
   :: ended -> break
   :: else ->
      {
 #ifndef BREAK_NO_REPEAT
        word[places[selector & 1]] = values[selector & 1];
-       twin[places[selector & 1]] = values[selector & 1];
+       complement[places[selector & 1]] = values[selector & 1];
 #endif
        atomic {
          at = floors[selector & 1];
@@ -119,83 +127,85 @@ active proctype Consumer() MORTAL {
 #ifdef BREAK_SLOT_RESTART
          next = 0
 #else
-         next = (slot_whole[1] && (!slot_whole[0] || slot_number[1] > slot_number[0]) -> 0 : 1)
+         next = (slot_intact[1] && (!slot_intact[0] || slot_number[1] > slot_number[0]) -> 0 : 1)
 #endif
        };
        do
        :: atomic { at < SEQS && INSIDE(at) && ACKED(at) -> assert(settled & BIT(at)); at++ }
        :: atomic { at < SEQS && INSIDE(at) && !ACKED(at) ->
-            assert(!(settled & BIT(at))); out = out | BIT(at); at++ }
-       :: atomic { out != 0 ->
+            assert(!(settled & BIT(at))); in_flight = in_flight | BIT(at); at++ }
+       :: atomic { in_flight != 0 ->
             i = 0;
             do
-            :: out & BIT(i) -> break
-            :: (out >> (i + 1)) != 0 -> i++
+            :: in_flight & BIT(i) -> break
+            :: (in_flight >> (i + 1)) != 0 -> i++
             od
           };
           settle(i);
           i = 0
-       :: atomic { out == 0 && floors[selector & 1] < at -> /* passed without a settle */
+       :: atomic { in_flight == 0 && floors[selector & 1] < at -> /* Advance past acked items. */
             half = 1 - (selector & 1);
             floors[half] = at; counts[half] = counts[1 - half];
             places[half] = places[1 - half]; values[half] = values[1 - half] };
           atomic { selector = 1 - selector; half = 0 }
 #ifdef POWER
-       :: atomic { stage == 0 && !cut && (settled & ~covered) != 0 -> /* the snapshot */
+       :: atomic { stage == 0 && !power_failed && (settled & ~covered) != 0 -> /* the snapshot */
             writing = settled;
 #ifdef BREAK_ONE_SLOT
             next = 0;
 #endif
-            slot_whole[next] = false; slot_synced[next] = false; stage = 1;
+            slot_intact[next] = false; slot_synced[next] = false; stage = 1;
             slot_floor[next] = floors[selector & 1];
             slot_number[next] = slot_number[1 - next] + 1;
-            slot_word0[next] = (word[0] == twin[0] -> word[0] : 0);
-            slot_word1[next] = (word[1] == twin[1] -> word[1] : 0)
+            slot_word0[next] = (word[0] == complement[0] -> word[0] : 0);
+            slot_word1[next] = (word[1] == complement[1] -> word[1] : 0)
 #ifdef BREAK_RECLAIM_NEWEST
             ; reclaimed = slot_floor[next]
 #endif
           }
-       :: atomic { stage == 1 -> slot_whole[next] = true; stage = 2 }
+       :: atomic { stage == 1 -> slot_intact[next] = true; stage = 2 }
        :: atomic { stage == 2 -> /* datasync */
             slot_synced[0] = true; slot_synced[1] = true; covered = covered | writing;
             kept[next] = slot_floor[next]; next = 1 - next; stage = 0; writing = 0;
             reclaimed = (kept[0] < kept[1] -> kept[0] : kept[1]) }
 #endif
-       :: at == SEQS && out == 0 && floors[selector & 1] == SEQS && stage == 0 -> break
+       :: at == SEQS && in_flight == 0 && floors[selector & 1] == SEQS && stage == 0 -> break
        od;
-       atomic { assert(cut || counts[selector & 1] == SEQS); ended = true }
+       atomic { assert(power_failed || counts[selector & 1] == SEQS); ended = true }
      } unless { KILLED };
      if
      :: ended -> break
      :: else ->
-        atomic { BURIED; at = 0; out = 0; value = 0; half = 0; i = 0; stage = 0; into = 0;
+        atomic { FINISH_KILL; at = 0; in_flight = 0; value = 0; half = 0; i = 0; stage = 0;
+          into = 0;
           next = 0; kept[0] = 0; kept[1] = 0; writing = 0 }
      fi
   od;
   atomic {
     assert(settled == (1 << SEQS) - 1);
-    GONE
+    EXIT
   }
 }
 
 #ifdef POWER
-/* With the machine the consumer dies; what a rebuild finds is what the next one begins with. */
-active proctype Power() provided (doomed == NOBODY) {
+/* A power failure kills the consumer. The next consumer starts from the cursor file. */
+active proctype Power() provided (kill_target == NO_TARGET) {
   byte i;
   if
-  :: atomic { !ended -> cut = true;
+  :: atomic { !ended -> power_failed = true;
        do
        :: i < 2 ->
           if
-          :: !slot_synced[i] -> slot_whole[i] = false
+          :: !slot_synced[i] -> slot_intact[i] = false
           :: true
           fi;
           slot_synced[i] = true; i++
        :: else -> break
        od;
-       i = (slot_whole[1] && (!slot_whole[0] || slot_number[1] > slot_number[0]) -> 1 : 0);
-       assert(slot_whole[i] && slot_floor[i] >= reclaimed);
-       word[0] = slot_word0[i]; twin[0] = word[0]; word[1] = slot_word1[i]; twin[1] = word[1];
+       i = (slot_intact[1] && (!slot_intact[0] || slot_number[1] > slot_number[0]) -> 1 : 0);
+       assert(slot_intact[i] && slot_floor[i] >= reclaimed);
+       word[0] = slot_word0[i]; complement[0] = word[0];
+       word[1] = slot_word1[i]; complement[1] = word[1];
        selector = 0; floors[0] = slot_floor[i]; places[0] = 0; values[0] = word[0]; counts[0] = 0;
        settled = (1 << slot_floor[i]) - 1;
        i = 0;
@@ -209,7 +219,7 @@ active proctype Power() provided (doomed == NOBODY) {
        :: else -> break
        od;
        assert((covered & ~settled) == 0);
-       i = 0; doomed = 1 }
+       i = 0; kill_target = 1 }
   :: true
   fi
 }

@@ -1,62 +1,72 @@
-/* flush.pml - the act of flushing, tickets, leadership, the durable watermark, poison.
+/* Model of group commit, the durable watermark and flush errors.
  *
- * step here                        in C (mpqueue/native)
- * claim, publish                   claim.c; claim.pml proves them, so they are one step each
- * ticket                           mpq_flush_ticket: started + 1, after the publication
- * wait                             wait_ticket: done, poison, lead, else by crowd or pair
- * lead, lead_flush                 CAS of flush_owner: 0 or a dead one -> me, me -> 0
- * FLUSH: number                    flush_locked: fetch_add of flush_started
- *        snapshot                  take_snapshot: watermark, tail, settled prefix; frames settle
- *                                  once, so a walk in one step finds what one in many may find
- *        msync begins, ends        write_out; write_segment re-dirties once per mapping
- *        done, watermark           mpq_atomic_max of flush_done, then of durable_position
- *        poison                    mpq_poison after msync has returned
- * consumer below the watermark     step_frame (scan.c) with mpq_visible_limit
- * consumer at the watermark        settle_head, clear_the_way (reserve_wait.c)
+ * Flushes are numbered. A producer's ticket is the number of the next flush to start after it has
+ * published its frame. The leader flushes for all waiting producers. A frame is final once it is
+ * published or marked as a gap. A failed flush poisons the queue, so that later puts fail.
  *
- * Pair or crowd is an estimate from racing stores, so here it is anybody's choice each time.
- * `disk` has a bit for each frame whose terminal state a finished msync covered; nothing else
- * counts. EIO: one msync may fail; the kernel drops its pages and tells each open file description
- * of that time once, a later one nothing.
+ * Step                                    Implementation in mpqueue/native
+ * Claim and publish                       producer/claim.c (atomic here; see claim.pml)
+ * Take a ticket                           log/flush.c: mpq_flush_ticket
+ * Wait, or become the leader              log/flush.c: CAS on flush_owner
+ * Number the flush                        log/flush.c: increment of flush_started
+ * Find the final frames and call msync    log/flush.c
+ * Raise done, then the watermark          log/flush.c: flush_done, durable_position
+ * Poison the queue                        shm/meta.c: mpq_poison
+ * Deliver frames below the watermark      consumer/scan.c: mpq_visible_limit
+ * Flush on behalf of a dead producer      consumer/reserve_wait.c
  *
- * Holds (assertions): a put that returned is on the disk; what lies below the watermark is settled
- * and on the disk; what is handed out is on the disk. Nobody waits for ever (invalid end state):
- * leader, follower and pusher may die at any step, a leader may also stop for ever (STOPS).
+ * The search for final frames is atomic here, which is safe because a final frame stays final.
+ * The implementation uses a racy estimate of contention to choose between waiting for the leader
+ * and flushing in parallel, so the model makes that choice nondeterministically. `disk` has a bit
+ * for each frame whose final state was written by a completed msync.
  *
- * BREAK_NUMBER_LATE     the number is taken after the snapshot
- * BREAK_TICKET_EARLY    the ticket is read before the publication
- * BREAK_DONE_FIRST      done is raised before msync
- * BREAK_WATERMARK_STORE the watermark is stored, not raised
- * BREAK_WATERMARK_LATE  the settled prefix is looked up after msync
- * BREAK_OWN_PAGES       a flush writes its own frame only
- * BREAK_NO_SUCCESSOR    a dead leader is not replaced, and nobody loses patience
- * BREAK_NO_PATIENCE     (STOPS) followers wait for a living leader for ever
- * BREAK_NO_CONSUMER     the consumer does not flush for the dead
- * BREAK_NO_REDIRTY      (EIO) the first flush through a new mapping trusts the page cache
- * BREAK_LATCH_FIRST_OK  (EIO) done is raised although msync failed */
-#ifndef MORTALS
-#define MORTALS 3 /* 2: the consumer lives on */
+ * Options:
+ * - PRODUCERS_ONLY omits the consumer.
+ * - ORPHANS lets the consumer flush only for gaps and for dead producers.
+ * - STOPS lets one producer stop forever during a flush, as with SIGSTOP.
+ * - EIO lets one msync fail. The kernel then treats the pages as clean. It reports the error once
+ *   to each file description that is already open, and never to one that is opened later.
+ *
+ * Verified properties:
+ * - An item is on disk when its put returns successfully.
+ * - Every frame below the watermark, and thus every delivered item, is final and on disk.
+ * - There is no deadlock, even if a process is killed or the leader is stopped.
+ *
+ * Seeded bugs:
+ * BREAK_NUMBER_LATE      A flush takes its number after msync has started.
+ * BREAK_TICKET_EARLY     A producer takes its ticket before it publishes.
+ * BREAK_DONE_FIRST       A flush is marked as done before msync.
+ * BREAK_WATERMARK_STORE  The watermark is set with a plain store, so it can move backward.
+ * BREAK_WATERMARK_LATE   The new watermark is computed after msync.
+ * BREAK_OWN_PAGES        A flush writes only the caller's frame.
+ * BREAK_NO_SUCCESSOR     A dead leader is not replaced, and waiting producers never time out.
+ * BREAK_NO_TIMEOUT       Producers wait forever for a stopped leader (STOPS).
+ * BREAK_NO_CONSUMER      The consumer does not flush on behalf of dead producers.
+ * BREAK_NO_REDIRTY       The first flush through a new mapping does not dirty its pages (EIO).
+ * BREAK_DONE_ON_ERROR    A flush is marked as done even though msync failed (EIO). */
+#ifndef VICTIMS
+#define VICTIMS 3 /* 2 excludes the consumer. */
 #endif
-#define PUSHERS 2
+#define PRODUCERS 2
 #ifndef INCARNATIONS
 #define INCARNATIONS 3
 #endif
 #define FRAMES INCARNATIONS
-#include "mortal.pml"
+#include "killer.pml"
 
 #define CLAIMED 1
 #define READY 2
 #define GAP 3
 #define CODE(i) (state[i] & 3)
-#define BY(i) (state[i] >> 2)
-#define SETTLED(i) (CODE(i) >= READY)
+#define OWNER(i) (state[i] >> 2)
+#define FINAL(i) (CODE(i) >= READY)
 #ifdef BREAK_NO_SUCCESSOR
 #define VACANT(i) ((i) == 0)
 #else
 #define VACANT(i) ((i) == 0 || !alive[i])
 #endif
-#ifdef ORPHANS /* the consumer flushes at once for the dead, for the living only out of patience */
-#define ORPHAN(i) (CODE(i) == GAP || !alive[BY(i)])
+#ifdef ORPHANS /* The real consumer also flushes for a live producer, but only after a timeout. */
+#define ORPHAN(i) (CODE(i) == GAP || !alive[OWNER(i)])
 #else
 #define ORPHAN(i) true
 #endif
@@ -67,12 +77,12 @@ bool alive[INCARNATIONS + 1];
 byte state[FRAMES + 1];
 byte tail = 0, watermark = 0, started = 0, done = 0, leader = 0;
 byte disk = 0, head = 0;
-byte stopped = 0; /* incarnation that stands still for ever */
+byte stopped = 0; /* the incarnation that is stopped forever, or 0 */
 bool poison = false, consumed = false;
 #ifdef EIO
-bool failed = false; /* the one write-back has failed */
-byte dropped = 0; /* frames whose page it took with it */
-bool told[4];
+bool failed = false; /* whether the writeback error has occurred */
+byte dropped = 0; /* frames that the failed writeback did not write */
+bool error_reported[4];
 #endif
 
 inline flush(own) {
@@ -98,22 +108,22 @@ inline flush(own) {
      atomic {
        from = watermark; to = tail; prefix = from;
        do
-       :: prefix < to && SETTLED(prefix) -> prefix++
+       :: prefix < to && FINAL(prefix) -> prefix++
        :: else -> break
        od
      };
 #ifdef BREAK_DONE_FIRST
      atomic { done = (number > done -> number : done) };
 #endif
-     atomic { /* msync begins: it writes what is stored by now */
+     atomic { /* msync starts and covers only the stores made so far. */
        i = from; covered = 0;
        do
        :: i < to ->
           if
 #ifdef BREAK_OWN_PAGES
-          :: i == own && SETTLED(i) -> covered = covered | BIT(i)
+          :: i == own && FINAL(i) -> covered = covered | BIT(i)
 #else
-          :: SETTLED(i) -> covered = covered | BIT(i)
+          :: FINAL(i) -> covered = covered | BIT(i)
 #endif
           :: else
           fi;
@@ -140,7 +150,7 @@ inline flush(own) {
           failed = true; dropped = dropped | (covered & ~disk)
        :: true -> disk = disk | (covered & ~dropped)
        fi;
-       error = (told[_pid] != failed); told[_pid] = failed;
+       error = (error_reported[_pid] != failed); error_reported[_pid] = failed;
 #else
        disk = disk | covered;
 #endif
@@ -149,14 +159,14 @@ inline flush(own) {
 #ifdef BREAK_WATERMARK_LATE
      atomic {
        do
-       :: prefix < to && SETTLED(prefix) -> prefix++
+       :: prefix < to && FINAL(prefix) -> prefix++
        :: else -> break
        od
      };
 #endif
      if
      :: error ->
-#ifdef BREAK_LATCH_FIRST_OK
+#ifdef BREAK_DONE_ON_ERROR
         atomic { done = (number > done -> number : done) };
 #endif
         poison = true
@@ -175,11 +185,11 @@ inline flush(own) {
   atomic { number = 0; from = 0; to = 0; prefix = 0 }
 }
 
-active [PUSHERS] proctype Pusher() MORTAL {
+active [PRODUCERS] proctype Producer() KILLABLE {
   byte me, mine, ticket, seen, number, from, to, prefix, covered, i;
-  bool over, leads, crowd, error, fresh;
+  bool finished, leads, contended, error, fresh;
   do
-  :: over -> break
+  :: finished -> break
   :: else ->
      {
        atomic {
@@ -188,7 +198,7 @@ active [PUSHERS] proctype Pusher() MORTAL {
          :: else -> goto out
          fi;
 #ifdef EIO
-         fresh = true; told[_pid] = failed;
+         fresh = true; error_reported[_pid] = failed;
 #endif
          mine = tail; state[mine] = me << 2 | CLAIMED; tail++
        };
@@ -200,8 +210,8 @@ active [PUSHERS] proctype Pusher() MORTAL {
        ticket = started + 1;
 #endif
        if
-       :: crowd = true
-       :: crowd = false
+       :: contended = true
+       :: contended = false
        fi;
        do
        :: true ->
@@ -226,7 +236,7 @@ active [PUSHERS] proctype Pusher() MORTAL {
           fi;
           seen = 0;
           if
-          :: leads || !crowd ->
+          :: leads || !contended ->
              if
              :: done < ticket || poison -> flush(mine)
              :: else
@@ -242,13 +252,13 @@ active [PUSHERS] proctype Pusher() MORTAL {
              :: error -> goto failure
              :: else
              fi
-          :: !leads && crowd ->
-             if /* a slice that finds nothing new is no step */
+          :: !leads && contended ->
+             if /* Wakeups that observe no change are not modeled. */
              :: done >= ticket || leader == 0 || poison
 #ifndef BREAK_NO_SUCCESSOR
              :: leader != 0 && !alive[leader]
 #endif
-#if !defined(BREAK_NO_PATIENCE) && !defined(BREAK_NO_SUCCESSOR)
+#if !defined(BREAK_NO_TIMEOUT) && !defined(BREAK_NO_SUCCESSOR)
              :: leader != 0 && alive[leader] ->
                 flush(mine);
                 if
@@ -271,13 +281,14 @@ endstop:
        false;
 failure:
        alive[me] = false;
-out:   over = true
+out:   finished = true
      } unless { KILLED };
      if
-     :: over -> break
+     :: finished -> break
      :: else ->
-        atomic { BURIED; ticket = 0; seen = 0; number = 0; from = 0; to = 0; prefix = 0;
-          covered = 0; i = 0; mine = 0; leads = false; crowd = false; error = false; fresh = false;
+        atomic { FINISH_KILL; ticket = 0; seen = 0; number = 0; from = 0; to = 0; prefix = 0;
+          covered = 0; i = 0; mine = 0; leads = false; contended = false; error = false;
+          fresh = false;
           if
           :: stopped == me -> stopped = 0
           :: else
@@ -286,18 +297,18 @@ out:   over = true
         atomic { alive[me] = false; me = 0 }
      fi
   od;
-  GONE
+  EXIT
 }
 
-#define ALL_GONE ((gone & 6) == 6)
+#define ALL_EXITED ((exited & 6) == 6)
 #ifdef STOPS
-#define NOBODY_COMES (stopped != 0 || ALL_GONE)
+#define NO_MORE_PUTS (stopped != 0 || ALL_EXITED)
 #else
-#define NOBODY_COMES ALL_GONE
+#define NO_MORE_PUTS ALL_EXITED
 #endif
 
-#ifndef ALONE /* pushers among themselves */
-active proctype Consumer() MORTAL {
+#ifndef PRODUCERS_ONLY
+active proctype Consumer() KILLABLE {
   byte me, at, number, from, to, prefix, covered, i;
   bool error, fresh;
   do
@@ -306,28 +317,28 @@ active proctype Consumer() MORTAL {
      {
        at = head;
 #ifdef EIO
-       atomic { fresh = true; told[_pid] = failed };
+       atomic { fresh = true; error_reported[_pid] = failed };
 #endif
        do
-       :: watermark < at -> assert(false) /* what was handed out stays below it */
+       :: watermark < at -> assert(false) /* Delivered items must stay below the watermark. */
        :: at < watermark ->
           atomic {
-            assert(SETTLED(at) && (disk & BIT(at)));
+            assert(FINAL(at) && (disk & BIT(at)));
             at++; head = at
           }
        :: at == watermark && at < tail ->
           if
           :: watermark != at || poison
-          :: atomic { CODE(at) == CLAIMED && !alive[BY(at)] -> state[at] = BY(at) << 2 | GAP }
+          :: atomic { CODE(at) == CLAIMED && !alive[OWNER(at)] -> state[at] = OWNER(at) << 2 | GAP }
 #ifndef BREAK_NO_CONSUMER
-          :: SETTLED(at) && !poison && ORPHAN(at) -> flush(at)
+          :: FINAL(at) && !poison && ORPHAN(at) -> flush(at)
 #endif
           fi;
           if
           :: poison && at >= watermark -> break
           :: else
           fi
-       :: at == tail && NOBODY_COMES && at == tail -> break
+       :: at == tail && NO_MORE_PUTS && at == tail -> break
        od;
        goto halted;
 halt: false;
@@ -337,10 +348,10 @@ halted:
      if
      :: consumed -> break
      :: else ->
-        atomic { BURIED; at = 0; number = 0; from = 0; to = 0; prefix = 0; covered = 0; i = 0;
+        atomic { FINISH_KILL; at = 0; number = 0; from = 0; to = 0; prefix = 0; covered = 0; i = 0;
           error = false; fresh = false }
      fi
   od;
-  GONE
+  EXIT
 }
 #endif

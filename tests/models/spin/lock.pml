@@ -1,45 +1,52 @@
-/* lock.pml - the header lock of mpqueue/native/shm/lock.c.
+/* Model of the header lock, including takeover from a dead owner.
  *
- * step here                     in C
- * TRY: CAS 0 -> mine            mpq_lock_try, take(); its spins are the same CAS again
- * TAKEOVER: load, dead?, CAS    mpq_lock_try, the contended branch; DEAD is mpq_member_is_dead
- * SLEEP: load, waiters bit      mpq_lock_sleep
- * token or slice                gate_sleep: the semaphore is a hint; a slice that finds nothing new
- *                               comes back to where it was, so it is no step
- * RELEASE: CAS, CAS, post       mpq_lock_release, gate_post (posts only at zero)
- * join, leave, death            mpq_join, mpq_leave; the kernel frees the byte after the last store
+ * The owner word contains the holder's incarnation, a number that is never reused, and a waiters
+ * bit. The semaphore (`tokens`) only wakes waiters and does not grant the lock.
  *
- * Holds: at most one live incarnation is inside (assertion); whoever releases is the owner
- * (assertion); nobody waits for ever (no invalid end state), wherever anybody dies, also a taker
- * over. NO_SLICES: without deaths, wake-ups alone do: the slices are for deaths only.
+ * Step                                    Implementation in mpqueue/native
+ * Acquire or take over with a CAS         shm/lock.c: mpq_lock_try
+ * Check whether the owner is dead         shm/member.c: mpq_member_is_dead
+ * Set the waiters bit and sleep           shm/lock.c: mpq_lock_sleep
+ * Release, and post the semaphore if 0    shm/lock.c: mpq_lock_release
+ * Join and leave                          shm/member.c: mpq_join, mpq_leave
  *
- * BREAK_TIMEOUT         a living owner that was waited for long enough counts as dead
- * BREAK_PID             liveness is of the process slot, which the next process reuses
- * BREAK_NO_TAKEOVER     nobody asks whether the owner is dead
- * BREAK_TAKEOVER_STORE  the takeover stores instead of comparing
- * BREAK_WAITERS         (NO_SLICES) who takes the lock after a sleep drops the waiters bit */
+ * `alive` represents a member's file lock, which the kernel releases only after the process's last
+ * store. Spinning and timed wakeups that observe no change are not modeled. NO_POLLING disables
+ * timed wakeups entirely, to verify that the semaphore is sufficient if no process dies.
+ *
+ * Verified properties:
+ * - At most one live member is in the critical section.
+ * - Only the owner releases the lock.
+ * - There is no deadlock, even if a process is killed during a takeover.
+ *
+ * Seeded bugs:
+ * BREAK_TIMEOUT         A waiter treats a live owner as dead after a timeout.
+ * BREAK_PID             Liveness is checked by process ID, which a new process can reuse.
+ * BREAK_NO_TAKEOVER     Waiters never check whether the owner is dead.
+ * BREAK_TAKEOVER_STORE  The takeover uses a plain store instead of a CAS.
+ * BREAK_WAITERS         A woken waiter acquires without setting the waiters bit (NO_POLLING). */
 #ifndef MEMBERS
 #define MEMBERS 3
 #endif
-#define MORTALS MEMBERS
+#define VICTIMS MEMBERS
 #ifndef INCARNATIONS
 #define INCARNATIONS 4
 #endif
 #ifndef TURNS
 #define TURNS 1
 #endif
-#include "mortal.pml"
+#include "killer.pml"
 
 byte owner = 0; /* incarnation * 2 + waiters bit */
 byte tokens = 0;
-byte last = 0; /* incarnation given out last */
+byte last = 0; /* the most recently assigned incarnation */
 bool alive[INCARNATIONS + 1];
-byte slot[INCARNATIONS + 1]; /* the process it ran in */
-byte tenant[MEMBERS + 1]; /* who runs there now */
+byte pid_of[INCARNATIONS + 1]; /* the process ID of each incarnation */
+byte incarnation_of[MEMBERS + 1]; /* the current incarnation of each process ID */
 byte inside = 0;
 
 #ifdef BREAK_PID
-#define DEAD(i) (tenant[slot[i]] == 0)
+#define DEAD(i) (incarnation_of[pid_of[i]] == 0)
 #else
 #define DEAD(i) (!alive[i] && (i) != me)
 #endif
@@ -95,7 +102,7 @@ inline lock() {
         atomic {
           if
           :: owner == now -> owner = now + 1; now = now + 1
-          :: else -> now = 0 /* changed meanwhile: try again */
+          :: else -> now = 0 /* The owner word changed, so retry. */
           fi
         }
      :: else
@@ -105,7 +112,7 @@ inline lock() {
         seen = now;
         if
         :: atomic { tokens > 0 -> tokens-- }
-#ifndef NO_SLICES
+#ifndef NO_POLLING
         :: owner != seen
 #ifndef BREAK_NO_TAKEOVER
         :: DEAD(seen / 2)
@@ -131,45 +138,45 @@ inline unlock() {
   :: got ->
      atomic { assert(owner == me * 2 + 1); owner = 0; got = false };
      if
-     :: tokens == 0 -> atomic { tokens < 3 -> tokens++ } /* looked first, posts then */
+     :: tokens == 0 -> atomic { tokens < 3 -> tokens++ } /* The check and the post can race. */
      :: else
      fi
   :: else
   fi
 }
 
-active [MEMBERS] proctype Member() MORTAL {
+active [MEMBERS] proctype Member() KILLABLE {
   byte me, now, seen, turn;
-  bool contended, got, over;
+  bool contended, got, finished;
   do
-  :: over -> break
+  :: finished -> break
   :: else ->
      {
        atomic {
          if
          :: last < INCARNATIONS ->
-            last++; me = last; alive[me] = true; slot[me] = _pid; tenant[_pid] = me
-         :: else -> over = true
+            last++; me = last; alive[me] = true; pid_of[me] = _pid; incarnation_of[_pid] = me
+         :: else -> finished = true
          fi
        };
        do
-       :: over -> break
-       :: !over && turn == TURNS -> break
-       :: !over && turn < TURNS ->
+       :: finished -> break
+       :: !finished && turn == TURNS -> break
+       :: !finished && turn < TURNS ->
           lock();
           atomic { assert(inside == 0 || !alive[inside]); inside = me; now = 0; seen = 0 };
           atomic { assert(inside == me); inside = 0; contended = false };
           unlock();
           turn++
        od;
-       atomic { alive[me] = false; tenant[_pid] = 0; over = true } /* leaves */
+       atomic { alive[me] = false; incarnation_of[_pid] = 0; finished = true } /* leaves */
      } unless { KILLED };
      if
-     :: over -> break
+     :: finished -> break
      :: else ->
-        atomic { BURIED; now = 0; seen = 0; contended = false; got = false; turn = 0 };
-        atomic { alive[me] = false; tenant[_pid] = 0; me = 0 }
+        atomic { FINISH_KILL; now = 0; seen = 0; contended = false; got = false; turn = 0 };
+        atomic { alive[me] = false; incarnation_of[_pid] = 0; me = 0 }
      fi
   od;
-  GONE
+  EXIT
 }

@@ -1,58 +1,65 @@
-/* open.pml - making, opening and joining a queue; recovery by one; a forked child's late join.
+/* Model of creating, recovering and joining a queue, including a late join by a forked child.
  *
- * step here                       in C (mpqueue/native)
- * make meta aside, link it        mpq_meta_create (meta.c): the first link wins
- * gate, range, recover or join    mpq_attach (open.c): both are kernel locks, so a death frees them
- * sweep, rebuild, rename          mpq_recover, mpq_rebuild, mpq_control_create
- * trust                           trust (recover.c): in place, idempotent
- * map by name                     join_living, mpq_control_map
- * incarnation, byte, gate freed   mpq_join, mpq_file_lock_release
- * fork; the child's first call    mpq_rejoin, same_control (member.c)
+ * The open lock serializes openers. Each member locks one byte of a range, so an opener that can
+ * lock the entire range has exclusive access and runs recovery. These are file locks, which the
+ * kernel releases when their holder dies.
  *
- * A file is a number; `whole` says that its making has ended. Whether an opener that is alone
- * trusts control or makes it anew is anybody's choice when the file is whole.
+ * Step                                    Implementation in mpqueue/native
+ * Write a temporary meta file, link it    shm/meta.c: mpq_meta_create (the first link wins)
+ * Take the locks, then recover or join    queue/open.c: mpq_attach
+ * Delete temporary files, reuse control   recovery/recover.c: mpq_recover
+ * Build and rename a new control file     recovery/rebuild.c: mpq_rebuild
+ * Map the existing control file           shm/control.c: mpq_control_map
+ * Lock the member's byte                  shm/member.c: mpq_join
+ * Join on the first call after a fork     shm/member.c: mpq_rejoin
  *
- * Holds (assertions): one process recovers, and only while nobody is a member; whoever is a member
- * has the control mapped that the directory names, and it is whole; opening fails for no reason
- * but a rebuild under a child that had not joined. Nobody waits for ever.
+ * Files are represented by numbers. If the control file is complete, recovery chooses
+ * nondeterministically between reusing it and rebuilding it.
  *
- * BREAK_NO_GATE    openers try the range and join without the gate
- * BREAK_GATE_EARLY the gate is given back before the joiner holds its byte
- * BREAK_NAME_FIRST control gets its name before it is whole
- * BREAK_BLIND_JOIN a forked child joins what it has mapped, whatever the directory names
- * BREAK_SWEPT      a link that fails because an opener swept the file is an error */
+ * Verified properties:
+ * - At most one process runs recovery, and only while the queue has no members.
+ * - Every member has mapped the current control file, and that file is complete.
+ * - Joining fails only for a forked child whose control file was replaced before it joined.
+ * - There is no deadlock.
+ *
+ * Seeded bugs:
+ * BREAK_NO_OPEN_LOCK  Openers do not take the open lock.
+ * BREAK_UNLOCK_EARLY  An opener releases the open lock before it locks its member byte.
+ * BREAK_NAME_FIRST    The control file is renamed into place before it is complete.
+ * BREAK_BLIND_JOIN    A forked child joins without checking that its control file is current.
+ * BREAK_TEMP_DELETED  Creation fails if another opener has deleted the temporary meta file. */
 #ifndef OPENERS
 #define OPENERS 3
 #endif
-#define MORTALS OPENERS
+#define VICTIMS OPENERS
 #define FILES 7
-#include "mortal.pml"
+#include "killer.pml"
 
 bool meta = false;
-byte aside = 0; /* a bit for each process whose new meta has a name of its own */
-byte control = 0, fresh = 0; /* files named control and control-new */
+byte temp_meta = 0; /* one bit per process that has a temporary meta file */
+byte control = 0, control_new = 0; /* files named control and control-new */
 byte files = 0;
-bool whole[FILES + 1];
-byte gate = 0, range = 0; /* holders */
-byte members = 0; /* a bit for each process whose byte is held */
+bool complete[FILES + 1];
+byte open_lock = 0, range_lock = 0; /* the process that holds each lock, or 0 */
+byte members = 0; /* one bit per process that has locked its member byte */
 byte recoverer = 0;
-byte orphan = 0; /* control that a forked child has mapped and not joined */
+byte inherited = 0; /* the control file mapped by a forked child that has not joined yet */
 bool forked = false;
 
-inline name_meta() {
+inline create_meta() {
   if
   :: !meta ->
-     aside = aside | (1 << _pid);
+     temp_meta = temp_meta | (1 << _pid);
      atomic {
        if
-       :: meta /* exists: the winner's is opened */
-       :: !meta && (aside & (1 << _pid)) -> meta = true
-       :: !meta && !(aside & (1 << _pid)) -> assert(false)
-#ifdef BREAK_SWEPT
-       :: meta && !(aside & (1 << _pid)) -> assert(false)
+       :: meta /* Another process linked its file first, so use that one. */
+       :: !meta && (temp_meta & (1 << _pid)) -> meta = true
+       :: !meta && !(temp_meta & (1 << _pid)) -> assert(false)
+#ifdef BREAK_TEMP_DELETED
+       :: meta && !(temp_meta & (1 << _pid)) -> assert(false)
 #endif
        fi;
-       aside = aside & ~(1 << _pid)
+       temp_meta = temp_meta & ~(1 << _pid)
      }
   :: meta
   fi
@@ -60,97 +67,98 @@ inline name_meta() {
 
 inline recover() {
   atomic { assert(members == 0 && recoverer == 0); recoverer = _pid };
-  aside = 0; /* the sweep */
+  temp_meta = 0; /* Recovery deletes temporary files. */
   if
 #ifdef BREAK_NAME_FIRST
-  :: control != 0 -> mapped = control /* as if it proved itself */
+  :: control != 0 -> mapped = control /* Assume that the file passes validation. */
 #else
-  :: control != 0 && whole[control] -> mapped = control /* trust */
+  :: control != 0 && complete[control] -> mapped = control /* Reuse the file. */
 #endif
   :: files < FILES ->
-     fresh = 0; /* what a killed one left goes first */
-     atomic { files++; fresh = files; mapped = files };
+     control_new = 0; /* Delete any file left by an interrupted rebuild. */
+     atomic { files++; control_new = files; mapped = files };
 #ifdef BREAK_NAME_FIRST
-     control = fresh;
-     whole[mapped] = true;
+     control = control_new;
+     complete[mapped] = true;
 #else
-     whole[mapped] = true;
-     atomic { assert(fresh == mapped); control = fresh; fresh = 0 }
+     complete[mapped] = true;
+     atomic { assert(control_new == mapped); control = control_new; control_new = 0 }
 #endif
   fi;
   recoverer = 0
 }
 
 inline attach() {
-#ifndef BREAK_NO_GATE
-  atomic { gate == 0 -> gate = _pid };
+#ifndef BREAK_NO_OPEN_LOCK
+  atomic { open_lock == 0 -> open_lock = _pid };
 #endif
   if
-  :: atomic { range == 0 && members == 0 -> range = _pid };
+  :: atomic { range_lock == 0 && members == 0 -> range_lock = _pid };
      recover();
-     range = 0
-  :: range != 0 || members != 0 ->
+     range_lock = 0
+  :: range_lock != 0 || members != 0 ->
      mapped = control;
-     assert(mapped != 0 && whole[mapped])
+     assert(mapped != 0 && complete[mapped])
   fi;
-#ifdef BREAK_GATE_EARLY
-  gate = 0;
+#ifdef BREAK_UNLOCK_EARLY
+  open_lock = 0;
 #endif
-  atomic { range == 0 -> members = members | (1 << _pid) };
-#ifndef BREAK_NO_GATE
-#ifndef BREAK_GATE_EARLY
-  gate = 0
+  atomic { range_lock == 0 -> members = members | (1 << _pid) };
+#ifndef BREAK_NO_OPEN_LOCK
+#ifndef BREAK_UNLOCK_EARLY
+  open_lock = 0
 #endif
 #endif
 }
 
 inline use() {
-  atomic { assert(mapped == control && whole[mapped] && recoverer == 0) }
+  atomic { assert(mapped == control && complete[mapped] && recoverer == 0) }
 }
 
-active [OPENERS] proctype Opener() MORTAL {
+active [OPENERS] proctype Opener() KILLABLE {
   byte mapped;
-  bool over;
+  bool finished;
   do
-  :: over -> break
+  :: finished -> break
   :: else ->
      {
        if
-       :: atomic { orphan != 0 && !(members & (1 << _pid)) -> mapped = orphan; orphan = 0 };
-          atomic { gate == 0 -> gate = _pid };
+       :: atomic { inherited != 0 && !(members & (1 << _pid)) ->
+            mapped = inherited; inherited = 0 };
+          atomic { open_lock == 0 -> open_lock = _pid };
 #ifndef BREAK_BLIND_JOIN
           if
-          :: mapped != control -> gate = 0; mapped = 0; goto out /* told to open again */
+          :: mapped != control -> open_lock = 0; mapped = 0; goto out /* The child must reopen. */
           :: else
           fi;
 #endif
           members = members | (1 << _pid);
-          gate = 0
+          open_lock = 0
        :: true ->
-          name_meta();
+          create_meta();
           attach()
        fi;
        use();
        if
-       :: atomic { !forked -> forked = true; orphan = mapped } /* a child that does nothing yet */
+       :: atomic { !forked -> forked = true; inherited = mapped } /* The child joins later. */
        :: true
        fi;
        use();
        members = members & ~(1 << _pid);
-out:   over = true
+out:   finished = true
      } unless { KILLED };
      if
-     :: over -> break
+     :: finished -> break
      :: else ->
-        atomic { BURIED; mapped = 0 };
+        atomic { FINISH_KILL; mapped = 0 };
         atomic {
           members = members & ~(1 << _pid);
           if
-          :: gate == _pid -> gate = 0
+          :: open_lock == _pid -> open_lock = 0
           :: else
           fi;
           if
-          :: range == _pid -> range = 0
+          :: range_lock == _pid -> range_lock = 0
           :: else
           fi;
           if
@@ -160,5 +168,5 @@ out:   over = true
         }
      fi
   od;
-  GONE
+  EXIT
 }

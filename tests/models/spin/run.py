@@ -1,10 +1,10 @@
-"""Checks the models of this directory: correct ones must hold, broken ones must fail.
+"""Verify the Promela models in this directory with Spin.
 
 usage: run.py [--full] [MODEL ...]
 
-Each run is spin -a, a C compiler, and the exhaustive search that they make; what is printed is
-the number of states. --full adds the larger instances, which take minutes and some memory. The
-broken variants say what each model can see: one that passes is a failure of the model.
+Each run compiles a verifier, searches the state space exhaustively and prints the number of states.
+Correct models must pass. Variants with a seeded bug must fail, which shows that the model can
+detect that bug. --full adds larger configurations, which need minutes and several GB of memory.
 """
 
 from __future__ import annotations
@@ -18,39 +18,40 @@ from pathlib import Path
 HERE = Path(__file__).resolve().parent
 CC = ["cc", "-w", "-DSAFETY", "-DNOREDUCE", "-DMEMLIM=6000"]
 
-# model: the instance, its definitions. Instances named "break" break one thing each, on top.
-HOLDS: dict[str, list[str]] = {
-    "lock": ["MEMBERS=2 DEATHS=2", "NO_SLICES DEATHS=0 INCARNATIONS=3"],
-    "claim": ["INCARNATIONS=2 MORTALS=1"],
+# These tables map each model to its configurations, written as preprocessor definitions.
+# In SEEDED_BUGS, the first word selects the bug and is prefixed with BREAK_.
+CORRECT: dict[str, list[str]] = {
+    "lock": ["MEMBERS=2 DEATHS=2", "NO_POLLING DEATHS=0 INCARNATIONS=3"],
+    "claim": ["INCARNATIONS=2 VICTIMS=1"],
     "flush": [
-        "ALONE MORTALS=2 INCARNATIONS=2",
-        "ALONE MORTALS=2 INCARNATIONS=2 STOPS DEATHS=0",
+        "PRODUCERS_ONLY VICTIMS=2 INCARNATIONS=2",
+        "PRODUCERS_ONLY VICTIMS=2 INCARNATIONS=2 STOPS DEATHS=0",
         "ORPHANS INCARNATIONS=1",
         "ORPHANS EIO INCARNATIONS=1",
     ],
     "cursor": ["DEATHS=2", "POWER SEQS=4 DEATHS=0"],
-    "segment": ["INCARNATIONS=2 LASTGEN=2", "INCARNATIONS=2 IMPATIENT LASTGEN=2 DEATHS=0"],
+    "segment": ["INCARNATIONS=2 LASTGEN=2", "INCARNATIONS=2 TIMEOUTS LASTGEN=2 DEATHS=0"],
     "open": ["OPENERS=2 DEATHS=2", "DEATHS=0"],
 }
 LARGE: dict[str, list[str]] = {
     "lock": ["INCARNATIONS=3", ""],
-    "claim": ["INCARNATIONS=2 MORTALS=2", "INCARNATIONS=2", ""],
+    "claim": ["INCARNATIONS=2 VICTIMS=2", "INCARNATIONS=2", ""],
     "flush": [
         "ORPHANS EIO INCARNATIONS=2 DEATHS=0",
-        "ORPHANS INCARNATIONS=2 MORTALS=2",
+        "ORPHANS INCARNATIONS=2 VICTIMS=2",
         "ORPHANS INCARNATIONS=2",
     ],
     "cursor": ["POWER SEQS=4", "POWER"],
-    "segment": ["INCARNATIONS=2", "", "INCARNATIONS=2 IMPATIENT LASTGEN=2", "IMPATIENT"],
+    "segment": ["INCARNATIONS=2", "", "INCARNATIONS=2 TIMEOUTS LASTGEN=2", "TIMEOUTS"],
     "open": [""],
 }
-BREAKS: dict[str, list[str]] = {
+SEEDED_BUGS: dict[str, list[str]] = {
     "lock": [
         "TIMEOUT",
         "PID",
         "NO_TAKEOVER",
         "TAKEOVER_STORE",
-        "WAITERS NO_SLICES DEATHS=0 INCARNATIONS=3",
+        "WAITERS NO_POLLING DEATHS=0 INCARNATIONS=3",
     ],
     "claim": [
         "IN_PLACE",
@@ -63,21 +64,21 @@ BREAKS: dict[str, list[str]] = {
         "NO_RECHECK INCARNATIONS=2 DEATHS=0",
     ],
     "flush": [
-        "NUMBER_LATE ALONE MORTALS=2 INCARNATIONS=2",
-        "TICKET_EARLY ALONE MORTALS=2 INCARNATIONS=2",
-        "DONE_FIRST ALONE MORTALS=2 INCARNATIONS=2",
-        "WATERMARK_STORE ORPHANS MORTALS=2 INCARNATIONS=2",
-        "WATERMARK_LATE ALONE MORTALS=2 INCARNATIONS=2",
-        "OWN_PAGES ALONE MORTALS=2 INCARNATIONS=2",
-        "NO_SUCCESSOR ALONE MORTALS=2 INCARNATIONS=2",
-        "NO_PATIENCE ALONE MORTALS=2 INCARNATIONS=2 STOPS DEATHS=0",
+        "NUMBER_LATE PRODUCERS_ONLY VICTIMS=2 INCARNATIONS=2",
+        "TICKET_EARLY PRODUCERS_ONLY VICTIMS=2 INCARNATIONS=2",
+        "DONE_FIRST PRODUCERS_ONLY VICTIMS=2 INCARNATIONS=2",
+        "WATERMARK_STORE ORPHANS VICTIMS=2 INCARNATIONS=2",
+        "WATERMARK_LATE PRODUCERS_ONLY VICTIMS=2 INCARNATIONS=2",
+        "OWN_PAGES PRODUCERS_ONLY VICTIMS=2 INCARNATIONS=2",
+        "NO_SUCCESSOR PRODUCERS_ONLY VICTIMS=2 INCARNATIONS=2",
+        "NO_TIMEOUT PRODUCERS_ONLY VICTIMS=2 INCARNATIONS=2 STOPS DEATHS=0",
         "NO_CONSUMER ORPHANS INCARNATIONS=1",
         "NO_REDIRTY ORPHANS EIO INCARNATIONS=2",
-        "LATCH_FIRST_OK ORPHANS EIO INCARNATIONS=2 DEATHS=0",
+        "DONE_ON_ERROR ORPHANS EIO INCARNATIONS=2 DEATHS=0",
     ],
     "cursor": [
         "UNTAGGED",
-        "FLOOR_HANDOUT",
+        "FLOOR_DELIVERY",
         "WORD_FIRST",
         "NO_REPEAT",
         "WINDOW_BY_SEQ",
@@ -89,22 +90,22 @@ BREAKS: dict[str, list[str]] = {
     "segment": [
         "NO_TAKEOVER",
         "PREPARED_FIRST",
-        "RENAME IMPATIENT LASTGEN=2 DEATHS=0",
+        "RENAME TIMEOUTS LASTGEN=2 DEATHS=0",
         "KEPT_LOAD INCARNATIONS=2",
         "EARLY_RECLAIM LASTGEN=2",
     ],
     "open": [
-        "NO_GATE OPENERS=2",
-        "GATE_EARLY OPENERS=2",
+        "NO_OPEN_LOCK OPENERS=2",
+        "UNLOCK_EARLY OPENERS=2",
         "NAME_FIRST OPENERS=2",
         "BLIND_JOIN",
-        "SWEPT OPENERS=2",
+        "TEMP_DELETED OPENERS=2",
     ],
 }
 
 
-def search(model: str, definitions: str, how: str) -> tuple[int, str]:
-    """States stored, and what is wrong ("" when nothing is); in a directory of its own."""
+def search(model: str, definitions: str, cflags: str) -> tuple[int, str]:
+    """Verify a configuration and return the state count and the first violation, or ""."""
     flags = [f"-D{one}" for one in definitions.split()]
     with tempfile.TemporaryDirectory() as work:
 
@@ -115,45 +116,45 @@ def search(model: str, definitions: str, how: str) -> tuple[int, str]:
             return done.stdout
 
         call("spin", "-a", *flags, str(HERE / f"{model}.pml"))
-        call(*CC, *how.split(), "-o", "pan", "pan.c")
+        call(*CC, *cflags.split(), "-o", "pan", "pan.c")
         output = call("./pan", "-n", "-m400000", "-w22")
     states = re.search(r"([\d.e+]+) states, stored", output)
     errors = re.search(r"errors: (\d+)", output)
     if states is None or errors is None or "max search depth too small" in output:
         raise SystemExit(f"{model} {definitions}: the search is not complete\n{output}")
     if errors[1] == "0" and "Search not completed" in output:  # out of memory
-        raise SystemExit(f"{model} {definitions}: the search was given up\n{output}")
-    wrong = re.search(r"pan:1: (.*?) \(at depth", output)
-    if errors[1] != "0" and wrong is None:
-        raise SystemExit(f"{model} {definitions}: not understood\n{output}")
-    return int(float(states[1])), wrong[1] if wrong else ""
+        raise SystemExit(f"{model} {definitions}: the search stopped early; check MEMLIM\n{output}")
+    violation = re.search(r"pan:1: (.*?) \(at depth", output)
+    if errors[1] != "0" and violation is None:
+        raise SystemExit(f"{model} {definitions}: cannot parse the verifier's output\n{output}")
+    return int(float(states[1])), violation[1] if violation else ""
 
 
 def main(arguments: list[str]) -> int:
-    """Prints a line for each run; 1 when one is not as it must be."""
+    """Print one line per run, and return 1 if any result is unexpected."""
     full = "--full" in arguments
-    models = [one for one in arguments if not one.startswith("-")] or list(HOLDS)
-    holding = "-O1 -DCOLLAPSE" if full else "-O1"
+    models = [one for one in arguments if not one.startswith("-")] or list(CORRECT)
+    cflags = "-O1 -DCOLLAPSE" if full else "-O1"
     total = runs = bad = 0
     for model in models:
-        instances = [(one, False) for one in HOLDS[model] + (LARGE[model] if full else [])]
-        instances += [(f"BREAK_{one}", True) for one in BREAKS[model]]
+        instances = [(one, False) for one in CORRECT[model] + (LARGE[model] if full else [])]
+        instances += [(f"BREAK_{one}", True) for one in SEEDED_BUGS[model]]
         for definitions, broken in instances:
-            # What fails early costs more to optimise than to run.
-            states, wrong = search(model, definitions, "-O0" if broken else holding)
-            unexpected = bool(wrong) != broken
+            # Seeded bugs are found so quickly that optimizing the verifier would not pay off.
+            states, violation = search(model, definitions, "-O0" if broken else cflags)
+            unexpected = bool(violation) != broken
             total += states
             runs += 1
             bad += unexpected
-            verdict = wrong or "holds"
+            verdict = violation or "verified"
             print(
-                f"{'FAILED ' if unexpected else ''}{model} {definitions or 'as it is'}: "
+                f"{'FAILED ' if unexpected else ''}{model} {definitions or '(defaults)'}: "
                 f"{states} states, {verdict}",
                 flush=True,
             )
             if unexpected:
                 print(f"replay: python {__file__} {'--full ' if full else ''}{model}")
-    print(f"spin: {runs} runs, {total} states, {bad} not as they must be")
+    print(f"spin: {runs} runs, {total} states, {bad} unexpected results")
     return 1 if bad else 0
 
 

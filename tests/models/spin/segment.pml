@@ -1,29 +1,32 @@
-/* segment.pml - segments prepared ahead by rivals, recycled, reclaimed.
+/* Model of preparing, reusing and reclaiming segment files with competing producers.
  *
- * step here                         in C (mpqueue/native)
- * take the ring entry               take_entry (segment.c); a dead preparer's is taken over
- * out of patience                   mpq_segment_prepare: build() without owning the entry
- * a kept file, by CAS and rename    take_kept
- * or a new one                      make_file
- * header, link, look, directory     name_file: the first link wins
- * own name gone, PREPARED           build
- * roll                              place, roll (claim.c) under the header lock: one step
- * free the oldest                   free_segment, reclaim_inside (reclaim.c): kept or unlinked
+ * Each segment has a generation number and a ring entry that records its state. A KEPT entry is a
+ * reclaimed segment whose file is available for reuse.
  *
- * IMPATIENT: a preparer that lives may be passed over at any time.
+ * Step                                    Implementation in mpqueue/native
+ * Take a free or abandoned ring entry     log/segment.c: mpq_segment_prepare
+ * Reuse a kept file or create a file      log/segment.c
+ * Write the header, link the file, sync   log/segment.c (the first link wins)
+ * Mark the entry as PREPARED              log/segment.c
+ * Move the tail to the next segment       producer/claim.c (atomic under the header lock)
+ * Keep or delete the oldest segment       ack/reclaim.c
  *
- * Files are numbers; `label` is the generation in a file's header, `synced` that it is durable.
+ * Files are represented by numbers. `label` is the generation in a file's header, and `synced`
+ * records that the header is durable. With TIMEOUTS, a producer may stop waiting for the live
+ * owner of a ring entry at any time and prepare the segment itself.
  *
- * Holds (assertions): who enters a segment finds its name, bound to a file with its header, both
- * durable; no file is taken for reuse while its generation is live; a name is bound once. Every
- * producer gets to the last generation, whoever dies where (no invalid end state).
+ * Verified properties:
+ * - When the tail enters a segment, its directory entry and header are correct and durable.
+ * - A file is not reused or replaced while its segment is in use.
+ * - There is no deadlock, regardless of where a process is killed.
  *
- * BREAK_NO_TAKEOVER    the entry of a dead preparer stays his
- * BREAK_PREPARED_FIRST PREPARED before the file has its name
- * BREAK_RENAME         the new file replaces what has the name
- * BREAK_KEPT_LOAD      a kept entry is taken without comparing
- * BREAK_EARLY_RECLAIM  the oldest is freed while it is the tail's */
-#define MORTALS 3
+ * Seeded bugs:
+ * BREAK_NO_TAKEOVER     A dead producer's ring entry is never taken over.
+ * BREAK_PREPARED_FIRST  The entry is marked as PREPARED before the file is linked.
+ * BREAK_RENAME          The new file replaces an existing file with the same name.
+ * BREAK_KEPT_LOAD       A KEPT entry is taken with a plain store instead of a CAS.
+ * BREAK_EARLY_RECLAIM   The oldest segment is reclaimed while it still contains the tail. */
+#define VICTIMS 3
 #define PREPARERS 2
 #define RECLAIMER 3
 #ifndef LASTGEN
@@ -33,25 +36,25 @@
 #ifndef INCARNATIONS
 #define INCARNATIONS 3
 #endif
-#include "mortal.pml"
+#include "killer.pml"
 
 #define EMPTY 0
 #define PREPARING 1
 #define PREPARED 2
 #define KEPT 3
 #define CODE(g) (ring[g] & 3)
-#define BY(g) (ring[g] >> 2)
+#define OWNER(g) (ring[g] >> 2)
 
 byte last = 0;
 bool alive[INCARNATIONS + 1];
 byte ring[LASTGEN + 2];
-byte name[LASTGEN + 2]; /* file, 0 = none */
+byte name[LASTGEN + 2]; /* the file linked under each generation's name, or 0 */
 byte label[FILES + 1];
 bool synced[FILES + 1];
 bool durable[LASTGEN + 2]; /* the directory was synced after the link */
 byte files = 1, tail = 1, oldest = 1;
-bool kept = false; /* one file at most */
-bool begun = false; /* generation 1 is there */
+bool kept = false; /* At most one file is kept for reuse. */
+bool initialized = false; /* whether generation 1 has been created */
 
 inline build() {
   file = 0; i = oldest;
@@ -75,7 +78,7 @@ inline build() {
         :: won ->
            atomic { /* rename */
              file = name[i]; name[i] = 0; won = false;
-             assert(file == 0 || i < tail); /* nothing of it is live */
+             assert(file == 0 || i < tail); /* The segment is no longer in use. */
 #ifdef BREAK_KEPT_LOAD
              if
              :: file == 0 -> assert(false)
@@ -97,7 +100,7 @@ inline build() {
 #ifdef BREAK_PREPARED_FIRST
   ring[next] = me << 2 | PREPARED;
 #endif
-  atomic { label[file] = next; synced[file] = true }; /* nobody else has it yet */
+  atomic { label[file] = next; synced[file] = true }; /* The file is still private. */
   atomic {
     if
 #ifdef BREAK_RENAME
@@ -124,11 +127,11 @@ inline build() {
   seen = 0
 }
 
-active [PREPARERS] proctype Producer() MORTAL {
+active [PREPARERS] proctype Producer() KILLABLE {
   byte me, next, file, seen, i;
-  bool owned, won, over;
+  bool owned, won, finished;
   do
-  :: over -> break
+  :: finished -> break
   :: else ->
      {
        atomic {
@@ -136,7 +139,7 @@ active [PREPARERS] proctype Producer() MORTAL {
          :: last < INCARNATIONS ->
             last++; me = last; alive[me] = true;
             if
-            :: !begun -> begun = true; name[1] = 1; label[1] = 1
+            :: !initialized -> initialized = true; name[1] = 1; label[1] = 1
             :: else
             fi
          :: else -> goto out
@@ -144,7 +147,7 @@ active [PREPARERS] proctype Producer() MORTAL {
        };
        do
        :: tail == LASTGEN -> break
-       :: atomic { tail < LASTGEN && CODE(tail + 1) == PREPARED -> /* roll, under the lock */
+       :: atomic { tail < LASTGEN && CODE(tail + 1) == PREPARED -> /* Move the tail. */
             next = tail + 1;
             assert(name[next] != 0 && label[name[next]] == next && synced[name[next]]);
             assert(durable[next]);
@@ -181,40 +184,40 @@ active [PREPARERS] proctype Producer() MORTAL {
              fi;
              if
              :: owned -> build()
-#ifdef IMPATIENT
-             :: !owned && CODE(next) == PREPARING && files < FILES -> build() /* patience ends */
+#ifdef TIMEOUTS
+             :: !owned && CODE(next) == PREPARING && files < FILES -> build() /* timeout */
 #endif
              :: !owned && CODE(next) != PREPARING
              :: !owned && CODE(next) == PREPARING && ring[next] != seen
 #ifndef BREAK_NO_TAKEOVER
-             :: !owned && CODE(next) == PREPARING && !alive[BY(next)]
+             :: !owned && CODE(next) == PREPARING && !alive[OWNER(next)]
 #endif
              fi;
              atomic { owned = false; seen = 0; next = 0 }
           fi
        od;
        alive[me] = false;
-out:   over = true
+out:   finished = true
      } unless { KILLED };
      if
-     :: over -> break
+     :: finished -> break
      :: else ->
-        atomic { BURIED; next = 0; file = 0; seen = 0; i = 0; owned = false; won = false };
+        atomic { FINISH_KILL; next = 0; file = 0; seen = 0; i = 0; owned = false; won = false };
         atomic { alive[me] = false; me = 0 }
      fi
   od;
-  GONE
+  EXIT
 }
 
-active proctype Reclaimer() MORTAL {
-  bool over, keep;
+active proctype Reclaimer() KILLABLE {
+  bool finished, keep;
   do
-  :: over -> break
+  :: finished -> break
   :: else ->
      {
        do
 #ifdef BREAK_EARLY_RECLAIM
-       :: begun && oldest <= tail && oldest < LASTGEN ->
+       :: initialized && oldest <= tail && oldest < LASTGEN ->
 #else
        :: oldest < tail ->
 #endif
@@ -230,14 +233,14 @@ active proctype Reclaimer() MORTAL {
           fi;
           oldest++
        :: tail == LASTGEN && oldest == tail -> break
-       :: (gone & 6) == 6 -> break
+       :: (exited & 6) == 6 -> break
        od;
-       over = true
+       finished = true
      } unless { KILLED };
      if
-     :: over -> break
-     :: else -> atomic { BURIED; keep = false }
+     :: finished -> break
+     :: else -> atomic { FINISH_KILL; keep = false }
      fi
   od;
-  GONE
+  EXIT
 }

@@ -1,4 +1,4 @@
-"""Goal: the protocols of the core hold in their models. Method: Spin, every interleaving."""
+"""Check every interleaving of the core's protocol models with Spin."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from instruments import need, run
 
 HERE = Path(__file__).resolve().parent
-MODELS = sorted(path.stem for path in HERE.glob("*.pml") if path.stem != "mortal")
+MODELS = sorted(path.stem for path in HERE.glob("*.pml") if path.stem != "killer")
 
 
 @pytest.mark.exhaustive
@@ -22,7 +22,7 @@ def test_model_holds_and_its_broken_variants_fail(model: str) -> None:
 
 
 def test_every_model_and_every_broken_variant_is_run() -> None:
-    """What a model's header lists and what run.py runs are the same."""
+    """run.py must include every model and every seeded bug listed in a model's header."""
     script = (HERE / "run.py").read_text()
     for model in MODELS:
         text = (HERE / f"{model}.pml").read_text()
