@@ -40,7 +40,7 @@ struct mpq_io {
     /* Of struct stat: st_dev, st_ino, st_mode, st_nlink, st_size, st_blocks. */
     int (*stat)(mpq_io *io, int dirfd, const char *name, struct stat *out);
     int (*fstat)(mpq_io *io, int fd, struct stat *out);
-    uint64_t (*ctime_ns)(mpq_io *io, int fd); /* 0 if unknown */
+    uint64_t (*ctime_ns)(mpq_io *io, int fd); /* 0 if unknown; NULL in simulations */
     int (*statfs)(mpq_io *io, int fd, struct statfs *out);
     int (*chmod)(mpq_io *io, int fd, mode_t mode);
     int (*no_cow)(mpq_io *io, int fd); /* btrfs: files made in here are written in place */

@@ -95,6 +95,8 @@ static int write_slots(struct mpq_queue *queue, int fd, struct mpq_meta_slot *me
  * control a new inode. */
 uint64_t mpq_files_stamp(struct mpq_queue *queue)
 {
+    if (queue->io->ctime_ns == NULL)
+        return 0;
     const uint64_t changed = queue->io->ctime_ns(queue->io, mpq_meta_fd(queue));
     return changed == 0 ? 0 : mpq_xxh64(&changed, sizeof changed, queue->control_inode);
 }

@@ -47,18 +47,11 @@ static int copied_fstat(mpq_io *io, int fd, struct stat *out)
     return as_original(mpq_io_system.fstat(&mpq_io_system, fd, out), out);
 }
 
-static uint64_t unknown_ctime(mpq_io *io, int fd)
-{
-    (void)io;
-    (void)fd;
-    return 0;
-}
-
 void copied_table(struct mpq_io *io)
 {
     io->stat = copied_stat;
     io->fstat = copied_fstat;
-    io->ctime_ns = unknown_ctime;
+    io->ctime_ns = NULL;
 }
 
 static int remove_entry(const char *path, const struct stat *info, int kind, struct FTW *where)

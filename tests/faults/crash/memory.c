@@ -420,13 +420,6 @@ static int memory_fstat(mpq_io *io, int fd, struct stat *out)
     return 0;
 }
 
-static uint64_t memory_ctime_ns(mpq_io *io, int fd)
-{
-    (void)io;
-    (void)fd;
-    return 0;
-}
-
 static int memory_statfs(mpq_io *io, int fd, struct statfs *out)
 {
     (void)io;
@@ -707,7 +700,6 @@ void memory_start(struct memory *w, uint64_t seed)
         .list = memory_list,
         .stat = memory_stat,
         .fstat = memory_fstat,
-        .ctime_ns = memory_ctime_ns,
         .statfs = memory_statfs,
         .chmod = memory_chmod,
         .no_cow = memory_sync,
