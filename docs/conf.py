@@ -27,27 +27,32 @@ html_title = "mpqueue"
 html_show_copyright = False
 
 
-def _list_verbs(app: object, page: str, source: list[str]) -> None:
-    """Puts all verbs and their options where a page asks for them."""
-    if "<!-- verbs" not in source[0]:
+def _list_subcommands(app: object, page: str, source: list[str]) -> None:
+    """Puts all subcommands and their options where a page asks for them."""
+    if "<!-- subcommands" not in source[0]:
         return
     from mpqueue.cli import build_parser, tree
 
     lines = []
-    for verb in tree.verbs(build_parser()):
-        lines += [f"## {' '.join(verb.words)}", f"{verb.summary[:1].upper()}{verb.summary[1:]}."]
-        usage = textwrap.fill(verb.usage, 80, subsequent_indent="    ", break_on_hyphens=False)
+    for subcommand in tree.subcommands(build_parser()):
+        lines += [
+            f"## {' '.join(subcommand.words)}",
+            f"{subcommand.summary[:1].upper()}{subcommand.summary[1:]}.",
+        ]
+        usage = textwrap.fill(
+            subcommand.usage, 80, subsequent_indent="    ", break_on_hyphens=False
+        )
         lines.append(f"```text\n{usage}\n```")
         rows = ["| | |", "|---|---|"]
-        for option in (*verb.places, *verb.options):
+        for option in (*subcommand.places, *subcommand.options):
             value = "|".join(option.choices) or option.metavar
             names = " ".join((", ".join(option.flags), value)).strip().replace("|", "\\|")
             text = html.escape(option.summary).replace("|", "\\|")
             rows.append(f"| `{names}` | {text} |")
         lines.append("\n".join(rows))
-    source[0] = re.sub("<!-- verbs.*-->", lambda _: "\n\n".join(lines), source[0])
+    source[0] = re.sub("<!-- subcommands.*-->", lambda _: "\n\n".join(lines), source[0])
 
 
 def setup(app: Any) -> None:
     """Sphinx calls this."""
-    app.connect("source-read", _list_verbs)
+    app.connect("source-read", _list_subcommands)

@@ -1,7 +1,7 @@
-"""The program: `mpqueue VERB`, also `python -m mpqueue VERB`.
+"""The program: `mpqueue SUBCOMMAND`, also `python -m mpqueue SUBCOMMAND`.
 
 Importing it takes SIGINT and SIGTERM over for the whole process, before anything slow is imported:
-until a verb runs, and after it has ended, they end the program at once and in silence. So nothing
+until a subcommand runs, and after it has ended, they end the program at once and in silence. So nothing
 but the program imports it.
 """
 

@@ -1,6 +1,6 @@
-"""The command line: `mpqueue VERB`, also `python -m mpqueue VERB`.
+"""The command line: `mpqueue SUBCOMMAND`, also `python -m mpqueue SUBCOMMAND`.
 
-One module a verb, imported only when that verb is used. Data goes to stdout, talk to stderr.
+One module a subcommand, imported only when that subcommand is used. Data goes to stdout, talk to stderr.
 """
 
 from __future__ import annotations
@@ -15,12 +15,14 @@ from collections.abc import Sequence
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
+from mpqueue.cli.support import arguments, exit_codes, output
+from mpqueue.cli.support.signals import Interrupts
 from mpqueue.cli.support.watchdog import watchdog
 
 if TYPE_CHECKING:
     from _typeshed import SupportsWrite
 
-VERBS = {
+SUBCOMMANDS = {
     "init": "create a queue",
     "put": "append items from stdin or a file; makes the queue when it is not there",
     "get": "take one item, or more: write, flush, then ack",
@@ -47,8 +49,8 @@ VERBS = {
 }
 
 
-class Verb(Protocol):
-    """What a verb's module offers."""
+class Subcommand(Protocol):
+    """What a subcommand's module offers."""
 
     def configure(self, parser: argparse.ArgumentParser) -> None:
         """Adds arguments."""
@@ -81,7 +83,7 @@ class _Parser(argparse.ArgumentParser):
 
 
 def build_parser(configured: Sequence[str] | None = None) -> argparse.ArgumentParser:
-    """The argument tree; only the verbs in `configured` (None: all) get their arguments."""
+    """The argument tree; only the subcommands in `configured` (None: all) get their arguments."""
     parser = _Parser(
         prog="mpqueue",
         description="A durable queue shared by processes: many producers, one consumer.",
@@ -92,41 +94,39 @@ def build_parser(configured: Sequence[str] | None = None) -> argparse.ArgumentPa
     parser.add_argument("--version", action=_Version)
     parser.add_argument("--completion", action=_Completion)
     parser.add_argument("--manual", action=_Manual)
-    verbs = parser.add_subparsers(dest="verb", metavar="VERB", required=True)
-    for name, summary in VERBS.items():
+    subcommands = parser.add_subparsers(dest="subcommand", metavar="SUBCOMMAND", required=True)
+    for name, summary in SUBCOMMANDS.items():
         sentence = f"{summary[:1].upper()}{summary[1:]}."
-        child = verbs.add_parser(name, help=summary, description=sentence)
+        child = subcommands.add_parser(name, help=summary, description=sentence)
         child.runs_command = name == "exec"
         if configured is None or name in configured:
-            verb = _verb(name)
-            verb.configure(child)
-            child.set_defaults(run=verb.run, too_many=child.error)
+            subcommand = _subcommand(name)
+            subcommand.configure(child)
+            child.set_defaults(run=subcommand.run, too_many=child.error)
     return parser
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Runs one command and returns its exit code; argparse's own exits raise SystemExit."""
-    from mpqueue.cli.support import common
-
-    signals = _Signals()
+    signals = Interrupts()
     try:
         with signals:
             code = _run(list(sys.argv[1:] if argv is None else argv))
         return 128 + signals.number if signals.number and watchdog.stdout_stalled else code
-    except (KeyboardInterrupt, common.Terminated) as interrupt:
+    except (KeyboardInterrupt, exit_codes.Terminated) as interrupt:
         _drop_output()
-        return 128 + (signal.SIGTERM if isinstance(interrupt, common.Terminated) else signal.SIGINT)
+        return 128 + (
+            signal.SIGTERM if isinstance(interrupt, exit_codes.Terminated) else signal.SIGINT
+        )
     finally:
         watchdog.stop()
 
 
 def _run(words: list[str]) -> int:
-    from mpqueue.cli.support import common
-
     try:
-        parser = build_parser([word for word in words[:1] if word in VERBS])
+        parser = build_parser([word for word in words[:1] if word in SUBCOMMANDS])
         args, rest = parser.parse_known_args(words)
-        if rest:  # with the usage of the verb, which parse_args() would not show
+        if rest:  # with the usage of the subcommand, which parse_args() would not show
             hint = f"; {args.hint}" if hasattr(args, "hint") else ""
             args.too_many(f"unrecognized arguments: {' '.join(rest)}{hint}")
         code = int(args.run(args))
@@ -140,10 +140,10 @@ def _run(words: list[str]) -> int:
         # The reader of stdout went away. What was flushed before may or may not have been read.
         return 128 + signal.SIGPIPE
     except Exception as error:
-        code = common.exit_code(error)
+        code = exit_codes.for_error(error)
         if code < 0:
             raise
-        common.say(common.reason(error))
+        output.report(output.describe_error(error))
     finally:
         try:
             sys.stdout.flush()
@@ -154,15 +154,13 @@ def _run(words: list[str]) -> int:
 
 def _flushed() -> int:
     """The exit code of what has nothing more to do than to write its output."""
-    from mpqueue.cli.support import common
-
     try:
         sys.stdout.flush()
     except BrokenPipeError:
         return 128 + signal.SIGPIPE
     except OSError as error:
-        common.say(common.reason(error))
-        return common.exit_code(error)
+        output.report(output.describe_error(error))
+        return exit_codes.for_error(error)
     return 0
 
 
@@ -173,69 +171,9 @@ def _drop_output() -> None:
     os.close(null)
 
 
-ECHO_S = 0.1
-
-
-class _Signals:
-    """While a verb runs: SIGINT and SIGTERM raise once, the next one does not wait for the end.
-
-    `timeout` signals its child and then the group: what comes within `ECHO_S` is the same signal.
-    """
-
-    number = 0
-
-    def __enter__(self) -> None:
-        self._hook = sys.unraisablehook
-        self._previous = {
-            number: signal.getsignal(number)
-            for number in (signal.SIGINT, signal.SIGTERM)
-            if signal.getsignal(number) is not signal.SIG_IGN
-        }
-        sys.unraisablehook = self._unraisable
-        for number in self._previous:
-            signal.signal(number, self._raise)
-
-    def __exit__(self, *_: object) -> None:
-        for number, handler in self._previous.items():
-            signal.signal(number, handler)
-        sys.unraisablehook = self._hook
-
-    def _raise(self, number: int, frame: FrameType | None) -> None:
-        from mpqueue.cli.support import common
-
-        self._raised = time.monotonic()
-        for other in self._previous:
-            signal.signal(other, self._again)
-        self.number = number
-        watchdog.start()
-        raise KeyboardInterrupt if number == signal.SIGINT else common.Terminated
-
-    def _again(self, number: int, frame: FrameType | None) -> None:
-        if time.monotonic() - self._raised > ECHO_S:
-            _leave(number)
-
-    def _unraisable(self, error: sys.UnraisableHookArgs) -> None:
-        """An interrupt that struck in a destructor was printed and forgotten there."""
-        from mpqueue.cli.support import common
-
-        if issubclass(error.exc_type, KeyboardInterrupt):
-            _leave(signal.SIGINT)
-        if issubclass(error.exc_type, common.Terminated):
-            _leave(signal.SIGTERM)
-        self._hook(error)
-
-
-def _leave(number: int) -> None:
-    """At once, but no process that the verb started goes on."""
-    processes = sys.modules.get("multiprocessing")
-    for child in processes.active_children() if processes is not None else ():
-        child.kill()
-    os._exit(128 + number)
-
-
-def _verb(name: str) -> Verb:
+def _subcommand(name: str) -> Subcommand:
     module = "import_" if name == "import" else name
-    return cast(Verb, importlib.import_module(f"mpqueue.cli.commands.{module}"))
+    return cast(Subcommand, importlib.import_module(f"mpqueue.cli.commands.{module}"))
 
 
 class _Version(argparse.Action):
@@ -267,8 +205,8 @@ class _Completion(argparse.Action):
 
         if shell not in completion.SHELLS:
             parser.error(f"--completion: {shell!r} is none of {', '.join(completion.SHELLS)}")
-        verbs = list(tree.verbs(build_parser()))
-        print("\n".join(completion.SHELLS[shell](verbs)))
+        subcommands = list(tree.subcommands(build_parser()))
+        print("\n".join(completion.SHELLS[shell](subcommands)))
         parser.exit()
 
 
@@ -284,6 +222,8 @@ class _Manual(argparse.Action):
         import mpqueue
         from mpqueue.cli import manual, tree
 
-        verbs = list(tree.verbs(build_parser()))
-        print("\n".join(manual.page(parser.description or "", verbs, str(mpqueue.__version__))))
+        subcommands = list(tree.subcommands(build_parser()))
+        print(
+            "\n".join(manual.page(parser.description or "", subcommands, str(mpqueue.__version__)))
+        )
         parser.exit()

@@ -5,12 +5,12 @@ from __future__ import annotations
 import shlex
 from collections.abc import Callable, Iterator, Sequence
 
-from mpqueue.cli.tree import Option, Verb
+from mpqueue.cli.tree import Option, Subcommand
 
 __all__ = ["SHELLS"]
 
 
-def _bash(verbs: Sequence[Verb]) -> Iterator[str]:
+def _bash(subcommands: Sequence[Subcommand]) -> Iterator[str]:
     yield '# bash completion: eval "$(mpqueue --completion bash)"'
     yield "_mpqueue() {"
     yield '    local word=${COMP_WORDS[COMP_CWORD]} before=${COMP_WORDS[COMP_CWORD-1]} words=""'
@@ -21,16 +21,16 @@ def _bash(verbs: Sequence[Verb]) -> Iterator[str]:
     yield "        return"
     yield "    fi"
     yield '    case "$typed" in'
-    for words, next_words in _prefixes(verbs):
+    for words, next_words in _prefixes(subcommands):
         pattern = shlex.quote(" ".join(words) + " ") if words else '" "'
         yield f"        {pattern}) words={shlex.quote(' '.join(next_words))} ;;"
     yield "    esac"
     yield '    if [[ -z $words ]]; then case "$typed" in'
-    for verb in verbs:
-        typed = shlex.quote(" ".join(verb.words) + " ") + "*"
+    for subcommand in subcommands:
+        typed = shlex.quote(" ".join(subcommand.words) + " ") + "*"
         yield f"        {typed})"
         yield "            case $before in"
-        for option in verb.options:
+        for option in subcommand.options:
             if option.metavar:
                 yield f"                {'|'.join(option.flags)})"
                 if option.offered:
@@ -40,11 +40,11 @@ def _bash(verbs: Sequence[Verb]) -> Iterator[str]:
                     yield "                    compopt +o default"
                 yield "                    return ;;"
         yield "            esac"
-        if last := _more(verb):
-            yield f"            if (( COMP_CWORD > {len(verb.words) + 1} )); then"
+        if last := _more(subcommand):
+            yield f"            if (( COMP_CWORD > {len(subcommand.words) + 1} )); then"
             yield f"                words={shlex.quote(' '.join(last))}; compopt -o nospace"
             yield "            fi"
-        flags = " ".join(flag for option in verb.options for flag in option.flags)
+        flags = " ".join(flag for option in subcommand.options for flag in option.flags)
         yield f"            [[ $word != -* ]] || words={shlex.quote(flags)} ;;"
     yield "    esac; fi"
     yield '    [[ -z $words ]] || COMPREPLY=($(compgen -W "$words" -- "$word"))'
@@ -52,7 +52,7 @@ def _bash(verbs: Sequence[Verb]) -> Iterator[str]:
     yield "complete -o default -F _mpqueue mpqueue"
 
 
-def _zsh(verbs: Sequence[Verb]) -> Iterator[str]:
+def _zsh(subcommands: Sequence[Subcommand]) -> Iterator[str]:
     yield "#compdef mpqueue"
     yield "# zsh completion: mpqueue --completion zsh > a directory of $fpath/_mpqueue"
     yield "_mpqueue() {"
@@ -61,18 +61,18 @@ def _zsh(verbs: Sequence[Verb]) -> Iterator[str]:
     yield "        shift $at words; (( CURRENT -= at )); _normal; return"
     yield "    fi"
     yield '    case "$typed" in'
-    for words, next_words in _prefixes(verbs):
+    for words, next_words in _prefixes(subcommands):
         pattern = shlex.quote(" ".join(words) + " ") if words else '" "'
         yield f"        {pattern}) compadd -- {shlex.join(next_words)}; return ;;"
     yield "    esac"
     yield '    case "$typed" in'
-    for verb in verbs:
-        count = len(verb.words)
-        yield f"        {shlex.quote(' '.join(verb.words) + ' ')}*)"
+    for subcommand in subcommands:
+        count = len(subcommand.words)
+        yield f"        {shlex.quote(' '.join(subcommand.words) + ' ')}*)"
         yield f"            shift {count} words; (( CURRENT -= {count} ))"
-        specs = [_zsh_spec(option, flag) for option in verb.options for flag in option.flags]
+        specs = [_zsh_spec(option, flag) for option in subcommand.options for flag in option.flags]
         places = ["*:word:_files"]
-        if last := _more(verb):
+        if last := _more(subcommand):
             places = ["1:word:_files", f"*:word:compadd -S '' - {shlex.join(last)}"]
         lines = ["            _arguments", *map(shlex.quote, [*specs, *places])]
         yield " \\\n                ".join(lines)
@@ -92,7 +92,7 @@ def _zsh_spec(option: Option, flag: str) -> str:
     return spec
 
 
-def _fish(verbs: Sequence[Verb]) -> Iterator[str]:
+def _fish(subcommands: Sequence[Subcommand]) -> Iterator[str]:
     yield "# fish completion: mpqueue --completion fish > ~/.config/fish/completions/mpqueue.fish"
     yield "function __mpqueue_after"
     yield "    set -l typed (commandline -opc)[2..]"
@@ -111,23 +111,25 @@ def _fish(verbs: Sequence[Verb]) -> Iterator[str]:
     yield "function __mpqueue_behind"
     yield "    __mpqueue_in $argv; and test (count (commandline -opc)) -gt (math 1 + (count $argv))"
     yield "end"
-    summaries = {verb.words: verb.summary for verb in verbs}
-    for words, next_words in _prefixes(verbs):
+    summaries = {subcommand.words: subcommand.summary for subcommand in subcommands}
+    for words, next_words in _prefixes(subcommands):
         for word in next_words:
             summary = summaries.get((*words, word), "")
             yield _fish_line("__mpqueue_after", words, f"-f -a {word}", summary)
-    for verb in verbs:
-        for option in verb.options:
+    for subcommand in subcommands:
+        for option in subcommand.options:
             flags = [f"-l {flag[2:]}" for flag in option.flags if flag.startswith("--")]
             flags += [f"-s {flag[1:]}" for flag in option.flags if not flag.startswith("--")]
             if option.offered:
                 flags.append(f"-x -a {shlex.quote(' '.join(option.offered))}")
             elif option.metavar:
                 flags.append("-r" if option.file else "-x")
-            yield _fish_line("__mpqueue_in", verb.words, " ".join(flags), option.summary)
-        if last := _more(verb):
+            yield _fish_line("__mpqueue_in", subcommand.words, " ".join(flags), option.summary)
+        if last := _more(subcommand):
             offered = f"-f -a {shlex.quote(' '.join(last))}"
-            yield _fish_line("__mpqueue_behind", verb.words, offered, verb.places[-1].summary)
+            yield _fish_line(
+                "__mpqueue_behind", subcommand.words, offered, subcommand.places[-1].summary
+            )
 
 
 def _fish_line(test: str, words: tuple[str, ...], what: str, summary: str) -> str:
@@ -136,25 +138,25 @@ def _fish_line(test: str, words: tuple[str, ...], what: str, summary: str) -> st
     return f"complete -c mpqueue -n {condition} {what} -d '{text}'"
 
 
-def _prefixes(verbs: Sequence[Verb]) -> Iterator[tuple[tuple[str, ...], list[str]]]:
-    """What may be typed after which words: a verb, or what it is to do where that is a choice."""
+def _prefixes(subcommands: Sequence[Subcommand]) -> Iterator[tuple[tuple[str, ...], list[str]]]:
+    """What may be typed after which words: a subcommand, or what it is to do where that is a choice."""
     found: dict[tuple[str, ...], list[str]] = {("--completion",): list(SHELLS)}
-    for verb in verbs:
-        for count in range(len(verb.words)):
-            words = found.setdefault(verb.words[:count], [])
-            if verb.words[count] not in words:
-                words.append(verb.words[count])
-        if verb.places and verb.places[0].choices:
-            found[verb.words] = list(verb.places[0].choices)
+    for subcommand in subcommands:
+        for count in range(len(subcommand.words)):
+            words = found.setdefault(subcommand.words[:count], [])
+            if subcommand.words[count] not in words:
+                words.append(subcommand.words[count])
+        if subcommand.places and subcommand.places[0].choices:
+            found[subcommand.words] = list(subcommand.places[0].choices)
     yield from found.items()
 
 
-def _more(verb: Verb) -> tuple[str, ...]:
+def _more(subcommand: Subcommand) -> tuple[str, ...]:
     """What is offered behind the path, where that is something else than files."""
-    return verb.places[-1].offered if len(verb.places) > 1 else ()
+    return subcommand.places[-1].offered if len(subcommand.places) > 1 else ()
 
 
-SHELLS: dict[str, Callable[[Sequence[Verb]], Iterator[str]]] = {
+SHELLS: dict[str, Callable[[Sequence[Subcommand]], Iterator[str]]] = {
     "bash": _bash,
     "zsh": _zsh,
     "fish": _fish,

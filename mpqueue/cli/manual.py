@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Sequence
 
-from mpqueue.cli.support import common
-from mpqueue.cli.tree import Option, Verb
+from mpqueue.cli.support import exit_codes
+from mpqueue.cli.tree import Option, Subcommand
 
 __all__ = ["page"]
 
@@ -21,29 +21,29 @@ _ENVIRONMENT = (
 )
 
 
-def page(description: str, verbs: Sequence[Verb], version: str) -> Iterator[str]:
+def page(description: str, subcommands: Sequence[Subcommand], version: str) -> Iterator[str]:
     """The lines of the page, in the man macros."""
     yield f'.TH MPQUEUE 1 "" "mpqueue {_plain(version)}" "User Commands"'
     yield ".SH NAME"
     yield "mpqueue \\- durable queue in a directory, for many producers and one consumer"
     yield ".SH SYNOPSIS"
     yield ".B mpqueue"
-    yield ".I VERB PATH"
+    yield ".I SUBCOMMAND PATH"
     yield "[options]"
     yield ".SH DESCRIPTION"
     yield _plain(description)
     yield "Data goes to stdout, talk to stderr."
     yield "Durations are written 50ms, 10s, 5m, 1h; sizes 64K, 16M, 1G."
-    yield ".SH VERBS"
-    for verb in verbs:
-        yield f".SS {_plain(' '.join(verb.words))}"
-        yield _plain(f"{verb.summary[:1].upper()}{verb.summary[1:]}.")
+    yield ".SH SUBCOMMANDS"
+    for subcommand in subcommands:
+        yield f".SS {_plain(' '.join(subcommand.words))}"
+        yield _plain(f"{subcommand.summary[:1].upper()}{subcommand.summary[1:]}.")
         yield ".PP"
-        yield f".B {_plain(verb.usage)}"
-        for option in (*verb.places, *verb.options):
+        yield f".B {_plain(subcommand.usage)}"
+        for option in (*subcommand.places, *subcommand.options):
             yield from _described(_title(option), option.summary)
     yield ".SH EXIT STATUS"
-    for code, meaning in common.EXIT_CODES:
+    for code, meaning in exit_codes.DESCRIPTIONS:
         yield from _described(f"\\fB{code}\\fR", meaning)
     yield ".SH ENVIRONMENT"
     for name, meaning in _ENVIRONMENT:

@@ -26,8 +26,8 @@ class Option(NamedTuple):
     """What completion offers: the choices, or some of what else it may be."""
 
 
-class Verb(NamedTuple):
-    """One verb, or verb of a verb, of the command."""
+class Subcommand(NamedTuple):
+    """One subcommand, or subcommand of a subcommand, of the command."""
 
     words: tuple[str, ...]
     """What is typed for it: ("put",)."""
@@ -40,8 +40,10 @@ class Verb(NamedTuple):
     """Words that are given by their place."""
 
 
-def verbs(parser: argparse.ArgumentParser, before: tuple[str, ...] = ()) -> Iterator[Verb]:
-    """The verbs below a parser, in their order; those that have verbs of their own come as these.
+def subcommands(
+    parser: argparse.ArgumentParser, before: tuple[str, ...] = ()
+) -> Iterator[Subcommand]:
+    """The subcommands below a parser, in their order; those that have subcommands of their own come as these.
 
     The tree has no public reader; what is used of it is the same in Python 3.11 to 3.13.
     """
@@ -51,12 +53,12 @@ def verbs(parser: argparse.ArgumentParser, before: tuple[str, ...] = ()) -> Iter
         summaries = {choice.dest: choice.help or "" for choice in action._choices_actions}
         for name, child in action.choices.items():
             words = (*before, name)
-            below = tuple(verbs(child, words))
+            below = tuple(subcommands(child, words))
             yield from below
             if not below:
                 usage = " ".join(child.format_usage().split()).removeprefix("usage: ")
                 found = tuple(_option(each) for each in child._actions)
-                yield Verb(
+                yield Subcommand(
                     words,
                     summaries.get(name, ""),
                     usage,

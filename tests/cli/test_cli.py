@@ -1,4 +1,4 @@
-"""The verbs as a shell meets them: what goes to stdout, which exit code, what stays in the queue.
+"""The subcommands as a shell meets them: what goes to stdout, which exit code, what stays in the queue.
 
 Method: real processes with pipes. Each test has its own queue directory.
 """
@@ -259,8 +259,8 @@ def test_doctor_gives_sentences_and_finds_damage(run: Run, path: str) -> None:
 
 
 def test_no_queue_and_wrong_words(run: Run, path: str) -> None:
-    for verb in ("get", "peek", "stats", "verify", "export", "doctor", "seal", "repair"):
-        assert b"mpqueue: " in run(verb, path, code=7).stderr
+    for subcommand in ("get", "peek", "stats", "verify", "export", "doctor", "seal", "repair"):
+        assert b"mpqueue: " in run(subcommand, path, code=7).stderr
     run("fly", code=2)
     run("get", code=2)
     run("put", path, "--header", "novalue", stdin=b"x\n", code=2)

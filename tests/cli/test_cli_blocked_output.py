@@ -20,7 +20,7 @@ from pathlib import Path
 import pytest
 
 import mpqueue
-from mpqueue.cli import VERBS
+from mpqueue.cli import SUBCOMMANDS
 
 MPQUEUE = [sys.executable, "-P", "-m", "mpqueue"]
 ITEMS = 200
@@ -66,7 +66,7 @@ def _wait_until_asleep(process: subprocess.Popen[bytes]) -> None:
 
 @pytest.mark.parametrize(
     ("name", "number"),
-    [(name, signal.SIGTERM) for name in VERBS]
+    [(name, signal.SIGTERM) for name in SUBCOMMANDS]
     + [(name, signal.SIGINT) for name in ("get", "put", "exec")],
 )
 def test_one_signal_is_enough(tmp_path: Path, full_pipe: int, name: str, number: int) -> None:

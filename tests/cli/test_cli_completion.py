@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from mpqueue.cli import VERBS, build_parser, tree
-from mpqueue.cli.support import common
+from mpqueue.cli import SUBCOMMANDS, build_parser, tree
+from mpqueue.cli.support import exit_codes
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
-VERBS_OF = {verb.words: verb for verb in tree.verbs(build_parser())}
+SUBCOMMANDS_OF = {subcommand.words: subcommand for subcommand in tree.subcommands(build_parser())}
 
 
 def printed(*words: str) -> str:
@@ -148,15 +148,15 @@ def test_an_unknown_shell_is_refused() -> None:
     assert "bash, zsh, fish" in done.stderr
 
 
-def test_the_manual_has_every_verb_and_option_and_no_mistake(tmp_path: Path) -> None:
+def test_the_manual_has_every_subcommand_and_option_and_no_mistake(tmp_path: Path) -> None:
     page = tmp_path / "mpqueue.1"
     page.write_text(printed("--manual"))
     source = page.read_text().replace("\\-", "-")
-    assert {words[0] for words in VERBS_OF} == set(VERBS)
-    for words, verb in VERBS_OF.items():
+    assert {words[0] for words in SUBCOMMANDS_OF} == set(SUBCOMMANDS)
+    for words, subcommand in SUBCOMMANDS_OF.items():
         section = source.partition(f".SS {' '.join(words)}\n")[2].partition("\n.S")[0]
         assert section, words
-        for option in verb.options:
+        for option in subcommand.options:
             assert all(f"\\fB{flag}\\fR" in section for flag in option.flags), (words, option)
     done = subprocess.run(
         [need("groff"), "-man", "-ww", "-Tutf8", page], capture_output=True, text=True
@@ -169,4 +169,4 @@ def test_the_page_lists_the_exit_codes_as_they_are() -> None:
     rows = re.findall(
         r"^\| ([\d, ]+) \| (.+) \|$", (DOCS / "reference/cli.md").read_text(), re.MULTILINE
     )
-    assert tuple(rows) == common.EXIT_CODES
+    assert tuple(rows) == exit_codes.DESCRIPTIONS

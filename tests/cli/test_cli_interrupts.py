@@ -1,4 +1,4 @@
-"""Goal: signals, closed pipes and closed streams end a verb with its exit code and no traceback.
+"""Goal: signals, closed pipes and closed streams end a subcommand with its exit code and no traceback.
 
 Method: real processes. A signal is sent by the process to itself at a chosen import, so that every
 moment of starting up has its run; at a moment that the queue's files show; or when it waits.
@@ -60,13 +60,13 @@ def _run(words: list[str], **options: object) -> subprocess.CompletedProcess[byt
     return subprocess.run([*MPQUEUE, *words], stderr=subprocess.PIPE, **options)
 
 
-@pytest.mark.parametrize("verb", ["stats", "doctor", "peek", "put"])
-def test_a_signal_at_any_import_is_silent(path: str, verb: str) -> None:
-    """Ctrl-C while a verb was still being imported used to print where."""
+@pytest.mark.parametrize("subcommand", ["stats", "doctor", "peek", "put"])
+def test_a_signal_at_any_import_is_silent(path: str, subcommand: str) -> None:
+    """Ctrl-C while a subcommand was still being imported used to print where."""
 
     def run(number: int, at: int) -> subprocess.CompletedProcess[bytes]:
         return subprocess.run(
-            [sys.executable, "-P", "-c", _AT_IMPORT, str(number), str(at), verb, path],
+            [sys.executable, "-P", "-c", _AT_IMPORT, str(number), str(at), subcommand, path],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.PIPE,
@@ -214,11 +214,13 @@ STDOUT = {
 }
 
 
-@pytest.mark.parametrize("verb", STDOUT)
+@pytest.mark.parametrize("subcommand", STDOUT)
 @pytest.mark.parametrize("stdout", ["broken pipe", "full disk", "closed"])
-def test_an_output_that_cannot_be_written_is_an_error(path: str, verb: str, stdout: str) -> None:
+def test_an_output_that_cannot_be_written_is_an_error(
+    path: str, subcommand: str, stdout: str
+) -> None:
     """And nothing that was not written counts as delivered."""
-    words = [path if word == "PATH" else word for word in STDOUT[verb]]
+    words = [path if word == "PATH" else word for word in STDOUT[subcommand]]
     options: dict[str, object] = {"input": b"one\n"}
     if stdout == "closed":
         options["preexec_fn"] = lambda: os.close(1)
@@ -233,10 +235,10 @@ def test_an_output_that_cannot_be_written_is_an_error(path: str, verb: str, stdo
         os.close(options["stdout"])
     assert b"Traceback" not in done.stderr, done.stderr
     assert b"Exception ignored" not in done.stderr, done.stderr
-    if verb != "help":  # argparse's own
+    if subcommand != "help":  # argparse's own
         assert done.returncode == (141 if stdout == "broken pipe" else 74), done.stderr
     with mpqueue.inspect(path) as view:
-        assert len(list(view.items())) == 2000 + (verb == "put")
+        assert len(list(view.items())) == 2000 + (subcommand == "put")
 
 
 @pytest.mark.parametrize("number", [0, 2])

@@ -88,8 +88,8 @@ def test_without_the_key_nothing_is_put_beside_or_taken(
     run: Run, path: str, keys: str, tmp_path: Path
 ) -> None:
     run("put", path, "--key-file", keys, stdin=b"a secret\n")
-    for verb in ("put", "get", "export"):
-        done = run(verb, path, stdin=b"plain\n", code=7)
+    for subcommand in ("put", "get", "export"):
+        done = run(subcommand, path, stdin=b"plain\n", code=7)
         assert b"--key-file" in done.stderr
         assert done.stdout == b""
     run("logd", path, "--file", "log", "--until-empty", code=7)
@@ -103,8 +103,8 @@ def test_without_the_key_nothing_is_put_beside_or_taken(
     run("stats", path)
     with open(keys, "w") as file:
         file.write(f"1 {OTHER.hex()}\n")
-    for verb in ("put", "get", "peek", "export"):
-        done = run(verb, path, "--key-file", keys, stdin=b"plain\n", code=7)
+    for subcommand in ("put", "get", "peek", "export"):
+        done = run(subcommand, path, "--key-file", keys, stdin=b"plain\n", code=7)
         assert b"not the key 1" in done.stderr
         assert OTHER.hex().encode() not in done.stderr
     assert len(bodies(path)) == 1
@@ -120,17 +120,17 @@ def test_a_key_file_for_a_queue_that_is_not_encrypted_puts_no_plaintext(
     _nothing_shows(path, b"secret")
 
 
-@pytest.mark.parametrize("verb", ["init", "put"])
+@pytest.mark.parametrize("subcommand", ["init", "put"])
 def test_the_codec_within_is_kept_and_a_bad_key_file_makes_no_queue(
-    run: Run, path: str, keys: str, tmp_path: Path, verb: str
+    run: Run, path: str, keys: str, tmp_path: Path, subcommand: str
 ) -> None:
     (tmp_path / "empty").write_text("")
-    run(verb, path, "--key-file", "empty", code=2)
-    run(verb, path, "--key-file", "none", code=74)
+    run(subcommand, path, "--key-file", "empty", code=2)
+    run(subcommand, path, "--key-file", "none", code=74)
     assert not os.path.exists(path)
-    run(verb, path, "--key-file", keys, stdin=b'{"a": 1}\n', MPQUEUE_CODEC="json")
+    run(subcommand, path, "--key-file", keys, stdin=b'{"a": 1}\n', MPQUEUE_CODEC="json")
     with mpqueue.Queue(path, codec=codecs.Aes("json", key_file=keys)) as queue:
-        assert (queue.get() if verb == "put" else {"a": 1}) == {"a": 1}
+        assert (queue.get() if subcommand == "put" else {"a": 1}) == {"a": 1}
 
 
 @pytest.fixture

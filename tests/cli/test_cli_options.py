@@ -1,7 +1,7 @@
 """Goal: whatever is written behind an option, the answer is an exit code and at most one line each.
 
-Method: every option of every verb, taken from the argument tree, meets values that are zero,
-negative, far too large, of another kind or empty. Never a traceback; what argparse or the verb
+Method: every option of every subcommand, taken from the argument tree, meets values that are zero,
+negative, far too large, of another kind or empty. Never a traceback; what argparse or the subcommand
 refuses ends with 2 and leaves nothing behind.
 """
 
@@ -20,8 +20,8 @@ import pytest
 
 import mpqueue
 from cli_forks import Run, forks
-from mpqueue.cli import VERBS, build_parser
-from mpqueue.cli.support import common
+from mpqueue.cli import SUBCOMMANDS, build_parser
+from mpqueue.cli.support import arguments
 
 MPQUEUE = [sys.executable, "-P", "-m", "mpqueue"]
 CODES = {0, 1, 2, 3, 4, 5, 6, 7, 8, 74, 124}
@@ -36,28 +36,32 @@ ENDLESS = {("metrics", "--listen")}  # serves until it is told to end
 
 
 def _options() -> Iterator[tuple[str, argparse.Action]]:
-    (verbs,) = (a for a in build_parser()._actions if isinstance(a, argparse._SubParsersAction))
-    for verb, parser in verbs.choices.items():
+    (subcommands,) = (
+        a for a in build_parser()._actions if isinstance(a, argparse._SubParsersAction)
+    )
+    for subcommand, parser in subcommands.choices.items():
         for action in parser._actions:
-            if action.nargs != 0 and (action.option_strings or verb in ("set", "demo")):
-                yield verb, action
+            if action.nargs != 0 and (action.option_strings or subcommand in ("set", "demo")):
+                yield subcommand, action
 
 
-OPTIONS = [(verb, action) for verb, action in _options() if action.dest != "path"]
+OPTIONS = [(subcommand, action) for subcommand, action in _options() if action.dest != "path"]
 
 
 def _name(action: argparse.Action) -> str:
     return action.option_strings[0] if action.option_strings else action.dest
 
 
-def test_every_verb_was_walked() -> None:
-    with_options = {verb for verb, _ in OPTIONS}
+def test_every_subcommand_was_walked() -> None:
+    with_options = {subcommand for subcommand, _ in OPTIONS}
     without = {"backup", "stats", "seal", "verify", "repair", "doctor", "destroy"}
-    assert with_options >= set(VERBS) - without
+    assert with_options >= set(SUBCOMMANDS) - without
 
 
 def test_every_option_has_a_help_text() -> None:
-    assert [(verb, _name(action)) for verb, action in _options() if not action.help] == []
+    assert [
+        (subcommand, _name(action)) for subcommand, action in _options() if not action.help
+    ] == []
 
 
 @pytest.fixture
@@ -76,7 +80,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
 
 
 def _values(convert: Callable[[str], object]) -> list[str]:
-    """Those that the option's own converter takes, one for each meaning; the verb sees the rest."""
+    """Those that the option's own converter takes, one for each meaning; the subcommand sees the rest."""
     meanings: dict[str, str] = {}
     for value in VALUES:
         with contextlib.suppress(argparse.ArgumentTypeError):
@@ -94,32 +98,37 @@ def _converter(action: argparse.Action) -> Callable[[str], object]:
 
 
 @pytest.mark.parametrize(
-    ("verb", "action"), OPTIONS, ids=[f"{verb} {_name(action)}" for verb, action in OPTIONS]
+    ("subcommand", "action"),
+    OPTIONS,
+    ids=[f"{subcommand} {_name(action)}" for subcommand, action in OPTIONS],
 )
 def test_an_odd_value_is_answered_by_an_exit_code(
-    verb: str, action: argparse.Action, source: Path, tmp_path: Path, run: Run
+    subcommand: str, action: argparse.Action, source: Path, tmp_path: Path, run: Run
 ) -> None:
     name = _name(action)
     accepted = _values(_converter(action))
     for value in accepted:
-        if ((verb, name) in LONG and value not in ("0", "1")) or (verb, name) in ENDLESS:
+        if ((subcommand, name) in LONG and value not in ("0", "1")) or (
+            subcommand,
+            name,
+        ) in ENDLESS:
             continue
         where = tmp_path / "where"
         where.mkdir()
         path = where / "queue"
-        if verb in ("get", "peek", "export"):
+        if subcommand in ("get", "peek", "export"):
             shutil.copytree(source, path)
-        words = [verb, str(path)]
-        if verb in ("set", "put"):
+        words = [subcommand, str(path)]
+        if subcommand in ("set", "put"):
             mpqueue.Queue(path, segment_size=1 << 16).close()
-        if verb == "bench":
+        if subcommand == "bench":
             words += [] if name == "--seconds" else ["--seconds", "10ms"]
-        if verb == "top":
+        if subcommand == "top":
             words += ["--once"]
-        if verb == "dead":
-            words = [verb, "drop", str(path)]
-        if verb == "demo":
-            words = [verb, "--path", str(path)] if name == "files" else [verb, __file__]
+        if subcommand == "dead":
+            words = [subcommand, "drop", str(path)]
+        if subcommand == "demo":
+            words = [subcommand, "--path", str(path)] if name == "files" else [subcommand, __file__]
         words += [f"{name}={value}"] if action.option_strings else [value]
         done = run(words, where)
         said = (words, done.returncode, done.stdout[-300:], done.stderr)
@@ -127,24 +136,24 @@ def test_an_odd_value_is_answered_by_an_exit_code(
         assert done.returncode in CODES, said
         if done.returncode == 2:
             assert done.stderr.count(b"mpqueue: ") <= 2, said
-            if verb == "init":
+            if subcommand == "init":
                 assert os.listdir(where) == [], said
         shutil.rmtree(where)
     # Refused by argparse: a few stand for all, because the converter has answered already.
     for value in [value for value in VALUES if value not in accepted][:2]:
-        words = [verb, str(tmp_path / "none"), f"{name}={value}"]
-        done = run(words if action.option_strings else [verb, value], tmp_path)
+        words = [subcommand, str(tmp_path / "none"), f"{name}={value}"]
+        done = run(words if action.option_strings else [subcommand, value], tmp_path)
         assert done.returncode in ((2, 7) if action.option_strings else CODES), (words, done.stderr)
         assert b"Traceback" not in done.stderr
 
 
-@pytest.mark.parametrize("name", common.OPTIONS)
+@pytest.mark.parametrize("name", arguments.OPTIONS)
 def test_an_odd_change_of_an_option_is_answered_by_an_exit_code(
     name: str, tmp_path: Path, run: Run
 ) -> None:
     path = tmp_path / "queue"
     mpqueue.Queue(path).close()
-    for value in _values(common.OPTIONS[name][0]):
+    for value in _values(arguments.OPTIONS[name][0]):
         with mpqueue.inspect(path) as view:
             before = dict(view.options)
         done = run(["set", str(path), f"{name}={value}"], tmp_path)
@@ -158,19 +167,19 @@ def test_an_odd_change_of_an_option_is_answered_by_an_exit_code(
                 assert {k for k in before if view.options[k] != before[k]} <= {name, "interval"}
 
 
-def test_an_empty_path_is_refused_by_every_verb(tmp_path: Path, run: Run) -> None:
-    for verb in VERBS:
-        if verb not in ("bench", "demo"):
-            done = run([verb, "", *(["retain=1s"] if verb == "set" else [])], tmp_path)
-            assert done.returncode == 2, (verb, done.stderr)
+def test_an_empty_path_is_refused_by_every_subcommand(tmp_path: Path, run: Run) -> None:
+    for subcommand in SUBCOMMANDS:
+        if subcommand not in ("bench", "demo"):
+            done = run([subcommand, "", *(["retain=1s"] if subcommand == "set" else [])], tmp_path)
+            assert done.returncode == 2, (subcommand, done.stderr)
     assert os.listdir(tmp_path) == []
 
 
 def test_the_environment_is_as_strict(tmp_path: Path) -> None:
-    for verb in ("init", "put"):
+    for subcommand in ("init", "put"):
         for text in ("0", "-1", "x", "9" * 30, "4097"):
             done = subprocess.run(
-                [*MPQUEUE, verb, "queue"],
+                [*MPQUEUE, subcommand, "queue"],
                 stdin=subprocess.DEVNULL,
                 capture_output=True,
                 cwd=tmp_path,

@@ -17,11 +17,11 @@ import pytest
 import mpqueue
 from conftest import OpenQueue
 from mpqueue._util.plural import count
-from mpqueue.cli import VERBS, build_parser, main
+from mpqueue.cli import SUBCOMMANDS, build_parser, main
 from mpqueue.cli.commands import doctor, top
 from mpqueue.cli.commands.stats import histogram_json
 from mpqueue.cli.monitor import terminal
-from mpqueue.cli.support import common
+from mpqueue.cli.support import arguments, exit_codes, output
 from mpqueue.reader import inspect
 
 
@@ -41,7 +41,7 @@ def test_a_user_who_may_only_read_gets_the_same_numbers(
     def refuse(path: str) -> mpqueue.Queue:
         raise PermissionError(errno.EACCES, "not for you")
 
-    monkeypatch.setattr(common, "open_queue", refuse)
+    monkeypatch.setattr(arguments, "open_queue", refuse)
     looked = _stats(q.path, capsys)
     assert list(joined) == list(looked)
     assert joined["options"] == looked["options"]
@@ -68,13 +68,13 @@ def test_nothing_is_cut_off_an_error_on_a_pipe(tmp_path: Path) -> None:
     assert whole.startswith(str(path))
 
 
-@pytest.mark.parametrize("verb", VERBS)
-def test_the_summary_keeps_its_names(verb: str) -> None:
+@pytest.mark.parametrize("subcommand", SUBCOMMANDS)
+def test_the_summary_keeps_its_names(subcommand: str) -> None:
     """Prometheus and HTTP are not written in small letters."""
-    parser = build_parser([verb])
+    parser = build_parser([subcommand])
     choices = parser._subparsers._group_actions[0].choices  # type: ignore[union-attr]
-    description = dict(choices or {})[verb].description  # type: ignore[arg-type]
-    assert description[1:] == f"{VERBS[verb]}."[1:]
+    description = dict(choices or {})[subcommand].description  # type: ignore[arg-type]
+    assert description[1:] == f"{SUBCOMMANDS[subcommand]}."[1:]
     assert description[0].isupper()
 
 
@@ -100,7 +100,7 @@ BOUNDS: dict[str, tuple[object, ...]] = {
 
 @pytest.mark.parametrize("name", BOUNDS)
 def test_help_says_the_bounds_of_an_option(name: str, tmp_path: Path) -> None:
-    text = common.OPTIONS[name][1]
+    text = arguments.OPTIONS[name][1]
     for entry in BOUNDS[name]:
         if isinstance(entry, str):
             assert entry in text
@@ -122,15 +122,15 @@ def test_set_names_the_options_that_can_be_changed(
     q = open_queue()
     now = q.options._asdict()
     for name, value in now.items():
-        if name in common.FIXED:
+        if name in arguments.FIXED_OPTIONS:
             with pytest.raises(ValueError, match="fixed"):
                 q.set_options(**{name: value})
         else:
             q.set_options(**{name: value})
     for word in ("foo=1", "capacity"):
-        assert main(["set", q.path, word]) == common.USAGE
+        assert main(["set", q.path, word]) == exit_codes.USAGE
         listed = capsys.readouterr().err.rpartition(": ")[2].strip().split(", ")
-        assert sorted(listed) == sorted(set(now) - set(common.FIXED))
+        assert sorted(listed) == sorted(set(now) - set(arguments.FIXED_OPTIONS))
 
 
 @pytest.mark.parametrize("key_window", [None, 100_000])
@@ -141,7 +141,7 @@ def test_the_disk_space_of_a_queue_is_one_number(
     q.put(b"x", key=None if key_window is None else b"key")
     with inspect(q.path) as view:
         said = next(entry.text for entry in doctor._room(view))
-    assert f"the queue uses {common.human_bytes(q.stats().disk_bytes)} " in said
+    assert f"the queue uses {output.human_bytes(q.stats().disk_bytes)} " in said
 
 
 def _advice(path: str) -> dict[str, tuple[str, str]]:
@@ -196,7 +196,7 @@ def test_an_error_of_the_system_names_what_the_user_gave(
     q.put(b"x")
     missing = str(tmp_path / "nodir" / "file")
     for words in (["logd", q.path, "--file", missing], ["metrics", q.path, "--textfile", missing]):
-        assert main(words) == common.IO_ERROR
+        assert main(words) == exit_codes.IO_ERROR
         assert f"No such file or directory: '{missing}'" in capfd.readouterr().err
     with open("/dev/full", "wb") as full:
         done = subprocess.run(
@@ -215,7 +215,7 @@ def test_a_line_that_is_too_long_is_told_the_way_out(open_queue: OpenQueue, tmp_
         input=b"x" * (2 << 20),
         capture_output=True,
     )
-    assert done.returncode == common.USAGE
+    assert done.returncode == exit_codes.USAGE
     for word in (b"max_item (1000)", b"--frame", b"--file", b"mpqueue set"):
         assert word in done.stderr
 
@@ -223,11 +223,11 @@ def test_a_line_that_is_too_long_is_told_the_way_out(open_queue: OpenQueue, tmp_
 @pytest.mark.parametrize(
     ("policy", "code", "said"),
     [
-        (["fail"], common.FULL, b"1 item was put before this"),
-        (["drop"], common.OK, b"2 items were dropped"),
-        (["block", "--timeout", "1ms"], common.FULL, b"1 item was put before this"),
-        (["fail", "--timeout", "1ms"], common.FULL, b"1 item was put before this"),
-        (["drop", "--timeout", "1ms"], common.OK, b"2 items were dropped"),
+        (["fail"], exit_codes.FULL, b"1 item was put before this"),
+        (["drop"], exit_codes.OK, b"2 items were dropped"),
+        (["block", "--timeout", "1ms"], exit_codes.FULL, b"1 item was put before this"),
+        (["fail", "--timeout", "1ms"], exit_codes.FULL, b"1 item was put before this"),
+        (["drop", "--timeout", "1ms"], exit_codes.OK, b"2 items were dropped"),
     ],
     ids=["fail", "drop", "block for a time", "fail in time", "drop in time"],
 )
@@ -255,5 +255,5 @@ def test_what_fits_is_put(open_queue: OpenQueue, policy: list[str], code: int, s
 )
 def test_an_option_without_effect_is_refused(tmp_path: Path, words: list[str]) -> None:
     path = tmp_path / "queue"
-    assert main([str(path) if word == "PATH" else word for word in words]) == common.USAGE
+    assert main([str(path) if word == "PATH" else word for word in words]) == exit_codes.USAGE
     assert not path.exists()

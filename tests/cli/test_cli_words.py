@@ -14,9 +14,9 @@ from types import SimpleNamespace
 import pytest
 
 from mpqueue import exceptions
-from mpqueue.cli import VERBS, build_parser
+from mpqueue.cli import SUBCOMMANDS, build_parser
 from mpqueue.cli.formats import framing
-from mpqueue.cli.support import common
+from mpqueue.cli.support import arguments, exit_codes
 
 
 @pytest.mark.parametrize(
@@ -24,7 +24,7 @@ from mpqueue.cli.support import common
     [("50ms", 0.05), ("10s", 10.0), ("5m", 300.0), ("1h", 3600.0), ("0.5", 0.5), ("2d", 172800.0)],
 )
 def test_durations(text: str, seconds: float) -> None:
-    assert common.duration(text) == pytest.approx(seconds)
+    assert arguments.duration(text) == pytest.approx(seconds)
 
 
 @pytest.mark.parametrize(
@@ -32,31 +32,38 @@ def test_durations(text: str, seconds: float) -> None:
     [("16M", 1 << 24), ("64K", 65536), ("1G", 1 << 30), ("4096", 4096), ("1.5KiB", 1536)],
 )
 def test_sizes(text: str, number: int) -> None:
-    assert common.size(text) == number
+    assert arguments.size(text) == number
 
 
 @pytest.mark.parametrize("text", ["", "-1", "ten", "5 parsecs", "1e9"])
 def test_nonsense_is_refused(text: str) -> None:
-    for convert in (common.duration, common.size, common.whole, common.durability):
+    for convert in (
+        arguments.duration,
+        arguments.size,
+        arguments.positive_int,
+        arguments.durability,
+    ):
         with pytest.raises(argparse.ArgumentTypeError):
             convert(text)
 
 
 def test_durability_with_an_interval() -> None:
-    given = {"durability": common.durability("interval:50ms")}
-    assert common.option_values(given) == {"durability": "interval", "interval": 0.05}
-    assert common.option_values({"durability": common.durability("sync")}) == {"durability": "sync"}
+    given = {"durability": arguments.durability("interval:50ms")}
+    assert arguments.option_values(given) == {"durability": "interval", "interval": 0.05}
+    assert arguments.option_values({"durability": arguments.durability("sync")}) == {
+        "durability": "sync"
+    }
     with pytest.raises(argparse.ArgumentTypeError):
-        common.durability("group:50ms")
+        arguments.durability("group:50ms")
 
 
 def test_options_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MPQUEUE_SEGMENT_SIZE", "64K")
     monkeypatch.setenv("MPQUEUE_CAPACITY", "none")
-    assert common.environment_options() == {"segment_size": 65536, "capacity": None}
+    assert arguments.environment_options() == {"segment_size": 65536, "capacity": None}
     monkeypatch.setenv("MPQUEUE_RETAIN", "soon")
-    with pytest.raises(common.UsageError, match="MPQUEUE_RETAIN"):
-        common.environment_options()
+    with pytest.raises(exit_codes.UsageError, match="MPQUEUE_RETAIN"):
+        arguments.environment_options()
 
 
 @pytest.mark.parametrize(
@@ -72,12 +79,12 @@ def test_options_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
         (exceptions.NoSpace(28, "x"), 74),
         (OSError(5, "x"), 74),
         (exceptions.LockTimeout(110, "x"), 124),
-        (common.UsageError("x"), 2),
+        (exit_codes.UsageError("x"), 2),
         (RuntimeError("a bug"), -1),
     ],
 )
 def test_exit_codes(error: Exception, code: int) -> None:
-    assert common.exit_code(error) == code
+    assert exit_codes.for_error(error) == code
 
 
 def read(data: bytes, form: str) -> list[framing.Entry]:
@@ -139,7 +146,7 @@ def test_what_is_written_is_read_back(body: bytes, form: str) -> None:
 
 @pytest.mark.parametrize("data", [b"\x05\0\0\0abc", b"\x01\0", b"\xff\xff\xff\xffabc"])
 def test_broken_frames_are_refused(data: bytes) -> None:
-    with pytest.raises(common.UsageError):
+    with pytest.raises(exit_codes.UsageError):
         read(data, "u32")
 
 
@@ -147,7 +154,7 @@ def test_broken_frames_are_refused(data: bytes) -> None:
     "line", [b"[]", b"{}", b'{"body": 5}', b"nonsense", b'{"body_base64":"?"}']
 )
 def test_broken_json_lines_are_refused_by_number(line: bytes) -> None:
-    with pytest.raises(common.UsageError, match="line 2"):
+    with pytest.raises(exit_codes.UsageError, match="line 2"):
         read(b'{"body": "good"}\n' + line + b"\n", "jsonl")
 
 
@@ -171,7 +178,7 @@ def test_headers_that_are_no_strings_are_refused_by_number(headers: str, problem
     reading, writing = os.pipe()
     os.write(writing, b'{"body": "before", "headers": {}}\n')
     threading.Thread(target=lambda: (os.write(writing, line), os.close(writing))).start()
-    with pytest.raises(common.UsageError, match=f"line 2 .*{problem}"):
+    with pytest.raises(exit_codes.UsageError, match=f"line 2 .*{problem}"):
         for batch in framing.read_batches(reading, "jsonl"):
             entries += batch
     os.close(reading)
@@ -194,35 +201,35 @@ def test_what_is_good_before_the_bad_is_not_lost(
     os.write(writing, data)
     os.close(writing)
     bodies = []
-    with pytest.raises(common.UsageError):
+    with pytest.raises(exit_codes.UsageError):
         for batch in framing.read_batches(reading, form):
             bodies += [entry.body for entry in batch]
     os.close(reading)
     assert bodies == before
 
 
-def test_every_verb_has_help_and_a_module() -> None:
+def test_every_subcommand_has_help_and_a_module() -> None:
     text = build_parser().format_help()
-    for verb, summary in VERBS.items():
-        assert verb in text
+    for subcommand, summary in SUBCOMMANDS.items():
+        assert subcommand in text
         assert summary.split(",")[0].split()[0] in text
 
 
-def test_help_imports_no_verb_and_nothing_heavy() -> None:
+def test_help_imports_no_subcommand_and_nothing_heavy() -> None:
     code = (
         "import sys, mpqueue.cli\n"
         "try: mpqueue.cli.main(['--help'])\n"
         "except SystemExit: pass\n"
         "heavy = {'numpy', 'asyncio', 'multiprocessing', 'xxhash', 'mpqueue.reader'}\n"
         "loaded = heavy & set(sys.modules)\n"
-        "verbs = {m.split('.')[2] for m in sys.modules if m.startswith('mpqueue.cli.')}\n"
-        "sys.exit(f'{loaded} {verbs}' if loaded or verbs != {'common', 'watchdog'} else 0)\n"
+        "subcommands = {m.split('.')[2] for m in sys.modules if m.startswith('mpqueue.cli.')}\n"
+        "sys.exit(f'{loaded} {subcommands}' if loaded or subcommands != {'common', 'watchdog'} else 0)\n"
     )
     done = subprocess.run([sys.executable, "-P", "-c", code], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
 
 
-def test_a_word_too_many_is_told_with_the_usage_of_its_verb(tmp_path: Path) -> None:
+def test_a_word_too_many_is_told_with_the_usage_of_its_subcommand(tmp_path: Path) -> None:
     """`put` gets an item as a word from everybody once."""
     path = str(tmp_path / "spool")
     for words, told in (

@@ -5,12 +5,12 @@ from __future__ import annotations
 import argparse
 
 from mpqueue._util.plural import count
-from mpqueue.cli.support import common
+from mpqueue.cli.support import arguments, exit_codes, output
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Adds arguments."""
-    common.add_path(parser)
+    arguments.add_path(parser)
     parser.add_argument(
         "destination", metavar="DEST", help="the directory to make, which is a queue then"
     )
@@ -24,15 +24,15 @@ def run(args: argparse.Namespace) -> int:
     try:
         made = mpqueue.backup(args.path, args.destination)
     except FileExistsError as error:
-        raise common.UsageError(f"{error.filename}: {error.strerror}") from None
+        raise exit_codes.UsageError(f"{error.filename}: {error.strerror}") from None
     if args.json:
-        common.print_json(made._asdict())
+        output.print_json(made._asdict())
         return _check(made.path)
     holds = count(made.items, "item")
     if made.dead_letters:
         holds += f" and {count(made.dead_letters, 'dead letter')}"
-    size = common.human_bytes(made.disk_bytes)
-    print(f"{common.shown(made.path)}: {holds}, {size}")
+    size = output.human_bytes(made.disk_bytes)
+    print(f"{output.printable(made.path)}: {holds}, {size}")
     return _check(made.path)
 
 
@@ -44,9 +44,9 @@ def _check(path: str) -> int:
         for _ in view.items():
             pass
         if not view.unreadable:
-            return common.OK
-        common.say(
+            return exit_codes.OK
+        output.report(
             f"{path}: the backup was written, but {count(view.unreadable, 'item', 'are')} "
             "unreadable; run `mpqueue verify --deep` on the source queue"
         )
-    return common.DAMAGE
+    return exit_codes.CORRUPT

@@ -12,7 +12,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from mpqueue._util.plural import count
-from mpqueue.cli.support import common, key_file
+from mpqueue.cli.support import arguments, exit_codes, key_file, output
 from mpqueue.exceptions import CodecError, Full
 
 if TYPE_CHECKING:
@@ -31,17 +31,21 @@ def configure(parser: argparse.ArgumentParser) -> None:
         help="list (a line for each), show (everything about some), retry (put some "
         "back into the queue, as the items that they were) or drop (remove some for good)",
     )
-    common.add_path(parser)
-    parser.add_argument("seqs", metavar="SEQ", nargs="*", type=common.seq, help="of these only")
+    arguments.add_path(parser)
+    parser.add_argument("seqs", metavar="SEQ", nargs="*", type=arguments.seq, help="of these only")
     parser.add_argument("--reason", metavar="TEXT", help="those with this reason only")
     parser.add_argument(
-        "-n", dest="count", metavar="N", type=common.whole, help="at most N, the first ones"
+        "-n",
+        dest="count",
+        metavar="N",
+        type=arguments.positive_int,
+        help="at most N, the first ones",
     )
     parser.add_argument("--all", action="store_true", help="retry, drop: all of them")
     parser.add_argument(
-        "--older", metavar="T", type=common.duration, help="drop: those older than this"
+        "--older", metavar="T", type=arguments.duration, help="drop: those older than this"
     )
-    keep = common.number(0, common.COUNT_MAX)
+    keep = arguments.int_range(0, arguments.COUNT_MAX)
     parser.add_argument("--keep", metavar="N", type=keep, help="drop: all but the newest N")
     parser.add_argument("--json", action="store_true", help="one JSON object a line; or the count")
     key_file.add_key_file(parser)
@@ -53,7 +57,7 @@ def run(args: argparse.Namespace) -> int:
     if stands_in and args.path != stands_in and args.path.isdecimal():
         args.path, args.seqs = stands_in, [int(args.path), *args.seqs]
     if args.action != "drop" and (args.older is not None or args.keep is not None):
-        raise common.UsageError(f"dead {args.action}: --older and --keep are of drop")
+        raise exit_codes.UsageError(f"dead {args.action}: --older and --keep are of drop")
     return {"list": _list, "show": _show, "retry": _retry, "drop": _drop}[args.action](args)
 
 
@@ -78,8 +82,8 @@ class _Choice:
     def exit_code(self, code: int) -> int:
         """Report the requested seqs that do not exist, which turn success into exit code 1."""
         for seq in sorted(self._missing):
-            common.say(f"there is no dead letter {seq}")
-        return code or (common.EMPTY if self._missing else common.OK)
+            output.report(f"there is no dead letter {seq}")
+        return code or (exit_codes.EMPTY if self._missing else exit_codes.OK)
 
 
 def _each(args: argparse.Namespace, show: Callable[[DeadLetter], None]) -> int:
@@ -88,7 +92,7 @@ def _each(args: argparse.Namespace, show: Callable[[DeadLetter], None]) -> int:
     from mpqueue.reader import inspect
 
     choice = _Choice(args)
-    code = common.EMPTY
+    code = exit_codes.EMPTY
     with inspect(args.path) as view:
         decryptor = key_file.reader(view, args.key_file)
         dead = view.path / "dead"
@@ -100,11 +104,11 @@ def _each(args: argparse.Namespace, show: Callable[[DeadLetter], None]) -> int:
             try:
                 body = key_file.decrypted_body(letter, decryptor)
             except CodecError as error:
-                common.say(str(error))
-                code = common.UNDECODABLE
+                output.report(str(error))
+                code = exit_codes.UNDECODABLE
                 continue
             show(type(letter)(**{**letter._asdict(), "body": body}))
-            code = common.OK if code == common.EMPTY else code
+            code = exit_codes.OK if code == exit_codes.EMPTY else code
     return choice.exit_code(code)
 
 
@@ -121,11 +125,11 @@ def _print_json(letter: DeadLetter) -> None:
 
 
 def _print_line(letter: DeadLetter) -> None:
-    age = common.human_time(max(0.0, time.time() - letter.dead_at))
+    age = output.human_time(max(0.0, time.time() - letter.dead_at))
     body = letter.body[:40].decode("utf-8", "backslashreplace")
     failure = f"  {letter.last_failure[:60]!r}" if letter.last_failure else ""
     print(
-        f"{letter.seq}  {age} ago  item {common.item_name(letter.id)}  "
+        f"{letter.seq}  {age} ago  item {output.item_name(letter.id)}  "
         f"{count(letter.attempts, 'attempt')}  {letter.reason[:40]!r}{failure}  {body!r}"
     )
 
@@ -137,14 +141,14 @@ def _print_all(letter: DeadLetter) -> None:
         rows[name] = "-" if value is None else value
         if name.endswith("_at") and value is not None:
             rows[name] = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(value))
-    common.table([(name, common.shown(str(value))) for name, value in rows.items()])
+    output.print_table([(name, output.printable(str(value))) for name, value in rows.items()])
     print()
 
 
 def _open(args: argparse.Namespace) -> mpqueue.Queue[bytes]:
     """Moving dead letters requires no key, but selecting them by reason does."""
     if args.key_file is None and args.reason is None:
-        return common.open_queue(args.path)
+        return arguments.open_queue(args.path)
     return key_file.open_queue(args.path, args.key_file)
 
 
@@ -156,7 +160,7 @@ def _retry(args: argparse.Namespace) -> int:
         try:
             number = queue.dead.redrive(choice.or_all(), limit=args.count)
         except Full:
-            common.say(f"the queue is full; {len(queue.dead)} of {before} dead letters remain")
+            output.report(f"the queue is full; {len(queue.dead)} of {before} dead letters remain")
             raise
     return choice.exit_code(_report(args, "put back", number))
 
@@ -166,7 +170,7 @@ def _drop(args: argparse.Namespace) -> int:
     by_choice = bool(args.seqs or args.reason is not None or args.all or args.count)
     _check_chosen(args, by_age or by_choice)
     if by_age and by_choice:
-        raise common.UsageError(
+        raise exit_codes.UsageError(
             "dead drop: --older and --keep cannot be combined with SEQ, --reason, -n or --all; "
             "use one kind of selection"
         )
@@ -181,15 +185,15 @@ def _drop(args: argparse.Namespace) -> int:
 
 def _check_chosen(args: argparse.Namespace, chosen: bool) -> None:
     if not chosen:
-        raise common.UsageError(f"dead {args.action}: say which: SEQ..., --reason, -n or --all")
+        raise exit_codes.UsageError(f"dead {args.action}: say which: SEQ..., --reason, -n or --all")
 
 
 def _report(args: argparse.Namespace, what: str, number: int) -> int:
     if args.json:
-        common.print_json({what.replace(" ", "_"): number})
+        output.print_json({what.replace(" ", "_"): number})
     else:
-        common.say(f"{number} {what}")
-    return common.OK if number else common.EMPTY
+        output.report(f"{number} {what}")
+    return exit_codes.OK if number else exit_codes.EMPTY
 
 
 def _as_json(letter: DeadLetter) -> dict[str, Any]:

@@ -6,12 +6,12 @@ import argparse
 import os
 
 from mpqueue._util.plural import count
-from mpqueue.cli.support import common
+from mpqueue.cli.support import arguments, exit_codes
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Adds arguments."""
-    common.add_path(parser)
+    arguments.add_path(parser)
     parser.add_argument("--yes", action="store_true", help="also with items or dead letters in it")
 
 
@@ -29,9 +29,9 @@ def run(args: argparse.Namespace) -> int:
             holds.append(count(letters, "dead letter"))
         if holds:
             held = " and ".join(holds)
-            raise common.UsageError(f"{args.path} holds {held}; destroy --yes removes all")
+            raise exit_codes.UsageError(f"{args.path} holds {held}; destroy --yes removes all")
     mpqueue.destroy(args.path)
-    return common.OK
+    return exit_codes.OK
 
 
 def _depth(path: str) -> int:

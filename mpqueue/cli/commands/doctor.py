@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from mpqueue._util.plural import count
-from mpqueue.cli.support import common
+from mpqueue.cli.support import arguments, exit_codes, output
 from mpqueue.reader import Inspection, Report, inspect, verify
 from mpqueue.reader.stats import read_stats
 
@@ -35,7 +35,7 @@ class Advice(NamedTuple):
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Adds arguments."""
-    common.add_path(parser)
+    arguments.add_path(parser)
     parser.add_argument("--json", action="store_true", help="the findings as JSON")
 
 
@@ -44,13 +44,13 @@ def run(args: argparse.Namespace) -> int:
     advice = list(examine(args.path))
     damage = any(entry.level == "damage" for entry in advice)
     if args.json:
-        common.print_json({"damage": damage, "findings": [entry._asdict() for entry in advice]})
+        output.print_json({"damage": damage, "findings": [entry._asdict() for entry in advice]})
     else:
         for entry in advice:
-            level = common.colour(f"{entry.level:<7}", _COLOURS[entry.level])
-            print(f"{level}  {entry.topic:<10}  {_wrapped(common.shown(entry.text))}")
+            level = output.color(f"{entry.level:<7}", _COLOURS[entry.level])
+            print(f"{level}  {entry.topic:<10}  {_wrapped(output.printable(entry.text))}")
         print(_sum(advice))
-    return common.DAMAGE if damage else common.OK
+    return exit_codes.CORRUPT if damage else exit_codes.OK
 
 
 def _wrapped(text: str) -> str:
@@ -222,7 +222,7 @@ def _history(view: Inspection) -> Iterator[Advice]:
     counters = view.counters
     lost, torn = counters.get("lost_items", 0), counters.get("torn_items", 0)
     if lost:
-        size = common.human_bytes(counters.get("lost_bytes", 0))
+        size = output.human_bytes(counters.get("lost_bytes", 0))
         items = count(lost, "item", "were")
         text = f"{items} lost to damage so far ({size}): check the disk, see corrupt/"
         yield Advice("warning", "losses", text)
@@ -250,13 +250,13 @@ def _history(view: Inspection) -> Iterator[Advice]:
 def _backlog(view: Inspection, report: Report) -> Iterator[Advice]:
     counts = report.counts
     items = count(counts.depth, "item", "are")
-    text = f"{items} owed, {common.human_bytes(counts.backlog_bytes)}"
+    text = f"{items} owed, {output.human_bytes(counts.backlog_bytes)}"
     capacity = view.options["capacity"]
     most = view.options["max_bytes"]
     oldest = next(view.items(), None) if counts.ready else None
     age = 0.0 if oldest is None else max(0.0, time.time() - oldest.enqueued_at)
     if oldest is not None:
-        text += f"; the oldest is {common.human_time(age)} old"
+        text += f"; the oldest is {output.human_time(age)} old"
     full = (capacity and counts.depth >= 0.8 * capacity) or (
         most and counts.backlog_bytes >= 0.8 * most
     )
@@ -311,8 +311,8 @@ def _room(view: Inspection) -> Iterator[Advice]:
     disk = os.statvfs(view.path)
     free = disk.f_bavail * disk.f_frsize
     text = (
-        f"{common.human_bytes(free)} free, the queue uses {common.human_bytes(used)} and may grow "
-        f"by {common.human_bytes(growth)}"
+        f"{output.human_bytes(free)} free, the queue uses {output.human_bytes(used)} and may grow "
+        f"by {output.human_bytes(growth)}"
     )
     if free < growth:
         text += ": free some space or lower max_segments; a full disk refuses puts cleanly"

@@ -8,14 +8,14 @@ from pathlib import Path
 
 from mpqueue._util.plural import count
 from mpqueue.cli.formats import export_format, framing
-from mpqueue.cli.support import common, key_file
+from mpqueue.cli.support import arguments, exit_codes, key_file, output
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Adds arguments."""
-    common.add_path(parser)
+    arguments.add_path(parser)
     parser.add_argument(
-        "--from", dest="start", metavar="SEQ", type=common.seq, help="first seq to write"
+        "--from", dest="start", metavar="SEQ", type=arguments.seq, help="first seq to write"
     )
     parser.add_argument("--settled", action="store_true", help="also acked items still on disk")
     framing.add_format(parser, "jsonl", ("jsonl", "frame"), ("u32", "full"))
@@ -40,7 +40,7 @@ def run(args: argparse.Namespace) -> int:
     from mpqueue.reader import inspect
 
     out = sys.stdout.buffer
-    code = common.OK
+    code = exit_codes.OK
     with inspect(args.path) as view:
         codec = view.meta.options["codec"]
         # Ciphertext is bound to its queue, so an export of it could never be imported.
@@ -50,17 +50,19 @@ def run(args: argparse.Namespace) -> int:
             try:
                 record = key_file.decrypted(stored, decryptor)
             except CodecError as error:
-                common.say(f"{error}; it was left out")
-                code = common.UNDECODABLE
+                output.report(f"{error}; it was left out")
+                code = exit_codes.UNDECODABLE
                 continue
             export_format.write(out, record, codec, args.format)
         out.flush()
         if _has_dead_letters(view.path):
-            common.say(f"{args.path}: dead letters are not exported; `mpqueue backup` copies them")
+            output.report(
+                f"{args.path}: dead letters are not exported; `mpqueue backup` copies them"
+            )
         if view.unreadable:
-            common.say(
+            output.report(
                 f"{args.path}: {count(view.unreadable, 'item', 'are')} damaged and left out; "
                 "`mpqueue verify` says which"
             )
-            return common.DAMAGE
+            return exit_codes.CORRUPT
     return code

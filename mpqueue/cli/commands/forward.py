@@ -10,7 +10,7 @@ import os
 from typing import TYPE_CHECKING
 
 from mpqueue._util.plural import count
-from mpqueue.cli.support import common, key_file
+from mpqueue.cli.support import arguments, exit_codes, key_file, output
 from mpqueue.cli.support.sd_notify import Manager
 
 if TYPE_CHECKING:
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Adds arguments."""
-    common.add_path(parser)
+    arguments.add_path(parser)
     parser.add_argument(
         "url",
         metavar="URL",
@@ -35,32 +35,32 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--batch",
         metavar="N",
-        type=common.number(1, 100_000),
+        type=arguments.int_range(1, 100_000),
         default=512,
         help="items that are sent together at most (default: 512)",
     )
     parser.add_argument(
         "--linger",
         metavar="S",
-        type=common.duration,
+        type=arguments.duration,
         default=0.02,
         help="how long to wait for more once there is one (default: 20ms)",
     )
     parser.add_argument(
         "--timeout",
         metavar="S",
-        type=common.duration,
+        type=arguments.duration,
         default=10.0,
         help="how long to wait for an answer before connecting anew (default: 10s)",
     )
     parser.add_argument(
         "--patience",
         metavar="S",
-        type=common.duration,
+        type=arguments.duration,
         help="how long to go on trying while it does not work (default: for ever once it was "
         "reached, not at all before)",
     )
-    common.add_wait(parser)
+    arguments.add_wait(parser)
     parser.add_argument(
         "--create", action="store_true", help="make the table or stream when it is not there"
     )
@@ -100,26 +100,26 @@ def run(args: argparse.Namespace) -> int:
                 patience=args.patience,
                 wait=args.wait,
                 strict=args.strict,
-                say=common.say,
+                say=output.report,
             )
         except ValueError as error:
-            raise common.UsageError(str(error)) from None
+            raise exit_codes.UsageError(str(error)) from None
         try:
             if args.check:
                 last = forwarder.check()
                 there = f"its last item there is {last[0]}:{last[1]}" if last else "none is there"
-                common.say(f"{sink.name}: fine; {there}, {count(len(queue), 'item')} here")
-                return common.OK
+                output.report(f"{sink.name}: fine; {there}, {count(len(queue), 'item')} here")
+                return exit_codes.OK
             return _forward(forwarder, args.once)
         except SinkRefused as error:
-            common.say(f"{sink.name}: {error}")
-            return common.REFUSED
+            output.report(f"{sink.name}: {error}")
+            return exit_codes.REFUSED
         except SinkUnavailable as error:
-            common.say(f"{sink.name}: {error}")
-            return common.IO_ERROR
+            output.report(f"{sink.name}: {error}")
+            return exit_codes.IO_ERROR
         except SinkLost as error:
-            common.say(str(error))
-            return common.DAMAGE
+            output.report(str(error))
+            return exit_codes.CORRUPT
 
 
 def _forward(forwarder: Forwarder, once: bool) -> int:
@@ -137,36 +137,36 @@ def _forward(forwarder: Forwarder, once: bool) -> int:
     try:
         forwarder.run(once=once, alive=alive, interval=manager.interval)
         failed = False
-    except common.Terminated:
+    except exit_codes.Terminated:
         if once:  # whose 0 says that all was sent
             raise
         failed, stopped = False, True
     finally:
         counts = forwarder.sent, forwarder.skipped, forwarder.resent, forwarder.lost, forwarder.dead
         if any(counts) or not failed:
-            common.say(
+            output.report(
                 f"{forwarder.sent} sent, {forwarder.skipped} there before, {forwarder.resent} sent "
                 f"again, {forwarder.lost} lost there, {count(forwarder.dead, 'dead letter')}"
             )
     if forwarder.damaged:
-        return common.DAMAGE
-    return common.DEAD if forwarder.dead and not stopped else common.OK
+        return exit_codes.CORRUPT
+    return exit_codes.DEAD_LETTERS if forwarder.dead and not stopped else exit_codes.OK
 
 
 def _sink(args: argparse.Namespace) -> Sink:
     from mpqueue.forward import open_sink
 
     if not args.url:
-        raise common.UsageError("forward: there is no URL, and no MPQUEUE_FORWARD_URL")
+        raise exit_codes.UsageError("forward: there is no URL, and no MPQUEUE_FORWARD_URL")
     if args.timeout == 0:
-        raise common.UsageError("--timeout 0 leaves no time for an answer")
+        raise exit_codes.UsageError("--timeout 0 leaves no time for an answer")
     try:
         return open_sink(
             args.url,
             create=args.create,
             allow_weak=args.allow_weak,
             timeout=args.timeout,
-            say=common.say,
+            say=output.report,
         )
     except (ImportError, ValueError) as error:
-        raise common.UsageError(str(error)) from None
+        raise exit_codes.UsageError(str(error)) from None

@@ -13,7 +13,7 @@ import time
 from typing import TYPE_CHECKING
 
 from mpqueue.cli.formats import framing
-from mpqueue.cli.support import common, key_file
+from mpqueue.cli.support import arguments, exit_codes, key_file, output
 
 if TYPE_CHECKING:
     import mpqueue
@@ -23,12 +23,12 @@ LOOK_S = 0.5  # how often a waiting get looks whether anybody still reads what i
 
 
 def _count(text: str) -> int:
-    return 0 if text == "all" else common.whole(text)
+    return 0 if text == "all" else arguments.positive_int(text)
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Adds arguments."""
-    common.add_path(parser)
+    arguments.add_path(parser)
     parser.add_argument(
         "-n",
         dest="count",
@@ -40,10 +40,10 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--timeout",
         metavar="S",
-        type=common.duration,
+        type=arguments.duration,
         help="how long to wait for the next item (default: not at all, with --follow for ever)",
     )
-    common.add_wait(parser)
+    arguments.add_wait(parser)
     parser.add_argument(
         "--undecodable",
         choices=("stop", "keep", "skip", "dead"),
@@ -76,17 +76,17 @@ def run(args: argparse.Namespace) -> int:
             try:
                 items = _next(consumer, wanted, timeout)
             except Sealed:
-                return taker.end(common.OK if follow else common.SEALED)
+                return taker.end(exit_codes.OK if follow else exit_codes.SEALED)
             except Corrupt as error:
                 # Counted and passed: what lies behind it is whole.
                 taker.damage = True
-                common.say(str(error))
+                output.report(str(error))
                 continue
             if not items:
-                return taker.end(common.TIMEOUT if timeout else common.EMPTY)
+                return taker.end(exit_codes.TIMEOUT if timeout else exit_codes.EMPTY)
             if not taker.take(items):
                 break
-        return taker.end(common.OK)
+        return taker.end(exit_codes.OK)
 
 
 class _Taker:
@@ -114,7 +114,7 @@ class _Taker:
                 body = bytes(item.value)
             except CodecError as failure:
                 self.undecodable = True
-                common.say(str(failure))
+                output.report(str(failure))
                 if self._policy == "stop":
                     error = failure
                     break
@@ -126,7 +126,7 @@ class _Taker:
                     self._kept.append(item)
                 continue
             if self._separator is not None and self._separator in body:
-                error = common.UsageError(
+                error = exit_codes.UsageError(
                     f"item {item.id} contains the separator {self._separator.decode()!r} and would "
                     "be read as several items; it stays queued. Use --jsonl or --frame u32"
                 )
@@ -141,9 +141,9 @@ class _Taker:
             for item in [*self._kept, *items]:
                 if not item.settled:
                     item.release()
-            if isinstance(error, common.UsageError):
+            if isinstance(error, exit_codes.UsageError):
                 raise error
-            common.say(
+            output.report(
                 "stopped there, and it stays: --undecodable keep goes on behind it, "
                 "--undecodable skip drops it, --undecodable dead moves it to the dead letters"
             )
@@ -155,10 +155,10 @@ class _Taker:
             if not item.settled:
                 item.release()
         if self.damage:
-            return common.DAMAGE
+            return exit_codes.CORRUPT
         if self.undecodable:
-            return common.UNDECODABLE
-        return common.OK if self.done else nothing
+            return exit_codes.UNDECODABLE
+        return exit_codes.OK if self.done else nothing
 
 
 def _next(consumer: mpqueue.Consumer, wanted: int, timeout: float | None) -> list[mpqueue.Item]:

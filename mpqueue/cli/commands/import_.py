@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from mpqueue._util.plural import count
 from mpqueue.cli.formats import export_format, framing, other_queues
-from mpqueue.cli.support import common, key_file
+from mpqueue.cli.support import arguments, exit_codes, key_file, output
 from mpqueue.exceptions import Full, LockTimeout, MpqueueError
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ _REPEATED = ", so a repeated import puts items twice; --skip N goes on behind th
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Adds arguments."""
-    common.add_path(parser)
+    arguments.add_path(parser)
     framing.add_format(parser, "jsonl", ("jsonl", "frame"), ("u32", "full"))
     parser.add_argument(
         "--from",
@@ -38,7 +38,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--skip",
         metavar="N",
-        type=common.number(0, common.COUNT_MAX),
+        type=arguments.int_range(0, arguments.COUNT_MAX),
         default=0,
         help="leave out the first N items: an import before has put them",
     )
@@ -53,7 +53,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> int:
     """Waits while there is no room. Says how many items are in the queue, also when it fails."""
     if args.table is not None and args.source is None:
-        raise common.UsageError("--table is of a queue that --from names")
+        raise exit_codes.UsageError("--table is of a queue that --from names")
     found = None if args.source is None else other_queues.read(args.source, args.table)
     defaults: dict[str, Any] = {"key_window": export_format.KEY_WINDOW}
     batches: Iterator[list[framing.Entry]] = iter(())
@@ -74,8 +74,8 @@ def run(args: argparse.Namespace) -> int:
             for entries in batches:
                 importer.put(entries)
         finally:
-            common.say(importer.report())
-    return common.OK
+            output.report(importer.report())
+    return exit_codes.OK
 
 
 def _exists(path: str) -> bool:
@@ -125,7 +125,7 @@ class _Importer:
                 except MpqueueError:
                     raise
                 except ValueError as error:
-                    raise common.UsageError(
+                    raise exit_codes.UsageError(
                         f"item {self._done + 1} cannot be put: {error}; those before it were"
                     ) from None
                 self._done += 1
@@ -209,8 +209,8 @@ class _Importer:
             self._flush()
             if not self._waited:
                 self._waited = True
-                common.say(f"waiting: {error}")
-            seq, ticket = claim(entry.body, entry.headers, common.DURATION_MAX, key, None, past)
+                output.report(f"waiting: {error}")
+            seq, ticket = claim(entry.body, entry.headers, arguments.DURATION_MAX, key, None, past)
         if ticket is not None:
             self._ticket = max(ticket, self._ticket or 0)
         self._put += seq != 0
@@ -230,7 +230,7 @@ class _Importer:
     def _warn(self, text: str) -> None:
         if text not in self._warned:
             self._warned.add(text)
-            common.say(f"{self._queue.path}: {text}")
+            output.report(f"{self._queue.path}: {text}")
 
     def report(self) -> str:
         """What is in the queue now, and how to go on behind it."""
@@ -268,7 +268,7 @@ def _stored(item: other_queues.Found, codec: str, number: int) -> bytes:
     if name == "bytes" and isinstance(value, str):
         return value.encode()
     if name == "bytes" and not isinstance(value, bytes):
-        raise common.UsageError(
+        raise exit_codes.UsageError(
             f"item {number} is a {type(value).__name__}, and the queue takes bytes: make one with "
             f"`mpqueue init --codec json --key-window {export_format.KEY_WINDOW}` first; the items "
             "before it were put"
@@ -284,6 +284,6 @@ def _stored(item: other_queues.Found, codec: str, number: int) -> bytes:
             raise ValueError("its value would change (use the codec unsafe-pickle)")
         return body
     except (TypeError, ValueError) as error:
-        raise common.UsageError(
+        raise exit_codes.UsageError(
             f"item {number} cannot be stored as {name}: {error}; the items before it were put"
         ) from None

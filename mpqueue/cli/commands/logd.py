@@ -15,7 +15,7 @@ import signal
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
-from mpqueue.cli.support import common
+from mpqueue.cli.support import arguments, exit_codes, output
 from mpqueue.cli.support import key_file as keys
 from mpqueue.cli.support.sd_notify import Manager
 
@@ -33,18 +33,18 @@ _ESCAPES = str.maketrans({"\\": "\\\\", "\n": "\\n", "\r": "\\r"})
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Adds arguments."""
-    common.add_path(parser)
+    arguments.add_path(parser)
     parser.add_argument("--file", metavar="F", required=True, help="the file to append to")
     parser.add_argument(
         "--max-bytes",
         metavar="N",
-        type=common.size,
+        type=arguments.size,
         help="rotate F to F.1, F.1 to F.2 and so on before it grows beyond (default: never)",
     )
     parser.add_argument(
         "--backups",
         metavar="N",
-        type=common.whole,
+        type=arguments.positive_int,
         help="how many rotated files are kept (default: all)",
     )
     form = parser.add_mutually_exclusive_group()
@@ -64,7 +64,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--until-empty", action="store_true", help="end when nothing is ready, instead of waiting"
     )
-    common.add_wait(parser)
+    arguments.add_wait(parser)
     keys.add_key_file(parser)
 
 
@@ -75,14 +75,16 @@ def run(args: argparse.Namespace) -> int:
     from mpqueue.exceptions import Corrupt, Sealed
 
     if args.backups is not None and args.max_bytes is None:
-        raise common.UsageError("--backups is of rotated files: give --max-bytes, which rotates")
+        raise exit_codes.UsageError(
+            "--backups is of rotated files: give --max-bytes, which rotates"
+        )
     if args.max_bytes == 0:
-        raise common.UsageError("--max-bytes 0 leaves no room for a line")
+        raise exit_codes.UsageError("--max-bytes 0 leaves no room for a line")
     if os.path.exists(args.file) and not os.path.isfile(args.file):
-        raise common.UsageError(f"{args.file} is no regular file, which alone can be marked")
+        raise exit_codes.UsageError(f"{args.file} is no regular file, which alone can be marked")
     line = _liner(args)
     manager = Manager()
-    code = common.OK
+    code = exit_codes.OK
     with (
         _deaf_to_hangups(),
         _open(args.path, args.key_file) as queue,
@@ -95,11 +97,11 @@ def run(args: argparse.Namespace) -> int:
                 synced=queue.options.durability in ("sync", "group"),
                 max_bytes=args.max_bytes,
                 backups=args.backups,
-                say=common.say,
+                say=output.report,
             )
         except BlockingIOError as error:
-            common.say(str(error))
-            return common.BUSY
+            output.report(str(error))
+            return exit_codes.BUSY
         marks = Marks(queue)
         with file:
             if not _last_written_is_unacked(queue, file):
@@ -114,15 +116,15 @@ def run(args: argparse.Namespace) -> int:
                     return code
                 except Corrupt as error:
                     # Counted and passed: what lies behind it is whole.
-                    code = common.DAMAGE
-                    common.say(str(error))
+                    code = exit_codes.CORRUPT
+                    output.report(str(error))
                     continue
                 if not items:
                     if args.until_empty:
                         return code
                     continue
                 if not _write(consumer, items, marks, file, line):
-                    code = code or common.UNDECODABLE
+                    code = code or exit_codes.UNDECODABLE
 
 
 def _open(path: str, key_file: str | None) -> mpqueue.Queue:
@@ -177,7 +179,7 @@ def _write(
                 done.append(item)
             except CodecError:
                 item.dead_letter("cannot be decoded")
-                common.say(f"item {item.id} cannot be decoded and was dead-lettered")
+                output.report(f"item {item.id} cannot be decoded and was dead-lettered")
         file.write(entries, times)
         consumer.ack_many(done)
     except BaseException:
@@ -213,7 +215,7 @@ def _liner(args: argparse.Namespace) -> Callable[[mpqueue.Item], bytes]:
     try:
         formatter = logging.Formatter(args.format)
     except ValueError as error:
-        raise common.UsageError(f"--format {args.format!r}: {error}") from None
+        raise exit_codes.UsageError(f"--format {args.format!r}: {error}") from None
     plain = logging.Formatter(DEFAULT)
 
     def text_of(item: mpqueue.Item) -> str:

@@ -6,12 +6,12 @@ import argparse
 import sys
 from collections.abc import Callable
 
-from mpqueue.cli.support import common
+from mpqueue.cli.support import arguments, exit_codes, output
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Adds arguments."""
-    common.add_paths(parser)
+    arguments.add_paths(parser)
     where = parser.add_mutually_exclusive_group()
     where.add_argument(
         "--textfile",
@@ -35,18 +35,20 @@ def run(args: argparse.Namespace) -> int:
     from mpqueue import metrics
 
     if args.listen is not None and args.openmetrics:
-        raise common.UsageError("--listen answers in the format asked for: leave out --openmetrics")
+        raise exit_codes.UsageError(
+            "--listen answers in the format asked for: leave out --openmetrics"
+        )
     if args.listen is not None:
         from mpqueue.cli.commands import metrics_http
 
         metrics_http.serve(args.listen, args.paths, report=_once())
-        return common.OK
+        return exit_codes.OK
     text = metrics.render(args.paths, openmetrics=args.openmetrics, report=_say)
     if args.textfile is None:
         sys.stdout.buffer.write(text.encode())  # the format is UTF-8, whatever the locale is
     else:
-        common.replace_file(args.textfile, text)
-    return common.OK
+        output.replace_file(args.textfile, text)
+    return exit_codes.OK
 
 
 def _address(text: str) -> tuple[str, int]:
@@ -62,7 +64,7 @@ def _address(text: str) -> tuple[str, int]:
 
 def _say(queue: str, error: Exception) -> None:
     text = str(error) or type(error).__name__
-    common.say(text if queue in text else f"{queue}: {text}")
+    output.report(text if queue in text else f"{queue}: {text}")
 
 
 def _once() -> Callable[[str, Exception], None]:

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from mpqueue import metrics
-from mpqueue.cli.support import common
+from mpqueue.cli.support import output
 
 REQUEST_S = 5.0
 """How long a client may be silent, and how long the end waits for answers on their way."""
@@ -75,7 +75,7 @@ class Server(socketserver.ThreadingTCPServer):
         """A client that went away or stood still is its own affair; anything else is said."""
         error = sys.exception()
         if not isinstance(error, ConnectionError | TimeoutError):
-            common.say(f"a scrape failed: {error!r}")
+            output.report(f"a scrape failed: {error!r}")
 
 
 class Handler(http.server.BaseHTTPRequestHandler):

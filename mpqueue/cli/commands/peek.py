@@ -9,7 +9,7 @@ from itertools import islice
 from typing import TYPE_CHECKING
 
 from mpqueue.cli.formats import framing
-from mpqueue.cli.support import common, key_file
+from mpqueue.cli.support import arguments, exit_codes, key_file, output
 
 if TYPE_CHECKING:
     from mpqueue.reader import Record
@@ -17,17 +17,17 @@ if TYPE_CHECKING:
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Adds arguments."""
-    common.add_path(parser)
+    arguments.add_path(parser)
     parser.add_argument(
         "-n",
         dest="count",
         metavar="N",
-        type=common.whole,
+        type=arguments.positive_int,
         default=10,
         help="at most N items (default: 10)",
     )
     parser.add_argument(
-        "--from", dest="start", metavar="SEQ", type=common.seq, help="first seq to show"
+        "--from", dest="start", metavar="SEQ", type=arguments.seq, help="first seq to show"
     )
     parser.add_argument(
         *("--jsonl", "--json"),
@@ -44,7 +44,7 @@ def run(args: argparse.Namespace) -> int:
     from mpqueue.reader import inspect
 
     shown = 0
-    code = common.OK
+    code = exit_codes.OK
     with inspect(args.path) as view:
         decryptor = key_file.reader(view, args.key_file)
         opaque = decryptor is None and key_file.is_encrypted(view.meta.options["codec"])
@@ -54,22 +54,22 @@ def run(args: argparse.Namespace) -> int:
             try:
                 record = key_file.decrypted(stored, decryptor)
             except CodecError as error:
-                common.say(str(error))
-                code = common.UNDECODABLE
+                output.report(str(error))
+                code = exit_codes.UNDECODABLE
                 continue
             if args.json:
                 print(json.dumps(framing.as_json(record, record.body) | marker))
             else:
                 print(_line(record, record.body))
-    return code if shown else common.EMPTY
+    return code if shown else exit_codes.EMPTY
 
 
 def _line(record: Record, body: bytes) -> str:
-    age = common.human_time(max(0.0, time.time() - record.enqueued_at))
+    age = output.human_time(max(0.0, time.time() - record.enqueued_at))
     text = body[:60].decode("utf-8", "backslashreplace")
     more = "..." if len(body) > 60 else ""
     tries = f"  attempt {record.attempts}" if record.attempts else ""
     wait = 0.0 if record.due_at is None else record.due_at - time.time()
-    due = f"  due in {common.human_time(wait)}" if wait > 0 else ""
+    due = f"  due in {output.human_time(wait)}" if wait > 0 else ""
     headers = f"  {record.headers}" if record.headers else ""
     return f"{record.seq}  {age} ago  {len(body)} B{tries}{due}{headers}  {text!r}{more}"

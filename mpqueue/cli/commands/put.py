@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from mpqueue._util.plural import count
 from mpqueue.cli.formats import framing
-from mpqueue.cli.support import common
+from mpqueue.cli.support import arguments, exit_codes, output
 from mpqueue.cli.support import key_file as keys
 
 if TYPE_CHECKING:
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Adds arguments."""
-    common.add_path(parser)
+    arguments.add_path(parser)
     framing.add_format(parser, "lines", ("lines", "null", "jsonl", "frame"))
     parser.set_defaults(
         format=None,  # so that a format beside --file is seen
@@ -39,7 +39,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--timeout",
         metavar="S",
-        type=common.duration,
+        type=arguments.duration,
         help="how long to wait for room (default: for ever, with fail and drop not at all)",
     )
     parser.add_argument(
@@ -52,7 +52,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--delay",
         metavar="S",
-        type=common.duration,
+        type=arguments.duration,
         help="nobody gets the items before this time has passed",
     )
     parser.add_argument("--print-seq", action="store_true", help="print the seq of each item")
@@ -134,7 +134,7 @@ class _Putter:
     def _put_one(self, entry: framing.Entry, headers: dict[str, str] | None, wait: bool) -> None:
         problem = framing.headers_problem(headers) if headers else ""
         if problem:
-            raise common.UsageError(problem)
+            raise exit_codes.UsageError(problem)
         try:
             seq = self._queue.put(
                 entry.body,
@@ -165,7 +165,7 @@ class _Putter:
 def run(args: argparse.Namespace) -> int:
     """Puts until the input ends. The queue is made when it is not there, and that is said."""
     if args.file is not None and args.format is not None:
-        raise common.UsageError(
+        raise exit_codes.UsageError(
             "--file puts a whole file as one item: leave the format of items out, or give the file "
             "as stdin"
         )
@@ -182,11 +182,11 @@ def run(args: argparse.Namespace) -> int:
                 for entries in framing.read_batches(sys.stdin.fileno(), form, most, key_from):
                     putter.put(entries)
         except BaseException:
-            common.say(f"{count(putter.put_before(), 'item', 'were')} put before this")
+            output.report(f"{count(putter.put_before(), 'item', 'were')} put before this")
             raise
     if putter.dropped:
-        common.say(f"{count(putter.dropped, 'item', 'were')} dropped: {args.path} was full")
-    return common.OK
+        output.report(f"{count(putter.dropped, 'item', 'were')} dropped: {args.path} was full")
+    return exit_codes.OK
 
 
 def _headers(texts: Sequence[str]) -> dict[str, str]:
@@ -194,24 +194,26 @@ def _headers(texts: Sequence[str]) -> dict[str, str]:
     for text in texts:
         key, value = _header(text)
         if key in headers:
-            raise common.UsageError(f"--header {key!r} is given twice")
+            raise exit_codes.UsageError(f"--header {key!r} is given twice")
         headers[key] = value
     problem = framing.headers_problem(headers)
     if problem:
-        raise common.UsageError(f"--header: {problem}")
+        raise exit_codes.UsageError(f"--header: {problem}")
     return headers
 
 
 def _keys(args: argparse.Namespace) -> tuple[str | None, bytes | None]:
     if args.key is not None and args.file is None:
-        raise common.UsageError("--key is for --file; items of the input have --key-from")
+        raise exit_codes.UsageError("--key is for --file; items of the input have --key-from")
     if args.key_from is not None and (args.file is not None or args.format == "u32"):
-        raise common.UsageError("--key-from is for lines, --null and --jsonl")
+        raise exit_codes.UsageError("--key-from is for lines, --null and --jsonl")
     if args.key_from == "":
-        raise common.UsageError("--key-from is empty: it ends the key, or is the name of a field")
+        raise exit_codes.UsageError(
+            "--key-from is empty: it ends the key, or is the name of a field"
+        )
     key = None if args.key is None else os.fsencode(args.key)
     if key is not None and not 1 <= len(key) <= framing.KEY_MAX:
-        raise common.UsageError(
+        raise exit_codes.UsageError(
             f"--key has {len(key)} bytes: 1 to {framing.KEY_MAX:,} are possible"
         )
     key_from = args.key_from
@@ -223,8 +225,8 @@ def _keys(args: argparse.Namespace) -> tuple[str | None, bytes | None]:
 def _header(text: str) -> tuple[str, str]:
     key, separator, value = text.partition("=")
     if not separator or not key:
-        raise common.UsageError(f"--header {text!r} is not KEY=VALUE")
+        raise exit_codes.UsageError(f"--header {text!r} is not KEY=VALUE")
     problem = framing.headers_problem({key: value})
     if problem:
-        raise common.UsageError(f"--header {key!r}: {problem}")
+        raise exit_codes.UsageError(f"--header {key!r}: {problem}")
     return key, value

@@ -10,7 +10,7 @@ import contextlib
 import os
 from typing import TYPE_CHECKING, Any
 
-from mpqueue.cli.support import common, key_file
+from mpqueue.cli.support import arguments, exit_codes, key_file, output
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Adds arguments."""
-    common.add_path(parser)
+    arguments.add_path(parser)
     where = parser.add_mutually_exclusive_group(required=True)
     where.add_argument("--sqlite", metavar="F", help="the database file that holds the outbox")
     where.add_argument(
@@ -36,21 +36,21 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--batch",
         metavar="N",
-        type=common.number(1, 100_000),
+        type=arguments.int_range(1, 100_000),
         default=100,
         help="rows that are put before they are deleted (default: 100)",
     )
     parser.add_argument(
         "--interval",
         metavar="S",
-        type=common.duration,
+        type=arguments.duration,
         default=0.1,
         help="pause before looking again when no row is there (default: 100ms)",
     )
     parser.add_argument(
         "--until-empty", action="store_true", help="end when no row is left, instead of waiting"
     )
-    common.add_wait(parser, "stand by while another relay runs")
+    arguments.add_wait(parser, "stand by while another relay runs")
 
 
 def _conninfo(text: str) -> str:
@@ -66,25 +66,25 @@ def run(args: argparse.Namespace) -> int:
     from mpqueue.outbox import Relay
 
     if os.environ.get("MPQUEUE_KEY_FILE"):
-        raise common.UsageError(
+        raise exit_codes.UsageError(
             "MPQUEUE_KEY_FILE is set, but relay cannot encrypt; unset it to relay plaintext"
         )
     with _connection(args) as connection, key_file.open_queue(args.path, None) as queue:
         try:
             relay = Relay(connection, queue, table=args.table, batch=args.batch, wait=args.wait)
         except BlockingIOError as error:
-            common.say(str(error))
-            return common.BUSY
+            output.report(str(error))
+            return exit_codes.BUSY
         except ValueError as error:
-            raise common.UsageError(f"--table: {error}") from None
+            raise exit_codes.UsageError(f"--table: {error}") from None
         with relay:
             try:
                 relay.run(interval=args.interval, until_empty=args.until_empty)
             finally:
-                common.say(
+                output.report(
                     f"{relay.relayed} relayed, {relay.skipped} skipped, {relay.refused} refused"
                 )
-    return common.DEAD if relay.refused else common.OK
+    return exit_codes.DEAD_LETTERS if relay.refused else exit_codes.OK
 
 
 @contextlib.contextmanager
@@ -94,7 +94,7 @@ def _connection(args: argparse.Namespace) -> Iterator[Any]:
         import sqlite3
 
         if not os.path.isfile(args.sqlite):
-            raise common.UsageError(f"--sqlite {args.sqlite}: there is no such file")
+            raise exit_codes.UsageError(f"--sqlite {args.sqlite}: there is no such file")
         try:
             with contextlib.closing(sqlite3.connect(args.sqlite, timeout=60)) as database:
                 yield database
@@ -104,7 +104,7 @@ def _connection(args: argparse.Namespace) -> Iterator[Any]:
     try:
         import psycopg
     except ImportError as error:
-        raise common.UsageError(
+        raise exit_codes.UsageError(
             f"--postgres needs psycopg, which pip install 'mpqueue[postgres]' brings ({error})"
         ) from None
     try:

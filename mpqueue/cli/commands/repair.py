@@ -5,12 +5,12 @@ from __future__ import annotations
 import argparse
 
 from mpqueue._util.plural import count
-from mpqueue.cli.support import common
+from mpqueue.cli.support import arguments, exit_codes, output
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Adds arguments."""
-    common.add_path(parser)
+    arguments.add_path(parser)
     parser.add_argument("--dry-run", action="store_true", help="report only, change nothing")
     parser.add_argument("--json", action="store_true", help="the report as JSON")
 
@@ -22,14 +22,14 @@ def run(args: argparse.Namespace) -> int:
     repaired = mpqueue.repair(args.path, dry_run=args.dry_run)
     report = repaired._asdict()
     lost = repaired.lost_items
-    code = common.DAMAGE if lost else common.OK
+    code = exit_codes.CORRUPT if lost else exit_codes.OK
     if args.json:
-        common.print_json(report)
+        output.print_json(report)
         return code
-    common.table([(name.replace("_", " "), value) for name, value in report.items()])
+    output.print_table([(name.replace("_", " "), value) for name, value in report.items()])
     if lost:
         items = count(lost, "damaged item", "would be" if args.dry_run else "were")
-        print(f"{common.shown(args.path)}: {items} given up; the bytes go to corrupt/")
+        print(f"{output.printable(args.path)}: {items} given up; the bytes go to corrupt/")
     else:
-        print(f"{common.shown(args.path)}: nothing is lost")
+        print(f"{output.printable(args.path)}: nothing is lost")
     return code

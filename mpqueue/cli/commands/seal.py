@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import argparse
 
-from mpqueue.cli.support import common
+from mpqueue.cli.support import arguments, exit_codes
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Adds arguments."""
-    common.add_path(parser)
+    arguments.add_path(parser)
     parser.add_argument("--undo", action="store_true", help="lift the seal")
 
 
 def run(args: argparse.Namespace) -> int:
     """Seals or unseals, durably."""
-    with common.open_queue(args.path) as queue:
+    with arguments.open_queue(args.path) as queue:
         queue.seal(undo=args.undo)
-    return common.OK
+    return exit_codes.OK

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from mpqueue._util.plural import count
-from mpqueue.cli.support import common
+from mpqueue.cli.support import arguments, exit_codes, output
 
 if TYPE_CHECKING:
     import mpqueue
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Adds arguments."""
-    common.add_path(parser)
+    arguments.add_path(parser)
     form = parser.add_mutually_exclusive_group()
     form.add_argument("--json", action="store_true", help="all of them as JSON")
     form.add_argument(
@@ -37,10 +37,10 @@ def run(args: argparse.Namespace) -> int:
 
         now = top.look_well(args.path)
         page = html.page(now, history.read(args.html, now.uuid))
-        common.replace_file(args.html, page)
-        return common.OK
+        output.replace_file(args.html, page)
+        return exit_codes.OK
     try:
-        with common.open_queue(args.path) as queue:
+        with arguments.open_queue(args.path) as queue:
             members = queue.members()
             others = [member for member in members if member.incarnation != queue._incarnation]
             stats = _document(queue.stats(), queue.options._asdict(), others)
@@ -51,8 +51,8 @@ def run(args: argparse.Namespace) -> int:
             raise
         stats = _from_outside(args.path, error)
     if args.json:
-        common.print_json(stats)
-        return common.OK
+        output.print_json(stats)
+        return exit_codes.OK
     rows: list[tuple[str, Any]] = []
     for name, value in stats.items():
         if name == "sync_duration_seconds":
@@ -63,11 +63,11 @@ def run(args: argparse.Namespace) -> int:
         elif name == "attached":
             rows += [(f"member {member['pid']}", _member(member)) for member in value]
         elif "bytes" in name and isinstance(value, int):
-            rows.append((name, f"{value} ({common.human_bytes(value)})"))
+            rows.append((name, f"{value} ({output.human_bytes(value)})"))
         else:
             rows.append((name, value))
-    common.table(rows)
-    return common.OK
+    output.print_table(rows)
+    return exit_codes.OK
 
 
 _TROUBLES = {
@@ -123,7 +123,9 @@ def _from_outside(path: str, refusal: OSError) -> dict[str, Any]:
         now = read_stats(view)
         if now is not None:
             return _document(now, view.options, read_members(view))
-        common.say(f"{refusal}; nobody has opened it since the machine started: counting the files")
+        output.report(
+            f"{refusal}; nobody has opened it since the machine started: counting the files"
+        )
         return {
             **view.counters,
             **view.counts()._asdict(),

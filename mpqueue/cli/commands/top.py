@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import mpqueue
 from mpqueue import metrics, reader
 from mpqueue.cli.commands.stats import histogram_json
-from mpqueue.cli.support import common
+from mpqueue.cli.support import arguments, exit_codes, output
 from mpqueue.reader.stats import SegmentState, read_members, read_segments, read_stats
 
 RATES = (
@@ -57,7 +57,7 @@ class Change(NamedTuple):
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Adds arguments."""
-    common.add_paths(parser)
+    arguments.add_paths(parser)
     parser.add_argument("--once", action="store_true", help="one report, then end")
     parser.add_argument("--json", action="store_true", help="one JSON document a line")
     parser.add_argument(
@@ -74,9 +74,9 @@ def run(args: argparse.Namespace) -> int:
     from mpqueue.cli.monitor import terminal
 
     paths = list({metrics.label(path): path for path in args.paths}.values())
-    if not (args.once or args.json) and common.obeys(sys.stdout):
+    if not (args.once or args.json) and output.supports_ansi(sys.stdout):
         terminal.show(paths, args.interval)
-        return common.OK
+        return exit_codes.OK
     before = [look(path) for path in paths]
     while True:
         time.sleep(args.interval)
@@ -87,7 +87,7 @@ def run(args: argparse.Namespace) -> int:
         else:
             print("\n".join(terminal.report(changes, terminal.width())), flush=True)
         if args.once:
-            return common.OK if any(not found.error for found in now) else common.EMPTY
+            return exit_codes.OK if any(not found.error for found in now) else exit_codes.EMPTY
         before = now
 
 
@@ -195,7 +195,7 @@ def _finite(bound: float) -> float | None:
 
 
 def _interval(text: str) -> float:
-    seconds = common.duration(text)
+    seconds = arguments.duration(text)
     if not 0.001 <= seconds <= 86400:
         raise argparse.ArgumentTypeError(f"{text!r} is not from 1ms to 1d")
     return seconds

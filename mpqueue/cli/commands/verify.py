@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 
 from mpqueue._util.plural import count
-from mpqueue.cli.support import common
+from mpqueue.cli.support import arguments, exit_codes, output
 
 _COLOURS = {"error": "31", "warning": "33", "note": "36"}
 _SHOWN = 50
@@ -13,7 +13,7 @@ _SHOWN = 50
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Adds arguments."""
-    common.add_path(parser)
+    arguments.add_path(parser)
     parser.add_argument("--deep", action="store_true", help="hash every body too")
     parser.add_argument("--json", action="store_true", help="the whole report as JSON")
 
@@ -23,22 +23,22 @@ def run(args: argparse.Namespace) -> int:
     from mpqueue.reader import verify
 
     report = verify(args.path, deep=args.deep)
-    code = common.DAMAGE if report.damage else common.OK
+    code = exit_codes.CORRUPT if report.damage else exit_codes.OK
     if args.json:
-        common.print_json(report.as_dict())
+        output.print_json(report.as_dict())
         return code
     for finding in report.findings[:_SHOWN]:
         place = finding.file
         if finding.offset >= 0:
             place += f" at {finding.offset}"
-        severity = common.colour(finding.severity, _COLOURS[finding.severity])
-        print(f"{severity}: {place}: {common.shown(finding.message)}")
+        severity = output.color(finding.severity, _COLOURS[finding.severity])
+        print(f"{severity}: {place}: {output.printable(finding.message)}")
     if len(report.findings) > _SHOWN:
         print(f"... and {len(report.findings) - _SHOWN} more; --json shows all")
     counts = report.counts
-    common.table(
+    output.print_table(
         [
-            ("owed", f"{count(counts.depth, 'item')}, {common.human_bytes(counts.backlog_bytes)}"),
+            ("owed", f"{count(counts.depth, 'item')}, {output.human_bytes(counts.backlog_bytes)}"),
             ("ready", counts.ready),
             ("being written", counts.claimed),
             ("gaps", counts.gaps),
@@ -52,5 +52,5 @@ def run(args: argparse.Namespace) -> int:
     bodies = "headers and bodies" if args.deep else "headers (--deep hashes bodies too)"
     warned = any(finding.severity == "warning" for finding in report.findings)
     verdict = "DAMAGED" if report.damage else "whole, with warnings" if warned else "whole"
-    print(f"{common.shown(str(report.path))}: {verdict}; checked {bodies}")
+    print(f"{output.printable(str(report.path))}: {verdict}; checked {bodies}")
     return code

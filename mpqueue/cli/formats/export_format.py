@@ -15,7 +15,7 @@ from typing import Any, BinaryIO
 
 from mpqueue._model import layout
 from mpqueue.cli.formats import framing
-from mpqueue.cli.support.common import UsageError
+from mpqueue.cli.support.exit_codes import UsageError
 from mpqueue.reader.inspect import Record, extension, headers
 
 KEY_WINDOW = 100_000

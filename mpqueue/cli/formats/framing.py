@@ -13,7 +13,9 @@ from typing import Any, BinaryIO, NamedTuple
 
 from mpqueue._model import layout
 from mpqueue._util.json_bytes import text_or_base64
-from mpqueue.cli.support.common import DURATION_MAX, UsageError, naming
+from mpqueue.cli.support.arguments import DURATION_MAX
+from mpqueue.cli.support.exit_codes import UsageError
+from mpqueue.cli.support.output import attribute_errors_to
 
 CHUNK = 1 << 20
 FRAME_MAX = 1 << 31
@@ -123,7 +125,7 @@ def json_line_max(most: int) -> int:
 
 
 def _read(descriptor: int) -> bytes:
-    with naming("stdin"):
+    with attribute_errors_to("stdin"):
         return os.read(descriptor, CHUNK)
 
 

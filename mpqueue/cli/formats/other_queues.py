@@ -19,7 +19,8 @@ from typing import Any, BinaryIO, NamedTuple, NoReturn
 from urllib.parse import quote
 
 from mpqueue._util.plural import count
-from mpqueue.cli.support.common import UsageError, say
+from mpqueue.cli.support.exit_codes import UsageError
+from mpqueue.cli.support.output import report
 
 ACKED = 5
 """Of persist-queue: from this status on an item is done with."""
@@ -181,7 +182,9 @@ def _report_failed(connection: sqlite3.Connection, path: Path, table: str) -> No
             query, [DONE if "message_id" in columns else ACKED]
         ).fetchone()
         if failed:
-            say(f"{path}: {count(failed, 'item', 'are')} marked as failed and will not be imported")
+            report(
+                f"{path}: {count(failed, 'item', 'are')} marked as failed and will not be imported"
+            )
 
 
 def _quoted(name: str) -> str:

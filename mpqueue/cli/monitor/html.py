@@ -12,7 +12,7 @@ from pathlib import Path
 import mpqueue
 from mpqueue.cli.commands import top
 from mpqueue.cli.monitor import history, terminal
-from mpqueue.cli.support import common
+from mpqueue.cli.support import output
 
 _STYLE = """
 :root { color-scheme: light dark; --ink: #1d2733; --dim: #64748b; --line: #d8dee6; --bad: #b42318;
@@ -65,7 +65,7 @@ def page(now: top.Look, past: Sequence[history.Sample] = ()) -> str:
 
 
 def _lines(now: top.Look, past: Sequence[history.Sample]) -> Iterator[str]:
-    title = html.escape(common.shown(now.queue))
+    title = html.escape(output.printable(now.queue))
     yield "<!doctype html>"
     yield '<html lang="en"><head><meta charset="utf-8">'
     yield '<meta name="viewport" content="width=device-width, initial-scale=1">'
@@ -75,7 +75,7 @@ def _lines(now: top.Look, past: Sequence[history.Sample]) -> Iterator[str]:
     yield f'<p class="dim">mpqueue {html.escape(str(mpqueue.__version__))}, {when}</p>'
     if now.stats is None:
         why = now.error or "nobody has opened it since the machine started"
-        yield f'<p class="bad">{html.escape(common.shown(why))}</p></body></html>'
+        yield f'<p class="bad">{html.escape(output.printable(why))}</p></body></html>'
         return
     for flag, text in terminal.alarms(now.stats):
         if flag:
@@ -93,7 +93,7 @@ def _lines(now: top.Look, past: Sequence[history.Sample]) -> Iterator[str]:
 
 
 def _tiles(stats: mpqueue.Stats) -> Iterator[str]:
-    age = common.human_time(stats.oldest_ready_age_seconds) if stats.depth else "-"
+    age = output.human_time(stats.oldest_ready_age_seconds) if stats.depth else "-"
     room = f"{stats.backlog_bytes / max(1, stats.capacity_bytes):.0%}"
     yield "<dl>"
     for name, value in (
@@ -104,7 +104,7 @@ def _tiles(stats: mpqueue.Stats) -> Iterator[str]:
         ("room used", room),
         ("a power cut takes", f"{stats.unsynced_items:,}"),
         ("policy", stats.durability),
-        ("disk", common.human_bytes(stats.disk_bytes)),
+        ("disk", output.human_bytes(stats.disk_bytes)),
     ):
         yield f"<div><dt>{name}</dt><dd>{html.escape(value)}</dd></div>"
     yield "</dl>"
@@ -161,7 +161,7 @@ def _flushes(stats: mpqueue.Stats) -> Iterator[str]:
         yield '<p class="dim">nothing was flushed yet</p>'
         return
     half, most = (_bound(top.quantile(found, share)) for share in (0.5, 0.99))
-    yield f"<p>half of them {half}, 99% {most}; {common.human_time(found.sum)} in all</p>"
+    yield f"<p>half of them {half}, 99% {most}; {output.human_time(found.sum)} in all</p>"
     step, height, high = _WIDTH / len(found.counts), 120, max(found.counts)
     yield f'<svg viewBox="0 0 {_WIDTH} {height + 18}" role="img" aria-label="flush times">'
     for place, (bound, count) in enumerate(zip(found.bounds, found.counts, strict=True)):
@@ -190,7 +190,7 @@ def _segments(now: top.Look) -> Iterator[str]:
         box = f'<rect x="{x}" y="{y}" width="{size}" height="{size}" rx="2"'
         if place < len(shown):
             found = shown[place]
-            text = f"{found.generation}: {found.state}, {common.human_bytes(found.bytes)}"
+            text = f"{found.generation}: {found.state}, {output.human_bytes(found.bytes)}"
             yield f'{box} fill="var({_CELLS[found.state]})"><title>{text}</title></rect>'
         else:
             yield f'{box} fill="none" stroke="var(--line)"/>'
@@ -225,12 +225,12 @@ def _members(now: top.Look) -> Iterator[str]:
     yield "".join(f"<th>{name}</th>" for name in names) + "</tr>"
     for member in sorted(now.members, key=lambda m: (not m.alive, not m.consumer, m.incarnation)):
         cells = (
-            html.escape(common.shown(member.command)),
+            html.escape(output.printable(member.command)),
             str(member.pid),
             "consumer" if member.consumer else "producer",
             "alive" if member.alive else "gone",
             *(f"{n:,}" for n in (member.items_enqueued, member.full, member.waits, member.flushes)),
-            common.human_bytes(member.unsynced_bytes),
+            output.human_bytes(member.unsynced_bytes),
         )
         yield "<tr>" + "".join(f"<td>{cell}</td>" for cell in cells) + "</tr>"
     yield "</table></div>"
@@ -259,4 +259,4 @@ def _legend(entries: Iterable[tuple[str, str]]) -> str:
 def _bound(seconds: float) -> str:
     if seconds == float("inf"):
         return "above 4 s"
-    return f"&lt; {common.human_time(seconds)}"
+    return f"&lt; {output.human_time(seconds)}"

@@ -22,7 +22,7 @@ from types import FrameType
 
 import mpqueue
 from mpqueue.cli.commands import top
-from mpqueue.cli.support import common
+from mpqueue.cli.support import output
 
 CELLS = {
     "settled": "s",
@@ -72,7 +72,7 @@ def _queue(changed: top.Change, columns: int) -> Iterator[str]:
     yield from _fit(
         columns,
         "put",
-        f"{_rate(rates['items_enqueued'])} ({common.human_bytes(rates['bytes_enqueued'])}/s)",
+        f"{_rate(rates['items_enqueued'])} ({output.human_bytes(rates['bytes_enqueued'])}/s)",
         f"handed out {_rate(rates['items_delivered'])}",
         f"acked {_rate(rates['items_acked'])}",
         f"given back {_rate(rates['items_nacked'])}",
@@ -86,7 +86,7 @@ def _queue(changed: top.Change, columns: int) -> Iterator[str]:
         f"ready {stats.ready_items:,}",
         f"in hand {stats.reserved_items:,}",
         f"due later {stats.scheduled_items:,}",
-        f"oldest {common.human_time(stats.oldest_ready_age_seconds) if stats.depth else '-'}",
+        f"oldest {output.human_time(stats.oldest_ready_age_seconds) if stats.depth else '-'}",
         f"a power cut takes {stats.unsynced_items:,} ({stats.durability})",
     )
     if len(changed.depths) > 1:
@@ -96,8 +96,8 @@ def _queue(changed: top.Change, columns: int) -> Iterator[str]:
         columns,
         "room",
         f"[{'#' * round(20 * share):<20}] {share:.0%}",
-        f"{common.human_bytes(stats.backlog_bytes)} of {common.human_bytes(stats.capacity_bytes)}",
-        f"disk {common.human_bytes(stats.disk_bytes)}",
+        f"{output.human_bytes(stats.backlog_bytes)} of {output.human_bytes(stats.capacity_bytes)}",
+        f"disk {output.human_bytes(stats.disk_bytes)}",
     )
     yield from _fit(
         columns,
@@ -198,7 +198,7 @@ def _bars(counts: Sequence[int]) -> str:
 def _bound(seconds: float) -> str:
     if seconds == float("inf"):
         return "above 4 s"
-    return f"< {common.human_time(seconds)}" if seconds else "-"
+    return f"< {output.human_time(seconds)}" if seconds else "-"
 
 
 def _rate(value: float) -> str:
@@ -211,7 +211,7 @@ def _clean(text: str) -> str:
 
 
 def _paint(text: str, code: str) -> str:
-    return common.colour(text, code)
+    return output.color(text, code)
 
 
 # ---- terminal -----------------------------------------------------------------------------------
@@ -275,7 +275,7 @@ class _Screen:
         """All that fits, from the top."""
         columns, rows = _size()
         clock = time.strftime("%H:%M:%S")
-        head = f"mpqueue top  {clock}  every {common.human_time(interval)}  q ends"
+        head = f"mpqueue top  {clock}  every {output.human_time(interval)}  q ends"
         lines = [_paint(head[:columns], _DIM), *report(changes, columns)]
         if len(lines) > rows:
             lines = [

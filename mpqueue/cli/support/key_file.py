@@ -1,4 +1,4 @@
-"""--key-file: the verbs that move items read and write them in the form within the encryption."""
+"""--key-file: the subcommands that move items read and write them in the form within the encryption."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from mpqueue._model import layout
-from mpqueue.cli.support import common
+from mpqueue.cli.support import arguments, exit_codes, output
 from mpqueue.exceptions import CodecError, KeyMismatch
 
 if TYPE_CHECKING:
@@ -72,9 +72,9 @@ def codec(name: str, key_file: str) -> Aes[Any]:
     try:
         return Aes(within, key_file=key_file)
     except ImportError as error:
-        raise common.UsageError(str(error)) from None
+        raise exit_codes.UsageError(str(error)) from None
     except (TypeError, ValueError) as error:
-        raise common.UsageError(str(error)) from None
+        raise exit_codes.UsageError(str(error)) from None
 
 
 def recorded(path: str) -> str:
@@ -94,7 +94,7 @@ def open_queue(path: str, key_file: str | None) -> mpqueue.Queue[bytes]:
     name = recorded(path)
     check(path, name, key_file)
     if key_file is None:
-        return common.open_queue(path)
+        return arguments.open_queue(path)
     return mpqueue.Queue(path, create=False, codec=codec(name, key_file))
 
 
@@ -104,14 +104,14 @@ def open_or_make(path: str, key_file: str | None, **defaults: Any) -> mpqueue.Qu
     Its options are from the environment, then from `defaults`.
     """
     exists = os.path.exists(os.path.join(path, "meta"))
-    options = {} if exists else {**defaults, **common.environment_options()}
+    options = {} if exists else {**defaults, **arguments.environment_options()}
     name = recorded(path) if exists else options.get("codec", "bytes")
     if exists or key_file is None:
         check(path, name, key_file)
     aes = None if key_file is None else codec(encrypted_name(name), key_file)
-    queue = common.make_queue(path, options, aes)
+    queue = arguments.create_queue(path, options, aes)
     if not exists:
-        common.say(f"{queue.path}: there was no queue, made one")
+        output.report(f"{queue.path}: there was no queue, made one")
     return queue
 
 
@@ -131,7 +131,7 @@ def reader(view: Inspection, key_file: str | None) -> Decryptor | None:
     name = meta.options["codec"]
     if key_file is None:
         if is_encrypted(name):
-            common.say(f"{path}: items are encrypted and shown as stored; --key-file decrypts")
+            output.report(f"{path}: items are encrypted and shown as stored; --key-file decrypts")
         return None
     from mpqueue.codecs.fields import FieldCipher
 

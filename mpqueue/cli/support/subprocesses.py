@@ -12,7 +12,7 @@ from multiprocessing.process import BaseProcess
 from types import TracebackType
 from typing import Any
 
-from mpqueue.cli.support import common
+from mpqueue.cli.support import exit_codes, output
 
 _SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
@@ -39,7 +39,7 @@ def check(processes: list[BaseProcess], role: str) -> None:
     """Raises WorkerFailed when one of them ended by itself with an error; it has said why."""
     for process in processes:
         if process.exitcode:
-            raise common.WorkerFailed(f"{role} {process.pid} failed ({process.exitcode})")
+            raise exit_codes.WorkerFailed(f"{role} {process.pid} failed ({process.exitcode})")
 
 
 class StartLine:
@@ -81,7 +81,7 @@ class StartLine:
             ready = wait([self._arrivals, *(process.sentinel for process in processes)], timeout)
             check(processes, "process")
             if self._arrivals not in ready:
-                raise common.WorkerFailed("a process did not start")
+                raise exit_codes.WorkerFailed("a process did not start")
             missing -= len(os.read(self._arrivals, missing))
         os.write(self._go, b"." * len(processes))
 
@@ -94,8 +94,8 @@ def _child(target: Callable[..., None], args: tuple[Any, ...]) -> None:
     try:
         target(*args)
     except Exception as error:
-        code = common.exit_code(error)
+        code = exit_codes.for_error(error)
         if code < 0:
             raise
-        common.say(str(error) or type(error).__name__)
+        output.report(str(error) or type(error).__name__)
         sys.exit(code)

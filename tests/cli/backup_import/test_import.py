@@ -1,6 +1,6 @@
 """`export` and `import`, and the way over from other queues.
 
-Method: the verbs as a user calls them, in this process; the other packages make their own files.
+Method: the subcommands as a user calls them, in this process; the other packages make their own files.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ Run = Callable[..., tuple[int, bytes, str]]
 def run(
     monkeypatch: pytest.MonkeyPatch, capfdbinary: pytest.CaptureFixture[bytes], tmp_path: Path
 ) -> Run:
-    """A verb with stdin; its exit code, and what it wrote."""
+    """A subcommand with stdin; its exit code, and what it wrote."""
 
     def runner(*words: object, stdin: bytes = b"") -> tuple[int, bytes, str]:
         given = tmp_path / "stdin"

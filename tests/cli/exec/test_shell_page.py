@@ -88,7 +88,7 @@ def test_the_page_names_all_that_a_command_is_told() -> None:
 
 def test_there_are_units() -> None:
     assert [unit.name for unit in UNITS] == [
-        f"mpqueue-{verb}@.service" for verb in ("exec", "forward", "logd")
+        f"mpqueue-{subcommand}@.service" for subcommand in ("exec", "forward", "logd")
     ]
     assert [unit.name for unit in UNITS if f"(examples/{unit.name})" not in PAGE] == []
 

@@ -9,7 +9,7 @@ import pytest
 
 import mpqueue
 from mpqueue._sinks.rotating_file import MarkedFile
-from mpqueue.cli.support.common import replace_file
+from mpqueue.cli.support.output import replace_file
 from rig import make, untouched
 
 SIMILAR = [

@@ -160,12 +160,12 @@ def test_any_path_works_on_the_command_line(tmp_path: Path, name: bytes) -> None
     assert (done.returncode, _obeyed(done.stderr)) == (0, b""), done.stderr
     done = subprocess.run([*command, "get", path, "-n", "2"], capture_output=True)
     assert (done.returncode, done.stdout) == (0, b"one\ntwo\n"), done.stderr
-    for verb in ("init", "stats", "verify", "doctor", "top", "repair"):
-        once = ["--once"] if verb == "top" else []
-        done = subprocess.run([*command, verb, path, *once], capture_output=True)
-        assert done.returncode == 0, (verb, done.stdout, done.stderr)
+    for subcommand in ("init", "stats", "verify", "doctor", "top", "repair"):
+        once = ["--once"] if subcommand == "top" else []
+        done = subprocess.run([*command, subcommand, path, *once], capture_output=True)
+        assert done.returncode == 0, (subcommand, done.stdout, done.stderr)
         assert b"Traceback" not in done.stderr
-        assert _obeyed(done.stdout + done.stderr) == b"", verb
+        assert _obeyed(done.stdout + done.stderr) == b"", subcommand
     done = subprocess.run([*command, "peek", path + b"-"], capture_output=True)
     assert (done.returncode, _obeyed(done.stderr)) == (7, b""), done.stderr
 

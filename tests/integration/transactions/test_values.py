@@ -19,7 +19,7 @@ import mpqueue
 from conftest import OpenQueue
 from databases import Backend, Server
 from mpqueue.cli import main
-from mpqueue.cli.support import common
+from mpqueue.cli.support import exit_codes
 from mpqueue.inbox import Inbox
 from mpqueue.outbox import Outbox, Relay, WeakDurability
 
@@ -78,12 +78,12 @@ def test_sql_ascii_database(server: Server, postgres: Backend, open_queue: OpenQ
         q.put_many([b"inbox", b"\xff"])
         with q.consumer() as c, Inbox(connection, c) as inbox, inbox.once(c.reserve()) as fresh:
             assert fresh
-        assert main(forward) == common.OK
+        assert main(forward) == exit_codes.OK
     assert connection.execute("SELECT payload FROM mpq_message").fetchall() == [(b"\xff",)] * 2
 
     admin.execute("ALTER DATABASE legacy SET synchronous_commit = off")
     connection.execute("SET synchronous_commit = off")
-    assert main(forward) == common.REFUSED
+    assert main(forward) == exit_codes.REFUSED
     with pytest.raises(WeakDurability, match="synchronous_commit"):
         Outbox(connection)
     with q.consumer() as c, pytest.raises(WeakDurability, match="synchronous_commit"):

@@ -13,7 +13,7 @@ from typing import Any
 
 import mpqueue
 from mpqueue.cli import build_parser, tree
-from mpqueue.cli.support import common
+from mpqueue.cli.support import exit_codes
 
 FOLDER = Path(__file__).resolve().parent / "api"
 MODULES = (
@@ -38,14 +38,14 @@ def describe() -> dict[str, Any]:
         loaded = importlib.import_module(module)
         for name in loaded.__all__:
             found.update(_names(f"{module}.{name}", getattr(loaded, name)))
-    for verb in tree.verbs(build_parser()):
-        words = " ".join(("mpqueue", *verb.words))
-        found[words] = [place.metavar for place in verb.places]
-        for option in verb.options:
+    for subcommand in tree.subcommands(build_parser()):
+        words = " ".join(("mpqueue", *subcommand.words))
+        found[words] = [place.metavar for place in subcommand.places]
+        for option in subcommand.options:
             found[f"{words} {option.flags[-1]}"] = list(option.choices)
     for family in importlib.import_module("mpqueue.metrics").FAMILIES:
         found[f"metric {family.name}"] = family.kind
-    found.update({f"exit code {codes}": None for codes, _ in common.EXIT_CODES})
+    found.update({f"exit code {codes}": None for codes, _ in exit_codes.DESCRIPTIONS})
     return dict(sorted(found.items()))
 
 

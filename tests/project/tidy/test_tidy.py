@@ -12,8 +12,7 @@ from pathlib import Path
 import pytest
 
 import mpqueue
-from mpqueue.cli import VERBS
-from mpqueue.cli.support import common
+from mpqueue.cli import SUBCOMMANDS
 from mpqueue.reader import Counts, Record
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -114,9 +113,11 @@ def test_no_paths_of_a_machine_and_no_registry_hosts() -> None:
     assert not _offences(FOREIGN)
 
 
-@pytest.mark.parametrize("verb", sorted(VERBS))
-def test_every_verb_is_documented(verb: str) -> None:
-    assert re.search(rf"`mpqueue {verb}\b|^mpqueue {verb}\b", _documents(), re.MULTILINE)
+@pytest.mark.parametrize("subcommand", sorted(SUBCOMMANDS))
+def test_every_subcommand_is_documented(subcommand: str) -> None:
+    assert re.search(
+        rf"`mpqueue {subcommand}\b|^mpqueue {subcommand}\b", _documents(), re.MULTILINE
+    )
 
 
 @pytest.mark.parametrize("name", sorted(mpqueue.__all__))

@@ -12,7 +12,7 @@ import pytest
 import mpqueue
 from mpqueue import codecs
 from mpqueue.cli.commands.doctor import examine
-from mpqueue.cli.support import common
+from mpqueue.cli.support import exit_codes
 
 
 @pytest.fixture
@@ -55,7 +55,7 @@ def test_list_and_show(graves: Path) -> None:
         c.reserve().dead_letter("\x1b[2J")
     assert "\x1b" not in run("show", graves) + run("list", graves), "no terminal obeys an item"
     run("drop", graves, 4)
-    assert run("show", graves, 99, code=common.EMPTY) == ""
+    assert run("show", graves, 99, code=exit_codes.EMPTY) == ""
     assert json.loads(run("show", 3, "--json", MPQUEUE_PATH=str(graves)))["seq"] == 3
 
 
@@ -77,7 +77,7 @@ def test_letters_of_an_encrypted_queue(spool: Path, tmp_path: Path) -> None:
     assert "user" not in run("show", spool)
     assert json.loads(run("show", spool, "--json", "--key-file", keys))["body"] == '{"user":5}'
     assert "user" in run("list", spool, MPQUEUE_KEY_FILE=str(keys))
-    run("list", spool, "--key-file", wrong, code=common.REFUSED)
+    run("list", spool, "--key-file", wrong, code=exit_codes.REFUSED)
     run("retry", spool, "--all")  # moves what is stored
     with mpqueue.Queue(spool, codec=codecs.Aes(codecs.Json(), key_file=keys)) as q:
         assert q.get(timeout=0) == {"user": 5}
@@ -85,21 +85,21 @@ def test_letters_of_an_encrypted_queue(spool: Path, tmp_path: Path) -> None:
 
 def test_retry_and_drop(graves: Path) -> None:
     for action in ("retry", "drop"):
-        run(action, graves, code=common.USAGE)
-        run(action, graves, "--reason", "unknown", code=common.EMPTY)
-    run("drop", graves, "--reason", "rejected", "--older", "1h", code=common.USAGE)
-    run("retry", graves, "--all", "--older", "1s", code=common.USAGE)
+        run(action, graves, code=exit_codes.USAGE)
+        run(action, graves, "--reason", "unknown", code=exit_codes.EMPTY)
+    run("drop", graves, "--reason", "rejected", "--older", "1h", code=exit_codes.USAGE)
+    run("retry", graves, "--all", "--older", "1s", code=exit_codes.USAGE)
     assert json.loads(run("retry", graves, 1, "--json")) == {"put_back": 1}
     assert json.loads(run("drop", graves, "--keep", 1, "--json")) == {"dropped": 1}
     assert json.loads(run("drop", graves, "--older", "1h", "--json", code=1)) == {"dropped": 0}
     with mpqueue.Queue(graves) as q:
         assert (len(q), [letter.body for letter in q.dead]) == (1, [b"three"])
         with q.dead.queue.consumer():
-            run("retry", graves, "--all", code=common.BUSY)
+            run("retry", graves, "--all", code=exit_codes.BUSY)
         q.set_options(capacity=1)
-        run("retry", graves, "--all", code=common.FULL)
+        run("retry", graves, "--all", code=exit_codes.FULL)
         q.seal()
-        run("retry", graves, "--all", code=common.SEALED)
+        run("retry", graves, "--all", code=exit_codes.SEALED)
         run("drop", graves, "--all")
         assert len(q.dead) == 0
 
@@ -113,23 +113,23 @@ def test_destroy_wants_a_yes_for_dead_letters(graves: Path) -> None:
         assert done.returncode == code, done.stderr
         return done.stderr
 
-    assert "holds 3 dead letters; destroy --yes" in destroy(code=common.USAGE)
+    assert "holds 3 dead letters; destroy --yes" in destroy(code=exit_codes.USAGE)
     with mpqueue.Queue(graves) as q:
         q.put(b"x")
-    assert "holds 1 item and 3 dead letters; destroy --yes" in destroy(code=common.USAGE)
+    assert "holds 1 item and 3 dead letters; destroy --yes" in destroy(code=exit_codes.USAGE)
     with mpqueue.Queue(graves) as q:
         assert (len(q), len(q.dead)) == (1, 3)
         with q.consumer() as c:
             assert c.take().body == b"x"
         q.dead.drop(limit=2)
-    assert "holds 1 dead letter; destroy --yes" in destroy(code=common.USAGE)
-    destroy("--yes", code=common.OK)
+    assert "holds 1 dead letter; destroy --yes" in destroy(code=exit_codes.USAGE)
+    destroy("--yes", code=exit_codes.OK)
     assert not graves.exists()
     with mpqueue.Queue(graves, max_attempts=1) as q, q.consumer() as c:
         q.put(b"x")
         c.reserve().dead_letter()
         q.dead.purge()
-    destroy(code=common.OK)
+    destroy(code=exit_codes.OK)
     assert not graves.exists()
 
 
@@ -151,8 +151,8 @@ def test_doctor_tells_of_dead_letters(graves: Path) -> None:
 
 
 def test_a_queue_without_dead_letters_and_no_queue(spool: Path) -> None:
-    run("list", spool, code=common.REFUSED)
+    run("list", spool, code=exit_codes.REFUSED)
     mpqueue.Queue(spool).close()
     for words in (["list"], ["show"], ["retry", "--all"], ["drop", "--all"]):
-        run(words[0], spool, *words[1:], code=common.EMPTY)
+        run(words[0], spool, *words[1:], code=exit_codes.EMPTY)
     assert not (spool / "dead").exists()

@@ -27,7 +27,7 @@ import pytest
 import mpqueue
 from conftest import OpenQueue, roll_back
 from mpqueue.cli import main
-from mpqueue.cli.support import common
+from mpqueue.cli.support import exit_codes
 from mpqueue.logging import QueueHandler, decode
 
 PROOF = os.environ.get("MPQ_PROOF") == "1"
@@ -152,7 +152,7 @@ def test_each_accepted_line_once_and_in_order(tmp_path: Path, spool: Path, durab
             time.sleep(0.001)  # looks again
         mpqueue.Queue(spool).seal()
         _, complaints = logd.communicate()
-        assert (logd.returncode, complaints) == (common.OK, b"")
+        assert (logd.returncode, complaints) == (exit_codes.OK, b"")
     finally:
         for process in (logd, *(p.process for p in producers)):
             if process is not None and process.poll() is None:
@@ -196,11 +196,11 @@ def test_lines_and_what_is_no_record(log: logging.Logger, spool: Path, tmp_path:
         q.put(b"by hand \xff")
     log.info("last")
     file = tmp_path / "out"
-    assert _run(spool, file, "--format", "%(levelname)s %(message)s") == common.OK
+    assert _run(spool, file, "--format", "%(levelname)s %(message)s") == exit_codes.OK
     first, second, third, fourth = file.read_text(encoding="utf-8").splitlines()
     assert (first, second, fourth) == ("INFO caf\u00e9 \\udc80", "second line", "INFO last")
     assert third.startswith("ERROR item ") and third.endswith(": by hand \\xff")
-    assert _run(spool, file) == common.OK
+    assert _run(spool, file) == exit_codes.OK
     assert len(file.read_text().splitlines()) == 4
 
 
@@ -259,12 +259,15 @@ def test_backups_bound_the_files(log: logging.Logger, spool: Path, tmp_path: Pat
 
 Case = Callable[[Path], list[str]]
 CODES: dict[str, tuple[Case, int]] = {
-    "no queue": (lambda p: [f"{p}/none", "--file", f"{p}/out"], common.REFUSED),
-    "no directory": (lambda p: [f"{p}/spool", "--file", f"{p}/none/out"], common.IO_ERROR),
-    "a directory": (lambda p: [f"{p}/spool", "--file", f"{p}"], common.USAGE),
-    "a pipe": (lambda p: [f"{p}/spool", "--file", f"{p}/pipe"], common.USAGE),
-    "bad format": (lambda p: [f"{p}/spool", "--file", f"{p}/o", "--format", "no"], common.USAGE),
-    "no room": (lambda p: [f"{p}/spool", "--file", f"{p}/o", "--max-bytes", "0"], common.USAGE),
+    "no queue": (lambda p: [f"{p}/none", "--file", f"{p}/out"], exit_codes.REFUSED),
+    "no directory": (lambda p: [f"{p}/spool", "--file", f"{p}/none/out"], exit_codes.IO_ERROR),
+    "a directory": (lambda p: [f"{p}/spool", "--file", f"{p}"], exit_codes.USAGE),
+    "a pipe": (lambda p: [f"{p}/spool", "--file", f"{p}/pipe"], exit_codes.USAGE),
+    "bad format": (
+        lambda p: [f"{p}/spool", "--file", f"{p}/o", "--format", "no"],
+        exit_codes.USAGE,
+    ),
+    "no room": (lambda p: [f"{p}/spool", "--file", f"{p}/o", "--max-bytes", "0"], exit_codes.USAGE),
 }
 
 
@@ -286,10 +289,10 @@ def test_one_consumer_and_one_writer_a_file(
 
     q = open_queue()
     with q.consumer():
-        assert _run(spool, tmp_path / "out") == common.BUSY
+        assert _run(spool, tmp_path / "out") == exit_codes.BUSY
     monkeypatch.setattr(marked, "_LOCK_WAIT_S", 0.0)
     with marked.MarkedFile(tmp_path / "out", "another queue", synced=False):
-        assert _run(spool, tmp_path / "out") == common.BUSY
+        assert _run(spool, tmp_path / "out") == exit_codes.BUSY
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
@@ -306,7 +309,7 @@ def test_a_signal_ends_it_and_leaves_nothing_half_done(
     process.send_signal(number)
     _, complaints = process.communicate()
     assert (process.returncode, complaints) == (128 + number, b"")
-    assert _run(spool, file, *words) == common.OK
+    assert _run(spool, file, *words) == exit_codes.OK
     assert list(_lines(file)) == list(map(str, range(200)))
 
 
@@ -356,7 +359,7 @@ def test_items_of_before_a_reboot_are_recognised(spool: Path, tmp_path: Path) ->
     with mpqueue.inspect(spool) as view:
         epochs = [record.id.split(":")[1] for record in view.items()]
     assert epochs == sorted(epochs) and len(set(epochs)) == 2
-    assert _run(spool, file, "--format", "%(message)s") == common.OK
+    assert _run(spool, file, "--format", "%(message)s") == exit_codes.OK
     assert list(_lines(file)) == list("0123456")
 
 
@@ -369,11 +372,11 @@ def test_what_was_put_off_or_put_back_is_written(spool: Path, tmp_path: Path) ->
         with q.consumer() as consumer:
             consumer.reserve().dead_letter("no reader")
         q.put(b"plain")
-        assert _run(spool, file, "--raw") == common.OK
+        assert _run(spool, file, "--raw") == exit_codes.OK
         q.dead.redrive()
         q.put(b"last")
         q.seal()
-    assert main(["logd", str(spool), "--file", str(file), "--raw"]) == common.OK
+    assert main(["logd", str(spool), "--file", str(file), "--raw"]) == exit_codes.OK
     assert sorted(_lines(file)) == ["dead letter", "last", "plain", "put off"]
 
 
@@ -386,7 +389,7 @@ def test_copies_of_a_queue_can_share_a_file(
     for number, path in enumerate([spool, tmp_path / "copy"] * 2):
         with mpqueue.Queue(path) as q:
             q.put(b"%d" % number)
-        assert _run(path, tmp_path / "out", "--raw") == common.OK
+        assert _run(path, tmp_path / "out", "--raw") == exit_codes.OK
     assert list(_lines(tmp_path / "out")) == list("0123")
 
 
@@ -398,7 +401,7 @@ def test_items_put_after_a_rollback_are_written(spool: Path, tmp_path: Path) -> 
     for body in (b"before", b"after"):
         with mpqueue.Queue(spool) as q:
             q.put(body)
-        assert _run(spool, tmp_path / "out", "--raw") == common.OK
+        assert _run(spool, tmp_path / "out", "--raw") == exit_codes.OK
         roll_back(tmp_path / "old", spool)
     assert list(_lines(tmp_path / "out")) == ["before", "after"]
 
@@ -412,8 +415,8 @@ def test_a_full_disk_uses_no_attempts(
     open_queue(max_attempts=1).put(b"kept")
     with monkeypatch.context() as patch:
         patch.setattr("mpqueue._sinks.rotating_file.MarkedFile._write_all", full)
-        assert _run(spool, tmp_path / "out", "--raw") == common.IO_ERROR
-    assert _run(spool, tmp_path / "out", "--raw") == common.OK
+        assert _run(spool, tmp_path / "out", "--raw") == exit_codes.IO_ERROR
+    assert _run(spool, tmp_path / "out", "--raw") == exit_codes.OK
     assert list(_lines(tmp_path / "out")) == ["kept"]
 
 
@@ -421,6 +424,6 @@ def test_compressed_bodies_are_decoded(open_queue: OpenQueue, spool: Path, tmp_p
     q = open_queue(codec="bytes+zstd")
     open_queue(raw=True).put(b"not compressed")
     q.put(b"\xff" * 1000)
-    assert _run(spool, tmp_path / "out", "--raw") == common.UNDECODABLE
+    assert _run(spool, tmp_path / "out", "--raw") == exit_codes.UNDECODABLE
     assert (tmp_path / "out").read_bytes() == b"\xff" * 1000 + b"\n"
     assert (len(q), len(q.dead)) == (0, 1)

@@ -25,7 +25,7 @@ import mpqueue
 from conftest import OpenQueue
 from mpqueue.cli.commands import top
 from mpqueue.cli.monitor import terminal as top_screen
-from mpqueue.cli.support import common
+from mpqueue.cli.support import exit_codes
 
 MPQUEUE = [sys.executable, "-P", "-m", "mpqueue", "top"]
 ENTER, LEAVE = b"\x1b[?1049h", b"\x1b[?1049l"
@@ -230,7 +230,7 @@ def test_what_cannot_be_is_refused(words: list[str]) -> None:
     env = {k: v for k, v in os.environ.items() if not k.startswith("MPQUEUE_")}
     paths = ["spool"] if words else []
     done = subprocess.run([*MPQUEUE, *paths, *words], capture_output=True, env=env)
-    assert done.returncode == common.USAGE
+    assert done.returncode == exit_codes.USAGE
 
 
 def test_looking_changes_nothing(open_queue: OpenQueue, spool: Path) -> None:

@@ -16,7 +16,7 @@ from typing import Any
 
 from mpqueue.cli.commands.bench import report
 from mpqueue.cli.commands.doctor import filesystem
-from mpqueue.cli.support import common, subprocesses
+from mpqueue.cli.support import arguments, exit_codes, output, subprocesses
 
 PRODUCERS_MAX = 256
 BATCH_MAX = 1_000_000
@@ -30,24 +30,24 @@ def configure(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--producers",
-        type=common.number(1, PRODUCERS_MAX),
+        type=arguments.int_range(1, PRODUCERS_MAX),
         default=2,
         metavar="N",
         help=f"processes that put, up to {PRODUCERS_MAX} (default: 2)",
     )
     parser.add_argument(
-        "--size", type=common.size, default=256, metavar="B", help="bytes an item (default: 256)"
+        "--size", type=arguments.size, default=256, metavar="B", help="bytes an item (default: 256)"
     )
     parser.add_argument(
         "--batch",
-        type=common.number(1, BATCH_MAX),
+        type=arguments.int_range(1, BATCH_MAX),
         default=1,
         metavar="N",
         help=f"items a put, up to {BATCH_MAX:,} (default: 1)",
     )
     parser.add_argument(
         "--durability",
-        type=common.durability,
+        type=arguments.durability,
         default=("group", None),
         metavar="D",
         help="sync, group, interval[:50ms] or none (default: group)",
@@ -63,7 +63,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def _some_time(text: str) -> float:
-    seconds = common.duration(text)
+    seconds = arguments.duration(text)
     if seconds == 0:
         raise argparse.ArgumentTypeError("nothing can be measured in no time")
     return seconds
@@ -77,14 +77,16 @@ def run(args: argparse.Namespace) -> int:
     with tempfile.TemporaryDirectory(prefix="mpqueue-bench-") as name:
         path = args.path or str(Path(name) / "queue")
         if os.path.exists(os.path.join(path, "meta")):
-            raise common.UsageError(f"{path} is a queue already: bench wants one of its own")
+            raise exit_codes.UsageError(f"{path} is a queue already: bench wants one of its own")
         if os.path.isdir(path):  # Keep the directory itself, and whatever it contains.
             path = tempfile.mkdtemp(prefix="mpqueue-bench-", dir=path)
-        with common.make_queue(path, {"durability": args.durability}) as queue:
+        with arguments.create_queue(path, {"durability": args.durability}) as queue:
             most = queue.options.max_item
         try:
             if args.size > most:
-                raise common.UsageError(f"--size {args.size} is more than max_item, {most} bytes")
+                raise exit_codes.UsageError(
+                    f"--size {args.size} is more than max_item, {most} bytes"
+                )
             result = _measure(path, Path(name), args)
             result["load_before"] = load
             result["filesystem"] = filesystem(Path(path))
@@ -94,11 +96,11 @@ def run(args: argparse.Namespace) -> int:
             subprocesses.end_all()
             mpqueue.destroy(path)
     if args.json:
-        common.print_json({**result, "verdict": verdict})
-        return common.OK
-    common.table([(key.replace("_", " "), _readable(value)) for key, value in result.items()])
+        output.print_json({**result, "verdict": verdict})
+        return exit_codes.OK
+    output.print_table([(key.replace("_", " "), _readable(value)) for key, value in result.items()])
     print("", *(textwrap.fill(sentence, 80) for sentence in verdict), sep="\n")
-    return common.OK
+    return exit_codes.OK
 
 
 def _readable(value: Any) -> str:

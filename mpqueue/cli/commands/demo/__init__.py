@@ -22,7 +22,7 @@ from typing import Any
 
 from mpqueue.cli.commands.demo import workers
 from mpqueue.cli.commands.demo.workers import Job, Ledger
-from mpqueue.cli.support import common, subprocesses
+from mpqueue.cli.support import arguments, exit_codes, output, subprocesses
 
 PRODUCERS = 4
 VICTIM = 0
@@ -35,13 +35,17 @@ def configure(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--durability",
-        type=common.durability,
+        type=arguments.durability,
         default=("group", None),
         metavar="D",
         help="sync, group, interval[:50ms] or none (default: group)",
     )
     parser.add_argument(
-        "--batch", type=common.whole, default=100, metavar="N", help="lines a put (default: 100)"
+        "--batch",
+        type=arguments.positive_int,
+        default=100,
+        metavar="N",
+        help="lines a put (default: 100)",
     )
     parser.add_argument("--path", metavar="DIR", help="where to make the queue, and keep it")
     parser.add_argument("--json", action="store_true", help="the result as JSON")
@@ -54,13 +58,13 @@ def run(args: argparse.Namespace) -> int:
     files = [Path(name) for name in args.files] or library_files()
     for file in files:
         if not file.is_file():
-            raise common.UsageError(f"{file} is no file")
+            raise exit_codes.UsageError(f"{file} is no file")
     with tempfile.TemporaryDirectory(prefix="mpqueue-demo-") as name:
         work = Path(name)
         path = args.path or str(work / "queue")
         if os.path.exists(os.path.join(path, "meta")):
-            raise common.UsageError(f"{path} is a queue already: the demo wants one of its own")
-        common.make_queue(path, {"durability": args.durability}).close()
+            raise exit_codes.UsageError(f"{path} is a queue already: the demo wants one of its own")
+        arguments.create_queue(path, {"durability": args.durability}).close()
         shares = [files[index::PRODUCERS] for index in range(PRODUCERS)]
         try:
             oracle = [workers.digests_of(share) for share in shares]
@@ -74,10 +78,10 @@ def run(args: argparse.Namespace) -> int:
                 mpqueue.destroy(path)
     good = not result["lost"] and not result["altered"]
     if args.json:
-        common.print_json(result)
+        output.print_json(result)
     else:
         _show(result, good)
-    return common.OK if good else common.DAMAGE
+    return exit_codes.OK if good else exit_codes.CORRUPT
 
 
 def library_files() -> list[Path]:
@@ -155,7 +159,9 @@ class Demo:
         subprocesses.check(producers, "producer")
         subprocesses.check([consumer], "consumer")
         if consumer.exitcode == 0 and not sealed:
-            raise common.WorkerFailed(f"consumer {consumer.pid} ended before the queue was sealed")
+            raise exit_codes.WorkerFailed(
+                f"consumer {consumer.pid} ended before the queue was sealed"
+            )
 
     def _pushed(self) -> tuple[int, int]:
         numbers = [ledger.read() for ledger in self._ledgers]
@@ -220,7 +226,7 @@ class Progress:
 
     def __init__(self, total: int) -> None:
         self._total = total
-        self._live = common.obeys(sys.stderr)
+        self._live = output.supports_ansi(sys.stderr)
         self._next = 0.0
         self._started = time.monotonic()
 
@@ -233,7 +239,7 @@ class Progress:
         rate = delivered / max(now - self._started, 1e-3)
         text = f"accepted {accepted}/{self._total}  delivered {delivered}  {rate:,.0f}/s"
         if not self._live:
-            common.say(text)
+            output.report(text)
             return
         # One line, whatever the terminal's width: a wrapped one cannot be drawn over.
         columns = shutil.get_terminal_size().columns
@@ -251,7 +257,7 @@ class Progress:
 
 
 def _show(result: dict[str, Any], good: bool) -> None:
-    common.table(
+    output.print_table(
         [
             ("pushed", f"{result['pushed']} lines, {result['lines']} different ones"),
             (
@@ -275,8 +281,8 @@ def _show(result: dict[str, Any], good: bool) -> None:
                 "kills",
                 f"{result['killed_producers']} producer, {result['killed_consumers']} consumer",
             ),
-            ("time", common.human_time(result["seconds"])),
+            ("time", output.human_time(result["seconds"])),
         ]
     )
     verdict = "nothing lost, nothing altered" if good else "ITEMS WERE LOST OR ALTERED"
-    print(common.colour(verdict, "32" if good else "31"))
+    print(output.color(verdict, "32" if good else "31"))

@@ -8,7 +8,7 @@ import signal
 import time
 from types import FrameType
 
-from mpqueue.cli import ECHO_S
+from mpqueue.cli.support.signals import DUPLICATE_WINDOW_S
 from mpqueue.cli.support.watchdog import watchdog
 
 _ENDING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -58,7 +58,7 @@ class Signals:
         now = time.monotonic()
         if self.number == 0:
             self._since = now
-        elif now - self._since > ECHO_S:  # else it is the same one, sent to the group as well
+        elif now - self._since > DUPLICATE_WINDOW_S:
             self.again = True
         self.number = number
         watchdog.start()

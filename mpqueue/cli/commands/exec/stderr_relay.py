@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import selectors
 
-from mpqueue.cli.support import common
+from mpqueue.cli.support import output
 
 STDERR = 2
 CHUNK = 1 << 16  # what a pipe holds
@@ -66,7 +66,7 @@ class Talk:
 
     def say(self, text: str) -> None:
         """One line of talk, after everything that was heard before."""
-        line = f"mpqueue: {common.shown(text)}\n".encode("utf-8", "backslashreplace")
+        line = f"mpqueue: {output.printable(text)}\n".encode("utf-8", "backslashreplace")
         self.pass_on(b"\n" + line if self._in_line else line)
 
     def listen(self) -> Voice:

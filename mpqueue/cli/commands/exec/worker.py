@@ -32,7 +32,7 @@ from mpqueue.cli.commands.exec.process import Command, about, outside
 from mpqueue.cli.commands.exec.signals import Signals
 from mpqueue.cli.commands.exec.stderr_relay import Talk
 from mpqueue.cli.formats import framing
-from mpqueue.cli.support import common
+from mpqueue.cli.support import exit_codes, output
 from mpqueue.cli.support.sd_notify import Manager
 from mpqueue.cli.support.watchdog import watchdog
 
@@ -150,10 +150,10 @@ class Worker:
         if self._signals.number:
             return 128 + self._signals.number
         if self._damage:
-            return common.DAMAGE
+            return exit_codes.CORRUPT
         if self._undecodable:
-            return common.UNDECODABLE
-        return common.DEAD if self._dead else common.OK
+            return exit_codes.UNDECODABLE
+        return exit_codes.DEAD_LETTERS if self._dead else exit_codes.OK
 
     def _next(self) -> float:
         """When time alone gives something to do, by the monotonic clock."""
@@ -336,7 +336,7 @@ class Worker:
         self._refund(items)
         text = f"{self._args.command[0]}: {error.strerror}"
         if error.errno in _NOT_STARTED:
-            self._stop(common.UsageError(f"exec: {text}; {_left(items)}"))
+            self._stop(exit_codes.UsageError(f"exec: {text}; {_left(items)}"))
         else:
             self._stop(OSError(error.errno, text))
 
@@ -354,7 +354,7 @@ class Worker:
         if command.cancelled:
             self._refund(items)
         elif command.late:
-            limit = common.human_time(self._args.timeout)
+            limit = output.human_time(self._args.timeout)
             self._failure(items, f"took longer than {limit}", command.voice.tail)
         elif code == 0:
             with self._settling(items):
@@ -369,7 +369,7 @@ class Worker:
         elif code in CANNOT_RUN:
             self._refund(items)
             self._stop(
-                common.UsageError(
+                exit_codes.UsageError(
                     f"exec: {self._args.command[0]}: exit status {code}, which means that it "
                     f"cannot be run; {_left(items)}"
                 )
@@ -386,7 +386,7 @@ class Worker:
             return
         (item,) = items
         limit = self._limit()
-        text = f"item {common.item_name(item.id)}: {what}, attempt {item.attempts} of {limit}"
+        text = f"item {output.item_name(item.id)}: {what}, attempt {item.attempts} of {limit}"
         failure = self._quoted(what, tail)
         if item.attempts < limit:
             self._again(items, self._backoff(), text, failure)
@@ -416,7 +416,7 @@ class Worker:
     ) -> None:
         """The next try; without a failure this one does not count."""
         delay = delays[min(items[0].attempts, len(delays)) - 1] if delays else 0.0
-        when = f"again in {common.human_time(delay)}" if delay else "again"
+        when = f"again in {output.human_time(delay)}" if delay else "again"
         self._talk.say(f"{text}; {when}")
         with self._settling(items):
             for item in items:
@@ -472,7 +472,7 @@ class Worker:
     def _quoted(self, what: str, tail: bytes) -> str:
         """Append the end of the command's stderr to a failure reason."""
         text = " ".join(tail.decode("utf-8", "replace").split())
-        return f"{what}: {common.shown(text)}" if text else what
+        return f"{what}: {output.printable(text)}" if text else what
 
 
 def _look() -> None:
@@ -480,10 +480,10 @@ def _look() -> None:
 
 
 def _named(items: Sequence[mpqueue.Item]) -> str:
-    first = common.item_name(items[0].id)
+    first = output.item_name(items[0].id)
     if len(items) == 1:
         return f"item {first}"
-    return f"{count_of(len(items), 'item')}, {first} to {common.item_name(items[-1].id)}"
+    return f"{count_of(len(items), 'item')}, {first} to {output.item_name(items[-1].id)}"
 
 
 def _left(items: Sequence[mpqueue.Item]) -> str:
