@@ -224,7 +224,7 @@ def read(path: StrPath) -> Reading:
                 values = {field: kept[word] for field, word in _KEPT.items() if word in kept}
                 values["queue"] = view.options["durability"]
             else:
-                values = stats._asdict()
+                values = dict(vars(stats))
                 values["queue"] = values.pop("durability")
             values.update(_forwarded(name, view.meta.files_uuid, stats))
     except (mpqueue.MpqueueError, OSError, ValueError) as error:

@@ -14,12 +14,13 @@ import os
 import sys
 import time
 from array import array
+from dataclasses import dataclass
 from heapq import nlargest
 from itertools import islice
 
+from mpqueue._model import extension, layout
 from mpqueue._util import log
 from mpqueue._util.init_once import refuse_again
-from mpqueue._util.record import Record
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -48,7 +49,8 @@ PARKED = "parked"
 """Reason of what was set aside by hand: it is not given up, so no sweep drops it."""
 
 
-class DeadLetter(Record):
+@dataclass(frozen=True, kw_only=True)
+class DeadLetter:
     """What is known of an item that was given up."""
 
     seq: int
@@ -433,10 +435,9 @@ def letters_of(view: Inspection, cipher: FieldCipher | None = None) -> Iterator[
 
 
 def _letter_of(item: Item[Any], cipher: FieldCipher | None) -> DeadLetter:
-    from mpqueue.reader.inspect import extension
 
     return _letter(
-        extension(item._extension),
+        extension.unpack(item._extension),
         cipher,
         seq=item.seq,
         id=item.id,
@@ -446,25 +447,17 @@ def _letter_of(item: Item[Any], cipher: FieldCipher | None) -> DeadLetter:
     )
 
 
-def _letter(
-    entries: Mapping[int, bytes], cipher: FieldCipher | None, **known: object
-) -> DeadLetter:
-    import struct
-
-    from mpqueue._model import layout
-
+def _letter(entries: Mapping[int, bytes], cipher: FieldCipher | None, **known: Any) -> DeadLetter:
     decrypt = str if cipher is None else cipher.decrypt_reason
     first_at, last_at, first, last = None, None, None, None
-    history = entries.get(layout.EXT_HISTORY, b"")
-    if len(history) >= 16:
-        first_at, last_at = (ns / 1e9 for ns in struct.unpack_from("<QQ", history))
-        first, _, last = history[16:].decode("utf-8", "replace").partition("\0")
-    enqueued_at = entries.get(layout.EXT_ENQUEUED)
+    if failures := extension.unpack_history(entries.get(layout.EXT_HISTORY, b"")):
+        (first_at, first), (last_at, last) = ((ns / 1e9, text) for ns, text in failures)
+    enqueued_at = extension.integer(entries, layout.EXT_ENQUEUED)
     return DeadLetter(
         **known,
-        enqueued_at=int.from_bytes(enqueued_at, "little") / 1e9 if enqueued_at else None,
+        enqueued_at=enqueued_at / 1e9 if enqueued_at else None,
         reason=decrypt(entries.get(layout.EXT_REASON, b"").decode("utf-8", "replace")),
-        attempts=int.from_bytes(entries.get(layout.EXT_ATTEMPTS, b""), "little"),
+        attempts=extension.integer(entries, layout.EXT_ATTEMPTS),
         first_failure=first and decrypt(first),
         first_failed_at=first_at,
         last_failure=last and decrypt(last),

@@ -22,11 +22,11 @@ import re
 import time
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from mpqueue._model.mark import Mark
 from mpqueue._util import descriptors, sector_record
 
 if TYPE_CHECKING:
     from mpqueue._core.queue import Queue
-    from mpqueue._sinks.offsets import Mark
 
 NAME = "forward"
 SYNC_S = 1.0

@@ -8,16 +8,17 @@ Never waits on the semaphore and never posts it; the native half does both.
 from __future__ import annotations
 
 import os
+from dataclasses import dataclass
 
 from mpqueue._util import log
-from mpqueue._util.record import Record
 
 __all__ = ["Semaphore", "ensure", "identity", "inspect", "unlink"]
 
 _warned = False
 
 
-class Semaphore(Record):
+@dataclass(frozen=True, kw_only=True)
+class Semaphore:
     """What is known of a queue's semaphore."""
 
     name: str

@@ -318,12 +318,6 @@ LAYOUTS: Final = (
 )
 
 
-def extension_entry(kind: int, value: bytes) -> bytes:
-    """One entry of a frame's extension, as long as entries are: a multiple of 8 bytes."""
-    entry = struct.pack("<HH", kind, len(value)) + value
-    return entry + bytes(-len(entry) % 8)
-
-
 def frame_extent(ext_length: int, length: int) -> int:
     """Bytes that a frame takes in its segment: header, extension and payload, aligned to 32."""
     return (FRAME_HEADER + ext_length + length + FRAME_ALIGN - 1) & ~(FRAME_ALIGN - 1)

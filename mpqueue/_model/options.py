@@ -6,8 +6,9 @@ the option and its bounds in a ValueError.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 from mpqueue._util import log
-from mpqueue._util.record import Record
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -52,7 +53,8 @@ _FIXED = ("segment_size", "ack_window", "max_members", "key_window", "codec", "m
 _SECONDS_MAX = 1e9
 
 
-class Options(Record):
+@dataclass(frozen=True, kw_only=True)
+class Options:
     """The options of a queue, as every process sees them now."""
 
     segment_size: int
@@ -180,7 +182,7 @@ def to_native(options: Mapping[str, Any]) -> dict[str, object]:
 
 def from_native(stored: Mapping[str, Any]) -> Options:
     """Options from their stored form."""
-    values: dict[str, object] = {}
+    values: dict[str, Any] = {}
     for name in Options.__annotations__:
         if name == "durability":
             values[name] = DURABILITIES[stored[name]]

@@ -6,8 +6,9 @@ memory without a lock, so fields that change together may differ by what happene
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 from mpqueue._model.options import DURABILITIES
-from mpqueue._util.record import Record
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -31,7 +32,8 @@ SYNC_BOUNDS: tuple[float, ...] = (*(16e-6 * 2**i for i in range(19)), float("inf
 """Upper bounds of the buckets of `Stats.sync_duration_seconds`, seconds."""
 
 
-class Histogram(Record):
+@dataclass(frozen=True, kw_only=True)
+class Histogram:
     """How long acts took. Buckets are not cumulative."""
 
     bounds: tuple[float, ...]
@@ -44,7 +46,8 @@ class Histogram(Record):
     """Seconds they took together."""
 
 
-class Stats(Record):
+@dataclass(frozen=True, kw_only=True)
+class Stats:
     """A snapshot of a queue's counters and gauges."""
 
     items_enqueued: int
@@ -196,7 +199,8 @@ class Stats(Record):
     """Gauge: a bug or a broken promise of the kernel was met; puts are refused."""
 
 
-class Member(Record):
+@dataclass(frozen=True, kw_only=True)
+class Member:
     """One attached process."""
 
     incarnation: int
@@ -239,7 +243,8 @@ class Member(Record):
     """How long they took together, seconds."""
 
 
-class Backup(Record):
+@dataclass(frozen=True, kw_only=True)
+class Backup:
     """What a backup holds."""
 
     path: str
@@ -252,7 +257,8 @@ class Backup(Record):
     """Bytes of its files."""
 
 
-class Repair(Record):
+@dataclass(frozen=True, kw_only=True)
+class Repair:
     """What repair() found and did."""
 
     items: int
@@ -309,7 +315,7 @@ _MEMBER_SECONDS = ("joined_at", "lock_wait_max_seconds", "flush_seconds")
 
 def from_native(stored: Mapping[str, Any]) -> Stats:
     """Stats from the native snapshot."""
-    values: dict[str, object] = {}
+    values: dict[str, Any] = {}
     for name in Stats.__annotations__:
         if name == "durability":
             values[name] = DURABILITIES[stored[name]]

@@ -13,18 +13,16 @@ from operator import attrgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from mpqueue._model import layout
+from mpqueue._model import extension, layout
+from mpqueue._model.mark import Mark as Mark
 from mpqueue.exceptions import Full
 from mpqueue.reader.files import read_meta
-from mpqueue.reader.inspect import extension
 from mpqueue.reader.segment import list_segments, open_segment
 
 if TYPE_CHECKING:
     from mpqueue._core.consumer import Consumer, Item
     from mpqueue._core.queue import Queue
 
-Mark = tuple[int, int]
-"""Epoch and seq of a frame; marks of one queue ascend in the order of its items."""
 
 _EXTENSION = attrgetter("_extension")
 _ROOM_S = 1.0
@@ -108,4 +106,4 @@ def in_order(consumer: Consumer[Any], items: list[Item[Any]]) -> list[Item[Any]]
 
 
 def _put_off(item: Item[Any]) -> bool:
-    return layout.EXT_NOT_BEFORE in extension(item._extension)
+    return layout.EXT_NOT_BEFORE in extension.unpack(item._extension)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from importlib import import_module
 from typing import Any
 
 
@@ -25,15 +24,3 @@ class Base:
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({', '.join(map(repr, self._arguments))})"
-
-
-def library(module: str, extra: str, who: str = "this codec") -> Any:
-    """A module that an extra of mpqueue brings. Raises ImportError that says how to get it."""
-    try:
-        return import_module(module)
-    except ImportError as error:
-        raise ImportError(
-            f"{who} needs {module}, which cannot be imported ({error}): "
-            f"pip install 'mpqueue[{extra}]'",
-            name=module,
-        ) from error

@@ -5,7 +5,8 @@ from __future__ import annotations
 import threading
 from typing import TYPE_CHECKING, Generic, TypeVar
 
-from mpqueue.codecs.base import Base, library
+from mpqueue._util.extras import library
+from mpqueue.codecs.base import Base
 
 if TYPE_CHECKING:
     from typing import Any, Literal, overload

@@ -26,7 +26,8 @@ import os
 import struct
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from mpqueue.codecs.base import Base, library
+from mpqueue._util.extras import library
+from mpqueue.codecs.base import Base
 from mpqueue.codecs.keys import KEY_BYTES, KeyRing, read_keys
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import base64
 from typing import TYPE_CHECKING, Any
 
-from mpqueue.codecs.base import library
+from mpqueue._util.extras import library
 from mpqueue.codecs.encrypted import _Bound
 from mpqueue.codecs.plain import Bytes
 from mpqueue.exceptions import KeyMismatch

@@ -16,7 +16,7 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING, NoReturn
 
-from mpqueue.codecs.base import library
+from mpqueue._util.extras import library
 from mpqueue.exceptions import KeyMismatch
 
 if TYPE_CHECKING:

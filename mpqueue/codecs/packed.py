@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from mpqueue.codecs.base import Base, library
+from mpqueue._util.extras import library
+from mpqueue.codecs.base import Base
 
 if TYPE_CHECKING:
     from collections.abc import Callable

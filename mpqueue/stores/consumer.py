@@ -11,7 +11,6 @@ import contextlib
 import heapq
 import itertools
 import random
-import struct
 import threading
 import time
 from collections import deque
@@ -21,9 +20,8 @@ from typing import TYPE_CHECKING, Any, Generic, NoReturn, cast
 from mpqueue._core.dead_letters import PARKED, parked
 from mpqueue._core.iteration import Loops, ack_on_read
 from mpqueue._core.stdlib_compat import check_delay, check_timeout
-from mpqueue._model import layout
+from mpqueue._model import extension, layout
 from mpqueue.exceptions import Closed, OutOfRange, Poisoned, Sealed, StaleItem
-from mpqueue.reader.inspect import extension
 from mpqueue.stores import entry as entries
 from mpqueue.stores.entry import ATTEMPTS, ITEMS, Entry, key_of, seq_of
 from mpqueue.stores.item import StoreItem
@@ -235,7 +233,7 @@ class StoreConsumer(Loops[T], Generic[T]):
             value = self.queue.store.get(key_of(ATTEMPTS, seq))
             count = None if value is None else int.from_bytes(value, "little")
         if count is None and entry.extension and self.queue._lane == ITEMS:
-            brought = extension(entry.extension).get(layout.EXT_ATTEMPTS, b"")
+            brought = extension.unpack(entry.extension).get(layout.EXT_ATTEMPTS, b"")
             count = int.from_bytes(brought, "little")
         return count or 0
 
@@ -624,8 +622,7 @@ class StoreConsumer(Loops[T], Generic[T]):
             "enqueued": item._entry.enqueued_at.to_bytes(8, "little"),
         }
         if failures := self._failures.get(item.seq):
-            (first_at, first), (last_at, last) = failures
-            more["history"] = struct.pack("<QQ", first_at, last_at) + first + b"\0" + last
+            more["history"] = extension.pack_history(*failures)
         self._move(item, self.queue._letters, 0, **more)
         with self._lock:
             self.queue._tally["dead_items"] += item._moved
@@ -634,7 +631,7 @@ class StoreConsumer(Loops[T], Generic[T]):
         self, items: tuple[StoreItem[T], ...], queue: StoreQueue[Any], timeout: float | None
     ) -> int:
         """Moves the first dead letter back; returns how many went."""
-        said = extension(items[0]._extension)
+        said = extension.unpack(items[0]._extension)
         was_parked = said.get(layout.EXT_REASON) == PARKED.encode()
         kept = {"attempts": said[layout.EXT_ATTEMPTS]} if was_parked else {}
         self._move(items[0], queue, timeout, **kept)
@@ -656,8 +653,7 @@ class StoreConsumer(Loops[T], Generic[T]):
                 self._leave([item.seq])
         if not mine:
             self._refuse(item)
-        identity, epoch, seq = item.id.split(":")
-        origin = struct.pack("<16sQQ", bytes.fromhex(identity), int(epoch), int(seq))
+        origin = extension.pack_origin(item.id)
         moved: Entry = entries.moved(item._entry, origin, **more)
         within = moved if to is self.queue else None
         try:

@@ -12,8 +12,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from mpqueue._core.stdlib_compat import check_delay
-from mpqueue._model import layout
-from mpqueue.reader.inspect import extension
+from mpqueue._model import extension, layout
 
 META = b"\0"
 ITEMS = b"\1"
@@ -78,20 +77,7 @@ def pack_headers(headers: Mapping[str, str] | None) -> bytes:
     """An extension with these headers. TypeError, ValueError."""
     if not headers:
         return b""
-    pairs = b""
-    for name, text in headers.items():
-        if not isinstance(name, str) or not isinstance(text, str):
-            raise TypeError(f"header {name!r} is no pair of str: headers map str to str")
-        try:
-            key, value = name.encode(), text.encode()
-        except UnicodeEncodeError:
-            raise ValueError(
-                f"header {name!r} is no text that UTF-8 has: nothing was put"
-            ) from None
-        if len(pairs) + 8 + len(key) + len(value) > EXTENSION_MAX:
-            raise ValueError(f"with header {name!r} headers take more than 61,440 bytes")
-        pairs += struct.pack("<HH", len(key), len(value)) + key + value
-    return layout.extension_entry(layout.EXT_HEADERS, pairs)
+    return extension.pack({layout.EXT_HEADERS: extension.pack_headers(headers)})
 
 
 def pack_delay(delay: float | None) -> bytes:
@@ -100,30 +86,30 @@ def pack_delay(delay: float | None) -> bytes:
     if not delay:
         return b""
     due = time.time_ns() + int(delay * 1e9)
-    return layout.extension_entry(layout.EXT_NOT_BEFORE, due.to_bytes(8, "little"))
+    return extension.pack({layout.EXT_NOT_BEFORE: due.to_bytes(8, "little")})
 
 
 def delay_of(entry: Entry) -> float:
     """Seconds until it is due; not above 0: it is."""
-    due = extension(entry.extension).get(layout.EXT_NOT_BEFORE)
+    due = extension.unpack(entry.extension).get(layout.EXT_NOT_BEFORE)
     return 0.0 if due is None else (int.from_bytes(due, "little") - time.time_ns()) / 1e9
 
 
 def delayed(entry: Entry, delay: float) -> Entry:
     """The same item, due so much later than now."""
-    kept = extension(entry.extension)
+    kept = extension.unpack(entry.extension)
     kept.pop(layout.EXT_NOT_BEFORE, None)
-    packed = b"".join(layout.extension_entry(kind, value) for kind, value in kept.items())
+    packed = extension.pack(kept)
     return entry._replace(extension=packed + pack_delay(delay))
 
 
 def moved(entry: Entry, origin: bytes, **more: Any) -> Entry:
     """The item in another lane: with its origin, and what is said of it there, without what was
     said of it here."""
-    kept = extension(entry.extension)
+    kept = extension.unpack(entry.extension)
     for kind in _OF_LETTERS:
         kept.pop(kind, None)
     kept.setdefault(layout.EXT_ORIGIN, origin)
     kept.update({getattr(layout, f"EXT_{name.upper()}"): value for name, value in more.items()})
-    packed = b"".join(layout.extension_entry(kind, value) for kind, value in kept.items())
+    packed = extension.pack(kept)
     return entry._replace(extension=packed)

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import struct
 import warnings
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Generic, Self
 
-from mpqueue._model import layout
-from mpqueue.reader.inspect import extension, headers
+from mpqueue._model import extension, layout
 from mpqueue.stores.entry import Entry
 
 if TYPE_CHECKING:
@@ -61,11 +59,10 @@ class StoreItem(Generic[T]):
     @property
     def id(self) -> str:
         """uuid:epoch:seq of when it was first put."""
-        origin = extension(self._extension).get(layout.EXT_ORIGIN)
+        origin = extension.unpack(self._extension).get(layout.EXT_ORIGIN)
         if origin is None:
             return f"{self._consumer.queue.uuid}:{self._entry.epoch}:{self.seq}"
-        identity, epoch, seq = struct.unpack("<16sQQ", origin)
-        return f"{identity.hex()}:{epoch}:{seq}"
+        return extension.unpack_origin(origin)
 
     @property
     def enqueued_at(self) -> float:
@@ -75,12 +72,14 @@ class StoreItem(Generic[T]):
     @property
     def headers(self) -> dict[str, str]:
         """Its headers."""
-        return headers(extension(self._extension).get(layout.EXT_HEADERS, b""))
+        return extension.unpack_headers(
+            extension.unpack(self._extension).get(layout.EXT_HEADERS, b"")
+        )
 
     @property
     def key(self) -> bytes | None:
         """The key that it was put with."""
-        key = extension(self._extension).get(layout.EXT_KEY)
+        key = extension.unpack(self._extension).get(layout.EXT_KEY)
         cipher = self._consumer.queue._cipher
         return key if key is None or cipher is None else cipher.decrypt_key(key)
 

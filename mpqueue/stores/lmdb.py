@@ -13,7 +13,7 @@ import weakref
 from collections.abc import Sequence
 from typing import Any
 
-from mpqueue.codecs.base import library
+from mpqueue._util.extras import library
 from mpqueue.exceptions import NoSpace
 from mpqueue.stores.base import Op, abandon_if_lost, hold
 from mpqueue.stores.entry import ITEMS, LETTERS

@@ -27,7 +27,7 @@ from mpqueue import _native
 from mpqueue._core.batch import Batch
 from mpqueue._core.stdlib_compat import StdlibNames, check_timeout
 from mpqueue._core.tasks import Tasks
-from mpqueue._model import layout
+from mpqueue._model import extension, layout
 from mpqueue._model.options import to_native
 from mpqueue.exceptions import (
     Closed,
@@ -391,7 +391,7 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         stored = keys if cipher is None else [key and cipher.encrypt_key(key) for key in keys]
         hashes = self._remembered.hashes(stored, self.path)
         whole = [
-            (body, ext if key is None else ext + layout.extension_entry(layout.EXT_KEY, key))
+            (body, ext if key is None else ext + extension.pack({layout.EXT_KEY: key}))
             for (body, ext), key in zip(bodies, stored, strict=True)
         ]
         deadline = _deadline(timeout)

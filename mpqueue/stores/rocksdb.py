@@ -8,7 +8,7 @@ import weakref
 from collections.abc import Sequence
 from typing import Any
 
-from mpqueue.codecs.base import library
+from mpqueue._util.extras import library
 from mpqueue.exceptions import NotAQueue
 from mpqueue.stores.base import Op, abandon_if_lost, hold
 

@@ -80,7 +80,7 @@ def test_the_page_has_every_number_and_escapes_names(tmp_path: Path) -> None:
     assert "&lt;b&gt;a &amp; &#x27;b&#x27;\\x0a\\x1b[31m" in text
     for name in ("items_enqueued", "reserved_bytes", "depth", "items_skipped", "segments"):
         assert found.rows[name] == f"{getattr(now, name):,}", name
-    assert set(found.rows) == {n for n in now._asdict() if n != "sync_duration_seconds"}
+    assert set(found.rows) == {n for n in vars(now) if n != "sync_duration_seconds"}
     assert found.seen.count("rect") > now.segments + now.kept_segments
 
 

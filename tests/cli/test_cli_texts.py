@@ -120,7 +120,7 @@ def test_set_names_the_options_that_can_be_changed(
     open_queue: OpenQueue, capsys: pytest.CaptureFixture[str]
 ) -> None:
     q = open_queue()
-    now = q.options._asdict()
+    now = dict(vars(q.options))
     for name, value in now.items():
         if name in arguments.FIXED_OPTIONS:
             with pytest.raises(ValueError, match="fixed"):

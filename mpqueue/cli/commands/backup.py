@@ -26,7 +26,7 @@ def run(args: argparse.Namespace) -> int:
     except FileExistsError as error:
         raise exit_codes.UsageError(f"{error.filename}: {error.strerror}") from None
     if args.json:
-        output.print_json(made._asdict())
+        output.print_json(vars(made))
         return _check(made.path)
     holds = count(made.items, "item")
     if made.dead_letters:

@@ -107,7 +107,7 @@ def _each(args: argparse.Namespace, show: Callable[[DeadLetter], None]) -> int:
                 output.report(str(error))
                 code = exit_codes.UNDECODABLE
                 continue
-            show(type(letter)(**{**letter._asdict(), "body": body}))
+            show(type(letter)(**{**vars(letter), "body": body}))
             code = exit_codes.OK if code == exit_codes.EMPTY else code
     return choice.exit_code(code)
 
@@ -198,7 +198,7 @@ def _report(args: argparse.Namespace, what: str, number: int) -> int:
 
 def _as_json(letter: DeadLetter) -> dict[str, Any]:
     """All fields; a body that is not UTF-8 becomes body_base64."""
-    value = letter._asdict()
+    value = dict(vars(letter))
     body = letter.body
     del value["body"]
     try:

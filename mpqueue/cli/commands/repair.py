@@ -20,7 +20,7 @@ def run(args: argparse.Namespace) -> int:
     import mpqueue
 
     repaired = mpqueue.repair(args.path, dry_run=args.dry_run)
-    report = repaired._asdict()
+    report = dict(vars(repaired))
     lost = repaired.lost_items
     code = exit_codes.CORRUPT if lost else exit_codes.OK
     if args.json:

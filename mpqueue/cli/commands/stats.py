@@ -43,7 +43,7 @@ def run(args: argparse.Namespace) -> int:
         with arguments.open_queue(args.path) as queue:
             members = queue.members()
             others = [member for member in members if member.incarnation != queue._incarnation]
-            stats = _document(queue.stats(), queue.options._asdict(), others)
+            stats = _document(queue.stats(), vars(queue.options), others)
             # This command looks, and is gone; where the table is full it has no entry.
             stats["members_alive"] -= len(members) - len(others)
     except OSError as error:
@@ -108,10 +108,10 @@ def _document(
     now: mpqueue.Stats, options: Mapping[str, Any], members: Iterable[mpqueue.Member]
 ) -> dict[str, Any]:
     return {
-        **now._asdict(),
+        **vars(now),
         "sync_duration_seconds": histogram_json(now.sync_duration_seconds),
         "options": dict(options),
-        "attached": [member._asdict() for member in members],
+        "attached": [vars(member) for member in members],
     }
 
 

@@ -170,7 +170,7 @@ def _json(changed: Change) -> dict[str, Any]:
     result["live"] = now.stats is not None
     if now.stats is None or found is None:
         return result
-    stats: dict[str, Any] = now.stats._asdict()
+    stats: dict[str, Any] = dict(vars(now.stats))
     stats["sync_duration_seconds"] = histogram_json(now.stats.sync_duration_seconds)
     result["stats"] = stats
     result["rates"] = dict(changed.rates)
@@ -181,7 +181,7 @@ def _json(changed: Change) -> dict[str, Any]:
         **histogram_json(found),
     }
     result["members"] = [
-        {**member._asdict(), "items_per_second": changed.puts[member.incarnation]}
+        {**vars(member), "items_per_second": changed.puts[member.incarnation]}
         for member in now.members
     ]
     result["segments"] = [segment._asdict() for segment in now.segments]

@@ -13,10 +13,10 @@ import time
 from collections.abc import Iterator, Mapping
 from typing import Any, BinaryIO
 
-from mpqueue._model import layout
+from mpqueue._model import extension, layout
 from mpqueue.cli.formats import framing
 from mpqueue.cli.support.exit_codes import UsageError
-from mpqueue.reader.inspect import Record, extension, headers
+from mpqueue.reader.inspect import Record
 
 KEY_WINDOW = 100_000
 """Of a queue that `import` makes, unless the environment says otherwise."""
@@ -33,14 +33,17 @@ def write(out: BinaryIO, record: Record, codec: str, form: str) -> None:
     if form != "full":
         framing.write_item(out, record, body, form, codec=codec)
         return
-    entries = {layout.EXT_ORIGIN: _origin(record.id), layout.EXT_CONTENT_TYPE: codec.encode()}
+    entries = {
+        layout.EXT_ORIGIN: extension.pack_origin(record.id),
+        layout.EXT_CONTENT_TYPE: codec.encode(),
+    }
     entries[layout.EXT_ENQUEUED] = struct.pack("<Q", _ns(record.enqueued_at))
     if record.attempts:
         entries[layout.EXT_ATTEMPTS] = struct.pack("<I", record.attempts)
     if record.key is not None:
         entries[layout.EXT_KEY] = record.key
     entries.update({kind: record.extension[kind] for kind in _KEPT if kind in record.extension})
-    packed = b"".join(layout.extension_entry(kind, value) for kind, value in entries.items())
+    packed = extension.pack(entries)
     out.write(struct.pack("<II", 4 + len(packed) + len(body), len(packed)) + packed)
     out.write(body)
 
@@ -73,8 +76,7 @@ def read(descriptor: int, form: str, most: int) -> Iterator[list[framing.Entry]]
 
 def id_as_key(origin: bytes) -> bytes:
     """The id of an item, from the origin in its past."""
-    uuid, epoch, seq = struct.unpack("<16sQQ", origin)
-    return f"{uuid.hex()}:{epoch}:{seq}".encode()
+    return extension.unpack_origin(origin).encode()
 
 
 def _from_line(line: bytes, number: int) -> framing.Entry:
@@ -92,21 +94,18 @@ def _from_line(line: bytes, number: int) -> framing.Entry:
 
 def _from_frame(frame: bytes, number: int) -> framing.Entry:
     length = int.from_bytes(frame[:4], "little")
-    entries = extension(frame[4 : 4 + length])
+    entries = extension.unpack(frame[4 : 4 + length])
     if len(frame) < 4 + length or len(entries.get(layout.EXT_ORIGIN, b"")) not in (0, 32):
         raise framing.refused(number, "is no full frame: was it written by export --frame full?")
 
-    def whole(kind: int) -> int:
-        return int.from_bytes(entries.get(kind, b"")[:8], "little")
-
     past = framing.Past(
         entries.get(layout.EXT_ORIGIN, b""),
-        whole(layout.EXT_ENQUEUED),
-        whole(layout.EXT_NOT_BEFORE),
-        whole(layout.EXT_ATTEMPTS),
+        extension.integer(entries, layout.EXT_ENQUEUED),
+        extension.integer(entries, layout.EXT_NOT_BEFORE),
+        extension.integer(entries, layout.EXT_ATTEMPTS),
         entries.get(layout.EXT_HISTORY, b""),
     )
-    found = headers(entries.get(layout.EXT_HEADERS, b""))
+    found = extension.unpack_headers(entries.get(layout.EXT_HEADERS, b""))
     codec = entries.get(layout.EXT_CONTENT_TYPE, b"").decode("ascii", "replace") or None
     return _kept(frame[4 + length :], found or None, entries.get(layout.EXT_KEY), past, codec)
 
@@ -126,11 +125,6 @@ def _kept(
 # ---- fields of a line ---------------------------------------------------------------------------
 
 
-def _origin(name: str) -> bytes:
-    uuid, epoch, seq = name.split(":")
-    return bytes.fromhex(uuid) + struct.pack("<QQ", int(epoch), int(seq))
-
-
 def _origin_of(value: Mapping[str, Any], number: int) -> bytes:
     name = value.get("id")
     if name is None:
@@ -139,7 +133,7 @@ def _origin_of(value: Mapping[str, Any], number: int) -> bytes:
         raise framing.refused(
             number, "has an id that export never writes: `mpqueue put --jsonl` takes other lines"
         )
-    return _origin(name)
+    return extension.pack_origin(name)
 
 
 def _key(value: Mapping[str, Any], number: int) -> bytes | None:
@@ -167,12 +161,12 @@ def _history(value: Mapping[str, Any], number: int) -> bytes:
         return b""
     try:
         (first_at, first), (last_at, last) = found
-        texts = [text.encode()[:1000].replace(b"\0", b" ") for text in (first, last)]
+        texts = [text.encode()[:1000] for text in (first, last)]
     except (AttributeError, TypeError, ValueError):
         reason = "has failures that are no two pairs of time and text"
         raise framing.refused(number, reason) from None
     times = [_time(when, "a failure", number) for when in (first_at, last_at)]
-    return struct.pack("<QQ", *times) + b"\0".join(texts)
+    return extension.pack_history(*zip(times, texts, strict=True))
 
 
 def _time(seconds: Any, what: str, number: int) -> int:

@@ -11,7 +11,7 @@ import time
 from collections.abc import Iterator, Mapping
 from typing import Any, BinaryIO, NamedTuple
 
-from mpqueue._model import layout
+from mpqueue._model import extension, layout
 from mpqueue._util.json_bytes import text_or_base64
 from mpqueue.cli.support.arguments import DURATION_MAX
 from mpqueue.cli.support.exit_codes import UsageError
@@ -308,10 +308,8 @@ def as_json(item: Any, body: bytes) -> dict[str, Any]:
     if getattr(item, "due_at", None) is not None:  # of a record; one in hand was due
         value["due_at"] = item.due_at
     history = getattr(item, "extension", {}).get(layout.EXT_HISTORY, b"")
-    if len(history) > 16:  # of a record
-        first_at, last_at = struct.unpack_from("<QQ", history)
-        first, _, last = history[16:].decode("utf-8", "replace").partition("\0")
-        value["failures"] = [[first_at / 1e9, first], [last_at / 1e9, last]]
+    if failures := extension.unpack_history(history):
+        value["failures"] = [[at / 1e9, reason] for at, reason in failures]
     if item.key is not None:
         value.update(text_or_base64("key", item.key))
     value.update(text_or_base64("body", body))

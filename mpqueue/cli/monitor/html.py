@@ -239,7 +239,7 @@ def _members(now: top.Look) -> Iterator[str]:
 def _all(now: top.Look) -> Iterator[str]:
     assert now.stats is not None
     yield "<h2>All numbers</h2><table>"
-    for name, value in now.stats._asdict().items():
+    for name, value in vars(now.stats).items():
         if isinstance(value, mpqueue.Histogram):
             continue
         text = f"{value:,}" if isinstance(value, int) and value is not True else str(value)

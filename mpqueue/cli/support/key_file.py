@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from mpqueue._model import layout
+from mpqueue._model import extension, layout
 from mpqueue.cli.support import arguments, exit_codes, output
 from mpqueue.exceptions import CodecError, KeyMismatch
 
@@ -167,5 +167,5 @@ def decrypted(record: Record, decryptor: Decryptor | None) -> Record:
 
 def map_failures(history: bytes, convert: Callable[[str], str]) -> bytes:
     """Apply `convert` to both failure reasons in a history extension."""
-    reasons = history[16:].decode("utf-8", "replace").split("\0", 1)
-    return history[:16] + "\0".join(convert(each).replace("\0", " ") for each in reasons).encode()
+    failures = [(at, convert(text).encode()) for at, text in extension.unpack_history(history)]
+    return extension.pack_history(*failures) if failures else history

@@ -21,7 +21,7 @@ from typing import Any
 import pytest
 
 import mpqueue
-from mpqueue._model import layout
+from mpqueue._model import extension, layout
 from mpqueue.cli import main
 from mpqueue.cli.formats import framing
 
@@ -377,7 +377,7 @@ def test_a_database_of_something_else_is_no_empty_queue(
 
 def test_a_frame_with_what_no_item_has_is_named(run: Run, spool: Path) -> None:
     for kind in (layout.EXT_KEY, layout.EXT_HISTORY, layout.EXT_NOT_BEFORE):
-        entry = layout.extension_entry(kind, b"\xff" * 3000)
+        entry = extension.pack({kind: b"\xff" * 3000})
         frame = struct.pack("<II", 4 + len(entry), len(entry)) + entry
         code, _, said = run("import", spool, "--frame", "full", stdin=frame)
         assert (code, "item 1 cannot be put" in said) == (2, True), said

@@ -76,7 +76,7 @@ def test_more_members_than_the_table_holds(tmp_path: Path) -> None:
         assert not q.stats().consumer_attached
         children[-1].tell("consume")
         words = children[-1].hear().split()
-        for now in (q.stats()._asdict(), metrics.read(path).values):
+        for now in (vars(q.stats()), metrics.read(path).values):
             assert (now["consumer_attached"], now["consumer_pid"]) == (True, 0)
         children[-1].tell("go on")
         assert sorted(words) == sorted(f"p{p}" for p in range(MEMBERS) for _ in range(ITEMS))

@@ -257,7 +257,7 @@ def test_encrypted_letters_are_read_with_the_keys_of_their_queue(spool: Path) ->
         assert b"secret" not in letter.body
         assert q.dead.value(letter) == {"secret": 5}
         with pytest.raises(mpqueue.CodecError):
-            q.dead.value(type(letter)(**letter._asdict() | {"body": letter.body[:-1]}))
+            q.dead.value(type(letter)(**vars(letter) | {"body": letter.body[:-1]}))
         assert q.dead.redrive() == 1
         with q.consumer() as c, c.reserve(0) as item:
             assert item.value == {"secret": 5}

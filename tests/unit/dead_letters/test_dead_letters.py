@@ -399,7 +399,7 @@ def test_letters_behind_many_others(open_queue: OpenQueue) -> None:
     """The window of the dead letters is 512: what stays before a far one moves to the end."""
 
     def known() -> dict[str, dict[str, object]]:
-        return {letter.id: {**letter._asdict(), "seq": 0} for letter in q.dead}
+        return {letter.id: {**vars(letter), "seq": 0} for letter in q.dead}
 
     q = open_queue(ack_window=64, durability="none")
     bury(q, *(b"%d" % number for number in range(1500)))

@@ -55,7 +55,7 @@ def expected(stats: mpqueue.Stats, label: str) -> dict[Key, float]:
     kinds = documented_kinds()
     queue = ("queue", label)
     result: dict[Key, float] = {}
-    for field, value in stats._asdict().items():
+    for field, value in vars(stats).items():
         if isinstance(value, mpqueue.Histogram):
             name, total = f"mpqueue_{field}", 0
             for bound, count in zip(value.bounds, value.counts, strict=True):
@@ -119,7 +119,7 @@ def compare(q: mpqueue.Queue, path: Path, openmetrics: bool = False) -> None:
         found = scraped(metrics.render([path], openmetrics=openmetrics), openmetrics)
         after = q.stats()
         age = after.oldest_ready_age_seconds
-        if {**before._asdict(), "oldest_ready_age_seconds": age} == after._asdict():
+        if {**vars(before), "oldest_ready_age_seconds": age} == vars(after):
             return close_to(found, expected(after, str(path)))
 
 

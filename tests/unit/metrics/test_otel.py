@@ -267,7 +267,7 @@ def test_observed_numbers_are_those_of_stats(
         assert values.pop("mpqueue.live") == {str(spool): 1}
         age = values.pop("mpqueue.oldest_ready_age_seconds")[str(spool)]
         assert 0 < age < stats.oldest_ready_age_seconds
-        expected = stats._asdict()
+        expected = dict(vars(stats))
         del expected["durability"], expected["oldest_ready_age_seconds"]
         histogram = expected.pop("sync_duration_seconds")
         assert isinstance(histogram, mpqueue.Histogram)

@@ -55,11 +55,11 @@ def test_once_as_json_is_what_stats_says(open_queue: OpenQueue, spool: Path) -> 
     shown, histogram = queue["stats"], stats.sync_duration_seconds
     assert shown.pop("oldest_ready_age_seconds") > 0
     assert shown.pop("sync_duration_seconds")["count"] == histogram.count
-    assert shown == {name: value for name, value in stats._asdict().items() if name in shown}
+    assert shown == {name: value for name, value in vars(stats).items() if name in shown}
     assert len(shown) == len(mpqueue.Stats.__annotations__) - 2
     assert set(queue["rates"]) == {*top.RATES, "flushes"}
     assert set(queue["rates"].values()) == {0}
-    assert queue["members"] == [{**member._asdict(), "items_per_second": 0}]
+    assert queue["members"] == [{**vars(member), "items_per_second": 0}]
     assert queue["flush"]["median_seconds"] <= queue["flush"]["p99_seconds"]
     assert sum(queue["flush"]["buckets"].values()) == queue["flush"]["count"] == histogram.count
     assert queue["flush"]["recent"] is False
@@ -175,7 +175,7 @@ def test_lines_fit_and_names_cannot_steer_the_terminal(open_queue: OpenQueue, sp
     q.put_many([b"x" * 30000] * 20, atomic=False)
     q.seal()
     now = top.look(str(spool))
-    evil = now.members[0]._asdict() | {"command": "\x1b[2Jevil\n\r"}
+    evil = vars(now.members[0]) | {"command": "\x1b[2Jevil\n\r"}
     now = now._replace(queue="/\x1b]0;evil\x07\n", members=[mpqueue.Member(**evil)])
     bad = top.look(str(spool.parent / "\x1b[2J"))
     changed = top.change(now, now)._replace(depths=(0, 1_000_000, 17) * 100)

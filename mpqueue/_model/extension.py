@@ -1,0 +1,97 @@
+"""Encode and decode the extension, the part of a frame that holds an item's metadata.
+
+An extension is a sequence of entries. Each entry has a u16 type (`layout.EXT_*`), a u16 length
+and a value, and is padded to a multiple of 8 bytes. See docs/reference/format.md.
+"""
+
+import struct
+from collections.abc import Mapping
+
+Failure = tuple[int, str]
+"""The time of a failed delivery, in nanoseconds since the Unix epoch, and its reason."""
+
+MAX_HEADER_BYTES = 61_440
+
+_PREFIX = struct.Struct("<HH")
+_ORIGIN = struct.Struct("<16sQQ")
+_TIMES = struct.Struct("<QQ")
+
+
+def pack(entries: Mapping[int, bytes]) -> bytes:
+    """Encode entries, given by type, as an extension."""
+    parts = (_PREFIX.pack(kind, len(value)) + value for kind, value in entries.items())
+    return b"".join(part + bytes(-len(part) % 8) for part in parts)
+
+
+def unpack(data: bytes) -> dict[int, bytes]:
+    """Return the first entry of each type. Decoding stops at a truncated entry."""
+    entries: dict[int, bytes] = {}
+    offset = 0
+    while (start := offset + _PREFIX.size) <= len(data):
+        kind, length = _PREFIX.unpack_from(data, offset)
+        if kind == 0 or start + length > len(data):
+            break
+        entries.setdefault(kind, data[start : start + length])
+        offset = (start + length + 7) & ~7
+    return entries
+
+
+def integer(entries: Mapping[int, bytes], kind: int) -> int:
+    """Return the value of a numeric entry, or 0 if the entry is absent."""
+    return int.from_bytes(entries.get(kind, b"")[:8], "little")
+
+
+def pack_headers(headers: Mapping[str, str]) -> bytes:
+    """Encode an EXT_HEADERS value. Raise TypeError or ValueError if a header is invalid."""
+    pairs = b""
+    for name, text in headers.items():
+        if not isinstance(name, str) or not isinstance(text, str):
+            raise TypeError(f"header {name!r} has the wrong type; headers map str to str")
+        try:
+            key, value = name.encode(), text.encode()
+        except UnicodeEncodeError:
+            raise ValueError(f"header {name!r} cannot be encoded as UTF-8") from None
+        if len(pairs) + 2 * _PREFIX.size + len(key) + len(value) > MAX_HEADER_BYTES:
+            raise ValueError(f"header {name!r} exceeds the limit of 61,440 bytes for all headers")
+        pairs += _PREFIX.pack(len(key), len(value)) + key + value
+    return pairs
+
+
+def unpack_headers(value: bytes) -> dict[str, str]:
+    """Decode an EXT_HEADERS value. Decoding stops at a truncated header."""
+    headers = {}
+    end = 0
+    while (start := end + _PREFIX.size) <= len(value):
+        name_length, text_length = _PREFIX.unpack_from(value, end)
+        middle, end = start + name_length, start + name_length + text_length
+        if end <= len(value):
+            name = value[start:middle].decode(errors="replace")
+            headers[name] = value[middle:end].decode(errors="replace")
+    return headers
+
+
+def pack_origin(item_id: str) -> bytes:
+    """Encode an item ID of the form "uuid:epoch:seq" as an EXT_ORIGIN value."""
+    uuid, epoch, seq = item_id.split(":")
+    return _ORIGIN.pack(bytes.fromhex(uuid), int(epoch), int(seq))
+
+
+def unpack_origin(value: bytes) -> str:
+    """Return the item ID in an EXT_ORIGIN value."""
+    uuid, epoch, seq = _ORIGIN.unpack(value)
+    return f"{uuid.hex()}:{epoch}:{seq}"
+
+
+def pack_history(first: tuple[int, bytes], last: tuple[int, bytes]) -> bytes:
+    """Encode the first and last failure, with their reasons in UTF-8, as an EXT_HISTORY value."""
+    reasons = (reason.replace(b"\0", b" ") for _, reason in (first, last))
+    return _TIMES.pack(first[0], last[0]) + b"\0".join(reasons)
+
+
+def unpack_history(value: bytes) -> list[Failure]:
+    """Return the first and last failure in an EXT_HISTORY value, or [] if it is too short."""
+    if len(value) < _TIMES.size:
+        return []
+    first_at, last_at = _TIMES.unpack_from(value)
+    first, _, last = value[_TIMES.size :].decode(errors="replace").partition("\0")
+    return [(first_at, first), (last_at, last)]
