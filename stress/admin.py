@@ -27,6 +27,6 @@ def redrive_all(queue: str) -> None:
     """Return every dead letter to a sealed queue, so that a last consumer can ack them all."""
     with mpqueue.Queue(queue, create=False) as q:
         q.set_options(max_attempts=None, lease_timeout=None, capacity=None, max_segments=8192)
-        q.seal(undo=True)
+        q.unseal()
         q.dead.redrive(timeout=None)
         q.seal()

@@ -307,16 +307,18 @@ class AsyncConsumer(Generic[T]):
         else:
             self.consumer.ack_many(items)
 
-    async def nack(self, item: Item[T], delay: float | None = None) -> None:
+    async def nack(
+        self, item: Item[T], delay: float | None = None, *, reason: str | None = None
+    ) -> None:
         """As `consumer.nack()`; what is tried later is written to the disk, in a thread.
 
         Cancelled while it waits: the item may have been given back or not.
         """
         self._threads.check_process()
         if delay == 0 or (delay is None and not self._queue.options.backoff):
-            item.nack(delay)
+            item.nack(delay, reason=reason)
         else:
-            await self._threads.start(item.nack, delay)
+            await self._threads.start(lambda: item.nack(delay, reason=reason))
 
     async def requeue(self, item: Item[T]) -> None:
         """As `consumer.requeue()`, in a thread. Cancelled meanwhile: it may have moved or not."""

@@ -273,9 +273,13 @@ class AsyncQueue(Generic[T]):
         """Everything that was put before, and all acks, are on the disk when it returns."""
         await self._threads.start(self.queue.flush)
 
-    async def seal(self, undo: bool = False) -> None:
+    async def seal(self) -> None:
         """No more puts, in any process; the consumer drains, then `async for` ends."""
-        await self._threads.start(self.queue.seal, undo)
+        await self._threads.start(self.queue.seal)
+
+    async def unseal(self) -> None:
+        """Accept items again after `seal()`. The change is durable on return."""
+        await self._threads.start(self.queue.unseal)
 
     # ---- consuming
 

@@ -439,9 +439,11 @@ class StoreConsumer(Loops[T], Generic[T]):
             if queue._sealed or queue._is_shutdown:
                 queue._items.notify_all()
 
-    def nack(self, item: StoreItem[T], delay: float | None = None) -> None:
+    def nack(
+        self, item: StoreItem[T], delay: float | None = None, *, reason: str | None = None
+    ) -> None:
         """See `StoreItem.nack`."""
-        self._nack(_checked(item), delay, None)
+        self._nack(_checked(item), delay, reason)
 
     def _backoff(self, item: StoreItem[T]) -> float:
         queue = self.queue

@@ -699,11 +699,18 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         value = _META.pack(FORMAT, self._sealed, self.epoch, identity)
         self._commit_or_raise([(META, value)], durable=True)
 
-    def seal(self, undo: bool = False) -> None:
+    def seal(self) -> None:
         """No more puts, also after it is opened anew; the consumer drains, then gets Sealed."""
+        self._set_sealed(True)
+
+    def unseal(self) -> None:
+        """Accept items again after `seal()`. The change is stored on return."""
+        self._set_sealed(False)
+
+    def _set_sealed(self, sealed: bool) -> None:
         with self._lock_state:
             self._check(writes=True)
-            before, self._sealed = self._sealed, not undo
+            before, self._sealed = self._sealed, sealed
             self._items.notify_all()
             self._space.notify_all()
         with self._committing:

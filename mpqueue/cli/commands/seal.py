@@ -16,5 +16,8 @@ def configure(parser: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> int:
     """Seals or unseals, durably."""
     with arguments.open_queue(args.path) as queue:
-        queue.seal(undo=args.undo)
+        if args.undo:
+            queue.unseal()
+        else:
+            queue.seal()
     return exit_codes.OK

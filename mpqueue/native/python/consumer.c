@@ -657,7 +657,8 @@ static PyMethodDef consumer_methods[] = {
     {"_tell_losses", consumer_report_losses, METH_NOARGS,
      "_tell_losses() -> None\n\nHand on_loss what was kept for the next call."},
     {"nack", (PyCFunction)(void (*)(void))consumer_nack, METH_FASTCALL | METH_KEYWORDS,
-     "nack($self, /, item, delay=None)\n--\n\nSee Item.nack()."},
+     "nack($self, /, item, delay=None, *, reason=None)\n--\n\n"
+     "Return an item to the queue after a failed attempt. See :meth:`Item.nack`."},
     {"requeue", consumer_requeue, METH_O,
      "requeue($self, item, /)\n--\n\nMove an item in hand to the end of the queue: durable there "
      "like a put, then acked here. It\nkeeps id, enqueued_at, headers and attempts. capacity, "

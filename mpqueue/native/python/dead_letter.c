@@ -68,30 +68,46 @@ void item_record_failure(struct item_object *item, PyObject *type, PyObject *val
     Py_XDECREF(text);
 }
 
+static PyObject *nack_with_reason(struct item_object *item, PyObject *delay, PyObject *reason)
+{
+    uint64_t delay_ns;
+    if (delay_parse(delay, DELAY_FROM_BACKOFF, &delay_ns) < 0)
+        return NULL;
+    if (reason && reason != Py_None) {
+        PyObject *kept;
+        Py_ssize_t length;
+        const char *text = text_of(item->role, reason, &kept, &length);
+        if (!text)
+            return NULL;
+        note(item, text, length);
+        Py_DECREF(kept);
+    }
+    if (item_nack(item, delay_ns) < 0)
+        return NULL;
+    Py_RETURN_NONE;
+}
+
 PyObject *item_method_nack(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
                            PyObject *kwnames)
 {
     struct item_object *self = (struct item_object *)object;
-    uint64_t delay_ns = DELAY_FROM_BACKOFF;
-    if (UNLIKELY(nargs || kwnames)) {
-        PyObject *given[ARGUMENTS_MAX], *kept;
-        Py_ssize_t length;
-        if (arguments_parse(self->role->state, SIGNATURE_ITEM_NACK, args, nargs, kwnames, given) <
-            0)
-            return NULL;
-        if (delay_parse(given[0], DELAY_FROM_BACKOFF, &delay_ns) < 0)
-            return NULL;
-        if (given[1] && given[1] != Py_None) {
-            const char *text = text_of(self->role, given[1], &kept, &length);
-            if (!text)
-                return NULL;
-            note(self, text, length);
-            Py_DECREF(kept);
-        }
-    }
-    if (item_nack(self, delay_ns) < 0)
+    PyObject *given[ARGUMENTS_MAX];
+    self->rejected = 1;
+    if (arguments_parse(self->role->state, SIGNATURE_ITEM_NACK, args, nargs, kwnames, given) < 0)
         return NULL;
-    Py_RETURN_NONE;
+    return nack_with_reason(self, given[0], given[1]);
+}
+
+PyObject *consumer_nack(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
+                        PyObject *kwnames)
+{
+    struct consumer_object *self = (struct consumer_object *)object;
+    PyObject *given[ARGUMENTS_MAX] = {nargs ? args[0] : NULL};
+    const int parsed = arguments_parse(self->state, SIGNATURE_NACK, args, nargs, kwnames, given);
+    if (given[0] && PyObject_TypeCheck(given[0], self->state->item_type))
+        ((struct item_object *)given[0])->rejected = 1;
+    struct item_object *item = parsed < 0 ? NULL : item_check_owner(self, given[0]);
+    return item ? nack_with_reason(item, given[1], given[2]) : NULL;
 }
 
 PyObject *item_method_dead_letter(PyObject *object, PyObject *const *args, Py_ssize_t nargs,

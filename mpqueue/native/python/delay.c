@@ -96,21 +96,6 @@ int batch_set_delays(struct put_batch *bundle, PyObject *tuple)
 
 /* ---- Consumer ------------------------------------------------------------------------------- */
 
-PyObject *consumer_nack(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
-                        PyObject *kwnames)
-{
-    struct consumer_object *self = (struct consumer_object *)object;
-    PyObject *given[ARGUMENTS_MAX];
-    uint64_t delay_ns;
-    if (arguments_parse(self->state, SIGNATURE_NACK, args, nargs, kwnames, given) < 0 ||
-        delay_parse(given[1], DELAY_FROM_BACKOFF, &delay_ns) < 0)
-        return NULL;
-    struct item_object *item = item_check_owner(self, given[0]);
-    if (!item || item_nack(item, delay_ns) < 0)
-        return NULL;
-    Py_RETURN_NONE;
-}
-
 PyObject *consumer_requeue(PyObject *object, PyObject *one)
 {
     struct consumer_object *self = (struct consumer_object *)object;

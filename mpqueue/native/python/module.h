@@ -39,7 +39,6 @@ enum signature_index {
     SIGNATURE_PUT,
     SIGNATURE_PUT_NOWAIT,
     SIGNATURE_PUT_MANY,
-    SIGNATURE_SEAL,
     SIGNATURE_RESERVE,
     SIGNATURE_RESERVE_MANY,
     SIGNATURE_ACK,
@@ -276,8 +275,6 @@ int delay_parse(PyObject *object, uint64_t otherwise, uint64_t *delay_ns);
 /* Adds a due time to an extension, which PyMem_Malloc made, or none; nothing where delay_ns is 0.
  */
 int delay_append(uint64_t delay_ns, uint8_t **ext, struct mpq_item_in *in);
-PyObject *consumer_nack(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
-                        PyObject *kwnames);
 PyObject *consumer_requeue(PyObject *object, PyObject *one);
 PyObject *consumer_next_delay(PyObject *object, PyObject *ignored);
 PyObject *consumer_peek_many(PyObject *object, PyObject *number);
@@ -333,6 +330,8 @@ PyObject *item_method_nack(PyObject *object, PyObject *const *args, Py_ssize_t n
                            PyObject *kwnames);
 PyObject *item_method_dead_letter(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
                                   PyObject *kwnames);
+PyObject *consumer_nack(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
+                        PyObject *kwnames);
 PyObject *consumer_redrive(PyObject *object, PyObject *args);
 PyObject *consumer_redrive_skip(PyObject *object, PyObject *one);
 /* An exception leaves the block of an item: its text is kept for a dead letter. Raises nothing. */

@@ -321,24 +321,32 @@ static PyObject *queue_flush(PyObject *object, PyObject *ignored)
     Py_RETURN_NONE;
 }
 
-static PyObject *queue_seal(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
-                            PyObject *kwnames)
+static PyObject *queue_set_sealed(PyObject *object, bool sealed)
 {
     struct queue_object *self = (struct queue_object *)object;
-    PyObject *given[ARGUMENTS_MAX];
-    bool undo = false;
     struct handle *handle = handle_if_open(self);
-    if (!handle || arguments_parse(self->state, SIGNATURE_SEAL, args, nargs, kwnames, given) < 0 ||
-        flag_parse(given[0], &undo) < 0)
+    if (!handle)
         return NULL;
     struct mpq_error error;
     struct waiter waiter;
     waiter_begin(&waiter, handle, NULL, FOREVER);
-    mpq_status status = mpq_seal(handle->queue, undo, &waiter.call, &error);
+    mpq_status status = mpq_seal(handle->queue, !sealed, &waiter.call, &error);
     status = waiter_end(&waiter, status);
     if (status != MPQ_OK)
         return error_raise(self->state, status, &error);
     Py_RETURN_NONE;
+}
+
+static PyObject *queue_seal(PyObject *object, PyObject *ignored)
+{
+    (void)ignored;
+    return queue_set_sealed(object, true);
+}
+
+static PyObject *queue_unseal(PyObject *object, PyObject *ignored)
+{
+    (void)ignored;
+    return queue_set_sealed(object, false);
 }
 
 static PyObject *queue_shut(PyObject *object, PyObject *at_once)
@@ -668,10 +676,14 @@ static PyMethodDef queue_methods[] = {
     {"flush", queue_flush, METH_NOARGS,
      "flush($self, /)\n--\n\nReturn when everything published before the call is durable, whatever "
      "the policy, and\nthe acks of this handle's consumer too. Raises FlushFailed, Poisoned."},
-    {"seal", FAST(queue_seal),
-     "seal($self, /, undo=False)\n--\n\nEnd the input for every process, durably: puts raise "
-     "Sealed, "
-     "the consumer drains and then\ngets Sealed. undo=True lifts it."},
+    {"seal", queue_seal, METH_NOARGS,
+     "seal($self, /)\n--\n\n"
+     "Stop accepting items from all processes.\n\n"
+     "Puts raise :exc:`Sealed` until :meth:`unseal` is called. The consumer receives the\n"
+     "remaining items and then gets :exc:`Sealed` too. The change is durable on return."},
+    {"unseal", queue_unseal, METH_NOARGS,
+     "unseal($self, /)\n--\n\n"
+     "Accept items again after :meth:`seal`. The change is durable on return."},
     {"_share", queue_share, METH_O,
      "_share($self, other, /)\n--\n\nInitialize this object with the handle and decoder of other."},
     {"_producer_blocked", queue_producer_blocked, METH_NOARGS,

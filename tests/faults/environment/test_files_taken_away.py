@@ -308,7 +308,7 @@ for _ in range(3):
     attempt(lambda: q.options)
     attempt(lambda: q.full())
     attempt(lambda: q.seal())
-    attempt(lambda: q.seal(undo=True))
+    attempt(q.unseal)
     attempt(lambda: q.set_options(capacity=1000))
     attempt(lambda: other.consumer(wait=0.01))
     attempt(lambda: mpqueue.Queue(args[0]).close())

@@ -210,7 +210,7 @@ def test_a_queue_that_ends_ends_the_relay_and_nothing_is_lost(
     q.seal()
     with Relay(sqlite.connect(), q) as relay, pytest.raises(mpqueue.Sealed):
         relay.run()
-    q.seal(undo=True)
+    q.unseal()
     assert _relayed(sqlite, q) == [b"1"]
 
 

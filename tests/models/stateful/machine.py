@@ -433,7 +433,10 @@ class Machine(RuleBasedStateMachine):
     @precondition(lambda self: self.queue is not None)
     @rule(undo=st.sampled_from([False, True, True]))
     def seal(self, undo: bool) -> None:
-        self.q.seal(undo=undo)
+        if undo:
+            self.q.unseal()
+        else:
+            self.q.seal()
         self.model.sealed = not undo
 
     @precondition(lambda self: self.queue is not None)

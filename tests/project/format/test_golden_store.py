@@ -24,5 +24,5 @@ def test_items_attempts_keys_letters_and_seal_are_there(version: int) -> None:
         found = [(item.body, item.attempts, item.headers) for item in consumer.drain(ack="on_read")]
         assert found == [(b"tried", 2, {}), (b"new", 1, {"a": "b"})]
         assert queue.stats().sealed
-        queue.seal(undo=True)
+        queue.unseal()
         assert queue.put(b"again", key="k") == 1

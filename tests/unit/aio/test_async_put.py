@@ -328,7 +328,7 @@ def test_many_items_and_wrong_ones(open_queue: OpenQueue) -> None:
             await q.seal()
             with pytest.raises(mpqueue.Sealed):
                 await q.put(b"d")
-            await q.seal(undo=True)
+            await q.unseal()
             assert await q.put(b"d", headers={"k": "v"}) == 4
 
     asyncio.run(main())

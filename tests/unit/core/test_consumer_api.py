@@ -420,7 +420,7 @@ def test_sealed_ends_waits_and_loops(open_queue: OpenQueue) -> None:
         assert list(c) == []
         with pytest.raises(mpqueue.Sealed):
             c.reserve_many(2)
-        other.seal(undo=True)
+        other.unseal()
         other.put(b"x")
         other.seal()
         item = c.reserve()

@@ -419,7 +419,7 @@ def test_seal_is_shared_and_can_be_undone(open_queue: OpenQueue) -> None:
     with pytest.raises(mpqueue.Sealed):
         other.put_many([b"x"])
     assert other.stats().sealed
-    other.seal(undo=True)
+    other.unseal()
     q.put(b"x")
 
 

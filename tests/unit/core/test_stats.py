@@ -162,7 +162,7 @@ def test_every_operation_moves_its_fields_and_no_other(open_queue: OpenQueue) ->
 
     q.seal()
     watch.changed(sealed=True)
-    q.seal(undo=True)
+    q.unseal()
     watch.changed(sealed=False)
     c.close()
     watch.changed(consumer_attached=False, consumer_pid=-os.getpid())

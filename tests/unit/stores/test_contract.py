@@ -180,7 +180,7 @@ def test_loops(open_one: Open) -> None:
     q = open_one()
     with pytest.raises(mpqueue.Sealed):
         q.put(b"later")
-    q.seal(undo=True)
+    q.unseal()
     assert q.put(b"again")
 
 
