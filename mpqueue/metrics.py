@@ -1,18 +1,19 @@
-"""Metrics of queues for Prometheus: the table of names, readings, the text formats, a collector.
+"""Prometheus metrics for queues.
 
->>> from mpqueue import metrics  # doctest: +SKIP
->>> print(metrics.render(["spool"]))  # doctest: +SKIP
->>> prometheus_client.REGISTRY.register(metrics.Collector("spool"))  # doctest: +SKIP
+Counters are stored in the queue, so one process can export the totals of every process that uses
+it. Reading the metrics requires only read permission. It does not attach to the queue, take a lock
+or create files.
 
-Counters live in the queue itself, so any one process can tell them for all. A reading only looks:
-it joins nothing, creates nothing, takes no lock and needs no more than permission to read.
+Example:
+    >>> from mpqueue import metrics
+    >>> print(metrics.render(["spool"]))  # doctest: +SKIP
 """
 
 from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import mpqueue
 from mpqueue import reader
@@ -21,7 +22,9 @@ from mpqueue._model.stats import Histogram, Stats
 from mpqueue.reader.stats import read_stats
 
 if TYPE_CHECKING:
-    import prometheus_client.core
+    from prometheus_client.core import Metric
+else:
+    Metric = Any  # prometheus_client is optional, but annotations must resolve without it.
 
 __all__ = [
     "FAMILIES",
@@ -39,149 +42,181 @@ __all__ = [
 ]
 
 TEXT = "text/plain; version=0.0.4; charset=utf-8"
-"""Content type of what `render` gives."""
+"""The HTTP content type of the default output of `render`."""
 OPENMETRICS = "application/openmetrics-text; version=1.0.0; charset=utf-8"
-"""Content type of what `render(openmetrics=True)` gives."""
+"""The HTTP content type of the output of `render(openmetrics=True)`."""
 
 StrPath = str | bytes | os.PathLike[str] | os.PathLike[bytes]
 Report = Callable[[str, Exception], object]
 
 
 class Family(NamedTuple):
-    """One metric family. `kind` is counter, gauge, info or histogram; `help` is its HELP text."""
+    """The definition of one metric family."""
 
     field: str
-    """The field of `Stats` that it shows, or a word for what is not there."""
+    """The name without the ``mpqueue_`` prefix. For most families, this is a field of `Stats`."""
     kind: str
+    """The metric type: "counter", "gauge", "info" or "histogram"."""
     help: str
+    """The description for the HELP line."""
     labels: tuple[tuple[str, str], ...] = ()
-    """Labels that all its samples have besides `queue`."""
+    """Constant (name, value) labels that every sample has in addition to ``queue``."""
 
     @property
     def name(self) -> str:
-        """Name of the family, without the suffixes that its samples have."""
+        """The family name, without sample suffixes such as ``_total``."""
         return f"mpqueue_{self.field}"
 
     @property
     def unit(self) -> str:
-        """Base unit, which ends the name: "seconds", "bytes" or ""."""
+        """The base unit at the end of the name: "seconds", "bytes", or "" if there is none."""
         last = self.field.rpartition("_")[2]
         return last if last in ("seconds", "bytes") else ""
 
 
 class Sample(NamedTuple):
-    """One line of an exposition: suffix of the family's name, labels, value."""
+    """One value of a metric family, which is one line in the text format."""
 
     suffix: str
+    """The text appended to the family name, such as "_total" or "_bucket"."""
     labels: tuple[tuple[str, str], ...]
+    """The labels, as (name, value) pairs."""
     value: float
+    """The measured value."""
 
 
 class Reading(NamedTuple):
-    """What was read of one queue: values by field of `FAMILIES`, those that could be read."""
+    """The metric values of one queue at one point in time."""
 
     queue: str
-    """Absolute path of the queue, as its label shows it."""
+    """The queue's absolute path, as returned by `label`."""
     values: Mapping[str, object]
+    """The values, keyed by `Family.field`. Unavailable values are omitted."""
     error: Exception | None
-    """Why it could not be read."""
+    """The exception that prevented reading the queue, or None on success."""
 
 
-UP = Family("up", "gauge", "1 if the queue could be read, 0 if not.")
-LIVE = Family(
-    "live",
-    "gauge",
-    "1 if numbers are those of now, 0 if no process has opened the queue since the machine "
-    "started: then only what was on disk is shown.",
-)
-BUILD = Family("build", "info", "Version of the mpqueue that reads.")
-POLICY = Family("queue", "info", "Durability policy of the queue.")
+BUILD = Family("build", "info", "Version of mpqueue in the exporting process.")
 
 FAMILIES: tuple[Family, ...] = (
-    UP,
-    LIVE,
+    Family("up", "gauge", "1 if the queue could be read, otherwise 0."),
+    Family(
+        "live",
+        "gauge",
+        "1 if the values are current. 0 if the queue awaits recovery, as after a reboot, and only "
+        "the counters saved on disk are available.",
+    ),
     BUILD,
-    POLICY,
-    Family("items_enqueued", "counter", "Items that took a seq, gaps included."),
-    Family("bytes_enqueued", "counter", "Bytes of the frames of enqueued items."),
-    Family("items_delivered", "counter", "Hand-outs, repeated ones included."),
-    Family("items_redelivered", "counter", "Hand-outs of items handed out before."),
-    Family("items_acked", "counter", "Items acked."),
-    Family("items_nacked", "counter", "Items given back."),
-    Family("leases_expired", "counter", "Items ready again because lease_timeout had passed."),
-    Family("dead_items", "counter", "Items moved to the dead letters, acked here."),
-    Family("items_moved", "counter", "Items copied to the end of the queue, acked in their place."),
-    Family("items_skipped", "counter", "Items dropped by skip()."),
+    Family("queue", "info", "Durability policy of the queue."),
+    Family("items_enqueued", "counter", "Items assigned a sequence number, including gaps."),
+    Family("bytes_enqueued", "counter", "Size of enqueued items, including frame overhead."),
+    Family("items_delivered", "counter", "Deliveries to the consumer, including redeliveries."),
+    Family("items_redelivered", "counter", "Deliveries of items that had been delivered before."),
+    Family("items_acked", "counter", "Items acked by the consumer."),
+    Family("items_nacked", "counter", "Items nacked by the consumer."),
+    Family(
+        "leases_expired", "counter", "Deliveries that were not settled before their lease expired."
+    ),
+    Family(
+        "dead_items", "counter", "Items moved to the dead-letter queue. They also count as acked."
+    ),
+    Family(
+        "items_moved",
+        "counter",
+        "Items moved to the tail of the queue. Each also counts as acked and enqueued again.",
+    ),
+    Family("items_skipped", "counter", "Items discarded by skip() or discard_until()."),
     Family(
         "items_dropped",
         "counter",
-        "Puts dropped by on_full=drop because there was no room.",
+        "Items discarded by on_full=drop because the queue was full.",
         (("reason", "full"),),
     ),
-    Family("items_duplicate", "counter", "Puts with a key that had been accepted before."),
-    Family("items_settled", "counter", "Items acked, skipped, lost, and gaps."),
-    Family("bytes_settled", "counter", "Bytes of the frames of settled items."),
-    Family("claim_gaps", "counter", "Puts whose process died or failed before it published."),
-    Family("lost_items", "counter", "Items found damaged."),
-    Family("lost_bytes", "counter", "Bytes passed over as damaged, a lower bound."),
-    Family("lost_segments", "counter", "Segment files missing or unreadable with items in them."),
-    Family("loss_events", "counter", "Reports of loss that reserve made."),
-    Family("torn_items", "counter", "Items cut by a power failure before they were durable."),
-    Family("lock_takeovers", "counter", "Times the header lock was taken over from the dead."),
-    Family("lock_waits", "counter", "Slices slept for the header lock."),
+    Family("items_duplicate", "counter", "Puts ignored because of a repeated deduplication key."),
+    Family("items_settled", "counter", "Items that were acked, skipped or lost, plus gaps."),
+    Family("bytes_settled", "counter", "Size of settled items, including frame overhead."),
+    Family("claim_gaps", "counter", "Gaps left by producers that died or failed during a put."),
+    Family("lost_items", "counter", "Items lost to corruption."),
+    Family("lost_bytes", "counter", "Lower bound on the bytes lost to corruption."),
+    Family("lost_segments", "counter", "Missing or unreadable segments that had unsettled items."),
+    Family("loss_events", "counter", "Times a loss was reported to the consumer."),
+    Family("torn_items", "counter", "Incomplete, unflushed items discarded during recovery."),
+    Family("lock_takeovers", "counter", "Times the header lock was taken from a dead process."),
+    Family("lock_waits", "counter", "Times a process slept while waiting for the header lock."),
     Family("lock_wait_max_seconds", "gauge", "Longest wait for the header lock."),
-    Family("waits", "counter", "Slices slept, for anything."),
-    Family("full", "counter", "Puts that found no room, whether they then waited or not."),
-    Family("depth", "gauge", "Items not yet settled."),
-    Family("backlog_bytes", "gauge", "Bytes of the frames of items not yet settled."),
-    Family("ready_items", "gauge", "Items that could be handed out."),
-    Family("reserved_items", "gauge", "Items in the consumer's hands."),
-    Family("reserved_bytes", "gauge", "Bytes of the frames of reserved items."),
-    Family("scheduled_items", "gauge", "Items that are due later."),
-    Family("unsynced_items", "gauge", "Items that a power cut now could take, at most."),
-    Family("unsynced_bytes", "gauge", "Bytes of the frames of unsynced items."),
-    Family("oldest_ready_age_seconds", "gauge", "Age of the oldest unsettled item, 0 if none."),
-    Family("floor", "gauge", "Lowest seq that is not settled."),
-    Family("next_seq", "gauge", "Seq of the next put."),
-    Family("read_seq", "gauge", "Seq that the consumer meets next."),
-    Family("floor_lag_items", "gauge", "Seqs from the floor to the next put."),
-    Family("epoch", "gauge", "Life of the queue; a new one after a system crash or a copy."),
-    Family("segments", "gauge", "Segment files not given back yet, and the one prepared ahead."),
+    Family("waits", "counter", "Times a process slept in any blocking queue operation."),
+    Family("full", "counter", "Puts that found the queue full, including those that then waited."),
+    Family("depth", "gauge", "Unsettled items, whether ready, in flight or delayed."),
+    Family("backlog_bytes", "gauge", "Size of unsettled items, including frame overhead."),
+    Family("ready_items", "gauge", "Items available for delivery."),
+    Family("reserved_items", "gauge", "Items in flight: delivered but not yet settled."),
+    Family("reserved_bytes", "gauge", "Size of items in flight, including frame overhead."),
+    Family("scheduled_items", "gauge", "Delayed items."),
+    Family("unsynced_items", "gauge", "Upper bound on the items a power failure could lose now."),
+    Family("unsynced_bytes", "gauge", "Size of unflushed items, including frame overhead."),
+    Family(
+        "oldest_ready_age_seconds",
+        "gauge",
+        "Age of the oldest unsettled item that is not delayed, or 0 if there is none.",
+    ),
+    Family("floor", "gauge", "Ack floor, which is the lowest unsettled sequence number."),
+    Family("next_seq", "gauge", "Sequence number that the next put will receive."),
+    Family("read_seq", "gauge", "Sequence number that the consumer will read next."),
+    Family("floor_lag_items", "gauge", "Next sequence number minus the ack floor."),
+    Family("epoch", "gauge", "Queue epoch, which changes after a system crash or in a copy."),
+    Family("segments", "gauge", "Segment files in use, including the preallocated one."),
     Family("kept_segments", "gauge", "Segment files kept for reuse."),
-    Family("disk_bytes", "gauge", "Bytes of all files."),
-    Family("capacity_bytes", "gauge", "Bytes of frames that there is room for."),
+    Family("disk_bytes", "gauge", "Size of the queue's files, excluding corrupt/ and dead/."),
+    Family("capacity_bytes", "gauge", "Backlog size at which the queue is full."),
     Family("segments_made", "counter", "Segment files created."),
-    Family("segments_reused", "counter", "Segment files used again."),
-    Family("segments_removed", "counter", "Segment files unlinked."),
-    Family("unreclaimed", "gauge", "Files whose removal failed and will be tried again."),
-    Family("keys_remembered", "gauge", "Keys that a put is compared with."),
-    Family("keys_damaged", "gauge", "Keys that the last recovery could not read."),
-    Family("sync_duration_seconds", "histogram", "How long flushes took."),
-    Family("cursor_writes", "counter", "Times acks were persisted."),
-    Family("corrupt_saved", "counter", "Damaged extents saved in corrupt/."),
-    Family("corrupt_skipped", "counter", "Damaged extents that could not be saved."),
-    Family("members", "gauge", "Entries in the table of members, of handles gone too."),
-    Family("members_alive", "gauge", "Attached handles in the table, at most max_members."),
+    Family("segments_reused", "counter", "Segment files reused."),
+    Family("segments_removed", "counter", "Segment files deleted."),
+    Family("unreclaimed", "gauge", "Files whose deletion failed and will be retried."),
+    Family("keys_remembered", "gauge", "Deduplication keys currently stored."),
+    Family("keys_damaged", "gauge", "Deduplication keys that the last recovery could not read."),
+    Family("sync_duration_seconds", "histogram", "Duration of flushes to disk."),
+    Family("cursor_writes", "counter", "Times acks were written to the cursor file."),
+    Family("corrupt_saved", "counter", "Corrupt byte ranges quarantined in corrupt/."),
+    Family("corrupt_skipped", "counter", "Corrupt byte ranges that could not be quarantined."),
+    Family("members", "gauge", "Member table entries in use, including those of dead processes."),
+    Family("members_alive", "gauge", "Open handles in the member table, at most max_members."),
     Family("consumer_attached", "gauge", "1 if a process has the consumer role."),
-    Family("consumer_pid", "gauge", "Pid of the consumer, 0 if none or not in the table."),
-    Family("blocked_on_claim", "gauge", "Pid of a live producer whose put holds the consumer up."),
-    Family("blocked_on_window", "gauge", "1 if acks are as far ahead as ack_window allows."),
-    Family("recoveries", "counter", "Opens that had to rebuild the shared state."),
-    Family("recovered_at_most", "gauge", "Items that the newest recovery may have lost."),
-    Family("sealed", "gauge", "1 if no more puts are taken."),
-    Family("poisoned", "gauge", "1 if a flush failed: puts are refused."),
-    Family("poison_errno", "gauge", "errno of the flush that failed, 0 if none."),
-    Family("weak_liveness", "gauge", "1 if the filesystem cannot pin lock bytes by a mapping."),
-    Family("fault", "gauge", "1 if a bug or a broken promise of the kernel was met."),
-    Family("forward_lag_items", "gauge", "Items that the engine has not confirmed."),
-    Family("forward_sent_items", "counter", "Items that the engine has confirmed."),
-    Family("forward_sink_lost", "counter", "Of those, lost there and here no more, at most."),
+    Family("consumer_pid", "gauge", "PID of the consumer, or 0 if there is none or it is unknown."),
+    Family(
+        "blocked_on_claim",
+        "gauge",
+        "PID of the producer whose unfinished put blocks the consumer, or 0.",
+    ),
+    Family("blocked_on_window", "gauge", "1 if delivery is blocked by a full ack window."),
+    Family("recoveries", "counter", "Times the shared state was rebuilt on opening the queue."),
+    Family(
+        "recovered_at_most",
+        "gauge",
+        "Upper bound on the unflushed items lost in the crash before the last recovery.",
+    ),
+    Family("sealed", "gauge", "1 if the queue is sealed and rejects puts."),
+    Family("poisoned", "gauge", "1 if the queue rejects puts because a flush failed."),
+    Family("poison_errno", "gauge", "Error number of the failed flush, or 0."),
+    Family(
+        "weak_liveness",
+        "gauge",
+        "1 if segments are not reused because mappings do not keep file locks on this filesystem.",
+    ),
+    Family("fault", "gauge", "1 if the queue rejects puts because an internal check failed."),
+    Family("forward_lag_items", "gauge", "Items that the broker has not yet confirmed."),
+    Family("forward_sent_items", "counter", "Items that the broker has confirmed."),
+    Family(
+        "forward_sink_lost",
+        "counter",
+        "Upper bound on the confirmed items that the broker lost and that could not be resent.",
+    ),
 )
-"""Every family: fields of `Stats` under their own names, in their order, after four of the reading
-and before three of queues that `mpqueue forward` empties."""
+"""All metric families, in output order. The ``forward_*`` families have samples only for queues
+that `mpqueue forward` has consumed."""
 
-# After a reboot, before anybody opened the queue: what the cursor kept, under its own words.
-_KEPT = {
+# The counters that are saved in the cursor file and are therefore available before recovery.
+# Maps each Stats field to its name in the file.
+_SAVED_COUNTERS = {
     "items_delivered": "delivered_items",
     "items_redelivered": "redelivered_items",
     "items_acked": "acked_items",
@@ -207,12 +242,27 @@ _KEPT = {
 
 
 def label(path: StrPath) -> str:
-    """What a queue is called in its label: its absolute path, bytes that are no text as \\xNN."""
+    """Return the value of the ``queue`` label for a queue.
+
+    Args:
+        path: The queue directory.
+
+    Returns:
+        The absolute path, with backslash escapes for bytes that are not valid UTF-8.
+    """
     return os.fsencode(os.path.abspath(os.fsdecode(path))).decode("utf-8", "backslashreplace")
 
 
 def read(path: StrPath) -> Reading:
-    """Reads one queue. Never raises for what is wrong with it: `error` says it, and `up` is 0."""
+    """Read the metrics of one queue.
+
+    Args:
+        path: The queue directory.
+
+    Returns:
+        The current values. A missing or unreadable queue does not raise an exception. Instead,
+        `Reading.error` is set and the value ``up`` is 0.
+    """
     name = os.fsdecode(path)
     queue = label(path)
     values: dict[str, object]
@@ -220,8 +270,10 @@ def read(path: StrPath) -> Reading:
         with reader.inspect(name) as view:
             stats = read_stats(view)
             if stats is None:
-                kept = view.counters
-                values = {field: kept[word] for field, word in _KEPT.items() if word in kept}
+                saved = view.counters
+                values = {
+                    field: saved[key] for field, key in _SAVED_COUNTERS.items() if key in saved
+                }
                 values["queue"] = view.options["durability"]
             else:
                 values = dict(vars(stats))
@@ -242,9 +294,14 @@ def _forwarded(directory: str, uuid: str, stats: Stats | None) -> Iterator[tuple
 
 
 def read_all(paths: Iterable[StrPath], report: Report | None = None) -> list[Reading]:
-    """Reads each queue once, also one that is named twice.
+    """Read the metrics of several queues.
 
-    report: called with the label and the exception of each queue that could not be read.
+    Args:
+        paths: The queue directories.
+        report: A function to call as ``report(label, exception)`` for each unreadable queue.
+
+    Returns:
+        One reading for each distinct absolute path, in the order given.
     """
     readings = {reading.queue: reading for reading in map(read, paths)}
     for reading in readings.values():
@@ -256,7 +313,15 @@ def read_all(paths: Iterable[StrPath], report: Report | None = None) -> list[Rea
 def samples(
     paths: Iterable[StrPath], report: Report | None = None
 ) -> Iterator[tuple[Family, list[Sample]]]:
-    """All families that have samples, with those of every queue; `report` as for `read_all`."""
+    """Read several queues and group their samples by metric family.
+
+    Args:
+        paths: The queue directories.
+        report: A function to call as ``report(label, exception)`` for each unreadable queue.
+
+    Yields:
+        A (family, samples) pair for each family that has at least one sample.
+    """
     readings = read_all(paths, report)
     for family in FAMILIES:
         found: list[Sample] = []
@@ -276,7 +341,8 @@ def _samples(family: Family, queue: str, value: object) -> Iterator[Sample]:
         for bound, count in zip(value.bounds, value.counts, strict=True):
             total += count
             yield Sample("_bucket", (*labels, ("le", _number(bound))), total)
-        yield Sample("_count", labels, total)  # as many as in the buckets, also under load
+        # value.count can differ from the bucket total while another process records a flush.
+        yield Sample("_count", labels, total)
         yield Sample("_sum", labels, value.sum)
     elif family.kind == "info":
         yield Sample("_info", (*labels, ("durability", str(value))), 1)
@@ -291,14 +357,20 @@ def _samples(family: Family, queue: str, value: object) -> Iterator[Sample]:
 def render(
     paths: Iterable[StrPath], *, openmetrics: bool = False, report: Report | None = None
 ) -> str:
-    """All metrics of these queues as text: Prometheus 0.0.4, or OpenMetrics 1.0.
+    """Read several queues and format their metrics as text.
 
-    A queue that cannot be read is there as `mpqueue_up 0`; `report` as for `read_all`.
+    Args:
+        paths: The queue directories.
+        openmetrics: Use OpenMetrics 1.0 instead of the Prometheus 0.0.4 text format.
+        report: A function to call as ``report(label, exception)`` for each unreadable queue.
+
+    Returns:
+        The text to send to a scraper. An unreadable queue appears as ``mpqueue_up 0``.
     """
     lines = []
     for family, found in samples(paths, report):
         name, kind = family.name, family.kind
-        if not openmetrics:  # there, a family is named as its samples are, and info is a gauge
+        if not openmetrics:  # Format 0.0.4 has suffixes in family names and has no info type.
             name += {"counter": "_total", "info": "_info"}.get(kind, "")
             kind = "gauge" if kind == "info" else kind
         lines.append(f"# HELP {name} {_escaped(family.help, quotes=openmetrics)}")
@@ -328,40 +400,50 @@ def _number(value: float) -> str:
 
 
 class Collector:
-    """A custom collector for prometheus_client (extra `prometheus`), for one or more queues.
+    """A prometheus_client collector for one or more queues.
 
-    >>> prometheus_client.REGISTRY.register(Collector("spool"))  # doctest: +SKIP
+    The collector keeps no files open between scrapes, so it is safe to use across a fork. Register
+    it in only one of the processes that share a queue.
 
-    The queues need not exist yet: until they can be read they are there as `mpqueue_up 0`, and
-    `report` is called as by `read_all`. It holds nothing open between scrapes, so that it does not
-    care about forks; one process of many that share a queue is enough to show them all.
+    Args:
+        *paths: The queue directories. A queue that does not exist yet or cannot be read appears
+            as ``mpqueue_up 0``.
+        report: A function to call as ``report(label, exception)`` for each unreadable queue on
+            every scrape.
+
+    Raises:
+        ImportError: The ``mpqueue[prometheus]`` extra is not installed.
+        ValueError: No path was given.
+
+    Example:
+        >>> prometheus_client.REGISTRY.register(Collector("spool"))  # doctest: +SKIP
     """
 
     def __init__(self, *paths: StrPath, report: Report | None = None) -> None:
-        """Raises ImportError when prometheus_client is missing, ValueError without a path."""
         try:
             from prometheus_client import core
         except ImportError as error:
             raise ImportError(
-                "mpqueue.metrics.Collector needs prometheus_client: install mpqueue[prometheus]"
+                "mpqueue.metrics.Collector requires prometheus_client; install mpqueue[prometheus]"
             ) from error
         if not paths:
-            raise ValueError("a Collector shows at least one queue: Collector(path)")
+            raise ValueError("Collector() requires at least one queue path")
         self._family = core.Metric
-        self._paths = [os.path.abspath(os.fsdecode(path)) for path in paths]  # of this directory
+        # Resolve the paths now, because the working directory may change before a scrape.
+        self._paths = [os.path.abspath(os.fsdecode(path)) for path in paths]
         self._report = report
 
-    def describe(self) -> list[prometheus_client.core.Metric]:
-        """The families without samples, so that registering reads no queue."""
+    def describe(self) -> list[Metric]:
+        """Return the families without samples, so that registration does not read the queues."""
         return [self._metric(family) for family in FAMILIES]
 
-    def collect(self) -> Iterator[prometheus_client.core.Metric]:
-        """One reading of every queue. Does not raise for what is wrong with one."""
+    def collect(self) -> Iterator[Metric]:
+        """Read every queue and yield the metric families. An unreadable queue does not raise."""
         for family, found in samples(self._paths, self._report):
             metric = self._metric(family)
             for suffix, labels, value in found:
                 metric.add_sample(family.name + suffix, dict(labels), value)
             yield metric
 
-    def _metric(self, family: Family) -> prometheus_client.core.Metric:
+    def _metric(self, family: Family) -> Metric:
         return self._family(family.name, family.help, family.kind, family.unit)

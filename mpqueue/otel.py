@@ -1,15 +1,16 @@
-"""OpenTelemetry: spans for put, reserve, work and ack of one queue, and all metrics of queues.
+"""OpenTelemetry tracing and metrics for queues.
 
->>> from mpqueue import otel  # doctest: +SKIP
->>> traced = otel.Traced(q)  # doctest: +SKIP
->>> traced.put(b"hello")  # doctest: +SKIP
->>> item = traced.reserve(consumer)  # doctest: +SKIP
->>> with traced.process(item):  # doctest: +SKIP
-...     work(item.body)
+The trace context is stored in each item's headers, so the consumer's work joins the producer's
+trace even if it runs later in another process. This module requires the ``mpqueue[otel]`` extra,
+which installs only the OpenTelemetry API. Nothing is recorded until you configure an SDK.
 
-The trace context travels in the item's headers, so that the consumer's work is part of the trace
-of the put, in whatever process and whenever it is done. Needs the API only (extra `otel`); without
-an SDK that is set up, nothing is recorded and the queue works as ever.
+Example:
+    >>> from mpqueue import otel  # doctest: +SKIP
+    >>> traced = otel.Traced(q)  # doctest: +SKIP
+    >>> traced.put(b"hello")  # doctest: +SKIP
+    >>> item = traced.reserve(consumer)  # doctest: +SKIP
+    >>> with traced.process(item):  # doctest: +SKIP
+    ...     work(item.body)
 """
 
 from __future__ import annotations
@@ -30,34 +31,56 @@ try:
     from opentelemetry import propagate, trace
     from opentelemetry.context import Context
 except ImportError as error:
-    raise ImportError("mpqueue.otel needs the OpenTelemetry API: install mpqueue[otel]") from error
+    raise ImportError("mpqueue.otel requires opentelemetry-api; install mpqueue[otel]") from error
 
 __all__ = ["Traced", "extract", "inject", "observe"]
 
 SYSTEM = "mpqueue"
 DURATIONS = (0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1.0, 2.5, 5.0, 7.5, 10.0)
-"""Advised bounds of the two histograms, seconds."""
+"""The recommended bucket boundaries for the duration histograms, in seconds."""
 
 Attributes = dict[str, str | int]
 
 
 def inject(headers: Mapping[str, str] | None = None) -> dict[str, str]:
-    """A new dict of `headers` and the trace context that is current here, for `put(headers=)`."""
+    """Add the current trace context to a copy of `headers`.
+
+    Args:
+        headers: Application headers to include.
+
+    Returns:
+        A new dictionary to pass as the `headers` argument of `Queue.put`.
+    """
     carrier = dict(headers or {})
     propagate.inject(carrier)
     return carrier
 
 
 def extract(item: mpqueue.Item) -> Context:
-    """The context of the put that made `item`; an empty one when it carries none."""
+    """Read the producer's trace context from an item's headers.
+
+    Args:
+        item: An item returned by the consumer.
+
+    Returns:
+        The context in which the item was put, or an empty context if the item has none.
+    """
     return propagate.extract(item.headers, context=Context())
 
 
 class Traced:
-    """Puts into and takes out of one queue with spans and messaging metrics around each call.
+    """A queue wrapper that records spans and messaging metrics.
 
-    It wraps a handle and owns nothing: closing it, and every call that is not here, is the
-    handle's. Threads may share it.
+    The wrapper is thread-safe. It does not own the queue, so close the queue yourself and call it
+    directly for operations that are not listed here. Each method raises the same exceptions as the
+    method it wraps.
+
+    Args:
+        queue: An open queue.
+        name: The queue's name in spans and metrics, shown as NAME below. The default is the
+            queue's absolute path.
+        tracer_provider: The provider for spans. The default is the global provider.
+        meter_provider: The provider for metrics. The default is the global provider.
     """
 
     def __init__(
@@ -68,10 +91,6 @@ class Traced:
         tracer_provider: trace.TracerProvider | None = None,
         meter_provider: api_metrics.MeterProvider | None = None,
     ) -> None:
-        """name: what the queue is called in spans and metrics; its absolute path unless given.
-
-        The providers are the global ones unless given.
-        """
         self.queue = queue
         self.name = metrics.label(queue.path) if name is None else name
         self._tracer = trace.get_tracer("mpqueue", str(mpqueue.__version__), tracer_provider)
@@ -79,13 +98,13 @@ class Traced:
         self._duration = meter.create_histogram(
             "messaging.client.operation.duration",
             unit="s",
-            description="Duration of a call that puts, reserves or settles.",
+            description="Duration of a put, reserve, ack or nack call.",
             explicit_bucket_boundaries_advisory=DURATIONS,
         )
         self._work = meter.create_histogram(
             "messaging.process.duration",
             unit="s",
-            description="Duration of the work on an item.",
+            description="Time spent processing an item.",
             explicit_bucket_boundaries_advisory=DURATIONS,
         )
         self._sent = meter.create_counter(
@@ -104,7 +123,20 @@ class Traced:
         on_full: Literal["raise", "drop"] = "raise",
         headers: Mapping[str, str] | None = None,
     ) -> int | None:
-        """`Queue.put` in a span `send NAME`, whose context the item carries. Raises as it does."""
+        """Call `Queue.put` in a ``send NAME`` span and store the span's context in the item.
+
+        The queue's durability policy applies as it does to `Queue.put`.
+
+        Args:
+            item: The value to enqueue.
+            block: Whether to wait for space if the queue is full.
+            timeout: The maximum wait in seconds, or None to wait indefinitely.
+            on_full: Whether to raise `Full` or drop the item if the queue remains full.
+            headers: Application headers to store with the trace context.
+
+        Returns:
+            The item's sequence number, or None if the item was dropped.
+        """
         with self._call("put", "send", trace.SpanKind.PRODUCER, self._sent) as (span, attributes):
             seq: int | None = self.queue.put(
                 item, block, timeout, on_full=on_full, headers=inject(headers)
@@ -126,11 +158,16 @@ class Traced:
     def reserve(
         self, consumer: mpqueue.Consumer, timeout: float | None = None
     ) -> mpqueue.Item | None:
-        """`Consumer.reserve` in a span `receive NAME` with a link to the put.
+        """Call `Consumer.reserve` in a ``receive NAME`` span linked to the producer's span.
 
-        There is no span when nothing came. Raises as it does.
+        Args:
+            consumer: The queue's consumer.
+            timeout: The maximum wait in seconds, or None to wait indefinitely.
+
+        Returns:
+            The reserved item, or None on timeout. No span is recorded on timeout.
         """
-        items = self._received(lambda: [consumer.reserve(timeout)], batch=False)
+        items = self._receive(lambda: [consumer.reserve(timeout)], batch=False)
         return items[0] if items else None
 
     def reserve_many(
@@ -142,52 +179,80 @@ class Traced:
         linger: float = 0,
         timeout: float | None = None,
     ) -> list[mpqueue.Item]:
-        """`Consumer.reserve_many` in one span with a link to the put of each item."""
-        return self._received(
+        """Call `Consumer.reserve_many` in one span linked to each item's producer span.
+
+        Args:
+            consumer: The queue's consumer.
+            n: The maximum number of items.
+            max_bytes: The size limit of the batch in bytes, or None for no limit.
+            linger: Seconds to wait for more items after the first one.
+            timeout: Seconds to wait for the first item, or None to wait indefinitely.
+
+        Returns:
+            The reserved items, or an empty list on timeout.
+        """
+        return self._receive(
             lambda: consumer.reserve_many(n, max_bytes=max_bytes, linger=linger, timeout=timeout),
             batch=True,
         )
 
     @contextlib.contextmanager
     def process(self, item: mpqueue.Item) -> Iterator[trace.Span]:
-        """A block of work on an item, as `with item:`: acked at its end, nacked on an exception.
+        """Process an item in a ``process NAME`` span and then settle it, like ``with item:``.
 
-        Its span `process NAME` is a child of the span of the put, in the same trace, with links to
-        that and to the span that is current here. The ack or nack has a span of its own in it.
+        The item is acked if the block completes and nacked if it raises. The ack or nack is
+        recorded as a child span.
+
+        Args:
+            item: A reserved item.
+
+        Yields:
+            The span. It is a child of the producer's span, and it links to both that span and the
+            caller's current span.
+
+        Raises:
+            StaleItem: The item is already settled.
         """
-        item.__enter__()  # raises StaleItem if it is already settled
+        item.__enter__()
         attributes = self._attributes("process", "process")
         with self._tracer.start_as_current_span(
             f"process {self.name}",
             context=extract(item),
             kind=trace.SpanKind.CONSUMER,
-            attributes={**attributes, **_of_item(item)},
+            attributes={**attributes, **_item_attributes(item)},
             links=[*_links(extract(item)), *_links(None)],
         ) as span:
-            begun = time.perf_counter()
+            start = time.perf_counter()
             try:
                 yield span
             except BaseException as error:
-                attributes["error.type"] = _type(error)
-                span.set_attribute("error.type", _type(error))
-                self._leave(item, error)
+                attributes["error.type"] = _error_type(error)
+                span.set_attribute("error.type", _error_type(error))
+                self._exit_item(item, error)
                 raise
             finally:
-                self._work.record(time.perf_counter() - begun, attributes)
-            self._leave(item, None)
+                self._work.record(time.perf_counter() - start, attributes)
+            self._exit_item(item, None)
 
     def ack(self, item: mpqueue.Item, durable: bool = False) -> None:
-        """`Item.ack` in a span `settle NAME`. Raises as it does."""
+        """Call `Item.ack` in a ``settle NAME`` span.
+
+        Args:
+            item: A reserved item.
+            durable: Whether to flush the ack to disk before returning.
+        """
         self._settle("ack", item, lambda: item.ack(durable))
 
     def nack(self, item: mpqueue.Item) -> None:
-        """`Item.nack` in a span `settle NAME`. Raises as it does."""
+        """Call `Item.nack` in a ``settle NAME`` span.
+
+        Args:
+            item: A reserved item.
+        """
         self._settle("nack", item, item.nack)
 
-    # ---- inside
-
-    def _leave(self, item: mpqueue.Item, error: BaseException | None) -> None:
-        """The end of a `with item:` block; no span when the item was settled in it."""
+    def _exit_item(self, item: mpqueue.Item, error: BaseException | None) -> None:
+        """Settle the item at the end of a `process` block, unless the block already did."""
         if item.settled:
             return
         if error is None:
@@ -197,30 +262,30 @@ class Traced:
                 "nack", item, lambda: item.__exit__(type(error), error, error.__traceback__)
             )
 
-    def _settle(self, name: str, item: mpqueue.Item, act: Callable[[], object]) -> None:
+    def _settle(self, name: str, item: mpqueue.Item, operation: Callable[[], object]) -> None:
         with self._call(name, "settle", trace.SpanKind.CLIENT) as (span, _):
-            span.set_attributes(_of_item(item))
-            act()
+            span.set_attributes(_item_attributes(item))
+            operation()
 
-    def _received(
-        self, act: Callable[[], Sequence[mpqueue.Item | None]], batch: bool
+    def _receive(
+        self, operation: Callable[[], Sequence[mpqueue.Item | None]], batch: bool
     ) -> list[mpqueue.Item]:
         attributes = self._attributes("reserve", "receive")
-        started, begun = time.time_ns(), time.perf_counter()
+        start_ns, start = time.time_ns(), time.perf_counter()
         failed: BaseException | None = None
         items: list[mpqueue.Item] = []
         try:
-            items += [item for item in act() if item is not None]
+            items += [item for item in operation() if item is not None]
         except mpqueue.Sealed:
             raise
         except BaseException as error:
             failed = error
-            attributes["error.type"] = _type(error)
+            attributes["error.type"] = _error_type(error)
             raise
         finally:
             if items or failed is not None:
-                self._duration.record(time.perf_counter() - begun, attributes)
-                self._receive_span(items, batch, attributes, started, failed)
+                self._duration.record(time.perf_counter() - start, attributes)
+                self._receive_span(items, batch, attributes, start_ns, failed)
         if items:
             self._consumed.add(len(items), attributes)
         return items
@@ -230,22 +295,22 @@ class Traced:
         items: list[mpqueue.Item],
         batch: bool,
         attributes: Attributes,
-        started: int,
+        start_ns: int,
         failed: BaseException | None,
     ) -> None:
-        """Made when the call is over, for only then is it known whether anything came."""
+        """Record the span retroactively, because a call that times out should not have one."""
         details: Attributes = {"messaging.batch.message_count": len(items)} if batch else {}
         if items and not batch:
-            details = _of_item(items[0])
+            details = _item_attributes(items[0])
         span = self._tracer.start_span(
             f"receive {self.name}",
             kind=trace.SpanKind.CLIENT,
             attributes={**attributes, **details},
             links=[link for item in items for link in _links(extract(item))],
-            start_time=started,
+            start_time=start_ns,
         )
         if failed is not None:
-            _fail(span, failed)
+            _record_error(span, failed)
         span.end()
 
     @contextlib.contextmanager
@@ -256,7 +321,7 @@ class Traced:
         span_kind: trace.SpanKind,
         counter: api_metrics.Counter | None = None,
     ) -> Iterator[tuple[trace.Span, Attributes]]:
-        """A span around a call, and its duration; an error.type put into the attributes is told."""
+        """Trace and time a call. The caller may set "error.type" in the yielded attributes."""
         attributes = self._attributes(name, kind)
         with self._tracer.start_as_current_span(
             f"{kind} {self.name}",
@@ -265,17 +330,17 @@ class Traced:
             record_exception=False,
             set_status_on_exception=False,
         ) as span:
-            begun = time.perf_counter()
+            start = time.perf_counter()
             try:
                 yield span, attributes
                 if "error.type" in attributes:
                     span.set_attribute("error.type", attributes["error.type"])
             except BaseException as error:
-                attributes["error.type"] = _type(error)
-                _fail(span, error)
+                attributes["error.type"] = _error_type(error)
+                _record_error(span, error)
                 raise
             finally:
-                self._duration.record(time.perf_counter() - begun, attributes)
+                self._duration.record(time.perf_counter() - start, attributes)
                 if counter is not None:
                     counter.add(1, attributes)
 
@@ -288,7 +353,7 @@ class Traced:
         }
 
 
-def _of_item(item: mpqueue.Item) -> Attributes:
+def _item_attributes(item: mpqueue.Item) -> Attributes:
     return {
         "messaging.message.id": item.id,
         "messaging.message.body.size": memoryview(item.body).nbytes,
@@ -296,12 +361,12 @@ def _of_item(item: mpqueue.Item) -> Attributes:
 
 
 def _links(context: Context | None) -> list[trace.Link]:
-    """A link to the span of that context (None: the current one), where it has one."""
+    """Return a link to the span in `context`, if any. None selects the current context."""
     found = trace.get_current_span(context).get_span_context()
     return [trace.Link(found)] if found.is_valid else []
 
 
-def _type(error: BaseException) -> str:
+def _error_type(error: BaseException) -> str:
     kind = type(error)
     return (
         kind.__qualname__
@@ -310,13 +375,13 @@ def _type(error: BaseException) -> str:
     )
 
 
-def _fail(span: trace.Span, error: BaseException) -> None:
-    span.set_attribute("error.type", _type(error))
+def _record_error(span: trace.Span, error: BaseException) -> None:
+    span.set_attribute("error.type", _error_type(error))
     span.record_exception(error)
     span.set_status(trace.StatusCode.ERROR, str(error))
 
 
-# ---- numbers ------------------------------------------------------------------------------------
+# ---- queue metrics ------------------------------------------------------------------------------
 
 
 def observe(
@@ -324,52 +389,61 @@ def observe(
     meter_provider: api_metrics.MeterProvider | None = None,
     report: metrics.Report | None = None,
 ) -> None:
-    """Registers what `mpqueue.metrics` counts and measures as observable instruments.
+    """Register the metrics of `mpqueue.metrics` as observable instruments.
 
-    `mpqueue_items_acked_total` is the counter `mpqueue.items_acked`, and so on; the histogram of
-    flushes is two counters, `mpqueue.sync_duration.count` and `mpqueue.sync_duration.sum`. Each has
-    the attribute messaging.destination.name, the absolute path. One process of all that share the
-    queues is enough. Call it once; instruments live as long as their provider. `report` is called
-    with each queue that cannot be read, at each collection. Raises ValueError without a path.
+    For example, ``mpqueue_items_acked_total`` becomes the counter ``mpqueue.items_acked``. The
+    flush histogram becomes the counters ``mpqueue.sync_duration.count`` and
+    ``mpqueue.sync_duration.sum``. The attribute ``messaging.destination.name`` contains the queue's
+    absolute path.
+
+    Call this function once, in one of the processes that share the queues. The instruments remain
+    registered for the lifetime of the provider.
+
+    Args:
+        *paths: The queue directories.
+        meter_provider: The provider for the instruments. The default is the global provider.
+        report: A function to call as ``report(label, exception)`` for each unreadable queue on
+            every collection.
+
+    Raises:
+        ValueError: No path was given.
     """
     if not paths:
-        raise ValueError("observe shows at least one queue: observe(path)")
+        raise ValueError("observe() requires at least one queue path")
     meter = api_metrics.get_meter("mpqueue", str(mpqueue.__version__), meter_provider)
-    rounds = _Rounds([os.path.abspath(os.fsdecode(path)) for path in paths], report)
+    cache = _ReadingCache([os.path.abspath(os.fsdecode(path)) for path in paths], report)
     for family in metrics.FAMILIES:
         name = f"mpqueue.{family.field}"
         if family.kind == "counter":
             meter.create_observable_counter(
-                name, [rounds.callback(family.field)], _unit(family), family.help
+                name, [cache.callback(family.field)], _unit(family), family.help
             )
         elif family.kind == "gauge":
             meter.create_observable_gauge(
-                name, [rounds.callback(family.field)], _unit(family), family.help
+                name, [cache.callback(family.field)], _unit(family), family.help
             )
         elif family.kind == "histogram":
             name = name.removesuffix("_seconds")
             meter.create_observable_counter(
-                f"{name}.count", [rounds.callback(family.field, "count")], "{flush}", "Flushes."
+                f"{name}.count", [cache.callback(family.field, "count")], "{flush}", "Flushes."
             )
             meter.create_observable_counter(
-                f"{name}.sum", [rounds.callback(family.field, "sum")], "s", family.help
+                f"{name}.sum", [cache.callback(family.field, "sum")], "s", family.help
             )
 
 
 def _unit(family: metrics.Family) -> str:
     words = family.field.split("_")
-    return next(
-        (
-            unit
-            for word, unit in (("seconds", "s"), ("bytes", "By"), ("items", "{item}"))
-            if word in words
-        ),
-        "1",
-    )
+    units = {"seconds": "s", "bytes": "By", "items": "{item}"}
+    return next((unit for word, unit in units.items() if word in words), "1")
 
 
-class _Rounds:
-    """Readings that all instruments of one collection share: each instrument uses one once."""
+class _ReadingCache:
+    """Reads the queues once per collection instead of once per instrument.
+
+    The SDK does not announce a new collection, so the cache is refreshed when an instrument asks
+    for readings that it has already received.
+    """
 
     def __init__(self, paths: list[str], report: metrics.Report | None) -> None:
         self._paths = paths
@@ -381,10 +455,10 @@ class _Rounds:
     def callback(
         self, field: str, part: str = ""
     ) -> Callable[[api_metrics.CallbackOptions], Iterable[api_metrics.Observation]]:
-        """What an instrument calls at each collection."""
+        """Return the callback for one instrument. `part` selects an attribute of a histogram."""
 
         def observations(_: api_metrics.CallbackOptions) -> Iterator[api_metrics.Observation]:
-            for reading in self._of(field + part):
+            for reading in self._readings_for(field + part):
                 value = reading.values.get(field)
                 if isinstance(value, Histogram):
                     value = getattr(value, part)
@@ -397,10 +471,10 @@ class _Rounds:
 
         return observations
 
-    def _of(self, user: str) -> list[metrics.Reading]:
+    def _readings_for(self, instrument: str) -> list[metrics.Reading]:
         with self._lock:
-            if user in self._used or not self._used:
+            if instrument in self._used or not self._used:
                 self._used.clear()
                 self._readings = metrics.read_all(self._paths, self._report)
-            self._used.add(user)
+            self._used.add(instrument)
             return self._readings

@@ -1,5 +1,5 @@
-# Alert rules for mpqueue: `rule_files` of Prometheus. Thresholds are a start; set them to what the
-# work behind the queue promises. Names and meanings: docs/howto/metrics.md.
+# Prometheus alert rules for mpqueue. Add this file to `rule_files` and adjust the thresholds to
+# your latency requirements. The metrics are described in docs/howto/metrics.md.
 groups:
   - name: mpqueue
     rules:
@@ -10,91 +10,91 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.queue }} cannot be read"
-          description: "The scraper says why on stderr. Check the path and its permissions."
-      - alert: MpqueueItemsWait
+          description: "Check the path and its permissions. The exporter logs the error to stderr."
+      - alert: MpqueueOldItems
         expr: mpqueue_oldest_ready_age_seconds > 300
         for: 5m
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.queue }}: the oldest item waits for {{ $value | humanizeDuration }}"
-          description: "The consumer is gone, too slow, or holds one item: see mpqueue top."
+          summary: "{{ $labels.queue }} has an item that is {{ $value | humanizeDuration }} old"
+          description: "The consumer is down, too slow or stuck on one item. Run mpqueue top."
       - alert: MpqueueNoConsumer
         expr: mpqueue_consumer_attached == 0 and mpqueue_depth > 0
         for: 5m
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.queue }} has items and no consumer"
-          description: "Start the consumer; what was put is kept until then."
+          summary: "{{ $labels.queue }} has items but no consumer"
+          description: "Start the consumer. Items remain queued until it acks them."
       - alert: MpqueueNotOpenedSinceBoot
         expr: mpqueue_live == 0
         for: 15m
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.queue }}: nobody has opened it since the machine started"
-          description: "Its producers and its consumer have not come up."
+          summary: "{{ $labels.queue }} has not been opened since the last reboot"
+          description: "Check that the producers and the consumer have started."
       - alert: MpqueuePoisoned
         expr: mpqueue_poisoned == 1 or mpqueue_fault == 1
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.queue }} refuses puts after a failed flush or a fault"
-          description: "Check the disk, stop its processes, run mpqueue repair."
+          summary: "{{ $labels.queue }} rejects puts after a failed flush or an internal error"
+          description: "Check the disk, stop all processes using the queue and run mpqueue repair."
       - alert: MpqueueItemsLost
         expr: increase(mpqueue_lost_items_total[1h]) > 0
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.queue }}: damaged items were met"
-          description: "Run mpqueue verify; damaged bytes are kept in corrupt/."
-      - alert: MpqueueEngineLostItems
+          summary: "{{ $labels.queue }} lost items to corruption"
+          description: "Run mpqueue verify. The corrupt data is quarantined in corrupt/."
+      - alert: MpqueueBrokerLostItems
         expr: increase(mpqueue_forward_sink_lost_total[1h]) > 0
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.queue }}: the engine lost items that it had confirmed"
-          description: "Set the option retain, so that such items can be sent again."
-      - alert: MpqueueFillsUp
+          summary: "{{ $labels.queue }}: the broker lost items that it had confirmed"
+          description: "Set the retain option so that lost items can be resent in the future."
+      - alert: MpqueueFillingUp
         expr: predict_linear(mpqueue_backlog_bytes[30m], 4 * 3600) > mpqueue_capacity_bytes
         for: 15m
         labels:
           severity: warning
         annotations:
           summary: "{{ $labels.queue }} will be full within four hours"
-          description: "More is put than taken; puts will then wait or fail."
+          description: "Producers are faster than the consumer. Puts to a full queue block or fail."
       - alert: MpqueueFull
         expr: increase(mpqueue_full_total[10m]) > 0
         for: 10m
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.queue }}: puts find no room"
-          description: "They wait, fail, or are dropped, as their program says."
+          summary: "{{ $labels.queue }} is full"
+          description: "Puts are blocking, failing or being dropped. Check the consumer."
       - alert: MpqueueItemsDropped
         expr: increase(mpqueue_items_dropped_total[10m]) > 0
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.queue }}: puts were dropped because there was no room"
-          description: "Make the consumer faster, or the queue larger."
-      - alert: MpqueueHeldUpByProducer
+          summary: "{{ $labels.queue }} dropped items because it was full"
+          description: "Speed up the consumer or increase the queue's capacity."
+      - alert: MpqueueBlockedByProducer
         expr: mpqueue_blocked_on_claim != 0
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.queue }}: process {{ $value }} stands still in the middle of a put"
-          description: "The consumer waits for it: continue or kill it."
-      - alert: MpqueueOldestItemHoldsAcks
+          summary: "{{ $labels.queue }}: process {{ $value }} is stalled in the middle of a put"
+          description: "The unfinished put blocks the consumer. Resume or kill the process."
+      - alert: MpqueueAckWindowFull
         expr: mpqueue_blocked_on_window == 1
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.queue }}: one old item holds everything"
-          description: "It was handed out and is neither acked nor given back."
+          summary: "{{ $labels.queue }}: delivery is blocked because the ack window is full"
+          description: "The consumer must settle its oldest in-flight item before it receives more."
       - alert: MpqueueSlowFlushes
         expr: >-
           histogram_quantile(0.99, rate(mpqueue_sync_duration_seconds_bucket[10m])) > 0.5
@@ -102,5 +102,5 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.queue }}: flushes take {{ $value | humanizeDuration }}"
-          description: "The disk is slow or shared; puts that wait for it are as slow."
+          summary: "{{ $labels.queue }}: the p99 flush time is {{ $value | humanizeDuration }}"
+          description: "The disk is slow or overloaded, which delays durable puts."
