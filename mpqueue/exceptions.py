@@ -39,15 +39,14 @@ from __future__ import annotations
 
 import errno as _errno
 import queue as _queue
+from typing import TYPE_CHECKING, Any
 
-TYPE_CHECKING = False
+import mpqueue
+
 if TYPE_CHECKING:
-    from typing import Any
-
-    from mpqueue._native import Item
 
     class _ShutDown(Exception):
-        """Stands for `queue.ShutDown`, which Python 3.13 brought."""
+        """Placeholder for `queue.ShutDown`, which was added in Python 3.13."""
 else:
     _ShutDown = getattr(_queue, "ShutDown", Exception)
 
@@ -221,7 +220,7 @@ class CodecError(MpqueueError, ValueError):
     """An item's bytes could not be decoded. It is still reserved: ack() drops it, nack() gives it
     back, and the consumer's skip() then passes it. `__cause__` is what the codec raised."""
 
-    item: Item[Any] | None = None
+    item: mpqueue.Item[Any] | None = None
     """The item; None in another process, where it cannot be settled."""
     id: str = ""
     """Its id."""

@@ -6,17 +6,14 @@ Arrays of any shape, each an item with its dtype and shape, are the business of 
 from __future__ import annotations
 
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy
+from numpy.typing import DTypeLike, NDArray
 
+from mpqueue import _native
 from mpqueue._core.reserved import ReservedArray
 from mpqueue.codecs.arrays import Numpy
-
-if TYPE_CHECKING:
-    from numpy.typing import DTypeLike, NDArray
-
-    from mpqueue import _native
 
 __all__ = ["of_item", "put", "reserve"]
 

@@ -25,6 +25,8 @@ from uuid import uuid4
 
 from mpqueue._core import forward_state
 from mpqueue._core.dead_letters import DIRECTORY
+from mpqueue._core.queue import Path as AnyPath
+from mpqueue._core.queue import Queue
 from mpqueue._model import layout
 from mpqueue._model.stats import Backup
 from mpqueue._util import descriptors as _files
@@ -33,11 +35,6 @@ from mpqueue.reader.acks import Acks
 from mpqueue.reader.control import Control, read_control, read_tail
 from mpqueue.reader.files import open_file, read_file, read_meta, xxh64
 from mpqueue.reader.segment import SEGMENT_NAME
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from mpqueue._core.queue import Path as AnyPath
-    from mpqueue._core.queue import Queue
 
 CHUNK = 1 << 20
 TRIES = 1000
@@ -57,10 +54,8 @@ COUNTERS = (
 )
 
 
-def backup(path: AnyPath, destination: AnyPath) -> Backup:
+def create_backup(path: AnyPath, destination: AnyPath) -> Backup:
     """See `mpqueue.backup`."""
-    from mpqueue._core.queue import Queue
-
     target = Path(os.path.abspath(os.fsdecode(destination)))
     if target.exists() and not (target.is_dir() and not any(target.iterdir())):
         raise FileExistsError(

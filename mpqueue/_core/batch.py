@@ -4,26 +4,19 @@ from __future__ import annotations
 
 import os
 import warnings
+from types import TracebackType
+from typing import Any, Generic, Self, overload
 
+from typing_extensions import Buffer, TypeVar
+
+import mpqueue
 from mpqueue import _native
 from mpqueue._core.stdlib_compat import check_delay
 from mpqueue._util.init_once import refuse_again
 from mpqueue.exceptions import Closed, Full, LockTimeout, NoSpace, Sealed, TooLarge
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from types import TracebackType
-    from typing import Any, Generic, Self, overload
-
-    from typing_extensions import Buffer, TypeVar
-
-    from mpqueue._core.queue import Queue
-
-    T = TypeVar("T", default=bytes)
-    _Entry = tuple[bytes, bytes | str | None, float | None]  # body, key, delay
-else:
-    T = "T"
-    Generic = {T: object}
+T = TypeVar("T", default=bytes)
+_Entry = tuple[bytes, bytes | str | None, float | None]  # body, key, delay
 
 __all__ = ["Batch"]
 
@@ -35,7 +28,9 @@ class Batch(Generic[T]):
     One that is collected with items in it drops them, with a ResourceWarning.
     """
 
-    def __init__(self, queue: Queue[T], timeout: float | None) -> None:
+    __module__ = "mpqueue"
+
+    def __init__(self, queue: mpqueue.Queue[T], timeout: float | None) -> None:
         refuse_again(self, "seqs")
         self._queue = queue
         self._timeout = timeout
@@ -44,20 +39,18 @@ class Batch(Generic[T]):
         self.seqs: range | list[int] | None = None
         """Seqs of the items of the newest commit, a list with keys; None before there was one."""
 
-    if TYPE_CHECKING:
-
-        @overload
-        def append(
-            self: Batch[bytes],
-            item: Buffer,
-            *,
-            key: bytes | str | None = None,
-            delay: float | None = None,
-        ) -> None: ...
-        @overload
-        def append(
-            self, item: T, *, key: bytes | str | None = None, delay: float | None = None
-        ) -> None: ...
+    @overload
+    def append(
+        self: Batch[bytes],
+        item: Buffer,
+        *,
+        key: bytes | str | None = None,
+        delay: float | None = None,
+    ) -> None: ...
+    @overload
+    def append(
+        self, item: T, *, key: bytes | str | None = None, delay: float | None = None
+    ) -> None: ...
 
     def append(
         self, item: Any, *, key: bytes | str | None = None, delay: float | None = None

@@ -5,26 +5,21 @@ The C extension reserves and settles items; `mpqueue._core.iteration` provides i
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import TYPE_CHECKING, NoReturn
+
+from typing_extensions import TypeVar
+
+import mpqueue
 from mpqueue import _native
+from mpqueue._core.dead_letters import PARKED, Select, parked
 from mpqueue._core.iteration import Loops
+from mpqueue._core.reserved import ReservedArray, ReservedBatch
 from mpqueue._native import Item
+from mpqueue._util.numpy_types import DTypeLike
+from mpqueue.exceptions import Corrupt
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from typing import NoReturn
-
-    from numpy.typing import DTypeLike
-    from typing_extensions import TypeVar
-
-    from mpqueue._core.dead_letters import Select
-    from mpqueue._core.queue import Queue
-    from mpqueue._core.reserved import ReservedArray, ReservedBatch
-    from mpqueue.exceptions import Corrupt
-
-    T = TypeVar("T", default=bytes)
-else:
-    T = "T"  # subscripts the base class without the cost of importing typing
+T = TypeVar("T", default=bytes)
 
 __all__ = ["Consumer", "Item"]
 
@@ -49,11 +44,14 @@ class Consumer(_native.Consumer[T], Loops[T]):
     again. Ack it first.
     """
 
-    queue: Queue[T]
+    __module__ = "mpqueue"
+
+    if TYPE_CHECKING:
+        queue: mpqueue.Queue[T]
 
     def __init__(
         self,
-        queue: Queue[T],
+        queue: mpqueue.Queue[T],
         *,
         wait: float | None = None,
         views: bool = False,
@@ -81,8 +79,6 @@ class Consumer(_native.Consumer[T], Loops[T]):
 
         Arguments and waiting are as there; the batch is empty when nothing came in time.
         """
-        from mpqueue._core.reserved import ReservedBatch
-
         if n < 1 or (max_bytes is not None and max_bytes < 1):
             raise ValueError("reserve_buffer() wants n >= 1 and max_bytes >= 1")
         n, max_bytes = min(n, 2**63), min(max_bytes or 0, 2**63)
@@ -109,8 +105,6 @@ class Consumer(_native.Consumer[T], Loops[T]):
         It costs the queue nothing there, and no sweep drops it. unpark() puts it back, with its id
         and attempts. Raises what `Item.dead_letter()` raises; the item is still in hand then.
         """
-        from mpqueue._core.dead_letters import PARKED
-
         if not isinstance(item, Item):
             raise TypeError(f"only an Item can be parked, not {type(item).__name__}")
         item.dead_letter(PARKED)
@@ -120,8 +114,6 @@ class Consumer(_native.Consumer[T], Loops[T]):
 
         select, timeout and errors as for `queue.dead.redrive()`; None takes all.
         """
-        from mpqueue._core.dead_letters import parked
-
         return self.queue.dead.redrive(parked(select), timeout=timeout)
 
     def __reduce__(self) -> NoReturn:

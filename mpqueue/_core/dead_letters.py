@@ -14,31 +14,26 @@ import os
 import sys
 import time
 from array import array
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from heapq import nlargest
 from itertools import islice
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, Generic
 
+from typing_extensions import TypeVar
+
+import mpqueue
 from mpqueue._model import extension, layout
+from mpqueue._native import Item
 from mpqueue._util import log
 from mpqueue._util.init_once import refuse_again
 
-TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Iterable, Iterator, Mapping
-    from typing import Any, Generic
-
-    from typing_extensions import TypeVar
-
-    from mpqueue._core.queue import Queue
-    from mpqueue._native import Item
     from mpqueue.codecs.fields import FieldCipher
     from mpqueue.reader import Inspection
 
-    T = TypeVar("T", default=bytes)
-    Select = Callable[["DeadLetter"], bool] | Container[int | str] | Iterable[int | str]
-else:
-    T = "T"
-    Generic = {T: object}
+T = TypeVar("T", default=bytes)
 
 __all__ = ["DeadLetter", "DeadLetters"]
 
@@ -52,6 +47,8 @@ PARKED = "parked"
 @dataclass(frozen=True, kw_only=True)
 class DeadLetter:
     """What is known of an item that was given up."""
+
+    __module__ = "mpqueue"
 
     seq: int
     """Its number among the dead letters."""
@@ -79,6 +76,9 @@ class DeadLetter:
     """Wall clock of it, seconds."""
 
 
+Select = Callable[[DeadLetter], bool] | Container[int | str] | Iterable[int | str]
+
+
 class DeadLetters(Generic[T]):
     """The dead letters of a queue: `q.dead`. Usable while the queue is open.
 
@@ -89,10 +89,9 @@ class DeadLetters(Generic[T]):
     dies meanwhile stays, also an item that has just been put back and dies again.
     """
 
-    if not TYPE_CHECKING:
-        __class_getitem__ = classmethod(type(list[int]))
+    __module__ = "mpqueue"
 
-    def __init__(self, queue: Queue[T]) -> None:
+    def __init__(self, queue: mpqueue.Queue[T]) -> None:
         """Use `queue.dead`."""
         refuse_again(self, "path")
         self._queue = queue
@@ -100,7 +99,7 @@ class DeadLetters(Generic[T]):
         """The directory, which is there from the first move on."""
 
     @property
-    def queue(self) -> Queue[Any] | None:
+    def queue(self) -> mpqueue.Queue[Any] | None:
         """The queue that they are, opened; None when there never was one. Closed with its owner.
 
         Its items are bytes as they are stored, whatever the codec. Options of it, `capacity` for
@@ -153,8 +152,6 @@ class DeadLetters(Generic[T]):
 
         CodecError when it cannot be; its `item` then has body, id and seq only.
         """
-        from types import SimpleNamespace
-
         decode: Any = self._queue._decode
         if decode is None:
             return letter.body  # type: ignore[return-value]
@@ -266,7 +263,7 @@ class DeadLetters(Generic[T]):
 class _Back:
     """The way back into the queue."""
 
-    def __init__(self, queue: Queue[Any], timeout: float | None) -> None:
+    def __init__(self, queue: mpqueue.Queue[Any], timeout: float | None) -> None:
         self.queue = queue
         self.timeout = timeout
         self._seen: dict[str, int] = {}  # ids whose seqs are near each other share a number

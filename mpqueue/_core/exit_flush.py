@@ -9,15 +9,12 @@ from __future__ import annotations
 import atexit
 import os
 import sys
-from _weakref import ref  # Built in, whereas importing weakref would slow down every start.
+from typing import Any
+from weakref import ref
 
 from mpqueue import _native
 from mpqueue._util import log
 from mpqueue.exceptions import MpqueueError, QueueRemoved
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Any
 
 _queues: set[ref[_native.Queue[Any]]] = set()
 _hooked = False

@@ -8,24 +8,19 @@ from __future__ import annotations
 
 import sys
 import time
+import weakref
+from collections.abc import Iterator
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Generic, Literal, Self
 
+from typing_extensions import TypeVar
+
+from mpqueue._native import Item
+from mpqueue._util.loop_variable import is_loop_variable
 from mpqueue.exceptions import Sealed, UnsettledItem
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from types import TracebackType
-    from typing import Any, Generic, Literal, Self
-
-    from typing_extensions import TypeVar
-
-    from mpqueue._native import Item
-
-    AckWhen = Literal["manual", "on_read"]
-    T = TypeVar("T", default=bytes)
-else:
-    T = "T"
-    Generic = {T: object}
+AckWhen = Literal["manual", "on_read"]
+T = TypeVar("T", default=bytes)
 
 __all__ = ["LoopState", "Loops", "ack_on_read"]
 
@@ -36,9 +31,6 @@ _DRAIN_POLL_S = 0.002
 
 class LoopState(Generic[T]):
     """Base class of the iterators. It tracks the items that one loop has delivered."""
-
-    if not TYPE_CHECKING:
-        __class_getitem__ = classmethod(type(list[int]))
 
     _statement = "for"
 
@@ -60,10 +52,6 @@ class LoopState(Generic[T]):
             references = sys.getrefcount(item) - sys.getrefcount(baseline)
             abandoned = references == 0
             if references == 1 and (caller := sys._getframe(1).f_back) is not None:
-                from mpqueue._util.loop_variable import (
-                    is_loop_variable,  # imports dis, which is slow
-                )
-
                 abandoned = is_loop_variable(caller, item)
             if not abandoned:
                 item._on_drop = _DropRecorder(self)
@@ -101,8 +89,6 @@ class _DropRecorder:
     __slots__ = ("_loop",)
 
     def __init__(self, loop: LoopState[Any]) -> None:
-        import weakref  # deferred to keep `import mpqueue` fast
-
         self._loop = weakref.ref(loop)
 
     def __call__(self, seq: int) -> bool:
@@ -198,8 +184,6 @@ class Loops(Generic[T]):
         def _at_end(self) -> bool: ...
         def _end_seq(self) -> int: ...
         def _reserve_range(self, first: int, end: int, /) -> tuple[Any, str | None]: ...
-    else:
-        __class_getitem__ = classmethod(type(list[int]))
 
     def __iter__(self) -> Iterator[Item[T]]:
         return self.follow()

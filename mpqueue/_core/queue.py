@@ -9,78 +9,82 @@ from __future__ import annotations
 
 import os
 import time
+import weakref
+from collections.abc import Callable, Iterable
+from types import TracebackType
+from typing import Any, Literal, Self, TypedDict, Unpack, overload
 
+from typing_extensions import TypeVar
+
+import mpqueue
 from mpqueue import _native
 from mpqueue._core import exit_flush, semaphore
 from mpqueue._core.batch import Batch
 from mpqueue._core.consumer import Consumer
+from mpqueue._core.dead_letters import DeadLetters
 from mpqueue._core.stdlib_compat import StdlibNames, check_timeout
 from mpqueue._core.tasks import Tasks
-from mpqueue._model.options import NO_CODEC, from_native, requested, to_native, warn_if_ignored
+from mpqueue._model.options import (
+    NO_CODEC,
+    Durability,
+    Options,
+    from_native,
+    requested,
+    to_native,
+    warn_if_ignored,
+)
+from mpqueue._model.stats import Member, Stats, member
+from mpqueue._model.stats import from_native as stats_from_native
 from mpqueue._util import log
 from mpqueue._util.init_once import refuse_again
+from mpqueue._util.numpy_types import Array
+from mpqueue._util.plural import count
 from mpqueue.exceptions import (
     Closed,
     ConsumerBusy,
+    Corrupt,
     MpqueueError,
     NotAQueue,
 )
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-    from types import TracebackType
-    from typing import Any, Literal, Self, TypedDict, Unpack, overload
+Path = str | bytes | os.PathLike[str] | os.PathLike[bytes]
+T = TypeVar("T", default=bytes)
+V = TypeVar("V")
 
-    from numpy.typing import NDArray
-    from typing_extensions import TypeVar
 
-    from mpqueue._core.dead_letters import DeadLetters
-    from mpqueue._model.options import Durability, Options
-    from mpqueue._model.stats import Backup, Member, Repair, Stats
-    from mpqueue.codecs import Codec
-    from mpqueue.exceptions import Corrupt
-    from mpqueue.reader import Inspection
+class _Given(TypedDict, total=False):
+    create: bool
+    auto_ack: bool
+    segment_size: int | None
+    max_segments: int | None
+    keep_segments: int | None
+    capacity: int | None
+    max_bytes: int | None
+    max_item: int | None
+    durability: Durability | None
+    interval_items: int | None
+    interval: float | None
+    ack_window: int | None
+    ack_linger: float | None
+    max_members: int | None
+    key_window: int | None
+    retain: float | None
+    lease_timeout: float | None
+    max_attempts: int | None
+    backoff: Iterable[float] | None
+    backoff_jitter: float | None
+    dead_retain: float | None
+    mode: int | None
+    on_loss: Callable[[Corrupt], object] | None
 
-    Path = str | bytes | os.PathLike[str] | os.PathLike[bytes]
-    T = TypeVar("T", default=bytes)
-    V = TypeVar("V")
 
-    class _Given(TypedDict, total=False):
-        create: bool
-        auto_ack: bool
-        segment_size: int | None
-        max_segments: int | None
-        keep_segments: int | None
-        capacity: int | None
-        max_bytes: int | None
-        max_item: int | None
-        durability: Durability | None
-        interval_items: int | None
-        interval: float | None
-        ack_window: int | None
-        ack_linger: float | None
-        max_members: int | None
-        key_window: int | None
-        retain: float | None
-        lease_timeout: float | None
-        max_attempts: int | None
-        backoff: Iterable[float] | None
-        backoff_jitter: float | None
-        dead_retain: float | None
-        mode: int | None
-        on_loss: Callable[[Corrupt], object] | None
-
-else:
-    T = "T"  # subscripts the base class without the cost of importing typing
-
-__all__ = ["Queue", "backup", "destroy", "inspect", "repair"]
+__all__ = ["Path", "Queue", "absolute_path"]
 
 _ALLOW_FILESYSTEM = "MPQUEUE_ALLOW_FILESYSTEM"
 _PATIENCE_S = 10.0  # while another thread of this process has the role for a moment
 
 
-def _absolute(path: Path) -> bytes:
+def absolute_path(path: Path) -> bytes:
     name = os.fsencode(path)
     if not name:
         raise ValueError("an empty path is no directory of a queue: '.' is the current one")
@@ -111,50 +115,50 @@ class Queue(_native.Queue[T], StdlibNames[T]):
     b'hello'
     """
 
-    if TYPE_CHECKING:
+    __module__ = "mpqueue"
 
-        @overload
-        def __init__(
-            self: Queue[bytes],
-            path: Path,
-            *,
-            raw: Literal[True],
-            codec: Codec[Any] | str | None = ...,
-            **options: Unpack[_Given],
-        ) -> None: ...
-        @overload
-        def __init__(
-            self: Queue[V],
-            path: Path,
-            *,
-            codec: Codec[V],
-            raw: bool = ...,
-            **options: Unpack[_Given],
-        ) -> None: ...
-        @overload
-        def __init__(
-            self, path: Path, *, codec: None = ..., raw: bool = ..., **options: Unpack[_Given]
-        ) -> None: ...
-        @overload
-        def __init__(
-            self: Queue[bytes],
-            path: Path,
-            *,
-            codec: Literal["bytes", "bytes+zstd"],
-            raw: bool = ...,
-            **options: Unpack[_Given],
-        ) -> None: ...
-        @overload
-        def __init__(
-            self: Queue[Any], path: Path, *, codec: str, raw: bool = ..., **options: Unpack[_Given]
-        ) -> None: ...
+    @overload
+    def __init__(
+        self: Queue[bytes],
+        path: Path,
+        *,
+        raw: Literal[True],
+        codec: mpqueue.codecs.Codec[Any] | str | None = ...,
+        **options: Unpack[_Given],
+    ) -> None: ...
+    @overload
+    def __init__(
+        self: Queue[V],
+        path: Path,
+        *,
+        codec: mpqueue.codecs.Codec[V],
+        raw: bool = ...,
+        **options: Unpack[_Given],
+    ) -> None: ...
+    @overload
+    def __init__(
+        self, path: Path, *, codec: None = ..., raw: bool = ..., **options: Unpack[_Given]
+    ) -> None: ...
+    @overload
+    def __init__(
+        self: Queue[bytes],
+        path: Path,
+        *,
+        codec: Literal["bytes", "bytes+zstd"],
+        raw: bool = ...,
+        **options: Unpack[_Given],
+    ) -> None: ...
+    @overload
+    def __init__(
+        self: Queue[Any], path: Path, *, codec: str, raw: bool = ..., **options: Unpack[_Given]
+    ) -> None: ...
 
     def __init__(
         self,
         path: Path,
         *,
         create: bool = True,
-        codec: Codec[Any] | str | None = None,
+        codec: mpqueue.codecs.Codec[Any] | str | None = None,
         raw: bool = False,
         auto_ack: bool = False,
         segment_size: int | None = None,
@@ -206,7 +210,7 @@ class Queue(_native.Queue[T], StdlibNames[T]):
         self._given = requested(locals())
         if on_loss is not None and not callable(on_loss):
             raise TypeError("on_loss is None or a callable that takes a Corrupt")
-        self._codec: Codec[T] | None = None
+        self._codec: mpqueue.codecs.Codec[T] | None = None
         self._named = codec
         self._raw = raw
         if codec is not None:
@@ -225,7 +229,7 @@ class Queue(_native.Queue[T], StdlibNames[T]):
         self._consumer_pid = -1
         self._init_tasks(auto_ack)
         self._gated = False
-        where = _absolute(path)
+        where = absolute_path(path)
         if not raw:
             self._judge(where)
         super().__init__(
@@ -304,8 +308,6 @@ class Queue(_native.Queue[T], StdlibNames[T]):
         return Tasks(consumer, options.ack_window, options.lease_timeout)
 
     def _register(self, consumer: Consumer[T]) -> Consumer[T]:
-        import weakref
-
         self._consumer = weakref.ref(consumer)
         self._consumer_pid = os.getpid()
         return consumer
@@ -396,7 +398,7 @@ class Queue(_native.Queue[T], StdlibNames[T]):
 
     def put_array(
         self,
-        array: NDArray[Any],
+        array: Array,
         *,
         atomic: bool = True,
         block: bool = True,
@@ -418,8 +420,6 @@ class Queue(_native.Queue[T], StdlibNames[T]):
     @property
     def dead(self) -> DeadLetters[T]:
         """The dead letters of this queue: to look at them, put them back, drop them."""
-        from mpqueue._core.dead_letters import DeadLetters
-
         return DeadLetters(self)
 
     @property
@@ -437,14 +437,10 @@ class Queue(_native.Queue[T], StdlibNames[T]):
 
     def stats(self) -> Stats:
         """Counters and gauges now; after close() those from when it began."""
-        from mpqueue._model.stats import from_native as stats_from_native
-
         return stats_from_native(self._stats())
 
     def members(self) -> list[Member]:
         """Who is attached, as far as the table of members has room."""
-        from mpqueue._model.stats import member
-
         return [member(entry, _native.ROLE_CONSUMER) for entry in self._members()]
 
     # ---- the handle
@@ -500,8 +496,6 @@ class Queue(_native.Queue[T], StdlibNames[T]):
         dead: str,
     ) -> None:
         """Say in the log what the native half noticed; it calls this on its slow paths."""
-        from mpqueue._util.plural import count
-
         path = self.path
         if events & _native.EVENT_LOSS:
             log.warn(
@@ -563,68 +557,3 @@ def _reopen(
         return kind(path, **{**given, **settings})
     queue._create, queue._given = create, given
     return queue
-
-
-def destroy(path: Path) -> None:
-    """Remove the queue at `path` with all its items, and its semaphore.
-
-    The directory goes too when nothing foreign is in it. Raises QueueInUse while any process, this
-    one included, has the queue open: nothing is removed then. Raises NotAQueue, OSError.
-    """
-    where = _absolute(path)
-    name = _native.destroy(where)
-    if name:
-        semaphore.unlink(name)
-
-
-def inspect(path: Path) -> Inspection:
-    """A read-only view of the queue at `path`; it never attaches and needs no live process.
-
-    >>> with mpqueue.inspect("spool") as view:  # doctest: +SKIP
-    ...     print(view.counts(), [record.body for record in view.items()])
-
-    A context manager: it holds one descriptor, given back by `close()`, at the end of `with`, or
-    when it is collected. Raises NotAQueue, FormatError, OSError.
-    """
-    from mpqueue import reader
-
-    return reader.inspect(path)
-
-
-def repair(path: Path, *, dry_run: bool = False) -> Repair:
-    """Verify every byte, save damage in corrupt/, book each loss once, clear poison.
-
-    A missing or corrupt `meta` file is restored from the snapshot in the newest segment.
-
-    Needs the queue alone: raises QueueInUse otherwise. dry_run only reports and changes nothing.
-    """
-    import pathlib
-
-    from mpqueue._core.salvage import restore_meta
-    from mpqueue._model.stats import Repair
-
-    directory = pathlib.Path(os.fsdecode(_absolute(path)))
-    restore_meta(directory, dry_run=dry_run)
-    if not (directory / "dead").is_symlink():
-        restore_meta(directory / "dead", dry_run=dry_run)
-    fields = _native.repair(_absolute(path), dry_run)
-    return Repair(**dict(zip(Repair.__annotations__, fields, strict=True)))
-
-
-def backup(path: Path, destination: Path) -> Backup:
-    """Copy the queue at `path`, which may be in use, into the new directory `destination`.
-
-    The copy is the queue as it was at one moment of the call: all that was accepted before it and
-    not acked, with seqs, ids, headers and attempts, remembered keys, options and dead letters. It
-    can be opened where it lies, or moved and copied to where it is needed.
-
-    It is on the disk when this returns. Until then it is named `destination` with ".mpqueue-tmp"
-    behind it and is no queue; the next backup there removes what a killed one left. It needs room
-    for every segment that holds such an item.
-
-    Joins the queue as a member. Raises what opening it raises, FileExistsError when something is at
-    `destination`, OSError.
-    """
-    from mpqueue._core import backup as snapshot
-
-    return snapshot.backup(path, destination)

@@ -1,14 +1,7 @@
 """What reserve_buffer() and reserve_array() return: many items in hand, in one object."""
 
-from __future__ import annotations
-
 from mpqueue import _native
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Any
-
-    from numpy.typing import NDArray
+from mpqueue._util.numpy_types import Array
 
 __all__ = ["ReservedArray", "ReservedBatch"]
 
@@ -23,6 +16,8 @@ class ReservedBatch(_native.Reserved):
 
     Bodies are the stored bytes, as `item.body`, also where the queue has a codec.
     """
+
+    __module__ = "mpqueue"
 
     __slots__ = ()
 
@@ -48,6 +43,8 @@ class ReservedArray(_native.Reserved):
     keeps its segment file from being used again. The rest is as in ReservedBatch.
     """
 
+    __module__ = "mpqueue"
+
     __slots__ = ("array",)
 
-    array: NDArray[Any]
+    array: Array

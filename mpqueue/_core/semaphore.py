@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 from dataclasses import dataclass
 
-from mpqueue._util import log
+from mpqueue._util import descriptors, log
 
 __all__ = ["Semaphore", "ensure", "identity", "inspect", "unlink"]
 
@@ -53,8 +53,6 @@ def _set_mode(name: str, mode: int, directory: str) -> None:
             os.fchmod(fd, mode)
             meta = os.stat(os.path.join(directory, "meta"))
             if (found.st_uid, found.st_gid) != (meta.st_uid, meta.st_gid):
-                from mpqueue._util import descriptors
-
                 descriptors.inherit_owner(fd, meta)
     finally:
         os.close(fd)

@@ -5,23 +5,16 @@ from __future__ import annotations
 import os
 import threading
 import time
+from types import EllipsisType
+from typing import TYPE_CHECKING, Generic
+
+from typing_extensions import TypeVar
 
 from mpqueue._core.tasks import TOO_MANY, Tasks
+from mpqueue._model.stats import Stats
 from mpqueue.exceptions import Closed, ConsumerBusy
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from types import EllipsisType
-    from typing import Generic
-
-    from typing_extensions import TypeVar
-
-    from mpqueue._model.stats import Stats
-
-    T = TypeVar("T", default=bytes)
-else:
-    T = "T"
-    Generic = {T: object}
+T = TypeVar("T", default=bytes)
 
 __all__ = ["StdlibNames"]
 
@@ -60,8 +53,6 @@ class StdlibNames(Generic[T]):
         def _new_tasks(self) -> Tasks: ...
         def _producer_blocked(self) -> bool: ...
         def _still_there(self) -> None: ...
-    else:
-        __class_getitem__ = classmethod(type(list[int]))
 
     def _init_tasks(self, auto_ack: bool) -> None:
         self._auto_ack = auto_ack

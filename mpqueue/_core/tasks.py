@@ -15,16 +15,14 @@ import math
 import threading
 import time
 from threading import get_ident
+from typing import TYPE_CHECKING, Any
 
+from mpqueue._model.stats import Stats
 from mpqueue._util import log
 from mpqueue.exceptions import Empty, Sealed, UnfinishedTasks
 
-TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from typing import Any
-
     from mpqueue._core.stdlib_compat import StdlibNames
-    from mpqueue._model.stats import Stats
 
 POLL_SECONDS = 0.1
 WARN_ITEMS = 1000

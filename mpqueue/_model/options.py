@@ -4,18 +4,14 @@ Owns the conversion to and from the stored form. Ranges are checked by the nativ
 the option and its bounds in a ValueError.
 """
 
-from __future__ import annotations
-
+import shlex
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from typing import Any, Literal
 
 from mpqueue._util import log
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-    from typing import Any, Literal
-
-    Durability = Literal["none", "interval", "group", "sync"]
+Durability = Literal["none", "interval", "group", "sync"]
 
 __all__ = [
     "DURABILITIES",
@@ -56,6 +52,8 @@ _SECONDS_MAX = 1e9
 @dataclass(frozen=True, kw_only=True)
 class Options:
     """The options of a queue, as every process sees them now."""
+
+    __module__ = "mpqueue"
 
     segment_size: int
     """Bytes of a segment file, a multiple of 4,096 from 64 KiB to 1 GiB; fixed at creation. Default
@@ -217,8 +215,6 @@ def warn_if_ignored(path: str, given: Mapping[str, Any], stored: Mapping[str, An
     ignored = " ".join(_assignment(name, given[name]) for name in names)
     message = f"{path}: using the stored {kept} instead of the requested {ignored}"
     if tunable := [_assignment(name, given[name]) for name in names if name not in _FIXED]:
-        import shlex
-
         command = shlex.join(["mpqueue", "set", path, *tunable])
         message += f"; to change the queue, call set_options() or run `{command}`"
     if fixed := [name for name in names if name in _FIXED]:

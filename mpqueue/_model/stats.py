@@ -4,18 +4,11 @@ Counters are lifetime totals of the queue, whoever counted; gauges are now. All 
 memory without a lock, so fields that change together may differ by what happened meanwhile.
 """
 
-from __future__ import annotations
-
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from typing import Any
 
-from mpqueue._model.options import DURABILITIES
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-    from typing import Any
-
-    from mpqueue._model.options import Durability
+from mpqueue._model.options import DURABILITIES, Durability
 
 __all__ = [
     "SYNC_BOUNDS",
@@ -36,6 +29,8 @@ SYNC_BOUNDS: tuple[float, ...] = (*(16e-6 * 2**i for i in range(19)), float("inf
 class Histogram:
     """How long acts took. Buckets are not cumulative."""
 
+    __module__ = "mpqueue"
+
     bounds: tuple[float, ...]
     """Upper bound of each bucket, seconds; the last is infinite."""
     counts: tuple[int, ...]
@@ -49,6 +44,8 @@ class Histogram:
 @dataclass(frozen=True, kw_only=True)
 class Stats:
     """A snapshot of a queue's counters and gauges."""
+
+    __module__ = "mpqueue"
 
     items_enqueued: int
     """Counter: items that took a seq, claims that became gaps included."""
@@ -203,6 +200,8 @@ class Stats:
 class Member:
     """One attached process."""
 
+    __module__ = "mpqueue"
+
     incarnation: int
     """Number of its attachment; never reused."""
     pid: int
@@ -247,6 +246,8 @@ class Member:
 class Backup:
     """What a backup holds."""
 
+    __module__ = "mpqueue"
+
     path: str
     """The new directory."""
     items: int
@@ -260,6 +261,8 @@ class Backup:
 @dataclass(frozen=True, kw_only=True)
 class Repair:
     """What repair() found and did."""
+
+    __module__ = "mpqueue"
 
     items: int
     """Whole items in the queue."""

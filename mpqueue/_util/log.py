@@ -4,7 +4,8 @@ Own module so that `import mpqueue` does not pay for `logging`. Nothing is confi
 NullHandler: what the application does not ask for stays silent.
 """
 
-from __future__ import annotations
+import sys
+import warnings
 
 
 def warn(message: str, *args: object) -> None:
@@ -19,9 +20,6 @@ def warn(message: str, *args: object) -> None:
 
 def warn_caller(message: str) -> None:
     """Issue a RuntimeWarning that points at the application code that called mpqueue."""
-    import sys
-    import warnings
-
     frame, level = sys._getframe(), 1
     while frame.f_back and frame.f_globals.get("__name__", "").startswith("mpqueue."):
         frame, level = frame.f_back, level + 1

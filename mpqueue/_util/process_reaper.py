@@ -10,10 +10,7 @@ import contextlib
 import secrets
 import subprocess
 import sys
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from types import TracebackType
+from types import TracebackType
 
 MARK = b"MPQUEUE_EXEC"
 

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping
+from typing import Any
 
 from mpqueue import _native
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 SIZE = 512
 """Bytes: disks write a sector whole or not at all."""

@@ -647,7 +647,7 @@ static PyType_Slot item_slots[] = {
 };
 
 PyType_Spec item_spec = {
-    .name = "mpqueue._native.Item",
+    .name = "mpqueue.Item",
     .basicsize = sizeof(struct item_object),
     .flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_BASETYPE | Py_TPFLAGS_DISALLOW_INSTANTIATION,
     .slots = item_slots,

@@ -420,7 +420,7 @@ BUGS = (
     ),
     Bug(
         "backup does not fsync its files",
-        "snapshot.py",
+        "_core/backup.py",
         "yield descriptor\n            os.fsync(descriptor)",
         "yield descriptor",
         BACKUP,

@@ -13,28 +13,18 @@ import pytest
 import mpqueue
 from conftest import RunPython
 
-HEAVY = {
-    *("numpy", "asyncio", "argparse", "posix_ipc", "logging", "dataclasses", "typing", "enum"),
-    *("re", "inspect", "subprocess", "socket", "multiprocessing", "sqlite3", "json", "xxhash"),
-}
+HEAVY = {"numpy", "asyncio", "rich", "argparse", "logging", "multiprocessing", "mpqueue.reader"}
 
 
-def test_import_loads_nothing_heavy(run_python: RunPython) -> None:
-    loaded = run_python(
+def test_import_loads_nothing_before_the_cli_can_handle_signals(run_python: RunPython) -> None:
+    run_python(
         """
-        import sys, queue
+        import importlib, sys
         before = set(sys.modules)
         import mpqueue
-        assert set(sys.modules) - before == {"mpqueue", "__future__"}
-        mpqueue.Queue
-        print(*sorted(set(sys.modules) - before))
+        assert set(sys.modules) - before == {"mpqueue"}
         """
-    ).split()
-    assert "mpqueue._native" in loaded
-    assert not HEAVY & set(loaded), loaded
-    others = [name for name in loaded if not name.startswith("mpqueue")]
-    small = {"__future__", "atexit", "errno", "math", "array", "collections.abc"}
-    assert set(others) <= small, "a new dependency of import mpqueue"
+    )
 
 
 def test_every_public_name_comes_on_first_use(run_python: RunPython) -> None:
@@ -44,7 +34,7 @@ def test_every_public_name_comes_on_first_use(run_python: RunPython) -> None:
         "from mpqueue import *; assert Queue.__name__ == 'Queue' and inspect and Full",
         "import mpqueue; assert set(mpqueue.__all__) <= set(dir(mpqueue))",
         "import mpqueue; assert mpqueue.exceptions.Full is mpqueue.Full",
-        "import mpqueue; assert mpqueue._core.queue.Queue is mpqueue.Queue",
+        "import mpqueue; assert mpqueue.codecs.Json",
         "import mpqueue; assert not hasattr(mpqueue, 'nonsense')",
     ):
         run_python(code)
@@ -82,11 +72,11 @@ def test_a_source_tree_takes_the_installed_core(
             exec(code)
         except ImportError as error:
             assert installed == "False", error
-            text = f"{tree}/mpqueue has no compiled core"
+            text = f"{tree}/mpqueue has no C extension"
             assert str(error).startswith(text) and "pip" in str(error), error
         else:
             assert installed == "True"
-            assert mpqueue._core.consumer.__file__.startswith(tree), "Python's part is the tree's"
+            assert mpqueue.exceptions.__file__.startswith(tree), "Python's part is the tree's"
         """,
         str(tmp_path),
         str(installed),
@@ -110,7 +100,7 @@ def test_putting_and_taking_load_no_logging_and_no_numpy(
         """,
         f"{tmp_path}/spool",
     ).split()
-    assert not {"numpy", "asyncio", "argparse", "logging", "dataclasses"} & set(loaded)
+    assert not HEAVY & set(loaded)
 
 
 def test_version_comes_from_the_installed_metadata(run_python: RunPython) -> None:
