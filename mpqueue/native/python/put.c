@@ -337,17 +337,28 @@ static void bundle_release(struct put_batch *bundle)
     Py_XDECREF(bundle->objects);
 }
 
-static PyObject *encode_all(PyObject *encode, PyObject *objects)
+/* Returns a tuple of bodies. An iterator or encoder may reuse one mutable object, so each value is
+ * encoded and copied before the next one is requested. */
+static PyObject *bodies_collect(PyObject *items, PyObject *encode)
 {
-    Py_ssize_t count = PyTuple_Size(objects);
-    PyObject *encoded = PyTuple_New(count);
-    for (Py_ssize_t i = 0; encoded && i < count; i++) {
-        PyObject *one = PyObject_CallFunctionObjArgs(encode, PyTuple_GetItem(objects, i), NULL);
-        if (!one || PyTuple_SetItem(encoded, i, one) < 0)
-            Py_CLEAR(encoded);
+    if (!encode && (PyList_CheckExact(items) || PyTuple_CheckExact(items)))
+        return PySequence_Tuple(items);
+    PyObject *iterator = PyObject_GetIter(items);
+    PyObject *bodies = iterator ? PyList_New(0) : NULL, *value;
+    while (bodies && (value = PyIter_Next(iterator))) {
+        PyObject *encoded =
+            encode ? PyObject_CallFunctionObjArgs(encode, value, NULL) : Py_NewRef(value);
+        PyObject *body = encoded ? module_body_of(NULL, encoded) : NULL;
+        if (!body || PyList_Append(bodies, body) < 0)
+            Py_CLEAR(bodies);
+        Py_XDECREF(body);
+        Py_XDECREF(encoded);
+        Py_DECREF(value);
     }
-    Py_DECREF(objects);
-    return encoded;
+    PyObject *tuple = PyErr_Occurred() ? NULL : PyList_AsTuple(bodies);
+    Py_XDECREF(bodies);
+    Py_XDECREF(iterator);
+    return tuple;
 }
 
 static int bundle_take(struct queue_object *self, PyObject *items, PyObject *encode,
@@ -358,9 +369,7 @@ static int bundle_take(struct queue_object *self, PyObject *items, PyObject *enc
         PyErr_SetString(PyExc_TypeError, "put_many() takes an iterable of items, not one item");
         return -1;
     }
-    bundle->objects = PySequence_Tuple(items);
-    if (bundle->objects && encode)
-        bundle->objects = encode_all(encode, bundle->objects);
+    bundle->objects = bodies_collect(items, encode);
     if (!bundle->objects)
         return -1;
     Py_ssize_t count = PyTuple_Size(bundle->objects);
