@@ -117,6 +117,7 @@ PyObject *item_method_dead_letter(PyObject *object, PyObject *const *args, Py_ss
     PyObject *given[ARGUMENTS_MAX], *kept = NULL;
     const char *reason = "rejected";
     Py_ssize_t length = (Py_ssize_t)strlen(reason);
+    self->rejected = 1;
     if (arguments_parse(self->role->state, SIGNATURE_ITEM_DEAD_LETTER, args, nargs, kwnames,
                         given) < 0)
         return NULL;
@@ -125,7 +126,6 @@ PyObject *item_method_dead_letter(PyObject *object, PyObject *const *args, Py_ss
     struct mpq_error error;
     mpq_status status = role_check(self->role, &error);
     if (status == MPQ_OK) {
-        self->rejected = 1;
         PyThreadState *thread = PyEval_SaveThread();
         status = mpq_dead_letter(self->role->consumer, self->seq, self->token, reason,
                                  (size_t)length, &error);

@@ -312,15 +312,17 @@ static mpq_status unreserve(struct item_object *self, uint64_t delay_ns, struct 
     return status;
 }
 
-static PyObject *item_release(PyObject *object, PyObject *args)
+static PyObject *item_release(PyObject *object, PyObject *args, PyObject *kwargs)
 {
+    static char *names[] = {"", NULL};
     struct item_object *self = (struct item_object *)object;
     struct mpq_error error;
     PyObject *delay = NULL;
     uint64_t delay_ns;
-    if (!PyArg_ParseTuple(args, "|O:release", &delay) || delay_parse(delay, 0, &delay_ns) < 0)
-        return NULL;
     self->rejected = 1;
+    if (!PyArg_ParseTupleAndKeywords(args, kwargs, "|O:release", names, &delay) ||
+        delay_parse(delay, 0, &delay_ns) < 0)
+        return NULL;
     const mpq_status status = unreserve(self, delay_ns, &error);
     if (status == MPQ_OK || status == MPQ_STALE)
         self->settled = 1;
@@ -401,8 +403,12 @@ static PyObject *item_exit(PyObject *object, PyObject *args)
         self->settled = 1;
         Py_RETURN_FALSE;
     }
-    if (item_ack(self, false) < 0)
+    if (UNLIKELY(self->rejected)) { /* the rejection failed or is running in another thread */
+        (void)item_abandon(self);
+        self->settled = 1;
+    } else if (item_ack(self, false) < 0) {
         return NULL;
+    }
     Py_RETURN_FALSE;
 }
 
@@ -592,7 +598,7 @@ static PyMethodDef item_methods[] = {
      "left of "
      "it. No effect where the\nqueue had no lease_timeout at the hand-out. StaleItem as for "
      "ack()."},
-    {"release", item_release, METH_VARARGS,
+    {"release", (PyCFunction)(void (*)(void))item_release, METH_VARARGS | METH_KEYWORDS,
      "release($self, delay=0, /)\n--\n\nNot tried: ready again in `delay` seconds, and this "
      "hand-out is no attempt. For what was taken\nahead, when there is no time left for it. "
      "StaleItem as for ack()."},

@@ -137,7 +137,8 @@ struct reserved_object {
     size_t length; /* of each body of a run */
     size_t count, capacity; /* marks in use, and allocated */
     size_t used; /* bytes of bodies in a batch */
-    char settled; /* all of them were, here */
+    char settled; /* the batch was settled as a whole */
+    char rejected; /* a nack had invalid arguments, so it is unknown which items may be acked */
 };
 
 /* ---- module.c */

@@ -272,6 +272,7 @@ static int settle(struct reserved_object *self, PyObject *which, enum way way, b
     const bool whole = !which || which == Py_None;
     Py_ssize_t count = 0, *positions = whole ? NULL : positions_of(self, which, &count);
     if (!whole && (!positions || done_make(self) < 0)) {
+        self->rejected |= way != WAY_ACK;
         PyMem_Free(positions);
         return -1;
     }
@@ -354,11 +355,16 @@ static PyObject *reserved_ack(PyObject *object, PyObject *args, PyObject *kwargs
     Py_RETURN_NONE;
 }
 
-static PyObject *reserved_nack(PyObject *object, PyObject *args)
+static PyObject *reserved_nack(PyObject *object, PyObject *args, PyObject *kwargs)
 {
+    static char *names[] = {"", NULL};
+    struct reserved_object *self = (struct reserved_object *)object;
     PyObject *which = NULL;
-    if (!PyArg_ParseTuple(args, "|O:nack", &which) ||
-        settle((struct reserved_object *)object, which, WAY_NACK, false) < 0)
+    if (!PyArg_ParseTupleAndKeywords(args, kwargs, "|O:nack", names, &which)) {
+        self->rejected = 1;
+        return NULL;
+    }
+    if (settle(self, which, WAY_NACK, false) < 0)
         return NULL;
     Py_RETURN_NONE;
 }
@@ -383,7 +389,7 @@ static PyObject *reserved_exit(PyObject *object, PyObject *args)
         reserved_unreserve(self);
         Py_RETURN_FALSE;
     }
-    if (!self->settled && settle(self, NULL, WAY_ACK, false) < 0)
+    if (!self->settled && settle(self, NULL, self->rejected ? WAY_NACK : WAY_ACK, false) < 0)
         return NULL;
     Py_RETURN_FALSE;
 }
@@ -478,7 +484,7 @@ static PyMethodDef reserved_methods[] = {
      "ack($self, /, which=None, *, durable=False)\n--\n\nDone: they will not come again. `which`: "
      "a position, a slice or positions; None is all that\nwere not settled here yet. StaleItem, "
      "durable and repeats as for Item.ack(); the others stand."},
-    {"nack", reserved_nack, METH_VARARGS,
+    {"nack", (PyCFunction)(void (*)(void))reserved_nack, METH_VARARGS | METH_KEYWORDS,
      "nack($self, which=None, /)\n--\n\nNot done: ready again in their places, at once. `which` "
      "and errors as for ack()."},
     {"__enter__", reserved_enter, METH_NOARGS, NULL},
