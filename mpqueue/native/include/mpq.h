@@ -399,8 +399,9 @@ struct mpq_run {
  * length, and was not taken. */
 MPQ_CHECKED mpq_status mpq_reserve_run(struct mpq_consumer *consumer, struct mpq_run *run,
                                        struct mpq_error *error);
-/* Nacks with the queue's backoff but without I/O, so that a finalizer can call it. The item waits
- * in place, and the delay ends when the consumer closes. */
+/* Nacks with the queue's backoff but without writing a copy, for finalizers and batches. The
+ * item waits in place, and the delay ends when the consumer closes. If `attempts` is 0, the
+ * count is read from the queue. */
 MPQ_CHECKED mpq_status mpq_abandon(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                    uint32_t attempts, struct mpq_error *error);
 /* Marks a reserved item that the application has not received yet. mpq_ack_up_to passes over it. */

@@ -392,8 +392,7 @@ static PyObject *item_exit(PyObject *object, PyObject *args)
     if (PyTuple_Size(args) > 0 && PyTuple_GetItem(args, 0) != Py_None) {
         item_record_failure(self, PyTuple_GetItem(args, 0), PyTuple_GetItem(args, 1));
         PyObject *kind = PyTuple_GetItem(args, 0);
-        const bool exiting = PyErr_GivenExceptionMatches(kind, PyExc_KeyboardInterrupt) ||
-                             PyErr_GivenExceptionMatches(kind, PyExc_SystemExit);
+        const bool exiting = is_exit_request(kind);
         /* GeneratorExit and cancellation can hide a failure or a timeout, so the backoff applies.
          */
         if (!exiting && !PyErr_GivenExceptionMatches(kind, PyExc_Exception))

@@ -160,6 +160,13 @@ PyObject *error_raise(struct state *state, mpq_status status, const struct mpq_e
 /* ... of a call that settles an item: with its consumer a hand-out has ended, too. */
 PyObject *error_raise_item(struct state *state, mpq_status status, const struct mpq_error *error);
 
+/* These exceptions are not failures of an item, so no backoff applies to them. */
+static inline bool is_exit_request(PyObject *type)
+{
+    return PyErr_GivenExceptionMatches(type, PyExc_KeyboardInterrupt) ||
+           PyErr_GivenExceptionMatches(type, PyExc_SystemExit);
+}
+
 void uuid_text(const uint8_t *uuid, char text[33]);
 
 /* A core call without the interpreter lock whose check() runs Python's signal handlers. A handler

@@ -127,7 +127,7 @@ size_t reserved_end(struct reserved_object *self)
 
 /* ---- settling ------------------------------------------------------------------------------- */
 
-enum way { WAY_ACK, WAY_NACK };
+enum way { WAY_ACK, WAY_NACK, WAY_NACK_NOW /* without the backoff */ };
 enum { DONE = 1, ACKED = 3 }; /* values of reserved_object.done */
 
 struct settling {
@@ -150,7 +150,10 @@ static void settle_gathered(struct reserved_object *self, struct settling *settl
     } else {
         for (uint32_t i = 0; i < settling->count; i++) {
             struct mpq_error one;
-            const mpq_status now = mpq_nack(consumer, settling->seqs[i], settling->tokens[i], &one);
+            const uint64_t seq = settling->seqs[i], token = settling->tokens[i];
+            const mpq_status now = settling->way == WAY_NACK
+                                       ? mpq_abandon(consumer, seq, token, 0, &one)
+                                       : mpq_nack(consumer, seq, token, &one);
             if (now != MPQ_OK && status == MPQ_OK) {
                 status = now;
                 error = one;
@@ -306,9 +309,9 @@ static int settle(struct reserved_object *self, PyObject *which, enum way way, b
     return -1;
 }
 
-void reserved_unreserve(struct reserved_object *self)
+static void nack_remaining(struct reserved_object *self, enum way way)
 {
-    struct settling settling = {.way = WAY_NACK, .status = MPQ_OK, .count = 0};
+    struct settling settling = {.way = way, .status = MPQ_OK, .count = 0};
     if (role_check(self->role, NULL) == MPQ_OK) {
         settle_all(self, &settling);
         if (settling.count)
@@ -317,13 +320,18 @@ void reserved_unreserve(struct reserved_object *self)
     self->settled = 1;
 }
 
+void reserved_unreserve(struct reserved_object *self)
+{
+    nack_remaining(self, WAY_NACK_NOW);
+}
+
 static void reserved_dealloc(PyObject *object)
 {
     PyTypeObject *type = Py_TYPE(object);
     struct reserved_object *self = (struct reserved_object *)object;
     const size_t dropped = in_hand(self, false);
     if (dropped) {
-        reserved_unreserve(self);
+        nack_remaining(self, WAY_NACK);
         PyObject *kind, *value, *traceback;
         PyErr_Fetch(&kind, &value, &traceback);
         if (PyErr_WarnFormat(PyExc_RuntimeWarning, 1,
@@ -386,7 +394,7 @@ static PyObject *reserved_exit(PyObject *object, PyObject *args)
                 (void)!mpq_record_failure(self->role->consumer, seq_of(self, i), token_of(self, i),
                                           PyBytes_AsString(text), (size_t)PyBytes_Size(text), NULL);
         Py_XDECREF(text);
-        reserved_unreserve(self);
+        nack_remaining(self, is_exit_request(PyTuple_GetItem(args, 0)) ? WAY_NACK_NOW : WAY_NACK);
         Py_RETURN_FALSE;
     }
     if (!self->settled && settle(self, NULL, self->rejected ? WAY_NACK : WAY_ACK, false) < 0)

@@ -249,8 +249,15 @@ mpq_status mpq_abandon(struct mpq_consumer *consumer, uint64_t seq, uint64_t tok
 {
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
-    const uint64_t delay_ns =
-        spent(consumer, attempts) ? 0 : mpq_backoff(consumer->queue, attempts);
+    uint32_t count = attempts;
+    if (count == 0 && mpq_load(consumer->queue->control->backoff_count) != 0 &&
+        mpq_entry_is_in_flight(consumer, entry, seq, token)) {
+        struct mpq_scan_result found;
+        struct mpq_error ignored; /* the next delivery reports an unreadable frame */
+        if (mpq_entry_read_frame(consumer, entry, &found, &ignored) == MPQ_OK)
+            count = mpq_attempts_total(consumer, found.segment, found.offset, &found.frame.header);
+    }
+    const uint64_t delay_ns = spent(consumer, count) ? 0 : mpq_backoff(consumer->queue, count);
     const bool delayed = delay_ns != 0 && mpq_entry_is_in_flight(consumer, entry, seq, token) &&
                          mpq_timers_init(consumer);
     if (delayed) {

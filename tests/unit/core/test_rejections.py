@@ -53,4 +53,23 @@ def test_consumer_nack_records_the_reason(open_queue: OpenQueue) -> None:
     with queue.consumer() as consumer:
         consumer.nack(consumer.reserve(), reason="bad input")
         assert consumer.reserve(0) is None
-    assert [letter.last_error for letter in queue.dead] == ["bad input"]
+    assert [letter.last_failure for letter in queue.dead] == ["bad input"]
+
+
+@pytest.mark.filterwarnings("ignore:.*dropped without ack:RuntimeWarning")
+@pytest.mark.parametrize("how", ["all", "positions", "exception", "drop"])
+@pytest.mark.parametrize("array", [False, True])
+def test_a_batch_follows_the_backoff(open_queue: OpenQueue, array: bool, how: str) -> None:
+    queue = open_queue(backoff=(0.001, 0.001, 3600), max_attempts=4)
+    queue.put(b"a")
+    with queue.consumer() as consumer:
+        consumer.requeue(consumer.reserve())  # The first attempt is now stored in the frame.
+        for _ in range(2):
+            batch = consumer.reserve_array(1, "u1") if array else consumer.reserve_buffer(1)
+            if how == "exception":
+                with pytest.raises(KeyError), batch:
+                    raise KeyError
+            elif how != "drop":
+                batch.nack(None if how == "all" else [0])
+            del batch
+        assert consumer.next_delay() == pytest.approx(3600, rel=0.5)
