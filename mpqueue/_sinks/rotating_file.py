@@ -1,35 +1,28 @@
-"""MarkedFile: a rotated file that knows which items of a queue it holds: each is in it once.
+"""A rotating file that records which queue items it contains, so that each is written once.
 
-The queue hands an item out again when its consumer died before the ack; the file must then know
-whether it has it. Beside the file F lies F.mark, which says: F is inode I, its first S bytes are
-whole lines, and they (with the rotated files) hold every item up to position P, which is the epoch
-and seq of the last one. Positions only grow, in the queue's order, so one is enough.
+An entry is the text of one item. A position is an item's (epoch, sequence number), and positions
+increase in queue order. The file F has a companion, F.mark, which stores a mark: the inode of F,
+its committed size S, and the position P of the last entry.
 
-Order of a batch: (1) lines are appended to F, (2) the mark is written, (3) the items are acked.
+A batch is written in four steps: (1) the mark is flagged as appending, (2) the entries are
+appended, (3) the mark is advanced, and (4) the caller acks the items.
 
-I1  Bytes of F after S belong to items that are not acked. They come again, so at start F is cut to
-    S, which also removes a torn last line.
-I2  Items up to P that come again are in the files. They are acked without being written.
-I3  F is only rotated when all of its bytes are marked, so I1 is about one file.
+I1  Bytes after S come from an interrupted batch or from another program. Recovery never removes
+    them. It compares them with the redelivered entries, keeps each entry that is already there, and
+    completes a torn one. At the first difference it continues at the end of the file.
+I2  Redelivered items up to P are already in the files, and are acked without being written.
+I3  F is rotated only when the mark covers all of its bytes, so I1 concerns a single file.
+I4  F.mark has two checksummed slots. Steps 1 and 3 write the same slot, so if that slot is torn,
+    the other one still covers every acked item.
 
-Killed between (1) and (2): I1. Killed between (2) and (3): I2. The mark has two slots of 512 bytes,
-written in turn, each with a checksum: one torn slot leaves the other, which is older, and nothing
-was acked after the older one but what it covers.
+Rotation renames F.N to F.N+1, starting below the first unused number, and finally F to F.1. An
+interrupted rotation leaves an unused number, which the next rotation fills.
 
-Rotation renames F.1 to F.2 and so on, beginning with the last before the first free number, then F
-to F.1, and makes a new F. Killed on the way it leaves a free number, which the next rotation fills:
-no file is removed that should have been kept. The inode in the mark tells which file it speaks of;
-a new F without a mark is empty. 64 hashed bytes before S guard against a reused inode.
+In synced mode, F is flushed after step 2, the mark after step 3, and the directory after each
+rename. Otherwise a power failure may lose or duplicate entries.
 
-Power loss, when `synced`: F is flushed between (1) and (2), the mark between (2) and (3), the
-directory after every rename, so the order above is the order on the disk. When not `synced`, a mark
-of another boot proves nothing about what lies behind S, and the queue's acks may be newer than it:
-nothing is cut then, and lines may be missing or twice. A mark says whether it was synced; at start
-both slots are rewritten and flushed, so that none is left that says so of another life.
-
-Others may move F away, truncate it or put another file in its place, as logrotate does: it is
-noticed before each batch. A file that is shorter than its mark says was changed by somebody else;
-that is reported, and what was in it does not come again.
+Other programs, such as logrotate, may move, truncate, replace or append to F. This is detected
+before each batch. Entries that they remove are not written again.
 """
 
 from __future__ import annotations
@@ -39,41 +32,40 @@ import errno
 import fcntl
 import os
 import time
-from typing import TYPE_CHECKING, NamedTuple
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping
+from typing import NamedTuple, Self
 
 from mpqueue import _native
 from mpqueue._util import descriptors, sector_record
 from mpqueue.reader.control import boot_id
 from mpqueue.reader.segment import refuse_queue_file
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
-    from typing import Self
-
-    Position = tuple[int, int]
+Position = tuple[int, int]
 
 SLOT = sector_record.SIZE
 _TAIL = 64
-_LOCK_WAIT_S = 5.0  # a killed holder's lock may outlive its consumer role by a moment
+_LOCK_WAIT_S = 5.0  # A killed process may release this lock slightly after its consumer role.
 
 
 class Mark(NamedTuple):
-    """What one slot says."""
+    """The contents of one slot. The field names are stored on disk."""
 
-    turn: int  # slots are written in turn; the higher one counts
+    turn: int  # The slot with the higher value is current.
     queue: str
     epoch: int
     seq: int
     inode: int
     size: int
-    tail: int  # hash of the last 64 bytes before size
+    tail: int  # A hash of the 64 bytes before `size`, which detects a reused inode.
     synced: bool
     boot: str
-    enqueued_at: float = 0.0  # of the item at (epoch, seq); 0 if unknown
+    enqueued_at: float = 0.0  # The enqueue time of the last item, or 0 if unknown.
+    appending: bool = True  # Whether part of a batch may follow `size`.
 
 
 class MarkedFile:
-    """Appends items to a file, each once, through any number of deaths. One process at a time."""
+    """Append each item to a file once, even across crashes. Only one process can open the file."""
 
     def __init__(
         self,
@@ -85,14 +77,19 @@ class MarkedFile:
         backups: int | None = None,
         say: Callable[[str], object] = lambda text: None,
     ) -> None:
-        """Open `path`, make it if needed, and bring it to what its mark says.
+        """Open or create the file and load its mark.
 
-        queue: its uuid; the marks of another queue do not hold for this one.
-        synced: flush before each mark. max_bytes: rotate before a line that would make the file
-        longer. backups: how many rotated files are kept; None keeps all. say: gets what an operator
-        should know.
+        Args:
+            path: The file to append to.
+            queue: The queue's UUID. A mark written for another queue is ignored.
+            synced: Whether each batch is flushed to disk.
+            max_bytes: Rotate before an entry that would make the file larger than this.
+            backups: The number of rotated files to keep, or None to keep all.
+            say: Receives warnings for the operator.
 
-        Raises BlockingIOError while another process writes the file, OSError.
+        Raises:
+            BlockingIOError: Another process is writing the file.
+            OSError: The file or its mark cannot be opened.
         """
         self.path = os.path.realpath(path)
         self._queue = queue
@@ -104,6 +101,8 @@ class MarkedFile:
         self._position: Position = (0, 0)
         self.enqueued_at = 0.0
         """The enqueue time of the item at `position`, or 0 if it is unknown."""
+        self._position_trusted = True
+        self._resuming = False  # Whether bytes after `_size` must be compared first (I1).
         self._turn = 0
         self._file: descriptors.Descriptor | None = None
         self._inode = self._size = 0
@@ -113,7 +112,7 @@ class MarkedFile:
         flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW
         try:
             fd = os.open(self.path + ".mark", flags, 0o666)
-        except (FileNotFoundError, NotADirectoryError) as error:  # as true of the file itself
+        except (FileNotFoundError, NotADirectoryError) as error:  # Report the user's path.
             raise OSError(error.errno, error.strerror, self.path) from error
         self._mark = descriptors.Descriptor(fd, self.path + ".mark")
         try:
@@ -124,7 +123,7 @@ class MarkedFile:
             raise
 
     def close(self) -> None:
-        """Let go of the file. What is written is marked already."""
+        """Close the file and release its lock."""
         if self._file is not None:
             self._file.close()
         self._mark.close()
@@ -142,30 +141,33 @@ class MarkedFile:
 
     @property
     def position(self) -> Position | None:
-        """Of the last item that the files have; None when they have none."""
+        """The position of the last entry, or None if no entry was written."""
         return self._position if self._position != (0, 0) else None
 
-    def holds(self, position: Position) -> bool:
-        """The item at this position is in the file, or in one that was rotated."""
-        return position <= self._position
+    def contains(self, position: Position) -> bool:
+        """Return whether the item at `position` was written to this file or a rotated one."""
+        return self._position_trusted and position <= self._position
 
     def forget_position(self) -> None:
         """Treat every item as unwritten. The next write stores a new position."""
-        self._position, self.enqueued_at = (0, 0), 0.0
+        self._position_trusted = False
 
     def write(
         self,
         entries: Iterable[tuple[Position, bytes]],
         times: Mapping[Position, float] | None = None,
     ) -> None:
-        """Append lines, in the order of their positions, and mark them; then their items be acked.
+        """Append entries in position order. The caller may ack their items on return.
 
-        An entry, however many lines it has, lies in one file. On an OSError nothing of what was not
-        marked is left in the file, as far as that can be, and everything may be written again.
-        `times` maps positions to the enqueue times of their items.
+        An entry is never split across files. `times` maps positions to enqueue times. After an
+        OSError, the caller can retry the entries for which `contains()` is false.
         """
         self._mark.fileno()  # Raises if the descriptor, and with it the lock, was lost.
         times = times or {}
+        if self._resuming:
+            entries = self._resume(deque(entries), times)
+            if not entries:
+                return
         self._follow()
         lines: list[bytes] = []
         size = self._size
@@ -180,22 +182,69 @@ class MarkedFile:
             last = position
         self._append(lines, last, times.get(last, 0.0))
 
-    # ---- the file
+    # ---- The data file
+
+    def _resume(
+        self, entries: deque[tuple[Position, bytes]], times: Mapping[Position, float]
+    ) -> deque[tuple[Position, bytes]]:
+        """Commit the entries that an interrupted batch wrote (I1), and return the others."""
+        matched = bytearray()
+        present, last = 0, self._position
+        while entries:
+            position, data = entries[0]
+            found = os.pread(self._fd, len(data), self._size + len(matched))
+            if not found or not _is_partial_write(found, data):
+                break
+            matched += data
+            present, last = present + len(found), position
+            entries.popleft()
+        if matched:
+            self._overwrite(bytes(matched[:present]))
+            self._write_all(bytes(matched[present:]))
+            self._flush(self._fd)
+            self._commit(bytes(matched), last, times.get(last, 0.0))
+        unmatched = os.fstat(self._fd).st_size - self._size
+        if entries and unmatched > 0:
+            self._say(
+                f"{self.path}: kept {unmatched} unrecognized bytes after the last entry; "
+                "the last batch may appear twice"
+            )
+        if entries or unmatched <= 0:
+            self._resuming = False
+            self._write_mark()
+        return entries
+
+    def _overwrite(self, data: bytes) -> None:
+        """Rewrite the bytes after the committed size, which may never have reached the disk."""
+        fcntl.fcntl(self._fd, fcntl.F_SETFL, 0)
+        try:
+            os.lseek(self._fd, self._size, os.SEEK_SET)
+            self._write_all(data)
+        finally:
+            fcntl.fcntl(self._fd, fcntl.F_SETFL, os.O_APPEND)
 
     def _append(self, lines: list[bytes], last: Position, enqueued_at: float) -> None:
         if not lines:
             return
         data = b"".join(lines)
+        self._write_mark(intent=True)
         try:
             self._write_all(data)
             self._flush(self._fd)
         except OSError as error:
+            self._resuming = True
             with contextlib.suppress(OSError):
-                os.ftruncate(self._fd, self._size)
+                found = os.pread(self._fd, len(data) + 1, self._size)
+                if found and data.startswith(found):  # No other program has appended.
+                    os.ftruncate(self._fd, self._size)
             raise OSError(error.errno, error.strerror, self.path) from error
+        self._commit(data, last, enqueued_at)
+
+    def _commit(self, data: bytes, last: Position, enqueued_at: float) -> None:
         self._size += len(data)
         self._tail = (self._tail + data[-_TAIL:])[-_TAIL:]
         self._position, self.enqueued_at = last, enqueued_at
+        self._position_trusted = True
         self._write_mark()
 
     def _write_all(self, data: bytes) -> None:
@@ -216,7 +265,7 @@ class MarkedFile:
                 os.close(fd)
 
     def _rotate(self) -> None:
-        """All bytes of the file are marked (I3)."""
+        """Rotate the files. The mark must cover the entire current file (I3)."""
         free = 1
         while free != self._backups and os.path.lexists(f"{self.path}.{free}"):
             free += 1
@@ -228,7 +277,7 @@ class MarkedFile:
         self._write_mark()
 
     def _follow(self) -> None:
-        """Somebody may have moved, replaced or truncated the file since the last batch."""
+        """Adapt to changes that other programs have made to the file since the last batch."""
         try:
             named = os.stat(self.path)
         except FileNotFoundError:
@@ -242,7 +291,7 @@ class MarkedFile:
         self._write_mark()
 
     def _open(self) -> None:
-        """Takes the file that has the name now, or makes it, as it is."""
+        """Open or create the file at `path`, keeping its contents."""
         flags = os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC
         descriptors.reserve_standard_streams()
         fd = os.open(self.path, flags, 0o666)
@@ -255,7 +304,7 @@ class MarkedFile:
         self._flush_directory()
 
     def _adopt(self, size: int) -> None:
-        """Goes on after what is there; a last line without its end gets it."""
+        """Continue after the existing contents, terminating the last line if necessary."""
         self._size = size
         self._tail = _bytes_before(self._fd, size)
         if self._tail and not self._tail.endswith(b"\n"):
@@ -264,10 +313,10 @@ class MarkedFile:
             self._tail = (self._tail + b"\n")[-_TAIL:]
         self._flush(self._fd)
 
-    # ---- the mark
+    # ---- The mark file
 
     def _lock(self) -> None:
-        """The lock is the kernel's, on the mark: it goes with the process."""
+        """Lock the mark file. The kernel releases the lock when the process exits."""
         end = time.monotonic() + _LOCK_WAIT_S
         while True:
             try:
@@ -275,7 +324,7 @@ class MarkedFile:
                 return
             except BlockingIOError:
                 if time.monotonic() >= end:
-                    text = "another process writes this file"
+                    text = "another process is writing this file"
                     raise BlockingIOError(errno.EAGAIN, text, self.path) from None
             time.sleep(0.01)
 
@@ -285,37 +334,36 @@ class MarkedFile:
             self._turn = mark.turn
             if mark.queue == self._queue:
                 self._position, self.enqueued_at = (mark.epoch, mark.seq), mark.enqueued_at
-                self._cut(mark)
+                self._find_interrupted_batch(mark)
             else:
-                self._say(f"{self.path}: was written from another queue, {mark.queue}")
-        self._open()
-        # Into both slots, and to the disk: a slot of a synced life must not outlast what an
-        # unsynced one writes and acks (it would cut that away after a power cut).
+                self._say(f"{self.path}: the file was written from another queue, {mark.queue}")
+        if not self._resuming:
+            self._open()
+        # Replace both slots durably, so that neither carries the previous run's `synced` flag.
         self._write_mark()
         self._write_mark()
         os.fdatasync(self._mark.fileno())
 
-    def _cut(self, mark: Mark) -> None:
-        """Takes away what lies behind the mark, in the file that it speaks of (I1)."""
-        path = self._named(mark.inode)
+    def _find_interrupted_batch(self, mark: Mark) -> None:
+        """Open the file that the mark describes, and prepare to resume its last batch (I1)."""
+        path = self._find_inode(mark.inode)
         if path is None:
             return
-        fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)
-        try:
-            size = os.fstat(fd).st_size
-            if size < mark.size or _hash(_bytes_before(fd, mark.size)) != mark.tail:
-                self._say(f"{path}: was changed by somebody else, or lost in a power cut")
-            elif size > mark.size:
-                if mark.synced or mark.boot == self._boot:
-                    os.ftruncate(fd, mark.size)
-                    self._flush(fd)
-                else:
-                    self._say(f"{path}: after the power cut lines may be twice or missing")
-        finally:
-            os.close(fd)
+        fd = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CLOEXEC)
+        self._file = descriptors.Descriptor(fd, path)
+        self._inode, self._size, self._tail = mark.inode, mark.size, _bytes_before(fd, mark.size)
+        size = os.fstat(fd).st_size
+        rebooted = mark.boot != self._boot
+        if size < mark.size or _native.xxh64(self._tail) != mark.tail:
+            self._say(f"{path}: the file was changed by another program or by a power failure")
+        elif size > mark.size:
+            if rebooted and not mark.synced:
+                self._say(f"{path}: lines may be duplicated or missing after a power failure")
+            else:
+                self._resuming = mark.appending or rebooted  # The flag is not flushed.
 
-    def _named(self, inode: int) -> str | None:
-        """The file or rotated file with this inode."""
+    def _find_inode(self, inode: int) -> str | None:
+        """Return the path of the current or rotated file that has this inode."""
         names = [self.path]
         prefix = os.path.basename(self.path) + "."
         for name in os.listdir(os.path.dirname(self.path)):
@@ -330,36 +378,43 @@ class MarkedFile:
     def _read_mark(self) -> Mark | None:
         mark = _newest(self._mark.fileno())
         if mark is None and (data := os.pread(self._mark.fileno(), 2 * SLOT + 1, 0)):
-            if not _is_damaged_mark(data):
+            if not _is_corrupt_mark(data):
                 text = "mpqueue needs this name for its offset file; move the existing file away"
                 raise FileExistsError(errno.EEXIST, text, f"{self.path}.mark")
-            self._say(f"{self.path}.mark: is damaged: the last lines may come twice")
+            self._say(f"{self.path}.mark is corrupt; the last lines may be written twice")
         return mark
 
-    def _write_mark(self) -> None:
-        self._turn += 1
+    def _write_mark(self, *, intent: bool = False) -> None:
+        """Write the next slot. An intent is not flushed, and the next call replaces it (I4)."""
         mark = Mark(
-            self._turn,
+            self._turn + 1,
             self._queue,
             *self._position,
             self._inode,
             self._size,
-            _hash(self._tail),
+            _native.xxh64(self._tail),
             self._synced,
             self._boot,
             self.enqueued_at,
+            intent or self._resuming,
         )
         try:
-            os.pwrite(
-                self._mark.fileno(), sector_record.pack(mark._asdict()), SLOT * (self._turn % 2)
-            )
-            self._flush(self._mark.fileno())
+            fd = self._mark.fileno()
+            os.pwrite(fd, sector_record.pack(mark._asdict()), SLOT * (mark.turn % 2))
+            if not intent:
+                self._flush(fd)
+                self._turn = mark.turn
         except OSError as error:
             raise OSError(error.errno, error.strerror, f"{self.path}.mark") from error
 
 
-def _is_damaged_mark(data: bytes) -> bool:
-    """Whether contents without a valid slot have a mark's size, or are a torn first write."""
+def _is_partial_write(found: bytes, data: bytes) -> bool:
+    """Return whether `found` is a prefix of `data`, apart from zeros left by a power failure."""
+    return data.startswith(found) or all(a in (0, b) for a, b in zip(found, data, strict=False))
+
+
+def _is_corrupt_mark(data: bytes) -> bool:
+    """Return whether a file without a valid slot is a mark file rather than an unrelated file."""
     start = b'{"turn"'
     torn = len(data) < 2 * SLOT and start.startswith(data.strip(b"\0")[: len(start)])
     return torn or len(data) == 2 * SLOT
@@ -370,12 +425,8 @@ def _bytes_before(fd: int, size: int) -> bytes:
     return os.pread(fd, size - start, start)
 
 
-def _hash(data: bytes) -> int:
-    return _native.xxh64(data)
-
-
 def written_from(path: str | os.PathLike[str]) -> str | None:
-    """uuid of the queue whose items a marked file has; None where no mark tells. Raises OSError."""
+    """Return the UUID of the queue that wrote the file, or None if it has no valid mark."""
     try:
         fd = os.open(os.path.realpath(path) + ".mark", os.O_RDONLY | os.O_CLOEXEC)
     except FileNotFoundError:
@@ -389,7 +440,10 @@ def written_from(path: str | os.PathLike[str]) -> str | None:
 
 def _newest(fd: int) -> Mark | None:
     slots = (os.pread(fd, SLOT, SLOT * number) for number in (0, 1))
-    return max((mark for mark in map(_parse, slots) if mark is not None), default=None)
+    marks = [mark for mark in map(_parse, slots) if mark is not None]
+    if len(marks) == 1:  # The torn slot may have had the flag set.
+        return marks[0]._replace(appending=True)
+    return max(marks, default=None)
 
 
 def _parse(slot: bytes) -> Mark | None:

@@ -173,7 +173,7 @@ def _write(
         for item in items:
             position = marks.of(item)
             try:
-                if not file.holds(position):
+                if not file.contains(position):
                     entries.append((position, line(item)))
                     times[position] = item.enqueued_at
                 done.append(item)

@@ -56,7 +56,7 @@ def _write(disk: Disk, source: Source, rng: random.Random, **options: object) ->
             file.write(
                 (_position(number), _entry(number))
                 for number in batch
-                if not file.holds(_position(number))
+                if not file.contains(_position(number))
             )
             disk.step("ack", lambda _, acks: source.acked.extend(acks), (0, bytes(batch)))
 
@@ -206,13 +206,13 @@ def test_others_may_take_the_file_away(tmp_path: Path, harm: str, alive: bool) -
         (tmp_path / "other").rename(path)
     if not alive:
         file = _open(path)
-    assert file.holds((1, 1))
+    assert file.contains((1, 1))
     file.write([((1, 2), b"second\n")])
     file.close()
     foreign = b"foreign and longer than before\n" if harm == "replaced" else b""
     assert path.read_bytes() == foreign + b"second\n"
     with _open(path) as again:
-        assert again.holds((1, 2)) and not again.holds((1, 3))
+        assert again.contains((1, 2)) and not again.contains((1, 3))
     assert path.read_bytes() == foreign + b"second\n"
 
 
@@ -278,8 +278,41 @@ def test_a_damaged_slot_leaves_the_other(tmp_path: Path) -> None:
     newest[marked.SLOT * ((turn + 1) % 2) + 30] ^= 1
     mark.write_bytes(newest)
     with _open(path) as file:
-        assert file.holds((1, 1)) and not file.holds((1, 2))
-    assert path.read_bytes() == b"first\n"
+        assert file.contains((1, 1)) and not file.contains((1, 2))
+        file.write([((1, 2), b"second\n")])
+    assert path.read_bytes() == b"first\nsecond\n"
+
+
+@pytest.mark.parametrize("written", [b"", b"tw", b"two\n", b"two\nthree\n"])
+@pytest.mark.parametrize("failure", [Death, OSError])
+def test_foreign_lines_survive_an_interrupted_batch(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, written: bytes, failure: type[BaseException]
+) -> None:
+    path = tmp_path / "out"
+    batch = [((1, 2), b"two\n"), ((1, 3), b"three\n")]
+
+    def interrupt(data: bytes) -> None:
+        with path.open("ab") as other:
+            other.write(written + b"foreign\n")
+        raise failure
+
+    with _open(path) as file, pytest.raises(failure):
+        monkeypatch.setattr(file, "_write_all", interrupt)
+        file.write(batch)
+    with _open(path) as file:
+        file.write(batch)
+    rest = b"".join(line for _, line in batch if line not in written)
+    assert path.read_bytes() == written + b"foreign\n" + rest
+
+
+def test_foreign_lines_between_runs_are_not_taken_for_entries(tmp_path: Path) -> None:
+    path = tmp_path / "out"
+    for seq in (1, 2):
+        with _open(path) as file:
+            file.write([((1, seq), b"same\n")])
+        with path.open("ab") as other:
+            other.write(b"same\n")
+    assert path.read_bytes() == b"same\n" * 4
 
 
 def test_marks_of_another_queue_do_not_hold(tmp_path: Path) -> None:
@@ -288,7 +321,7 @@ def test_marks_of_another_queue_do_not_hold(tmp_path: Path) -> None:
         file.write([((1, 1), b"first\n")])
     said: list[str] = []
     with MarkedFile(path, "other", synced=False, say=said.append) as file:
-        assert not file.holds((1, 1))
+        assert not file.contains((1, 1))
     assert len(said) == 1 and "another queue" in said[0]
 
 
