@@ -25,7 +25,7 @@ from mpqueue._sinks.database import TransactionError, WeakDurability
 from mpqueue._util import log
 from mpqueue._util.init_once import refuse_again
 from mpqueue.exceptions import Full, LockTimeout, MpqueueError, TooLarge
-from mpqueue.pipeline import ONCE_ID
+from mpqueue.pipeline import _identity_headers
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -286,7 +286,7 @@ class Relay:
         stored = json.loads(headers) if headers else {}
         data = body.encode() if isinstance(body, str) else body
         # The claim does not wait for the disk, because _finish() flushes the whole batch.
-        ticket = self._queue._claim(data, {**stored, ONCE_ID: key}, timeout)[1]
+        ticket = self._queue._claim(data, {**stored, **_identity_headers(key, data)}, timeout)[1]
         self.relayed += 1
         self._put.add(key)
         if ticket == 0:  # The next segment must be prepared.

@@ -4,30 +4,55 @@ A step that is killed between its put and its ack repeats the put. Both copies c
 `once-id` header, which `mpqueue.inbox` uses to drop the second. The header is derived from the
 input's identity, the destination and the part name. Outputs that reach a queue by different routes
 therefore differ, and are not mistaken for duplicates.
+
+A second header, `once-check`, ties `once-id` to the stored body. A new item that merely copies the
+headers of another item fails the check and keeps its own identity.
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping
+from typing import Any
 
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from mpqueue._core.consumer import Item
-    from mpqueue._core.queue import Queue
+from mpqueue import _native
+from mpqueue._core.consumer import Item
+from mpqueue._core.queue import Queue
+from mpqueue._model import extension
 
 __all__ = ["ONCE_ID", "forward", "identity", "put"]
 
 ONCE_ID = "once-id"
-"""The header that names what an item was made of, where that may have been put twice."""
+"""The name of the header whose value is shared by all duplicates of an item."""
+
+_CHECK = "once-check"
 
 
 def identity(item: Item[Any]) -> str:
-    """What is the same for all hand-outs of an item and all its repetitions: the header `once-id`,
-    else `item.id`."""
-    return item.headers.get(ONCE_ID) or item.id
+    """Return an identifier that is the same for all deliveries and duplicates of an item.
+
+    Args:
+        item: A delivered item.
+
+    Returns:
+        The `once-id` header, or `item.id` if that header is absent or mpqueue generated it for a
+        different body.
+    """
+    headers = item.headers
+    key = headers.get(ONCE_ID)
+    checked_key, _, digest = headers.get(_CHECK, "").rpartition(":")
+    if not key or (checked_key == key and digest != _digest(item.body)):
+        return item.id
+    return key
+
+
+def _digest(body: bytes) -> str:
+    return f"{_native.xxh64(body):016x}"
+
+
+def _identity_headers(key: str, body: bytes) -> dict[str, str]:
+    return {ONCE_ID: key, _CHECK: f"{key}:{_digest(body)}"}
 
 
 def put(
@@ -54,16 +79,28 @@ def put(
     """
     # A restored backup has a new uuid, but must keep deriving the same identities.
     destination = getattr(queue, "_files_uuid", None) or queue.uuid
-    # The time distinguishes items that share an id because the queue's files were rolled back.
-    source = item.headers.get(ONCE_ID) or f"{item.id}@{item.enqueued_at:.3f}"
+    source = identity(item)
+    if source != item.headers.get(ONCE_ID):
+        # The time distinguishes items that share an id because the queue's files were rolled back.
+        source += f"@{item.enqueued_at:.3f}"
     route = json.dumps([source, destination, part]).encode()
     key = hashlib.sha256(route).hexdigest()[:32]
     carried = item.headers if headers is None else headers
-    queue.put(
-        item.value if body is ... else body, timeout=timeout, headers={**carried, ONCE_ID: key}
-    )
+    value = item.value if body is ... else body
+    # Encode only once, because encryption produces different bytes each time.
+    stored = _native.body_of(value if queue._encode is None else queue._encode(value))
+    _put_encoded(queue, stored, {**carried, **_identity_headers(key, stored)}, timeout)
     if queue.options.durability not in ("sync", "group"):
         queue.flush()
+
+
+def _put_encoded(queue: Any, body: bytes, headers: dict[str, str], timeout: float | None) -> None:
+    if queue._encode is None:
+        queue.put(body, timeout=timeout, headers=headers)
+    elif not isinstance(queue, Queue):  # A StoreQueue.
+        queue._append([(body, extension.pack_headers(headers))], timeout)
+    elif (ticket := queue._claim(body, headers, timeout)[1]) is not None:
+        queue._await_flush(ticket)
 
 
 def forward(

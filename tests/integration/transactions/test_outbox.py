@@ -59,6 +59,7 @@ def test_only_what_was_committed_is_relayed(backend: Backend, q: mpqueue.Queue) 
         assert [item.body for item in items] == [b"one", b"", b"\0\xff"]
         headers = [dict(item.headers) for item in items]
         assert len({found.pop("once-id") for found in headers}) == 3
+        assert all(found.pop("once-check") for found in headers)
         assert headers == [{}, {}, {"kind": "x"}]
 
 

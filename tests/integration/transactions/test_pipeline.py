@@ -7,13 +7,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import ANY
 
 import pytest
 
 import mpqueue
 from databases import Backend
 from mpqueue import pipeline
+from mpqueue.codecs import Aes
 from mpqueue.inbox import Inbox
+from mpqueue.stores import MemoryStore, StoreQueue
 
 Pair = tuple[mpqueue.Consumer, mpqueue.Consumer]
 
@@ -47,11 +50,12 @@ def test_forward_carries_identity_and_headers(pair: Pair) -> None:
     assert (len(a.queue), b.queue.stats().unsynced_items) == (0, 0)
     copy = _one(b)
     assert copy.body == b"1"
-    assert copy.headers == {"trace": "t", "once-id": pipeline.identity(copy)}
+    assert copy.headers == {"trace": "t", "once-id": pipeline.identity(copy), "once-check": ANY}
     assert pipeline.identity(item) == item.id
     pipeline.forward(copy, a.queue, b"back", headers={})
     again = _one(a)
-    assert (again.body, again.headers) == (b"back", {"once-id": pipeline.identity(again)})
+    assert again.body == b"back"
+    assert again.headers == {"once-id": pipeline.identity(again), "once-check": ANY}
     assert len(set(map(pipeline.identity, (item, copy, again)))) == 3
     again.ack()
 
@@ -142,3 +146,23 @@ def test_branches_that_merge_are_not_duplicates(pair: Pair, spool: Path) -> None
         pipeline.forward(_one(b), merged, None)
         items = consumer.reserve_many(2)
         assert list({pipeline.identity(i): i.value for i in items}.values()) == ["direct", None]
+
+
+@pytest.mark.parametrize("store", [False, True])
+@pytest.mark.parametrize("encrypted", [False, True])
+def test_copied_headers_do_not_make_a_duplicate(
+    pair: Pair, spool: Path, store: bool, encrypted: bool
+) -> None:
+    pair[0].queue.put(b"input")
+    codec = Aes("json", keys={1: b"k" * 32}) if encrypted else "json"
+    queue = StoreQueue(MemoryStore(), codec=codec) if store else mpqueue.Queue(spool, codec=codec)
+    with queue, queue.consumer() as consumer, _one(pair[0]) as item:
+        for attempt in range(2):  # A repeated step may compute a different body.
+            pipeline.put(item, queue, attempt, part="")
+        first, repeat = consumer.reserve_many(2)
+        assert (first.value, repeat.value) == (0, 1)
+        assert pipeline.identity(first) == pipeline.identity(repeat)
+        queue.put("follow-up", headers=first.headers)
+        queue.put("explicit", headers={**first.headers, "once-id": "mine"})
+        child, explicit = consumer.reserve_many(2)
+        assert (pipeline.identity(child), pipeline.identity(explicit)) == (child.id, "mine")
