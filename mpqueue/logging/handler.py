@@ -1,8 +1,7 @@
-"""QueueHandler: puts log records into a queue.
+"""A logging handler that puts records into a queue.
 
-A log call never raises into the application, with the one exception that the standard library
-makes: what a signal handler raises passes through. The lock of the handler is held during a put,
-so other threads that log wait for it.
+As in the standard library, a log call propagates only exceptions such as KeyboardInterrupt. The
+handler's lock is held during a put, so other threads that log wait for it.
 """
 
 from __future__ import annotations
@@ -12,112 +11,126 @@ import logging
 import logging.handlers
 import os
 import threading
-from typing import TYPE_CHECKING, Any
+from types import SimpleNamespace
+from typing import Any
 
 import mpqueue
 from mpqueue._util.init_once import refuse_again
 from mpqueue._util.plural import count
 from mpqueue.logging import record as records
 
-if TYPE_CHECKING:
-    from mpqueue._core.queue import Path
+from mpqueue._core.queue import Path
 
 __all__ = ["QueueHandler"]
 
 _DEFERRED_MAX = 100
-_NOBODY = (0, 0)
+_IDLE = (0, 0)
 
 
 class QueueHandler(logging.handlers.QueueHandler):
-    """Puts each record, as JSON, into an mpqueue.
+    """Put each log record into a queue as JSON.
 
-    A record for which there is no room is dropped and counted: in `dropped`, in the queue's
-    `items_dropped`, and, when there is room again, by a record of the logger `mpqueue.logging` at
-    level WARNING ahead of the next one. The first of each series also goes to `handleError`, and so
-    does every other failure; as everywhere in `logging` that prints to stderr, or nothing when
-    `logging.raiseExceptions` is false.
+    If the queue is full, the record is dropped and counted in `dropped` and in the queue's
+    `items_dropped`. When space is available again, a WARNING from the `mpqueue.logging` logger
+    reports the count. The first drop of a series, and every other failure, goes to `handleError`.
 
-    Works in forked children as it is; what the parent dropped is not counted there. A record that
-    is logged while this handler puts, by the queue itself or by a signal handler, follows after it.
-    After an accepted record nothing but the queue's durability policy stands between it and a power
-    cut: under "sync" and "group" a log call waits for the disk, "interval" suits logs better.
+    The handler works in forked children. A record that is logged during a put, for example by a
+    signal handler, is put afterwards. Durability follows the queue's policy. Under "sync" and
+    "group" each log call waits for the disk, so "interval" suits most logs better.
+
+    Args:
+        queue: An open queue, which the caller must close, or the path of a queue to open or create.
+        timeout: Seconds that a log call waits for free space, or None to wait indefinitely.
+        **options: Arguments for `mpqueue.Queue`. They are allowed only with a path.
+
+    Raises:
+        TypeError: Options were given with an open queue.
+        ValueError: `timeout` is negative, or the queue's codec cannot store bytes.
+        MpqueueError: The queue cannot be opened.
     """
 
     queue: Any
-    """The mpqueue.Queue."""
+    """The `mpqueue.Queue` that receives the records."""
     dropped: int
-    """Records that found no room, in this process."""
+    """The number of records that this process has dropped."""
 
     def __init__(
         self, queue: mpqueue.Queue | Path, *, timeout: float | None = 0.0, **options: Any
     ) -> None:
-        """Put into `queue`: a handle, which stays the caller's to close, or the path of one.
-
-        timeout: seconds that a log call may wait for room; None waits for ever.
-        options: with a path, as for mpqueue.Queue, which makes the queue when it is not there.
-
-        Raises what mpqueue.Queue raises; TypeError for options beside a handle; ValueError for a
-        negative timeout.
-        """
-        refuse_again(self, "_unsaid")
+        refuse_again(self, "_unreported_drops")
         if timeout is not None and not timeout >= 0:
-            raise ValueError("timeout is a number of seconds >= 0, or None to wait for ever")
+            raise ValueError(f"timeout must be at least 0 seconds or None, not {timeout}")
         self._path: Path | None = None
         opened: Any = queue
         if not isinstance(queue, mpqueue.Queue):
             self._path = queue
             opened = mpqueue.Queue(queue, **options)
         elif options:
-            raise TypeError(f"options of an open queue cannot be given: {', '.join(options)}")
+            raise TypeError(f"options require a path, not an open queue: {', '.join(options)}")
+        if not _preserves_bytes(opened):
+            codec = opened.options.codec
+            if self._path is not None:
+                opened.close()
+            raise ValueError(
+                f"{opened.path}: log records are put as bytes, which the codec {codec!r} does not "
+                "preserve; use a queue with the default codec"
+            )
         super().__init__(opened)
         self.listener: logging.handlers.QueueListener | None = None
         self._timeout = float("inf") if timeout is None else timeout
-        self._begin(os.getpid())
+        self._reset(os.getpid())
 
-    def _begin(self, pid: int) -> None:
-        """State of one process: a forked child must not go on with its parent's."""
+    def _reset(self, pid: int) -> None:
+        """Reset the per-process state, which a forked child must not inherit."""
         self._pid = pid
-        self._busy = _NOBODY
+        self._busy = _IDLE
         self._deferred: list[logging.LogRecord] = []
         self.dropped = 0
-        self._unsaid = 0  # dropped since the last notice
+        self._unreported_drops = 0
 
     def prepare(self, record: logging.LogRecord) -> bytes:
-        """The record as `mpqueue.logging.encode()` makes it; the record itself is not changed."""
+        """Return the record encoded by `mpqueue.logging.encode()`, without modifying it."""
         return records.encode(record, self.formatter)
 
     def enqueue(self, record: Any) -> None:
-        """Put what prepare() returned. Raises Full when there is no room in time."""
+        """Put an encoded record.
+
+        Args:
+            record: The result of `prepare()`.
+
+        Raises:
+            Full: No space became available within the timeout.
+        """
         if self._path is not None and self.queue.closed:
             self.queue = copy.copy(self.queue)  # Reopens it, accepting changed options.
-        if self._unsaid:
-            dropped = count(self._unsaid, "log record", "were")
+        if self._unreported_drops:
+            dropped = count(self._unreported_drops, "log record", "were")
             text = f"{dropped} dropped: {self.queue.path} was full"
             self._put(self.prepare(records.notice(logging.WARNING, text)))
-            self._unsaid = 0
+            self._unreported_drops = 0
         self._put(record)
 
     def _put(self, body: bytes) -> None:
         seq = self.queue.put(body, True, self._timeout, on_full="drop")
         if seq is None:
             raise mpqueue.Full(
-                f"{self.queue.path}: full, the log record is dropped; start or speed up its "
-                "listener, or raise the bounds of the queue"
+                f"{self.queue.path}: the queue is full, so the log record was dropped; start or "
+                "speed up the listener, or raise the queue's limits"
             )
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Put a record; called by handle() with the lock of the handler held."""
+        """Put a record. `handle()` calls this method with the handler's lock held."""
         pid = os.getpid()
         if pid != self._pid:
-            self._begin(pid)
-            self.queue.stats()  # joins anew, however long siblings take that do so at the same time
+            self._reset(pid)
+            self.queue.stats()  # Reattach after a fork without the put's timeout.
         me = (pid, threading.get_ident())
-        if self._busy == me:  # inside a put of this thread: it would recurse
+        if self._busy == me:  # This thread is already inside a put.
             if len(self._deferred) < _DEFERRED_MAX:
                 self._deferred.append(record)
             else:
                 self.dropped += 1
-                self._unsaid += 1
+                self._unreported_drops += 1
             return
         self._busy = me
         try:
@@ -129,21 +142,26 @@ class QueueHandler(logging.handlers.QueueHandler):
                         break
                     self._send(self._deferred.pop(0))
             finally:
-                self._busy = _NOBODY
+                self._busy = _IDLE
 
     def _send(self, record: logging.LogRecord) -> None:
         try:
             self.enqueue(self.prepare(record))
         except mpqueue.Full:
             self.dropped += 1
-            self._unsaid += 1
-            if self._unsaid == 1:
+            self._unreported_drops += 1
+            if self._unreported_drops == 1:
                 self.handleError(record)
         except Exception:
             self.handleError(record)
 
     def flush(self) -> None:
-        """Everything so far is on the disk, whatever the policy. Raises FlushFailed, Poisoned."""
+        """Make all accepted records durable, regardless of the durability policy.
+
+        Raises:
+            FlushFailed: The records could not be written to disk.
+            Poisoned: An earlier flush failed.
+        """
         if not self.queue.closed:
             self.queue.flush()
 
@@ -156,3 +174,15 @@ class QueueHandler(logging.handlers.QueueHandler):
         finally:
             self.release()
             super().close()
+
+
+def _preserves_bytes(queue: Any) -> bool:
+    """Return whether an encoded record survives a round trip through the queue's codec."""
+    if queue._encode is None:
+        return True
+    probe = records.encode(records.notice(logging.INFO, "probe"))
+    try:
+        item = SimpleNamespace(body=bytes(queue._encode(probe)), id="", seq=0, settled=True)
+        return bool(queue._decode(item) == probe)
+    except Exception:  # A user-defined codec may raise any exception.
+        return False

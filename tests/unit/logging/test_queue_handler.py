@@ -284,3 +284,11 @@ def test_every_public_name_is_documented() -> None:
     assert [name for name in mpqueue.logging.__all__ if f"`{name}" not in page] == []
     fields = json.loads(mpqueue.logging.encode(logging.makeLogRecord({"user": 1})))
     assert [name for name in fields if f"`{name}`" not in page] == []
+
+
+def test_a_codec_that_cannot_store_records_is_refused(spool: Path) -> None:
+    with mpqueue.Queue(spool, codec="json") as queue:
+        for target in (queue, spool):
+            with pytest.raises(ValueError, match="codec 'json'"):
+                QueueHandler(target)
+        assert not queue.closed
