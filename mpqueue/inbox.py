@@ -1,20 +1,18 @@
-"""Effectively once: the effect of an item and a mark of it in one transaction of your database.
+"""Apply each item's effect on a database once, even if the item is delivered again.
 
-An item that comes again, because its consumer died before the ack, finds its mark: the effect is
-skipped and the item acked. The order is effect and mark, commit, ack, so that a death anywhere
-leaves either nothing and the item, or the effect, its mark and the item, or the effect alone.
-
-I1  A mark is committed with the effect or not at all. It is of an item in a queue: what is made of
-    the item in the next queue has the same identity, and an effect of its own.
-I2  An item is acked only after a commit that holds its mark has returned.
-I3  A mark goes only when its item can no longer come: this inbox acked the item, a checkpoint made
-    that ack durable, and everything that was in the queue then, copies of the item that a delay or
-    a dead-letter queue may have made included, has been settled. Where that is not known, it stays
-    for `keep` seconds, and while its item has not been settled where it lay: so do the marks of
-    items that may be put twice (header `once-id`), and the newest ones of a consumer that died.
-I4  A mark is inserted as incomplete and completed just before the commit. A committed incomplete
-    mark means that the block called commit() itself, so the effect may be partial.
+The inbox inserts a marker row for the item in the same transaction as the effect, commits, and then
+acks the item. If the consumer crashes before the ack, the inbox finds the marker on redelivery and
+acks the item without repeating the effect.
 """
+
+# I1  A marker is committed atomically with its effect. It is keyed by queue and item identity.
+# I2  An item is acked only after its marker has been committed.
+# I3  A marker is pruned once its item cannot be redelivered. That requires a durable ack, and that
+#     all items queued at that time are settled, because they may include a moved copy of the item.
+#     Markers of items with a `once-id` header, and the last markers of a crashed consumer, are
+#     instead kept for `keep` seconds and until the ack floor has passed their item.
+# I4  A marker is inserted as incomplete and completed just before the commit. A committed
+#     incomplete marker means that the block called commit(), so the effect may be partial.
 
 from __future__ import annotations
 
@@ -47,24 +45,39 @@ _INCOMPLETE = -1  # Stored in the seq column (I4).
 
 
 class Inbox:
-    """The marks of one consumer in the database of one connection.
+    """Record processed items in a database table so that redeliveries have no effect.
 
-    >>> with Inbox(connection, consumer) as inbox:  # doctest: +SKIP
-    ...     for item in consumer:
-    ...         with inbox.once(item) as fresh:
-    ...             if fresh:
-    ...                 connection.execute("UPDATE ...")
+    An inbox is not thread-safe. Threads that share a consumer each need their own connection and
+    inbox, using the same table. Several queues may also share a table.
 
-    It is used by one thread at a time, as its connection is; threads that share a consumer have a
-    connection and an Inbox each, on the same table. Several queues may share a table.
+    Args:
+        connection: A sqlite3 or synchronous psycopg 3 connection that is not in a transaction.
+        consumer: The consumer that reserves the items.
+        table: The marker table, which is created if necessary.
+        keep: Seconds to keep a marker when a duplicate of its item may still arrive.
+        allow_weak: Accept database settings under which a power failure can undo a commit. The
+            effect of an acked item can then be lost.
+
+    Raises:
+        WeakDurability: The database's commits are not durable.
+        TransactionError: The table must be created, but a transaction is open.
+        TypeError: The connection type is not supported.
+        ValueError: `table` or `keep` is invalid.
+
+    Example:
+        >>> with Inbox(connection, consumer) as inbox:  # doctest: +SKIP
+        ...     for item in consumer:
+        ...         with inbox.once(item) as fresh:
+        ...             if fresh:
+        ...                 connection.execute("UPDATE ...")
     """
 
     fresh: int = 0
-    """Items whose effect was committed here."""
+    """The number of items whose effect this inbox has committed."""
     repeats: int = 0
-    """Items that had been done before, and were acked without an effect."""
+    """The number of duplicates that this inbox has acked without an effect."""
     pruned: int = 0
-    """Marks that were removed here."""
+    """The number of markers that this inbox has removed."""
 
     def __init__(
         self,
@@ -75,19 +88,9 @@ class Inbox:
         keep: float = _KEEP_S,
         allow_weak: bool = False,
     ) -> None:
-        """Use `table`, and make it when it is not there.
-
-        connection: sqlite3's, or psycopg's (3, not asynchronous), outside of a transaction.
-        keep: seconds for which a mark stays when it is not known that its item cannot come again.
-        allow_weak: go on with settings under which a power cut may take a commit back after the
-        ack became durable; the effect is lost then.
-
-        Raises WeakDurability, TransactionError, ValueError for a name that cannot be, TypeError,
-        and what the database raises.
-        """
         refuse_again(self, "_table")
         if not keep > 0:
-            raise ValueError("keep is a number of seconds above 0")
+            raise ValueError(f"keep must be greater than 0 seconds, not {keep}")
         self._database = database.wrap(connection)
         self._consumer = consumer
         self._keep = keep
@@ -104,7 +107,7 @@ class Inbox:
         )
 
     def durability(self) -> dict[str, str]:
-        """The settings of the database that decide whether a commit outlives a power cut."""
+        """Return the database settings that determine whether a commit survives a power failure."""
         return self._database.settings()[0]
 
     @contextlib.contextmanager
@@ -130,14 +133,24 @@ class Inbox:
 
     @contextlib.contextmanager
     def once_many(self, items: Iterable[Item[T]]) -> Iterator[list[Item[T]]]:
-        """once() for several items in one transaction; gives those whose effect has to be done."""
+        """Process several items in one transaction, as `once()` does for a single item.
+
+        Args:
+            items: Reserved items. They are acked after the commit, or nacked if the block raises.
+
+        Yields:
+            The items whose effects the block must apply.
+
+        Raises:
+            TransactionError: See `once()`.
+        """
         held = list(items)
         fresh: dict[str, Item[T]] = {}
         try:
             if any(item.settled for item in held):
-                raise TransactionError("an item was settled before its effect: reserve it again")
+                raise TransactionError("an item is already settled; pass only reserved items")
             if len(self._acked) >= _PRUNE_EVERY:
-                with contextlib.suppress(Poisoned):  # no ack can be made durable; the marks wait
+                with contextlib.suppress(Poisoned):  # Keep the markers until acks are durable.
                     self.prune()
             with self._database.transaction(lambda: self._complete(held, fresh)):
                 for item in list(held):
@@ -172,7 +185,7 @@ class Inbox:
         return self._consumer.queue._files_uuid, identity(item)
 
     def _mark(self, item: Item[Any]) -> bool:
-        # Ids are reused after the queue's files are rolled back. A mark is never older than its
+        # Ids are reused after the queue's files are rolled back. A marker is never older than its
         # item, so an older one belongs to a previous holder of the id and is replaced.
         enqueued_at = item.enqueued_at if identity(item) == item.id else 0.0
         sql = (
@@ -202,7 +215,7 @@ class Inbox:
         )
 
     def _complete(self, held: list[Item[T]], fresh: dict[str, Item[T]]) -> None:
-        """Complete the marks, or raise to roll back if the block rejected an item."""
+        """Complete the markers, or raise to roll back if the block rejected an item."""
         rejected = [item for item in held if item._rejected]
         # An item acked inside the block is never redelivered, so its effect must be committed.
         if rejected and not any(item.settled and not item._rejected for item in held):
@@ -221,17 +234,20 @@ class Inbox:
         try:
             self._consumer.ack(item)
         except StaleItem:
-            return  # in other hands by now, where its mark will be found
+            return  # The next delivery will find the marker.
         if identity(item) == item.id:
             self._acked.append(item.id)
 
     def prune(self) -> None:
-        """Remove the marks of items that cannot come again; once() calls it now and then.
+        """Make all acks durable, and remove the markers that are no longer needed.
 
-        Makes all acks durable first (`consumer.checkpoint()`), and needs a transaction of its own.
-        Raises what these raise; the marks are then still there.
+        `once()` calls this method periodically. If it fails, no marker is removed.
+
+        Raises:
+            TransactionError: The connection is in a transaction.
+            MpqueueError: `consumer.checkpoint()` failed.
         """
-        # In this order: what the checkpoint persists is at least what was read before it.
+        # Read the ack floor first, so that the checkpoint is guaranteed to cover it.
         now = self._consumer.queue.stats()
         self._consumer.checkpoint()
         queue, table = self._consumer.queue._files_uuid, self._table
@@ -251,7 +267,7 @@ class Inbox:
         self._acked.clear()
 
     def close(self) -> None:
-        """prune(). Connection and consumer stay open."""
+        """Prune the markers. The connection and the consumer stay open."""
         self.prune()
 
     def __enter__(self) -> Self:

@@ -1,17 +1,16 @@
-"""An outbox: rows that a transaction of your database leaves for the queue, and their relay.
+"""Put items into a queue if and only if a database transaction commits.
 
-What has to be put because of a transaction is a row of a table, written by that transaction, or by
-a trigger of a table that it changes. A relay puts committed rows into the queue and deletes them.
-
-I1  A row is seen by the relay only when its transaction has committed: an abort emits nothing.
-I2  A row is deleted only after the queue has it on disk. Nothing keeps a position in the table, so
-    a row with a lower id that is committed later is not passed: it is simply there.
-I3  Each row has a random key of its own, put as the header `once-id`: an inbox drops what a relay
-    that died between put and delete puts again.
-I4  Rows are put in the order of their ids. Whoever writes after he has seen another's commit
-    has a higher id than that: order of commit in SQLite, where one writes at a time; in PostgreSQL
-    order of commit except among transactions that ran at the same time.
+The transaction, or a trigger that it fires, writes each item as a row of an outbox table. A relay
+puts the committed rows into the queue and then deletes them.
 """
+
+# I1  The relay reads only committed rows, so a rollback produces no items.
+# I2  A row is deleted only after its item is durable. The relay keeps no offset, so it cannot skip
+#     a row with a lower id that commits late.
+# I3  Each row has a random key, which becomes the `once-id` header. An inbox uses it to drop the
+#     duplicates caused by a relay crash between the put and the delete.
+# I4  Rows are put in id order. This is commit order, except among concurrent PostgreSQL
+#     transactions.
 
 from __future__ import annotations
 
@@ -56,26 +55,30 @@ def _create(database: Database, table: str) -> str:
 
 
 class Outbox:
-    """The writer's side: rows for the queue, in the transaction that the connection is in.
+    """Write items to an outbox table as part of the connection's current transaction.
 
-    >>> outbox = Outbox(connection)  # doctest: +SKIP
-    >>> with connection:  # doctest: +SKIP
-    ...     connection.execute("UPDATE ...")
-    ...     outbox.add(b"it happened")
+    Args:
+        connection: A sqlite3 or synchronous psycopg 3 connection that is not in a transaction.
+        table: The outbox table, which is created if necessary.
+        allow_weak: Accept database settings under which a power failure can undo a commit whose
+            items have already been relayed.
+
+    Raises:
+        WeakDurability: The database's commits are not durable.
+        TransactionError: The table must be created, but a transaction is open.
+        TypeError: The connection type is not supported.
+        ValueError: The table name is invalid.
+
+    Example:
+        >>> outbox = Outbox(connection)  # doctest: +SKIP
+        >>> with connection:  # doctest: +SKIP
+        ...     connection.execute("UPDATE ...")
+        ...     outbox.add(b"order 17 shipped")
     """
 
     def __init__(
         self, connection: Connection, *, table: str = _TABLE, allow_weak: bool = False
     ) -> None:
-        """Use `table`, and make it when it is not there.
-
-        connection: sqlite3's, or psycopg's (3, not asynchronous), outside of a transaction.
-        allow_weak: go on with settings under which a power cut may take a commit back whose row
-        was relayed already.
-
-        Raises WeakDurability, TransactionError, ValueError for a name that cannot be, TypeError,
-        and what the database raises.
-        """
         self._database = _database.wrap(connection)
         self._name = table
         self._database.table(table)
@@ -83,14 +86,18 @@ class Outbox:
         self._table = _create(self._database, table)
 
     def durability(self) -> dict[str, str]:
-        """The settings of the database that decide whether a commit outlives a power cut."""
+        """Return the database settings that determine whether a commit survives a power failure."""
         return self._database.settings()[0]
 
     def add(self, body: bytes, headers: Mapping[str, str] | None = None) -> None:
-        """One item for the queue, as bytes, if and when the current transaction commits.
+        """Add an item to the current transaction. It becomes durable when the transaction commits.
 
-        Raises TransactionError when there is none, nor one that the connection begins by itself;
-        and what the database raises.
+        Args:
+            body: The bytes to store in the queue. No codec is applied.
+            headers: The item's headers.
+
+        Raises:
+            TransactionError: The connection is in autocommit mode and no transaction is open.
         """
         self._database.require_transaction()
         self._database.run(
@@ -99,15 +106,18 @@ class Outbox:
         )
 
     def watch(self, table: str) -> None:
-        """From now on each row of `table` that is inserted, updated or deleted leaves an item.
+        """Install triggers that add an item whenever any program changes a row of a table.
 
-        Its body is JSON: {"op": "insert", "update" or "delete", "table": name, "row": the row, as
-        it was where it is deleted}. A trigger in the database does it, for every program that
-        writes there. In SQLite it knows the columns of now: call this again after ALTER TABLE, and
-        blobs are in hexadecimal.
+        The body is a JSON object with the fields `op` ("insert", "update" or "delete"), `table` and
+        `row`. `row` is the new row, or the old row for a delete. In SQLite, blobs are hexadecimal,
+        and this method must be called again after ALTER TABLE.
 
-        Makes the triggers in a transaction of its own. Raises TransactionError, ValueError, and
-        what the database raises.
+        Args:
+            table: The table to watch.
+
+        Raises:
+            TransactionError: The connection is in a transaction.
+            ValueError: The name is invalid, or the SQLite table does not exist.
         """
         watched = self._database.table(table)
         with self._database.transaction():
@@ -123,7 +133,7 @@ class Outbox:
                 "WHERE pg_class.oid = to_regclass(?)"
             )
             name = self._name.rpartition(".")[2] + "_watch"
-            # Whatever the search_path of those who fire it.
+            # Qualify the names, so that the trigger does not depend on the writer's search_path.
             outbox, function = map(
                 _database.text, self._database.read(query, [name, self._table])[0]
             )
@@ -144,7 +154,7 @@ class Outbox:
             for row in self._database.read(f'PRAGMA main.table_xinfo("{table}")')
         ]
         if not columns:
-            raise ValueError(f"there is no table {table} to watch")
+            raise ValueError(f"there is no table {table} to watch; create it first")
         # A cast to BLOB uses the database encoding, whereas the relay encodes TEXT as UTF-8.
         encoding = _database.text(self._database.read("PRAGMA encoding")[0][0])
         body_type = "BLOB" if encoding == "UTF-8" else "TEXT"
@@ -183,24 +193,39 @@ def _json_members(row: str, columns: list[str]) -> str:
 
 def _check(name: str, seconds: float) -> None:
     if not seconds >= 0:
-        raise ValueError(f"{name} is {seconds}: it takes a number of seconds from 0 up")
+        raise ValueError(f"{name} must be at least 0 seconds, not {seconds}")
 
 
 class Relay:
-    """The one that puts the rows of an outbox into a queue; one at a time for each table.
+    """Move committed rows from an outbox table into a queue.
 
-    >>> with Relay(connection, queue) as relay:  # doctest: +SKIP
-    ...     relay.run()
+    A table has at most one relay at a time. No database transaction is open during a put.
 
-    It holds no transaction of the database while it puts, and no lock of the queue but as any put.
+    Args:
+        connection: A dedicated sqlite3 or synchronous psycopg 3 connection that is not in a
+            transaction. In PostgreSQL, its session holds the relay lock.
+        queue: The destination. If it has a codec, it must be opened with `raw=True`.
+        table: The outbox table, which is created if necessary.
+        batch: The maximum number of rows to put before deleting them.
+        wait: Seconds to wait for another relay of this table to exit.
+
+    Raises:
+        BlockingIOError: Another relay is running.
+        TypeError: The connection type is not supported.
+        ValueError: An argument is invalid, or the queue is encrypted.
+
+    Example:
+        >>> with Relay(connection, queue) as relay:  # doctest: +SKIP
+        ...     relay.run()
     """
 
     relayed: int = 0
-    """Rows that were put."""
+    """The number of rows that were put."""
     skipped: int = 0
-    """Rows that were not put again: this relay had put them, but could not delete them."""
+    """The number of rows that were skipped because this relay had put but not yet deleted them."""
     refused: int = 0
-    """Rows that the queue can never take; they stay in the table, with the reason in `refused`."""
+    """The number of invalid or oversized rows. They stay in the table, with the reason in its
+    `refused` column."""
 
     def __init__(
         self,
@@ -211,27 +236,16 @@ class Relay:
         batch: int = 100,
         wait: float = 0.0,
     ) -> None:
-        """Take the role of the relay of `table`, which is made when it is not there.
-
-        connection: sqlite3's, or psycopg's (3, not asynchronous), outside of a transaction, for
-        this alone. In PostgreSQL the role is a lock of its session.
-        queue: gets the bytes of the rows; a handle with a codec has to be opened with raw=True.
-        batch: at most so many rows are put before they are deleted.
-        wait: seconds to stand by while another relay of this table runs.
-
-        Raises BlockingIOError when another one has the role, ValueError, TypeError, and what the
-        database raises.
-        """
         refuse_again(self, "_release")
         if not batch >= 1:
-            raise ValueError("batch is a number of rows, at least 1")
+            raise ValueError(f"batch must be at least 1, not {batch}")
         _check("wait", wait)
         if queue._encode is not None:
             raise ValueError(
-                f"{queue.path}: rows hold bytes as they are stored: open the queue with raw=True"
+                f"{queue.path}: outbox rows are already encoded; open the queue with raw=True"
             )
         if queue.options.codec.endswith("+aes"):
-            raise ValueError(f"{queue.path}: rows hold plaintext, and this queue is encrypted")
+            raise ValueError(f"{queue.path}: cannot relay plaintext rows into an encrypted queue")
         self._database = _database.wrap(connection)
         self._queue = queue
         self._batch = batch
@@ -242,19 +256,26 @@ class Relay:
     def _take_role(self, table: str, deadline: float) -> Callable[[], object]:
         while (release := self._database.try_role(table)) is None:
             if time.monotonic() >= deadline:
-                raise BlockingIOError(f"another relay of {table} is running: one is enough")
+                raise BlockingIOError(f"another relay of {table} is running; stop it first")
             time.sleep(_ROLE_S)
         return release
 
     def step(self, timeout: float = _ROOM_S) -> int:
-        """Put what is committed, at most a batch, and delete it; returns how many rows are done.
+        """Put one batch of committed rows, make the items durable, and delete the rows.
 
-        Waits for room at most `timeout` seconds for each row; the rest is for the next call.
+        Rows that remain after a timeout or an exception are retried by the next call.
 
-        Raises what put, flush and the database raise: the rows that were not deleted come again.
-        ValueError for a timeout that is none.
+        Args:
+            timeout: Seconds to wait for free space for each row.
+
+        Returns:
+            The number of rows that were deleted or refused.
+
+        Raises:
+            ValueError: `timeout` is negative.
+            MpqueueError: A put or the flush failed.
         """
-        _check("timeout", timeout)  # put would refuse it too, which is taken for the row's fault
+        _check("timeout", timeout)  # A ValueError from the put would be blamed on the row.
         rows = self._database.read(
             f"SELECT id, key, body, headers FROM {self._table} WHERE refused IS NULL "
             "ORDER BY id LIMIT ?",
@@ -295,7 +316,7 @@ class Relay:
     def _finish(self, done: dict[str, int], refused: list[tuple[str, int]]) -> None:
         if not (done or refused):
             return
-        self._queue.flush()  # once for all of them
+        self._queue.flush()
         with self._database.transaction():
             sql = f"DELETE FROM {self._table} WHERE id = ?"
             self._database.run_many(sql, [(number,) for number in done.values()])
@@ -313,11 +334,16 @@ class Relay:
         until_empty: bool = False,
         stop: Callable[[], bool] = lambda: False,
     ) -> None:
-        """step() again and again, with a pause of `interval` seconds when no row is there.
+        """Call `step()` repeatedly. While the queue is full, rows stay in the table.
 
-        Returns when `stop()` is true, looked at after each step, or with until_empty when no row
-        is left. A row that a full queue does not take waits. Raises what step() raises, ValueError
-        for an interval that is none.
+        Args:
+            interval: Seconds to sleep after a step that made no progress.
+            until_empty: Return when no rows are pending.
+            stop: Called after each step. A true result ends the loop.
+
+        Raises:
+            ValueError: `interval` is negative.
+            MpqueueError: A put or a flush failed.
         """
         _check("interval", interval)
         while True:
@@ -328,12 +354,12 @@ class Relay:
                 time.sleep(interval)
 
     def pending(self) -> int:
-        """Rows that are to be put, without those that were refused."""
+        """Return the number of rows waiting to be relayed, excluding refused rows."""
         query = f"SELECT count(*) FROM {self._table} WHERE refused IS NULL"
         return int(self._database.read(query)[0][0])
 
     def close(self) -> None:
-        """Give the role back. Connection and queue stay open. Idempotent."""
+        """Release the relay lock if it is held. The connection and the queue stay open."""
         release, self._release = self._release, lambda: None
         release()
 

@@ -1,12 +1,11 @@
-"""What inbox, outbox and relay ask of a database: SQLite by sqlite3, PostgreSQL by psycopg 3.
+"""Adapters for sqlite3 and psycopg 3 connections, used by the inbox, the outbox and the relay.
 
-Owns the beginning and the end of a transaction on the user's connection, whichever way that
-connection is set up to begin its own. Never closes the connection, never changes a setting of it,
-never shares a transaction with somebody who began it elsewhere.
+An adapter begins and ends transactions on the user's connection in any autocommit mode. It never
+closes the connection or changes its settings.
 
-I1  What `transaction()` began is what its end commits. A savepoint set first and released last
-    proves it: a commit or rollback inside the block takes the savepoint away.
-I2  Rows are read as tuples, whatever row or cursor factory the connection has.
+I1  `transaction()` commits only the transaction that it began. It verifies this with a savepoint,
+    which a commit or rollback inside the block would remove.
+I2  Rows are read as tuples, regardless of the connection's row factory or cursor factory.
 """
 
 from __future__ import annotations
@@ -21,12 +20,14 @@ from typing import TYPE_CHECKING, Any, Protocol
 from mpqueue._util import descriptors
 from mpqueue.exceptions import MpqueueError
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
+if TYPE_CHECKING:
     import psycopg
 
     Connection = sqlite3.Connection | psycopg.Connection[Any]
+else:
+    Connection = Any  # psycopg is optional.
 
 _SYNCHRONOUS = ("off", "normal", "full", "extra")
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,30}", re.ASCII)
@@ -35,10 +36,10 @@ _POINT = "mpqueue_point"
 
 
 class WeakDurability(MpqueueError, ValueError):
-    """The database may forget a commit in a power cut; nothing was done. `settings` says why."""
+    """The database was refused because its settings can lose a commit in a power failure."""
 
     settings: dict[str, str]
-    """Its settings, as `durability()` reports them."""
+    """The database settings, as reported by `durability()`."""
 
     def __init__(self, message: str = "", settings: dict[str, str] | None = None) -> None:
         super().__init__(message)
@@ -46,73 +47,74 @@ class WeakDurability(MpqueueError, ValueError):
 
 
 class TransactionError(MpqueueError, RuntimeError):
-    """The connection is in a transaction where it must not be, or the other way round."""
+    """A transaction was unexpectedly open, missing or ended, or an item was settled too early."""
 
 
 class Database(Protocol):
-    """One connection. SQL is written with `?` for arguments."""
+    """A database connection. SQL statements use `?` as the parameter placeholder."""
 
     kind: str
-    """ "sqlite" or "postgres"."""
+    """Either "sqlite" or "postgres"."""
 
     def transaction(
         self, before_commit: Callable[[], None] = ...
     ) -> contextlib.AbstractContextManager[None]:
-        """A transaction of its own: committed at the end, rolled back on any exception.
+        """Run the block in a new transaction. Commit on success and roll back on an exception.
 
         `before_commit` runs after the block, and only if the transaction is still intact.
 
-        Raises TransactionError when the connection is in one already, and at the end when the
-        block ended it.
+        Raises:
+            TransactionError: A transaction is already open, or the block ended the new one.
         """
 
     def require_transaction(self) -> None:
-        """TransactionError when the next statement would be committed by itself."""
+        """Raise TransactionError if the next statement would be autocommitted."""
 
     def run(self, sql: str, arguments: Sequence[object] = ()) -> int:
-        """One statement; returns how many rows it changed."""
+        """Execute a statement and return the number of changed rows."""
 
     def run_many(self, sql: str, arguments: Iterable[Sequence[object]]) -> None:
-        """One statement for each sequence of arguments."""
+        """Execute a statement once for each sequence of arguments."""
 
     def read(self, sql: str, arguments: Sequence[object] = ()) -> list[tuple[Any, ...]]:
-        """One query in a transaction that is over when it returns."""
+        """Return the rows of a query without leaving a new transaction open."""
 
     def table(self, name: str) -> str:
-        """The table's name as SQL. ValueError when it is not a plain one."""
+        """Return the quoted table name. Raise ValueError if it is not a simple identifier."""
 
     def index(self, table: str, columns: str) -> str:
-        """A statement that makes an index when there is none on these columns."""
+        """Return a statement that creates an index on the columns unless it exists."""
 
     def create(self, table: str, *statements: str) -> None:
-        """Run the statements in one transaction, unless the table is there.
+        """Run the statements in one transaction unless the table exists.
 
-        Raises WeakDurability when it is one that does not outlive a crash.
+        Raises:
+            WeakDurability: The existing table would not survive a crash.
         """
 
     def try_role(self, table: str) -> Callable[[], object] | None:
-        """Take what one process has at a time for a table: a call that gives it back, or None."""
+        """Take the table's relay lock and return its release function, or None if it is held."""
 
     def settings(self) -> tuple[dict[str, str], str]:
-        """What decides whether a commit lasts, and in words why it may not ("" when it does)."""
+        """Return the durability settings and a description of their weakness ("" if none)."""
 
 
 def wrap(connection: Connection) -> Database:
-    """The Database of a connection. TypeError for one of another kind."""
+    """Return the adapter for a connection. Raise TypeError if its type is not supported."""
     if isinstance(connection, sqlite3.Connection):
         return Sqlite(connection)
     psycopg = sys.modules.get("psycopg")
     if psycopg is not None and isinstance(connection, psycopg.Connection):
         return Postgres(connection)
     raise TypeError(
-        f"{type(connection).__module__}.{type(connection).__qualname__} is no sqlite3.Connection "
-        "and no psycopg.Connection (version 3, not its asynchronous one)"
+        "connection must be a sqlite3.Connection or a synchronous psycopg.Connection (version 3), "
+        f"not {type(connection).__module__}.{type(connection).__qualname__}"
     )
 
 
-def _quoted(name: str, pattern: re.Pattern[str], what: str) -> str:
+def _quoted(name: str, pattern: re.Pattern[str], allowed: str) -> str:
     if not isinstance(name, str) or pattern.fullmatch(name) is None:
-        raise ValueError(f"{name!r} is no name of a table here: {what}")
+        raise ValueError(f"invalid table name {name!r}; use {allowed}")
     return ".".join(f'"{part}"' for part in name.split("."))
 
 
@@ -121,12 +123,12 @@ def _index_name(table: str, columns: str) -> str:
 
 
 def require_durable(database: Database, allow_weak: bool) -> None:
-    """WeakDurability when the settings are weak and that is not allowed."""
+    """Raise WeakDurability if commits are not durable, unless `allow_weak` is set."""
     settings, weakness = database.settings()
     if weakness and not allow_weak:
         raise WeakDurability(
-            f"a commit here may be gone after a power cut: {weakness}; or pass allow_weak=True "
-            "where that may be",
+            f"the database can lose a commit in a power failure: {weakness}, or pass "
+            "allow_weak=True to accept the risk",
             settings,
         )
 
@@ -137,10 +139,10 @@ def text(value: Any) -> str:
 
 
 class Sqlite:
-    """sqlite3, in each of its modes: legacy with any isolation_level, autocommit on or off.
+    """The adapter for sqlite3, with any `isolation_level` or `autocommit` setting.
 
-    With autocommit=False a transaction is open at any time, and nothing tells whether it was used:
-    what was done in it before belongs to the next one here.
+    With autocommit=False a transaction is always open, and sqlite3 does not report whether it has
+    been used. Uncommitted statements therefore become part of the adapter's next transaction.
     """
 
     kind = "sqlite"
@@ -151,17 +153,16 @@ class Sqlite:
 
     @property
     def _always_open(self) -> bool:
-        """Python 3.12's autocommit=False: the module begins anew after each commit."""
+        """Whether sqlite3 begins a transaction after each commit (autocommit=False, 3.12+)."""
         return getattr(self._connection, "autocommit", None) is False
 
     @contextlib.contextmanager
     def transaction(self, before_commit: Callable[[], None] = lambda: None) -> Iterator[None]:
-        """See Database. IMMEDIATE: it waits for its turn now, and no deadlock comes later."""
+        """Run a transaction. BEGIN IMMEDIATE takes the write lock first to avoid deadlocks."""
         if not self._always_open:
             if self._connection.in_transaction:
                 raise TransactionError(
-                    "the connection is in a transaction that was begun before: commit it or roll "
-                    "it back first"
+                    "the connection is already in a transaction; commit it or roll it back first"
                 )
             self.run("BEGIN IMMEDIATE")
         self._inside = True
@@ -220,10 +221,10 @@ class Sqlite:
         finally:
             cursor.close()
             if self._always_open and not self._inside:
-                self._connection.commit()  # else the next query would see what this one saw
+                self._connection.commit()  # The next query must not reuse this snapshot.
 
     def table(self, name: str) -> str:
-        """See Database. Of the main file: one that is attached commits by itself in a crash."""
+        """Quote a table of the main database. Commits across attached files may not be atomic."""
         return "main." + _quoted(name, _NAME, "up to 31 letters, digits and _")
 
     def index(self, table: str, columns: str) -> str:
@@ -245,11 +246,10 @@ class Sqlite:
         )
 
     def try_role(self, table: str) -> Callable[[], object] | None:
-        """See Database. A lock of a file beside the database: closing a descriptor of that itself
-        would drop the locks that SQLite has on it."""
+        """Lock a separate file, because closing the database file would drop SQLite's locks."""
         file = self._file()
         if not file:
-            return lambda: None  # of this connection alone
+            return lambda: None  # An in-memory database is private to its connection.
         descriptor = descriptors.open_like(f"{file}-{table}-relay", file)
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -268,25 +268,25 @@ class Sqlite:
             "synchronous": _SYNCHRONOUS[level] if level < len(_SYNCHRONOUS) else str(level),
         }
         if not found["file"]:
-            return found, "the database has no file, it ends with its process"
+            return found, "the database has no file; use a database on disk"
         if journal in ("memory", "off"):
             return found, (
-                f"journal_mode is {journal}, so that even the death of a process inside a commit "
-                "can damage the database; PRAGMA journal_mode=WAL mends it"
+                f"journal_mode is {journal}, so even a process crash during a commit can corrupt "
+                "the database; run PRAGMA journal_mode=WAL"
             )
         # Deleting the journal is the commit; only EXTRA syncs the directory after that.
         least = 3 if journal == "delete" else 2
         if level < least:
             return found, (
-                f"synchronous is {found['synchronous']} with journal_mode {journal}; PRAGMA "
-                "journal_mode=WAL and PRAGMA synchronous=FULL mend it"
+                f"synchronous is {found['synchronous']} with journal_mode {journal}; run PRAGMA "
+                "journal_mode=WAL and PRAGMA synchronous=FULL"
                 + (", or PRAGMA synchronous=EXTRA" if journal == "delete" else "")
             )
         return found, ""
 
 
 class Postgres:
-    """psycopg 3, autocommit or not."""
+    """The adapter for psycopg 3, with or without autocommit."""
 
     kind = "postgres"
 
@@ -299,11 +299,11 @@ class Postgres:
     def _require_idle(self) -> None:
         info, status = self._connection.info, self._psycopg.pq
         if info.pipeline_status != status.PipelineStatus.OFF:
-            raise TransactionError("the connection is in pipeline mode: leave that first")
+            raise TransactionError("the connection is in pipeline mode; exit the pipeline first")
         if info.transaction_status != status.TransactionStatus.IDLE:
             raise TransactionError(
-                "the connection is in a transaction that was begun before (without autocommit a "
-                "SELECT begins one): commit it or roll it back first"
+                "the connection is already in a transaction (without autocommit, even a SELECT "
+                "begins one); commit it or roll it back first"
             )
 
     def _cursor(self) -> psycopg.Cursor[tuple[Any, ...]]:
@@ -356,9 +356,9 @@ class Postgres:
         return rows
 
     def table(self, name: str) -> str:
-        """See Database. Without a schema it is found by the search_path."""
-        what = "up to 31 letters, digits and _, and before them a schema and a dot"
-        return _quoted(name, _NAME_IN_SCHEMA, what)
+        """Quote a table name. A name without a schema is resolved through the search_path."""
+        allowed = "up to 31 letters, digits and _, optionally preceded by a schema and a dot"
+        return _quoted(name, _NAME_IN_SCHEMA, allowed)
 
     def index(self, table: str, columns: str) -> str:
         """See Database."""
@@ -366,11 +366,13 @@ class Postgres:
         return f"CREATE INDEX IF NOT EXISTS {name} ON {self.table(table)} ({columns})"
 
     def create(self, table: str, *statements: str) -> None:
-        """See Database. Asks first: who may write there need not be allowed to create."""
+        """Create the table only if it is missing, since the user may lack the CREATE privilege."""
         query = "SELECT relpersistence::text FROM pg_class WHERE oid = to_regclass(?)"
         found = self.read(query, [self.table(table)])
         if found and text(found[0][0]) != "p":
-            raise WeakDurability(f"{table} is UNLOGGED or TEMPORARY: a crash empties it")
+            raise WeakDurability(
+                f"{table} is UNLOGGED or TEMPORARY, so a crash would empty it; use a regular table"
+            )
         if found:
             return
         with self.transaction():
@@ -380,14 +382,14 @@ class Postgres:
                 self.run(statement)
 
     def try_role(self, table: str) -> Callable[[], object] | None:
-        """See Database. A lock of the session."""
+        """Take a session-level advisory lock."""
         arguments = "(hashtext('mpqueue relay'), hashtext(to_regclass(?)::oid::text))"
         name = [self.table(table)]
         if not self.read(f"SELECT pg_try_advisory_lock{arguments}", name)[0][0]:
             return None
 
         def release() -> None:
-            with contextlib.suppress(self._psycopg.Error):  # the session has gone, and its locks
+            with contextlib.suppress(self._psycopg.Error):  # A lost session holds no locks.
                 self.read(f"SELECT pg_advisory_unlock{arguments}", name)
 
         return release
@@ -399,7 +401,7 @@ class Postgres:
         found = dict(zip(names, map(text, self.read(f"SELECT {query}")[0]), strict=True))
         weak = [name for name in names if found[name] == "off"]
         if weak:
-            return found, f"{' and '.join(weak)} is off; SET it on, or in postgresql.conf"
+            return found, f"{' and '.join(weak)} is off; enable it with SET or in postgresql.conf"
         return found, ""
 
 
@@ -410,12 +412,12 @@ def _formatted(sql: str) -> str:
 def _ended_inside() -> TransactionError:
     return TransactionError(
         "the transaction was ended inside the block (by commit(), rollback(), executescript() or "
-        "`with connection:`): leave its end to the block"
+        "`with connection:`); remove that call, because the block commits on exit"
     )
 
 
 def _not_begun() -> TransactionError:
     return TransactionError(
-        "the connection is not in a transaction and would commit this row by itself: begin one, "
-        "and write what belongs together in it"
+        "the connection is not in a transaction, so the outbox row would be committed alone; "
+        "begin a transaction that includes the related changes"
     )

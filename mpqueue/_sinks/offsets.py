@@ -1,9 +1,9 @@
-"""Marks: one pair of numbers, kept where the items of a queue go, says which of them are there.
+"""Compute marks, the sink offsets that identify the last item a sink has stored.
 
-I1  A mark is (epoch, seq) of the frame that an item lies in now, which is not its id once it was
-    moved. No two items ever have the same one.
-I2  `in_order` gives out items by ascending marks. The one kind that a consumer gets out of order,
-    items that were put off, goes to the end of the queue first and gets a mark there.
+I1  A mark is the (epoch, sequence number) of the frame that currently stores an item. Marks are
+    unique. A moved item keeps its id but gets a new mark.
+I2  `in_order` returns items in ascending mark order. Only delayed items are delivered out of order,
+    so it moves them to the tail of the queue, where they get new marks.
 """
 
 from __future__ import annotations
@@ -29,36 +29,37 @@ _ROOM_S = 1.0
 
 
 class Marks:
-    """The marks of a queue's items. The epoch of a moved one is read from the segment files."""
+    """Map items to marks. The epoch of a moved item is read from the segment files."""
 
     def __init__(self, queue: Queue[Any]) -> None:
-        """Looks at the files when it has to."""
         self._queue = queue
         self._uuid = queue.uuid
         self.lives = read_meta(Path(queue.path))[0].lives
-        """What the queue was before each time that it was copied: uuid, and the last epoch."""
+        """The UUID and last epoch of each queue that this one was copied from, oldest first."""
         self.born = self.lives[-1][1] + 1 if self.lives else 0
         """The first epoch whose items have this queue's uuid in their ids."""
-        self._starts: list[Mark] = []  # first seq, epoch
+        self._starts: list[Mark] = []  # The (first sequence number, epoch) of each segment.
         self._until = 0
 
     def of(self, item: Item[Any]) -> Mark:
-        """The mark of a reserved item. Raises OSError."""
+        """Return the mark of a reserved item. Reading the segment files may raise OSError."""
         seq = item.seq
         return (int(item.id.split(":")[1]) if self.is_own(item) else self._epoch_at(seq)), seq
 
     def is_own(self, item: Item[Any]) -> bool:
-        """The item lies where it was put, and its id is made of its mark."""
+        """Return whether the item was put into this queue and has never been moved."""
         return item.id.startswith(self._uuid) and item.id.endswith(f":{item.seq}")
 
     def epochs(self) -> list[int]:
-        """The epochs whose frames are still there, ascending, and the current one."""
+        """Return the epochs of the remaining segments in ascending order, or the current epoch."""
         self._look()
         return sorted({epoch for _, epoch in self._starts})
 
     def first_own(self) -> int:
-        """The first seq that was put, or will be, since this queue was last copied, or one behind
-        it when its segment is gone."""
+        """Return the first sequence number assigned since this queue was last copied.
+
+        The result is higher if the segment with that number has been reclaimed.
+        """
         self._look()
         own = (seq for seq, epoch in self._starts if epoch >= self.born)
         return min(own, default=self._until)
@@ -87,9 +88,9 @@ class Marks:
 
 
 def in_order(consumer: Consumer[Any], items: list[Item[Any]]) -> list[Item[Any]]:
-    """The reserved items without those that were put off: these go to the end of the queue.
+    """Move the delayed items to the tail of the queue and return the other items (I2).
 
-    A consumer gets them when they are due, by their old seqs, behind items with higher marks.
+    A delayed item keeps its sequence number, so it may be delivered after items with higher marks.
     """
     if not any(map(_EXTENSION, items)) or not any(map(_put_off, items)):
         return items
@@ -100,7 +101,7 @@ def in_order(consumer: Consumer[Any], items: list[Item[Any]]) -> list[Item[Any]]
             continue
         try:
             consumer.requeue(item)
-        except Full:  # what is taken meanwhile makes room
+        except Full:  # Retry after other items have been acked and have freed space.
             item._unreserve(_ROOM_S)
     return found
 

@@ -1,17 +1,17 @@
-"""Forwarding: the items of a queue into an engine that other machines reach, each once, in order.
+"""Forward the items of a queue to a broker, database, file or command, in order.
+
+The destination is called a sink. It stores the mark (epoch and sequence number) of its last record,
+so forwarding resumes after a crash without gaps or duplicates. A command cannot store a mark and
+may receive a batch twice.
 
 >>> from mpqueue.forward import Forwarder, open_sink  # doctest: +SKIP
 >>> with mpqueue.Queue("spool", raw=True) as queue:  # doctest: +SKIP
 ...     Forwarder(queue, open_sink("redis://broker/0")).run()
-
-Reading order: `record` is what travels, `sink` what an engine has to offer, `forwarder` the loop,
-`feed` where its batches come from, `reconcile` what it does on every connect, `mpqueue._core.forward_state`
-what it remembers. One file for each engine follows.
 """
 
 from __future__ import annotations
 
-from mpqueue._sinks.offsets import Mark
+from mpqueue._model.mark import Mark
 from mpqueue.forward.forwarder import Forwarder
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import (

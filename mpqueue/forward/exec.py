@@ -1,14 +1,14 @@
-"""A command: `exec:COMMAND`, which gets each batch as lines of JSON on its input.
+"""The `exec:COMMAND` sink, which pipes each batch to a shell command as JSON lines.
 
-| it ends with | then |
-|---|---|
-| 0 | the batch is done |
-| 65, 100 | it can never take one of them: tried by halves, until that one is alone |
-| 126, 127 | it cannot be run: a person has to look |
-| anything else, a signal, or not in time | tried again after a pause |
+The command's exit status determines the outcome:
 
-A command does not tell what it had done when it was interrupted. So the queue's own mark counts,
-and a batch may come twice; the `id` in each line is then the same.
+- 0 confirms the batch.
+- 65 or 100 rejects a record permanently. The batch is halved until that record is isolated.
+- 126 or 127 means that the command cannot be run, and forwarding stops.
+- Any other status, a signal or a timeout causes a retry after a delay.
+
+An interrupted command cannot report its progress, so forwarding resumes from the mark stored in the
+queue. A batch may therefore be repeated, with the same `id` in each line.
 """
 
 from __future__ import annotations
@@ -36,13 +36,12 @@ _CANNOT_RUN = (126, 127)
 
 
 class Command:
-    """A `Sink`. See the module."""
+    """A `Sink` that runs a command for each batch."""
 
     def __init__(self, url: str, terms: Terms) -> None:
-        """Raises ValueError without a command."""
         self._command = url.partition(":")[2]
         if not self._command.strip():
-            raise ValueError("exec: there is no command: exec:COMMAND ARG ...")
+            raise ValueError("the exec: URL has no command; use exec:COMMAND ARG ...")
         self.name = f"exec {_program(self._command)}"
         self._timeout_s = terms.timeout_s
         self._queue = ""
@@ -65,10 +64,10 @@ class Command:
                 self._confirmed = batch[-1].mark
                 return len(batch)
             if code in _CANNOT_RUN:
-                raise SinkRefused(f"exit status {code}, which means that it cannot be run")
+                raise SinkRefused(f"the command cannot be run (exit status {code}); check its path")
             if code not in _NEVER:
-                what = f"exit status {code}" if code > 0 else _SIGNALS.get(-code, f"signal {-code}")
-                raise SinkUnavailable(f"ended with {what}")
+                cause = f"exit status {code}" if code > 0 else _SIGNALS.get(-code, f"signal {-code}")
+                raise SinkUnavailable(f"the command ended with {cause}")
             if len(batch) == 1:
                 raise RecordRefused(f"exit status {code}")
             batch = batch[: len(batch) // 2]
@@ -86,13 +85,13 @@ class Command:
             stdin=subprocess.PIPE,
             env={**os.environb, MARK: guard.mark},
             process_group=0,
-            close_fds=False,  # what is our own closes itself, the guard's pipe not too early
+            close_fds=False,  # The reaper's pipe must stay open until the exec closes it.
         )
         try:
             guard.tell(process.pid)
             process.communicate(data, timeout=self._timeout_s)
         except subprocess.TimeoutExpired:
-            raise SinkUnavailable("took longer than --timeout") from None
+            raise SinkUnavailable("the command took longer than --timeout") from None
         finally:
             if process.poll() is None:
                 os.killpg(process.pid, signal.SIGKILL)

@@ -1,8 +1,7 @@
-"""The forwarder's side of the queue: batches of reserved items with their records, in order.
+"""Reserve ordered batches of items for the forwarder.
 
-I1  An item stays in hand for as long as the sink takes: `lease_timeout` is for handlers, and one
-    that ran out here would make a dead letter of an item for an outage.
-I2  What is given back has had no attempt.
+I1  Leases are extended while the sink works, so that an outage does not dead-letter items.
+I2  Releasing an item does not count as a delivery attempt.
 I3  At most one batch is reserved ahead of the one that is being sent.
 """
 
@@ -24,19 +23,18 @@ _LEASE_S = 86_400.0
 
 
 class Batch(NamedTuple):
-    """Items in hand, and the record of each."""
+    """Reserved items and their corresponding records."""
 
     items: list[Item[Any]]
     records: list[Record]
 
 
 class Feed:
-    """See the module."""
+    """Hold the current batch and, when there is a backlog, a prefetched one."""
 
     def __init__(
         self, consumer: Consumer[Any], records: Records, most: int, most_bytes: int
     ) -> None:
-        """most, most_bytes: the items of a batch, and their bodies together."""
         self.consumer = consumer
         self._records = records
         self._most = most
@@ -45,9 +43,9 @@ class Feed:
         self._ahead: Batch | Exception | None = None
 
     def take(self, linger: float, timeout: float | None) -> Batch | None:
-        """The next batch, once the one before is settled; None when nothing came in time.
+        """Return the next batch, or None after `timeout` seconds.
 
-        Times are seconds. Raises what reserve_many() does, CodecError, OSError.
+        The previous batch must be settled. An error from prefetching is raised here.
         """
         ahead, self._ahead, self._current = self._ahead, None, None
         if isinstance(ahead, Exception):
@@ -56,7 +54,7 @@ class Feed:
         return self._current
 
     def look_ahead(self) -> None:
-        """Makes the next batch, where a full one tells of a backlog. Its errors wait for take()."""
+        """Reserve the next batch if the current one is full, which indicates a backlog."""
         if self._ahead is None and self._current and len(self._current.items) == self._most:
             try:
                 self._ahead = self._reserve(0, 0)
@@ -64,7 +62,7 @@ class Feed:
                 self._ahead = error
 
     def give_back(self) -> None:
-        """All that is not settled is ready again."""
+        """Return all unsettled items to the queue."""
         if self._current is not None:
             _give_back(self._current.items)
             self._current = None
@@ -89,7 +87,7 @@ class Feed:
                     item.extend_lease(_LEASE_S)
                 if items := in_order(self.consumer, items):
                     return Batch(items, self._records.of(items))
-            except StaleItem:  # the lease was too short even to collect so many
+            except StaleItem:  # A lease expired while the batch was being collected.
                 _give_back(items)
                 most = max(1, most // 2)
             except BaseException:
@@ -99,6 +97,6 @@ class Feed:
 
 def _give_back(items: Iterable[Item[Any]]) -> None:
     for item in items:
-        with contextlib.suppress(MpqueueError):  # whatever has ended the work is the one to tell
+        with contextlib.suppress(MpqueueError):  # Do not mask the original error.
             if not item.settled:
                 item._unreserve()

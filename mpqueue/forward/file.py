@@ -1,6 +1,6 @@
-"""A file: `file:/PATH?max_bytes=100000000&backups=9`, a line of JSON for each record.
+"""The `file:/PATH?max_bytes=N&backups=N` sink, which appends one JSON line per record.
 
-How it has each record once, through deaths and rotations, is told in `mpqueue._sinks.rotating_file`.
+See `mpqueue._sinks.rotating_file` for crash recovery and rotation.
 """
 
 from __future__ import annotations
@@ -23,17 +23,16 @@ if TYPE_CHECKING:
 
 
 class LinesFile:
-    """A `Sink`. See the module."""
+    """A `Sink` that appends to a rotating file."""
 
     def __init__(self, url: str, terms: Terms) -> None:
-        """Raises ValueError for a URL that cannot be."""
         parts = urlsplit(url)
         self._path = unquote(parts.path)
         if parts.netloc or not self._path or "\0" in self._path:
-            raise ValueError(f"{url!r} names no file of this machine: file:/PATH")
+            raise ValueError(f"{url!r} does not name a local file; use file:/PATH")
         given = dict(parse_qsl(parts.query, keep_blank_values=True))
         if given.keys() - {"max_bytes", "backups"} or not all(map(str.isdecimal, given.values())):
-            raise ValueError(f"{url!r}: behind ? go max_bytes=N and backups=N, whole numbers")
+            raise ValueError(f"{url!r}: the only options are the integers max_bytes and backups")
         self._max_bytes = int(given["max_bytes"]) if "max_bytes" in given else None
         self._backups = int(given["backups"]) if "backups" in given else None
         self.name = f"file {os.path.abspath(self._path)}"
@@ -44,27 +43,27 @@ class LinesFile:
     def open(self, source: Source) -> None:
         """See Sink."""
         self.close()
-        self._queue = source.line or source.uuid  # one file goes on with the backup of its queue
+        self._queue = source.line or source.uuid  # A restored backup continues the same file.
         try:
             if self._is_marked():
                 if source.renamed:
                     raise SinkRefused(
-                        "has one mark, whatever the name: forward to another file to begin anew, "
-                        "or without --name to go on"
+                        "the file was written under a different queue name; forward to another "
+                        "file to start over, or omit --name to continue"
                     )
                 self._take()
-            else:  # it is left alone until there is a record for it: this may be a mere check
+            else:  # Create nothing before the first write, because the caller may be check().
                 _check_writable(os.path.realpath(self._path))
         except OSError as error:
             raise SinkUnavailable(str(error)) from error
 
     def _is_marked(self) -> bool:
-        """As this queue's. Raises SinkRefused where it cannot become that, OSError."""
+        """Return whether the file has this queue's mark. Raise SinkRefused if it is unusable."""
         if os.path.exists(self._path) and not os.path.isfile(self._path):
-            raise SinkRefused("is no regular file, which alone can be marked")
+            raise SinkRefused("the path is not a regular file; use exec: for pipes and devices")
         queue = written_from(self._path)
         if queue not in (None, self._queue):
-            raise SinkRefused("has the items of another queue")
+            raise SinkRefused("the file has the items of another queue; choose a different file")
         return queue is not None
 
     def _take(self) -> MarkedFile:
@@ -86,7 +85,7 @@ class LinesFile:
         """See Sink."""
         try:
             if self._file is None and self._is_marked():
-                raise SinkUnavailable("a copy of this queue has written there meanwhile")
+                raise SinkUnavailable("a copy of this queue has started writing to the file")
             file = self._file or self._take()
             file.write((record.mark, line(self._queue, record)) for record in batch)
         except OSError as error:
@@ -101,7 +100,7 @@ class LinesFile:
 
 
 def _check_writable(path: str) -> None:
-    """Raises OSError unless the file, and its mark beside it, can be written or made."""
+    """Raise OSError unless the file and its mark file can be written or created."""
     for name in (path, f"{path}.mark"):
         try:
             os.close(os.open(name, os.O_RDWR | os.O_CLOEXEC))

@@ -1,14 +1,13 @@
-"""The loop: reserve a batch, have the sink take it, ack it. It is the one consumer of the queue.
+"""The forwarding loop, which reserves a batch, writes it to the sink and acks it.
 
-I1  An item is acked only when the sink has said that it is there to stay, or, on connecting, shows
-    that it is.
-I2  After any error nothing is acked. What was reserved is ready again, without counting as an
-    attempt, and the next connect asks the sink for its last record.
-I3  Records go in the order of their marks, and each batch is a prefix of what is ready. So the
-    sink's last record stands for all before it. A delayed item has no mark until it is due.
+I1  An item is acked only after the sink has confirmed it or reported a mark that covers it.
+I2  After an error, unconfirmed items are released without counting a delivery attempt, and the next
+    connection reads the sink's mark again.
+I3  Records are sent in mark order without gaps, so the sink's last record implies all earlier ones.
+    A delayed item gets its mark when it becomes due.
 
-Killed between the sink's confirmation and the ack: the items come again and lie at or below the
-sink's last record, so they are acked without being sent.
+If the process crashes between a confirmation and the ack, the redelivered items are at or below the
+sink's mark and are acked without being sent.
 """
 
 from __future__ import annotations
@@ -46,24 +45,46 @@ if TYPE_CHECKING:
 
 _NOTHING: Mark = (0, 0)
 _ASK_S = 5.0
-"""How often an idle sink is asked: what it has lost is in the queue only for the time of retain."""
+"""Seconds between checks of an idle sink. A loss must be detected before `retain` expires."""
 
 
 class Forwarder:
-    """Forwards a queue into a sink: each item once, in order, through deaths on either side."""
+    """Forward a queue to a sink in order, resuming after crashes on either side.
+
+    The forwarder does not connect until `run()` or `check()` is called.
+
+    Args:
+        queue: The source. If it has a codec, open it with `raw=True`, or with an encryption codec
+            that returns bytes.
+        sink: The destination, usually from `open_sink()`.
+        name: The queue's name in the sink. Defaults to the previously used name, or else the name
+            of the queue's directory.
+        batch: The maximum number of records in a batch.
+        batch_bytes: The maximum total body size of a batch, in bytes.
+        linger: Seconds to wait for more items after the first item of a batch.
+        patience: Seconds to keep retrying an unavailable sink. With None, a failure of the first
+            connection is raised, and later failures are retried indefinitely.
+        wait: Seconds to wait for another consumer to exit.
+        strict: Raise `SinkLost` if the sink has lost records that cannot be resent. A sink at a new
+            address is then also expected to have all previously confirmed records.
+        say: Receives warnings for the operator. By default they are logged.
+
+    Raises:
+        ValueError: An argument is invalid, or the queue must be opened with `raw=True`.
+    """
 
     sent: int = 0
-    """Records that the sink took."""
+    """The number of records that the sink has accepted."""
     skipped: int = 0
-    """Items that it had already: their ack had not come through."""
+    """The number of items that were acked without being sent because the sink already had them."""
     resent: int = 0
-    """Records that it had lost and was sent again."""
+    """The number of records that were sent again because the sink had lost them."""
     lost: int = 0
-    """Records that it had lost and that were no longer there, at most."""
+    """An upper bound on the number of records that the sink lost and that could not be resent."""
     dead: int = 0
-    """Items that it can never take; they are dead letters now."""
+    """The number of items that were dead-lettered, usually because the sink rejected them."""
     damaged: int = 0
-    """Times that damage was met in the queue and passed."""
+    """The number of times that corrupt data in the queue was skipped."""
 
     def __init__(
         self,
@@ -79,26 +100,12 @@ class Forwarder:
         strict: bool = False,
         say: Callable[[str], object] | None = None,
     ) -> None:
-        """Nothing is connected before run().
-
-        queue: opened with raw=True where it has a codec, or with one that gives bytes.
-        name: what the queue is called in the sink; None is what it was called before, at first the
-        name of its directory. batch, batch_bytes: records are sent so many at a time at most.
-        linger: seconds to wait for more once there is one. patience: seconds to go on trying while
-        the sink does not work; None is for ever once it was reached, and not at all before.
-        wait: seconds to stand by while another process is the consumer. strict: raise SinkLost
-        instead of going on when the sink has lost records for good, and expect all that was
-        confirmed of a sink at another address, too. say: gets what an operator should know;
-        None is the log.
-
-        Raises ValueError.
-        """
         if not batch >= 1 or not batch_bytes >= 1:
-            raise ValueError("batch and batch_bytes are numbers from 1 up")
+            raise ValueError(f"batch ({batch}) and batch_bytes ({batch_bytes}) must be at least 1")
         if name is not None and not re.fullmatch(r"[A-Za-z0-9_-]{1,64}", name):
-            raise ValueError(f"name is {name!r}: up to 64 letters, digits, _ and - are possible")
+            raise ValueError(f"invalid name {name!r}; use up to 64 letters, digits, _ and -")
         if queue._encode is not None and not queue.options.codec.endswith("+aes"):
-            raise ValueError(f"{queue.path}: stored bytes are forwarded: open it with raw=True")
+            raise ValueError(f"{queue.path}: only bytes can be forwarded; open it with raw=True")
         self._queue = queue
         self._sink = sink
         self._name = name
@@ -115,13 +122,11 @@ class Forwarder:
         self._reached = False
         self._failing_since: float | None = None
         self._failing_as = ""
-        self._stuck = False  # it can be reached, but takes nothing
-        self._last: Mark = _NOTHING
-        self._there: Mark | None = None  # as `_last`, but never of the original of a backup
-        self._receipt = 0  # of `_last`
+        self._stuck = False  # The sink accepts connections, but writes fail.
+        self._last: Mark = _NOTHING  # Includes records sent by the original of a backup.
+        self._there: Mark | None = None  # The expected result of high_water().
+        self._receipt = 0  # The sink's receipt for `_last`.
         self._renamed = False
-
-    # ---- the loop
 
     def run(
         self,
@@ -130,16 +135,22 @@ class Forwarder:
         alive: Callable[[], object] = lambda: None,
         interval: float = math.inf,
     ) -> None:
-        """Forward until the queue is sealed and drained, or with `once` until nothing is ready.
+        """Take the consumer role and forward items until the queue is sealed and drained.
 
-        alive: called from the first connection on, between batches, and every `interval` seconds
-        while there is nothing to do: for a watchdog.
+        The call can be interrupted at any point, for example by KeyboardInterrupt. The next run
+        resumes after the sink's last record.
 
-        Blocks. An exception out of a signal handler, KeyboardInterrupt for example, may end it at
-        any moment: what was not acked comes again, and is not sent twice.
+        Args:
+            once: Return as soon as no item is ready.
+            alive: A heartbeat callback, called between batches, between retries and while idle.
+            interval: The maximum number of seconds between heartbeats while idle.
 
-        Raises ConsumerBusy, SinkUnavailable when patience is at its end, SinkRefused, SinkLost,
-        Poisoned once all is sent that a poisoned queue hands out, and what reserve and ack raise.
+        Raises:
+            ConsumerBusy: The queue already has a consumer.
+            SinkUnavailable: The sink was unavailable for longer than `patience`.
+            SinkRefused: The sink is misconfigured or does not match this queue.
+            SinkLost: `strict` is set, and the sink has lost records that cannot be resent.
+            Poisoned: The queue is poisoned, and all deliverable items have been sent.
         """
         with self._queue.consumer(wait=self._wait) as consumer:
             feed = Feed(consumer, self._records, self._batch, self._batch_bytes)
@@ -167,9 +178,17 @@ class Forwarder:
                     self.dead = self._queue.stats().dead_items - dead_before
 
     def check(self) -> Mark | None:
-        """Connect, compare and leave; returns the mark of the sink's last record of this queue.
+        """Connect to the sink and verify that it matches the queue, without sending or acking.
 
-        Sends and acks nothing. Takes the consumer role for the moment. Raises as run().
+        The consumer role is held during the call.
+
+        Returns:
+            The mark of the sink's last record from this queue, or None if it has none.
+
+        Raises:
+            ConsumerBusy: The queue already has a consumer.
+            SinkUnavailable: The sink cannot be reached.
+            SinkRefused: The sink is misconfigured or does not match this queue.
         """
         with self._queue.consumer(wait=self._wait):
             confirmed = Confirmed(self._queue)
@@ -195,21 +214,21 @@ class Forwarder:
                 batch = feed.take(0 if once else self._linger, timeout)
             except Sealed:
                 return
-            except Corrupt as error:  # counted and passed: what lies behind it is whole
+            except Corrupt as error:  # The consumer has skipped the corrupt data.
                 self.damaged += 1
                 self._say(str(error))
                 continue
             if batch is not None:
                 self._deliver(feed.consumer, confirmed, batch)
                 continue
-            if self._queue.stats().poisoned:  # which lasts for as long as anybody has it open
-                self._queue.flush()  # raises Poisoned, with the reason
+            if self._queue.stats().poisoned:  # Recovery requires every handle to be closed.
+                self._queue.flush()  # Raises Poisoned with the reason.
             if once:
                 return
             if time.monotonic() - asked >= _ASK_S:
                 asked = time.monotonic()
                 if self._sink.high_water() != self._there:
-                    raise SinkUnavailable("its last record is not the one that it had confirmed")
+                    raise SinkUnavailable("the sink's last record is not the one that it confirmed")
                 self._works()
 
     def _pause(self, error: SinkUnavailable) -> None:
@@ -223,18 +242,18 @@ class Forwarder:
             raise error
         if str(error) != self._failing_as:
             self._failing_as = str(error)
-            self._say(f"{self._sink.name}: {error}; it is tried again until it works")
+            self._say(f"{self._sink.name}: {error}; retrying")
         time.sleep(self._backoff.next())
 
     def _works(self) -> None:
         self._stuck = False
         if self._failing_since is not None:
-            self._say(f"{self._sink.name}: goes on")
+            self._say(f"{self._sink.name}: forwarding resumed")
             self._failing_since = None
             self._failing_as = ""
             self._backoff.reset()
 
-    # ---- a batch
+    # ---- Sending a batch
 
     def _deliver(self, consumer: Consumer[Any], confirmed: Confirmed, batch: Batch) -> None:
         items, records = batch
@@ -265,7 +284,7 @@ class Forwarder:
             raise
 
     def _write(self, records: Sequence[Record]) -> int:
-        """How many the sink took; 0 when the first one can never be taken."""
+        """Return the number of records accepted, or 0 if the first was rejected permanently."""
         try:
             taken = self._sink.write(records)
         except RecordRefused as error:
@@ -273,7 +292,7 @@ class Forwarder:
             self._say(f"{self._sink.name}: record {records[0].mark[1]}: {error}")
             return 0
         if taken < 1:
-            raise SinkUnavailable("it took nothing")
+            raise SinkUnavailable("the sink accepted no records")
         self._last = self._there = records[taken - 1].mark
         self._receipt = getattr(self._sink, "receipt", 0)
         self._works()
@@ -294,14 +313,14 @@ class Forwarder:
             state._replace(epoch=epoch, seq=seq, since=since, sent=sent, receipt=self._receipt)
         )
 
-    # ---- connecting
+    # ---- Connecting
 
     def _connect(self, confirmed: Confirmed) -> None:
         state, last = self._meet(confirmed.state)
         if state.mark is not None:
-            # A loss is noted at once: what others write there may cover its traces.
+            # Record a loss immediately, because writes by other clients could hide it later.
             state = state._replace(receipt=self._receipt if last and last >= state.mark else -1)
-        if state != confirmed.state:  # only now: a wrong URL must not cost what is known
+        if state != confirmed.state:  # Saved after connecting, so a wrong URL changes nothing.
             confirmed.save(state)
             confirmed.sync()
         expected = state.mark
@@ -313,7 +332,7 @@ class Forwarder:
             self._mend(confirmed, expected)
 
     def _meet(self, before: State) -> tuple[State, Mark | None]:
-        """Opens the sink: what is to be expected of it, and its last record."""
+        """Open the sink, and return the state that applies to it and its last mark."""
         where = f"{_native.xxh64(self._sink.name.encode()):016x}"
         name = self._name or before.name or name_of(self._queue.path)
         self._renamed = before.name not in ("", name)
@@ -323,13 +342,14 @@ class Forwarder:
         anew = same._replace(epoch=0, seq=0, since=0, receipt=0)
         if self._renamed or before.mark is None:
             return anew, self._open(anew)
-        # An address does not tell a replica from another engine; records of this queue do.
+        # A sink at a new address is treated as a replica if it has records from this queue.
         if self._strict or self._find(anew) is not None:
             self._sink.close()
             return same, self._open(same)
         self._say(
-            f"{self._sink.name}: has nothing of this queue, and is taken for another engine: items "
-            f"up to {before.seq} went elsewhere and, without --strict, are not sent again"
+            f"{self._sink.name}: no records from this queue were found, so this is treated as a "
+            f"new sink; items up to {before.seq} went to the previous sink and are not resent "
+            "without --strict"
         )
         return anew, None
 
@@ -341,7 +361,7 @@ class Forwarder:
 
     def _find(self, state: State) -> Mark | None:
         last, self._receipt = self._ask(self._queue.uuid, state)
-        # A sink that shows nothing may answer with the mark that a backup has from its original.
+        # A sink without its own mark may echo the one that a backup inherited from its original.
         inherited = last is None or (last == state.mark and last[0] < self._marks.born)
         if inherited and self._marks.lives:
             original, receipt = self._last_of_original(state)
@@ -352,7 +372,7 @@ class Forwarder:
         return last
 
     def _ask(self, uuid: str, state: State) -> tuple[Mark | None, int]:
-        """The sink's last record of a queue, and its receipt."""
+        """Open the sink for the queue with this UUID, and return its last mark and receipt."""
         host, line = socket.gethostname(), self._queue._files_uuid
         source = Source(uuid, state.name, host, state.mark, line, state.receipt, self._renamed)
         descriptors.reserve_standard_streams()
@@ -361,17 +381,16 @@ class Forwarder:
         return self._there, getattr(self._sink, "receipt", 0)
 
     def _last_of_original(self, state: State) -> tuple[Mark, int]:
-        """Of a backup: what was sent before it was made, and after that by the original, is known
-        to be there."""
+        """Return the mark and receipt of the last item in this backup that its original sent."""
         for uuid, epoch in reversed(self._marks.lives):
             self._sink.close()
             last, receipt = self._ask(uuid, state)
-            if last is not None:  # without what it put later
+            if last is not None:  # Exclude items that were put after the backup was taken.
                 return min(last, (epoch, self._marks.first_own() - 1)), receipt
         return _NOTHING, 0
 
     def _mend(self, confirmed: Confirmed, expected: Mark) -> None:
-        """The sink has forgotten what it had confirmed: sends it again, as far as it is there."""
+        """Resend the confirmed records that the sink has lost, if the queue still has them."""
         state = confirmed.state
         from_seq = max(self._last[1], state.since)
         after = max(self._last, (0, from_seq))
@@ -389,7 +408,7 @@ class Forwarder:
         self._report_loss(confirmed, available, confirmed.state.since)
         if self.resent > before:
             text = count(self.resent - before, "record", "were")
-            self._say(f"{self._sink.name}: {text} lost there and sent again")
+            self._say(f"{self._sink.name}: {text} lost by the sink and sent again")
         epoch, seq = self._last
         confirmed.save(confirmed.state._replace(epoch=epoch, seq=seq, receipt=self._receipt))
 
@@ -397,8 +416,8 @@ class Forwarder:
         if lost <= 0:
             return
         text = (
-            f"{self._sink.name}: lost at most {count(lost, 'record')} that it had confirmed, "
-            "and the queue no longer has them; the option retain keeps them for a while"
+            f"{self._sink.name}: the sink lost at most {count(lost, 'record')} that the queue no "
+            "longer has; increase the queue's retain option to keep acked items for resending"
         )
         if self._strict:
             raise SinkLost(text)

@@ -1,4 +1,4 @@
-"""A record as a line of JSON, for sinks that are no engine; `mpqueue put --jsonl` takes it back."""
+"""The JSON line format of the file and exec sinks, which `mpqueue put --jsonl` can read."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 def line(queue: str, record: Record) -> bytes:
-    """With its end. queue: the uuid, which begins its id."""
+    """Return a record as a newline-terminated JSON object. `queue` is the UUID used in its id."""
     (epoch, seq), body, headers, enqueued_at = record
     value = {
         "id": f"{queue}:{epoch}:{seq}",

@@ -1,20 +1,20 @@
-"""NATS JetStream: `nats://HOST`, `tls://HOST`.
+"""The NATS JetStream sink, for `nats://HOST` and `tls://HOST`.
 
-The records of a queue are the messages of the subject `mpq.NAME.UUID`, in whatever stream takes it.
-Their id is UUID:EPOCH:SEQ:HASH, so that the server drops what a connection that was given up sends
-late. It confirms what it drops, and compares ids across subjects: the hash of subject, time and
-body keeps it from dropping another item of the same number. Ids without a hash are read as well.
+Records are published to the subject `mpq.NAME.UUID` with the message id UUID:EPOCH:SEQ:HASH, so the
+server drops late duplicates from an abandoned connection. The server compares ids across subjects
+and acknowledges duplicates as stored. The hash of the subject, time and body prevents it from
+dropping a different item with the same mark. Ids without a hash are also recognized.
 
-A batch is published without waiting in between, and a message may then be missing among others:
-while a cluster chooses a leader, or where a smaller one still had room. So each names the one
-before it, and the mark is where this chain ends, not simply the last message. What lies behind a
-gap is sent again; the server drops it by its id, within the stream's `duplicate_window`. Near the
-bounds of a stream, messages are sent one by one, which leaves no gaps.
+A batch is pipelined, so a leader election or a nearly full stream can leave a gap in it. Each
+message therefore names its predecessor, and the sink's mark is the end of the unbroken chain.
+Messages after a gap are resent, and the server deduplicates them within `duplicate_window`. Near
+the stream's limits, messages are sent one at a time to avoid gaps.
 
-Limits and readers remove messages, which breaks the chain, too. Two things tell that from a loss.
-The first and the last message of a batch are sent when all before them is confirmed, and say so.
-And the receipt is the stream's own number of the confirmed message: a stream that has not come so
-far, or has another message there, was set back.
+Retention limits and consumers also break the chain by removing messages. Two mechanisms distinguish
+this from data loss. First, the first and last messages of a batch are sent only after all earlier
+ones are confirmed, and carry the `Mpq-Whole` header. Second, the receipt is the stream sequence
+number of the confirmed message. If the stream has not reached that number, or has a different
+message there, it was rolled back.
 """
 
 from __future__ import annotations
@@ -48,26 +48,25 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 STREAM = "mpq"
-"""What --create calls the stream that it makes for all queues."""
+"""The name of the stream that --create sets up. All queues share it."""
 HEADERS = "Mpq-Headers"
 AFTER = "Mpq-After"
 WHOLE = "Mpq-Whole"
 
-_FAR_BACK = 8192  # messages among which a gap is looked for: a batch has to be shorter
+_FAR_BACK = 8192  # The number of messages searched for a gap. A batch must be smaller.
 _OVERHEAD = 512
 _HEADERS_MAX = 65_535
-_NEVER = (10054, 10097)  # the server's codes for a message, and for headers, that are too large
+_NEVER = (10054, 10097)  # The error codes for an oversized message and for oversized headers.
 _FIRST: Mark = (0, 0)
 
 
 class NatsSubject:
-    """A `Sink`. See the module."""
+    """A `Sink` that publishes to a JetStream subject."""
 
     def __init__(self, url: str, terms: Terms) -> None:
-        """Raises ValueError for a URL that cannot be."""
         parts = split(url)
         if not parts.hostname or parts.port == 0:
-            raise ValueError(f"{shown(url)!r} names no host: nats://HOST")
+            raise ValueError(f"{shown(url)!r} has no host; use nats://HOST")
         self.name = shown(url)
         self.receipt = 0
         self._url = url
@@ -79,16 +78,16 @@ class NatsSubject:
         self._subject = ""
         self._uuid = ""
         self._confirmed: Mark | None = None
-        self._had: Mark = _FIRST  # confirmed before this connection: what is below is sent again
+        self._had: Mark = _FIRST  # Records up to this mark are resends.
         self._last: Mark = _FIRST
-        self._asked = False  # in this connection
+        self._asked = False  # Whether high_water() was called on this connection.
         self._inbox = ""
         self._turn = 0
         self._writing: asyncio.Task[Any] | None = None
         self._acks: dict[str, Any] = {}
         self._settled: asyncio.Event
 
-    # ---- for the forwarder, whose thread waits while the loop's works, also for pings in between
+    # ---- Blocking methods. The event loop has its own thread so that it answers pings while idle.
 
     def open(self, source: Source) -> None:
         """See Sink."""
@@ -128,9 +127,9 @@ class NatsSubject:
         try:
             return future.result(timeout_s)
         except CancelledError:
-            raise SinkUnavailable("the connection was cut") from None
+            raise SinkUnavailable("the connection was closed") from None
         except TimeoutError as error:
-            raise SinkUnavailable("no answer in time") from error
+            raise SinkUnavailable("the server did not respond within --timeout") from error
         except (errors.MaxPayloadError, js_errors.APIError, errors.Error, OSError) as error:
             text = " ".join(str(error).split()) or type(error).__name__
             refused = (errors.AuthorizationError, errors.InvalidUserCredentialsError)
@@ -140,20 +139,20 @@ class NatsSubject:
         finally:
             future.cancel()
 
-    # ---- in the loop
+    # ---- Methods that run in the event loop
 
     async def _connect(self) -> None:
-        complaints: list[Exception] = []
+        failures: list[Exception] = []
 
-        async def note(error: Exception) -> None:
-            complaints.append(error)
+        async def on_error(error: Exception) -> None:
+            failures.append(error)
 
-        async def cut() -> None:
-            if self._writing is not None:  # the client would let a request wait for all its time
+        async def on_close() -> None:
+            if self._writing is not None:  # The client would otherwise wait for the timeout.
                 self._writing.cancel()
 
         self._settled = asyncio.Event()
-        self._client = Client()  # kept before it is connected, so that close() ends it either way
+        self._client = Client()  # Stored first, so that close() cleans up a failed connection.
         try:
             await self._client.connect(
                 self._url,
@@ -161,12 +160,12 @@ class NatsSubject:
                 max_reconnect_attempts=1,
                 reconnect_time_wait=0,
                 connect_timeout=self._terms.timeout_s,
-                error_cb=note,
-                closed_cb=cut,
+                error_cb=on_error,
+                closed_cb=on_close,
                 name=self._subject,
             )
         except errors.NoServersError:
-            raise next(iter(complaints), SinkUnavailable("no server can be reached")) from None
+            raise next(iter(failures), SinkUnavailable("no server can be reached")) from None
         self._inbox = self._client.new_inbox()
         await self._client.subscribe(f"{self._inbox}.*.*", cb=self._note_ack)
         self._js = self._client.jetstream(timeout=self._terms.timeout_s)
@@ -175,7 +174,7 @@ class NatsSubject:
         except js_errors.NotFoundError:
             if not self._terms.create:
                 raise SinkUnavailable(
-                    f"no stream takes the subject {self._subject}; --create makes one"
+                    f"no stream matches the subject {self._subject}; pass --create to create one"
                 ) from None
             config = api.StreamConfig(
                 name=STREAM, subjects=["mpq.>"], discard=api.DiscardPolicy.NEW
@@ -188,8 +187,8 @@ class NatsSubject:
         unread = config.retention == api.RetentionPolicy.INTEREST and not found.state.consumer_count
         if unread and not self._terms.allow_weak:
             raise SinkUnavailable(
-                f"the stream {self._stream} keeps messages only for its consumers, and has none: "
-                "add one, or allow it with --allow-weak"
+                f"the stream {self._stream} has interest retention but no consumers, so it would "
+                "discard messages; add a consumer, or pass --allow-weak"
             )
         if (limit := _discarding_limit(config)) and not self._terms.allow_weak:
             raise SinkRefused(
@@ -206,8 +205,8 @@ class NatsSubject:
     async def _disconnect(self) -> None:
         client, self._client = self._client, None
         if client is not None:
-            # close() alone would wait until a server that stands still has taken all bytes.
-            with contextlib.suppress(AttributeError):  # it never was connected
+            # Abort first, because close() would wait for a stalled server to read pending data.
+            with contextlib.suppress(AttributeError):  # The client never connected.
                 client._transport._io_writer.transport.abort()
             with contextlib.suppress(errors.Error, OSError):
                 await asyncio.wait_for(client.close(), self._terms.timeout_s)
@@ -217,7 +216,7 @@ class NatsSubject:
         await asyncio.gather(*others, return_exceptions=True)
 
     async def _find_last(self) -> tuple[Mark | None, int]:
-        """With its receipt."""
+        """Return the mark at the end of the unbroken chain, and its receipt."""
         last = await self._message(subject=self._subject)
         if last is not None and self._mark(last) == self._confirmed:
             return self._confirmed, last.seq
@@ -227,8 +226,8 @@ class NatsSubject:
         if stands:
             whole = max(whole, end)
             receipts.setdefault(end, self.receipt)
-        # The oldest message names one that nobody has seen here, and that may have been refused:
-        # unless it was confirmed, or lies further back than a batch is long.
+        # The predecessor of the oldest message found may never have been stored. Trust it only if
+        # it was confirmed or is more than one batch old.
         if end in links.values():
             whole = max(whole, end)
         elif links and (min(links) < end or len(links) >= _FAR_BACK):
@@ -238,8 +237,12 @@ class NatsSubject:
         return (None, 0) if whole == _FIRST else (whole, receipts[whole])
 
     async def _chain(self, last: Any) -> tuple[dict[Mark, Mark], dict[Mark, int], Mark]:
-        """Of the newest messages: which follows which, their receipts, and the highest one that
-        stands for all before it."""
+        """Read the newest messages.
+
+        Returns:
+            The successor of each mark, the receipt of each mark, and the highest mark whose message
+            has the `Mpq-Whole` header.
+        """
         links: dict[Mark, Mark] = {}
         receipts: dict[Mark, int] = {}
         whole = _FIRST
@@ -260,15 +263,16 @@ class NatsSubject:
         return links, receipts, whole
 
     async def _stands(self, last: Any = None) -> bool:
-        """The confirmed message is there, or was removed in the ordinary way.
+        """Return whether the confirmed message still exists or was removed by normal retention.
 
-        last: the newest message of the subject.
+        `last` is the subject's newest message.
         """
         if self._confirmed is None or self.receipt < 0:
             return False
         if self.receipt and (message := await self._message(seq=self.receipt)):
             return message.subject == self._subject and self._mark(message) >= self._confirmed
-        # Limits take the oldest first; a server that has crashed may keep the numbers it has lost.
+        # Limits remove the oldest messages first, so an older survivor indicates a loss. A server
+        # that crashed may keep its sequence counter even though it lost messages.
         older = last is not None and self._mark(last) < self._confirmed
         if older and not self._readers_remove and not self._asked:
             return False
@@ -289,7 +293,9 @@ class NatsSubject:
     def _mark(self, message: Any) -> Mark:
         uuid, *mark = (message.headers or {}).get("Nats-Msg-Id", "").split(":")
         if uuid != self._uuid or len(mark) not in (2, 3):
-            raise SinkRefused(f"the subject {self._subject} has messages of somebody else")
+            raise SinkRefused(
+                f"the subject {self._subject} has messages from another publisher; use another --name"
+            )
         return int(mark[0]), int(mark[1])
 
     def _after(self, message: Any) -> Mark:
@@ -300,16 +306,17 @@ class NatsSubject:
         self._writing = asyncio.current_task()
         batch = self._possible(batch)
         if batch[0].mark < self._had:
-            # A gap before the first message, or before the confirmed one, would not be looked for.
+            # _find_last() cannot detect a gap before the first message or the confirmed one.
             below = [record for record in batch if record.mark < self._had]
             batch = below[:1] if self._last == _FIRST else below
         if self._bounded and not await self._has_room(batch):
             batch = batch[:1]
-        if self.receipt and not await self._stands():  # restoring a stream cuts no connection
-            raise SinkUnavailable("its last record is not the one that it had confirmed")
+        # A stream can be restored from a backup without closing this connection.
+        if self.receipt and not await self._stands():
+            raise SinkUnavailable("the sink's last record is not the one that it confirmed")
         taken = await self._send(batch[:-1] or batch)
         if taken == len(batch) - 1:
-            with contextlib.suppress(RecordRefused):  # which is told when it is the first
+            with contextlib.suppress(RecordRefused):  # The next write reports this record.
                 taken += await self._send(batch[-1:])
         return taken
 
@@ -336,11 +343,11 @@ class NatsSubject:
         return taken
 
     def _taken(self) -> int:
-        """How many of the batch are stored, from the first on, by the server's answers."""
+        """Return the length of the batch prefix that the server has acknowledged."""
         for number in range(self._wanted):
             answer = self._acks[str(number)]
             error = answer.get("error", {})
-            if not error and answer.get("seq"):  # without one, it has no place in the stream
+            if not error and answer.get("seq"):  # Only stored messages get a sequence number.
                 continue
             text = error.get("description", "a message was not stored")
             if error.get("err_code") not in _NEVER:
@@ -351,14 +358,14 @@ class NatsSubject:
         return self._wanted
 
     def _possible(self, batch: Sequence[Record]) -> Sequence[Record]:
-        """Those before the first one that the server would never take."""
+        """Return the records before the first one that exceeds the server's size limits."""
         most, bound = self._size_max
         for number, record in enumerate(batch):
             size = _size(record)
             if size > most:
                 why = f"{len(record.body)} bytes and headers exceed {bound}, {most}"
             elif size - len(record.body) > _HEADERS_MAX:
-                why = "its headers exceed 64 KiB as JSON: put large values into the body"
+                why = "the headers exceed 64 KiB as JSON; put large values into the body"
             else:
                 continue
             if number:
@@ -367,7 +374,7 @@ class NatsSubject:
         return batch
 
     async def _has_room(self, batch: Sequence[Record]) -> bool:
-        """The stream does, by far: others may write there, too."""
+        """Return whether the batch fits in the stream with a wide margin for other publishers."""
         found = await self._js.stream_info(self._stream)
         config, state = found.config, found.state
         size = sum(map(_size, batch))
@@ -384,7 +391,7 @@ class NatsSubject:
         if int(turn) != self._turn:
             return
         if message.headers and message.headers.get("Status") == "503":
-            self._acks[number] = {"error": {"description": "no stream takes the subject"}}
+            self._acks[number] = {"error": {"description": "no stream matches the subject"}}
         else:
             self._acks[number] = json.loads(message.data)
         if len(self._acks) == self._wanted:
@@ -403,7 +410,7 @@ def _discarding_limit(config: api.StreamConfig) -> str | None:
 
 
 def _size(record: Record) -> int:
-    """Bytes of its message, at most."""
+    """Return an upper bound on the size of the record's message, in bytes."""
     headers = len(json.dumps(dict(record.headers))) if record.headers else 0
     return len(record.body) + headers + _OVERHEAD
 

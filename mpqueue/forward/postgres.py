@@ -1,13 +1,13 @@
-"""PostgreSQL: `postgresql://USER@HOST/DATABASE`, as libpq takes it.
+"""The PostgreSQL sink, for libpq URLs such as `postgresql://USER@HOST/DATABASE`.
 
-`mpq_message` has the records of all queues, `mpq_source` one row for each queue with its mark. Both
-change in one transaction, so readers may delete what they have done, and the mark stays.
+The table `mpq_message` holds the records of all queues, and `mpq_source` holds each queue's mark.
+Both are updated in one transaction. Readers can delete records without affecting the mark.
 
-The row is taken by its old mark: a transaction of a connection that was given up, and is done after
-all, makes the next one find another mark, and then the forwarder asks again.
+The mark is updated only if it has the expected value. If an abandoned connection commits late, the
+next write fails and the forwarder reads the mark again.
 
-Both tables have the uuid for a key. It belongs to the first name under which the queue has sent
-something; any other name is a source of its own, with a uuid that is made of both.
+Both tables are keyed by UUID. The queue's own UUID is used for the first name under which it sends
+records. Any other name is a separate source, with a UUID derived from the queue's UUID and the name.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from mpqueue.forward.sink import Terms
 
 CHANNEL = "mpqueue"
-"""Of NOTIFY; the payload is the name of the queue."""
+"""The NOTIFY channel. The payload is the queue's name."""
 
 _TABLES = {
     "mpq_source": "queue uuid PRIMARY KEY, name text NOT NULL, host text NOT NULL, "
@@ -63,22 +63,22 @@ _CLAIM = (
     "ON CONFLICT (queue) DO UPDATE SET name = EXCLUDED.name, host = EXCLUDED.host "
     "WHERE old.name = EXCLUDED.name OR old.epoch = 0"
 )
-_MOVED = "somebody else has moved the mark of this queue"
+_MOVED = "another session has changed this queue's row in mpq_source"
 
-# The binary format of COPY: fields are a length and bytes; times are microseconds since 2000.
+# In binary COPY, each field is prefixed by its length, and times are microseconds since 2000.
 _BEGIN = b"PGCOPY\n\xff\r\n\0" + bytes(8)
 _END = b"\xff\xff"
-_BEGIN_OF_ROW = struct.Struct(">hi16siqi")  # all that is the same in the rows of one epoch
+_BEGIN_OF_ROW = struct.Struct(">hi16siqi")  # The prefix shared by all rows of an epoch.
 _SEQ_AND_SIZE = struct.Struct(">qi")
 _END_OF_ROW = struct.Struct(">iiq")
-_NULL = -1  # the length of a field that is NULL
+_NULL = -1  # The field length that represents NULL.
 _EPOCH_S = 946_684_800
 _CHUNK = 256
 _BODY = attrgetter("body")
 _BODY_MAX = (1 << 30) - (1 << 20)
 
 _NOT_OF_A_ROW = re.compile("0[38ABFLPZ]|2[4568BD]|3[4BDF]|4[02]|5[3578]|72|F0|HV|XX")
-"""Classes of SQLSTATE that speak of server, session or schema. A trigger may make up any other."""
+"""SQLSTATE classes for server, session and schema errors. Any other may be caused by a row."""
 _NOWHERE = "/dev/null/nowhere"
 _REFUSALS = (
     "authentication failed",
@@ -88,14 +88,13 @@ _REFUSALS = (
     "FATAL: role",
     "FATAL: database",
 )
-"""Connections that are refused come without an SQLSTATE."""
+"""Permanent connection errors. They are matched by text because they have no SQLSTATE."""
 
 
 class PostgresTables:
-    """A `Sink`. See the module."""
+    """A `Sink` that copies records into a PostgreSQL table."""
 
     def __init__(self, url: str, terms: Terms) -> None:
-        """Raises ValueError for a URL that cannot be."""
         given = _parse(url)
         place = {key: given.get(key) for key in ("user", "host", "port", "dbname", "options")}
         self.name = "postgresql " + " ".join(f"{k}={v}" for k, v in place.items() if v is not None)
@@ -106,7 +105,7 @@ class PostgresTables:
         self._watch: Watch
         self._queue, self._called = uuid.UUID(int=0), ""
         self._warned = False
-        self._mark: Mark = (0, 0)  # as mpq_source has it: epoch and next seq
+        self._mark: Mark = (0, 0)  # The epoch and next sequence number, as in mpq_source.
 
     def open(self, source: Source) -> None:
         """See Sink."""
@@ -126,7 +125,7 @@ class PostgresTables:
             _, weakness = database.settings()
             if weakness and not self._terms.allow_weak:
                 raise SinkRefused(
-                    f"a commit there may be gone after a power cut: {weakness}; or allow it with "
+                    f"the database can lose a commit in a power failure: {weakness}, or pass "
                     "--allow-weak"
                 )
             for table, columns in _TABLES.items():
@@ -135,7 +134,7 @@ class PostgresTables:
             self._queue = self._claim(source)
 
     def _claim(self, source: Source) -> uuid.UUID:
-        """The key of this queue under this name; it has a row then."""
+        """Find or create the mpq_source row for this queue and name, and return its key."""
         execute = self._session.execute
         own = uuid.UUID(source.uuid)
         other = uuid.uuid5(own, source.name)
@@ -143,7 +142,7 @@ class PostgresTables:
         for key in (other,) if known else (own, other):
             if execute(_CLAIM, [key, source.name, source.host]).rowcount:
                 return key
-        raise SinkRefused(f"the row {other} of mpq_source is not called {source.name}")
+        raise SinkRefused(f"row {other} of mpq_source is not named {source.name}; use another --name")
 
     def high_water(self) -> Mark | None:
         """See Sink."""
@@ -158,12 +157,12 @@ class PostgresTables:
         if max(map(len, map(_BODY, batch))) > _BODY_MAX:
             batch = list(takewhile(lambda record: len(record.body) <= _BODY_MAX, batch))
             if not batch:
-                raise RecordRefused(f"a field of PostgreSQL holds {_BODY_MAX} bytes at most")
-        there: set[Mark] | None = None
+                raise RecordRefused(f"the body exceeds the PostgreSQL limit of {_BODY_MAX} bytes")
+        stored: set[Mark] | None = None
         with self._errors():
             while True:
                 epoch, seq = batch[-1].mark
-                new = [record for record in batch if record.mark not in there] if there else batch
+                new = [record for record in batch if record.mark not in stored] if stored else batch
                 try:
                     with self._watch.limit():
                         self._copy((epoch, seq + 1), new)
@@ -171,13 +170,13 @@ class PostgresTables:
                 except psycopg.Error as error:
                     if not error.sqlstate or _NOT_OF_A_ROW.match(error.sqlstate):
                         raise
-                    if isinstance(error, errors.UniqueViolation) and there is None:
-                        there = self._there(batch)
+                    if isinstance(error, errors.UniqueViolation) and stored is None:
+                        stored = self._there(batch)
                     elif len(batch) > 1:
-                        batch = batch[: len(batch) // 2]  # down to the one, or to those before it
+                        batch = batch[: len(batch) // 2]  # Isolate the rejected row.
                     else:
                         with self._watch.limit():
-                            self._copy(self._mark, [])  # fails, too, where the row is not at fault
+                            self._copy(self._mark, [])  # Raises if the row was not the cause.
                         raise RecordRefused(_line(error)) from error
 
     def close(self) -> None:
@@ -196,7 +195,7 @@ class PostgresTables:
             copy.end(_MOVED.encode())
         else:
             copy.write(first)
-            for at in range(_CHUNK, len(batch), _CHUNK):  # the server works while the next is made
+            for at in range(_CHUNK, len(batch), _CHUNK):  # Encode while the server is working.
                 copy.write(self._rows(batch[at : at + _CHUNK]))
             copy.write(_END)
             copy.end()
@@ -206,8 +205,8 @@ class PostgresTables:
         if absent and not self._warned:
             self._warned = True
             self._terms.say(
-                f"{self.name}: a trigger keeps rows out of mpq_message, {absent} so far. They "
-                "count as sent: one that does not store them elsewhere has to RAISE"
+                f"{self.name}: a trigger keeps rows out of mpq_message ({absent} so far), but they "
+                "count as sent; make the trigger RAISE unless it stores them elsewhere"
             )
 
     def _rows(self, batch: Sequence[Record]) -> bytes:
@@ -228,7 +227,7 @@ class PostgresTables:
         return b"".join(parts)
 
     def _there(self, batch: Sequence[Record]) -> set[Mark]:
-        """Those that the table has above its mark, as after mpq_source was changed by hand."""
+        """Return the marks that are already stored, for example after mpq_source was edited."""
         with self._watch.limit():
             rows = self._session.execute(
                 "SELECT epoch, seq, payload, extract(epoch FROM enqueued_at)::float8 "
@@ -240,18 +239,18 @@ class PostgresTables:
             payload, when = found.get(mark, (body, enqueued_at))
             if payload != body or abs(when - enqueued_at) > 1e-3:
                 raise SinkRefused(
-                    f"mpq_message has another item as {mark[0]}:{mark[1]} of {self._queue}: take "
-                    "the rows of that queue out of it"
+                    f"mpq_message has another item at {mark[0]}:{mark[1]} for queue {self._queue}; "
+                    "move that queue's rows out of the table"
                 )
         return set(found)
 
     @contextlib.contextmanager
     def _errors(self) -> Iterator[None]:
-        """What errors of PostgreSQL are to the forwarder."""
+        """Translate PostgreSQL errors into sink errors."""
         try:
             yield
         except errors.UndefinedTable as error:
-            raise SinkRefused(f"{_line(error)}; --create makes the tables") from error
+            raise SinkRefused(f"{_line(error)}; pass --create to create the tables") from error
         except (errors.ProgrammingError, errors.IntegrityError) as error:
             raise SinkRefused(_line(error)) from error
         except psycopg.Error as error:
@@ -262,7 +261,7 @@ class PostgresTables:
 
 
 def _parse(url: str) -> dict[str, Any]:
-    """Its parameters. Raises ValueError, which quotes no password."""
+    """Return the URL's parameters, or raise a ValueError that does not reveal the password."""
     check(url)
     try:
         given = conninfo_to_dict(url)
@@ -274,8 +273,8 @@ def _parse(url: str) -> dict[str, Any]:
     for key, value in given.items():
         numeric = key.startswith(("port", "keepalives", "tcp_user_timeout"))
         if numeric and not re.fullmatch("[0-9,]*", str(value)):
-            raise ValueError(f"its {key} is no number")
-    # libpq judges values only when it connects, and before it looks for the server.
+            raise ValueError(f"the URL's {key} must be a number")
+    # libpq validates values only when it connects, so try a socket path that cannot exist.
     nowhere = make_conninfo(url, host=_NOWHERE, hostaddr="", port=1)
     trial = pq.PGconn.connect_start(nowhere.encode())
     complaint = trial.error_message.decode(errors="replace").strip()

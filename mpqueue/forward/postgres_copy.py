@@ -1,8 +1,8 @@
-"""Statements and a COPY behind them as one request to PostgreSQL, and so as one transaction.
+"""Send several statements and a final COPY to PostgreSQL as one request and one transaction.
 
-psycopg waits for the answer to each step, and takes a COPY only by itself: four round trips, in
-which one side or the other is idle. With libpq, which it offers as `pgconn`, they are two, and the
-caller may work during both. Waits have no limit here: see `watch`.
+psycopg requires COPY to be a separate request, so the transaction would take four round trips.
+Using libpq directly takes two, and the caller can work during both. The caller must enforce a
+timeout with `mpqueue.forward.watchdog`.
 """
 
 from __future__ import annotations
@@ -19,36 +19,36 @@ if TYPE_CHECKING:
 
 
 class Copy:
-    """One request. Its methods come in their order, and raise what psycopg would.
+    """A single request. Call the methods in the order of definition. They raise psycopg errors.
 
-    After an error that the server has told, the connection is ready for another request; after any
-    other exception it is to be closed, which rolls back.
+    The connection can be reused after an error reported by the server. After any other exception it
+    must be closed, which rolls the transaction back.
     """
 
     def __init__(self, connection: PGconn, statements: bytes) -> None:
-        """Sends them; the last one is COPY FROM STDIN. The connection is in no transaction."""
+        """Send statements that end with COPY FROM STDIN. No transaction may be open."""
         self._connection = connection
         connection.send_query(statements)
         self._flush()
 
     def begun(self) -> int | None:
-        """Waits until the server wants data; returns the rows that the first statement changed."""
+        """Wait until the server is ready for data, and return the first statement's row count."""
         return self._results()[0].command_tuples
 
     def write(self, data: bytes) -> None:
-        """The server begins with it at once."""
+        """Send a chunk of data immediately."""
         while not self._connection.put_copy_data(data):
             self._flush()
         self._flush()
 
     def end(self, failure: bytes | None = None) -> None:
-        """The server is to commit; or, with a reason, to roll back and tell that as an error."""
+        """End the data. The server commits, or rolls back with `failure` as the error message."""
         while not self._connection.put_copy_end(failure):
             self._flush()
         self._flush()
 
     def committed(self) -> int:
-        """Waits until it has; returns the rows that went into the table."""
+        """Wait for the commit and return the number of inserted rows."""
         return self._results()[-1].command_tuples or 0
 
     def _results(self) -> list[PGresult]:
@@ -67,7 +67,7 @@ class Copy:
 
     def _flush(self) -> None:
         while self._connection.flush():
-            self._wait(select.POLLIN | select.POLLOUT)  # it may have to get rid of notices first
+            self._wait(select.POLLIN | select.POLLOUT)  # The server may be blocked sending notices.
 
     def _wait(self, events: int) -> None:
         poll = select.poll()
@@ -80,7 +80,7 @@ def _error_of(result: PGresult) -> Exception:
     text = result.error_field(DiagnosticField.MESSAGE_PRIMARY) or result.error_message
     state = (result.error_field(DiagnosticField.SQLSTATE) or b"").decode()
     kind: type[errors.Error] = OperationalError
-    for code in (f"{state[:2]}000", state):  # a code of the user's own counts as its class
+    for code in (f"{state[:2]}000", state):  # A user-defined code falls back to its class.
         with contextlib.suppress(KeyError):
             kind = errors.lookup(code)
     error = kind(text.decode(errors="replace"))

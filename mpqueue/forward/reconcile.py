@@ -1,17 +1,17 @@
-"""What the queue and a sink know of each other, compared on every connect.
+"""Compare a sink's last mark with the mark that it previously confirmed, on every connection.
 
-The sink's last record is
-- none, and none was ever confirmed: all that is in the queue is sent;
-- the confirmed one, or a later one: what is not above it is acked without being sent;
-- an older one than the confirmed, or none any more: the sink has lost what lies between, which is
-  sent again where the queue's files still have it, and else booked as lost;
-- one that this queue cannot have sent, but a copy of it, or the directory before an older copy was
-  put in its place: refused.
+- If neither mark exists, all queued items are sent.
+- If the sink is at or past the confirmed mark, items up to its mark are acked without being sent.
+- If the sink is before the confirmed mark, it has lost records. They are resent if the queue's
+  files still contain them, and counted as lost otherwise.
+- If this queue cannot have sent the sink's mark, the sink is refused. This happens when a copy of
+  the queue uses the same sink, or when the queue was rolled back.
 """
 
 from __future__ import annotations
 
 from pathlib import Path
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from mpqueue._model import layout
@@ -30,11 +30,11 @@ if TYPE_CHECKING:
 
 
 def judge(queue: Queue[Any], marks: Marks, last: Mark, state: State) -> None:
-    """SinkRefused when the sink's last record cannot be one of this queue."""
+    """Raise SinkRefused if the sink's last record cannot have come from this queue."""
     stats = queue.stats()
     epoch, seq = last
     if epoch > stats.epoch:
-        why = "of a later life of this queue: a copy of it forwards there, or this is an old copy"
+        why = "from a later epoch (a copy of this queue uses the sink, or this is an old copy)"
     elif epoch == stats.epoch and seq >= stats.next_seq:
         why = "beyond the newest item of this queue"
     elif epoch == stats.epoch and last > state.offered and seq >= stats.floor:
@@ -43,17 +43,17 @@ def judge(queue: Queue[Any], marks: Marks, last: Mark, state: State) -> None:
         known = [*marks.epochs(), stats.epoch]
         if epoch in known or epoch < known[0] or epoch == state.epoch:
             return
-        why = "of a life that this queue never had: a copy of it forwards there"
+        why = "from an epoch that this queue never had (a copy of this queue uses the sink)"
     raise SinkRefused(
         f"{queue.path}: the sink has a record {epoch}:{seq}, which is {why}; nothing was sent or "
-        "acked. Forward this one under another --name or, where the sink is a file, to another one"
+        "acked. Forward under another --name, or to another file if the sink is a file"
     )
 
 
 def judge_skipped(queue: Queue[Any], records: Sequence[Record], state: State) -> None:
-    """SinkRefused when one of the records that the sink seems to have is newer than all offered.
+    """Raise SinkRefused if a record to be skipped was enqueued after all records sent so far.
 
-    Marks do not show that where a copy was put back and the file `forward` was not part of it.
+    This detects a queue that was rolled back without its `forward` file, which marks alone cannot.
     """
     epoch = queue.stats().epoch
     for record in records:
@@ -63,15 +63,14 @@ def judge_skipped(queue: Queue[Any], records: Sequence[Record], state: State) ->
 
 def _never_sent(queue: Queue[Any], mark: Mark) -> SinkRefused:
     return SinkRefused(
-        f"{queue.path}: the sink has a record {mark[0]}:{mark[1]}, but the item of that number was "
-        "never sent from here: an older copy was put in this directory's place, or its file "
-        "`forward` is gone; the items stay. Forward under another --name or, where the sink is a "
-        "file, to another one"
+        f"{queue.path}: the sink has a record {mark[0]}:{mark[1]}, but this queue never sent that "
+        "item. The queue was replaced by an older copy, or its `forward` file was deleted. The "
+        "items remain queued. Forward under another --name, or to another file if the sink is a file"
     )
 
 
 def oldest_kept(queue: Queue[Any]) -> int:
-    """The seq behind the newest one whose segment is gone."""
+    """Return the first sequence number after the reclaimed segments."""
     from mpqueue import reader
 
     path = Path(queue.path)
@@ -103,10 +102,7 @@ def missing(queue: Queue[Any], after: int, until: int) -> int:
 
 
 def kept(queue: Queue[Any], after: Mark, until: Mark) -> Iterator[Record]:
-    """The records between two marks, without and with the last, that were acked and still lie in
-    the queue's files. Raises OSError, CodecError."""
-    from types import SimpleNamespace
-
+    """Yield the acked records in (after, until] that the queue's files still contain."""
     from mpqueue import reader
 
     decode: Any = queue._decode
@@ -117,7 +113,7 @@ def kept(queue: Queue[Any], after: Mark, until: Mark) -> Iterator[Record]:
                 return
             if mark <= after or found.state != "settled":
                 continue
-            if layout.EXT_NOT_BEFORE in found.extension:  # it was sent as its copy, further on
+            if layout.EXT_NOT_BEFORE in found.extension:  # Its requeued copy was sent instead.
                 continue
             body, headers = found.body, found.headers
             if found.id != f"{queue.uuid}:{found.epoch}:{found.seq}":

@@ -1,7 +1,7 @@
-"""What travels to a sink: records, each with its mark, and who sends them.
+"""The records that a sink receives, and the description of their source queue.
 
-The identity of an item that was moved, from the dead letters for example, or was in a queue of
-which this one is a backup, is that of its first frame. It travels as the header `once-id`.
+An item that was moved or restored from a backup keeps its original id, which is sent in the
+`once-id` header.
 """
 
 from __future__ import annotations
@@ -20,55 +20,54 @@ if TYPE_CHECKING:
 
 _SEQ, _VALUE, _WHEN = map(attrgetter, ("seq", "value", "enqueued_at"))
 _EXTENSION = attrgetter("_extension")
-_MAKE = tuple.__new__  # what Record() does, in half of the time
+_MAKE = tuple.__new__  # Twice as fast as calling Record().
 _NO_HEADERS: Mapping[str, str] = MappingProxyType({})
 
 
 class Record(NamedTuple):
-    """One item on its way. `enqueued_at` is wall clock seconds."""
+    """An item as it is passed to a sink."""
 
     mark: Mark
+    """The epoch and sequence number. Marks increase in queue order."""
     body: bytes
+    """The stored bytes, decrypted if the queue was opened with its encryption key."""
     headers: Mapping[str, str]
+    """The item's headers."""
     enqueued_at: float
+    """The time of the put, in seconds since the Unix epoch."""
 
 
 class Source(NamedTuple):
-    """The queue that sends."""
+    """A description of the queue that is being forwarded."""
 
     uuid: str
-    """32 hexadecimal digits."""
+    """The queue's UUID, as 32 hexadecimal digits."""
     name: str
-    """What people call it: letters, digits, _ and -."""
+    """The queue's name in the sink, made of letters, digits, underscores and hyphens."""
     host: str
-    """The machine that it is on."""
+    """The host name of the queue's machine."""
     confirmed: Mark | None
-    """The last record that this sink is known to have had; None when nothing is known."""
+    """The mark of the last record that this sink confirmed, or None."""
     line: str = ""
-    """The uuid of the first queue of a line of backups: the same in all of them."""
+    """The UUID of the original queue, which all of its backups share."""
     receipt: int = 0
-    """The sink's attribute `receipt` as it was for `confirmed`; 0 when there is none, -1 when that
-    record was found to be lost."""
+    """The sink's `receipt` for the confirmed record, 0 if it has none, or -1 if it was lost."""
     renamed: bool = False
-    """It had another name so far: what was sent under that one is not to count."""
+    """Whether the name has changed. Records sent under the previous name must then be ignored."""
 
 
 class Records:
-    """Makes records of items, quickly where they have neither headers nor an earlier life."""
+    """Convert items with bytes values to records, with a fast path for items without metadata."""
 
     def __init__(self, marks: Marks) -> None:
-        """marks: of a queue whose values are bytes."""
         self._marks = marks
 
     def of(self, items: Sequence[Item[Any]]) -> list[Record]:
-        """The records of reserved items, which are in the order of their seqs.
-
-        Raises CodecError, OSError.
-        """
+        """Return the records for reserved items, which must be in sequence order."""
         marks = self._marks
         first, last = marks.of(items[0])[0], marks.of(items[-1])[0]
         if first == last >= marks.born and not any(map(_EXTENSION, items)):
-            keys = zip(repeat(first), map(_SEQ, items))  # no bytecode for each item
+            keys = zip(repeat(first), map(_SEQ, items))  # Avoid a Python-level loop.
             fields = zip(keys, map(_VALUE, items), repeat(_NO_HEADERS), map(_WHEN, items))
             return list(map(_MAKE, repeat(Record), fields))
         made = []

@@ -1,16 +1,14 @@
-"""Redis Streams: `redis://HOST/DB`, `rediss://`, `redis+unix:///PATH?db=0`.
+"""The Redis Streams sink, for `redis://HOST/DB`, `rediss://` and `redis+unix:///PATH?db=0`.
 
-Each queue has the stream `mpq:NAME:UUID`. A record is the entry EPOCH-(SEQ+1) with the fields `d`,
-the body, and `h`, the headers as JSON, where there are any. Redis takes only ids above the last one
-that a stream ever had, and tells that one also after the entries were trimmed: that is the mark.
+Each queue writes to the stream `mpq:NAME:UUID`. A record becomes the entry EPOCH-(SEQ+1), with its
+body in the field `d` and any headers as JSON in `h`. The stream's last id serves as the mark,
+because Redis accepts only higher ids and remembers it after the entries are trimmed.
 
-A batch is one call of a script, which ends at the first entry that is refused. A pipeline could
-leave a hole: with memory at its bound an entry is refused and a later one taken, and the mark would
-stand for both. It is also a single answer instead of hundreds.
+A Lua script writes each batch and stops at the first rejected entry. A pipeline could leave a gap,
+because at its memory limit Redis may reject one entry and accept a later one.
 
-The script first compares the stream's last id with the one that is expected. The client connects
-anew by itself, and a proxy hides a failover: so a server that has forgotten entries may be met
-without any error, and the next id would cover the loss.
+The script first checks that the stream ends at the expected id. An automatic reconnect or a proxy
+can hide a failover to a server that has lost entries, and the next write would conceal that loss.
 """
 
 from __future__ import annotations
@@ -48,7 +46,7 @@ _OPTIONS = re.compile(
     r"|(host|username|password|client_name|lib_name|lib_version|socket_keepalive|retry_on_timeout"
     r"|(decode|legacy)_responses|encoding_errors|ssl_(?!min_version)\w+)=(?s:.*)"
 )
-"""The client takes any text for any of its parameters, and trips over it when it connects."""
+"""The valid URL options. The client does not validate option values until it connects."""
 
 _ADD = """
 local last = '0-0'
@@ -73,30 +71,29 @@ return (#ARGV - 1) / 3
 
 
 class RedisStream:
-    """A `Sink`. See the module."""
+    """A `Sink` that appends to a Redis stream."""
 
     def __init__(self, url: str, terms: Terms) -> None:
-        """Raises ValueError for a URL that cannot be."""
         parts = split(url)
         self.name = shown(url)
         if parts.scheme != "redis+unix" and not (parts.path.strip("/") or "0").isdecimal():
-            raise ValueError(f"{self.name}: a database is a number: redis://HOST/0")
+            raise ValueError(f"{self.name}: the database must be a number, as in redis://HOST/0")
         for option, value in parse_qsl(parts.query):
             if not _OPTIONS.fullmatch(f"{option}={value}"):
-                raise ValueError(f"{self.name}: the option {option}, or its value, cannot be")
+                raise ValueError(f"{self.name}: the option {option} is unknown or has a bad value")
         self._terms = terms
         self._client: Any = redis.Redis.from_url(
             url.replace("redis+unix:", "unix:", 1),
             socket_timeout=terms.timeout_s,
             socket_connect_timeout=terms.timeout_s,
-            retry=Retry(NoBackoff(), 0),  # the forwarder asks for the last record before it repeats
+            retry=Retry(NoBackoff(), 0),  # The forwarder must read the mark before any retry.
         )
         pool = self._client.connection_pool
-        pool.connection_kwargs["decode_responses"] = False  # XINFO shows bodies, which are no text
+        pool.connection_kwargs["decode_responses"] = False  # XINFO returns binary bodies.
         try:
-            pool.connection_class(**pool.connection_kwargs)  # which does not connect yet
+            pool.connection_class(**pool.connection_kwargs)  # Validates without connecting.
         except (TypeError, errors.RedisError) as error:
-            raise ValueError(f"{self.name}: an option behind ? is wrong: {error}") from None
+            raise ValueError(f"{self.name}: invalid URL option: {error}") from None
         self._add = self._client.register_script(_ADD)
         self._warned = False
         self._key = ""
@@ -135,7 +132,7 @@ class RedisStream:
                 if arguments:
                     break
                 raise RecordRefused(
-                    f"{len(body)} bytes are more than Redis takes (proto-max-bulk-len)"
+                    f"a body of {len(body)} bytes is too large for Redis; raise proto-max-bulk-len"
                 )
             text = json.dumps(dict(headers)) if headers else ""
             arguments += (f"{mark[0]}-{mark[1] + 1}", body, text)
@@ -152,12 +149,12 @@ class RedisStream:
         self._client.connection_pool.disconnect()
 
     def _judge_settings(self) -> None:
-        """What makes Redis forget entries that it has taken."""
+        """Refuse or warn about server settings that can lose accepted entries."""
         settings: dict[str, str] = {}
         try:
             for pattern in ("maxmemory*", "append*", "proto-max-bulk-len"):
                 settings.update(self._client.config_get(pattern))
-        except errors.ResponseError:  # not everybody may ask
+        except errors.ResponseError:  # The user may lack permission for CONFIG.
             pass
         self._body_max = int(settings.get("proto-max-bulk-len", 512 << 20)) - _OVERHEAD
         try:
@@ -174,23 +171,23 @@ class RedisStream:
             )
         if policy.startswith("allkeys") and not self._terms.allow_weak:
             raise SinkRefused(
-                f"its maxmemory-policy is {policy}: it would drop the stream when memory runs "
-                "short; CONFIG SET maxmemory-policy noeviction, or allow it with --allow-weak"
+                f"maxmemory-policy is {policy}, so Redis may evict the stream; run "
+                "CONFIG SET maxmemory-policy noeviction, or pass --allow-weak"
             )
         volatile = settings.get("appendonly") == "no" or info.get("aof_enabled") == 0
         if volatile and not self._warned:
             self._warned = True
             self._terms.say(
-                f"{self.name}: has no append-only file, and forgets what came after its last "
-                "snapshot when it ends; CONFIG SET appendonly yes, and set retain for the queue"
+                f"{self.name}: the server has no append-only file, so a crash loses entries since "
+                "the last snapshot; run CONFIG SET appendonly yes, and set retain for the queue"
             )
 
 
 def _meaning(error: Exception) -> Exception:
-    """What an error of Redis is to the forwarder."""
+    """Translate a Redis error into a sink error."""
     text = " ".join(str(error).split())
     if "HELLO must be called" in text:
-        return SinkRefused("it wants a password: redis://:PASSWORD@HOST")
+        return SinkRefused("the server requires a password; use redis://:PASSWORD@HOST")
     refused = (
         errors.AuthenticationError,
         errors.AuthorizationError,

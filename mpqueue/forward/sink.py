@@ -1,14 +1,15 @@
-"""What an engine has to offer so that a queue can be forwarded into it, and how one is found.
+"""The sink interface, its exceptions, and the lookup of sinks by URL.
 
-A sink knows the mark of the last record that it has. That alone makes delivery exactly once: after
-any error, on either side, the forwarder asks for it and goes on behind it. So a sink never repeats
-anything by itself, and `write` never leaves a hole: what it has is always a prefix.
+A sink stores the mark of its last record. After any error the forwarder reads that mark and resumes
+after it, which makes delivery exactly once. A sink must therefore never retry a write by itself,
+and a failed write must leave a prefix of the batch.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from importlib import import_module
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from mpqueue._util import log
@@ -33,70 +34,80 @@ _MODULES = {
     "rediss": "redis",
     "redis+unix": "redis",
 }
-"""Schemes of this package, and the module that has `make(url, terms)`."""
+"""Maps each built-in URL scheme to the module that defines its `make(url, terms)`."""
 
 
 class SinkError(MpqueueError):
-    """Base of what a sink raises."""
+    """The base class of sink errors."""
 
 
 class SinkUnavailable(SinkError):
-    """It cannot be reached, is full or did not answer in time: to be tried again after a pause."""
+    """The sink is unreachable, full or too slow. The operation can be retried."""
 
 
 class SinkRefused(SinkError):
-    """It is the wrong one, or set up in a way that loses records: a person has to look."""
+    """The sink is misconfigured or does not match the queue. Retrying will not help."""
 
 
 class SinkLost(SinkError):
-    """It has lost records that it had confirmed, and they are no longer in the queue."""
+    """The sink has lost confirmed records that the queue no longer has."""
 
 
 class RecordRefused(SinkError):
-    """It can never take the first record of the batch; the others have not been tried."""
+    """The sink permanently rejects the first record of the batch and has stored no others."""
 
 
 class Sink(Protocol):
-    """An engine. Its methods raise the errors above, and are called by one thread.
+    """A destination for records. Its methods are called from one thread and raise `SinkError`.
 
-    Where it has an attribute `meanwhile`, the forwarder sets that to a function without arguments,
-    which write() may call before it waits for the engine: the next batch is then made in that time.
-
-    Where it has an attribute `receipt`, a number that says where the engine has put the last record
-    that high_water() or write() told of, that is kept with the mark and comes back in `Source`.
+    A sink may define two optional attributes. The forwarder sets `meanwhile` to a function that
+    prefetches the next batch, which `write()` may call before it waits for the server. `receipt` is
+    the server's own integer position of the last record reported by `high_water()` or `write()`.
+    The forwarder saves it and passes it back in `Source.receipt`.
     """
 
     name: str
-    """Where it is, for messages, without a password. Marks that were confirmed are kept for it."""
+    """The address without secrets. It identifies the sink in messages and in the saved state."""
 
     def open(self, source: Source) -> None:
-        """Connect, and check that this queue may write there. After close() it may come again."""
+        """Connect and check that the queue may write. A closed sink can be opened again.
+
+        Args:
+            source: The queue that is being forwarded.
+        """
 
     def high_water(self) -> Mark | None:
-        """The mark of the last record of this queue that it has; None when it has had none."""
+        """Return the mark of the last record stored for this queue, or None if there was none."""
 
     def write(self, batch: Sequence[Record]) -> int:
-        """Take records, in order. Returns how many of them, from the first on, are there to stay.
+        """Store records durably and in order.
 
-        Called after high_water(), with marks above it. When it raises, some may be there: the next
-        high_water() tells.
+        Args:
+            batch: Records with ascending marks above the last result of `high_water()`.
+
+        Returns:
+            The number of records stored, counted from the start of the batch.
+
+        Raises:
+            RecordRefused: The first record can never be stored.
+            SinkUnavailable: The write failed. The next `high_water()` shows how much was stored.
         """
 
     def close(self) -> None:
-        """Let go of the connection. Raises nothing."""
+        """Close the connection. This method must not raise."""
 
 
 class Terms(NamedTuple):
-    """What the user says about a sink, beside its URL."""
+    """The options that `open_sink()` passes to a sink along with its URL."""
 
     create: bool = False
-    """Make the table or stream when it is not there."""
+    """Create the tables or the stream if necessary."""
     allow_weak: bool = False
-    """Go on with settings of the engine under which it may lose what it has confirmed."""
+    """Accept server settings that can lose confirmed records."""
     timeout_s: float = 10.0
-    """How long to wait for an answer."""
+    """Seconds to wait for a response."""
     say: Callable[[str], object] = partial(log.warn, "%s")
-    """Gets what an operator should know."""
+    """Receives warnings for the operator."""
 
 
 def open_sink(
@@ -107,28 +118,34 @@ def open_sink(
     timeout: float = 10.0,
     say: Callable[[str], object] | None = None,
 ) -> Sink:
-    """The sink for a URL, not connected yet.
+    """Create the sink for a URL.
 
-    Its scheme says which: one of this package, or an entry point of the group `mpqueue.sinks` of
-    another one, which refers to a callable that takes the URL and `Terms`.
+    The scheme selects a built-in sink or an entry point in the `mpqueue.sinks` group. An entry
+    point must refer to a callable that takes the URL and a `Terms` object.
 
-    create: make the table or stream when it is not there. allow_weak: accept an engine that may
-    forget what it has confirmed. timeout: seconds to wait for an answer. say: gets what an operator
-    should know; None is the log.
+    Args:
+        url: The destination, for example ``redis://HOST/0``.
+        create: Create the tables or the stream if necessary.
+        allow_weak: Accept server settings that can lose confirmed records.
+        timeout: Seconds to wait for a response.
+        say: Receives warnings for the operator. By default they are logged.
 
-    Raises ValueError for a URL that cannot be, ImportError when the client package is missing.
+    Returns:
+        A sink that is not yet connected.
+
+    Raises:
+        ValueError: The URL or the timeout is invalid.
+        ImportError: The sink's client library is not installed.
     """
     if not timeout > 0:
-        raise ValueError(f"timeout is {timeout}: it takes a number of seconds above 0")
+        raise ValueError(f"timeout must be greater than 0 seconds, not {timeout}")
     terms = Terms(create, allow_weak, timeout)
     if say is not None:
         terms = terms._replace(say=say)
     scheme, colon, _ = url.partition(":")
     if not colon:
-        raise ValueError("where to forward to is no URL: redis://HOST/0 for example")
+        raise ValueError("the destination is not a URL; use a URL such as redis://HOST/0")
     if scheme in _MODULES:
-        from importlib import import_module
-
         module = import_module(f"mpqueue.forward.{_MODULES[scheme]}")
         return module.make(url, terms)  # type: ignore[no-any-return]
     from importlib.metadata import entry_points
@@ -138,10 +155,10 @@ def open_sink(
         (point,) = found.values()
         return point.load()(url, terms)  # type: ignore[no-any-return]
     if found:
-        raise ValueError(f"{scheme}: is claimed by several packages: {', '.join(found)}")
+        raise ValueError(f"several packages register the scheme {scheme!r}: {', '.join(found)}")
     known = ", ".join(_MODULES)
     raise ValueError(
-        f"no sink has the scheme {scheme!r}: known are {known}, and entry points {GROUP}"
+        f"no sink has the scheme {scheme!r}; use one of {known}, or install a {GROUP} plugin"
     )
 
 

@@ -1,4 +1,4 @@
-"""A time limit for a client library that waits for an answer without end."""
+"""Enforce a timeout on a client library that would otherwise wait indefinitely."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ if TYPE_CHECKING:
 
 
 class Watch:
-    """Cuts a connection when a call in `limit` has taken longer than it may, up to twice as long.
+    """Shut down a socket when a `limit()` block exceeds the timeout.
 
-    The library then sees the end of the connection, and raises what it raises for that. One thread
-    looks now and then, so that a call costs two stores.
+    The library then raises its usual connection error. A background thread polls twice per timeout
+    period, which keeps `limit()` cheap but may delay the shutdown by half a period.
     """
 
     def __init__(self, descriptor: int, timeout_s: float) -> None:
-        """descriptor: of the socket, which stays the library's."""
+        """Start watching a socket. The library keeps ownership of `descriptor`."""
         self._line = socket.socket(fileno=os.dup(descriptor))
         self._timeout_s = timeout_s
         self._since = 0.0
@@ -31,7 +31,7 @@ class Watch:
 
     @contextlib.contextmanager
     def limit(self) -> Iterator[None]:
-        """For the calls in the block, together."""
+        """Apply the timeout to the entire block."""
         self._since = time.monotonic()
         try:
             yield
@@ -39,7 +39,7 @@ class Watch:
             self._since = 0.0
 
     def close(self) -> None:
-        """Ends the thread; the connection stays."""
+        """Stop the thread. The connection stays open."""
         self._closed.set()
         self._thread.join()
         self._line.close()

@@ -1,10 +1,10 @@
-"""Logging of many processes through a queue: nothing that a handler took in is lost to a crash.
+"""Collect the log records of many processes through a queue that survives crashes.
 
-`QueueHandler` puts records into a queue, `QueueListener` hands them to the handlers of one process
-and acks after these wrote. Both are the classes of `logging.handlers` with the same arguments, so
-they fit where those do. `mpqueue logd` is a listener as a program, with one rotated file.
+`QueueHandler` puts records into a queue. `QueueListener` passes them to the handlers of one process
+and acks each record after it is written. Both subclass their counterparts in `logging.handlers`.
+The `mpqueue logd` command is a standalone listener that writes a rotating file.
 
-A record travels as a JSON object, never as a pickle: see `encode()`.
+Records are stored as JSON and are never pickled. See `encode()`.
 
 >>> import logging, mpqueue.logging
 >>> handler = mpqueue.logging.QueueHandler("spool", durability="interval")  # doctest: +SKIP

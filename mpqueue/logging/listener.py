@@ -1,9 +1,9 @@
-"""QueueListener: a thread that hands the records of a queue to handlers, and acks after they wrote.
+"""A listener thread that passes queued records to handlers and acks them once they are written.
 
-A record is handled when every handler has taken it and was flushed without an error. Handlers hide
-their errors in `handleError`, so while the listener runs each one's is replaced by one that also
-tells the listener. A record that fails stays reserved and is retried on the handlers that failed.
-This preserves the order, and an outage does not count towards the queue's `max_attempts`.
+A record is acked when every handler has accepted it and flushed without an error. Handlers swallow
+errors in `handleError`, so the listener wraps that method while it runs. A record that fails stays
+reserved and is retried on the handlers that failed. This preserves the order, and an outage does
+not count toward the queue's `max_attempts`.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ import time
 from typing import TYPE_CHECKING, Any
 
 import mpqueue
+from mpqueue._util.backoff import Backoff
 from mpqueue._util.init_once import refuse_again
 from mpqueue.logging import record as records
 
@@ -31,8 +32,8 @@ if TYPE_CHECKING:
 
 __all__ = ["QueueListener"]
 
-LOOK_S = 0.1  # how often a waiting listener looks whether it is to stop
-PAUSE_S = 0.1  # before a record comes again, doubled each time
+POLL_S = 0.1  # How often an idle listener checks for a stop request.
+PAUSE_S = 0.1  # The first retry delay, which doubles up to PAUSE_MAX_S.
 PAUSE_MAX_S = 5.0
 _LEASE_S = 86_400.0
 _DISK_FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
@@ -41,16 +42,29 @@ _OUTAGE_NAMES = ("OperationalError", "InterfaceError", "ConnectionError", "Timeo
 
 
 class QueueListener(logging.handlers.QueueListener):
-    """Takes the consumer role of a queue and gives its records to handlers, in order.
+    """Consume a queue and pass its log records to handlers, in order.
 
-    Stopping is local: nothing goes through the queue, producers do not notice, and what is left
-    waits for the next listener. A record is handled at least once: after a crash between a write
-    and its ack it comes again. `mpqueue logd` writes each once.
+    Stopping the listener does not affect producers, and remaining records stay in the queue.
+    Delivery is at least once, because a crash between a write and its ack repeats the record. Use
+    `mpqueue logd` to write each record exactly once.
 
     During an outage, such as a full disk or a lost connection, a record is retried indefinitely.
     A record that is itself unwritable, for example because it is too long or lacks a field of the
     format, is dead-lettered after `max_attempts` attempts and reported to the handlers. An item
     that is not a log record is shown in a record of the logger `mpqueue.logging`.
+
+    Args:
+        queue: An open queue, or a path that `start()` opens and `stop()` closes.
+        *handlers: The handlers that receive the records.
+        respect_handler_level: Skip a handler for records below its level.
+        max_attempts: The number of attempts before an unwritable record is dead-lettered.
+
+    Raises:
+        ValueError: `max_attempts` is less than 1.
+
+    Example:
+        >>> with QueueListener("spool", logging.FileHandler("app.log")):  # doctest: +SKIP
+        ...     run_application()
     """
 
     given_up: int
@@ -63,29 +77,25 @@ class QueueListener(logging.handlers.QueueListener):
         respect_handler_level: bool = False,
         max_attempts: int = 5,
     ) -> None:
-        """Listen to `queue`, a handle or a path, which is opened by start() and closed by stop().
-
-        The role is taken by start(). ValueError when max_attempts is less than 1.
-        """
         refuse_again(self, "given_up")
         if max_attempts < 1:
-            raise ValueError("max_attempts is 1 or more")
+            raise ValueError(f"max_attempts must be at least 1, not {max_attempts}")
         given: Any = queue
         super().__init__(given, *handlers, respect_handler_level=respect_handler_level)
         self._thread: threading.Thread | None = None
         self._max_attempts = max_attempts
         self.given_up = 0
 
-    # ---- start and stop
-
     def start(self) -> None:
         """Take the consumer role and start the thread.
 
-        Raises RuntimeError when it is started, ConsumerBusy while another process has the role,
-        and what opening the path raises.
+        Raises:
+            RuntimeError: The listener is already running.
+            ConsumerBusy: The queue already has a consumer.
+            MpqueueError: The queue cannot be opened.
         """
         if self._running():
-            raise RuntimeError("the listener is started already")
+            raise RuntimeError("the listener is already started; call stop() first")
         self._opened: mpqueue.Queue | None = None
         queue: Any = self.queue
         if not isinstance(queue, mpqueue.Queue):
@@ -100,18 +110,21 @@ class QueueListener(logging.handlers.QueueListener):
         monkey = sys.modules.get("gevent.monkey")
         self._is_greenlet = monkey is not None and monkey.is_module_patched("threading")
         self._stopping = threading.Event()
-        self._limit = 0  # when stopping: seqs below it are still handled
-        self._took: set[int] = set()  # handlers that have taken the record in hand
+        self._limit = 0  # Sequence numbers below this are handled before stopping.
+        self._took: set[int] = set()  # Indexes of the handlers that wrote the current record.
         self._errors: list[BaseException] = []
         self._previous_failed = False
         self._thread = threading.Thread(target=self._monitor, name="mpqueue-log", daemon=True)
         self._thread.start()
 
     def stop(self, drain: bool = True) -> None:
-        """Handle what was put before this call, then end the thread and give the role back.
+        """Stop the thread and release the consumer role.
 
-        drain: False leaves everything but the record in hand to the next listener. So does a
-        handler that fails. Harmless when it is not started, and in a forked child.
+        This method does nothing if the listener is not running in the calling process.
+
+        Args:
+            drain: First handle the records that were put before this call. If this is false, or a
+                handler keeps failing, the remaining records stay in the queue.
         """
         if not self._running():
             self._thread = None
@@ -129,7 +142,7 @@ class QueueListener(logging.handlers.QueueListener):
         return self._thread is not None and self._pid == os.getpid()
 
     def enqueue_sentinel(self) -> None:
-        """Ask the thread to end after the record in hand: no sentinel passes through the queue."""
+        """Ask the thread to stop after the current record. Nothing is put into the queue."""
         if self._running():
             self._stopping.set()
 
@@ -140,10 +153,10 @@ class QueueListener(logging.handlers.QueueListener):
     def __exit__(self, *_: object) -> None:
         self.stop()
 
-    # ---- the thread
+    # ---- The listener thread
 
     def _monitor(self) -> None:
-        """Errors of the queue end the thread and are shown by `threading.excepthook`."""
+        """Run the thread. A queue error ends it and is reported by `threading.excepthook`."""
         watched = self._watch()
         try:
             with self._consumer:
@@ -156,7 +169,7 @@ class QueueListener(logging.handlers.QueueListener):
                     vars(handler).update(previous)
 
     def _step(self) -> bool:
-        """One record at most. False when it is time to end."""
+        """Handle at most one record. Return False if the thread must stop."""
         stopping = self._stopping.is_set()
         wait = not stopping or self._consumer.queue.stats().floor < self._limit
         try:
@@ -176,7 +189,7 @@ class QueueListener(logging.handlers.QueueListener):
             item._unreserve()
 
     def _next(self, seconds: float) -> mpqueue.Item | None:
-        if self._is_greenlet:  # a wait in the core would hold up all others, and so would no wait
+        if self._is_greenlet:  # Yield to other greenlets, which a wait in C would block.
             time.sleep(0)
             item = self._consumer.reserve(0)
             if item is not None or seconds == 0:
@@ -189,6 +202,7 @@ class QueueListener(logging.handlers.QueueListener):
         """Retry a record until it is settled. Returns False if the listener must stop first."""
         written: set[int] = set()
         attempts = 0
+        backoff = Backoff(PAUSE_S, PAUSE_MAX_S)
         while True:
             item.extend_lease(_LEASE_S)
             attempts += 1
@@ -207,7 +221,7 @@ class QueueListener(logging.handlers.QueueListener):
                 return True
             if stopping:
                 return False
-            self._stopping.wait(min(PAUSE_MAX_S, PAUSE_S * 2 ** min(attempts - 1, 10)))
+            self._stopping.wait(backoff.next())
 
     def _write(self, item: mpqueue.Item, written: set[int]) -> list[BaseException]:
         try:
@@ -257,12 +271,12 @@ class QueueListener(logging.handlers.QueueListener):
         self._errors = []
         try:
             self.handle(record)
-        except Exception as error:  # of prepare(), or of a subclass
+        except Exception as error:  # Raised by prepare() or by an overridden handle().
             self._errors.append(error)
         return self._errors
 
     def handle(self, record: logging.LogRecord) -> None:
-        """Give a record to each handler that has not taken it yet, and flush that handler."""
+        """Pass a record to each handler that has not yet written it, and flush that handler."""
         record = self.prepare(record)
         for number, handler in enumerate(self.handlers):
             if number in self._took:
@@ -280,10 +294,10 @@ class QueueListener(logging.handlers.QueueListener):
             if len(self._errors) == before:
                 self._took.add(number)
 
-    # ---- errors of handlers
+    # ---- Handler errors
 
     def _watch(self) -> list[tuple[logging.Handler, object, dict[str, Any]]]:
-        """Replaces `handleError` of all handlers, and of those that they pass records on to."""
+        """Wrap `handleError` of every handler, including the targets of buffering handlers."""
         watched: list[tuple[logging.Handler, object, dict[str, Any]]] = []
         pending: list[Any] = list(self.handlers)
         while pending:

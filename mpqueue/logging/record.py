@@ -1,7 +1,7 @@
-"""A log record as bytes: one JSON object in ASCII, and back.
+"""Convert log records to and from ASCII JSON objects.
 
-The message is formatted by the process that logged it, so its arguments need not be serialisable.
-What else a record carries is kept as JSON where it can be, else as text.
+The logging process formats the message, so its arguments need not be serializable. Other attributes
+are stored as JSON values if possible, and as strings otherwise.
 """
 
 from __future__ import annotations
@@ -40,22 +40,22 @@ _FIELDS: dict[str, tuple[type, ...]] = {
     "exc_text": (str, _NOTHING),
     "stack_info": (str, _NOTHING),
 }
-"""Fields of the object and their types; those that may be null may also be absent. One more,
-`extra`, is an object with every other attribute of the record."""
+"""The fields and their types. Nullable fields may be omitted. An additional field, `extra`, holds
+all other attributes of the record."""
 
 _COPIED = tuple(name for name in _FIELDS if name not in ("message", "exc_text", "stack_info"))
 _KNOWN = frozenset(vars(logging.makeLogRecord({}))) | {*_FIELDS, "asctime", "msg"}
-_CREATED_MAX = 253_402_300_799  # the last second of the year 9999: what a time stamp can show
+_CREATED_MAX = 253_402_300_799  # The end of the year 9999, the limit for formatting timestamps.
 
 _plain = logging.Formatter()
 
 
 def _text(value: object) -> str:
-    """What stands for a value that JSON does not know."""
+    """Return a string for a value that JSON cannot represent."""
     try:
         return str(value)
     except Exception as error:
-        return f"<{type(value).__name__} without text: {type(error).__name__}>"
+        return f"<unprintable {type(value).__name__}: {type(error).__name__}>"
 
 
 _encoder = json.JSONEncoder(separators=(",", ":"), default=_text, allow_nan=False)
@@ -65,12 +65,12 @@ _decoder = json.JSONDecoder()
 def _as_json(values: dict[str, Any]) -> str:
     try:
         return _encoder.encode(values)
-    except Exception:  # a key that is no string, a cycle, NaN, too deep, an object that raises
+    except Exception:  # For example, an invalid key, a cycle, NaN or excessive nesting.
         return _encoder.encode({key: _safe(value, key == "extra") for key, value in values.items()})
 
 
 def _safe(value: Any, is_extra: bool) -> Any:
-    """The value when JSON can hold it, else its text; of the extras, each on its own."""
+    """Return the value if it is serializable, or else a string. Extras are converted one by one."""
     try:
         _encoder.encode(value)
     except Exception:
@@ -81,11 +81,18 @@ def _safe(value: Any, is_extra: bool) -> Any:
 
 
 def encode(record: logging.LogRecord, formatter: logging.Formatter | None = None) -> bytes:
-    """The JSON object of a record; the record is left as it is.
+    """Serialize a log record without modifying it.
 
-    formatter: makes the whole message, traceback included, as `logging.handlers.QueueHandler` does
-    when it has one. Without it message, traceback and stack stay apart, for the formatters of the
-    listener. Raises what formatting raises.
+    Args:
+        record: The record to serialize.
+        formatter: Formats the complete message, including the traceback. By default the message,
+            traceback and stack are stored separately for the listener's formatters.
+
+    Returns:
+        A JSON object in ASCII.
+
+    Raises:
+        Exception: Formatting the message failed. The original exception propagates.
     """
     known = vars(record)
     fields = {name: value for name in _COPIED if (value := known.get(name)) is not None}
@@ -110,27 +117,34 @@ def _copy(record: logging.LogRecord) -> logging.LogRecord:
 
 
 def decode(body: bytes) -> logging.LogRecord:
-    """The record that `encode()` was given, its message formatted and without arguments.
+    """Deserialize a log record.
 
-    Other programs may write such objects too: name, levelno, message and created are needed.
-    Raises ValueError for everything else.
+    Args:
+        body: The result of `encode()`, or any JSON object with the fields `name`, `levelno`,
+            `message` and `created`.
+
+    Returns:
+        A record whose message is already formatted.
+
+    Raises:
+        ValueError: The body is not a valid log record.
     """
     try:
         value = _decoder.decode(str(body, "utf-8"))
     except RecursionError:
-        raise ValueError("too deep") from None
+        raise ValueError("the JSON is nested too deeply") from None
     if not isinstance(value, dict):
-        raise ValueError("no JSON object")
-    record = logging.LogRecord.__new__(logging.LogRecord)  # whose __init__ asks who is here
+        raise ValueError("the body is not a JSON object")
+    record = logging.LogRecord.__new__(logging.LogRecord)  # __init__ would describe this process.
     fields = vars(record)
     get = value.get
     for name, kinds in _FIELDS.items():
         fields[name] = field = get(name)
         if type(field) not in kinds:
-            raise ValueError(f"{name} is {'missing' if field is None else 'of another type'}")
+            raise ValueError(f"{name} {'is missing' if field is None else 'has the wrong type'}")
     created = fields["created"]
     if not 0 <= created <= _CREATED_MAX:
-        raise ValueError("created is no time")
+        raise ValueError(f"created is not a valid timestamp: {created}")
     if fields["levelname"] is None:
         fields["levelname"] = logging.getLevelName(fields["levelno"])
     if fields["msecs"] is None:
@@ -144,7 +158,7 @@ def decode(body: bytes) -> logging.LogRecord:
 
 
 def notice(level: int, message: str, created: float | None = None) -> logging.LogRecord:
-    """A record of this package's own, about records."""
+    """Return a diagnostic record from the `mpqueue.logging` logger."""
     record = logging.LogRecord(_OWN_NAME, level, "", 0, message, None, None)
     if created is not None:
         record.created = created
@@ -161,16 +175,16 @@ def payload(item: Item[Any]) -> bytes:
 
 
 def stand_in(item: Item, why: str) -> logging.LogRecord:
-    """What is written in the place of an item that cannot be: it shows the whole body."""
+    """Return an ERROR record that quotes the body of an item that cannot be logged normally."""
     text = payload(item).decode("utf-8", "backslashreplace")
     created = item.enqueued_at if 0 <= item.enqueued_at <= _CREATED_MAX else time.time()
     return notice(logging.ERROR, f"item {item.id} {why}: {text}", created)
 
 
 def from_item(item: Item) -> logging.LogRecord:
-    """The record in an item, or one that shows what is there instead."""
+    """Return the item's log record, or a placeholder if the body is not a log record."""
     body = payload(item)
     try:
         return decode(body)
     except ValueError as error:
-        return stand_in(item, f"is no log record ({error})")
+        return stand_in(item, f"is not a log record ({error})")

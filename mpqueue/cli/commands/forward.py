@@ -1,6 +1,6 @@
-"""`mpqueue forward`: the items of a queue into an engine elsewhere, each once, in order.
+"""`mpqueue forward`: send items to a broker, database, file or command, in order.
 
-How that holds is told in `mpqueue.forward.forwarder`.
+See `mpqueue.forward.forwarder` for the delivery guarantees.
 """
 
 from __future__ import annotations
@@ -16,76 +16,82 @@ from mpqueue.cli.support.sd_notify import Manager
 if TYPE_CHECKING:
     from mpqueue.forward import Forwarder, Sink
 
+EXAMPLES = """\
+mpqueue forward spool redis://broker/0
+mpqueue forward spool postgresql://app@db/events --create
+mpqueue forward spool file:/var/log/events.jsonl --once
+"""
+
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Adds arguments."""
+    """Add the subcommand's arguments."""
     arguments.add_path(parser)
     parser.add_argument(
         "url",
         metavar="URL",
         nargs="?",
         default=os.environ.get("MPQUEUE_FORWARD_URL"),
-        help="where to: redis://HOST/0, for example (default: MPQUEUE_FORWARD_URL)",
+        help="the sink, for example redis://HOST/0 (default: MPQUEUE_FORWARD_URL)",
     )
     parser.add_argument(
         "--name",
         metavar="N",
-        help="what the queue is called there (default: as before, at first its directory's name)",
+        help="the queue's name in the sink (default: the last name used, or the directory name)",
     )
     parser.add_argument(
         "--batch",
         metavar="N",
         type=arguments.int_range(1, 100_000),
         default=512,
-        help="items that are sent together at most (default: 512)",
+        help="maximum number of items per batch (default: 512)",
     )
     parser.add_argument(
         "--linger",
         metavar="S",
         type=arguments.duration,
         default=0.02,
-        help="how long to wait for more once there is one (default: 20ms)",
+        help="how long to wait for a batch to fill (default: 20ms)",
     )
     parser.add_argument(
         "--timeout",
         metavar="S",
         type=arguments.duration,
         default=10.0,
-        help="how long to wait for an answer before connecting anew (default: 10s)",
+        help="how long to wait for a response before reconnecting (default: 10s)",
     )
     parser.add_argument(
         "--patience",
         metavar="S",
         type=arguments.duration,
-        help="how long to go on trying while it does not work (default: for ever once it was "
-        "reached, not at all before)",
+        help="how long to retry an unavailable sink (default: forever, unless the first "
+        "connection fails)",
     )
     arguments.add_wait(parser)
     parser.add_argument(
-        "--create", action="store_true", help="make the table or stream when it is not there"
+        "--create", action="store_true", help="create the tables or the stream if necessary"
     )
     parser.add_argument(
         "--allow-weak",
         action="store_true",
-        help="accept settings under which the engine may forget what it has confirmed",
+        help="accept server settings that can lose confirmed items",
     )
     parser.add_argument(
         "--strict",
         action="store_true",
-        help="end with 5 when it has lost items that are no longer here, instead of counting them",
+        help="exit with status 5 if the sink has lost items that cannot be resent",
     )
-    what = parser.add_mutually_exclusive_group()
-    what.add_argument(
-        "--once", action="store_true", help="end when nothing is ready, instead of waiting"
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument(
+        "--once", action="store_true", help="exit when no item is ready, instead of waiting"
     )
-    what.add_argument(
-        "--check", action="store_true", help="connect, compare, say how it stands; send nothing"
+    mode.add_argument(
+        "--check", action="store_true", help="check the sink and report its offset without sending"
     )
     key_file.add_key_file(parser)
 
 
 def run(args: argparse.Namespace) -> int:
-    """Ends with 0 by SIGTERM or a sealed and drained queue; with --once when nothing is ready."""
+    """Forward until SIGTERM, until the queue is sealed and drained, or until --once finishes."""
     from mpqueue.forward import Forwarder, SinkLost, SinkRefused, SinkUnavailable
 
     sink = _sink(args)
@@ -107,8 +113,8 @@ def run(args: argparse.Namespace) -> int:
         try:
             if args.check:
                 last = forwarder.check()
-                there = f"its last item there is {last[0]}:{last[1]}" if last else "none is there"
-                output.report(f"{sink.name}: fine; {there}, {count(len(queue), 'item')} here")
+                offset = f"last item sent is {last[0]}:{last[1]}" if last else "nothing sent yet"
+                output.report(f"{sink.name}: OK; {offset}, {count(len(queue), 'item')} queued")
                 return exit_codes.OK
             return _forward(forwarder, args.once)
         except SinkRefused as error:
@@ -138,15 +144,15 @@ def _forward(forwarder: Forwarder, once: bool) -> int:
         forwarder.run(once=once, alive=alive, interval=manager.interval)
         failed = False
     except exit_codes.Terminated:
-        if once:  # whose 0 says that all was sent
+        if once:  # With --once, status 0 must mean that every item was sent.
             raise
         failed, stopped = False, True
     finally:
         counts = forwarder.sent, forwarder.skipped, forwarder.resent, forwarder.lost, forwarder.dead
         if any(counts) or not failed:
             output.report(
-                f"{forwarder.sent} sent, {forwarder.skipped} there before, {forwarder.resent} sent "
-                f"again, {forwarder.lost} lost there, {count(forwarder.dead, 'dead letter')}"
+                f"{forwarder.sent} sent, {forwarder.skipped} skipped, {forwarder.resent} resent, "
+                f"{forwarder.lost} lost by the sink, {count(forwarder.dead, 'dead letter')}"
             )
     if forwarder.damaged:
         return exit_codes.CORRUPT
@@ -157,9 +163,9 @@ def _sink(args: argparse.Namespace) -> Sink:
     from mpqueue.forward import open_sink
 
     if not args.url:
-        raise exit_codes.UsageError("forward: there is no URL, and no MPQUEUE_FORWARD_URL")
+        raise exit_codes.UsageError("no URL was given; pass one or set MPQUEUE_FORWARD_URL")
     if args.timeout == 0:
-        raise exit_codes.UsageError("--timeout 0 leaves no time for an answer")
+        raise exit_codes.UsageError("--timeout must be greater than 0")
     try:
         return open_sink(
             args.url,

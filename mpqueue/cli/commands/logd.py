@@ -1,8 +1,7 @@
-"""`mpqueue logd`: the log records of many processes in one file, with rotation, each line once.
+"""`mpqueue logd`: write queued log records to a rotating file, each exactly once.
 
-It is the consumer of the queue that `mpqueue.logging.QueueHandler` puts into. A batch is written,
-marked in a file beside it, then acked; what comes again after a death is recognised by the mark.
-How that holds at any moment is told in `mpqueue._sinks.rotating_file`.
+The records usually come from `mpqueue.logging.QueueHandler`. See `mpqueue._sinks.rotating_file` for
+crash recovery.
 """
 
 from __future__ import annotations
@@ -30,63 +29,68 @@ DEFAULT = "%(asctime)s %(levelname)s %(name)s[%(process)s] %(message)s"
 _LEASE_S = 86_400.0
 _ESCAPES = str.maketrans({"\\": "\\\\", "\n": "\\n", "\r": "\\r"})
 
+EXAMPLES = """\
+mpqueue logd spool --file app.log --max-bytes 100M --backups 9
+mpqueue logd spool --file app.jsonl --jsonl --until-empty
+"""
+
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Adds arguments."""
+    """Add the subcommand's arguments."""
     arguments.add_path(parser)
     parser.add_argument("--file", metavar="F", required=True, help="the file to append to")
     parser.add_argument(
         "--max-bytes",
         metavar="N",
         type=arguments.size,
-        help="rotate F to F.1, F.1 to F.2 and so on before it grows beyond (default: never)",
+        help="rotate F to F.1, F.1 to F.2 and so on before F exceeds this size (default: never)",
     )
     parser.add_argument(
         "--backups",
         metavar="N",
         type=arguments.positive_int,
-        help="how many rotated files are kept (default: all)",
+        help="number of rotated files to keep (default: all)",
     )
     form = parser.add_mutually_exclusive_group()
     form.add_argument(
         "--format",
         metavar="FORMAT",
         default=DEFAULT,
-        help=f"as for logging.Formatter (default: {DEFAULT.replace('%', '%%')})",
+        help=f"a logging.Formatter format string (default: {DEFAULT.replace('%', '%%')})",
     )
     form.add_argument("--jsonl", action="store_true", help="write the JSON object of each record")
-    form.add_argument("--raw", action="store_true", help="write bodies as they are, as lines")
+    form.add_argument("--raw", action="store_true", help="write each body unchanged as a line")
     parser.add_argument(
         "--one-line",
         action="store_true",
-        help="write line breaks inside an entry as \\n, and a backslash as two",
+        help="escape line breaks in a record as \\n, and double each backslash",
     )
     parser.add_argument(
-        "--until-empty", action="store_true", help="end when nothing is ready, instead of waiting"
+        "--until-empty", action="store_true", help="exit when no item is ready, instead of waiting"
     )
     arguments.add_wait(parser)
     keys.add_key_file(parser)
 
 
 def run(args: argparse.Namespace) -> int:
-    """Ends with 0 when the queue is sealed and drained, or empty with --until-empty."""
+    """Write records until the queue is sealed and drained, or is empty with --until-empty."""
     from mpqueue._sinks.offsets import Marks
     from mpqueue._sinks.rotating_file import MarkedFile
     from mpqueue.exceptions import Corrupt, Sealed
 
     if args.backups is not None and args.max_bytes is None:
         raise exit_codes.UsageError(
-            "--backups is of rotated files: give --max-bytes, which rotates"
+            "--backups requires --max-bytes, which enables rotation"
         )
     if args.max_bytes == 0:
-        raise exit_codes.UsageError("--max-bytes 0 leaves no room for a line")
+        raise exit_codes.UsageError("--max-bytes must be greater than 0")
     if os.path.exists(args.file) and not os.path.isfile(args.file):
-        raise exit_codes.UsageError(f"{args.file} is no regular file, which alone can be marked")
-    line = _liner(args)
+        raise exit_codes.UsageError(f"--file {args.file} is not a regular file")
+    line = _line_formatter(args)
     manager = Manager()
     code = exit_codes.OK
     with (
-        _deaf_to_hangups(),
+        _ignore_sighup(),
         _open(args.path, args.key_file) as queue,
         queue.consumer(wait=args.wait) as consumer,
     ):
@@ -115,7 +119,7 @@ def run(args: argparse.Namespace) -> int:
                 except Sealed:
                     return code
                 except Corrupt as error:
-                    # Counted and passed: what lies behind it is whole.
+                    # The consumer has skipped the corrupt data.
                     code = exit_codes.CORRUPT
                     output.report(str(error))
                     continue
@@ -190,10 +194,10 @@ def _write(
 
 
 @contextlib.contextmanager
-def _deaf_to_hangups() -> Iterator[None]:
-    """SIGHUP is what logrotate sends to have a file opened again, which each batch looks at anyway.
+def _ignore_sighup() -> Iterator[None]:
+    """Ignore SIGHUP unless the process has a controlling terminal.
 
-    On a terminal it says that this has gone, and ends the program as it does others.
+    logrotate sends SIGHUP to request a reopen, but every batch already checks for a replaced file.
     """
     try:
         os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NOCTTY | os.O_NONBLOCK))
@@ -208,7 +212,7 @@ def _deaf_to_hangups() -> Iterator[None]:
             signal.signal(signal.SIGHUP, before)
 
 
-def _liner(args: argparse.Namespace) -> Callable[[mpqueue.Item], bytes]:
+def _line_formatter(args: argparse.Namespace) -> Callable[[mpqueue.Item], bytes]:
     """Return a function that formats an item, and raises only CodecError."""
     from mpqueue.logging import record as records
 
@@ -230,13 +234,13 @@ def _liner(args: argparse.Namespace) -> Callable[[mpqueue.Item], bytes]:
                 return records.encode(records.stand_in(item, why)).decode("ascii")
         try:
             return formatter.format(record)
-        except Exception as error:  # a field that it lacks, say: it must not hold up the others
+        except Exception as error:  # A record that lacks a field must not block later records.
             why = f"does not fit --format ({type(error).__name__}: {error})"
             return plain.format(records.stand_in(item, why))
 
     def line(item: mpqueue.Item) -> bytes:
         text = text_of(item)
-        if args.one_line and not args.jsonl:  # JSON has escaped them already
+        if args.one_line and not args.jsonl:  # JSON already escapes line breaks.
             text = text.translate(_ESCAPES)
         return text.encode("utf-8", "surrogateescape" if args.raw else "backslashreplace") + b"\n"
 

@@ -1,6 +1,6 @@
-"""`mpqueue relay`: puts the rows of an outbox table into a queue, and deletes them.
+"""`mpqueue relay`: move the rows of an outbox table into a queue.
 
-What an outbox is and how nothing is lost on the way is told in `mpqueue.outbox`.
+See `mpqueue.outbox` for the delivery guarantees.
 """
 
 from __future__ import annotations
@@ -15,9 +15,14 @@ from mpqueue.cli.support import arguments, exit_codes, key_file, output
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+EXAMPLES = """\
+mpqueue relay spool --sqlite app.db
+mpqueue relay spool --postgres "dbname=shop" --until-empty
+"""
+
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Adds arguments."""
+    """Add the subcommand's arguments."""
     arguments.add_path(parser)
     where = parser.add_mutually_exclusive_group(required=True)
     where.add_argument("--sqlite", metavar="F", help="the database file that holds the outbox")
@@ -25,39 +30,39 @@ def configure(parser: argparse.ArgumentParser) -> None:
         "--postgres",
         metavar="CONNINFO",
         type=_conninfo,
-        help='as for psql; "" takes all of it from PGHOST, PGUSER, PGPASSWORD and so on',
+        help='a libpq connection string; pass "" to use PGHOST, PGUSER, PGPASSWORD and so on',
     )
     parser.add_argument(
         "--table",
         metavar="T",
         default="mpqueue_outbox",
-        help="the table (default: mpqueue_outbox); made when it is not there",
+        help="the outbox table, created if necessary (default: mpqueue_outbox)",
     )
     parser.add_argument(
         "--batch",
         metavar="N",
         type=arguments.int_range(1, 100_000),
         default=100,
-        help="rows that are put before they are deleted (default: 100)",
+        help="maximum number of rows to put before deleting them (default: 100)",
     )
     parser.add_argument(
         "--interval",
         metavar="S",
         type=arguments.duration,
         default=0.1,
-        help="pause before looking again when no row is there (default: 100ms)",
+        help="polling interval while the table is empty (default: 100ms)",
     )
     parser.add_argument(
-        "--until-empty", action="store_true", help="end when no row is left, instead of waiting"
+        "--until-empty", action="store_true", help="exit when no row is left, instead of waiting"
     )
-    arguments.add_wait(parser, "stand by while another relay runs")
+    arguments.add_wait(parser, "wait for another relay to exit")
 
 
 def _conninfo(text: str) -> str:
     try:
         text.encode()
     except UnicodeEncodeError:
-        raise argparse.ArgumentTypeError(f"{text!r} is not in UTF-8") from None
+        raise argparse.ArgumentTypeError(f"{text!r} is not valid UTF-8") from None
     return text
 
 
@@ -89,7 +94,7 @@ def run(args: argparse.Namespace) -> int:
 
 @contextlib.contextmanager
 def _connection(args: argparse.Namespace) -> Iterator[Any]:
-    """A connection whose errors are those of input and output. UsageError when it cannot be."""
+    """Open the database connection, and translate its errors into OSError."""
     if args.sqlite is not None:
         import sqlite3
 
