@@ -18,22 +18,17 @@ from __future__ import annotations
 
 import contextlib
 import time
-from typing import TYPE_CHECKING, Any, TypeVar
+from collections.abc import Iterable, Iterator
+from types import TracebackType
+from typing import Any, Self, TypeVar
 
+from mpqueue._core.consumer import Consumer, Item
 from mpqueue._sinks import database
-from mpqueue._sinks.database import TransactionError, WeakDurability
+from mpqueue._sinks.database import Connection, TransactionError, WeakDurability
 from mpqueue._util import log
 from mpqueue._util.init_once import refuse_again
 from mpqueue.exceptions import Closed, Poisoned, StaleItem
 from mpqueue.pipeline import identity
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-    from types import TracebackType
-    from typing import Self
-
-    from mpqueue._core.consumer import Consumer, Item
-    from mpqueue._sinks.database import Connection
 
 __all__ = ["Inbox", "TransactionError", "WeakDurability"]
 

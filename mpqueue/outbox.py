@@ -16,29 +16,24 @@ from __future__ import annotations
 
 import json
 import time
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Mapping
+from types import TracebackType
+from typing import Any, Self
 
 from mpqueue import _native
+from mpqueue._core.queue import Queue
 from mpqueue._sinks import database as _database
-from mpqueue._sinks.database import TransactionError, WeakDurability
+from mpqueue._sinks.database import Connection, Database, TransactionError, WeakDurability
 from mpqueue._util import log
 from mpqueue._util.init_once import refuse_again
 from mpqueue.exceptions import Full, LockTimeout, MpqueueError, TooLarge
 from mpqueue.pipeline import _identity_headers
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-    from types import TracebackType
-    from typing import Self
-
-    from mpqueue._core.queue import Queue
-    from mpqueue._sinks.database import Connection, Database
-
 __all__ = ["Outbox", "Relay", "TransactionError", "WeakDurability"]
 
 _TABLE = "mpqueue_outbox"
-_ROOM_S = 1.0
-_ROLE_S = 0.05
+_PUT_TIMEOUT_S = 1.0
+_LOCK_POLL_S = 0.05
 
 
 def _create(database: Database, table: str) -> str:
@@ -251,16 +246,16 @@ class Relay:
         self._batch = batch
         self._table = _create(self._database, table)
         self._put: set[str] = set()
-        self._release = self._take_role(table, time.monotonic() + wait)
+        self._release = self._acquire_lock(table, time.monotonic() + wait)
 
-    def _take_role(self, table: str, deadline: float) -> Callable[[], object]:
-        while (release := self._database.try_role(table)) is None:
+    def _acquire_lock(self, table: str, deadline: float) -> Callable[[], object]:
+        while (release := self._database.try_relay_lock(table)) is None:
             if time.monotonic() >= deadline:
                 raise BlockingIOError(f"another relay of {table} is running; stop it first")
-            time.sleep(_ROLE_S)
+            time.sleep(_LOCK_POLL_S)
         return release
 
-    def step(self, timeout: float = _ROOM_S) -> int:
+    def step(self, timeout: float = _PUT_TIMEOUT_S) -> int:
         """Put one batch of committed rows, make the items durable, and delete the rows.
 
         Rows that remain after a timeout or an exception are retried by the next call.

@@ -13,13 +13,14 @@ from __future__ import annotations
 
 import hashlib
 import json
+import math
 from collections.abc import Mapping
 from typing import Any
 
 from mpqueue import _native
 from mpqueue._core.consumer import Item
 from mpqueue._core.queue import Queue
-from mpqueue._model import extension
+from mpqueue._model import extension, layout
 
 __all__ = ["ONCE_ID", "forward", "identity", "put"]
 
@@ -98,9 +99,12 @@ def _put_encoded(queue: Any, body: bytes, headers: dict[str, str], timeout: floa
     if queue._encode is None:
         queue.put(body, timeout=timeout, headers=headers)
     elif not isinstance(queue, Queue):  # A StoreQueue.
-        queue._append([(body, extension.pack_headers(headers))], timeout)
-    elif (ticket := queue._claim(body, headers, timeout)[1]) is not None:
-        queue._await_flush(ticket)
+        packed = extension.pack({layout.EXT_HEADERS: extension.pack_headers(headers)})
+        queue._append([(body, packed)], timeout)
+    else:
+        _, ticket = queue._claim(body, headers, math.inf if timeout is None else timeout)
+        if ticket is not None:
+            queue._await_flush(ticket)
 
 
 def forward(

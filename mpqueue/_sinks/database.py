@@ -15,12 +15,11 @@ import fcntl
 import re
 import sqlite3
 import sys
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
 from mpqueue._util import descriptors
 from mpqueue.exceptions import MpqueueError
-
-from collections.abc import Callable, Iterable, Iterator, Sequence
 
 if TYPE_CHECKING:
     import psycopg
@@ -32,7 +31,7 @@ else:
 _SYNCHRONOUS = ("off", "normal", "full", "extra")
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,30}", re.ASCII)
 _NAME_IN_SCHEMA = re.compile(rf"({_NAME.pattern}\.)?{_NAME.pattern}", re.ASCII)
-_POINT = "mpqueue_point"
+_SAVEPOINT = "mpqueue_point"
 
 
 class WeakDurability(MpqueueError, ValueError):
@@ -92,7 +91,7 @@ class Database(Protocol):
             WeakDurability: The existing table would not survive a crash.
         """
 
-    def try_role(self, table: str) -> Callable[[], object] | None:
+    def try_relay_lock(self, table: str) -> Callable[[], object] | None:
         """Take the table's relay lock and return its release function, or None if it is held."""
 
     def settings(self) -> tuple[dict[str, str], str]:
@@ -167,10 +166,10 @@ class Sqlite:
             self.run("BEGIN IMMEDIATE")
         self._inside = True
         try:
-            self.run(f"SAVEPOINT {_POINT}")
+            self.run(f"SAVEPOINT {_SAVEPOINT}")
             yield
             try:
-                self.run(f"RELEASE {_POINT}")
+                self.run(f"RELEASE {_SAVEPOINT}")
             except sqlite3.OperationalError as error:
                 raise _ended_inside() from error
             before_commit()
@@ -189,16 +188,16 @@ class Sqlite:
             self._inside = False
 
     def require_transaction(self) -> None:
-        """See Database."""
+        """Implement `Database.require_transaction`."""
         connection = self._connection
         begins = connection.isolation_level is not None
         if getattr(connection, "autocommit", None) is True:
             begins = False
         if not (connection.in_transaction or begins or self._always_open):
-            raise _not_begun()
+            raise _no_transaction()
 
     def run(self, sql: str, arguments: Sequence[object] = ()) -> int:
-        """See Database."""
+        """Implement `Database.run`."""
         cursor = sqlite3.Cursor(self._connection)
         try:
             return cursor.execute(sql, arguments).rowcount
@@ -206,7 +205,7 @@ class Sqlite:
             cursor.close()
 
     def run_many(self, sql: str, arguments: Iterable[Sequence[object]]) -> None:
-        """See Database."""
+        """Implement `Database.run_many`."""
         cursor = sqlite3.Cursor(self._connection)
         try:
             cursor.executemany(sql, arguments)
@@ -214,7 +213,7 @@ class Sqlite:
             cursor.close()
 
     def read(self, sql: str, arguments: Sequence[object] = ()) -> list[tuple[Any, ...]]:
-        """See Database."""
+        """Implement `Database.read`."""
         cursor = sqlite3.Cursor(self._connection)
         try:
             return cursor.execute(sql, arguments).fetchall()
@@ -228,12 +227,12 @@ class Sqlite:
         return "main." + _quoted(name, _NAME, "up to 31 letters, digits and _")
 
     def index(self, table: str, columns: str) -> str:
-        """See Database."""
+        """Implement `Database.index`."""
         name = _index_name(table, columns)
         return f'CREATE INDEX IF NOT EXISTS main.{name} ON "{table}" ({columns})'
 
     def create(self, table: str, *statements: str) -> None:
-        """See Database."""
+        """Implement `Database.create`."""
         query = "SELECT 1 FROM main.sqlite_master WHERE type = 'table' AND name = ?"
         if not self.read(query, [table]):
             with self.transaction():
@@ -245,7 +244,7 @@ class Sqlite:
             text(row[2]) for row in self.read("PRAGMA database_list") if text(row[1]) == "main"
         )
 
-    def try_role(self, table: str) -> Callable[[], object] | None:
+    def try_relay_lock(self, table: str) -> Callable[[], object] | None:
         """Lock a separate file, because closing the database file would drop SQLite's locks."""
         file = self._file()
         if not file:
@@ -259,7 +258,7 @@ class Sqlite:
         return descriptor.close
 
     def settings(self) -> tuple[dict[str, str], str]:
-        """See Database."""
+        """Implement `Database.settings`."""
         journal = text(self.read("PRAGMA main.journal_mode")[0][0])
         level = int(self.read("PRAGMA main.synchronous")[0][0])
         found = {
@@ -311,16 +310,16 @@ class Postgres:
 
     @contextlib.contextmanager
     def transaction(self, before_commit: Callable[[], None] = lambda: None) -> Iterator[None]:
-        """See Database."""
+        """Implement `Database.transaction`."""
         self._require_idle()
         try:
             if self._connection.autocommit:
                 self.run("BEGIN")
-            self.run(f"SAVEPOINT {_POINT}")
+            self.run(f"SAVEPOINT {_SAVEPOINT}")
             yield
             errors = self._psycopg.errors
             try:
-                self.run(f"RELEASE SAVEPOINT {_POINT}")
+                self.run(f"RELEASE SAVEPOINT {_SAVEPOINT}")
             except (errors.InvalidSavepointSpecification, errors.NoActiveSqlTransaction) as error:
                 raise _ended_inside() from error
             before_commit()
@@ -331,23 +330,23 @@ class Postgres:
             raise
 
     def require_transaction(self) -> None:
-        """See Database."""
+        """Implement `Database.require_transaction`."""
         idle = self._psycopg.pq.TransactionStatus.IDLE
         if self._connection.autocommit and self._connection.info.transaction_status == idle:
-            raise _not_begun()
+            raise _no_transaction()
 
     def run(self, sql: str, arguments: Sequence[object] = ()) -> int:
-        """See Database."""
+        """Implement `Database.run`."""
         with self._cursor() as cursor:
             return cursor.execute(_formatted(sql), arguments).rowcount
 
     def run_many(self, sql: str, arguments: Iterable[Sequence[object]]) -> None:
-        """See Database."""
+        """Implement `Database.run_many`."""
         with self._cursor() as cursor:
             cursor.executemany(_formatted(sql), arguments)
 
     def read(self, sql: str, arguments: Sequence[object] = ()) -> list[tuple[Any, ...]]:
-        """See Database."""
+        """Implement `Database.read`."""
         began = self._connection.info.transaction_status
         with self._cursor() as cursor:
             rows = cursor.execute(_formatted(sql), arguments).fetchall()
@@ -361,7 +360,7 @@ class Postgres:
         return _quoted(name, _NAME_IN_SCHEMA, allowed)
 
     def index(self, table: str, columns: str) -> str:
-        """See Database."""
+        """Implement `Database.index`."""
         name = _index_name(table, columns)
         return f"CREATE INDEX IF NOT EXISTS {name} ON {self.table(table)} ({columns})"
 
@@ -381,7 +380,7 @@ class Postgres:
             for statement in statements:
                 self.run(statement)
 
-    def try_role(self, table: str) -> Callable[[], object] | None:
+    def try_relay_lock(self, table: str) -> Callable[[], object] | None:
         """Take a session-level advisory lock."""
         arguments = "(hashtext('mpqueue relay'), hashtext(to_regclass(?)::oid::text))"
         name = [self.table(table)]
@@ -395,7 +394,7 @@ class Postgres:
         return release
 
     def settings(self) -> tuple[dict[str, str], str]:
-        """See Database."""
+        """Implement `Database.settings`."""
         names = ("synchronous_commit", "fsync", "full_page_writes")
         query = ", ".join(f"current_setting('{name}')" for name in names)
         found = dict(zip(names, map(text, self.read(f"SELECT {query}")[0]), strict=True))
@@ -416,7 +415,7 @@ def _ended_inside() -> TransactionError:
     )
 
 
-def _not_begun() -> TransactionError:
+def _no_transaction() -> TransactionError:
     return TransactionError(
         "the connection is not in a transaction, so the outbox row would be committed alone; "
         "begin a transaction that includes the related changes"

@@ -11,21 +11,19 @@ from __future__ import annotations
 from bisect import bisect_right
 from operator import attrgetter
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from mpqueue import reader
+from mpqueue._core.consumer import Consumer, Item
+from mpqueue._core.queue import Queue
 from mpqueue._model import extension, layout
-from mpqueue._model.mark import Mark as Mark
+from mpqueue._model.mark import Mark
 from mpqueue.exceptions import Full
 from mpqueue.reader.files import read_meta
 from mpqueue.reader.segment import list_segments, open_segment
 
-if TYPE_CHECKING:
-    from mpqueue._core.consumer import Consumer, Item
-    from mpqueue._core.queue import Queue
-
-
 _EXTENSION = attrgetter("_extension")
-_ROOM_S = 1.0
+_FULL_RETRY_S = 1.0
 
 
 class Marks:
@@ -34,9 +32,9 @@ class Marks:
     def __init__(self, queue: Queue[Any]) -> None:
         self._queue = queue
         self._uuid = queue.uuid
-        self.lives = read_meta(Path(queue.path))[0].lives
+        self.ancestors = read_meta(Path(queue.path))[0].lives
         """The UUID and last epoch of each queue that this one was copied from, oldest first."""
-        self.born = self.lives[-1][1] + 1 if self.lives else 0
+        self.first_epoch = self.ancestors[-1][1] + 1 if self.ancestors else 0
         """The first epoch whose items have this queue's uuid in their ids."""
         self._starts: list[Mark] = []  # The (first sequence number, epoch) of each segment.
         self._until = 0
@@ -52,7 +50,7 @@ class Marks:
 
     def epochs(self) -> list[int]:
         """Return the epochs of the remaining segments in ascending order, or the current epoch."""
-        self._look()
+        self._refresh()
         return sorted({epoch for _, epoch in self._starts})
 
     def first_own(self) -> int:
@@ -60,19 +58,17 @@ class Marks:
 
         The result is higher if the segment with that number has been reclaimed.
         """
-        self._look()
-        own = (seq for seq, epoch in self._starts if epoch >= self.born)
+        self._refresh()
+        own = (seq for seq, epoch in self._starts if epoch >= self.first_epoch)
         return min(own, default=self._until)
 
     def _epoch_at(self, seq: int) -> int:
         if seq >= self._until:
-            self._look()
+            self._refresh()
         at = bisect_right(self._starts, (seq, 1 << 64))
         return self._starts[max(0, at - 1)][1]
 
-    def _look(self) -> None:
-        from mpqueue import reader
-
+    def _refresh(self) -> None:
         stats = self._queue.stats()
         path = Path(self._queue.path)
         starts = []
@@ -92,19 +88,19 @@ def in_order(consumer: Consumer[Any], items: list[Item[Any]]) -> list[Item[Any]]
 
     A delayed item keeps its sequence number, so it may be delivered after items with higher marks.
     """
-    if not any(map(_EXTENSION, items)) or not any(map(_put_off, items)):
+    if not any(map(_EXTENSION, items)) or not any(map(_is_delayed, items)):
         return items
     found = []
     for item in items:
-        if not _put_off(item):
+        if not _is_delayed(item):
             found.append(item)
             continue
         try:
             consumer.requeue(item)
         except Full:  # Retry after other items have been acked and have freed space.
-            item._unreserve(_ROOM_S)
+            item._unreserve(_FULL_RETRY_S)
     return found
 
 
-def _put_off(item: Item[Any]) -> bool:
+def _is_delayed(item: Item[Any]) -> bool:
     return layout.EXT_NOT_BEFORE in extension.unpack(item._extension)

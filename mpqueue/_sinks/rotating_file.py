@@ -96,7 +96,7 @@ class MarkedFile:
         self._synced = synced
         self._max_bytes = max_bytes
         self._backups = backups
-        self._say = say
+        self._warn = say
         self._boot = boot_id()
         self._position: Position = (0, 0)
         self.enqueued_at = 0.0
@@ -205,7 +205,7 @@ class MarkedFile:
             self._commit(bytes(matched), last, times.get(last, 0.0))
         unmatched = os.fstat(self._fd).st_size - self._size
         if entries and unmatched > 0:
-            self._say(
+            self._warn(
                 f"{self.path}: kept {unmatched} unrecognized bytes after the last entry; "
                 "the last batch may appear twice"
             )
@@ -336,7 +336,7 @@ class MarkedFile:
                 self._position, self.enqueued_at = (mark.epoch, mark.seq), mark.enqueued_at
                 self._find_interrupted_batch(mark)
             else:
-                self._say(f"{self.path}: the file was written from another queue, {mark.queue}")
+                self._warn(f"{self.path}: the file was written from another queue, {mark.queue}")
         if not self._resuming:
             self._open()
         # Replace both slots durably, so that neither carries the previous run's `synced` flag.
@@ -355,10 +355,10 @@ class MarkedFile:
         size = os.fstat(fd).st_size
         rebooted = mark.boot != self._boot
         if size < mark.size or _native.xxh64(self._tail) != mark.tail:
-            self._say(f"{path}: the file was changed by another program or by a power failure")
+            self._warn(f"{path}: the file was changed by another program or by a power failure")
         elif size > mark.size:
             if rebooted and not mark.synced:
-                self._say(f"{path}: lines may be duplicated or missing after a power failure")
+                self._warn(f"{path}: lines may be duplicated or missing after a power failure")
             else:
                 self._resuming = mark.appending or rebooted  # The flag is not flushed.
 
@@ -381,7 +381,7 @@ class MarkedFile:
             if not _is_corrupt_mark(data):
                 text = "mpqueue needs this name for its offset file; move the existing file away"
                 raise FileExistsError(errno.EEXIST, text, f"{self.path}.mark")
-            self._say(f"{self.path}.mark is corrupt; the last lines may be written twice")
+            self._warn(f"{self.path}.mark is corrupt; the last lines may be written twice")
         return mark
 
     def _write_mark(self, *, intent: bool = False) -> None:

@@ -17,20 +17,15 @@ import os
 import shlex
 import signal
 import subprocess
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
+from mpqueue._model.mark import Mark
 from mpqueue._util.process_reaper import MARK, Guard
 from mpqueue.forward.jsonl import line
-from mpqueue.forward.sink import RecordRefused, SinkRefused, SinkUnavailable
+from mpqueue.forward.record import Record, Source
+from mpqueue.forward.sink import RecordRefused, SinkRefused, SinkUnavailable, Terms
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from mpqueue._sinks.offsets import Mark
-    from mpqueue.forward.record import Record, Source
-    from mpqueue.forward.sink import Terms
-
-_NEVER = (os.EX_DATAERR, 100)
+_PERMANENT_FAILURES = (os.EX_DATAERR, 100)
 _SIGNALS = {each.value: each.name for each in signal.Signals}
 _CANNOT_RUN = (126, 127)
 
@@ -49,15 +44,15 @@ class Command:
         self._guard: Guard | None = None
 
     def open(self, source: Source) -> None:
-        """See Sink."""
+        """Implement `Sink.open`."""
         self._queue, self._confirmed = source.uuid, source.confirmed
 
     def high_water(self) -> Mark | None:
-        """See Sink."""
+        """Implement `Sink.high_water`."""
         return self._confirmed
 
     def write(self, batch: Sequence[Record]) -> int:
-        """See Sink."""
+        """Implement `Sink.write`."""
         while True:
             code = self._run(b"".join(line(self._queue, record) for record in batch))
             if code == 0:
@@ -65,15 +60,17 @@ class Command:
                 return len(batch)
             if code in _CANNOT_RUN:
                 raise SinkRefused(f"the command cannot be run (exit status {code}); check its path")
-            if code not in _NEVER:
-                cause = f"exit status {code}" if code > 0 else _SIGNALS.get(-code, f"signal {-code}")
+            if code not in _PERMANENT_FAILURES:
+                cause = (
+                    f"exit status {code}" if code > 0 else _SIGNALS.get(-code, f"signal {-code}")
+                )
                 raise SinkUnavailable(f"the command ended with {cause}")
             if len(batch) == 1:
                 raise RecordRefused(f"exit status {code}")
             batch = batch[: len(batch) // 2]
 
     def close(self) -> None:
-        """See Sink."""
+        """Implement `Sink.close`."""
         guard, self._guard = self._guard, None
         if guard is not None:
             guard.close()

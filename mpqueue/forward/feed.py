@@ -8,16 +8,13 @@ I3  At most one batch is reserved ahead of the one that is being sent.
 from __future__ import annotations
 
 import contextlib
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Iterable
+from typing import Any, NamedTuple
 
+from mpqueue._core.consumer import Consumer, Item
 from mpqueue._sinks.offsets import in_order
 from mpqueue.exceptions import MpqueueError, StaleItem
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from mpqueue._core.consumer import Consumer, Item
-    from mpqueue.forward.record import Record, Records
+from mpqueue.forward.record import Record, Records
 
 _LEASE_S = 86_400.0
 
@@ -33,50 +30,54 @@ class Feed:
     """Hold the current batch and, when there is a backlog, a prefetched one."""
 
     def __init__(
-        self, consumer: Consumer[Any], records: Records, most: int, most_bytes: int
+        self, consumer: Consumer[Any], records: Records, max_items: int, max_bytes: int
     ) -> None:
         self.consumer = consumer
         self._records = records
-        self._most = most
-        self._most_bytes = most_bytes
+        self._max_items = max_items
+        self._max_bytes = max_bytes
         self._current: Batch | None = None
-        self._ahead: Batch | Exception | None = None
+        self._prefetched: Batch | Exception | None = None
 
     def take(self, linger: float, timeout: float | None) -> Batch | None:
         """Return the next batch, or None after `timeout` seconds.
 
         The previous batch must be settled. An error from prefetching is raised here.
         """
-        ahead, self._ahead, self._current = self._ahead, None, None
-        if isinstance(ahead, Exception):
-            raise ahead
-        self._current = ahead or self._reserve(linger, timeout)
+        prefetched, self._prefetched, self._current = self._prefetched, None, None
+        if isinstance(prefetched, Exception):
+            raise prefetched
+        self._current = prefetched or self._reserve(linger, timeout)
         return self._current
 
-    def look_ahead(self) -> None:
+    def prefetch(self) -> None:
         """Reserve the next batch if the current one is full, which indicates a backlog."""
-        if self._ahead is None and self._current and len(self._current.items) == self._most:
+        if (
+            self._prefetched is None
+            and self._current
+            and len(self._current.items) == self._max_items
+        ):
             try:
-                self._ahead = self._reserve(0, 0)
+                self._prefetched = self._reserve(0, 0)
             except (MpqueueError, OSError) as error:
-                self._ahead = error
+                self._prefetched = error
 
-    def give_back(self) -> None:
+    def release(self) -> None:
         """Return all unsettled items to the queue."""
         if self._current is not None:
-            _give_back(self._current.items)
+            _release(self._current.items)
             self._current = None
-        if isinstance(self._ahead, Batch):
-            _give_back(self._ahead.items)
-            self._ahead = None
+        if isinstance(self._prefetched, Batch):
+            _release(self._prefetched.items)
+            self._prefetched = None
 
     def _reserve(self, linger: float, timeout: float | None) -> Batch | None:
-        most = self._most
+        max_items = self._max_items
         while True:
             lease_s = self.consumer.queue._options()["lease_timeout_ns"] / 1e9
             items = self.consumer.reserve_many(
-                most,
-                max_bytes=self._most_bytes,
+                max_items,
+                max_bytes=self._max_bytes,
                 linger=min(linger, lease_s / 4) if lease_s else linger,
                 timeout=timeout,
             )
@@ -88,14 +89,14 @@ class Feed:
                 if items := in_order(self.consumer, items):
                     return Batch(items, self._records.of(items))
             except StaleItem:  # A lease expired while the batch was being collected.
-                _give_back(items)
-                most = max(1, most // 2)
+                _release(items)
+                max_items = max(1, max_items // 2)
             except BaseException:
-                _give_back(items)
+                _release(items)
                 raise
 
 
-def _give_back(items: Iterable[Item[Any]]) -> None:
+def _release(items: Iterable[Item[Any]]) -> None:
     for item in items:
         with contextlib.suppress(MpqueueError):  # Do not mask the original error.
             if not item.settled:

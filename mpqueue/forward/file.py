@@ -7,19 +7,14 @@ from __future__ import annotations
 
 import errno
 import os
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 from urllib.parse import parse_qsl, unquote, urlsplit
 
+from mpqueue._model.mark import Mark
 from mpqueue._sinks.rotating_file import MarkedFile, written_from
 from mpqueue.forward.jsonl import line
-from mpqueue.forward.sink import SinkRefused, SinkUnavailable
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from mpqueue._sinks.offsets import Mark
-    from mpqueue.forward.record import Record, Source
-    from mpqueue.forward.sink import Terms
+from mpqueue.forward.record import Record, Source
+from mpqueue.forward.sink import SinkRefused, SinkUnavailable, Terms
 
 
 class LinesFile:
@@ -36,12 +31,12 @@ class LinesFile:
         self._max_bytes = int(given["max_bytes"]) if "max_bytes" in given else None
         self._backups = int(given["backups"]) if "backups" in given else None
         self.name = f"file {os.path.abspath(self._path)}"
-        self._say = terms.say
+        self._warn = terms.say
         self._file: MarkedFile | None = None
         self._queue = ""
 
     def open(self, source: Source) -> None:
-        """See Sink."""
+        """Implement `Sink.open`."""
         self.close()
         self._queue = source.line or source.uuid  # A restored backup continues the same file.
         try:
@@ -51,7 +46,7 @@ class LinesFile:
                         "the file was written under a different queue name; forward to another "
                         "file to start over, or omit --name to continue"
                     )
-                self._take()
+                self._open_file()
             else:  # Create nothing before the first write, because the caller may be check().
                 _check_writable(os.path.realpath(self._path))
         except OSError as error:
@@ -66,34 +61,34 @@ class LinesFile:
             raise SinkRefused("the file has the items of another queue; choose a different file")
         return queue is not None
 
-    def _take(self) -> MarkedFile:
+    def _open_file(self) -> MarkedFile:
         self._file = MarkedFile(
             self._path,
             self._queue,
             synced=True,
             max_bytes=self._max_bytes,
             backups=self._backups,
-            say=self._say,
+            say=self._warn,
         )
         return self._file
 
     def high_water(self) -> Mark | None:
-        """See Sink."""
+        """Implement `Sink.high_water`."""
         return None if self._file is None else self._file.position
 
     def write(self, batch: Sequence[Record]) -> int:
-        """See Sink."""
+        """Implement `Sink.write`."""
         try:
             if self._file is None and self._is_marked():
                 raise SinkUnavailable("a copy of this queue has started writing to the file")
-            file = self._file or self._take()
+            file = self._file or self._open_file()
             file.write((record.mark, line(self._queue, record)) for record in batch)
         except OSError as error:
             raise SinkUnavailable(str(error)) from error
         return len(batch)
 
     def close(self) -> None:
-        """See Sink."""
+        """Implement `Sink.close`."""
         if self._file is not None:
             self._file.close()
             self._file = None

@@ -18,11 +18,15 @@ import re
 import socket
 import time
 from bisect import bisect_right
+from collections.abc import Callable, Iterable, Sequence
 from operator import attrgetter, itemgetter
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from mpqueue import _native
-from mpqueue._core.forward_state import Confirmed, name_of
+from mpqueue._core.consumer import Consumer
+from mpqueue._core.forward_state import Confirmed, State, name_of
+from mpqueue._core.queue import Queue
+from mpqueue._model.mark import Mark
 from mpqueue._sinks.offsets import Marks
 from mpqueue._util import descriptors, log
 from mpqueue._util.backoff import Backoff
@@ -30,21 +34,11 @@ from mpqueue._util.plural import count
 from mpqueue.exceptions import Corrupt, MpqueueError, Sealed
 from mpqueue.forward import reconcile
 from mpqueue.forward.feed import Batch, Feed
-from mpqueue.forward.record import Records, Source
-from mpqueue.forward.sink import RecordRefused, SinkLost, SinkUnavailable
+from mpqueue.forward.record import Record, Records, Source
+from mpqueue.forward.sink import RecordRefused, Sink, SinkLost, SinkUnavailable
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
-
-    from mpqueue._core.consumer import Consumer
-    from mpqueue._core.forward_state import State
-    from mpqueue._core.queue import Queue
-    from mpqueue._sinks.offsets import Mark
-    from mpqueue.forward.record import Record
-    from mpqueue.forward.sink import Sink
-
-_NOTHING: Mark = (0, 0)
-_ASK_S = 5.0
+_NO_MARK: Mark = (0, 0)
+_IDLE_CHECK_S = 5.0
 """Seconds between checks of an idle sink. A loss must be detected before `retain` expires."""
 
 
@@ -115,16 +109,16 @@ class Forwarder:
         self._patience = patience
         self._wait = wait
         self._strict = strict
-        self._say = say or (lambda text: log.warn("%s", text))
+        self._warn = say or (lambda text: log.warn("%s", text))
         self._marks = Marks(queue)
         self._records = Records(self._marks)
         self._backoff = Backoff()
         self._reached = False
         self._failing_since: float | None = None
-        self._failing_as = ""
-        self._stuck = False  # The sink accepts connections, but writes fail.
-        self._last: Mark = _NOTHING  # Includes records sent by the original of a backup.
-        self._there: Mark | None = None  # The expected result of high_water().
+        self._last_error = ""
+        self._writes_failing = False  # The sink accepts connections, but writes fail.
+        self._last: Mark = _NO_MARK  # Includes records sent by the original of a backup.
+        self._sink_mark: Mark | None = None  # The expected result of high_water().
         self._receipt = 0  # The sink's receipt for `_last`.
         self._renamed = False
 
@@ -155,7 +149,7 @@ class Forwarder:
         with self._queue.consumer(wait=self._wait) as consumer:
             feed = Feed(consumer, self._records, self._batch, self._batch_bytes)
             if hasattr(self._sink, "meanwhile"):
-                self._sink.meanwhile = feed.look_ahead
+                self._sink.meanwhile = feed.prefetch
             confirmed = Confirmed(self._queue)
             dead_before = self._queue.stats().dead_items - self.dead
             try:
@@ -165,14 +159,14 @@ class Forwarder:
                         self._pump(feed, confirmed, once, alive, interval)
                         return
                     except SinkUnavailable as error:
-                        feed.give_back()
+                        feed.release()
                         self._sink.close()
                         self._pause(error)
                         alive()
             finally:
                 self._sink.close()
                 confirmed.close()
-                feed.give_back()
+                feed.release()
                 # The queue dead-letters items by itself when they exceed max_attempts.
                 with contextlib.suppress(MpqueueError):
                     self.dead = self._queue.stats().dead_items - dead_before
@@ -193,7 +187,7 @@ class Forwarder:
         with self._queue.consumer(wait=self._wait):
             confirmed = Confirmed(self._queue)
             try:
-                return self._meet(confirmed.state)[1]
+                return self._handshake(confirmed.state)[1]
             finally:
                 self._sink.close()
                 confirmed.close()
@@ -206,8 +200,8 @@ class Forwarder:
         alive: Callable[[], object],
         interval: float,
     ) -> None:
-        timeout = 0 if once else min(interval, _ASK_S)
-        asked = time.monotonic()
+        timeout = 0 if once else min(interval, _IDLE_CHECK_S)
+        checked_at = time.monotonic()
         while True:
             alive()
             try:
@@ -216,7 +210,7 @@ class Forwarder:
                 return
             except Corrupt as error:  # The consumer has skipped the corrupt data.
                 self.damaged += 1
-                self._say(str(error))
+                self._warn(str(error))
                 continue
             if batch is not None:
                 self._deliver(feed.consumer, confirmed, batch)
@@ -225,11 +219,11 @@ class Forwarder:
                 self._queue.flush()  # Raises Poisoned with the reason.
             if once:
                 return
-            if time.monotonic() - asked >= _ASK_S:
-                asked = time.monotonic()
-                if self._sink.high_water() != self._there:
+            if time.monotonic() - checked_at >= _IDLE_CHECK_S:
+                checked_at = time.monotonic()
+                if self._sink.high_water() != self._sink_mark:
                     raise SinkUnavailable("the sink's last record is not the one that it confirmed")
-                self._works()
+                self._note_success()
 
     def _pause(self, error: SinkUnavailable) -> None:
         now = time.monotonic()
@@ -240,17 +234,17 @@ class Forwarder:
                 raise error
         elif now - self._failing_since >= self._patience:
             raise error
-        if str(error) != self._failing_as:
-            self._failing_as = str(error)
-            self._say(f"{self._sink.name}: {error}; retrying")
+        if str(error) != self._last_error:
+            self._last_error = str(error)
+            self._warn(f"{self._sink.name}: {error}; retrying")
         time.sleep(self._backoff.next())
 
-    def _works(self) -> None:
-        self._stuck = False
+    def _note_success(self) -> None:
+        self._writes_failing = False
         if self._failing_since is not None:
-            self._say(f"{self._sink.name}: forwarding resumed")
+            self._warn(f"{self._sink.name}: forwarding resumed")
             self._failing_since = None
-            self._failing_as = ""
+            self._last_error = ""
             self._backoff.reset()
 
     # ---- Sending a batch
@@ -259,9 +253,9 @@ class Forwarder:
         items, records = batch
         done = bisect_right(records, self._last, key=itemgetter(0))
         if done:
-            reconcile.judge_skipped(self._queue, records[:done], confirmed.state)
+            reconcile.check_skipped(self._queue, records[:done], confirmed.state)
             self.skipped += done
-            known = bisect_right(records, confirmed.state.mark or _NOTHING, key=itemgetter(0))
+            known = bisect_right(records, confirmed.state.mark or _NO_MARK, key=itemgetter(0))
             if known < done:
                 self._confirm(confirmed, records[known:done])
             consumer.ack_up_to(items[done - 1].seq + 1)
@@ -280,7 +274,7 @@ class Forwarder:
                     self.dead += 1
                     done += 1
         except SinkUnavailable:
-            self._stuck = True
+            self._writes_failing = True
             raise
 
     def _write(self, records: Sequence[Record]) -> int:
@@ -289,13 +283,13 @@ class Forwarder:
             taken = self._sink.write(records)
         except RecordRefused as error:
             self._refusal = str(error)
-            self._say(f"{self._sink.name}: record {records[0].mark[1]}: {error}")
+            self._warn(f"{self._sink.name}: record {records[0].mark[1]}: {error}")
             return 0
         if taken < 1:
             raise SinkUnavailable("the sink accepted no records")
-        self._last = self._there = records[taken - 1].mark
+        self._last = self._sink_mark = records[taken - 1].mark
         self._receipt = getattr(self._sink, "receipt", 0)
-        self._works()
+        self._note_success()
         return taken
 
     def _offer(self, confirmed: Confirmed, records: Sequence[Record]) -> None:
@@ -316,7 +310,7 @@ class Forwarder:
     # ---- Connecting
 
     def _connect(self, confirmed: Confirmed) -> None:
-        state, last = self._meet(confirmed.state)
+        state, last = self._handshake(confirmed.state)
         if state.mark is not None:
             # Record a loss immediately, because writes by other clients could hide it later.
             state = state._replace(receipt=self._receipt if last and last >= state.mark else -1)
@@ -324,83 +318,83 @@ class Forwarder:
             confirmed.save(state)
             confirmed.sync()
         expected = state.mark
-        self._last = last or _NOTHING
+        self._last = last or _NO_MARK
         self._reached = True
-        if not self._stuck:
-            self._works()
+        if not self._writes_failing:
+            self._note_success()
         if expected is not None and self._last < expected:
-            self._mend(confirmed, expected)
+            self._resend_lost(confirmed, expected)
 
-    def _meet(self, before: State) -> tuple[State, Mark | None]:
+    def _handshake(self, before: State) -> tuple[State, Mark | None]:
         """Open the sink, and return the state that applies to it and its last mark."""
-        where = f"{_native.xxh64(self._sink.name.encode()):016x}"
+        address_hash = f"{_native.xxh64(self._sink.name.encode()):016x}"
         name = self._name or before.name or name_of(self._queue.path)
         self._renamed = before.name not in ("", name)
-        same = before._replace(sink=where, name=name)
+        same = before._replace(sink=address_hash, name=name)
         if same == before:
             return same, self._open(same)
-        anew = same._replace(epoch=0, seq=0, since=0, receipt=0)
+        reset = same._replace(epoch=0, seq=0, since=0, receipt=0)
         if self._renamed or before.mark is None:
-            return anew, self._open(anew)
+            return reset, self._open(reset)
         # A sink at a new address is treated as a replica if it has records from this queue.
-        if self._strict or self._find(anew) is not None:
+        if self._strict or self._find(reset) is not None:
             self._sink.close()
             return same, self._open(same)
-        self._say(
+        self._warn(
             f"{self._sink.name}: no records from this queue were found, so this is treated as a "
             f"new sink; items up to {before.seq} went to the previous sink and are not resent "
             "without --strict"
         )
-        return anew, None
+        return reset, None
 
     def _open(self, state: State) -> Mark | None:
         last = self._find(state)
         if last is not None:
-            reconcile.judge(self._queue, self._marks, last, state)
+            reconcile.check_mark(self._queue, self._marks, last, state)
         return last
 
     def _find(self, state: State) -> Mark | None:
-        last, self._receipt = self._ask(self._queue.uuid, state)
+        last, self._receipt = self._query(self._queue.uuid, state)
         # A sink without its own mark may echo the one that a backup inherited from its original.
-        inherited = last is None or (last == state.mark and last[0] < self._marks.born)
-        if inherited and self._marks.lives:
+        inherited = last is None or (last == state.mark and last[0] < self._marks.first_epoch)
+        if inherited and self._marks.ancestors:
             original, receipt = self._last_of_original(state)
             self._sink.close()
-            last, self._receipt = self._ask(self._queue.uuid, state)
-            if original > (last or _NOTHING):
+            last, self._receipt = self._query(self._queue.uuid, state)
+            if original > (last or _NO_MARK):
                 last, self._receipt = original, receipt
         return last
 
-    def _ask(self, uuid: str, state: State) -> tuple[Mark | None, int]:
+    def _query(self, uuid: str, state: State) -> tuple[Mark | None, int]:
         """Open the sink for the queue with this UUID, and return its last mark and receipt."""
         host, line = socket.gethostname(), self._queue._files_uuid
         source = Source(uuid, state.name, host, state.mark, line, state.receipt, self._renamed)
         descriptors.reserve_standard_streams()
         self._sink.open(source)
-        self._there = self._sink.high_water()
-        return self._there, getattr(self._sink, "receipt", 0)
+        self._sink_mark = self._sink.high_water()
+        return self._sink_mark, getattr(self._sink, "receipt", 0)
 
     def _last_of_original(self, state: State) -> tuple[Mark, int]:
         """Return the mark and receipt of the last item in this backup that its original sent."""
-        for uuid, epoch in reversed(self._marks.lives):
+        for uuid, epoch in reversed(self._marks.ancestors):
             self._sink.close()
-            last, receipt = self._ask(uuid, state)
+            last, receipt = self._query(uuid, state)
             if last is not None:  # Exclude items that were put after the backup was taken.
                 return min(last, (epoch, self._marks.first_own() - 1)), receipt
-        return _NOTHING, 0
+        return _NO_MARK, 0
 
-    def _mend(self, confirmed: Confirmed, expected: Mark) -> None:
+    def _resend_lost(self, confirmed: Confirmed, expected: Mark) -> None:
         """Resend the confirmed records that the sink has lost, if the queue still has them."""
         state = confirmed.state
         from_seq = max(self._last[1], state.since)
         after = max(self._last, (0, from_seq))
-        available = sum(1 for _ in reconcile.kept(self._queue, after, expected))
+        available = sum(1 for _ in reconcile.retained(self._queue, after, expected))
         gone = min(reconcile.oldest_kept(self._queue) - 1, expected[1])
         lost = max(0, gone - from_seq)
         lost += reconcile.missing(self._queue, max(gone, from_seq), expected[1])
         self._report_loss(confirmed, lost, gone if gone > from_seq else state.since)
         before = self.resent
-        records = reconcile.kept(self._queue, after, expected)
+        records = reconcile.retained(self._queue, after, expected)
         for batch in _batches(records, self._batch, self._batch_bytes):
             self._resend(batch)
             available -= len(batch)
@@ -408,7 +402,7 @@ class Forwarder:
         self._report_loss(confirmed, available, confirmed.state.since)
         if self.resent > before:
             text = count(self.resent - before, "record", "were")
-            self._say(f"{self._sink.name}: {text} lost by the sink and sent again")
+            self._warn(f"{self._sink.name}: {text} lost by the sink and sent again")
         epoch, seq = self._last
         confirmed.save(confirmed.state._replace(epoch=epoch, seq=seq, receipt=self._receipt))
 
@@ -421,7 +415,7 @@ class Forwarder:
         )
         if self._strict:
             raise SinkLost(text)
-        self._say(text)
+        self._warn(text)
         self.lost += lost
         confirmed.save(confirmed.state._replace(since=since, lost=confirmed.state.lost + lost))
         confirmed.sync()
@@ -433,11 +427,11 @@ class Forwarder:
             batch = batch[max(1, taken) :]
 
 
-def _batches(records: Iterable[Record], most: int, most_bytes: int) -> Iterable[list[Record]]:
+def _batches(records: Iterable[Record], max_items: int, max_bytes: int) -> Iterable[list[Record]]:
     batch: list[Record] = []
     size = 0
     for record in records:
-        if batch and (len(batch) == most or size + len(record.body) > most_bytes):
+        if batch and (len(batch) == max_items or size + len(record.body) > max_bytes):
             yield batch
             batch, size = [], 0
         batch.append(record)

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING
 
 from mpqueue._util.json_bytes import text_or_base64
-
-if TYPE_CHECKING:
-    from mpqueue.forward.record import Record
+from mpqueue.forward.record import Record
 
 
 def line(queue: str, record: Record) -> bytes:

@@ -23,27 +23,20 @@ import asyncio
 import contextlib
 import json
 import threading
+from collections.abc import Coroutine, Sequence
 from concurrent.futures import CancelledError
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
+
+from nats import errors
+from nats.aio.client import Client
+from nats.js import api
+from nats.js import errors as js_errors
 
 from mpqueue import _native
-from mpqueue.forward.sink import RecordRefused, SinkRefused, SinkUnavailable, missing
-from mpqueue.forward.url import shown, split
-
-try:
-    from nats import errors
-    from nats.aio.client import Client
-    from nats.js import api
-    from nats.js import errors as js_errors
-except ImportError as error:
-    raise missing("nats-py", "nats", error) from error
-
-if TYPE_CHECKING:
-    from collections.abc import Coroutine, Sequence
-
-    from mpqueue._sinks.offsets import Mark
-    from mpqueue.forward.record import Record, Source
-    from mpqueue.forward.sink import Terms
+from mpqueue._model.mark import Mark
+from mpqueue.forward.record import Record, Source
+from mpqueue.forward.sink import RecordRefused, SinkRefused, SinkUnavailable, Terms
+from mpqueue.forward.url import redacted, split
 
 T = TypeVar("T")
 
@@ -53,11 +46,11 @@ HEADERS = "Mpq-Headers"
 AFTER = "Mpq-After"
 WHOLE = "Mpq-Whole"
 
-_FAR_BACK = 8192  # The number of messages searched for a gap. A batch must be smaller.
+_GAP_SEARCH_LIMIT = 8192  # The number of messages searched for a gap. A batch must be smaller.
 _OVERHEAD = 512
 _HEADERS_MAX = 65_535
-_NEVER = (10054, 10097)  # The error codes for an oversized message and for oversized headers.
-_FIRST: Mark = (0, 0)
+_TOO_LARGE = (10054, 10097)  # The error codes for an oversized message and for oversized headers.
+_NO_MARK: Mark = (0, 0)
 
 
 class NatsSubject:
@@ -66,8 +59,8 @@ class NatsSubject:
     def __init__(self, url: str, terms: Terms) -> None:
         parts = split(url)
         if not parts.hostname or parts.port == 0:
-            raise ValueError(f"{shown(url)!r} has no host; use nats://HOST")
-        self.name = shown(url)
+            raise ValueError(f"{redacted(url)!r} has no host; use nats://HOST")
+        self.name = redacted(url)
         self.receipt = 0
         self._url = url
         self._terms = terms
@@ -78,11 +71,11 @@ class NatsSubject:
         self._subject = ""
         self._uuid = ""
         self._confirmed: Mark | None = None
-        self._had: Mark = _FIRST  # Records up to this mark are resends.
-        self._last: Mark = _FIRST
-        self._asked = False  # Whether high_water() was called on this connection.
+        self._resend_until: Mark = _NO_MARK  # Records up to this mark are resends.
+        self._last: Mark = _NO_MARK
+        self._mark_read = False  # Whether high_water() was called on this connection.
         self._inbox = ""
-        self._turn = 0
+        self._batch_id = 0
         self._writing: asyncio.Task[Any] | None = None
         self._acks: dict[str, Any] = {}
         self._settled: asyncio.Event
@@ -90,11 +83,11 @@ class NatsSubject:
     # ---- Blocking methods. The event loop has its own thread so that it answers pings while idle.
 
     def open(self, source: Source) -> None:
-        """See Sink."""
+        """Implement `Sink.open`."""
         self.close()
         self._uuid, self._confirmed = source.uuid, source.confirmed
-        self.receipt, self._asked = source.receipt, False
-        self._had = source.confirmed or _FIRST
+        self.receipt, self._mark_read = source.receipt, False
+        self._resend_until = source.confirmed or _NO_MARK
         self._subject = f"mpq.{source.name}.{source.uuid}"
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
@@ -102,18 +95,18 @@ class NatsSubject:
         self._run(self._connect())
 
     def high_water(self) -> Mark | None:
-        """See Sink."""
+        """Implement `Sink.high_water`."""
         found, self.receipt = self._run(self._find_last())
-        self._last = found or _FIRST
-        self._confirmed, self._asked = found, True
+        self._last = found or _NO_MARK
+        self._confirmed, self._mark_read = found, True
         return found
 
     def write(self, batch: Sequence[Record]) -> int:
-        """See Sink."""
-        return self._run(self._publish(batch[: _FAR_BACK // 2]), self._terms.timeout_s)
+        """Implement `Sink.write`."""
+        return self._run(self._publish(batch[: _GAP_SEARCH_LIMIT // 2]), self._terms.timeout_s)
 
     def close(self) -> None:
-        """See Sink."""
+        """Implement `Sink.close`."""
         if self._thread is None:
             return
         asyncio.run_coroutine_threadsafe(self._disconnect(), self._loop).result()
@@ -220,21 +213,21 @@ class NatsSubject:
         last = await self._message(subject=self._subject)
         if last is not None and self._mark(last) == self._confirmed:
             return self._confirmed, last.seq
-        end = self._confirmed or _FIRST
-        stands = await self._stands(last)
-        links, receipts, whole = await self._chain(last)
-        if stands:
-            whole = max(whole, end)
+        end = self._confirmed or _NO_MARK
+        intact = await self._confirmed_is_intact(last)
+        links, receipts, contiguous = await self._chain(last)
+        if intact:
+            contiguous = max(contiguous, end)
             receipts.setdefault(end, self.receipt)
         # The predecessor of the oldest message found may never have been stored. Trust it only if
         # it was confirmed or is more than one batch old.
         if end in links.values():
-            whole = max(whole, end)
-        elif links and (min(links) < end or len(links) >= _FAR_BACK):
-            whole = max(whole, min(links))
-        while whole in links:
-            whole = links[whole]
-        return (None, 0) if whole == _FIRST else (whole, receipts[whole])
+            contiguous = max(contiguous, end)
+        elif links and (min(links) < end or len(links) >= _GAP_SEARCH_LIMIT):
+            contiguous = max(contiguous, min(links))
+        while contiguous in links:
+            contiguous = links[contiguous]
+        return (None, 0) if contiguous == _NO_MARK else (contiguous, receipts[contiguous])
 
     async def _chain(self, last: Any) -> tuple[dict[Mark, Mark], dict[Mark, int], Mark]:
         """Read the newest messages.
@@ -245,9 +238,9 @@ class NatsSubject:
         """
         links: dict[Mark, Mark] = {}
         receipts: dict[Mark, int] = {}
-        whole = _FIRST
+        contiguous = _NO_MARK
         seq, until, back = (last.seq, last.seq + 1, 64) if last else (0, 0, 0)
-        while seq < until and whole == _FIRST and self._confirmed not in receipts:
+        while seq < until and contiguous == _NO_MARK and self._confirmed not in receipts:
             at = seq
             while at < until and (
                 message := await self._message(seq=at, subject=self._subject, next=True)
@@ -255,14 +248,14 @@ class NatsSubject:
                 mark = self._mark(message)
                 links[self._after(message)], receipts[mark] = mark, message.seq
                 if WHOLE in message.headers:
-                    whole = max(whole, mark)
+                    contiguous = max(contiguous, mark)
                 at = message.seq + 1
-            if len(links) >= _FAR_BACK:
+            if len(links) >= _GAP_SEARCH_LIMIT:
                 break
             seq, until, back = max(1, last.seq - back), seq, back * 4
-        return links, receipts, whole
+        return links, receipts, contiguous
 
-    async def _stands(self, last: Any = None) -> bool:
+    async def _confirmed_is_intact(self, last: Any = None) -> bool:
         """Return whether the confirmed message still exists or was removed by normal retention.
 
         `last` is the subject's newest message.
@@ -274,7 +267,7 @@ class NatsSubject:
         # Limits remove the oldest messages first, so an older survivor indicates a loss. A server
         # that crashed may keep its sequence counter even though it lost messages.
         older = last is not None and self._mark(last) < self._confirmed
-        if older and not self._readers_remove and not self._asked:
+        if older and not self._readers_remove and not self._mark_read:
             return False
         state = (await self._js.stream_info(self._stream)).state
         return bool(self.receipt <= state.last_seq and state.messages < state.last_seq)
@@ -294,7 +287,7 @@ class NatsSubject:
         uuid, *mark = (message.headers or {}).get("Nats-Msg-Id", "").split(":")
         if uuid != self._uuid or len(mark) not in (2, 3):
             raise SinkRefused(
-                f"the subject {self._subject} has messages from another publisher; use another --name"
+                f"subject {self._subject} has messages from another publisher; use another --name"
             )
         return int(mark[0]), int(mark[1])
 
@@ -304,15 +297,15 @@ class NatsSubject:
 
     async def _publish(self, batch: Sequence[Record]) -> int:
         self._writing = asyncio.current_task()
-        batch = self._possible(batch)
-        if batch[0].mark < self._had:
+        batch = self._within_limits(batch)
+        if batch[0].mark < self._resend_until:
             # _find_last() cannot detect a gap before the first message or the confirmed one.
-            below = [record for record in batch if record.mark < self._had]
-            batch = below[:1] if self._last == _FIRST else below
-        if self._bounded and not await self._has_room(batch):
+            below = [record for record in batch if record.mark < self._resend_until]
+            batch = below[:1] if self._last == _NO_MARK else below
+        if self._bounded and not await self._has_capacity(batch):
             batch = batch[:1]
         # A stream can be restored from a backup without closing this connection.
-        if self.receipt and not await self._stands():
+        if self.receipt and not await self._confirmed_is_intact():
             raise SinkUnavailable("the sink's last record is not the one that it confirmed")
         taken = await self._send(batch[:-1] or batch)
         if taken == len(batch) - 1:
@@ -321,7 +314,7 @@ class NatsSubject:
         return taken
 
     async def _send(self, batch: Sequence[Record]) -> int:
-        self._turn += 1
+        self._batch_id += 1
         self._acks = {}
         self._settled.clear()
         self._wanted = len(batch)
@@ -350,45 +343,45 @@ class NatsSubject:
             if not error and answer.get("seq"):  # Only stored messages get a sequence number.
                 continue
             text = error.get("description", "a message was not stored")
-            if error.get("err_code") not in _NEVER:
+            if error.get("err_code") not in _TOO_LARGE:
                 raise SinkUnavailable(text)
             if number:
                 return number
             raise RecordRefused(text)
         return self._wanted
 
-    def _possible(self, batch: Sequence[Record]) -> Sequence[Record]:
+    def _within_limits(self, batch: Sequence[Record]) -> Sequence[Record]:
         """Return the records before the first one that exceeds the server's size limits."""
-        most, bound = self._size_max
+        limit, bound = self._size_max
         for number, record in enumerate(batch):
             size = _size(record)
-            if size > most:
-                why = f"{len(record.body)} bytes and headers exceed {bound}, {most}"
+            if size > limit:
+                reason = f"{len(record.body)} bytes and headers exceed {bound}, {limit}"
             elif size - len(record.body) > _HEADERS_MAX:
-                why = "the headers exceed 64 KiB as JSON; put large values into the body"
+                reason = "the headers exceed 64 KiB as JSON; put large values into the body"
             else:
                 continue
             if number:
                 return batch[:number]
-            raise RecordRefused(why)
+            raise RecordRefused(reason)
         return batch
 
-    async def _has_room(self, batch: Sequence[Record]) -> bool:
+    async def _has_capacity(self, batch: Sequence[Record]) -> bool:
         """Return whether the batch fits in the stream with a wide margin for other publishers."""
         found = await self._js.stream_info(self._stream)
         config, state = found.config, found.state
         size = sum(map(_size, batch))
         return all(
-            (most or -1) <= 0 or now + 4 * more < most
-            for now, more, most in (
+            (limit or -1) <= 0 or now + 4 * more < limit
+            for now, more, limit in (
                 (state.bytes, size, config.max_bytes),
                 (state.messages, len(batch), config.max_msgs),
             )
         )
 
     async def _note_ack(self, message: Any) -> None:
-        *_, turn, number = message.subject.split(".")
-        if int(turn) != self._turn:
+        *_, batch_id, number = message.subject.split(".")
+        if int(batch_id) != self._batch_id:
             return
         if message.headers and message.headers.get("Status") == "503":
             self._acks[number] = {"error": {"description": "no stream matches the subject"}}

@@ -7,7 +7,7 @@ The mark is updated only if it has the expected value. If an abandoned connectio
 next write fails and the forwarder reads the mark again.
 
 Both tables are keyed by UUID. The queue's own UUID is used for the first name under which it sends
-records. Any other name is a separate source, with a UUID derived from the queue's UUID and the name.
+records. Any other name is a separate source, with a UUID derived from the queue's UUID and name.
 """
 
 from __future__ import annotations
@@ -18,30 +18,22 @@ import math
 import re
 import struct
 import uuid
+from collections.abc import Callable, Iterator, Sequence
 from itertools import takewhile
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+import psycopg
+from psycopg import errors, pq, sql
+from psycopg.conninfo import conninfo_to_dict, make_conninfo
+
+from mpqueue._model.mark import Mark
 from mpqueue._sinks.database import Postgres
-from mpqueue.forward.sink import RecordRefused, SinkRefused, SinkUnavailable, missing
+from mpqueue.forward.postgres_copy import Copy
+from mpqueue.forward.record import Record, Source
+from mpqueue.forward.sink import RecordRefused, SinkRefused, SinkUnavailable, Terms
 from mpqueue.forward.url import check
-from mpqueue.forward.watchdog import Watch
-
-try:
-    import psycopg
-    from psycopg import errors, pq, sql
-    from psycopg.conninfo import conninfo_to_dict, make_conninfo
-
-    from mpqueue.forward.postgres_copy import Copy
-except ImportError as error:
-    raise missing("psycopg", "postgres", error) from error
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from mpqueue._sinks.offsets import Mark
-    from mpqueue.forward.record import Record, Source
-    from mpqueue.forward.sink import Terms
+from mpqueue.forward.watchdog import Watchdog
 
 CHANNEL = "mpqueue"
 """The NOTIFY channel. The payload is the queue's name."""
@@ -77,7 +69,7 @@ _CHUNK = 256
 _BODY = attrgetter("body")
 _BODY_MAX = (1 << 30) - (1 << 20)
 
-_NOT_OF_A_ROW = re.compile("0[38ABFLPZ]|2[4568BD]|3[4BDF]|4[02]|5[3578]|72|F0|HV|XX")
+_NON_ROW_ERRORS = re.compile("0[38ABFLPZ]|2[4568BD]|3[4BDF]|4[02]|5[3578]|72|F0|HV|XX")
 """SQLSTATE classes for server, session and schema errors. Any other may be caused by a row."""
 _NOWHERE = "/dev/null/nowhere"
 _REFUSALS = (
@@ -102,15 +94,15 @@ class PostgresTables:
         self._url = url
         self._terms = terms
         self._session: Any = None
-        self._watch: Watch
-        self._queue, self._called = uuid.UUID(int=0), ""
+        self._watchdog: Watchdog
+        self._queue, self._source_name = uuid.UUID(int=0), ""
         self._warned = False
         self._mark: Mark = (0, 0)  # The epoch and next sequence number, as in mpq_source.
 
     def open(self, source: Source) -> None:
-        """See Sink."""
+        """Implement `Sink.open`."""
         self.close()
-        self._called = source.name
+        self._source_name = source.name
         with self._errors():
             self._session = psycopg.connect(
                 self._url,
@@ -118,8 +110,8 @@ class PostgresTables:
                 connect_timeout=math.ceil(self._terms.timeout_s),
                 application_name=f"mpqueue forward {source.name}",
             )
-        self._watch = Watch(self._session.fileno(), self._terms.timeout_s)
-        with self._errors(), self._watch.limit():
+        self._watchdog = Watchdog(self._session.fileno(), self._terms.timeout_s)
+        with self._errors(), self._watchdog.limit():
             self._quoted = sql.Literal(source.name).as_bytes(self._session)
             database = Postgres(self._session)
             _, weakness = database.settings()
@@ -142,18 +134,20 @@ class PostgresTables:
         for key in (other,) if known else (own, other):
             if execute(_CLAIM, [key, source.name, source.host]).rowcount:
                 return key
-        raise SinkRefused(f"row {other} of mpq_source is not named {source.name}; use another --name")
+        raise SinkRefused(
+            f"row {other} of mpq_source is not named {source.name}; use another --name"
+        )
 
     def high_water(self) -> Mark | None:
-        """See Sink."""
+        """Implement `Sink.high_water`."""
         query = "SELECT epoch, next_seq FROM mpq_source WHERE queue = %s AND name = %s"
-        with self._errors(), self._watch.limit():
-            row = self._session.execute(query, [self._queue, self._called]).fetchone()
+        with self._errors(), self._watchdog.limit():
+            row = self._session.execute(query, [self._queue, self._source_name]).fetchone()
         epoch, next_seq = self._mark = row or (0, 0)
         return (epoch, next_seq - 1) if epoch else None
 
     def write(self, batch: Sequence[Record]) -> int:
-        """See Sink."""
+        """Implement `Sink.write`."""
         if max(map(len, map(_BODY, batch))) > _BODY_MAX:
             batch = list(takewhile(lambda record: len(record.body) <= _BODY_MAX, batch))
             if not batch:
@@ -164,25 +158,25 @@ class PostgresTables:
                 epoch, seq = batch[-1].mark
                 new = [record for record in batch if record.mark not in stored] if stored else batch
                 try:
-                    with self._watch.limit():
+                    with self._watchdog.limit():
                         self._copy((epoch, seq + 1), new)
                     return len(batch)
                 except psycopg.Error as error:
-                    if not error.sqlstate or _NOT_OF_A_ROW.match(error.sqlstate):
+                    if not error.sqlstate or _NON_ROW_ERRORS.match(error.sqlstate):
                         raise
                     if isinstance(error, errors.UniqueViolation) and stored is None:
-                        stored = self._there(batch)
+                        stored = self._stored_marks(batch)
                     elif len(batch) > 1:
                         batch = batch[: len(batch) // 2]  # Isolate the rejected row.
                     else:
-                        with self._watch.limit():
+                        with self._watchdog.limit():
                             self._copy(self._mark, [])  # Raises if the row was not the cause.
                         raise RecordRefused(_line(error)) from error
 
     def close(self) -> None:
-        """See Sink."""
+        """Implement `Sink.close`."""
         if self._session is not None:
-            self._watch.close()
+            self._watchdog.close()
             self._session.close()
             self._session = None
 
@@ -191,7 +185,7 @@ class PostgresTables:
         move = _MOVE % (*mark, *self._mark, key, name, CHANNEL.encode(), name)
         copy = Copy(self._session.pgconn, move + _COPY)
         first = _BEGIN + self._rows(batch[:_CHUNK])
-        if copy.begun() != 1:
+        if copy.wait_ready() != 1:
             copy.end(_MOVED.encode())
         else:
             copy.write(first)
@@ -200,7 +194,7 @@ class PostgresTables:
             copy.write(_END)
             copy.end()
             self.meanwhile()
-        absent = len(batch) - copy.committed()
+        absent = len(batch) - copy.wait_committed()
         self._mark = mark
         if absent and not self._warned:
             self._warned = True
@@ -226,9 +220,9 @@ class PostgresTables:
             add((begin, middle(seq, len(body)), body, last))
         return b"".join(parts)
 
-    def _there(self, batch: Sequence[Record]) -> set[Mark]:
+    def _stored_marks(self, batch: Sequence[Record]) -> set[Mark]:
         """Return the marks that are already stored, for example after mpq_source was edited."""
-        with self._watch.limit():
+        with self._watchdog.limit():
             rows = self._session.execute(
                 "SELECT epoch, seq, payload, extract(epoch FROM enqueued_at)::float8 "
                 "FROM mpq_message WHERE queue = %s AND (epoch, seq) BETWEEN (%s, %s) AND (%s, %s)",
@@ -277,10 +271,10 @@ def _parse(url: str) -> dict[str, Any]:
     # libpq validates values only when it connects, so try a socket path that cannot exist.
     nowhere = make_conninfo(url, host=_NOWHERE, hostaddr="", port=1)
     trial = pq.PGconn.connect_start(nowhere.encode())
-    complaint = trial.error_message.decode(errors="replace").strip()
+    message = trial.error_message.decode(errors="replace").strip()
     trial.finish()
-    if complaint and _NOWHERE not in complaint:
-        raise ValueError(complaint)
+    if message and _NOWHERE not in message:
+        raise ValueError(message)
     return given
 
 

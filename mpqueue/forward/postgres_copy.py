@@ -9,13 +9,10 @@ from __future__ import annotations
 
 import contextlib
 import select
-from typing import TYPE_CHECKING
 
 from psycopg import OperationalError, errors
 from psycopg.pq import DiagnosticField, ExecStatus
-
-if TYPE_CHECKING:
-    from psycopg.pq.abc import PGconn, PGresult
+from psycopg.pq.abc import PGconn, PGresult
 
 
 class Copy:
@@ -31,7 +28,7 @@ class Copy:
         connection.send_query(statements)
         self._flush()
 
-    def begun(self) -> int | None:
+    def wait_ready(self) -> int | None:
         """Wait until the server is ready for data, and return the first statement's row count."""
         return self._results()[0].command_tuples
 
@@ -47,7 +44,7 @@ class Copy:
             self._flush()
         self._flush()
 
-    def committed(self) -> int:
+    def wait_committed(self) -> int:
         """Wait for the commit and return the number of inserted rows."""
         return self._results()[-1].command_tuples or 0
 

@@ -10,47 +10,46 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from mpqueue import reader
+from mpqueue._core.forward_state import State
+from mpqueue._core.queue import Queue
 from mpqueue._model import layout
+from mpqueue._model.mark import Mark
+from mpqueue._sinks.offsets import Marks
 from mpqueue.forward.record import Record
 from mpqueue.forward.sink import SinkRefused
 from mpqueue.pipeline import ONCE_ID
 from mpqueue.reader.frame import DAMAGED, LOST
 from mpqueue.reader.segment import list_segments, open_segment
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
 
-    from mpqueue._core.forward_state import State
-    from mpqueue._core.queue import Queue
-    from mpqueue._sinks.offsets import Mark, Marks
-
-
-def judge(queue: Queue[Any], marks: Marks, last: Mark, state: State) -> None:
+def check_mark(queue: Queue[Any], marks: Marks, last: Mark, state: State) -> None:
     """Raise SinkRefused if the sink's last record cannot have come from this queue."""
     stats = queue.stats()
     epoch, seq = last
     if epoch > stats.epoch:
-        why = "from a later epoch (a copy of this queue uses the sink, or this is an old copy)"
+        reason = "from a later epoch (a copy of this queue uses the sink, or this is an old copy)"
     elif epoch == stats.epoch and seq >= stats.next_seq:
-        why = "beyond the newest item of this queue"
+        reason = "beyond the newest item of this queue"
     elif epoch == stats.epoch and last > state.offered and seq >= stats.floor:
         raise _never_sent(queue, last)
     else:
         known = [*marks.epochs(), stats.epoch]
         if epoch in known or epoch < known[0] or epoch == state.epoch:
             return
-        why = "from an epoch that this queue never had (a copy of this queue uses the sink)"
+        reason = "from an epoch that this queue never had (a copy of this queue uses the sink)"
     raise SinkRefused(
-        f"{queue.path}: the sink has a record {epoch}:{seq}, which is {why}; nothing was sent or "
-        "acked. Forward under another --name, or to another file if the sink is a file"
+        f"{queue.path}: the sink has a record {epoch}:{seq}, which is {reason}; nothing was sent "
+        "or acked. Forward under another --name, or to another file if the sink is a file"
     )
 
 
-def judge_skipped(queue: Queue[Any], records: Sequence[Record], state: State) -> None:
+def check_skipped(queue: Queue[Any], records: Sequence[Record], state: State) -> None:
     """Raise SinkRefused if a record to be skipped was enqueued after all records sent so far.
 
     This detects a queue that was rolled back without its `forward` file, which marks alone cannot.
@@ -65,14 +64,12 @@ def _never_sent(queue: Queue[Any], mark: Mark) -> SinkRefused:
     return SinkRefused(
         f"{queue.path}: the sink has a record {mark[0]}:{mark[1]}, but this queue never sent that "
         "item. The queue was replaced by an older copy, or its `forward` file was deleted. The "
-        "items remain queued. Forward under another --name, or to another file if the sink is a file"
+        "items stay queued. Forward under another --name, or to another file if the sink is a file"
     )
 
 
 def oldest_kept(queue: Queue[Any]) -> int:
     """Return the first sequence number after the reclaimed segments."""
-    from mpqueue import reader
-
     path = Path(queue.path)
     with reader.inspect(path) as view:
         for generation in list_segments(path):
@@ -89,8 +86,6 @@ def missing(queue: Queue[Any], after: int, until: int) -> int:
 
     Spare segments keep their old contents, so the files are not a contiguous history.
     """
-    from mpqueue import reader
-
     total = 0
     with reader.inspect(queue.path) as view:
         for frame in view.walk(deep=True, settled=True):
@@ -101,10 +96,8 @@ def missing(queue: Queue[Any], after: int, until: int) -> int:
     return total
 
 
-def kept(queue: Queue[Any], after: Mark, until: Mark) -> Iterator[Record]:
+def retained(queue: Queue[Any], after: Mark, until: Mark) -> Iterator[Record]:
     """Yield the acked records in (after, until] that the queue's files still contain."""
-    from mpqueue import reader
-
     decode: Any = queue._decode
     with reader.inspect(queue.path) as view:
         for found in view.items(after[1] + 1, unacked_only=False):

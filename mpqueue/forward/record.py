@@ -10,13 +10,12 @@ from collections.abc import Mapping, Sequence
 from itertools import repeat
 from operator import attrgetter
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
-from mpqueue._sinks.offsets import Mark, Marks
+from mpqueue._core.consumer import Item
+from mpqueue._model.mark import Mark
+from mpqueue._sinks.offsets import Marks
 from mpqueue.pipeline import ONCE_ID
-
-if TYPE_CHECKING:
-    from mpqueue._core.consumer import Item
 
 _SEQ, _VALUE, _WHEN = map(attrgetter, ("seq", "value", "enqueued_at"))
 _EXTENSION = attrgetter("_extension")
@@ -66,17 +65,17 @@ class Records:
         """Return the records for reserved items, which must be in sequence order."""
         marks = self._marks
         first, last = marks.of(items[0])[0], marks.of(items[-1])[0]
-        if first == last >= marks.born and not any(map(_EXTENSION, items)):
+        if first == last >= marks.first_epoch and not any(map(_EXTENSION, items)):
             keys = zip(repeat(first), map(_SEQ, items))  # Avoid a Python-level loop.
             fields = zip(keys, map(_VALUE, items), repeat(_NO_HEADERS), map(_WHEN, items))
             return list(map(_MAKE, repeat(Record), fields))
-        made = []
+        result = []
         for item in items:
             mark = (first, item.seq) if first == last else marks.of(item)
-            plain = mark[0] >= marks.born and not item._extension
+            plain = mark[0] >= marks.first_epoch and not item._extension
             headers = _NO_HEADERS if plain else self._headers_of(item)
-            made.append(Record(mark, item.value, headers, item.enqueued_at))
-        return made
+            result.append(Record(mark, item.value, headers, item.enqueued_at))
+        return result
 
     def _headers_of(self, item: Item[Any]) -> Mapping[str, str]:
         return item.headers if self._marks.is_own(item) else {ONCE_ID: item.id, **item.headers}

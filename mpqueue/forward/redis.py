@@ -15,26 +15,19 @@ from __future__ import annotations
 
 import json
 import re
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from typing import Any
 from urllib.parse import parse_qsl
 
-from mpqueue.forward.sink import RecordRefused, SinkRefused, SinkUnavailable, missing
-from mpqueue.forward.url import shown, split
+import redis
+from redis import exceptions as errors
+from redis.backoff import NoBackoff
+from redis.retry import Retry
 
-try:
-    import redis
-    from redis import exceptions as errors
-    from redis.backoff import NoBackoff
-    from redis.retry import Retry
-except ImportError as error:
-    raise missing("redis", "redis", error) from error
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from mpqueue._sinks.offsets import Mark
-    from mpqueue.forward.record import Record, Source
-    from mpqueue.forward.sink import Terms
+from mpqueue._model.mark import Mark
+from mpqueue.forward.record import Record, Source
+from mpqueue.forward.sink import RecordRefused, SinkRefused, SinkUnavailable, Terms
+from mpqueue.forward.url import redacted, split
 
 _OVERHEAD = 1 << 16
 _NO_ID = "0-0"
@@ -75,7 +68,7 @@ class RedisStream:
 
     def __init__(self, url: str, terms: Terms) -> None:
         parts = split(url)
-        self.name = shown(url)
+        self.name = redacted(url)
         if parts.scheme != "redis+unix" and not (parts.path.strip("/") or "0").isdecimal():
             raise ValueError(f"{self.name}: the database must be a number, as in redis://HOST/0")
         for option, value in parse_qsl(parts.query):
@@ -101,31 +94,31 @@ class RedisStream:
         self._body_max = 0
 
     def open(self, source: Source) -> None:
-        """See Sink."""
+        """Implement `Sink.open`."""
         self._key = f"mpq:{source.name}:{source.uuid}"
         try:
             self._client.client_setname(f"mpqueue-forward:{source.host}:{source.name}")
-            self._judge_settings()
+            self._check_settings()
         except errors.RedisError as error:
-            raise _meaning(error) from error
+            raise _sink_error(error) from error
 
     def high_water(self) -> Mark | None:
-        """See Sink."""
+        """Implement `Sink.high_water`."""
         try:
             found = self._client.xinfo_stream(self._key)
         except errors.ResponseError as error:
             if "no such key" in str(error).lower():
                 self._last_id = _NO_ID
                 return None
-            raise _meaning(error) from error
+            raise _sink_error(error) from error
         except errors.RedisError as error:
-            raise _meaning(error) from error
+            raise _sink_error(error) from error
         last = self._last_id = found["last-generated-id"]
         epoch, _, number = (last.decode() if isinstance(last, bytes) else last).partition("-")
         return (int(epoch), int(number) - 1) if int(number) else None
 
     def write(self, batch: Sequence[Record]) -> int:
-        """See Sink."""
+        """Implement `Sink.write`."""
         arguments: list[bytes | str] = []
         for mark, body, headers, _ in batch:
             if len(body) > self._body_max:
@@ -139,16 +132,16 @@ class RedisStream:
         try:
             taken = int(self._add(keys=[self._key], args=[self._last_id, *arguments]))
         except errors.RedisError as error:
-            raise _meaning(error) from error
+            raise _sink_error(error) from error
         self._last_id = arguments[-3]
         return taken
 
     def close(self) -> None:
-        """See Sink."""
+        """Implement `Sink.close`."""
         self._client.close()
         self._client.connection_pool.disconnect()
 
-    def _judge_settings(self) -> None:
+    def _check_settings(self) -> None:
         """Refuse or warn about server settings that can lose accepted entries."""
         settings: dict[str, str] = {}
         try:
@@ -183,7 +176,7 @@ class RedisStream:
             )
 
 
-def _meaning(error: Exception) -> Exception:
+def _sink_error(error: Exception) -> Exception:
     """Translate a Redis error into a sink error."""
     text = " ".join(str(error).split())
     if "HELLO must be called" in text:

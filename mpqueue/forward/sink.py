@@ -7,19 +7,16 @@ and a failed write must leave a prefix of the batch.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from importlib import import_module
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
+from mpqueue._model.mark import Mark
 from mpqueue._util import log
+from mpqueue._util.extras import library
 from mpqueue.exceptions import MpqueueError
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from mpqueue._sinks.offsets import Mark
-    from mpqueue.forward.record import Record, Source
+from mpqueue.forward.record import Record, Source
 
 GROUP = "mpqueue.sinks"
 
@@ -35,6 +32,9 @@ _MODULES = {
     "redis+unix": "redis",
 }
 """Maps each built-in URL scheme to the module that defines its `make(url, terms)`."""
+
+_CLIENTS = {"nats": "nats", "postgres": "psycopg", "redis": "redis"}
+"""The client library of each module. The extra that installs it is named after the module."""
 
 
 class SinkError(MpqueueError):
@@ -146,7 +146,10 @@ def open_sink(
     if not colon:
         raise ValueError("the destination is not a URL; use a URL such as redis://HOST/0")
     if scheme in _MODULES:
-        module = import_module(f"mpqueue.forward.{_MODULES[scheme]}")
+        name = _MODULES[scheme]
+        if name in _CLIENTS:
+            library(_CLIENTS[name], name, "this sink")
+        module = import_module(f"mpqueue.forward.{name}")
         return module.make(url, terms)  # type: ignore[no-any-return]
     from importlib.metadata import entry_points
 
@@ -159,11 +162,4 @@ def open_sink(
     known = ", ".join(_MODULES)
     raise ValueError(
         f"no sink has the scheme {scheme!r}; use one of {known}, or install a {GROUP} plugin"
-    )
-
-
-def missing(package: str, extra: str, error: ImportError) -> ImportError:
-    """What to raise when a client package is not there."""
-    return ImportError(
-        f"this sink needs {package}, which pip install 'mpqueue[{extra}]' brings ({error})"
     )

@@ -44,7 +44,7 @@ def split(url: str) -> SplitResult:
     return parts
 
 
-def shown(url: str) -> str:
+def redacted(url: str) -> str:
     """Return the URL without its password and its query string, which may also contain secrets."""
     parts = urlsplit(url)
     place = parts.netloc.rpartition("@")

@@ -7,13 +7,10 @@ import os
 import socket
 import threading
 import time
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+from collections.abc import Iterator
 
 
-class Watch:
+class Watchdog:
     """Shut down a socket when a `limit()` block exceeds the timeout.
 
     The library then raises its usual connection error. A background thread polls twice per timeout
@@ -22,11 +19,11 @@ class Watch:
 
     def __init__(self, descriptor: int, timeout_s: float) -> None:
         """Start watching a socket. The library keeps ownership of `descriptor`."""
-        self._line = socket.socket(fileno=os.dup(descriptor))
+        self._socket = socket.socket(fileno=os.dup(descriptor))
         self._timeout_s = timeout_s
         self._since = 0.0
         self._closed = threading.Event()
-        self._thread = threading.Thread(target=self._look, daemon=True)
+        self._thread = threading.Thread(target=self._poll, daemon=True)
         self._thread.start()
 
     @contextlib.contextmanager
@@ -42,11 +39,11 @@ class Watch:
         """Stop the thread. The connection stays open."""
         self._closed.set()
         self._thread.join()
-        self._line.close()
+        self._socket.close()
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         while not self._closed.wait(self._timeout_s / 2):
             since = self._since
             if since and time.monotonic() - since > self._timeout_s:
                 with contextlib.suppress(OSError):
-                    self._line.shutdown(socket.SHUT_RDWR)
+                    self._socket.shutdown(socket.SHUT_RDWR)

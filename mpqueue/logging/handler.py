@@ -15,11 +15,10 @@ from types import SimpleNamespace
 from typing import Any
 
 import mpqueue
+from mpqueue._core.queue import Path
 from mpqueue._util.init_once import refuse_again
 from mpqueue._util.plural import count
 from mpqueue.logging import record as records
-
-from mpqueue._core.queue import Path
 
 __all__ = ["QueueHandler"]
 

@@ -17,18 +17,14 @@ import select
 import sys
 import threading
 import time
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any, Self
 
 import mpqueue
+from mpqueue._core.queue import Path
 from mpqueue._util.backoff import Backoff
 from mpqueue._util.init_once import refuse_again
 from mpqueue.logging import record as records
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from typing import Self
-
-    from mpqueue._core.queue import Path
 
 __all__ = ["QueueListener"]
 
@@ -111,7 +107,7 @@ class QueueListener(logging.handlers.QueueListener):
         self._is_greenlet = monkey is not None and monkey.is_module_patched("threading")
         self._stopping = threading.Event()
         self._limit = 0  # Sequence numbers below this are handled before stopping.
-        self._took: set[int] = set()  # Indexes of the handlers that wrote the current record.
+        self._written: set[int] = set()  # Indexes of the handlers that wrote the current record.
         self._errors: list[BaseException] = []
         self._previous_failed = False
         self._thread = threading.Thread(target=self._monitor, name="mpqueue-log", daemon=True)
@@ -173,7 +169,7 @@ class QueueListener(logging.handlers.QueueListener):
         stopping = self._stopping.is_set()
         wait = not stopping or self._consumer.queue.stats().floor < self._limit
         try:
-            item = self._next(LOOK_S if wait else 0.0)
+            item = self._next(POLL_S if wait else 0.0)
         except mpqueue.Sealed:
             return False
         except mpqueue.Corrupt as error:
@@ -267,7 +263,7 @@ class QueueListener(logging.handlers.QueueListener):
 
     def _offer(self, record: logging.LogRecord, written: set[int]) -> list[BaseException]:
         """Pass a record to the handlers not in `written`, update it, and return the errors."""
-        self._took = written
+        self._written = written
         self._errors = []
         try:
             self.handle(record)
@@ -279,7 +275,7 @@ class QueueListener(logging.handlers.QueueListener):
         """Pass a record to each handler that has not yet written it, and flush that handler."""
         record = self.prepare(record)
         for number, handler in enumerate(self.handlers):
-            if number in self._took:
+            if number in self._written:
                 continue
             if self.respect_handler_level and record.levelno < handler.level:
                 continue
@@ -292,7 +288,7 @@ class QueueListener(logging.handlers.QueueListener):
             except Exception:
                 handler.handleError(record)
             if len(self._errors) == before:
-                self._took.add(number)
+                self._written.add(number)
 
     # ---- Handler errors
 
@@ -312,10 +308,12 @@ class QueueListener(logging.handlers.QueueListener):
             pending.append(getattr(handler, "target", None))
         return watched
 
-    def _failed(self, say: Callable[[logging.LogRecord], None], record: logging.LogRecord) -> None:
+    def _failed(
+        self, original: Callable[[logging.LogRecord], None], record: logging.LogRecord
+    ) -> None:
         if threading.current_thread() is self._thread:
             self._errors.append(sys.exc_info()[1] or RuntimeError("a handler failed"))
-        say(record)
+        original(record)
 
 
 def _may_be_outage(error: BaseException) -> bool:

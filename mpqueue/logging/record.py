@@ -9,36 +9,35 @@ from __future__ import annotations
 import json
 import logging
 import time
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-if TYPE_CHECKING:
-    from mpqueue import Item
+from mpqueue import Item
 
 __all__ = ["decode", "encode"]
 
 _OWN_NAME = "mpqueue.logging"
 
-_NOTHING = type(None)
+_NULL = type(None)
 _FIELDS: dict[str, tuple[type, ...]] = {
     "name": (str,),
     "levelno": (int,),
-    "levelname": (str, _NOTHING),
+    "levelname": (str, _NULL),
     "message": (str,),
     "created": (float, int),
-    "msecs": (float, int, _NOTHING),
-    "relativeCreated": (float, int, _NOTHING),
-    "pathname": (str, _NOTHING),
-    "filename": (str, _NOTHING),
-    "module": (str, _NOTHING),
-    "lineno": (int, _NOTHING),
-    "funcName": (str, _NOTHING),
-    "process": (int, _NOTHING),
-    "processName": (str, _NOTHING),
-    "thread": (int, _NOTHING),
-    "threadName": (str, _NOTHING),
-    "taskName": (str, _NOTHING),
-    "exc_text": (str, _NOTHING),
-    "stack_info": (str, _NOTHING),
+    "msecs": (float, int, _NULL),
+    "relativeCreated": (float, int, _NULL),
+    "pathname": (str, _NULL),
+    "filename": (str, _NULL),
+    "module": (str, _NULL),
+    "lineno": (int, _NULL),
+    "funcName": (str, _NULL),
+    "process": (int, _NULL),
+    "processName": (str, _NULL),
+    "thread": (int, _NULL),
+    "threadName": (str, _NULL),
+    "taskName": (str, _NULL),
+    "exc_text": (str, _NULL),
+    "stack_info": (str, _NULL),
 }
 """The fields and their types. Nullable fields may be omitted. An additional field, `extra`, holds
 all other attributes of the record."""
@@ -111,9 +110,9 @@ def encode(record: logging.LogRecord, formatter: logging.Formatter | None = None
 
 
 def _copy(record: logging.LogRecord) -> logging.LogRecord:
-    made = logging.LogRecord.__new__(type(record))
-    vars(made).update(vars(record))
-    return made
+    result = logging.LogRecord.__new__(type(record))
+    vars(result).update(vars(record))
+    return result
 
 
 def decode(body: bytes) -> logging.LogRecord:
@@ -174,11 +173,11 @@ def payload(item: Item[Any]) -> bytes:
     return _encoder.encode(_safe(value, False)).encode("ascii")
 
 
-def stand_in(item: Item, why: str) -> logging.LogRecord:
+def placeholder(item: Item, reason: str) -> logging.LogRecord:
     """Return an ERROR record that quotes the body of an item that cannot be logged normally."""
     text = payload(item).decode("utf-8", "backslashreplace")
     created = item.enqueued_at if 0 <= item.enqueued_at <= _CREATED_MAX else time.time()
-    return notice(logging.ERROR, f"item {item.id} {why}: {text}", created)
+    return notice(logging.ERROR, f"item {item.id} {reason}: {text}", created)
 
 
 def from_item(item: Item) -> logging.LogRecord:
@@ -187,4 +186,4 @@ def from_item(item: Item) -> logging.LogRecord:
     try:
         return decode(body)
     except ValueError as error:
-        return stand_in(item, f"is not a log record ({error})")
+        return placeholder(item, f"is not a log record ({error})")

@@ -79,9 +79,7 @@ def run(args: argparse.Namespace) -> int:
     from mpqueue.exceptions import Corrupt, Sealed
 
     if args.backups is not None and args.max_bytes is None:
-        raise exit_codes.UsageError(
-            "--backups requires --max-bytes, which enables rotation"
-        )
+        raise exit_codes.UsageError("--backups requires --max-bytes, which enables rotation")
     if args.max_bytes == 0:
         raise exit_codes.UsageError("--max-bytes must be greater than 0")
     if os.path.exists(args.file) and not os.path.isfile(args.file):
@@ -230,13 +228,13 @@ def _line_formatter(args: argparse.Namespace) -> Callable[[mpqueue.Item], bytes]
             try:
                 return records.encode(record).decode("ascii")
             except Exception as error:  # An extra field can shadow a method of the record.
-                why = f"cannot be encoded ({type(error).__name__}: {error})"
-                return records.encode(records.stand_in(item, why)).decode("ascii")
+                reason = f"cannot be encoded ({type(error).__name__}: {error})"
+                return records.encode(records.placeholder(item, reason)).decode("ascii")
         try:
             return formatter.format(record)
         except Exception as error:  # A record that lacks a field must not block later records.
-            why = f"does not fit --format ({type(error).__name__}: {error})"
-            return plain.format(records.stand_in(item, why))
+            reason = f"does not fit --format ({type(error).__name__}: {error})"
+            return plain.format(records.placeholder(item, reason))
 
     def line(item: mpqueue.Item) -> bytes:
         text = text_of(item)

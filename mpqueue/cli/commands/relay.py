@@ -10,6 +10,7 @@ import contextlib
 import os
 from typing import TYPE_CHECKING, Any
 
+from mpqueue._util.extras import library
 from mpqueue.cli.support import arguments, exit_codes, key_file, output
 
 if TYPE_CHECKING:
@@ -107,11 +108,9 @@ def _connection(args: argparse.Namespace) -> Iterator[Any]:
             raise OSError(f"{args.sqlite}: {error}") from error
         return
     try:
-        import psycopg
+        psycopg = library("psycopg", "postgres", "--postgres")
     except ImportError as error:
-        raise exit_codes.UsageError(
-            f"--postgres needs psycopg, which pip install 'mpqueue[postgres]' brings ({error})"
-        ) from None
+        raise exit_codes.UsageError(str(error)) from None
     try:
         with contextlib.closing(psycopg.connect(args.postgres, autocommit=True)) as session:
             yield session

@@ -67,7 +67,7 @@ def test_order_bytes_and_headers_arrive_as_they_were_put(
         q.put(body, headers=headers)
     q.put(b"none")
     text = once(engine.url, *engine.extra)
-    assert "6 sent, 0 there before" in text
+    assert "6 sent, 0 skipped" in text
     assert len(q) == 0
     assert bodies(engine, q) == [*given, b"none"]
     assert [record.headers for record in engine.stored(q.uuid)] == [headers] * 5 + [{}]
@@ -88,7 +88,7 @@ def test_a_forwarder_killed_between_the_two_acks_repeats_nothing(
         assert child == -signal.SIGKILL
     assert len(q) == 25  # acked: ten that were found there, and the next ten
     assert bodies(engine, q) == numbers(0, 30)
-    assert "15 sent, 10 there before" in once(engine.url)
+    assert "15 sent, 10 skipped" in once(engine.url)
     assert bodies(engine, q) == numbers(0, 45)
 
 
@@ -100,11 +100,11 @@ def test_an_outage_is_waited_for(engine: Engine, open_queue: OpenQueue, forward:
     engine.kill()
     q.put_many(numbers(1, 2000))
     assert process.stderr is not None
-    assert "tried again" in process.stderr.readline()
+    assert "retrying" in process.stderr.readline()
     engine.begin()
     until(lambda: len(q) == 0)
     process.send_signal(signal.SIGTERM)
-    assert "goes on" in said(process)
+    assert "forwarding resumed" in said(process)
     assert bodies(engine, q) == numbers(0, 2000)
 
 
@@ -120,7 +120,7 @@ def test_a_server_that_stands_still_is_left_and_found_again(
     engine.halt()
     q.put_many(numbers(1, 1000))
     assert process.stderr is not None
-    assert "tried again" in process.stderr.readline()
+    assert "retrying" in process.stderr.readline()
     engine.go_on()
     until(lambda: len(q) == 0)
     process.send_signal(signal.SIGTERM)
@@ -163,7 +163,7 @@ def test_an_answer_that_is_lost_repeats_nothing(
         q.put(b"behind")
         until(lambda: len(q) == 0)
     process.send_signal(signal.SIGTERM)
-    assert "3 there before" in said(process)
+    assert "3 skipped" in said(process)
     proxy.close()
     wanted = [b"before"]
     for number in range(3):
@@ -190,7 +190,7 @@ def test_what_a_rolled_back_engine_has_lost_is_sent_again_or_counted(
     assert bodies(engine, q) == items[:10]
     q.put(b"next")
     if retained:
-        assert "140 sent again, 0 lost there" in once(engine.url, "--strict")
+        assert "140 resent, 0 lost by the sink" in once(engine.url, "--strict")
         assert bodies(engine, q) == [*items, b"next"]
         return
     assert "lost at most" in once(engine.url, "--strict", code=5)
@@ -200,8 +200,8 @@ def test_what_a_rolled_back_engine_has_lost_is_sent_again_or_counted(
     again = len(there) - 11
     assert 0 < again < 60
     assert there == [*items[:10], *items[150 - again :], b"next"]
-    assert f"{again} sent again, {140 - again} lost there" in text
-    assert "0 sent, 0 there before, 0 sent again, 0 lost" in once(engine.url)
+    assert f"{again} resent, {140 - again} lost by the sink" in text
+    assert "0 sent, 0 skipped, 0 resent, 0 lost" in once(engine.url)
 
 
 @pytest.mark.parametrize("more", [[], [b"3"]], ids=["idle", "busy"])
@@ -213,7 +213,7 @@ def test_a_loss_between_two_batches_is_noticed(
     more: list[bytes],
 ) -> None:
     """No request is under way that could fail."""
-    monkeypatch.setattr(forwarder, "_ASK_S", 0.01)
+    monkeypatch.setattr(forwarder, "_IDLE_CHECK_S", 0.01)
     q = open_queue()
     q.put(b"1")
     once(engine.url, *engine.extra)
@@ -256,7 +256,7 @@ def test_after_a_power_cut_nothing_new_is_taken_for_old(
     (spool / "control").unlink()
     q = open_queue()
     q.put_many(numbers(20, 30))
-    assert "10 sent, 10 there before" in once(engine.url)
+    assert "10 sent, 10 skipped" in once(engine.url)
     assert bodies(engine, q) == numbers(0, 30)
     q.put(b"later")
     once(engine.url)
@@ -278,7 +278,7 @@ def test_of_a_queue_and_its_copy_one_is_refused(
         assert other.stats().epoch > q.stats().epoch
     assert "11 sent" in once(engine.url, path=copy)
     q.put(b"of the first")
-    assert "later life" in once(engine.url, code=7)
+    assert "later epoch" in once(engine.url, code=7)
     assert len(q) == 11
     assert bodies(engine, q) == [*numbers(0, 20), b"of the copy"]
 
@@ -293,8 +293,8 @@ def test_a_restored_backup_is_another_source_and_repeats_nothing(
     q.put(b"3")
     with mpqueue.Queue(tmp_path / "copy") as restored:
         restored.put(b"new")
-        assert "1 sent, 2 there before" in once(engine.url, path=tmp_path / "copy")
-        assert "1 sent, 0 there before" in once(engine.url)
+        assert "1 sent, 2 skipped" in once(engine.url, path=tmp_path / "copy")
+        assert "1 sent, 0 skipped" in once(engine.url)
         assert bodies(engine, restored) == [b"new"]
     assert bodies(engine, q) == [b"1", b"2", b"3"]
 
@@ -325,7 +325,7 @@ def test_a_full_engine_holds_the_queue_and_counts_no_attempt(
         q.put(item)
     process = forward(engine.url, "--batch", 8)
     assert process.stderr is not None
-    assert "tried again" in process.stderr.readline()
+    assert "retrying" in process.stderr.readline()
     there = bodies(engine, q)
     assert there == [b"first", *items][: len(there)]
     assert 0 < len(q) < 41
@@ -364,7 +364,7 @@ def test_another_name_saves_the_items_of_a_queue_that_was_written_over(
     q.put_many([b"A", b"B"])
     assert "another --name" in once(engine.url, code=7)
     once(engine.url, "--name", "other")
-    assert "0 sent again" in once(engine.url)
+    assert "0 resent" in once(engine.url)
     assert sorted(record.body for record in engine.stored(q.uuid)) == [b"1", b"2", b"A", b"B"]
 
 
@@ -378,7 +378,7 @@ def test_under_another_name_all_of_a_backup_is_sent(
     once(engine.url, "--name", "other", path=tmp_path / "copy")
     with mpqueue.Queue(tmp_path / "copy") as restored:
         assert bodies(engine, restored) == [b"1", b"2"]
-    assert "0 sent again" in once(engine.url)
+    assert "0 resent" in once(engine.url)
 
 
 def test_a_replica_at_another_address_gets_what_it_lacks(
@@ -393,5 +393,5 @@ def test_a_replica_at_another_address_gets_what_it_lacks(
     engine.roll_back()
     q.put(b"3")
     with contextlib.closing(Proxy(engine.upstream())) as proxy:
-        assert "1 sent again" in once(engine.through(proxy.port))
+        assert "1 resent" in once(engine.through(proxy.port))
     assert bodies(engine, q) == [b"1", b"2", b"3"]

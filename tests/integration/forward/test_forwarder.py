@@ -265,7 +265,7 @@ def test_a_sink_ahead_of_the_queue_is_refused(open_queue: OpenQueue) -> None:
     q = open_queue()
     q.put(b"1")
     epoch = q.stats().epoch
-    for mark, why in (((epoch, 2), "beyond the newest"), ((epoch + 1, 1), "later life")):
+    for mark, why in (((epoch, 2), "beyond the newest"), ((epoch + 1, 1), "later epoch")):
         sink = Memory()
         sink.records = [forward.Record(mark, b"", {}, 0.0)]
         with pytest.raises(forward.SinkRefused, match=why):
@@ -385,10 +385,10 @@ def test_pauses_double_up_to_a_bound_and_are_spread(monkeypatch: pytest.MonkeyPa
 def test_urls_that_lead_nowhere(spool: Path, capsys: pytest.CaptureFixture[str]) -> None:
     mpqueue.Queue(spool).close()
     for url, text in (
-        ("redis", "is no URL"),
+        ("redis", "is not a URL"),
         ("kafka://host", "no sink has the scheme 'kafka'"),
         ("redis://host:port", "Port"),
-        ("nats://", "names no host"),
+        ("nats://", "has no host"),
         ("nats://host:port", "Port"),
         ("postgresql://host:port/", "no number"),
     ):

@@ -80,7 +80,7 @@ def test_a_file_of_another_queue_is_refused(
         other.put(b"2")
     once(f"file:{tmp_path}/out", path=tmp_path / "other")
     assert "another queue" in once(f"file:{tmp_path}/out", code=7)
-    assert "no regular file" in once("file:/dev/null", code=7)
+    assert "not a regular file" in once("file:/dev/null", code=7)
     assert "No such file" in once(f"file:{tmp_path}/no/out", code=74)
     for url in ("file:", "file://host/out", "file:/out?max=1", "file:/out?backups=x"):
         once(url, code=2)
@@ -167,9 +167,9 @@ def test_an_empty_place_is_told_of_or_gets_all(
     q = open_queue()
     q.put(b"1")
     once(f"file:{tmp_path}/first")
-    assert "1 sent again" in once(f"file:{tmp_path}/second", "--strict")
+    assert "1 resent" in once(f"file:{tmp_path}/second", "--strict")
     q.put(b"2")
-    assert "taken for another engine" in once(f"file:{tmp_path}/third")
+    assert "treated as a new sink" in once(f"file:{tmp_path}/third")
     assert [line["body"] for line in lines(tmp_path / "third")] == ["2"]
 
 
@@ -183,8 +183,8 @@ def test_a_backup_takes_the_file_over_whatever_the_name(
     assert "another file" in once(url, "--name", "other", path=copy, code=7)
     with mpqueue.Queue(copy) as restored:
         restored.put(b"new")
-    assert "1 sent, 1 there before" in once(url, path=copy)
+    assert "1 sent, 1 skipped" in once(url, path=copy)
     q.put(b"2")
-    assert "a file, to another one" in once(url, code=7)
+    assert "or to another file" in once(url, code=7)
     once(f"{url}2")
     assert [line["body"] for line in lines(tmp_path / "out2")] == ["2"]

@@ -58,7 +58,7 @@ def test_what_is_acked_behind_a_slow_job_is_not_lost(
     once(nats.url)
     nats.ask(work)
     q.put(b"4")
-    assert "1 sent, 0 there before, 0 sent again, 0 lost" in once(nats.url)
+    assert "1 sent, 0 skipped, 0 resent, 0 lost" in once(nats.url)
 
 
 @pytest.mark.parametrize("others", [0, 3], ids=["quiet", "written by others since"])
@@ -73,7 +73,7 @@ def test_a_trimmed_stream_that_was_set_back(
     once(nats.url)
     nats.roll_back()
     make(nats, others)
-    assert "2 sent again" in once(nats.url)
+    assert "2 resent" in once(nats.url)
     assert bodies(nats, q) == [b"1", b"2"]
 
 
@@ -102,9 +102,9 @@ def test_a_backup_repeats_nothing_of_a_trimmed_subject(
     mpqueue.backup(q.path, tmp_path / "copy")
     once(nats.url)
     nats.ask(lambda js: js.purge_stream("mpq", keep=1))
-    assert "0 sent, 3 there before" in once(nats.url, path=tmp_path / "copy")
+    assert "0 sent, 3 skipped" in once(nats.url, path=tmp_path / "copy")
     nats.ask(lambda js: js.purge_stream("mpq"))
-    assert "0 sent again, 0 lost" in once(nats.url, path=tmp_path / "copy")
+    assert "0 resent, 0 lost" in once(nats.url, path=tmp_path / "copy")
 
 
 def test_another_item_of_the_same_number_is_no_repetition(
@@ -131,9 +131,9 @@ def test_a_stream_that_would_drop_all_gets_nothing(
 ) -> None:
     make(nats, retention="interest")
     open_queue().put(b"1")
-    assert "has none" in once(nats.url, code=74)
+    assert "no consumers" in once(nats.url, code=74)
     assert "1 sent" in once(nats.url, "--allow-weak")
-    assert "0 sent again" in once(nats.url, "--allow-weak")
+    assert "0 resent" in once(nats.url, "--allow-weak")
 
 
 def test_ids_without_a_hash_and_marks_without_a_receipt(nats: Nats) -> None:
@@ -163,7 +163,7 @@ def test_a_cut_ends_the_look_before_a_batch(nats: Nats, open_queue: OpenQueue) -
     q, proxy = open_queue(), Proxy(nats.upstream())
     q.put_many([b"1", b"2"])
     sink = open_sink(nats.through(proxy.port), create=True, timeout=60)
-    with pytest.raises(SinkUnavailable, match="was cut"):
+    with pytest.raises(SinkUnavailable, match="was closed"):
         Forwarder(q, sink, batch=1, patience=0).run(once=True, alive=between)
     proxy.close()
 

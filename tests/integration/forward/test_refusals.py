@@ -45,7 +45,7 @@ def q(open_queue: OpenQueue) -> Iterator[mpqueue.Queue]:
         ("host=h password=secret", "no URL"),
         ("redis://:secret#1@h", "%23"),
         ("redis://127.0.0.1:1?colour=red", "colour"),
-        ("redis://127.0.0.1:1/orders", "is a number"),
+        ("redis://127.0.0.1:1/orders", "must be a number"),
         ("redis://:secret?1@h", "%3F"),
         ("redis://:secret?a=b@h", "%3F"),
         ("redis://:[secret]#@h", "%23"),
@@ -148,7 +148,7 @@ def test_postgres_that_cannot_be_reached(q: mpqueue.Queue, once: Once) -> None:
 def test_postgres_without_its_tables_user_or_database(
     postgres: Postgres, q: mpqueue.Queue, once: Once
 ) -> None:
-    assert "--create makes the tables" in once(postgres.url, code=7)
+    assert "--create to create the tables" in once(postgres.url, code=7)
     assert "nobody" in once(postgres.url.replace("tester", "nobody"), code=7)
     assert "nowhere" in once(postgres.url.replace("/postgres?", "/nowhere?"), code=7)
     assert "invalid" in once("postgresql://127.0.0.1/?nonsense=1", code=2)
@@ -217,7 +217,7 @@ def test_nats_with_wrong_credentials(
 
 def test_nats_without_a_stream(q: mpqueue.Queue, once: Once) -> None:
     for server in server_of("nats"):
-        assert "--create makes one" in once(server.url, code=74)
+        assert "--create to create one" in once(server.url, code=74)
 
 
 def test_nats_with_something_else_in_the_place(q: mpqueue.Queue, once: Once) -> None:
@@ -227,7 +227,7 @@ def test_nats_with_something_else_in_the_place(q: mpqueue.Queue, once: Once) -> 
 
     for server in server_of("nats"):
         server.ask(disturb)
-        assert "messages of somebody else" in once(server.url, code=7)
+        assert "messages from another publisher" in once(server.url, code=7)
 
 
 def test_postgres_tells_who_listens(postgres: Postgres, open_queue: OpenQueue, once: Once) -> None:
@@ -361,4 +361,4 @@ def test_readers_of_postgres_take_turns_as_the_page_says(
             rows = [*first.execute(query), *second.execute(query)]
         assert [int(row[-1]) for row in rows] == list(range(20))
         first.execute("DELETE FROM mpq_message")
-    assert "0 sent again, 0 lost" in once(postgres.url)
+    assert "0 resent, 0 lost" in once(postgres.url)

@@ -36,7 +36,7 @@ def _both(connection: Any, consumer: mpqueue.Consumer, strong: bool) -> dict[str
     """What both say; checks that they refuse what is weak, before they make a table."""
     if not strong:
         for make in (lambda: Inbox(connection, consumer), lambda: Outbox(connection)):
-            with pytest.raises(WeakDurability, match="after a power cut") as caught:
+            with pytest.raises(WeakDurability, match="in a power failure") as caught:
                 make()
             copy = pickle.loads(pickle.dumps(caught.value))
             assert (str(copy), copy.settings) == (str(caught.value), caught.value.settings)
@@ -86,7 +86,7 @@ def test_a_table_that_a_crash_empties(postgres: Backend, q: mpqueue.Queue, kind:
             lambda: Inbox(connection, c, table="marks"),
             lambda: Outbox(connection, table="marks"),
         ):
-            with pytest.raises(WeakDurability, match="a crash empties it"):
+            with pytest.raises(WeakDurability, match="a crash would empty it"):
                 make()
 
 

@@ -125,7 +125,7 @@ def test_a_transaction_of_others_is_refused_and_left_alone(
     with q.consumer() as c, Inbox(connection, c) as inbox:
         connection.execute("INSERT INTO effects VALUES (7)")
         with (
-            pytest.raises(TransactionError, match="begun before"),
+            pytest.raises(TransactionError, match="already in a transaction"),
             inbox.once(c.reserve(0)),
         ):
             pytest.fail("it was entered")
@@ -169,7 +169,7 @@ def test_an_item_that_is_settled_inside_is_noticed(backend: Backend, q: mpqueue.
             _effect(connection, item)
             item.ack()
         assert backend.effects() == [1]
-        with pytest.raises(TransactionError, match="reserve it again"), inbox.once(item):
+        with pytest.raises(TransactionError, match="already settled"), inbox.once(item):
             pytest.fail("it was entered")
 
 
@@ -348,7 +348,7 @@ def test_what_cannot_be_is_refused(sqlite: Backend, q: mpqueue.Queue) -> None:
     connection = sqlite.connect()
     with q.consumer() as c:
         for table in ("a-b", "", "x" * 32, 'x"', "a.b", 5):
-            with pytest.raises(ValueError, match="no name of a table"):
+            with pytest.raises(ValueError, match="invalid table name"):
                 Inbox(connection, c, table=table)  # type: ignore[arg-type]
         with pytest.raises(ValueError, match="keep"):
             Inbox(connection, c, keep=0)

@@ -297,7 +297,7 @@ def test_what_is_no_time_is_refused(sqlite: Backend, q: mpqueue.Queue, bad: floa
     with Relay(sqlite.connect(), q) as relay:
         with pytest.raises(ValueError, match="interval is"):
             relay.run(interval=bad, until_empty=True)
-        with pytest.raises(ValueError, match="timeout is"):
+        with pytest.raises(ValueError, match="timeout must be"):
             relay.step(bad)
         assert (relay.refused, relay.step()) == (0, 1)
 
@@ -306,7 +306,7 @@ def test_what_cannot_be_is_refused(sqlite: Backend, q: mpqueue.Queue, spool: Any
     connection = sqlite.connect()
     with pytest.raises(ValueError, match="batch"):
         Relay(connection, q, batch=0)
-    with pytest.raises(ValueError, match="no name of a table"):
+    with pytest.raises(ValueError, match="invalid table name"):
         Outbox(connection, table="a b")
     box = Outbox(connection)
     with pytest.raises(TypeError):

@@ -70,7 +70,7 @@ def test_exit_codes(sqlite: Backend, q: mpqueue.Queue, tmp_path: Path) -> None:
     code, _, said = _relay(q.path, "--sqlite", tmp_path / "absent")
     assert (code, "there is no such file" in said) == (2, True)
     code, _, said = _relay(q.path, *until, "--table", "a b")
-    assert (code, "no name of a table" in said) == (2, True)
+    assert (code, "invalid table name" in said) == (2, True)
     assert _relay(q.path)[0] == 2
     assert _relay(tmp_path / "nowhere", *until)[0] == 7
     with Relay(sqlite.connect(), q):

@@ -325,7 +325,10 @@ def test_raw_needs_no_key_and_leaves_the_list_of_keys_alone(encrypted: Path) -> 
 def test_an_outbox_puts_no_plaintext_into_an_encrypted_queue(encrypted: Path) -> None:
     connection = sqlite3.connect(":memory:", isolation_level=None)
     for how in ({"raw": True}, {"codec": aes(1, 2)}):
-        with mpqueue.Queue(encrypted, **how) as q, pytest.raises(ValueError, match="rows hold"):
+        with (
+            mpqueue.Queue(encrypted, **how) as q,
+            pytest.raises(ValueError, match="rows are already encoded|plaintext rows"),
+        ):
             Relay(connection, q)
     connection.close()
 

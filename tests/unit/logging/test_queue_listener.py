@@ -241,7 +241,7 @@ def test_what_is_no_record_is_shown(open_queue: OpenQueue) -> None:
     with QueueListener(q, handler):
         _log(q, "next")
     shown, after = handler.got
-    assert "is no log record" in shown and "\\xffjust a line" in shown
+    assert "is not a log record" in shown and "\\xffjust a line" in shown
     assert after == "next" and len(q) == 0
 
 
