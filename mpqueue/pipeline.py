@@ -20,7 +20,6 @@ from typing import Any
 from mpqueue import _native
 from mpqueue._core.consumer import Item
 from mpqueue._core.queue import Queue
-from mpqueue._model import extension, layout
 
 __all__ = ["ONCE_ID", "forward", "identity", "put"]
 
@@ -79,7 +78,7 @@ def put(
         MpqueueError: The put or the flush failed.
     """
     # A restored backup has a new uuid, but must keep deriving the same identities.
-    destination = getattr(queue, "_files_uuid", None) or queue.uuid
+    destination = queue._files_uuid
     source = identity(item)
     if source != item.headers.get(ONCE_ID):
         # The time distinguishes items that share an id because the queue's files were rolled back.
@@ -90,21 +89,12 @@ def put(
     value = item.value if body is ... else body
     # Encode only once, because encryption produces different bytes each time.
     stored = _native.body_of(value if queue._encode is None else queue._encode(value))
-    _put_encoded(queue, stored, {**carried, **_identity_headers(key, stored)}, timeout)
+    headers = {**carried, **_identity_headers(key, stored)}
+    _, ticket = queue._claim(stored, headers, math.inf if timeout is None else timeout)
+    if ticket is not None:
+        queue._await_flush(ticket)
     if queue.options.durability not in ("sync", "group"):
         queue.flush()
-
-
-def _put_encoded(queue: Any, body: bytes, headers: dict[str, str], timeout: float | None) -> None:
-    if queue._encode is None:
-        queue.put(body, timeout=timeout, headers=headers)
-    elif not isinstance(queue, Queue):  # A StoreQueue.
-        packed = extension.pack({layout.EXT_HEADERS: extension.pack_headers(headers)})
-        queue._append([(body, packed)], timeout)
-    else:
-        _, ticket = queue._claim(body, headers, math.inf if timeout is None else timeout)
-        if ticket is not None:
-            queue._await_flush(ticket)
 
 
 def forward(

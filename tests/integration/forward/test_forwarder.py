@@ -390,7 +390,7 @@ def test_urls_that_lead_nowhere(spool: Path, capsys: pytest.CaptureFixture[str])
         ("redis://host:port", "Port"),
         ("nats://", "has no host"),
         ("nats://host:port", "Port"),
-        ("postgresql://host:port/", "no number"),
+        ("postgresql://host:port/", "must be a number"),
     ):
         assert main(["forward", str(spool), url]) == 2
         assert text in capsys.readouterr().err

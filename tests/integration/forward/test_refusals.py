@@ -42,7 +42,7 @@ def q(open_queue: OpenQueue) -> Iterator[mpqueue.Queue]:
         ("postgresql://me:secret@[x/db", "IPv6"),
         ("postgresql://me:secret%@h/db", "%25"),
         ("postgresql://me:a@secret@h/db", "%40"),
-        ("host=h password=secret", "no URL"),
+        ("host=h password=secret", "not a URL"),
         ("redis://:secret#1@h", "%23"),
         ("redis://127.0.0.1:1?colour=red", "colour"),
         ("redis://127.0.0.1:1/orders", "must be a number"),
@@ -57,9 +57,9 @@ def q(open_queue: OpenQueue) -> Iterator[mpqueue.Queue]:
         ("redis://h?retry=3", "retry"),
         ("redis://h?socket_timeout=-1", "socket_timeout"),
         ("redis://h?encoding=zz", "encoding"),
-        ("file:a%00b", "no file"),
+        ("file:a%00b", "does not name a local file"),
         *[(f"{scheme}://me:secret/1@h", "%2F") for scheme in ("redis", "nats", "postgres")],
-        *[(f"{scheme}://a..b", "no host") for scheme in ("redis", "nats", "postgres")],
+        *[(f"{scheme}://a..b", "invalid host") for scheme in ("redis", "nats", "postgres")],
     ],
 )
 def test_a_url_that_cannot_be(q: mpqueue.Queue, once: Once, url: str, why: str) -> None:

@@ -352,7 +352,7 @@ def test_what_cannot_be_is_refused(sqlite: Backend, q: mpqueue.Queue) -> None:
                 Inbox(connection, c, table=table)  # type: ignore[arg-type]
         with pytest.raises(ValueError, match="keep"):
             Inbox(connection, c, keep=0)
-        with pytest.raises(TypeError, match=r"no sqlite3\.Connection"):
+        with pytest.raises(TypeError, match=r"must be a sqlite3\.Connection"):
             Inbox("database", c)  # type: ignore[arg-type]
     assert sqlite.admin.execute("SELECT name FROM sqlite_master").fetchall() == [("effects",)]
 
@@ -367,7 +367,7 @@ def test_a_table_in_a_schema(postgres: Backend, q: mpqueue.Queue) -> None:
         assert postgres.count(f"{schema}.marks") == 1
 
 
-@pytest.mark.parametrize("how", ["nack", "release", "dead", "park", "requeue"])
+@pytest.mark.parametrize("how", ["nack", "release", "dead_letter", "park", "requeue"])
 def test_rejecting_an_item_rolls_back(backend: Backend, q: mpqueue.Queue, how: str) -> None:
     connection = backend.connect()
     q.put_many([b"1", b"2"])

@@ -292,10 +292,10 @@ def test_what_is_no_time_is_refused(sqlite: Backend, q: mpqueue.Queue, bad: floa
     connection = sqlite.connect()
     Outbox(connection).add(b"row")
     connection.commit()
-    with pytest.raises(ValueError, match="wait is"):
+    with pytest.raises(ValueError, match="wait must be"):
         Relay(sqlite.connect(), q, wait=bad)
     with Relay(sqlite.connect(), q) as relay:
-        with pytest.raises(ValueError, match="interval is"):
+        with pytest.raises(ValueError, match="interval must be"):
             relay.run(interval=bad, until_empty=True)
         with pytest.raises(ValueError, match="timeout must be"):
             relay.step(bad)

@@ -16,7 +16,6 @@ from databases import Backend
 from mpqueue import pipeline
 from mpqueue.codecs import Aes
 from mpqueue.inbox import Inbox
-from mpqueue.stores import MemoryStore, StoreQueue
 
 Pair = tuple[mpqueue.Consumer, mpqueue.Consumer]
 
@@ -148,14 +147,11 @@ def test_branches_that_merge_are_not_duplicates(pair: Pair, spool: Path) -> None
         assert list({pipeline.identity(i): i.value for i in items}.values()) == ["direct", None]
 
 
-@pytest.mark.parametrize("store", [False, True])
 @pytest.mark.parametrize("encrypted", [False, True])
-def test_copied_headers_do_not_make_a_duplicate(
-    pair: Pair, spool: Path, store: bool, encrypted: bool
-) -> None:
+def test_copied_headers_do_not_make_a_duplicate(pair: Pair, spool: Path, encrypted: bool) -> None:
     pair[0].queue.put(b"input")
     codec = Aes("json", keys={1: b"k" * 32}) if encrypted else "json"
-    queue = StoreQueue(MemoryStore(), codec=codec) if store else mpqueue.Queue(spool, codec=codec)
+    queue = mpqueue.Queue(spool, codec=codec)
     with queue, queue.consumer() as consumer, _one(pair[0]) as item:
         for attempt in range(2):  # A repeated step may compute a different body.
             pipeline.put(item, queue, attempt, part="")

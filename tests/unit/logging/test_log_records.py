@@ -95,7 +95,7 @@ def test_values_that_json_does_not_know_become_text() -> None:
     }
     got = vars(decode(encode(_record("m", extra=values))))
     assert got["path"] == "a/b" and got["money"] == "1.10" and got["pair"] == [1, 2]
-    assert got["mute"] == "<_Mute without text: RuntimeError>"
+    assert got["mute"] == "<unprintable _Mute: RuntimeError>"
     assert got["nan"] == "nan" and got["plain"] == values["plain"]
     assert got["surrogate"] == "\ud800"
     assert "cycle" in got and "deep" in got and "(1, 2)" in str(got["keys"])
