@@ -5,7 +5,7 @@
 #include <stdatomic.h>
 #include <stdint.h>
 
-static inline void mpq_cpu_relax(void) /* between two looks of a short spin */
+static inline void mpq_cpu_relax(void) /* Call this in each iteration of a spin loop. */
 {
 #if defined(__x86_64__)
     __builtin_ia32_pause();
@@ -26,7 +26,7 @@ static inline void mpq_atomic_max(_Atomic uint64_t *word, uint64_t value)
 #define mpq_load(word) atomic_load_explicit(&(word), memory_order_relaxed)
 #define mpq_store(word, value) atomic_store_explicit(&(word), (value), memory_order_relaxed)
 
-/* a counter with one writing thread at a time */
+/* Adds to a counter that has one writer at a time. The read-modify-write is not atomic. */
 #define mpq_counter_add(word, by) mpq_store(word, mpq_load(word) + (by))
 
 #endif

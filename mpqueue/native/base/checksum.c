@@ -1,5 +1,5 @@
-/* checksum.c - XXH64, written from the public specification (xxHash, "XXH64 algorithm
- * description"). The PyPI package xxhash is the oracle of its tests. */
+/* checksum.c - XXH64, implemented from the public xxHash specification. The tests compare it
+ * with the xxhash package from PyPI. */
 #include "base/checksum.h"
 
 #include "include/mpq.h"

@@ -1,4 +1,4 @@
-/* checksum.h - XXH64 for the loops that hash every frame: inlined, and copying as it reads. */
+/* checksum.h - Inline XXH64 for the per-frame paths. It can copy and hash in a single pass. */
 #ifndef MPQ_BASE_CHECKSUM_H
 #define MPQ_BASE_CHECKSUM_H
 
@@ -43,8 +43,10 @@ XXH64_INLINE uint64_t xxh64_avalanche(uint64_t hash)
     return hash ^ (hash >> 32);
 }
 
-/* With `copies` stored as it was read: the compiler may not read the source again for the hash. */
-XXH64_INLINE uint64_t xxh64_take(bool copies, uint8_t *to, const uint8_t *from, size_t at,
+/* Reads up to 8 bytes and, if `copies` is set, also stores them. The empty asm keeps the
+ * compiler from reading the source twice, so the hash matches the copy even if the source
+ * changes. */
+XXH64_INLINE uint64_t xxh64_read(bool copies, uint8_t *to, const uint8_t *from, size_t at,
                                  size_t bytes)
 {
     uint64_t value = 0;
@@ -59,14 +61,14 @@ XXH64_INLINE uint64_t xxh64_take(bool copies, uint8_t *to, const uint8_t *from, 
 XXH64_INLINE void xxh64_stripe(uint64_t lanes[4], bool copies, uint8_t *to, const uint8_t *from,
                                size_t at)
 {
-    lanes[0] = xxh64_lane(lanes[0], xxh64_take(copies, to, from, at, 8));
-    lanes[1] = xxh64_lane(lanes[1], xxh64_take(copies, to, from, at + 8, 8));
-    lanes[2] = xxh64_lane(lanes[2], xxh64_take(copies, to, from, at + 16, 8));
-    lanes[3] = xxh64_lane(lanes[3], xxh64_take(copies, to, from, at + 24, 8));
+    lanes[0] = xxh64_lane(lanes[0], xxh64_read(copies, to, from, at, 8));
+    lanes[1] = xxh64_lane(lanes[1], xxh64_read(copies, to, from, at + 8, 8));
+    lanes[2] = xxh64_lane(lanes[2], xxh64_read(copies, to, from, at + 16, 8));
+    lanes[3] = xxh64_lane(lanes[3], xxh64_read(copies, to, from, at + 24, 8));
 }
 
-/* The processor fetches ahead by itself only up to the end of a page. */
-#define XXH64_AHEAD 2048u
+/* Prefetch explicitly, because the hardware prefetcher stops at page boundaries. */
+#define XXH64_PREFETCH_BYTES 2048u
 
 XXH64_INLINE uint64_t xxh64_of(bool copies, uint8_t *to, const uint8_t *from, size_t bytes,
                                uint64_t seed)
@@ -75,8 +77,8 @@ XXH64_INLINE uint64_t xxh64_of(bool copies, uint8_t *to, const uint8_t *from, si
     size_t at = 0;
     if (bytes >= 32) {
         uint64_t lanes[4] = {seed + XXH64_P1 + XXH64_P2, seed + XXH64_P2, seed, seed - XXH64_P1};
-        for (; __builtin_expect(at + XXH64_AHEAD < bytes, 0); at += 64) {
-            __builtin_prefetch((copies ? to : from) + at + XXH64_AHEAD);
+        for (; __builtin_expect(at + XXH64_PREFETCH_BYTES < bytes, 0); at += 64) {
+            __builtin_prefetch((copies ? to : from) + at + XXH64_PREFETCH_BYTES);
             xxh64_stripe(lanes, copies, to, from, at);
             xxh64_stripe(lanes, copies, to, from, at + 32);
         }
@@ -89,20 +91,20 @@ XXH64_INLINE uint64_t xxh64_of(bool copies, uint8_t *to, const uint8_t *from, si
     }
     hash += bytes;
     for (; at + 8 <= bytes; at += 8) {
-        hash ^= xxh64_lane(0, xxh64_take(copies, to, from, at, 8));
+        hash ^= xxh64_lane(0, xxh64_read(copies, to, from, at, 8));
         hash = xxh64_rotate(hash, 27) * XXH64_P1 + XXH64_P4;
     }
     if (at + 4 <= bytes) {
-        hash ^= xxh64_take(copies, to, from, at, 4) * XXH64_P1;
+        hash ^= xxh64_read(copies, to, from, at, 4) * XXH64_P1;
         hash = xxh64_rotate(hash, 23) * XXH64_P2 + XXH64_P3;
         at += 4;
     }
     for (; at < bytes; at++)
-        hash = xxh64_rotate(hash ^ (xxh64_take(copies, to, from, at, 1) * XXH64_P5), 11) * XXH64_P1;
+        hash = xxh64_rotate(hash ^ (xxh64_read(copies, to, from, at, 1) * XXH64_P5), 11) * XXH64_P1;
     return xxh64_avalanche(hash);
 }
 
-/* = mpq_xxh64(data, 24, seed) */
+/* Equivalent to mpq_xxh64(data, 24, seed). */
 XXH64_INLINE uint64_t mpq_xxh64_24(const void *data, uint64_t seed)
 {
     const uint8_t *at = data;

@@ -1,4 +1,4 @@
-/* error.c - statuses, their names, and messages that say what to do. */
+/* error.c - Status names and the formatting of error messages. */
 #include "base/error.h"
 
 #include <errno.h>
@@ -56,17 +56,18 @@ const char *mpq_full_reason_name(uint32_t reason)
     }
 }
 
-#define TEXT_MAX 5120 /* a path of any length, and the words around it */
+#define TEXT_MAX 5120 /* enough for the longest path plus the message */
 
-/* The words that follow a long path say what to do: what does not fit is cut out of the middle. */
+/* Stores the message. An overlong one is shortened in the middle, which preserves the remedy at
+ * its end. */
 static void message_set(struct mpq_error *error, const char *text)
 {
-    const size_t room = sizeof error->message - 1, head = room / 3, length = strlen(text);
-    if (length <= room) {
+    const size_t capacity = sizeof error->message - 1, head = capacity / 3, length = strlen(text);
+    if (length <= capacity) {
         memcpy(error->message, text, length + 1);
         return;
     }
-    const size_t tail = room - head - 3;
+    const size_t tail = capacity - head - 3;
     memcpy(error->message, text, head);
     memcpy(error->message + head, "...", 3);
     memcpy(error->message + head + 3, text + length - tail, tail + 1);
@@ -99,25 +100,25 @@ mpq_status mpq_fail(struct mpq_error *error, mpq_status status, const char *form
     return status;
 }
 
-/* What to do about an error of the system that users can do something about. */
-static const char *advice(int os_errno)
+/* Returns the remedy to append to the message for an errno, or an empty string. */
+static const char *remedy_for(int os_errno)
 {
     switch (os_errno) {
     case ENOSPC:
-    case EDQUOT: return "; the queue is as it was: free space, then try again";
+    case EDQUOT: return "; the queue is unchanged, so free space on the disk and try again";
     case EACCES:
     case EPERM:
-        return "; this user may not write there: check owner and mode of the directory and its "
-               "files (`mpqueue init --mode`)";
-    case EROFS: return "; mounted read-only: only inspect(), peek and export work there";
-    case EMFILE: return "; raise the limit of open files (ulimit -n), or close some";
-    case ENFILE: return "; this machine has no free file handles: close some";
-    case EFBIG: return "; raise the limit of file sizes (ulimit -f)";
+        return "; this user may not write to the queue. Check the owner and mode of the directory "
+               "and its files (see `mpqueue init --mode`)";
+    case EROFS: return "; only inspect(), peek and export work on a read-only filesystem";
+    case EMFILE: return "; raise the open file limit (ulimit -n) or close other files";
+    case ENFILE: return "; close other files or raise the system-wide limit (fs.file-max)";
+    case EFBIG: return "; raise the file size limit (ulimit -f)";
     case EBADF:
         return "; other code in this process closed a descriptor of the queue, and the file is no "
                "longer accessible at its path: open the queue again";
-    case ELOOP: return " (a link, or a special file); files of a queue are regular files";
-    case EIO: return "; the disk reports errors: see the kernel's log";
+    case ELOOP: return "; queue files must be regular files, not symbolic links or special files";
+    case EIO: return "; check the kernel log for disk errors";
     default: return "";
     }
 }
@@ -133,7 +134,7 @@ mpq_status mpq_fail_errno(struct mpq_error *error, const char *format, ...)
     if (error != NULL) {
         va_list arguments;
         va_start(arguments, format);
-        fill(error, status, saved, advice(saved), format, arguments);
+        fill(error, status, saved, remedy_for(saved), format, arguments);
         va_end(arguments);
     }
     errno = saved;

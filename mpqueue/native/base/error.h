@@ -4,10 +4,12 @@
 
 #include "include/mpq.h"
 
+/* Fills in *error, unless it is NULL, and returns `status`. */
 mpq_status mpq_fail(struct mpq_error *error, mpq_status status, const char *format, ...)
     __attribute__((format(printf, 3, 4)));
 
-/* From errno: ENOSPC and EDQUOT = MPQ_NO_SPACE, ENOMEM = MPQ_MEMORY, else MPQ_SYSTEM. */
+/* Like mpq_fail, but derives the status from errno: MPQ_NO_SPACE for ENOSPC and EDQUOT,
+ * MPQ_MEMORY for ENOMEM, and otherwise MPQ_SYSTEM. Preserves errno. */
 mpq_status mpq_fail_errno(struct mpq_error *error, const char *format, ...)
     __attribute__((format(printf, 2, 3)));
 

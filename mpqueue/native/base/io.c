@@ -1,4 +1,4 @@
-/* io.c - the real I/O table: one thin function per system call. */
+/* io.c - The production I/O table, which consists of thin wrappers around system calls. */
 #include "base/io.h"
 
 #include <dirent.h>
@@ -67,17 +67,17 @@ static void inherit_owner(int fd, int dirfd, bool inside_queue)
     (void)!fchown(fd, root ? model.st_uid : (uid_t)-1, model.st_gid);
 }
 
-/* Who may write in the directory must not lead others, root for one, to a file elsewhere, nor into
- * a pipe that nobody feeds: below it, neither a link nor a special file is opened. */
+/* Refuses symbolic links and special files inside the queue directory. Otherwise a user with
+ * write access could redirect a privileged process to another file, or block it on a FIFO. */
 static int sys_open(mpq_io *io, int dirfd, const char *name, int flags, mode_t mode)
 {
     (void)io;
-    const bool below = dirfd != AT_FDCWD;
+    const bool inside = dirfd != AT_FDCWD;
     struct stat now;
     if (reserve_standard_streams() != 0)
         return -1;
-    int fd = openat(dirfd, name, flags | O_CLOEXEC | (below ? O_NOFOLLOW | O_NONBLOCK : 0), mode);
-    if (fd < 0 || !below)
+    int fd = openat(dirfd, name, flags | O_CLOEXEC | (inside ? O_NOFOLLOW | O_NONBLOCK : 0), mode);
+    if (fd < 0 || !inside)
         return fd;
     const mode_t kind = (flags & O_DIRECTORY) != 0 ? S_IFDIR : S_IFREG;
     if (fstat(fd, &now) != 0 || (now.st_mode & S_IFMT) != kind) {
@@ -218,9 +218,9 @@ static int sys_mkdir(mpq_io *io, int dirfd, const char *name, mode_t mode)
     return rc;
 }
 
-/* Never asks for times that move: who reads those of a file makes the next store to it move them,
- * and every flush after that writes the inode as well, another 4 KiB (kernels from 6.13 on). */
-static int look(int fd, const char *name, int flags, struct stat *out)
+/* Like fstatat, but does not request timestamps. Since Linux 6.13, reading a file's timestamps
+ * makes the next write update them, so the next flush would also have to write the inode. */
+static int stat_without_times(int fd, const char *name, int flags, struct stat *out)
 {
 #ifdef SYS_statx
     struct statx now;
@@ -236,7 +236,7 @@ static int look(int fd, const char *name, int flags, struct stat *out)
         out->st_blocks = (blkcnt_t)now.stx_blocks;
         return 0;
     }
-    if (errno != ENOSYS && errno != EPERM) /* EPERM: a sandbox older than the call */
+    if (errno != ENOSYS && errno != EPERM) /* older seccomp filters reject statx with EPERM */
         return -1;
 #endif
     return fstatat(fd, name, out, flags);
@@ -245,16 +245,16 @@ static int look(int fd, const char *name, int flags, struct stat *out)
 static int sys_stat(mpq_io *io, int dirfd, const char *name, struct stat *out)
 {
     (void)io;
-    return look(dirfd, name, AT_SYMLINK_NOFOLLOW, out);
+    return stat_without_times(dirfd, name, AT_SYMLINK_NOFOLLOW, out);
 }
 
 static int sys_fstat(mpq_io *io, int fd, struct stat *out)
 {
     (void)io;
-    return look(fd, "", AT_EMPTY_PATH, out);
+    return stat_without_times(fd, "", AT_EMPTY_PATH, out);
 }
 
-/* Use this only on files that are rarely written; see look(). */
+/* Use this only on files that are rarely written; see stat_without_times(). */
 static uint64_t sys_ctime_ns(mpq_io *io, int fd)
 {
     (void)io;
@@ -444,7 +444,7 @@ static int sys_sem_post(mpq_io *io, void *sem)
 {
     (void)io;
     int value = 0;
-    /* Bounds stale tokens by the number of concurrent unlockers. */
+    /* Skip the post if one is pending, so that unused wake-ups do not accumulate. */
     if (sem_getvalue(sem, &value) == 0 && value > 0)
         return 0;
     return sem_post(sem);
@@ -457,7 +457,7 @@ static void sys_pause(mpq_io *io, uint64_t ns)
     (void)clock_nanosleep(CLOCK_MONOTONIC, 0, &time, NULL);
 }
 
-static int sys_event_make(mpq_io *io)
+static int sys_event_create(mpq_io *io)
 {
     (void)io;
     if (reserve_standard_streams() != 0)
@@ -516,7 +516,8 @@ static void sys_free(mpq_io *io, void *memory)
     free(memory);
 }
 
-/* Signals stay with the threads that the caller knows. */
+/* Starts a thread with asynchronous signals blocked, so that they go to the application's
+ * threads. */
 static int sys_spawn(mpq_io *io, pthread_t *thread, void *(*run)(void *), void *arg)
 {
     (void)io;
@@ -565,7 +566,7 @@ const struct mpq_io mpq_io_system = {
     .sem_wait = sys_sem_wait,
     .sem_post = sys_sem_post,
     .pause = sys_pause,
-    .event_create = sys_event_make,
+    .event_create = sys_event_create,
     .event_set = sys_event_set,
     .event_clear = sys_event_clear,
     .monotonic_ns = sys_monotonic_ns,
@@ -602,15 +603,15 @@ int mpq_io_write(mpq_io *io, int fd, const void *data, size_t bytes, uint64_t of
 {
     const uint8_t *at = data;
     while (bytes > 0) {
-        ssize_t put = io->pwrite(io, fd, at, bytes, offset);
-        if (put < 0) {
+        ssize_t written = io->pwrite(io, fd, at, bytes, offset);
+        if (written < 0) {
             if (errno == EINTR)
                 continue;
             return -1;
         }
-        at += put;
-        offset += (uint64_t)put;
-        bytes -= (size_t)put;
+        at += written;
+        offset += (uint64_t)written;
+        bytes -= (size_t)written;
     }
     return 0;
 }

@@ -1,10 +1,8 @@
-/* io.h - every system call of the core, in one table that tests replace.
+/* io.h - The table of system calls through which the core does its I/O. Tests replace it.
  *
- * Each function gets the table as its first argument, so a replacement can embed it in a larger
- * structure and keep its state there. Results follow the system: -1 and errno. Names are relative
- * to the directory descriptor. The core calls nothing of the system behind the back of this table,
- * except for memcpy-like access to mappings.
- */
+ * Each function receives the table as its first argument, so a replacement can embed the table
+ * in a structure that holds its state. Unless noted, a failed call returns -1 and sets errno.
+ * Names are relative to `dirfd`. */
 #ifndef MPQ_BASE_IO_H
 #define MPQ_BASE_IO_H
 
@@ -22,9 +20,9 @@ struct mpq_io;
 typedef const struct mpq_io mpq_io;
 
 struct mpq_io {
-    /* names */
-    /* Relative to a descriptor: regular files, or directories where O_DIRECTORY asks for one; a
-     * link or another kind of file is ELOOP. */
+    /* ---- files and directories */
+    /* Unless dirfd is AT_FDCWD, opens only a regular file or, with O_DIRECTORY, a directory.
+     * Symbolic links and other file types fail with ELOOP. */
     int (*open)(mpq_io *io, int dirfd, const char *name, int flags, mode_t mode);
     int (*close)(mpq_io *io, int fd);
     /* Returns the tag of an open file description, 0 if it has none. A value from 1 to MPQ_TAG_MAX
@@ -37,42 +35,44 @@ struct mpq_io {
     int (*link)(mpq_io *io, int dirfd, const char *from, const char *to); /* never replaces */
     int (*unlink)(mpq_io *io, int dirfd, const char *name);
     int (*list)(mpq_io *io, int dirfd, int (*each)(void *arg, const char *name), void *arg);
-    /* Of struct stat: st_dev, st_ino, st_mode, st_nlink, st_size, st_blocks. */
+    /* These two fill in only st_dev, st_ino, st_mode, st_nlink, st_size and st_blocks. */
     int (*stat)(mpq_io *io, int dirfd, const char *name, struct stat *out);
     int (*fstat)(mpq_io *io, int fd, struct stat *out);
     uint64_t (*ctime_ns)(mpq_io *io, int fd); /* 0 if unknown; NULL in simulations */
     int (*statfs)(mpq_io *io, int fd, struct statfs *out);
     int (*chmod)(mpq_io *io, int fd, mode_t mode);
-    int (*no_cow)(mpq_io *io, int fd); /* btrfs: files made in here are written in place */
-    /* bytes */
-    int (*allocate)(mpq_io *io, int fd, uint64_t bytes); /* real blocks, not a sparse size */
+    /* disables btrfs copy-on-write for a directory's new files */
+    int (*no_cow)(mpq_io *io, int fd);
+    /* ---- file contents */
+    int (*allocate)(mpq_io *io, int fd, uint64_t bytes); /* reserves disk blocks */
     ssize_t (*pread)(mpq_io *io, int fd, void *data, size_t bytes, uint64_t offset);
     ssize_t (*pwrite)(mpq_io *io, int fd, const void *data, size_t bytes, uint64_t offset);
-    /* From there on, `from` at least, nothing was ever stored; UINT64_MAX = cannot tell. */
+    /* Returns the offset, at least `from`, after which the file has no data. Returns UINT64_MAX
+     * if that is unknown. */
     uint64_t (*data_end)(mpq_io *io, int fd, uint64_t from);
     int (*datasync)(mpq_io *io, int fd);
-    int (*sync)(mpq_io *io, int fd); /* directories too */
-    /* mappings */
-    void *(*map)(mpq_io *io, int fd, size_t bytes, bool writable); /* NULL and errno */
+    int (*sync)(mpq_io *io, int fd); /* also accepts a directory */
+    /* ---- mappings */
+    void *(*map)(mpq_io *io, int fd, size_t bytes, bool writable); /* returns NULL on failure */
     int (*unmap)(mpq_io *io, void *address, size_t bytes);
     int (*advise)(mpq_io *io, void *address, size_t bytes, int advice);
     int (*msync)(mpq_io *io, void *address, size_t bytes);
-    /* open-file-description locks */
+    /* ---- open file description locks */
     int (*lock)(mpq_io *io, int fd, short type, uint64_t offset, uint64_t bytes); /* never waits */
     int (*locked)(mpq_io *io, int fd, uint64_t offset); /* 1 held by others, 0 free, -1 error */
-    /* sleeping; timeouts are relative */
+    /* ---- waiting, with relative timeouts */
     int (*futex_wait)(mpq_io *io, _Atomic uint32_t *word, uint32_t value, uint64_t timeout_ns);
     int (*futex_wake)(mpq_io *io, _Atomic uint32_t *word, int count);
-    void *(*sem_open)(mpq_io *io, const char *name); /* NULL and errno */
+    void *(*sem_open)(mpq_io *io, const char *name); /* returns NULL on failure */
     int (*sem_close)(mpq_io *io, void *sem);
     int (*sem_wait)(mpq_io *io, void *sem, uint64_t timeout_ns);
-    int (*sem_post)(mpq_io *io, void *sem); /* only when nobody has posted already */
+    int (*sem_post)(mpq_io *io, void *sem); /* does nothing if the value is already positive */
     void (*pause)(mpq_io *io, uint64_t ns);
-    /* a descriptor that is readable while it is set: an eventfd; neither call waits */
+    /* ---- a non-blocking eventfd, which is readable while it is set */
     int (*event_create)(mpq_io *io);
     int (*event_set)(mpq_io *io, int fd);
     int (*event_clear)(mpq_io *io, int fd);
-    /* the rest */
+    /* ---- clocks, randomness, memory and threads */
     uint64_t (*monotonic_ns)(mpq_io *io);
     uint64_t (*wall_ns)(mpq_io *io);
     int (*boot_id)(mpq_io *io, char out[40]); /* MPQ_BOOT_ID in the environment overrides it */
@@ -86,16 +86,17 @@ struct mpq_io {
 /* Returned by `spawn` in a single-threaded simulation: the thread is never scheduled. */
 #define MPQ_SPAWN_SIMULATED (-1)
 
-/* The real one. */
+/* The table that makes real system calls. */
 extern const struct mpq_io mpq_io_system;
 
-/* Who may read the files may enter their directory. */
+/* Derives a directory mode from a file mode by adding search permission for every reader. */
 static inline mode_t mpq_directory_mode(mode_t files)
 {
     return files | ((files & 0444) >> 2);
 }
 
-/* Whole transfers: retries short ones and EINTR. 0 or -1 and errno; a read past the end is EIO. */
+/* These transfer all of the bytes, retrying after a short transfer or EINTR. They return 0, or
+ * -1 with errno set. Reading past the end of the file fails with EIO. */
 int mpq_io_read(mpq_io *io, int fd, void *data, size_t bytes, uint64_t offset);
 int mpq_io_write(mpq_io *io, int fd, const void *data, size_t bytes, uint64_t offset);
 

@@ -1,4 +1,4 @@
-/* mutex.c - waiting for a mutex that another thread of this process holds. */
+/* mutex.c - The contended path of the mutex, which spins, then yields, then sleeps. */
 #include "base/mutex.h"
 
 #include <sched.h>
@@ -15,7 +15,7 @@
 __thread char mpq_thread_marker;
 #endif
 
-static bool take(struct mpq_mutex *mutex)
+static bool try_lock(struct mpq_mutex *mutex)
 {
     uint32_t free = 0;
     return mpq_load(mutex->held) == 0 &&
@@ -26,16 +26,16 @@ static bool take(struct mpq_mutex *mutex)
 void mpq_mutex_wait(struct mpq_mutex *mutex)
 {
     for (int i = 0; i < SPINS; i++) {
-        if (take(mutex))
+        if (try_lock(mutex))
             return;
         mpq_cpu_relax();
     }
     for (int i = 0; i < YIELDS; i++) {
-        if (take(mutex))
+        if (try_lock(mutex))
             return;
         sched_yield();
     }
-    for (long pause_ns = PAUSE_NS; !take(mutex);
+    for (long pause_ns = PAUSE_NS; !try_lock(mutex);
          pause_ns = pause_ns < PAUSE_MAX_NS ? 2 * pause_ns : pause_ns) {
         const struct timespec pause = {0, pause_ns};
         (void)nanosleep(&pause, NULL);

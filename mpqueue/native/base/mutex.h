@@ -1,8 +1,9 @@
-/* mutex.h - between the threads of one process, for sections of about a microsecond.
+/* mutex.h - A mutex for the threads of one process, for critical sections of about a
+ * microsecond.
  *
- * One atomic instruction to take it and a plain store to give it back, where a pthread mutex needs
- * two and two calls: an item passes three of these. The price is that whoever gives it back cannot
- * know who waits: they look again after a pause, which doubles up to a millisecond. */
+ * Locking takes one atomic instruction and unlocking is a plain store. This is cheaper than a
+ * pthread mutex, which matters because each item needs three lock operations. Unlocking does not
+ * wake waiters, so they poll with exponential backoff of up to 0.8 ms. */
 #ifndef MPQ_BASE_MUTEX_H
 #define MPQ_BASE_MUTEX_H
 

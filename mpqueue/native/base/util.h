@@ -7,10 +7,10 @@
 #define MPQ_LIKELY(x) __builtin_expect(!!(x), 1)
 #define MPQ_UNLIKELY(x) __builtin_expect(!!(x), 0)
 
-/* Made anew for each caller, with what is constant there. */
+/* Forces inlining, so that the function is specialized for each caller's constant arguments. */
 #define MPQ_INLINE inline __attribute__((always_inline))
 
-/* Never part of its caller: one that calls sigsetjmp keeps its variables out of registers. */
+/* Prevents inlining. Code inlined into a caller of sigsetjmp cannot keep variables in registers. */
 #define MPQ_NOINLINE __attribute__((noinline))
 
 #define MPQ_MS 1000000ULL

@@ -1,20 +1,35 @@
-/* layout.h - every byte that mpqueue shares or stores. On-disk format version 1.
+/* layout.h - The layout of all data that mpqueue stores or shares (format version 1).
  *
- * Pure: structures, constants, offsets and their static assertions; no code. Changing anything here
- * changes the format. All integers are little endian. "A/B" means: writers prepare the inactive
- * half and one release store of a selector makes it the active one.
+ * Changing a structure or constant here changes the file format. Integers are little endian.
  *
- *   spool/
- *     meta                     struct mpq_meta_slot twice, at 0 and 4096. What must last.
- *     control                  struct mpq_control, members, ring, window, attempts. Volatile,
- * mmap'd. cursor                   two cursor slots of mpq_cursor_slot_bytes(ack_window). What was
- * acked. segment-<generation>     12 decimal digits. Static headers, roll records, frames. corrupt/
- * damaged bytes, saved before their extent is reused.
- *     keys                     only with key_window: remembered keys whose frames may be gone.
+ * A queue directory contains:
+ *   meta       Identity and options: struct mpq_meta_slot at offsets 0 and 4096.
+ *   control    Shared memory: struct mpq_control and its tables. Recovery can rebuild it.
+ *   cursor     The durable record of acks: two slots of MPQ_CURSOR_SLOT_BYTES.
+ *   segment-N  Headers, roll records and frames. N is the generation in 12 decimal digits.
+ *   keys       Deduplication keys of settled items. It exists only if key_window is set.
+ *   corrupt/   Copies of corrupt data, kept for inspection.
+ *   dead/      The dead-letter queue, which has this same layout.
  *
- * Hashes are XXH64. A frame's seed mixes hash seed, generation and file offset (MPQ_SEED_*), so
- * that a stale, foreign, misplaced or imitated frame does not validate.
- */
+ * Terms:
+ *   frame        One item in a segment: a header, an optional extension and the body.
+ *   extent       The size of a frame, including its header and alignment.
+ *   seq          An item's sequence number.
+ *   generation   A segment's number. A reused file gets a new generation.
+ *   tail         The position at which the next frame will be written.
+ *   claim        Frames that a producer has allocated but not yet published.
+ *   gap          A claimed frame that was abandoned because its producer died or failed.
+ *   roll         The move of the tail into the next segment.
+ *   settled      Never to be delivered again: acked, skipped, lost or a gap.
+ *   ack floor    The lowest sequence number that is not settled.
+ *   watermark    The position below which all frames are complete and flushed.
+ *   member       An open handle of the queue in some process.
+ *   incarnation  The number that identifies a member.
+ *   epoch        A number that increases when recovery rebuilds the control file.
+ *   poisoned     Rejecting puts because a flush failed.
+ *
+ * Checksums are XXH64. A frame's seed combines the queue's hash seed, the generation and the
+ * file offset, so a frame is valid only in the place for which it was written. */
 #ifndef MPQ_LAYOUT_H
 #define MPQ_LAYOUT_H
 
@@ -22,7 +37,7 @@
 #include <stdint.h>
 
 #define MPQ_FORMAT_VERSION 1u
-#define MPQ_PAGE 4096u /* unit of the format, whatever the host's page is */
+#define MPQ_PAGE 4096u /* the format's block size, independent of the host's page size */
 
 #define MPQ_META_MAGIC 0x3154454D2D51504DULL /* "MPQ-MET1" */
 #define MPQ_CONTROL_MAGIC 0x314C54432D51504DULL /* "MPQ-CTL1" */
@@ -30,17 +45,17 @@
 #define MPQ_SEGMENT_MAGIC 0x314745532D51504DULL /* "MPQ-SEG1" */
 #define MPQ_ROLL_MAGIC 0x314C4F522D51504DULL /* "MPQ-ROL1" */
 
-/* ---- kernel lock bytes, all on meta, far beyond its end ------------------------------------- */
+/* ---- Offsets of byte-range locks, far beyond the end of the file ----------------------------- */
 
-#define MPQ_BYTE_OPEN (1ULL << 61) /* held while opening and joining */
-#define MPQ_BYTE_CONSUMER ((1ULL << 61) + 1) /* the consumer role */
-#define MPQ_BYTE_META ((1ULL << 61) + 2) /* held while meta is written by a member */
-#define MPQ_BYTE_MEMBERS (1ULL << 62) /* + incarnation */
-#define MPQ_BYTE_VIEWS (1ULL << 61) /* on a segment: shared while views of it live */
+#define MPQ_BYTE_OPEN (1ULL << 61) /* in meta: the open lock, held while joining */
+#define MPQ_BYTE_CONSUMER ((1ULL << 61) + 1) /* in meta: held by the consumer */
+#define MPQ_BYTE_META ((1ULL << 61) + 2) /* in meta: held while a member writes the file */
+#define MPQ_BYTE_MEMBERS (1ULL << 62) /* in meta: each member locks this + its incarnation */
+#define MPQ_BYTE_VIEWS (1ULL << 61) /* in a segment: read-locked while zero-copy views exist */
 
 /* ---- frames ---------------------------------------------------------------------------------- */
 
-/* State codes: any two differ in at least 4 bits, so one flipped bit is read as what it was. */
+/* Frame state codes. Any two differ in at least 4 bits, so a single-bit error can be corrected. */
 #define MPQ_FREE 0x00u
 #define MPQ_CLAIMED 0x0Fu
 #define MPQ_READY 0x33u
@@ -55,28 +70,27 @@
 #define MPQ_FRAME_ALIGN 32u
 #define MPQ_FRAME_HEADER 48u
 
-/* frame flags, covered by header_hash */
-#define MPQ_FLAG_PAD 0x0001u /* no item and no seq of its own: skip the extent */
-#define MPQ_FLAG_BATCH 0x0002u /* member of an all-or-nothing batch of consecutive seqs */
-#define MPQ_FLAG_BATCH_FIRST 0x0004u /* ... its first */
-#define MPQ_FLAG_BATCH_LAST                                                                        \
-    0x0008u /* ... its last; a batch is complete when first..last is dense */
-#define MPQ_FLAG_DELAYED 0x0010u /* its extension has MPQ_EXT_NOT_BEFORE */
+/* Frame flags. header_hash covers them. */
+#define MPQ_FLAG_PAD 0x0001u /* padding, which uses no sequence number and is skipped */
+#define MPQ_FLAG_BATCH 0x0002u /* part of an atomic batch with consecutive sequence numbers */
+#define MPQ_FLAG_BATCH_FIRST 0x0004u /* first frame of a batch */
+#define MPQ_FLAG_BATCH_LAST 0x0008u /* last frame of a batch */
+#define MPQ_FLAG_DELAYED 0x0010u /* the extension contains MPQ_EXT_NOT_BEFORE */
 
 struct mpq_frame {
-    uint64_t state; /* MPQ_STATE; the only word that changes after the claim */
-    uint64_t seq; /* a PAD carries the seq that follows it */
-    uint32_t length; /* payload bytes; of a PAD: extent - 48 */
-    uint16_t ext_length; /* extension bytes ahead of the payload, a multiple of 8 */
+    uint64_t state; /* MPQ_STATE(producer's incarnation, state code) */
+    uint64_t seq; /* sequence number; padding stores that of the next item */
+    uint32_t length; /* body size in bytes; for padding, the extent minus 48 */
+    uint16_t ext_length; /* size of the extension that precedes the body; a multiple of 8 */
     uint16_t flags;
     uint64_t enqueued_at; /* wall clock, ns since 1970 */
-    uint64_t header_hash; /* of bytes 8..31 */
-    uint64_t body_hash; /* of extension and payload as they lie in the file; seeded with seq too */
+    uint64_t header_hash; /* checksum of bytes 8..31 */
+    uint64_t body_hash; /* checksum of the stored extension and body */
 };
 _Static_assert(sizeof(struct mpq_frame) == MPQ_FRAME_HEADER, "frame header is 48 bytes");
 _Static_assert(offsetof(struct mpq_frame, header_hash) == 32, "hashed bytes are 8..31");
 
-/* extent of a frame in a segment */
+/* The number of bytes that a frame occupies in a segment. */
 #define MPQ_FRAME_EXTENT(ext, length)                                                              \
     (((uint64_t)MPQ_FRAME_HEADER + (uint64_t)(ext) + (uint64_t)(length) + MPQ_FRAME_ALIGN - 1) &   \
      ~(uint64_t)(MPQ_FRAME_ALIGN - 1))
@@ -88,21 +102,21 @@ _Static_assert(offsetof(struct mpq_frame, header_hash) == 32, "hashed bytes are 
 #define MPQ_SEED_OFFSET 0xC2B2AE3D27D4EB4FULL
 #define MPQ_SEED_SEQ 0x165667B19E3779F9ULL
 
-/* Extension: entries {u16 type, u16 length, value}, each padded with zeros to a multiple of 8.
- * Unknown types are kept and ignored. Type 0 ends the list early. */
+/* An extension is a list of entries {u16 type, u16 length, value}, each padded with zeros to a
+ * multiple of 8 bytes. Unknown types are preserved and ignored. Type 0 ends the list. */
 #define MPQ_EXT_NOT_BEFORE 1u /* u64 wall clock ns */
 #define MPQ_EXT_ATTEMPTS 2u /* u32 */
 #define MPQ_EXT_ORIGIN 3u /* u8 uuid[16], u64 epoch, u64 seq */
-#define MPQ_EXT_KEY 4u /* producer key, 1 .. MPQ_DEDUP_KEY_MAX bytes */
+#define MPQ_EXT_KEY 4u /* deduplication key, 1 .. MPQ_DEDUP_KEY_MAX bytes */
 #define MPQ_DEDUP_KEY_MAX 1024u /* before encryption, which adds 16 bytes */
 #define MPQ_DEDUP_MASK 32u
 #define MPQ_EXT_HEADERS 5u /* repeated {u16 key_length, u16 value_length, key, value}, UTF-8 */
 #define MPQ_EXT_CONTENT_TYPE 6u /* UTF-8 */
 #define MPQ_EXT_CODEC 7u /* u32 codec id, u32 key id */
 #define MPQ_EXT_REASON 8u /* dead letter: UTF-8 */
-#define MPQ_EXT_HISTORY                                                                            \
-    9u /* u64 first failure ns, u64 last ns, UTF-8 first \0 last: of a dead letter, and of what is \
-          tried again */
+/* Failure history of a retried item or dead letter: the times of the first and last failures
+ * (u64 ns each), followed by the two reasons in UTF-8, separated by a NUL byte. */
+#define MPQ_EXT_HISTORY 9u
 #define MPQ_EXT_ENQUEUED 10u /* dead letter: u64 wall clock ns of the first put */
 
 /* ---- segments -------------------------------------------------------------------------------- */
@@ -121,30 +135,34 @@ _Static_assert(offsetof(struct mpq_frame, header_hash) == 32, "hashed bytes are 
 #define MPQ_POSITION_GEN(pos) ((uint64_t)(pos) >> MPQ_POSITION_BITS)
 #define MPQ_POSITION_OFF(pos) (((uint64_t)(pos) & ((1ULL << MPQ_POSITION_BITS) - 1)) << 5)
 
-struct mpq_segment_header { /* written and synced before the file gets its name; never changes */
+/* The static header is synced before the file gets its final name, and is read-only afterward. */
+struct mpq_segment_header {
     uint64_t magic;
     uint32_t version;
     uint32_t first_offset; /* MPQ_SEGMENT_FIRST */
     uint8_t uuid[16];
     uint64_t generation;
-    uint64_t bytes; /* of the file */
+    uint64_t bytes; /* file size */
     uint64_t reserved[9];
-    uint64_t hash; /* of the bytes before it, seeded with the queue's hash seed */
+    uint64_t hash; /* checksum of the preceding bytes, seeded with the queue's hash seed */
 };
 _Static_assert(sizeof(struct mpq_segment_header) == 128, "segment header is 128 bytes");
 
-struct mpq_roll { /* written under the header lock by the claim that enters the segment */
+/* A producer writes the roll record, under the header lock, when it moves the tail into the
+ * segment. */
+struct mpq_roll {
     uint64_t magic;
     uint64_t generation;
-    uint64_t base_seq; /* next seq when the segment was entered */
-    uint64_t epoch; /* of every seq first pushed into this segment */
+    uint64_t base_seq; /* next sequence number at the time of the roll */
+    uint64_t epoch; /* epoch in which this segment's frames were written */
     uint64_t previous_end; /* position: end of the last frame before this segment */
-    uint64_t previous_seq; /* next seq at previous_end; = base_seq unless a new epoch skipped */
-    uint64_t durable_position; /* durable watermark at that moment */
+    /* next seq at previous_end; below base_seq if a new epoch skipped some */
+    uint64_t previous_seq;
+    uint64_t durable_position; /* durable watermark at the time of the roll */
     uint64_t entered_at; /* wall clock ns */
     uint64_t reserved[7];
-    uint64_t
-        hash; /* of the bytes before it, seeded with hash seed + generation * SEED_GENERATION */
+    /* Checksum of the preceding bytes. The seed is hash_seed + generation * MPQ_SEED_GENERATION. */
+    uint64_t hash;
 };
 _Static_assert(sizeof(struct mpq_roll) == 128, "roll record is 128 bytes");
 
@@ -152,13 +170,14 @@ struct mpq_watermark { /* optional; stored after a flush, in the segment that co
     uint64_t position; /* the durable watermark */
     uint64_t items; /* lifetime count of flushed items; comparable only within `epoch` */
     uint64_t epoch;
-    uint64_t hash; /* of the bytes before it, seeded with the queue's hash seed */
+    uint64_t hash; /* checksum of the preceding bytes, seeded with the queue's hash seed */
 };
 _Static_assert(sizeof(struct mpq_watermark) == 32, "watermark record is 32 bytes");
 
 /* ---- meta ------------------------------------------------------------------------------------ */
 
-#define MPQ_GENERATION_BLOCK 1024u /* generation_mark - this: a segment of it was made, durably */
+/* generation_mark is raised this far beyond a segment once that segment exists durably. */
+#define MPQ_GENERATION_BLOCK 1024u
 
 #define MPQ_DURABILITY_NONE 0u
 #define MPQ_DURABILITY_INTERVAL 1u
@@ -167,11 +186,11 @@ _Static_assert(sizeof(struct mpq_watermark) == 32, "watermark record is 32 bytes
 
 #define MPQ_BACKOFF_MAX 16u
 
-struct mpq_options { /* 0 means "none" where an option can be absent */
+struct mpq_options { /* a value of 0 disables an optional setting */
     uint64_t segment_size; /* bytes, >= 64 KiB, multiple of 4096, <= 1 GiB */
     uint64_t capacity; /* items */
-    uint64_t max_bytes; /* frame extents */
-    uint64_t max_item; /* payload bytes, <= 2 GiB */
+    uint64_t max_bytes; /* limit on the total extent of unsettled frames */
+    uint64_t max_item; /* body size in bytes, <= 2 GiB */
     uint64_t interval_ns;
     uint64_t ack_linger_ns;
     uint64_t retain_ns;
@@ -186,10 +205,10 @@ struct mpq_options { /* 0 means "none" where an option can be absent */
     uint32_t max_attempts;
     uint32_t backoff_count;
     uint64_t backoff_ns[MPQ_BACKOFF_MAX];
-    uint32_t file_mode; /* of files; the directory gets the matching x bits */
-    uint32_t key_window; /* keyed items that are remembered, 0 .. 2^22; fixed at creation */
+    uint32_t file_mode; /* permissions of files; directories also get the matching x bits */
+    uint32_t key_window; /* number of deduplication keys kept, 0 .. 2^22; fixed at creation */
     char codec[32]; /* content codec of the queue, NUL padded; "" = bytes */
-    uint32_t backoff_jitter; /* a delay of backoff is shorter by up to so many millionths */
+    uint32_t backoff_jitter; /* maximum random reduction of a backoff delay, in millionths */
     uint32_t reserved0;
     uint64_t reserved[15];
 };
@@ -197,56 +216,55 @@ _Static_assert(sizeof(struct mpq_options) == 400, "options are 400 bytes");
 
 #define MPQ_MAX_ENCRYPTION_KEYS 16u
 
-struct mpq_encryption_key { /* a key that items are encrypted with; the key itself is nowhere */
-    uint32_t id; /* the user's number of it, as it stands in the items */
+struct mpq_encryption_key { /* Identifies an encryption key. The key itself is never stored. */
+    uint32_t id; /* user-assigned key id, which is also stored in each item */
     uint32_t reserved;
     uint64_t since; /* wall clock ns: when it was recorded */
-    uint8_t check[16]; /* made from the key and the queue's uuid: tells another key */
+    uint8_t check[16]; /* derived from the key and the queue's UUID to detect a wrong key */
 };
 _Static_assert(sizeof(struct mpq_encryption_key) == 32, "a key's entry is 32 bytes");
 
 #define MPQ_MAX_PREVIOUS_UUIDS 32u
 
-struct mpq_previous_uuid { /* what a queue was before it was copied */
-    uint8_t uuid[16]; /* of the ids of items that were put then */
-    uint64_t epoch; /* the last one of it */
+struct mpq_previous_uuid { /* an identity that the queue had before it was copied */
+    uint8_t uuid[16]; /* used in the ids of items that were put under that identity */
+    uint64_t epoch; /* last epoch in which the UUID was in use */
 };
 
-struct mpq_meta_slot { /* both slots are written, one after the other, each synced */
+struct mpq_meta_slot { /* An update writes and syncs one slot, then the other. */
     uint64_t magic;
     uint32_t version;
     uint32_t slot_bytes; /* 4096 */
-    uint64_t number; /* grows with every write; the newest valid slot counts */
-    uint8_t uuid[16]; /* of all files, the same in a backup */
+    uint64_t number; /* incremented by every write; the valid slot with the highest one is used */
+    uint8_t uuid[16]; /* stored in the other files too; a backup keeps it */
     uint64_t hash_seed;
     uint64_t created_at; /* wall clock ns */
     uint64_t epoch;
-    uint64_t seq_mark; /* no seq at or above it was ever issued */
-    uint64_t generation_mark; /* no generation at or above it was used; ahead, in blocks */
-    uint64_t inode; /* of meta itself: another one means that this is a copy */
+    uint64_t seq_mark; /* high-water mark: every sequence number issued is below it */
+    uint64_t generation_mark; /* high-water mark: every generation used is below it */
+    uint64_t inode; /* inode of meta itself; a mismatch shows that the queue was copied */
     uint64_t device;
     uint32_t poison_errno; /* 0 or the errno of the failed flush */
     uint32_t poison_stage; /* MPQ_STAGE_* */
     uint32_t sealed;
     uint32_t reserved0;
     struct mpq_options options;
-    uint8_t own_uuid[16]; /* of a backup: what it is itself, and what ids begin with */
-    uint32_t previous_uuid_count; /* 0 = no backup: uuid is its own. Of the newest
-                                     MPQ_MAX_PREVIOUS_UUIDS */
+    uint8_t own_uuid[16]; /* a backup's own UUID, used in the ids of new items */
+    uint32_t previous_uuid_count; /* 0 if the queue is not a backup; own_uuid is then unused */
     uint32_t reserved3;
-    struct mpq_previous_uuid previous_uuids[MPQ_MAX_PREVIOUS_UUIDS]; /* oldest first; while the last
-                                         one's epoch is this one's, nobody has opened the backup */
+    /* The most recent identities, oldest first. If the last entry's epoch equals `epoch`, the
+     * backup has not been opened yet. */
+    struct mpq_previous_uuid previous_uuids[MPQ_MAX_PREVIOUS_UUIDS];
     uint8_t reserved[744];
-    uint32_t keys_count; /* of the newest MPQ_MAX_ENCRYPTION_KEYS; 0 = not encrypted, or no key was
-                            used yet */
+    uint32_t keys_count; /* number of entries in `keys`; 0 if no encryption key has been used */
     uint32_t reserved1;
     struct mpq_encryption_key keys[MPQ_MAX_ENCRYPTION_KEYS]; /* oldest first */
     uint8_t dedup_mask[MPQ_DEDUP_MASK]; /* the dedup secret, wrapped by the newest key */
     uint8_t reserved2[1488];
-    uint64_t hash; /* of the bytes before it, seed 0 */
+    uint64_t hash; /* checksum of the preceding bytes, with seed 0 */
 };
 _Static_assert(sizeof(struct mpq_meta_slot) == MPQ_PAGE, "a meta slot is a page");
-_Static_assert(offsetof(struct mpq_meta_slot, keys_count) == 2048, "keys lie at 2048");
+_Static_assert(offsetof(struct mpq_meta_slot, keys_count) == 2048, "encryption keys start at 2048");
 
 /* Each static segment header is followed by a snapshot of the used part of the meta slot, and by
  * the XXH64 (seed 0) of that snapshot. Only repair reads it, to restore a lost meta file. */
@@ -264,9 +282,9 @@ _Static_assert(offsetof(struct mpq_meta_slot, reserved2) == MPQ_META_SNAPSHOT_BY
 /* ---- cursor ---------------------------------------------------------------------------------- */
 
 #define MPQ_CURSOR_HEADER 512u
-#define MPQ_CURSOR_ATTEMPTS 224u /* entries, highest counts first */
+#define MPQ_CURSOR_ATTEMPTS 224u /* attempt counts per slot; the highest counts have priority */
 
-/* header, window bitmap (ack_window / 8 bytes), attempts; rounded up to pages */
+/* A slot contains the header, the ack bitmap and the attempt counts, rounded up to whole pages. */
 #define MPQ_CURSOR_SLOT_BYTES(window)                                                              \
     (((uint64_t)MPQ_CURSOR_HEADER + (uint64_t)(window) / 8 +                                       \
       MPQ_CURSOR_ATTEMPTS * sizeof(struct mpq_cursor_attempt) + MPQ_PAGE - 1) &                    \
@@ -278,15 +296,15 @@ struct mpq_cursor_attempt {
     uint32_t reserved;
 };
 
-struct mpq_totals { /* lifetime; carried over operating-system crashes by the cursor */
+struct mpq_totals { /* Lifetime counters. The cursor preserves them across system crashes. */
     uint64_t settled_items; /* acked + gaps + lost + skipped */
-    uint64_t settled_bytes; /* frame extents of them, as far as they are known */
+    uint64_t settled_bytes; /* total extent of the settled items, where known */
     uint64_t acked_items;
     uint64_t gap_items; /* claims whose producer died or failed */
-    uint64_t lost_items; /* damaged */
+    uint64_t lost_items; /* lost to corruption */
     uint64_t lost_bytes;
-    uint64_t skipped_items; /* by skip() */
-    uint64_t torn_items; /* found by recovery above the durable watermark: never promised */
+    uint64_t skipped_items; /* discarded by skip() */
+    uint64_t torn_items; /* incomplete writes that recovery found above the durable watermark */
 };
 _Static_assert(sizeof(struct mpq_totals) == 64, "totals are 8 words");
 
@@ -294,10 +312,10 @@ struct mpq_cursor_slot {
     uint64_t magic;
     uint32_t version;
     uint32_t slot_bytes;
-    uint64_t number; /* grows with every write */
+    uint64_t number; /* incremented by every write */
     uint8_t uuid[16];
-    uint64_t floor; /* lowest seq not settled */
-    uint64_t floor_position; /* of its frame, or of the end of data */
+    uint64_t floor; /* the ack floor */
+    uint64_t floor_position; /* position of the frame at the ack floor, or the end of the data */
     uint64_t next_seq; /* high-water mark */
     uint64_t durable_position; /* durable watermark */
     uint64_t epoch;
@@ -309,64 +327,69 @@ struct mpq_cursor_slot {
     uint64_t loss_events;
     uint32_t attempts_count;
     uint32_t window; /* items covered by the bitmap; bit i is seq (floor & ~31) + i */
-    uint64_t claimed_items; /* lifetime; less totals.settled_items it is what was owed */
+    uint64_t claimed_items; /* lifetime count; subtract totals.settled_items for the backlog */
     uint64_t claimed_bytes;
-    uint64_t durable_items; /* of them: covered by a finished flush */
-    uint64_t recoveries; /* rebuilds of control, lifetime */
+    uint64_t durable_items; /* claimed items that a completed flush covered */
+    uint64_t recoveries; /* lifetime count of rebuilds of the control file */
     uint64_t lost_segments;
-    uint64_t full_items; /* puts that found no room, lifetime */
+    uint64_t full_items; /* lifetime count of puts that found the queue full */
     uint64_t dropped_items;
     uint64_t expired_leases;
-    uint64_t dead_items; /* of the acked ones: moved to dead/ */
-    uint64_t moved_items; /* of the acked ones: copied to the tail */
+    uint64_t dead_items; /* items acked because they were moved to the dead-letter queue */
+    uint64_t moved_items; /* items acked because they were copied to the tail */
     uint64_t reserved[29];
-    uint64_t hash; /* of the whole slot with this field zero, seeded with the hash seed */
+    uint64_t hash; /* checksum of the slot with this field zeroed, seeded with the hash seed */
 };
 _Static_assert(sizeof(struct mpq_cursor_slot) == MPQ_CURSOR_HEADER, "cursor header is 512 bytes");
 
-/* ---- keys ------------------------------------------------------------------------------------ */
+/* ---- deduplication keys ---------------------------------------------------------------------- */
 
-#define MPQ_BATCH_MAX 4096u /* items of one claim */
+#define MPQ_BATCH_MAX 4096u /* maximum number of items in one claim */
 
-/* Slots of the ring of keys, in control and in the file; slot = key number modulo this. More than
- * key_window: what a claim stores never overwrites what is remembered. */
+/* The number of slots in the key ring, both in control and in the `keys` file. A key's slot is
+ * its number modulo this value. The extra slots keep a claim from overwriting keys that were in
+ * the window when it began. */
 #define MPQ_DEDUP_SLOTS(window) ((uint64_t)(window) + MPQ_BATCH_MAX)
 
-struct mpq_dedup_record { /* the file: MPQ_DEDUP_SLOTS of them. All zero: none. Each stands for
-                             itself */
+/* The `keys` file is an array of MPQ_DEDUP_SLOTS records, each with its own checksum. An unused
+ * record is all zeros. */
+struct mpq_dedup_record {
     uint64_t hash[2]; /* SipHash-2-4-128 of the key, keyed with hash seed and uuid */
-    uint64_t seq; /* of the item that was accepted with it */
-    uint64_t check; /* of the bytes before it, seeded with hash seed + slot * SEED_OFFSET */
+    uint64_t seq; /* sequence number of the item that was put with this key */
+    /* Checksum of the preceding bytes. The seed is hash_seed + slot * MPQ_SEED_OFFSET. */
+    uint64_t check;
 };
-_Static_assert(sizeof(struct mpq_dedup_record) == 32, "never torn by a sector");
+_Static_assert(sizeof(struct mpq_dedup_record) == 32, "a record never spans two sectors");
 
-struct mpq_dedup_slot { /* in control; numbers of keys grow from 1 in the order of their seqs */
+struct mpq_dedup_slot { /* A key in the control file. Keys are numbered from 1 in sequence order. */
     _Atomic uint64_t hash[2];
     _Atomic uint64_t seq;
-    _Atomic uint64_t position; /* of its claim's first frame, or MPQ_KEY_* */
-    _Atomic uint64_t previous; /* number of the key met before it in its bucket, 0 = none */
+    _Atomic uint64_t position; /* position of the claim's first frame, or a special value below */
+    _Atomic uint64_t previous; /* number of the next older key in the same bucket, or 0 */
 };
-#define MPQ_DEDUP_DURABLE 0u /* position: accepted for sure, and durable */
-#define MPQ_DEDUP_INVALID UINT64_MAX /* position: its claim became a gap */
+#define MPQ_DEDUP_DURABLE 0u /* the item is known to be published and durable */
+#define MPQ_DEDUP_INVALID UINT64_MAX /* the claim became a gap, so the key is ignored */
 
-struct mpq_dedup_ring { /* the end of control, only with key_window; buckets and slots follow */
+/* Header of the deduplication table, which ends the control file if key_window is set. The
+ * buckets and slots follow it. */
+struct mpq_dedup_ring {
     _Atomic uint64_t count; /* number of the newest key */
-    _Atomic uint64_t saved; /* keys up to this number are in the file, as far as they hold */
-    _Atomic uint64_t corrupt; /* entries of the file that did not hold at the last rebuild */
+    _Atomic uint64_t saved; /* valid keys up to this number have been saved in the `keys` file */
+    _Atomic uint64_t corrupt; /* number of corrupt records that the last rebuild found */
     _Atomic uint64_t reserved[13];
 };
-_Static_assert(sizeof(struct mpq_dedup_ring) == 128, "one line");
+_Static_assert(sizeof(struct mpq_dedup_ring) == 128, "the dedup header fills one cache line");
 
 /* ---- control --------------------------------------------------------------------------------- */
 
 #define MPQ_LINE 128
 #define MPQ_RING 16384u /* ring entries; entry = generation modulo MPQ_RING */
 
-/* ring entry codes, in a state word with the incarnation of who works on it */
-#define MPQ_RING_EMPTY 0x00u /* no such file, or not ours to use yet */
+/* States of an entry in the segment ring. The state word also holds the preparer's incarnation. */
+#define MPQ_RING_EMPTY 0x00u /* no usable file exists for this entry */
 #define MPQ_RING_PREPARING 0x0Fu
-#define MPQ_RING_PREPARED 0x33u /* named, durable, may be entered; also while live */
-#define MPQ_RING_KEPT 0x55u /* below the durable floor, kept for reuse */
+#define MPQ_RING_PREPARED 0x33u /* the file exists durably, and is ready or in use */
+#define MPQ_RING_KEPT 0x55u /* all items are durably settled; the file is kept for reuse */
 
 struct mpq_ring_entry {
     _Atomic uint64_t state; /* MPQ_STATE(incarnation, MPQ_RING_*) */
@@ -375,36 +398,39 @@ struct mpq_ring_entry {
     _Atomic uint64_t freed_at; /* wall clock ns, for retain */
 };
 
-struct mpq_tail { /* written under the header lock; read by selector, copy, selector */
+struct mpq_tail { /* written under the header lock and read without it; see shm/control.c */
     _Atomic uint64_t position; /* where the next frame goes */
     _Atomic uint64_t next_seq;
-    _Atomic uint64_t items; /* claimed, lifetime */
+    _Atomic uint64_t items; /* lifetime count of claimed items */
     _Atomic uint64_t bytes;
-    _Atomic uint64_t scheduled; /* of the items: those with MPQ_FLAG_DELAYED */
-    _Atomic uint64_t check; /* over the words before it: tells whether control can be trusted */
+    _Atomic uint64_t scheduled; /* lifetime count of claimed items with MPQ_FLAG_DELAYED */
+    _Atomic uint64_t check; /* checksum of the preceding words */
 };
 
 struct mpq_consumer_record { /* written by the consumer process under its mutex */
     _Atomic uint64_t floor;
     _Atomic uint64_t floor_position;
-    _Atomic uint64_t word_index; /* seq / 32 modulo the window's words: the last word stored ... */
-    _Atomic uint64_t word_value; /* ... and its value: a new consumer stores it again */
+    _Atomic uint64_t word_index; /* index of the ack window word that was updated last */
+    _Atomic uint64_t word_value; /* value of that word; a new consumer repeats the update */
     _Atomic uint64_t scheduled; /* settled items with MPQ_FLAG_DELAYED, lifetime */
-    _Atomic uint64_t due; /* unsettled ones whose time has come, as far as this consumer knows */
+    _Atomic uint64_t due; /* unsettled delayed items that the consumer knows to be due */
     _Atomic uint64_t reserved;
     _Atomic uint64_t totals[8]; /* struct mpq_totals */
-    _Atomic uint64_t check; /* over the words before it */
+    _Atomic uint64_t check; /* checksum of the preceding words */
 };
-_Static_assert(sizeof(struct mpq_consumer_record) == MPQ_LINE, "one line");
+_Static_assert(sizeof(struct mpq_consumer_record) == MPQ_LINE, "the record fills one cache line");
 
-struct mpq_window_word { /* value = (seq / 32) << 32 | ack bits; another tag or pair = not acked */
+/* The ack bits of 32 items: value = (seq / 32) << 32 | bits. If the tag in the upper half or the
+ * complement does not match, none of the items counts as acked. */
+struct mpq_window_word {
     _Atomic uint64_t value;
     _Atomic uint64_t complement;
 };
 
-/* attempts, one word for each seq of the window, at seq modulo ack_window:
- * (seq & (2^47 - 1)) << 16 | hand-outs, at most 65535; another seq = none yet. The highest bit: a
- * consumer lets it wait in its place for a time that its frame does not say. */
+/* The attempts table has one word per item, at index seq modulo ack_window. The low 16 bits
+ * count deliveries, and the next 47 bits are a tag. If the tag does not match seq, the count is
+ * 0. The top bit means that the consumer has delayed the item in place, with a deadline that is
+ * not stored in the frame. */
 #define MPQ_ATTEMPTS_DELAYED (1ULL << 63)
 #define MPQ_ATTEMPTS_TAG(seq) (((seq) & ((1ULL << 47) - 1)) << 16)
 
@@ -413,33 +439,34 @@ struct mpq_window_word { /* value = (seq / 32) << 32 | ack bits; another tag or 
 #define MPQ_ROLE_PRODUCER 1u
 #define MPQ_ROLE_CONSUMER 2u
 
-struct mpq_member { /* for people; nothing depends on it. Counters have one writing process. */
+/* Process details and statistics of one member. Only that member increments the counters. */
+struct mpq_member {
     _Atomic uint64_t incarnation; /* 0 = free; stored last */
     _Atomic uint64_t pid;
     _Atomic uint64_t start_time; /* field 22 of /proc/pid/stat */
     _Atomic uint64_t pid_namespace; /* inode of /proc/self/ns/pid */
     char command[16];
     _Atomic uint32_t role;
-    _Atomic uint32_t weak; /* its lock byte could not be pinned by a mapping */
+    _Atomic uint32_t weak; /* a descriptor holds the member's file lock; see shm/file_lock.c */
     _Atomic uint64_t joined_at; /* wall clock ns */
     _Atomic uint64_t enqueued_items;
     _Atomic uint64_t enqueued_bytes;
-    _Atomic uint64_t full; /* puts that found no room */
-    _Atomic uint64_t waits; /* slices slept, for anything */
-    _Atomic uint64_t lock_waits; /* slices slept for the header lock */
+    _Atomic uint64_t full; /* puts that found the queue full */
+    _Atomic uint64_t waits; /* number of sleeps, other than for the header lock */
+    _Atomic uint64_t lock_waits; /* number of sleeps for the header lock */
     _Atomic uint64_t lock_wait_max_ns;
     _Atomic uint64_t flushes;
     _Atomic uint64_t flush_ns;
     _Atomic uint64_t flush_histogram[MPQ_HISTOGRAM];
     _Atomic uint64_t dropped_items;
-    _Atomic uint64_t flushed_bytes; /* of enqueued_bytes: covered by a finished flush */
-    _Atomic uint64_t duplicate_items; /* keyed puts of what had been accepted before */
+    _Atomic uint64_t flushed_bytes; /* part of enqueued_bytes that a completed flush covered */
+    _Atomic uint64_t duplicate_items; /* items skipped because their deduplication key was known */
     _Atomic uint64_t reserved[9];
 };
-_Static_assert(sizeof(struct mpq_member) == 384, "member entry is three lines");
+_Static_assert(sizeof(struct mpq_member) == 384, "a member entry fills three cache lines");
 
 struct mpq_control {
-    /* line 0, 1: identity; written before the file gets its name, then read only */
+    /* Identity. The fields up to identity_hash are read-only once the file has its final name. */
     uint64_t magic;
     uint32_t version;
     uint32_t ring_entries;
@@ -458,31 +485,31 @@ struct mpq_control {
     uint64_t total_bytes;
     uint64_t epoch;
     uint64_t built_at; /* wall clock ns */
-    uint64_t identity_hash; /* of the bytes before it, seed 0 */
+    uint64_t identity_hash; /* checksum of the preceding bytes, with seed 0 */
     _Atomic uint64_t files_stamp; /* detects a restore; updated with meta, 0 = unknown */
     uint8_t pad0[72];
 
-    /* the header lock (incarnation << 1 | waiters) and what it guards, in one line pair: a claim
-     * on another core fetches nothing else that changes */
+    /* The header lock (incarnation << 1 | waiters bit) and the tail share one 128-byte block, so
+     * that a claim transfers as few cache lines between cores as possible. */
     _Alignas(MPQ_LINE) _Atomic uint64_t owner;
     _Atomic uint64_t tail_select;
     struct mpq_tail tail[2];
-    /* what a claim must look at besides the tail; changes rarely */
+    /* Rarely changed state that claims check. */
     _Alignas(MPQ_LINE) _Atomic uint32_t poison_errno;
     _Atomic uint32_t poison_stage;
     _Atomic uint32_t sealed;
-    _Atomic uint32_t fault; /* a broken kernel promise or a bug; nobody claims any more */
-    _Atomic uint64_t seq_mark; /* = meta's; claims stay below it */
-    _Atomic uint64_t config_number; /* grows with every `set` */
-    _Atomic uint64_t oldest_generation; /* lowest live generation; moved by reclaim only */
-    _Atomic uint64_t epoch_first_seq; /* next seq when this epoch began ... */
-    _Atomic uint64_t epoch_previous_seq; /* ... and where the walk before it had ended */
-    _Atomic uint32_t futex_fallback; /* some member sleeps on the owner word: it has no semaphore */
-    _Atomic uint64_t generation_mark; /* meta's is at least this */
-    _Atomic uint64_t semaphore_device; /* st_dev of the first opener's semaphore, 0 = unknown ... */
-    _Atomic uint64_t semaphore_inode; /* ... and its st_ino */
-    _Atomic uint64_t spare_generation; /* newest that was made beyond the producers' bound */
-    /* options that `set` may change; readers load them one by one */
+    _Atomic uint32_t fault; /* set when an invariant is violated; all further claims fail */
+    _Atomic uint64_t seq_mark; /* copy of the value in meta; claims stay below it */
+    _Atomic uint64_t config_number; /* incremented whenever the options change */
+    _Atomic uint64_t oldest_generation; /* oldest segment in use; only reclamation advances it */
+    _Atomic uint64_t epoch_first_seq; /* first sequence number of this epoch */
+    _Atomic uint64_t epoch_previous_seq; /* sequence number at which the recovered data ended */
+    _Atomic uint32_t futex_fallback; /* a member has no semaphore and waits on `owner` by futex */
+    _Atomic uint64_t generation_mark; /* never exceeds the value in meta */
+    _Atomic uint64_t semaphore_device; /* st_dev of the first opener's semaphore, 0 if unknown */
+    _Atomic uint64_t semaphore_inode; /* st_ino of the same semaphore */
+    _Atomic uint64_t spare_generation; /* newest segment prepared beyond the producers' limit */
+    /* Options that can change while the queue is open. They are not read atomically as a group. */
     _Alignas(MPQ_LINE) _Atomic uint64_t capacity;
     _Atomic uint64_t max_bytes;
     _Atomic uint64_t max_item;
@@ -501,7 +528,7 @@ struct mpq_control {
     _Atomic uint32_t backoff_jitter;
     /* consumer */
     _Alignas(MPQ_LINE) _Atomic uint64_t consumer_select;
-    _Atomic uint64_t consumer; /* incarnation that last took the role; 0 after an orderly close */
+    _Atomic uint64_t consumer; /* incarnation of the latest consumer; 0 after a clean close */
     _Atomic uint64_t expired_leases; /* single writer: the consumer */
     _Atomic uint64_t dead_items; /* moved to dead/; single writer */
     _Atomic uint64_t moved_items; /* copied to the tail, then acked; single writer */
@@ -510,57 +537,56 @@ struct mpq_control {
     _Atomic uint64_t redelivered_items;
     _Atomic uint64_t nacked_items;
     _Atomic uint64_t loss_events;
-    _Atomic uint64_t reserved_items; /* gauge: handed out and not settled */
+    _Atomic uint64_t reserved_items; /* gauge: items in flight */
     _Atomic uint64_t read_position; /* gauge */
-    _Atomic uint64_t read_seq; /* gauge: next seq that the walk will meet */
-    _Atomic uint64_t oldest_enqueued_at; /* gauge: of the floor item, 0 when empty */
-    _Atomic uint64_t blocked_on_claim; /* gauge: incarnation of a live claimant at the head, or 0 */
-    _Atomic uint64_t blocked_on_window; /* gauge: 1 while the window waits for the floor */
+    _Atomic uint64_t read_seq; /* gauge: next sequence number that the consumer will scan */
+    _Atomic uint64_t oldest_enqueued_at; /* gauge: put time of the item at the ack floor, or 0 */
+    _Atomic uint64_t blocked_on_claim; /* gauge: incarnation whose claim blocks reading, or 0 */
+    _Atomic uint64_t blocked_on_window; /* gauge: 1 while the ack window is full */
     _Atomic uint64_t cursor_floor; /* floor of the older durable cursor slot */
     _Atomic uint64_t cursor_writes;
     _Atomic uint64_t unreclaimed; /* gauge: files whose removal failed and will be retried */
     _Atomic uint64_t corrupt_saved;
     _Atomic uint64_t corrupt_skipped;
-    _Atomic uint64_t reserved_bytes; /* gauge: frames of reserved_items */
+    _Atomic uint64_t reserved_bytes; /* gauge: total extent of the items in flight */
     _Atomic uint64_t lost_segments; /* files with unsettled items that were missing or unreadable */
-    _Atomic uint64_t
-        delayed_in_place; /* gauge: put off in their places, by no due time of a frame */
+    _Atomic uint64_t delayed_in_place; /* gauge: items marked with MPQ_ATTEMPTS_DELAYED */
     /* flush */
     _Alignas(MPQ_LINE) _Atomic uint64_t flush_owner; /* the leader's incarnation */
     _Atomic uint64_t flush_last_waiters[2]; /* the last two incarnations that waited for a flush */
-    _Atomic uint64_t flush_contention; /* above 0: a third one did, not many puts ago */
+    _Atomic uint64_t flush_contention; /* nonzero if a third member waited recently */
     _Atomic uint64_t flush_started;
     _Atomic uint64_t flush_done;
-    _Atomic uint64_t durable_position; /* the watermark; everything below is settled and durable */
-    _Atomic uint64_t durable_items; /* claimed items that a finished flush covered, settled */
+    _Atomic uint64_t durable_position; /* the durable watermark */
+    _Atomic uint64_t durable_items; /* claimed items that a completed flush covered */
     _Atomic uint64_t durable_bytes;
-    _Atomic uint64_t flush_recent_ns; /* moving average */
+    _Atomic uint64_t flush_recent_ns; /* moving average of the flush duration */
     _Atomic uint64_t flushed_at_ns; /* monotonic, end of the newest flush */
-    _Atomic uint64_t torn_items; /* from recovery */
-    _Atomic uint64_t
-        recovered_at_most; /* items that the last recovery may have lost, "at most n" */
+    _Atomic uint64_t torn_items; /* incomplete writes that recovery found */
+    _Atomic uint64_t recovered_at_most; /* upper bound on the items lost in the last recovery */
     _Atomic uint64_t recoveries;
-    /* futex words and their waiters flags */
+    /* Futex words, each with a flag that waiters set before they sleep. */
     _Alignas(MPQ_LINE) _Atomic uint32_t items_event;
     _Atomic uint32_t items_waiting;
     _Alignas(MPQ_LINE) _Atomic uint32_t space_event;
     _Atomic uint32_t space_waiting;
-    _Alignas(MPQ_LINE) _Atomic uint32_t flush_event[2]; /* of even tickets, of odd ones */
+    _Alignas(MPQ_LINE) _Atomic uint32_t flush_event[2]; /* indexed by the flush ticket's parity */
     _Atomic uint32_t flush_waiting[2];
     _Alignas(MPQ_LINE) _Atomic uint32_t segment_event;
     _Atomic uint32_t segment_waiting;
     /* rare events */
-    _Alignas(MPQ_LINE) _Atomic uint64_t next_incarnation; /* the last one given out */
+    _Alignas(MPQ_LINE) _Atomic uint64_t next_incarnation; /* the last incarnation assigned */
     _Atomic uint64_t takeovers;
     _Atomic uint64_t segments_made;
     _Atomic uint64_t segments_reused;
     _Atomic uint64_t segments_removed;
-    _Atomic uint64_t members_dead; /* entries reused after a death */
-    struct mpq_member retired; /* counters of members that are gone, folded in */
-    struct mpq_member shared; /* members beyond the table share it (counters only) */
+    _Atomic uint64_t members_dead; /* member entries reused after their owner closed or died */
+    struct mpq_member retired; /* accumulated counters of former members */
+    struct mpq_member shared; /* counters of the members that did not fit in the table */
 };
-_Static_assert(offsetof(struct mpq_control, owner) == 256, "identity is two lines");
-_Static_assert(offsetof(struct mpq_control, poison_errno) == 256 + MPQ_LINE, "one line pair");
+_Static_assert(offsetof(struct mpq_control, owner) == 256, "the identity fills two cache lines");
+_Static_assert(offsetof(struct mpq_control, poison_errno) == 256 + MPQ_LINE,
+               "the lock and the tail share one cache line");
 
 #define MPQ_CONTROL_MEMBERS                                                                        \
     ((sizeof(struct mpq_control) + MPQ_PAGE - 1) & ~(uint64_t)(MPQ_PAGE - 1))

@@ -1,7 +1,7 @@
-/* disk_usage.c - the bytes of the queue's own files, as the directory has them.
+/* disk_usage.c - Measure the size of a queue's files by listing its directory.
  *
- * Control does not know of all: a killed preparer leaves a file that no entry of the ring speaks of
- * until somebody takes over. corrupt/, dead/ and what is no file of the queue do not count. */
+ * The segment ring is not sufficient for this, because a process that dies while preparing a
+ * segment leaves an untracked file. corrupt/, dead/ and unrelated files are not counted. */
 #include "log/disk_usage.h"
 
 #include <errno.h>
@@ -16,7 +16,7 @@ struct sum {
     bool failed;
 };
 
-static int add(void *argument, const char *name)
+static int add_file(void *argument, const char *name)
 {
     struct sum *sum = argument;
     struct stat now;
@@ -27,9 +27,9 @@ static int add(void *argument, const char *name)
         sum->failed |= errno != ENOENT;
         return 0;
     }
-    /* A second name of a segment: between its link and the end of its preparing. */
-    const bool again = now.st_nlink > 1 && kind == MPQ_NAME_NEW_SEGMENT;
-    if (S_ISREG(now.st_mode) && !again)
+    /* A new segment briefly has both its temporary and its final name. Count it only once. */
+    const bool duplicate = now.st_nlink > 1 && kind == MPQ_NAME_NEW_SEGMENT;
+    if (S_ISREG(now.st_mode) && !duplicate)
         sum->bytes += (uint64_t)now.st_size;
     return 0;
 }
@@ -37,6 +37,6 @@ static int add(void *argument, const char *name)
 uint64_t mpq_disk_bytes(struct mpq_queue *queue)
 {
     struct sum sum = {.queue = queue, .dirfd = mpq_dir_fd(queue)};
-    const int rc = queue->io->list(queue->io, sum.dirfd, add, &sum);
+    const int rc = queue->io->list(queue->io, sum.dirfd, add_file, &sum);
     return rc == 0 && !sum.failed ? sum.bytes : 0;
 }

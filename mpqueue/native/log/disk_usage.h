@@ -4,7 +4,7 @@
 
 #include "include/mpq.h"
 
-/* Lists the directory; 0 = it cannot. */
+/* Returns the total size of the queue's files in bytes, or 0 if it cannot be determined. */
 uint64_t mpq_disk_bytes(struct mpq_queue *queue);
 
 #endif

@@ -1,16 +1,19 @@
-/* flush.c - durability: every flush is the same act, whoever does it and under whatever policy.
+/* flush.c - Flush published frames to disk. All durability policies use the same procedure.
  *
- *   take a number (started + 1); snapshot the tail and the contiguous settled prefix; msync
- *   watermark..tail in every segment touched; CAS-max `done`; CAS-max the watermark; wake all.
+ * A flush takes the next flush number, takes a snapshot of the tail, and calls msync from the
+ * durable watermark to that tail. It then raises flush_done and the watermark and wakes waiters.
  *
- * A flush with a number >= t began after everything that was published before t was read, so it
- * wrote it. Leadership is an optimisation: concurrent flushes are redundant, never wrong.
+ * A ticket is the number of the next flush, read after a put has published its frames. Any flush
+ * with at least that number covers the put. The leader is the member that flushes on behalf of
+ * all waiters. Having a leader only avoids redundant work, since concurrent flushes are safe.
  *
- * I1 the number is taken before the snapshot, the snapshot before msync. I2 threads that share
- * mappings flush one at a time, from the look at poison to the latch: the kernel tells each open
- * file description once. I3 the first flush through a new mapping re-dirties what it covers,
- * because a mapping made after a failed write-back is told nothing.
- * Model: sync_flush.pml. */
+ * I1. A flush takes its number before the snapshot, and the snapshot before msync.
+ * I2. flush_mutex is held from the poison check until a failure is recorded, because the kernel
+ *     reports a write error only once per open file description.
+ * I3. The first flush through a mapping redirties its pages, because a new mapping is not
+ *     notified of earlier write errors.
+ *
+ * Model: tests/models/spin/flush.pml. */
 #include "log/flush.h"
 
 #include <errno.h>
@@ -30,11 +33,12 @@
 #include "log/segment.h"
 #include "log/watermark.h"
 
-#define PATIENCE_MIN_NS (50 * MPQ_MS)
-#define CROWD_PUTS 64
-#define CROWD_THREADS 3 /* calls inside a handle: two that put, and a consumer's wait */
-#define GATHER_FROM_NS 100000u /* for a shorter flush a timer's slack, 50 us, is too much */
-#define GATHER_MAX_NS 200000u
+#define LEADER_TIMEOUT_MIN_NS (50 * MPQ_MS)
+#define CONTENTION_PUTS 64
+#define UNCONTENDED_CALLS 3 /* two putting threads and one waiting consumer */
+/* Faster flushes get no commit delay, because the timer slack of 50 us would outweigh the gain. */
+#define COMMIT_DELAY_THRESHOLD_NS 100000u
+#define COMMIT_DELAY_MAX_NS 200000u
 
 bool mpq_visible_is_durable(const struct mpq_queue *queue)
 {
@@ -52,7 +56,7 @@ uint64_t mpq_flush_ticket(struct mpq_queue *queue, uint64_t items_after)
         break;
     default: break;
     }
-    /* Read after the publication (sequentially consistent on both sides). */
+    /* This load must follow the publication. Both are sequentially consistent. */
     queue->last_put_ticket = atomic_load(&control->flush_started) + 1;
     return mpq_load(control->durability) == MPQ_DURABILITY_SYNC ? MPQ_TICKET_OWN
                                                                 : queue->last_put_ticket;
@@ -63,8 +67,8 @@ uint64_t mpq_flush_ticket(struct mpq_queue *queue, uint64_t items_after)
 struct snapshot {
     uint64_t from; /* first position to write */
     uint64_t tail; /* position */
-    uint64_t settled; /* position: end of the contiguous settled prefix */
-    uint64_t items; /* claimed, less those unsettled */
+    uint64_t complete; /* position of the first unpublished claim, or the tail */
+    uint64_t items; /* lifetime count of claimed items, excluding unpublished claims */
     uint64_t bytes;
 };
 
@@ -79,7 +83,7 @@ struct mpq_segment *mpq_flush_map(struct mpq_queue *queue, uint64_t generation,
     return segment;
 }
 
-static bool gone_below_floor(struct mpq_queue *queue, uint64_t generation)
+static bool is_reclaimed(struct mpq_queue *queue, uint64_t generation)
 {
     return generation < mpq_load(queue->control->oldest_generation);
 }
@@ -91,17 +95,17 @@ static bool abandon_dead_claim(struct mpq_queue *queue, struct mpq_segment *segm
     if (!mpq_member_is_dead(queue, MPQ_STATE_INC(state)))
         return false;
     /* Before it died, the producer may have published the frame and even reused the file. */
-    struct mpq_frame_info seen;
-    if (mpq_frame_read(queue, segment, offset, 0, &seen) == MPQ_FRAME_VALID &&
-        seen.header.state == state)
-        (void)mpq_mark_claim_as_gap(queue, segment, offset, &seen);
+    struct mpq_frame_info info;
+    if (mpq_frame_read(queue, segment, offset, 0, &info) == MPQ_FRAME_VALID &&
+        info.header.state == state)
+        (void)mpq_mark_claim_as_gap(queue, segment, offset, &info);
     return true;
 }
 
-/* Walks one segment from *position towards the tail. Counts what is not settled. */
-static void walk_segment(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t *position,
+/* Scans one segment from *position toward the tail and counts the unpublished frames. */
+static void scan_segment(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t *position,
                          const struct mpq_tail_snapshot *tail, struct snapshot *snap,
-                         bool *contiguous, uint64_t *unsettled, uint64_t *unsettled_bytes)
+                         bool *contiguous, uint64_t *unpublished, uint64_t *unpublished_bytes)
 {
     uint64_t offset = MPQ_POSITION_OFF(*position);
     uint64_t limit = MPQ_POSITION_GEN(tail->position) == segment->generation
@@ -109,29 +113,29 @@ static void walk_segment(struct mpq_queue *queue, struct mpq_segment *segment, u
                          : segment->bytes;
     uint64_t min_seq = 0;
     while (offset < limit) {
-        struct mpq_frame_info seen;
-        enum mpq_frame_result sight = mpq_frame_read(queue, segment, offset, min_seq, &seen);
-        if (sight == MPQ_FRAME_END)
+        struct mpq_frame_info info;
+        enum mpq_frame_result result = mpq_frame_read(queue, segment, offset, min_seq, &info);
+        if (result == MPQ_FRAME_END)
             break;
-        if (sight == MPQ_FRAME_CORRUPT) {
+        if (result == MPQ_FRAME_CORRUPT) {
             uint64_t next = mpq_frame_scan(queue, segment, offset + MPQ_FRAME_ALIGN, limit, min_seq,
-                                           true, &seen);
+                                           true, &info);
             if (next == 0)
                 break;
             offset = next;
         }
-        if (seen.code == MPQ_CLAIMED) {
+        if (info.code == MPQ_CLAIMED) {
             /* Without a consumer, a dead producer's claim would hold the watermark back forever. */
-            if (*contiguous && abandon_dead_claim(queue, segment, offset, seen.header.state))
+            if (*contiguous && abandon_dead_claim(queue, segment, offset, info.header.state))
                 continue;
             if (*contiguous)
-                snap->settled = MPQ_POSITION(segment->generation, offset);
+                snap->complete = MPQ_POSITION(segment->generation, offset);
             *contiguous = false;
-            *unsettled += 1;
-            *unsettled_bytes += seen.extent;
+            *unpublished += 1;
+            *unpublished_bytes += info.extent;
         }
-        offset += seen.extent;
-        min_seq = seen.header.seq;
+        offset += info.extent;
+        min_seq = info.header.seq;
     }
     *position = MPQ_POSITION_GEN(tail->position) == segment->generation
                     ? tail->position
@@ -147,17 +151,16 @@ static mpq_status take_snapshot(struct mpq_queue *queue, struct snapshot *snap,
         return mpq_fail_overwritten(queue, error);
     struct mpq_consumer_snapshot consumer = mpq_consumer_record_read(control);
     uint64_t watermark = atomic_load_explicit(&control->durable_position, memory_order_acquire);
-    /* What was acked is settled, but a crash may undo acks that are not durable: it is written too.
-     */
+    /* Acked frames are flushed too, because a crash can undo acks that are not yet durable. */
     snap->from = watermark;
     snap->tail = tail.position;
-    snap->settled = tail.position;
+    snap->complete = tail.position;
     uint64_t position = mpq_max64(watermark, consumer.floor_position);
-    uint64_t unsettled = 0, unsettled_bytes = 0;
+    uint64_t unpublished = 0, unpublished_bytes = 0;
     bool contiguous = true;
     while (position < tail.position) {
         uint64_t generation = MPQ_POSITION_GEN(position);
-        if (generation == 0 || gone_below_floor(queue, generation)) {
+        if (generation == 0 || is_reclaimed(queue, generation)) {
             position = MPQ_POSITION(generation + 1, 0);
             continue;
         }
@@ -165,23 +168,23 @@ static mpq_status take_snapshot(struct mpq_queue *queue, struct snapshot *snap,
             position = MPQ_POSITION(generation, MPQ_SEGMENT_FIRST);
         struct mpq_segment *segment = mpq_flush_map(queue, generation, error);
         if (segment == NULL) {
-            if (gone_below_floor(queue, generation) ||
+            if (is_reclaimed(queue, generation) ||
                 (error->status == MPQ_CORRUPT && generation < MPQ_POSITION_GEN(tail.position))) {
                 position = MPQ_POSITION(generation + 1, 0); /* a lost file cannot be flushed */
                 continue;
             }
             return error->status;
         }
-        walk_segment(queue, segment, &position, &tail, snap, &contiguous, &unsettled,
-                     &unsettled_bytes);
+        scan_segment(queue, segment, &position, &tail, snap, &contiguous, &unpublished,
+                     &unpublished_bytes);
         mpq_segment_release(segment);
     }
-    snap->items = tail.items - mpq_min64(unsettled, tail.items);
-    snap->bytes = tail.bytes - mpq_min64(unsettled_bytes, tail.bytes);
+    snap->items = tail.items - mpq_min64(unpublished, tail.items);
+    snap->bytes = tail.bytes - mpq_min64(unpublished_bytes, tail.bytes);
     return MPQ_OK;
 }
 
-/* ---- writing it */
+/* ---- writing to disk */
 
 void mpq_redirty(struct mpq_segment *segment, uint64_t from, uint64_t to)
 {
@@ -193,10 +196,11 @@ void mpq_redirty(struct mpq_segment *segment, uint64_t from, uint64_t to)
 static mpq_status write_segment(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t from,
                                 uint64_t to)
 {
-    const uint64_t host_page = 65536; /* covers every host: msync wants its page, not ours */
+    /* msync needs alignment to the host's page size, which is at most 64 KiB. */
+    const uint64_t host_page = 65536;
     from &= ~(uint64_t)(MPQ_PAGE - 1);
     if (!segment->flushed_before) {
-        /* Static headers and roll records too, once per mapping. */
+        /* The first flush through a mapping also covers the static headers and roll records. */
         mpq_redirty(segment, 0, MPQ_SEGMENT_FIRST);
         mpq_redirty(segment, from, to);
         from = 0;
@@ -210,18 +214,18 @@ static mpq_status write_segment(struct mpq_queue *queue, struct mpq_segment *seg
     return MPQ_OK;
 }
 
-/* Bytes of a file without its name are on no disk that an opener will find. Reclaim takes names
- * away too, of segments that the floor has passed. */
-static mpq_status still_named(struct mpq_queue *queue, const struct mpq_segment *segment,
-                              struct mpq_error *error)
+/* Fails if the segment file was deleted, replaced or truncated, because the flushed data would
+ * then be unreachable. Segments below the ack floor are exempt, since reclamation deletes them. */
+static mpq_status check_still_linked(struct mpq_queue *queue, const struct mpq_segment *segment,
+                                     struct mpq_error *error)
 {
     char name[MPQ_NAME_MAX];
     struct stat now;
     mpq_segment_name(segment->generation, name);
-    const bool there = queue->io->stat(queue->io, mpq_dir_fd(queue), name, &now) == 0;
-    if (!there && errno != ENOENT)
-        return mpq_fail_errno(error, "%s: cannot look at %s", queue->path, name);
-    if (there && now.st_ino == segment->inode && (uint64_t)now.st_size >= segment->bytes)
+    const bool exists = queue->io->stat(queue->io, mpq_dir_fd(queue), name, &now) == 0;
+    if (!exists && errno != ENOENT)
+        return mpq_fail_errno(error, "%s: cannot stat %s", queue->path, name);
+    if (exists && now.st_ino == segment->inode && (uint64_t)now.st_size >= segment->bytes)
         return MPQ_OK;
     if (segment->generation <
         MPQ_POSITION_GEN(mpq_consumer_record_read(queue->control).floor_position))
@@ -230,11 +234,11 @@ static mpq_status still_named(struct mpq_queue *queue, const struct mpq_segment 
     if (status != MPQ_OK)
         return status;
     mpq_store(queue->removed, 1);
-    return mpq_fail(error, MPQ_REMOVED,
-                    "%s: %s was deleted, replaced or truncated while the queue was open; close "
-                    "every process that has it open, then open it again: what is missing will be "
-                    "counted",
-                    queue->path, name);
+    return mpq_fail(
+        error, MPQ_REMOVED,
+        "%s: %s was deleted, replaced or truncated while the queue was open; close the queue in "
+        "every process, then open it again. Missing items will be counted as lost",
+        queue->path, name);
 }
 
 static mpq_status write_out(struct mpq_queue *queue, const struct snapshot *snap,
@@ -242,14 +246,14 @@ static mpq_status write_out(struct mpq_queue *queue, const struct snapshot *snap
 {
     const uint64_t last = MPQ_POSITION_GEN(snap->tail);
     for (uint64_t generation = MPQ_POSITION_GEN(snap->from); generation <= last; generation++) {
-        if (generation == 0 || gone_below_floor(queue, generation))
+        if (generation == 0 || is_reclaimed(queue, generation))
             continue;
         uint64_t to = generation == last ? MPQ_POSITION_OFF(snap->tail) : UINT64_MAX;
         if (to <= MPQ_SEGMENT_FIRST)
-            continue; /* nothing was ever put there */
+            continue; /* The segment has no frames. */
         struct mpq_segment *segment = mpq_flush_map(queue, generation, error);
         if (segment == NULL) {
-            if (gone_below_floor(queue, generation) || error->status == MPQ_CORRUPT)
+            if (is_reclaimed(queue, generation) || error->status == MPQ_CORRUPT)
                 continue;
             return error->status;
         }
@@ -257,18 +261,18 @@ static mpq_status write_out(struct mpq_queue *queue, const struct snapshot *snap
             generation == MPQ_POSITION_GEN(snap->from) ? MPQ_POSITION_OFF(snap->from) : 0;
         mpq_status status = write_segment(queue, segment, from, mpq_min64(to, segment->bytes));
         int failed = errno;
-        const mpq_status named = status == MPQ_OK ? still_named(queue, segment, error) : MPQ_OK;
+        const mpq_status linked =
+            status == MPQ_OK ? check_still_linked(queue, segment, error) : MPQ_OK;
         mpq_segment_release(segment);
-        if (named != MPQ_OK)
-            return named;
+        if (linked != MPQ_OK)
+            return linked;
         if (status != MPQ_OK) {
             mpq_poison(queue, failed, MPQ_STAGE_SEGMENT);
-            mpq_fail(
-                error, MPQ_FLUSH_FAILED,
-                "%s: flushing segment %llu failed: %s; the outcome is unknown: what was put last "
-                "may or may not survive. The queue refuses further puts until every process "
-                "closed it and it was opened again",
-                queue->path, (unsigned long long)generation, strerror(failed));
+            mpq_fail(error, MPQ_FLUSH_FAILED,
+                     "%s: flushing segment %llu failed: %s; the outcome is unknown, and unflushed "
+                     "items may be lost. Puts will fail until you close the queue in every process "
+                     "and open it again",
+                     queue->path, (unsigned long long)generation, strerror(failed));
             error->os_errno = failed;
             return MPQ_FLUSH_FAILED;
         }
@@ -289,8 +293,8 @@ static void count_flush(struct mpq_queue *queue, uint64_t took_ns)
     mpq_store(control->flush_recent_ns, recent == 0 ? took_ns : (recent * 7 + took_ns) / 8);
 }
 
-/* Gives the leadership back; false when this process does not have it. */
-static bool resign(struct mpq_queue *queue)
+/* Returns false if this member was not the leader. */
+static bool release_leadership(struct mpq_queue *queue)
 {
     uint64_t mine = queue->incarnation;
     return atomic_compare_exchange_strong(&queue->control->flush_owner, &mine, 0);
@@ -314,16 +318,17 @@ static mpq_status flush_locked(struct mpq_queue *queue, struct mpq_error *error)
     if (status != MPQ_OK)
         return status;
     uint64_t ended = queue->io->monotonic_ns(queue->io);
-    const bool in_turn = mpq_load(control->flush_done) + 1 == number;
+    const bool in_order = mpq_load(control->flush_done) + 1 == number;
     mpq_atomic_max(&control->flush_done, number);
     mpq_atomic_max(&control->durable_items, snap.items);
     mpq_atomic_max(&control->durable_bytes, snap.bytes);
-    mpq_atomic_max(&control->durable_position, snap.settled);
+    mpq_atomic_max(&control->durable_position, snap.complete);
     mpq_atomic_max(&control->flushed_at_ns, ended);
     mpq_members_flushed(queue);
     count_flush(queue, ended - began);
-    (void)resign(queue); /* first: one of those who wake up is to lead the next */
-    mpq_wake_flush_tickets(queue, number, in_turn);
+    (void)release_leadership(
+        queue); /* Do this first, so that a woken waiter can lead the next flush. */
+    mpq_wake_flush_tickets(queue, number, in_order);
     mpq_wake(queue, &control->items_event, &control->items_waiting);
     mpq_store(queue->fork->flushed, true);
     (void)mpq_watermark_write(queue, false);
@@ -342,7 +347,7 @@ static mpq_status flush_guarded(struct mpq_queue *queue, struct mpq_error *error
     return status;
 }
 
-/* Threads of this process flush in turn: the one before may have served this one too. */
+/* Flushes, unless another flush covered `ticket` while this thread waited for flush_mutex. */
 static mpq_status flush_unless_done(struct mpq_queue *queue, uint64_t ticket,
                                     struct mpq_error *error)
 {
@@ -364,8 +369,8 @@ mpq_status mpq_flush_now(struct mpq_queue *queue, struct mpq_error *error)
 
 /* ---- tickets */
 
-/* Takes the leadership; a dead leader is replaced. */
-static bool lead(struct mpq_queue *queue)
+/* Succeeds if there is no leader or the leader has died. */
+static bool try_become_leader(struct mpq_queue *queue)
 {
     struct mpq_control *control = queue->control;
     uint64_t owner = atomic_load(&control->flush_owner);
@@ -377,43 +382,44 @@ static bool lead(struct mpq_queue *queue)
 static mpq_status lead_flush(struct mpq_queue *queue, uint64_t ticket, struct mpq_error *error)
 {
     mpq_status status = flush_unless_done(queue, ticket, error);
-    if (resign(queue)) /* it failed, or somebody else's flush had served */
+    if (release_leadership(
+            queue)) /* This member is still the leader if its flush failed or was not needed. */
         mpq_wake_flush_waiters(queue);
     return status;
 }
 
-/* Are more than two processes pushing? Two flush side by side faster than in turns; from three
- * on, one that flushes for all is. Racing stores only blur the estimate. Many threads of this one
- * are a crowd too: in line for flush_mutex, each would have to pass it to learn that it is served.
- */
-static bool crowded(struct mpq_queue *queue)
+/* Estimates whether more than two producers are flushing. Two are faster if they flush
+ * concurrently, but three or more are faster with a leader. Threads of this handle count as
+ * well, because they would otherwise queue up on flush_mutex. Races only make the estimate less
+ * exact. */
+static bool is_contended(struct mpq_queue *queue)
 {
     struct mpq_control *control = queue->control;
     const uint64_t me = queue->incarnation;
-    if (mpq_load(queue->active_calls) > CROWD_THREADS)
+    if (mpq_load(queue->active_calls) > UNCONTENDED_CALLS)
         return true;
     if (mpq_load(control->flush_last_waiters[0]) != me &&
         mpq_load(control->flush_last_waiters[1]) != me) {
         mpq_store(control->flush_last_waiters[mpq_load(control->flush_started) & 1], me);
-        mpq_store(control->flush_contention, CROWD_PUTS);
+        mpq_store(control->flush_contention, CONTENTION_PUTS);
         return true;
     }
-    const uint64_t crowd = mpq_load(control->flush_contention);
-    if (crowd != 0)
-        mpq_store(control->flush_contention, crowd - 1);
-    return crowd != 0;
+    const uint64_t contention = mpq_load(control->flush_contention);
+    if (contention != 0)
+        mpq_store(control->flush_contention, contention - 1);
+    return contention != 0;
 }
 
-/* Those whom the last flush served are about to put again. Without a moment for that they miss the
- * next one, and each flush serves half of the producers. It is a sleep: a leader that yielded would
- * keep all of them waiting for a busy neighbour's time slice. */
-static void gather(struct mpq_queue *queue)
+/* Waits briefly so that the producers woken by the previous flush can join this one. Otherwise
+ * each flush would cover only half of the producers. This sleeps rather than yields, because
+ * yielding could stall all of them for the full time slice of an unrelated process. */
+static void commit_delay(struct mpq_queue *queue)
 {
     const uint64_t recent_ns = mpq_load(queue->control->flush_recent_ns);
     const uint64_t until =
-        mpq_load(queue->control->flushed_at_ns) + mpq_min64(recent_ns / 4, GATHER_MAX_NS);
+        mpq_load(queue->control->flushed_at_ns) + mpq_min64(recent_ns / 4, COMMIT_DELAY_MAX_NS);
     const uint64_t now = queue->io->monotonic_ns(queue->io);
-    if (recent_ns >= GATHER_FROM_NS && now < until && until - now <= GATHER_MAX_NS)
+    if (recent_ns >= COMMIT_DELAY_THRESHOLD_NS && now < until && until - now <= COMMIT_DELAY_MAX_NS)
         queue->io->pause(queue->io, until - now);
 }
 
@@ -421,9 +427,9 @@ static mpq_status wait_ticket(struct mpq_queue *queue, uint64_t ticket, const st
                               struct mpq_error *error)
 {
     struct mpq_control *control = queue->control;
-    const struct mpq_call patient = {UINT64_MAX, call->check, call->arg};
-    uint64_t give_up = 0;
-    const bool crowd = crowded(queue);
+    const struct mpq_call unbounded = {UINT64_MAX, call->check, call->arg};
+    uint64_t leader_deadline = 0;
+    const bool contention = is_contended(queue);
     mpq_store(queue->fork->flushed, true);
     for (;;) {
         /* SYNC done: acquire here, CAS-max in flush_locked */
@@ -435,53 +441,55 @@ static mpq_status wait_ticket(struct mpq_queue *queue, uint64_t ticket, const st
         if (mpq_load(control->poison_errno) != 0)
             return mpq_fail_poisoned(queue, error);
         mpq_status status;
-        if (lead(queue)) {
-            if (crowd)
-                gather(queue);
+        if (try_become_leader(queue)) {
+            if (contention)
+                commit_delay(queue);
             status = lead_flush(queue, ticket, error);
-        } else if (!crowd) {
+        } else if (!contention) {
             status = flush_unless_done(queue, ticket, error);
         } else {
             uint64_t now = queue->io->monotonic_ns(queue->io);
-            uint64_t patience = mpq_max64(PATIENCE_MIN_NS, 4 * mpq_load(control->flush_recent_ns));
-            if (give_up == 0)
-                give_up = now + patience;
-            if (now >= give_up)
-                return mpq_flush_now(queue, error); /* the leader is stopped */
+            uint64_t timeout_ns =
+                mpq_max64(LEADER_TIMEOUT_MIN_NS, 4 * mpq_load(control->flush_recent_ns));
+            if (leader_deadline == 0)
+                leader_deadline = now + timeout_ns;
+            if (now >= leader_deadline)
+                return mpq_flush_now(queue, error); /* The leader appears to be stalled. */
             struct mpq_waiter waiter = mpq_wait_arm(&control->flush_event[ticket & 1],
                                                     &control->flush_waiting[ticket & 1]);
             if (atomic_load(&control->flush_done) >= ticket ||
                 atomic_load(&control->flush_owner) == 0)
                 continue;
-            status = mpq_wait_sleep(queue, &waiter, &patient,
-                                    mpq_min64(patience, MPQ_WAIT_INTERVAL_NS), error);
+            status = mpq_wait_sleep(queue, &waiter, &unbounded,
+                                    mpq_min64(timeout_ns, MPQ_WAIT_INTERVAL_NS), error);
         }
         if (status != MPQ_OK)
             return status;
     }
 }
 
-/* What was put is in the queue: its caller must not take another error for "nothing changed". */
+/* Adjusts the error from a flush that follows a put. The items are already published, so the
+ * error must not suggest that the queue is unchanged. */
 static mpq_status outcome_unknown(mpq_status status, struct mpq_error *error)
 {
-    if (status == MPQ_OK) /* and nothing is in the message */
+    if (status == MPQ_OK) /* error->message is uninitialized in this case. */
         return status;
     const size_t used = error != NULL ? strlen(error->message) : 0;
     if (status == MPQ_REMOVED && error != NULL)
         snprintf(error->message + used, sizeof error->message - used,
-                 "; what was put last may be lost with it");
+                 "; the items just put may be lost");
     if (status != MPQ_SYSTEM && status != MPQ_MEMORY && status != MPQ_NO_SPACE)
         return status;
     if (error != NULL) {
-        snprintf(error->message + used, sizeof error->message - used,
-                 "; what was put last is in the queue, but it is not known to be on the disk: "
-                 "flush() tries again");
+        snprintf(
+            error->message + used, sizeof error->message - used,
+            "; the data just put is in the queue but may not be durable. Call flush() to retry");
         error->status = MPQ_FLUSH_FAILED;
     }
     return MPQ_FLUSH_FAILED;
 }
 
-/* ---- a close meanwhile */
+/* ---- flushing on close */
 
 static mpq_status sync_watermark(struct mpq_queue *queue, struct mpq_error *error)
 {
@@ -508,10 +516,10 @@ static mpq_status sync_watermark(struct mpq_queue *queue, struct mpq_error *erro
 mpq_status mpq_flush_on_close(struct mpq_queue *queue, struct mpq_error *error)
 {
     struct mpq_control *control = queue->control;
-    const bool owed = queue->last_put_ticket > atomic_load(&control->flush_done);
+    const bool pending = queue->last_put_ticket > atomic_load(&control->flush_done);
     mpq_status status = MPQ_OK;
     int failed = (int)mpq_load(control->poison_errno);
-    if (failed == 0 && (owed || (queue->published && !mpq_visible_is_durable(queue)))) {
+    if (failed == 0 && (pending || (queue->published && !mpq_visible_is_durable(queue)))) {
         status = mpq_load(queue->control_truncated) != 0 ? mpq_fail_truncated(queue, error)
                                                          : mpq_flush_now(queue, error);
         if (status != MPQ_OK)
@@ -519,7 +527,7 @@ mpq_status mpq_flush_on_close(struct mpq_queue *queue, struct mpq_error *error)
         if (status != MPQ_OK && failed == 0)
             failed = error->os_errno != 0 ? error->os_errno : EIO;
     }
-    /* SYNC parted: before the release of mpq_leave, after which the handle looks like a child's */
+    /* SYNC close result: this store precedes mpq_leave, after which mpq_forked returns true */
     atomic_store(&queue->close_flush_result, 1 + (uint32_t)failed);
     if (status == MPQ_OK && queue->fork->timer.failed)
         return mpq_fail_poisoned(queue, error); /* The timer had no caller to report to. */
@@ -533,32 +541,32 @@ mpq_status mpq_flush_on_close(struct mpq_queue *queue, struct mpq_error *error)
     return status;
 }
 
-/* The handle was closed between a put and its flush. What it put is below the tail of the last
- * flush, which the close makes when nobody else is inside: that one serves. */
-static mpq_status flush_of_close(struct mpq_queue *queue, const struct mpq_call *call,
-                                 struct mpq_error *error)
+/* Handles a close by another thread between a put and its flush. The final flush of that close
+ * covers the put, so this waits for its result. */
+static mpq_status wait_for_close_flush(struct mpq_queue *queue, const struct mpq_call *call,
+                                       struct mpq_error *error)
 {
     mpq_io *io = queue->io;
-    uint32_t parted;
-    for (;;) { /* control may be gone: mpq_pause is not for here */
-        /* SYNC parted: acquire here, release in mpq_leave */
+    uint32_t close_result;
+    for (;;) { /* mpq_pause cannot be used here, because control may be unmapped. */
+        /* SYNC close result: acquire here, release in mpq_leave */
         const bool forked =
             atomic_load_explicit(&queue->fork->incarnation, memory_order_acquire) == 0;
-        parted = atomic_load(&queue->close_flush_result);
-        if (parted != 0 || forked || io->monotonic_ns(io) >= call->deadline_ns)
-            break; /* forked: that close is the parent's */
+        close_result = atomic_load(&queue->close_flush_result);
+        if (close_result != 0 || forked || io->monotonic_ns(io) >= call->deadline_ns)
+            break; /* A forked child would never see the result of the parent's close. */
         io->pause(io, MPQ_MS);
         if (call->check != NULL && call->check(call->arg) != 0)
             return MPQ_INTERRUPTED;
     }
-    if (parted == 1)
+    if (close_result == 1)
         return MPQ_OK;
     mpq_fail(error, MPQ_FLUSH_FAILED,
-             "%s: this handle was closed before the flush of what was put last%s; that is in the "
-             "queue, but it is not known to be on the disk: open the queue and flush()",
-             queue->path, parted != 0 ? ", and its last flush failed" : "");
+             "%s: this handle was closed before the put was flushed%s; the data is in the queue "
+             "but may not be durable. Open the queue again and call flush()",
+             queue->path, close_result != 0 ? ", and its last flush failed" : "");
     if (error != NULL)
-        error->os_errno = parted != 0 ? (int)parted - 1 : EIO;
+        error->os_errno = close_result != 0 ? (int)close_result - 1 : EIO;
     return MPQ_FLUSH_FAILED;
 }
 
@@ -567,7 +575,7 @@ mpq_status mpq_put_flush(struct mpq_queue *queue, uint64_t ticket, const struct 
 {
     mpq_status status = mpq_enter(queue, call, error);
     if (status == MPQ_CLOSED)
-        return ticket == 0 ? MPQ_OK : flush_of_close(queue, call, error);
+        return ticket == 0 ? MPQ_OK : wait_for_close_flush(queue, call, error);
     if (status != MPQ_OK)
         return status;
     if (ticket == MPQ_TICKET_OWN)
@@ -579,13 +587,14 @@ mpq_status mpq_put_flush(struct mpq_queue *queue, uint64_t ticket, const struct 
         struct mpq_tail_snapshot tail = mpq_tail_read(queue->control);
         uint64_t next = MPQ_POSITION_GEN(tail.position) + 1;
         uint64_t now = queue->io->monotonic_ns(queue->io);
-        /* Behind an item larger than a segment, another one may follow: a segment of the usual
-         * size would be passed, and take a place of the ring. */
+        /* Prepare the next segment once this one is half full, except after an oversized item.
+         * Another oversized item may follow, and would skip a normal segment and waste its ring
+         * entry. */
         if (MPQ_POSITION_OFF(tail.position) > queue->segment_size / 2 &&
             MPQ_POSITION_OFF(tail.position) <= queue->segment_size &&
             !mpq_ring_ready(queue, next) && mpq_ring_has_space(queue, next) &&
             now >= queue->prepare_after_ns) {
-            /* Ahead of need, so a failure is nobody's yet: it only holds off the next try. */
+            /* The segment is not needed yet, so a failure only postpones the next attempt. */
             if (mpq_segment_prepare(queue, next, queue->segment_size, call, NULL) != MPQ_OK)
                 queue->prepare_after_ns = now + MPQ_WAIT_INTERVAL_NS;
         }

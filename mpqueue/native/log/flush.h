@@ -4,23 +4,26 @@
 
 #include "include/mpq.h"
 
-#define MPQ_TICKET_OWN UINT64_MAX /* put_flush: a flush of its own, whatever others do */
+#define MPQ_TICKET_OWN UINT64_MAX /* makes mpq_put_flush run its own flush, not share one */
 
-/* The one act of flushing: number, snapshot, msync, done, watermark, wake. Nothing held. */
+/* Flushes all published frames without waiting for a leader. The caller must hold no locks. */
 mpq_status mpq_flush_now(struct mpq_queue *queue, struct mpq_error *error);
 
-/* Marks pages as changed, without changing them: the next msync writes them again. */
+/* Marks pages dirty without changing their contents, so that the next msync writes them again. */
 void mpq_redirty(struct mpq_segment *segment, uint64_t from, uint64_t to);
 
-/* What a put must wait for after publishing: 0 = nothing, else a ticket. */
+/* Returns the flush ticket that a put must wait for after publishing, or 0 if it need not wait. */
 uint64_t mpq_flush_ticket(struct mpq_queue *queue, uint64_t items_after);
 
 /* Maps a segment and returns a new reference to it. The caller must not hold queue->mutex. */
 struct mpq_segment *mpq_flush_map(struct mpq_queue *queue, uint64_t generation,
                                   struct mpq_error *error);
 
-/* Closing, nobody inside: what was published since, or waits for its flush, is flushed. */
+/* Flushes the handle's remaining items during close. No other call may be in progress. */
 mpq_status mpq_flush_on_close(struct mpq_queue *queue, struct mpq_error *error);
+
+/* Returns true if the policy (group or sync) hides items from the consumer until they are
+ * flushed. */
 bool mpq_visible_is_durable(const struct mpq_queue *queue);
 
 #endif

@@ -1,12 +1,10 @@
-/* frame.c - reading and writing one frame.
+/* frame.c - Read and verify frames, and find the next valid frame after corruption.
  *
- * A frame is an item if and only if its header hash and its body hash hold for this queue,
- * generation and offset, and it is not a gap. The state word alone proves nothing on disk: the
- * kernel may have written any page at any time.
- *
- * One flipped bit in a header is undone: of the 2^8 single-bit neighbours at most one can
- * satisfy a 64-bit hash. So damage of that kind costs nothing, and the walk never loses its step.
- */
+ * I1. A frame is an item only if it is not a gap and both checksums match for this queue,
+ *     generation and offset. The state word alone is not sufficient after a crash, because the
+ *     kernel writes pages back in any order.
+ * I2. A single-bit error in the hashed header fields or in header_hash is corrected on reading,
+ *     by testing all 256 candidates against the 64-bit checksum. */
 #include "log/frame.h"
 
 #include <string.h>
@@ -32,7 +30,7 @@ static inline uint64_t header_hash(const struct mpq_frame *header, uint64_t seed
     return mpq_xxh64_24(&header->seq, seed);
 }
 
-static __attribute__((cold)) bool heal(struct mpq_frame *header, uint64_t seed)
+static __attribute__((cold)) bool correct_bit_error(struct mpq_frame *header, uint64_t seed)
 {
     if (__builtin_popcountll(header_hash(header, seed) ^ header->header_hash) == 1) {
         header->header_hash = header_hash(header, seed);
@@ -58,33 +56,33 @@ static void load_header(const struct mpq_segment *segment, uint64_t offset,
 }
 
 static bool plausible(const struct mpq_segment *segment, uint64_t offset, uint64_t min_seq,
-                      struct mpq_frame_info *seen)
+                      struct mpq_frame_info *info)
 {
-    const struct mpq_frame *header = &seen->header;
+    const struct mpq_frame *header = &info->header;
     if (header->seq - min_seq > MPQ_SEQ_MAX - min_seq || header->ext_length % 8 != 0)
         return false;
-    seen->extent = MPQ_FRAME_EXTENT(header->ext_length, header->length);
-    if (seen->extent > segment->bytes - offset)
+    info->extent = MPQ_FRAME_EXTENT(header->ext_length, header->length);
+    if (info->extent > segment->bytes - offset)
         return false;
-    seen->code = (header->flags & MPQ_FLAG_PAD) != 0 ? MPQ_PAD : mpq_state_decode(header->state);
+    info->code = (header->flags & MPQ_FLAG_PAD) != 0 ? MPQ_PAD : mpq_state_decode(header->state);
     return true;
 }
 
 enum mpq_frame_result mpq_frame_read(const struct mpq_queue *queue,
                                      const struct mpq_segment *segment, uint64_t offset,
-                                     uint64_t min_seq, struct mpq_frame_info *seen)
+                                     uint64_t min_seq, struct mpq_frame_info *info)
 {
     if (segment->bytes < offset + MPQ_FRAME_HEADER)
         return MPQ_FRAME_END;
     const uint64_t seed = mpq_header_seed(queue->hash_seed, segment->generation, offset);
-    load_header(segment, offset, &seen->header);
-    seen->corrected = false;
-    if (MPQ_UNLIKELY(header_hash(&seen->header, seed) != seen->header.header_hash)) {
-        if (!heal(&seen->header, seed))
+    load_header(segment, offset, &info->header);
+    info->corrected = false;
+    if (MPQ_UNLIKELY(header_hash(&info->header, seed) != info->header.header_hash)) {
+        if (!correct_bit_error(&info->header, seed))
             return MPQ_FRAME_CORRUPT;
-        seen->corrected = true;
+        info->corrected = true;
     }
-    return plausible(segment, offset, min_seq, seen) ? MPQ_FRAME_VALID : MPQ_FRAME_CORRUPT;
+    return plausible(segment, offset, min_seq, info) ? MPQ_FRAME_VALID : MPQ_FRAME_CORRUPT;
 }
 
 bool mpq_body_is_valid(const struct mpq_queue *queue, const struct mpq_segment *segment,
@@ -111,50 +109,50 @@ uint64_t mpq_frame_next_candidate(const struct mpq_segment *segment, uint64_t of
 
 bool mpq_frame_check_candidate(const struct mpq_queue *queue, const struct mpq_segment *segment,
                                uint64_t offset, uint64_t limit, uint64_t min_seq, bool live,
-                               struct mpq_frame_info *seen)
+                               struct mpq_frame_info *info)
 {
-    load_header(segment, offset, &seen->header);
-    if (!plausible(segment, offset, min_seq, seen) || seen->extent > limit - offset)
+    load_header(segment, offset, &info->header);
+    if (!plausible(segment, offset, min_seq, info) || info->extent > limit - offset)
         return false;
     const uint64_t seed = mpq_header_seed(queue->hash_seed, segment->generation, offset);
-    if (header_hash(&seen->header, seed) != seen->header.header_hash || seen->code == MPQ_PAD)
+    if (header_hash(&info->header, seed) != info->header.header_hash || info->code == MPQ_PAD)
         return false;
-    seen->corrected = false;
-    return seen->code == MPQ_GAP || (live && seen->code == MPQ_CLAIMED) ||
-           mpq_body_is_valid(queue, segment, offset, &seen->header);
+    info->corrected = false;
+    return info->code == MPQ_GAP || (live && info->code == MPQ_CLAIMED) ||
+           mpq_body_is_valid(queue, segment, offset, &info->header);
 }
 
 uint64_t mpq_frame_scan(const struct mpq_queue *queue, const struct mpq_segment *segment,
                         uint64_t offset, uint64_t limit, uint64_t min_seq, bool live,
-                        struct mpq_frame_info *seen)
+                        struct mpq_frame_info *info)
 {
     const uint64_t before = limit - mpq_min64(limit, MPQ_FRAME_HEADER - 1);
     while ((offset = mpq_frame_next_candidate(segment, offset, before, min_seq)) != 0 &&
-           !mpq_frame_check_candidate(queue, segment, offset, limit, min_seq, live, seen))
+           !mpq_frame_check_candidate(queue, segment, offset, limit, min_seq, live, info))
         offset += MPQ_FRAME_ALIGN;
     return offset;
 }
 
 static bool pad_at(const struct mpq_queue *queue, const struct mpq_segment *segment,
-                   uint64_t offset, uint64_t min_seq, struct mpq_frame_info *seen)
+                   uint64_t offset, uint64_t min_seq, struct mpq_frame_info *info)
 {
-    load_header(segment, offset, &seen->header);
-    return (seen->header.flags & MPQ_FLAG_PAD) != 0 && plausible(segment, offset, min_seq, seen) &&
-           header_hash(&seen->header, mpq_header_seed(queue->hash_seed, segment->generation,
-                                                      offset)) == seen->header.header_hash;
+    load_header(segment, offset, &info->header);
+    return (info->header.flags & MPQ_FLAG_PAD) != 0 && plausible(segment, offset, min_seq, info) &&
+           header_hash(&info->header, mpq_header_seed(queue->hash_seed, segment->generation,
+                                                      offset)) == info->header.header_hash;
 }
 
 uint64_t mpq_frame_pads_before(const struct mpq_queue *queue, const struct mpq_segment *segment,
                                uint64_t from, uint64_t end, uint64_t min_seq, uint64_t *seq)
 {
     for (; from + MPQ_FRAME_HEADER <= end; from += MPQ_FRAME_ALIGN) {
-        struct mpq_frame_info seen;
-        if (!pad_at(queue, segment, from, min_seq, &seen))
+        struct mpq_frame_info info;
+        if (!pad_at(queue, segment, from, min_seq, &info))
             continue;
-        const uint64_t first = seen.header.seq;
-        uint64_t at = from + seen.extent;
-        while (at + MPQ_FRAME_HEADER <= end && pad_at(queue, segment, at, first, &seen))
-            at += seen.extent;
+        const uint64_t first = info.header.seq;
+        uint64_t at = from + info.extent;
+        while (at + MPQ_FRAME_HEADER <= end && pad_at(queue, segment, at, first, &info))
+            at += info.extent;
         if (at == end) {
             *seq = first;
             return from;
@@ -184,23 +182,23 @@ const uint8_t *mpq_extension_find(const uint8_t *ext, size_t ext_length, unsigne
 bool mpq_mark_claim_as_gap(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t offset,
                            const struct mpq_frame_info *first)
 {
-    /* It may have published between the look that found a claim and its death. The first frame is
-     * published last: READY there, after the death, means that everything is. */
+    /* The producer may have published after the caller read the frame and before it died. The
+     * first frame is published last, so if it is READY, the entire batch is. */
     if (mpq_state_decode(atomic_load(mpq_frame_state((void *)(segment->base + offset)))) ==
         MPQ_READY)
         return false;
     uint64_t offsets[MPQ_BATCH_MAX];
     uint32_t count = 0;
-    struct mpq_frame_info seen = *first;
+    struct mpq_frame_info info = *first;
     for (;;) {
         offsets[count++] = offset;
-        if ((seen.header.flags & MPQ_FLAG_BATCH) == 0 ||
-            (seen.header.flags & MPQ_FLAG_BATCH_LAST) != 0 || count == MPQ_BATCH_MAX)
+        if ((info.header.flags & MPQ_FLAG_BATCH) == 0 ||
+            (info.header.flags & MPQ_FLAG_BATCH_LAST) != 0 || count == MPQ_BATCH_MAX)
             break;
-        uint64_t seq = seen.header.seq;
-        offset += seen.extent;
-        if (mpq_frame_read(queue, segment, offset, seq + 1, &seen) != MPQ_FRAME_VALID ||
-            seen.header.seq != seq + 1 || seen.code == MPQ_PAD)
+        uint64_t seq = info.header.seq;
+        offset += info.extent;
+        if (mpq_frame_read(queue, segment, offset, seq + 1, &info) != MPQ_FRAME_VALID ||
+            info.header.seq != seq + 1 || info.code == MPQ_PAD)
             break;
     }
     while (count-- > 0) {

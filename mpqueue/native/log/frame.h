@@ -9,15 +9,15 @@
 #include "shm/meta.h"
 
 enum mpq_frame_result {
-    MPQ_FRAME_VALID, /* header whole (as read or with one flipped bit undone) */
-    MPQ_FRAME_END, /* too little room left in the segment for a header */
-    MPQ_FRAME_CORRUPT, /* no header here */
+    MPQ_FRAME_VALID, /* the header is valid, possibly after correcting one bit */
+    MPQ_FRAME_END, /* the rest of the segment is too small for a header */
+    MPQ_FRAME_CORRUPT, /* there is no valid header at this offset */
 };
 
 struct mpq_frame_info {
-    struct mpq_frame header; /* state as loaded (acquire) */
+    struct mpq_frame header; /* a copy; `state` was loaded with acquire ordering */
     uint64_t extent;
-    unsigned code; /* decoded state; PAD by flag */
+    unsigned code; /* the decoded state, or MPQ_PAD if MPQ_FLAG_PAD is set */
     bool corrected; /* one bit of the header was wrong */
 };
 
@@ -31,7 +31,7 @@ static inline uint64_t mpq_body_seed(uint64_t header_seed, uint64_t seq)
     return header_seed + seq * MPQ_SEED_SEQ;
 }
 
-/* As many lines as an item of 100 bytes has. Any address will do: it never faults. */
+/* Prefetches enough cache lines for a 100-byte item. An invalid address is harmless. */
 static MPQ_INLINE void mpq_prefetch_frame(const uint8_t *at)
 {
     __builtin_prefetch(at);
@@ -39,8 +39,9 @@ static MPQ_INLINE void mpq_prefetch_frame(const uint8_t *at)
     __builtin_prefetch(at + 128);
 }
 
-/* The usual frame: seq, published, without a due time, its header whole, ending by `end`. *header
- * is filled then. No says nothing: mpq_frame_read tells what lies there. */
+/* Returns true and fills in *header in the common case: the frame has sequence number `seq` and
+ * a valid header, is published and not delayed, and does not extend past `end`. After false, use
+ * mpq_frame_read to classify the frame. */
 static MPQ_INLINE bool mpq_frame_read_fast(const struct mpq_queue *queue,
                                            const struct mpq_segment *segment, uint64_t offset,
                                            uint64_t end, uint64_t seq, struct mpq_frame *header)
@@ -52,7 +53,7 @@ static MPQ_INLINE bool mpq_frame_read_fast(const struct mpq_queue *queue,
     const uint64_t state = atomic_load_explicit(mpq_frame_state(frame), memory_order_acquire);
     if (MPQ_STATE_CODE(state) != MPQ_READY)
         return false;
-    /* Word by word, so that they stay in registers. */
+    /* Load the fields word by word, so that they stay in registers. */
     const uint64_t sizes = xxh64_load64((uint8_t *)frame + offsetof(struct mpq_frame, length));
     const uint64_t words[3] = {frame->seq, sizes, frame->enqueued_at};
     *header = (struct mpq_frame){
@@ -72,32 +73,35 @@ static MPQ_INLINE bool mpq_frame_read_fast(const struct mpq_queue *queue,
                header->header_hash;
 }
 
-/* The nearest code within one flipped bit, else 0xFF. */
+/* Returns the state code, correcting a single-bit error, or 0xFF if the code is invalid. */
 unsigned mpq_state_decode(uint64_t state);
 
-/* Looks at an offset. last_seq: frames must have a seq >= min_seq (pads too). */
+/* Reads and verifies the header at `offset`. A sequence number below `min_seq` counts as
+ * corrupt. */
 enum mpq_frame_result mpq_frame_read(const struct mpq_queue *queue,
                                      const struct mpq_segment *segment, uint64_t offset,
-                                     uint64_t min_seq, struct mpq_frame_info *seen);
+                                     uint64_t min_seq, struct mpq_frame_info *info);
 bool mpq_body_is_valid(const struct mpq_queue *queue, const struct mpq_segment *segment,
                        uint64_t offset, const struct mpq_frame *header);
 
-/* From offset on, in steps of 32: the next frame with seq >= min_seq that is an item, a gap with a
- * whole header, or (live) a claim; limit bounds the scan. Returns its offset or 0. */
+/* Searches from `offset` to `limit` for a frame with seq >= min_seq that is an intact item, a
+ * gap or, if `live` is set, a claim. Returns its offset, or 0 if there is none. */
 uint64_t mpq_frame_scan(const struct mpq_queue *queue, const struct mpq_segment *segment,
                         uint64_t offset, uint64_t limit, uint64_t min_seq, bool live,
-                        struct mpq_frame_info *seen);
+                        struct mpq_frame_info *info);
 
-/* Its two halves: the next place ahead of `before` whose seq makes sense, or 0, which rules out
- * nearly all; and whether such a frame lies there. */
+/* The two steps of mpq_frame_scan. The first is a cheap filter that returns the next offset
+ * below `before` with a plausible sequence number, or 0. The second verifies the frame there. */
 uint64_t mpq_frame_next_candidate(const struct mpq_segment *segment, uint64_t offset,
                                   uint64_t before, uint64_t min_seq);
 bool mpq_frame_check_candidate(const struct mpq_queue *queue, const struct mpq_segment *segment,
                                uint64_t offset, uint64_t limit, uint64_t min_seq, bool live,
-                               struct mpq_frame_info *seen);
+                               struct mpq_frame_info *info);
 
-/* Padding that ends exactly at `end`, where such a frame begins: its offset, or 0, and its seq, the
- * first of those that whoever wrote it settled. Damage ahead of it took none of them. */
+/* Finds a run of padding frames that ends exactly at `end`. Returns its offset, or 0 if there is
+ * none, and stores its first sequence number in *seq. Numbers that the padding skips were
+ * settled when it was written, so they must not be counted as lost to corruption that precedes
+ * it. */
 uint64_t mpq_frame_pads_before(const struct mpq_queue *queue, const struct mpq_segment *segment,
                                uint64_t from, uint64_t end, uint64_t min_seq, uint64_t *seq);
 
@@ -106,8 +110,8 @@ static MPQ_INLINE void mpq_frame_header_write(const struct mpq_queue *queue,
                                               const struct mpq_frame *header)
 {
     struct mpq_frame *frame = (void *)(segment->base + offset);
-    /* Hashed and stored from registers: a load of what narrower stores have just left waits for
-     * them. body_hash comes with the body. */
+    /* Hash the fields from registers, because reading them back after narrower stores would
+     * stall the CPU. body_hash is written later, with the body. */
     const uint64_t sizes =
         header->length | (uint64_t)header->ext_length << 32 | (uint64_t)header->flags << 48;
     const uint64_t words[3] = {header->seq, sizes, header->enqueued_at};
@@ -121,9 +125,9 @@ static MPQ_INLINE void mpq_frame_header_write(const struct mpq_queue *queue,
     mpq_store(*mpq_frame_state(frame), header->state);
 }
 
-/* A dead claimant's frame, and the rest of its batch, become gaps: last to first. False: it had
- * published them, and nothing was changed. */
+/* Turns a dead producer's frame and the rest of its batch into gaps, from last to first. Returns
+ * false and changes nothing if the producer published them before it died. */
 bool mpq_mark_claim_as_gap(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t offset,
-                           const struct mpq_frame_info *seen);
+                           const struct mpq_frame_info *info);
 
 #endif

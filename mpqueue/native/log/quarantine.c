@@ -1,7 +1,8 @@
-/* quarantine.c - what is saved in corrupt/: damaged bytes, before they are passed, and files.
+/* quarantine.c - Save corrupt data in corrupt/ before it is skipped.
  *
- * I1 bounded: the oldest goes where a new one has no room. I2 nothing is removed, counted or
- * written that is not named as we name it; a link of that name is followed nowhere. */
+ * I1. The directory's size is limited. The oldest files are deleted to make space for new ones.
+ * I2. Only files with names that mpqueue generates are counted, written or deleted. Symbolic
+ *     links are never followed. */
 #include "log/quarantine.h"
 
 #include <fcntl.h>
@@ -25,7 +26,7 @@ bool mpq_quarantine_mkdir(struct mpq_queue *queue)
     return io->stat(io, mpq_dir_fd(queue), MPQ_QUARANTINE_DIR, &now) == 0 && S_ISDIR(now.st_mode);
 }
 
-struct shelf {
+struct usage {
     mpq_io *io;
     int dirfd;
     uint32_t files;
@@ -33,29 +34,29 @@ struct shelf {
     char oldest[96];
 };
 
-static int look_at(void *argument, const char *name)
+static int add_file(void *argument, const char *name)
 {
-    struct shelf *shelf = argument;
+    struct usage *usage = argument;
     struct stat now;
-    if (!mpq_name_is_quarantined(name) || strlen(name) >= sizeof shelf->oldest ||
-        shelf->io->stat(shelf->io, shelf->dirfd, name, &now) != 0)
+    if (!mpq_name_is_quarantined(name) || strlen(name) >= sizeof usage->oldest ||
+        usage->io->stat(usage->io, usage->dirfd, name, &now) != 0)
         return 0;
-    shelf->files++;
-    shelf->bytes += (uint64_t)now.st_size;
-    if (shelf->oldest[0] == '\0' || strcmp(name, shelf->oldest) < 0)
-        snprintf(shelf->oldest, sizeof shelf->oldest, "%s", name);
+    usage->files++;
+    usage->bytes += (uint64_t)now.st_size;
+    if (usage->oldest[0] == '\0' || strcmp(name, usage->oldest) < 0)
+        snprintf(usage->oldest, sizeof usage->oldest, "%s", name);
     return 0;
 }
 
-static bool make_room(struct mpq_queue *queue, int dirfd, uint64_t bytes)
+static bool evict_oldest(struct mpq_queue *queue, int dirfd, uint64_t bytes)
 {
     for (int rounds = 0; rounds < SAVED_FILES_MAX; rounds++) {
-        struct shelf shelf = {.io = queue->io, .dirfd = dirfd};
-        if (queue->io->list(queue->io, dirfd, look_at, &shelf) != 0)
+        struct usage usage = {.io = queue->io, .dirfd = dirfd};
+        if (queue->io->list(queue->io, dirfd, add_file, &usage) != 0)
             return false;
-        if (shelf.files < SAVED_FILES_MAX && shelf.bytes + bytes <= SAVED_BYTES_MAX)
+        if (usage.files < SAVED_FILES_MAX && usage.bytes + bytes <= SAVED_BYTES_MAX)
             return true;
-        if (shelf.oldest[0] == '\0' || queue->io->unlink(queue->io, dirfd, shelf.oldest) != 0)
+        if (usage.oldest[0] == '\0' || queue->io->unlink(queue->io, dirfd, usage.oldest) != 0)
             return false;
         mpq_counter_add(queue->control->corrupt_skipped, 1);
     }
@@ -73,7 +74,7 @@ void mpq_quarantine(struct mpq_queue *queue, const struct mpq_segment *segment, 
     int dirfd = -1;
     if (mpq_quarantine_mkdir(queue))
         dirfd = io->open(io, mpq_dir_fd(queue), MPQ_QUARANTINE_DIR, O_RDONLY | O_DIRECTORY, 0);
-    if (dirfd >= 0 && bytes <= SAVED_BYTES_MAX && make_room(queue, dirfd, bytes)) {
+    if (dirfd >= 0 && bytes <= SAVED_BYTES_MAX && evict_oldest(queue, dirfd, bytes)) {
         char name[96];
         snprintf(name, sizeof name, "%020llu-segment-%012llu-offset-%010llu",
                  (unsigned long long)io->wall_ns(io), (unsigned long long)segment->generation,

@@ -4,13 +4,14 @@
 
 #include "include/mpq.h"
 
-/* Saves bytes of a damaged extent; best effort, bounded, counted. */
+/* Copies the segment's bytes [from, to) into corrupt/. A failure only increments
+ * corrupt_skipped. */
 void mpq_quarantine(struct mpq_queue *queue, const struct mpq_segment *segment, uint64_t from,
                     uint64_t to);
 
 #define MPQ_QUARANTINE_DIR "corrupt"
 
-/* The directory is there, and is one. */
+/* Creates corrupt/ if necessary. Returns true if it exists and is a directory. */
 bool mpq_quarantine_mkdir(struct mpq_queue *queue);
 
 #endif

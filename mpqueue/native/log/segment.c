@@ -1,12 +1,17 @@
-/* segment.c - one segment file: its name, its mapping, its headers, and preparing it ahead.
+/* segment.c - Name, map and prepare segment files.
  *
- * Preparing, outside every lock: ring entry EMPTY -> PREPARING(me) -> PREPARED. The file is made
- * aside (new, or a kept one renamed to a name that only its preparer uses), gets its static
- * header, is synced, linked without replacing, and the directory is synced; only then PREPARED.
+ * The ring is the table in control that tracks segments by generation. A preparer is a member
+ * that sets up a segment before it is used. Holding no lock, it marks the ring entry PREPARING,
+ * creates or reuses a file under a temporary name, and syncs the header. It then links the file
+ * to its final name, syncs the directory and marks the entry PREPARED.
  *
- * I1 a name segment-<g> is complete and durable before anybody enters it. I2 the first link wins;
- * losers remove their own file; a linked name is removed only by reclaim. I3 a dead preparer is
- * taken over; out of patience with a living one, others prepare a file of their own. */
+ * I1. A segment's header and name are durable before the tail moves into it.
+ * I2. If preparers race, the first link() wins and the others delete their own files. Only
+ *     reclamation removes the name of a segment that is in use.
+ * I3. A dead preparer's entry is taken over. If a live preparer takes too long, waiters prepare
+ *     their own files.
+ *
+ * Model: tests/models/spin/segment.pml. */
 #include "log/segment.h"
 
 #include <errno.h>
@@ -24,7 +29,7 @@
 #include "shm/sigbus.h"
 #include "shm/wait.h"
 
-#define PATIENCE_NS (500 * MPQ_MS)
+#define PREPARER_TIMEOUT_NS (500 * MPQ_MS)
 #define BACKLOG_SEGMENTS 16u
 
 void mpq_segment_name(uint64_t generation, char name[MPQ_NAME_MAX])
@@ -53,14 +58,14 @@ static uint64_t segment_hash(const struct mpq_segment_header *header, uint64_t h
     return mpq_xxh64(header, offsetof(struct mpq_segment_header, hash), hash_seed);
 }
 
-/* The size that its static header states; 0 = neither copy holds. */
-static uint64_t stated_bytes(const struct mpq_queue *queue, const uint8_t *base,
-                             uint64_t generation)
+/* Returns the file size recorded in the static header, or 0 if neither copy is valid. */
+static uint64_t size_in_header(const struct mpq_queue *queue, const uint8_t *base,
+                               uint64_t generation)
 {
-    static const uint32_t places[2] = {MPQ_SEGMENT_HEADER_A, MPQ_SEGMENT_HEADER_B};
+    static const uint32_t offsets[2] = {MPQ_SEGMENT_HEADER_A, MPQ_SEGMENT_HEADER_B};
     for (int i = 0; i < 2; i++) {
         struct mpq_segment_header header;
-        memcpy(&header, base + places[i], sizeof header);
+        memcpy(&header, base + offsets[i], sizeof header);
         if (header.magic == MPQ_SEGMENT_MAGIC && header.generation == generation &&
             memcmp(header.uuid, queue->uuid, 16) == 0 &&
             header.hash == segment_hash(&header, queue->hash_seed))
@@ -72,14 +77,14 @@ static uint64_t stated_bytes(const struct mpq_queue *queue, const uint8_t *base,
 mpq_status mpq_segment_header_check(struct mpq_queue *queue, const uint8_t *base, uint64_t bytes,
                                     uint64_t generation)
 {
-    const uint64_t stated = stated_bytes(queue, base, generation);
+    const uint64_t stated = size_in_header(queue, base, generation);
     return stated != 0 && stated <= bytes ? MPQ_OK : MPQ_CORRUPT;
 }
 
 bool mpq_segment_matches_header(const struct mpq_queue *queue, const uint8_t *base, uint64_t bytes,
                                 uint64_t generation)
 {
-    return stated_bytes(queue, base, generation) == bytes;
+    return size_in_header(queue, base, generation) == bytes;
 }
 
 static uint64_t roll_hash(const struct mpq_roll *roll, uint64_t hash_seed, uint64_t generation)
@@ -102,9 +107,9 @@ void mpq_roll_write(struct mpq_queue *queue, struct mpq_segment *segment,
 bool mpq_roll_read(const struct mpq_queue *queue, const struct mpq_segment *segment,
                    struct mpq_roll *roll)
 {
-    static const uint32_t places[2] = {MPQ_SEGMENT_ROLL_A, MPQ_SEGMENT_ROLL_B};
+    static const uint32_t offsets[2] = {MPQ_SEGMENT_ROLL_A, MPQ_SEGMENT_ROLL_B};
     for (int i = 0; i < 2; i++) {
-        memcpy(roll, segment->base + places[i], sizeof *roll);
+        memcpy(roll, segment->base + offsets[i], sizeof *roll);
         if (roll->magic == MPQ_ROLL_MAGIC && roll->generation == segment->generation &&
             roll->base_seq <= MPQ_SEQ_MAX && roll->previous_seq <= MPQ_SEQ_MAX &&
             roll->hash == roll_hash(roll, queue->hash_seed, segment->generation))
@@ -129,14 +134,14 @@ void mpq_segment_release(struct mpq_segment *segment)
     segment->io->free(segment->io, segment);
 }
 
-/* A mapping marked random is read a page at a time. Asked for like this the pages stay single ones:
- * a later store dirties 4 KiB, not a large folio. */
+/* MADV_RANDOM disables readahead for the mapping. MADV_WILLNEED reads ahead without creating
+ * large folios, so a later store still dirties only one page. */
 void mpq_segment_prefetch(const struct mpq_segment *segment, uint64_t from, uint64_t to)
 {
     (void)segment->io->advise(segment->io, segment->base + from, to - from, MADV_WILLNEED);
 }
 
-static void forget(struct mpq_queue *queue, unsigned slot)
+static void evict_slot(struct mpq_queue *queue, unsigned slot)
 {
     struct mpq_segment *segment = queue->maps[slot];
     queue->maps[slot] = NULL;
@@ -147,37 +152,37 @@ void mpq_segments_evict_all(struct mpq_queue *queue)
 {
     for (unsigned i = 0; i < MPQ_MAX_MAPPINGS; i++)
         if (queue->maps[i] != NULL)
-            forget(queue, i);
+            evict_slot(queue, i);
 }
 
 void mpq_segment_evict(struct mpq_queue *queue, uint64_t generation)
 {
     MPQ_ASSERT_QUEUE_LOCKED(queue);
     if (mpq_segment_mapped(queue, generation) != NULL)
-        forget(queue, generation % MPQ_MAX_MAPPINGS);
+        evict_slot(queue, generation % MPQ_MAX_MAPPINGS);
 }
 
-/* Mappings of deleted files would pin their disk blocks in every process. Those of files that are
- * kept, or were reused, stay: under its next name the file's pages are mapped already. */
+/* Mappings of deleted files must be dropped to free their disk blocks. Mappings of kept or
+ * reused files remain, which saves page faults in the file's next generation. */
 void mpq_segments_evict_freed(struct mpq_queue *queue)
 {
     MPQ_ASSERT_QUEUE_LOCKED(queue);
     const uint64_t oldest = mpq_load(queue->control->oldest_generation);
-    const uint64_t most = mpq_load(queue->control->max_segments);
+    const uint64_t limit = mpq_load(queue->control->max_segments);
     for (unsigned i = 0; i < MPQ_MAX_MAPPINGS; i++) {
         const struct mpq_segment *segment = queue->maps[i];
         if (segment == NULL || segment->generation >= oldest)
             continue;
         const struct mpq_ring_entry *entry = mpq_ring_at(queue, segment->generation);
-        if (oldest - segment->generation > most ||
+        if (oldest - segment->generation > limit ||
             mpq_load(entry->generation) != segment->generation || mpq_load(entry->bytes) == 0)
-            forget(queue, i);
+            evict_slot(queue, i);
     }
 }
 
-/* Takes the mapping of a reused file out of the table, when nobody else refers to it. A mapped
- * inode is not given to another file, so that its number is proof. */
-static struct mpq_segment *mapped_before(struct mpq_queue *queue, const struct stat *now)
+/* If the table has an unreferenced mapping of this file from an earlier generation, removes and
+ * returns it. Comparing inode numbers is safe, because a mapped inode cannot be reassigned. */
+static struct mpq_segment *take_reusable_mapping(struct mpq_queue *queue, const struct stat *now)
 {
     const uint64_t oldest = mpq_load(queue->control->oldest_generation);
     for (unsigned i = 0; i < MPQ_MAX_MAPPINGS; i++) {
@@ -192,9 +197,9 @@ static struct mpq_segment *mapped_before(struct mpq_queue *queue, const struct s
     return NULL;
 }
 
-static mpq_status map_anew(struct mpq_queue *queue, uint64_t generation, int fd,
-                           const struct stat *now, struct mpq_segment **out,
-                           struct mpq_error *error)
+static mpq_status create_mapping(struct mpq_queue *queue, uint64_t generation, int fd,
+                                 const struct stat *now, struct mpq_segment **out,
+                                 struct mpq_error *error)
 {
     mpq_io *io = queue->io;
     struct mpq_segment *segment = io->alloc(io, sizeof *segment);
@@ -224,7 +229,7 @@ static mpq_status map_file(struct mpq_queue *queue, uint64_t generation, int fd,
     mpq_io *io = queue->io;
     struct stat now;
     if (io->fstat(io, fd, &now) != 0)
-        return mpq_fail_errno(error, "%s: cannot look at segment %llu", queue->path,
+        return mpq_fail_errno(error, "%s: cannot stat segment %llu", queue->path,
                               (unsigned long long)generation);
     if (now.st_size < (off_t)MPQ_SEGMENT_FIRST) {
         mpq_status status = mpq_fail(error, MPQ_CORRUPT, "%s: segment %llu was truncated",
@@ -233,30 +238,30 @@ static mpq_status map_file(struct mpq_queue *queue, uint64_t generation, int fd,
             error->generation = generation;
         return status;
     }
-    struct mpq_segment *segment = mapped_before(queue, &now);
-    const bool again = segment != NULL;
-    if (!again) {
-        mpq_status status = map_anew(queue, generation, fd, &now, &segment, error);
+    struct mpq_segment *segment = take_reusable_mapping(queue, &now);
+    const bool mapping_reused = segment != NULL;
+    if (!mapping_reused) {
+        mpq_status status = create_mapping(queue, generation, fd, &now, &segment, error);
         if (status != MPQ_OK)
             return status;
     }
-    /* Pages that went to the disk since they were made ready fault at the next store again: by a
-     * flush, or by the system while they lay in a backlog. */
-    if (again &&
+    /* Pages that were written back fault again on the next store, so they need another prefault.
+     * Assume writeback if the segment was flushed or was part of a long backlog. */
+    if (mapping_reused &&
         (MPQ_POSITION_GEN(mpq_load(queue->control->durable_position)) >= segment->generation ||
          generation - segment->generation > BACKLOG_SEGMENTS))
         memset(segment->prefaulted, 0, sizeof segment->prefaulted);
     segment->generation = generation;
     segment->flushed_before = false;
-    segment->read_ahead = again ? segment->bytes : 0;
+    segment->read_ahead = mapping_reused ? segment->bytes : 0;
     segment->epoch = 0;
     atomic_store(&segment->references, 1);
     *out = segment;
     return MPQ_OK;
 }
 
-/* A segment that was prepared and not entered, or passed because it could not be, owes nothing. */
-static bool owes_items(struct mpq_queue *queue, uint64_t generation)
+/* A segment has no items if the tail has not reached it, or skipped it because it was corrupt. */
+static bool may_contain_items(struct mpq_queue *queue, uint64_t generation)
 {
     return generation <= MPQ_POSITION_GEN(mpq_tail_position(queue->control)) &&
            (mpq_load(mpq_ring_at(queue, generation)->bytes) & MPQ_RING_CORRUPT) == 0;
@@ -276,11 +281,12 @@ struct mpq_segment *mpq_segment_map(struct mpq_queue *queue, uint64_t generation
     int fd = io->open(io, mpq_dir_fd(queue), name, O_RDWR, 0);
     if (fd < 0) {
         const int saved = errno;
-        const bool owes = queue->incarnation == 0 || owes_items(queue, generation);
-        /* Put in its place. What is behind a link may be the segment itself, moved: that is not
-         * given up, it is an error until somebody looks. */
-        if (saved == EISDIR || saved == ENXIO || (saved == ELOOP && !owes)) {
-            mpq_fail(error, MPQ_CORRUPT, "%s: %s is no file", queue->path, name);
+        const bool has_items = queue->incarnation == 0 || may_contain_items(queue, generation);
+        /* The name refers to something other than a regular file. A symbolic link may point to
+         * the real segment, so if it may have items, report an error instead of counting them as
+         * lost. */
+        if (saved == EISDIR || saved == ENXIO || (saved == ELOOP && !has_items)) {
+            mpq_fail(error, MPQ_CORRUPT, "%s: %s is not a regular file", queue->path, name);
             if (error != NULL)
                 error->generation = generation;
         } else if (saved != ENOENT) {
@@ -299,42 +305,43 @@ struct mpq_segment *mpq_segment_map(struct mpq_queue *queue, uint64_t generation
         return NULL;
     mpq_segments_evict_freed(queue);
     if (queue->maps[generation % MPQ_MAX_MAPPINGS] != NULL)
-        forget(queue, generation % MPQ_MAX_MAPPINGS);
+        evict_slot(queue, generation % MPQ_MAX_MAPPINGS);
     queue->maps[generation % MPQ_MAX_MAPPINGS] = segment;
     return segment;
 }
 
 /* ---- preparing */
 
-/* How many segments there are up to this one. */
+/* Returns the number of segments from the oldest through `generation`. */
 static uint64_t ring_used(const struct mpq_queue *queue, uint64_t generation)
 {
     return generation + 1 - mpq_load(queue->control->oldest_generation);
 }
 
-/* A producer may have segments up to the ring's bound less the one that is spared for copies which
- * make room. */
+/* Producers may use max_segments - 1 segments. The last one is reserved for relocating delayed
+ * items. */
 bool mpq_ring_has_space(const struct mpq_queue *queue, uint64_t generation)
 {
     return ring_used(queue, generation) <= (uint64_t)mpq_load(queue->control->max_segments) - 1;
 }
 
-/* A copy is longer than its original, but not twice as long: with a second spare segment, those of
- * any segment have room, also where a crash has closed the first one early. */
-static bool spare_room(const struct mpq_queue *queue, uint64_t generation)
+/* Relocation may use two segments more than producers. A copy is larger than its original but
+ * less than twice as large, so the copies from any one segment fit, even if a crash ended the
+ * first spare segment early. */
+static bool spare_available(const struct mpq_queue *queue, uint64_t generation)
 {
     return ring_used(queue, generation) <= (uint64_t)mpq_load(queue->control->max_segments) + 1;
 }
 
 static void preparing_name(struct mpq_queue *queue, char name[MPQ_NAME_MAX])
 {
-    static _Atomic uint32_t serial; /* only keeps names of one process apart */
+    static _Atomic uint32_t serial; /* makes names unique within this process */
     snprintf(name, MPQ_NAME_MAX, "preparing-%llu-%u", (unsigned long long)queue->incarnation,
              atomic_fetch_add(&serial, 1));
 }
 
-/* What a dead preparer left: only its process could go on with it. */
-static int sweep_dead(void *argument, const char *name)
+/* Deletes the directory entry if it is the temporary file of a dead preparer. */
+static int remove_if_orphaned(void *argument, const char *name)
 {
     struct mpq_queue *queue = argument;
     unsigned long long incarnation;
@@ -344,8 +351,9 @@ static int sweep_dead(void *argument, const char *name)
     return 0;
 }
 
-/* Takes a kept file for reuse: renamed to `name`, which only this process uses. */
-static int take_kept(struct mpq_queue *queue, uint64_t bytes, const char *name)
+/* Renames a file that was kept for reuse to `name`. Returns its descriptor, or -1 if none is
+ * usable. */
+static int reuse_kept_file(struct mpq_queue *queue, uint64_t bytes, const char *name)
 {
     struct mpq_control *control = queue->control;
     mpq_io *io = queue->io;
@@ -366,7 +374,8 @@ static int take_kept(struct mpq_queue *queue, uint64_t bytes, const char *name)
             continue;
         int fd = io->open(io, mpq_dir_fd(queue), name, O_RDWR, 0);
         struct stat now;
-        /* Views of it may live in a forked child: the exclusive lock proves that none do. */
+        /* A forked child may still have zero-copy views of the file, in which case locking
+         * fails. */
         if (fd >= 0 && io->lock(io, fd, F_WRLCK, MPQ_BYTE_VIEWS, 1) == 0 &&
             io->fstat(io, fd, &now) == 0 && (uint64_t)now.st_size == bytes &&
             io->lock(io, fd, F_UNLCK, MPQ_BYTE_VIEWS, 1) == 0)
@@ -379,18 +388,18 @@ static int take_kept(struct mpq_queue *queue, uint64_t bytes, const char *name)
     return -1;
 }
 
-static mpq_status make_file(struct mpq_queue *queue, uint64_t bytes, const char *name, int *out,
-                            struct mpq_error *error)
+static mpq_status create_file(struct mpq_queue *queue, uint64_t bytes, const char *name, int *out,
+                              struct mpq_error *error)
 {
     mpq_io *io = queue->io;
     int fd = io->open(io, mpq_dir_fd(queue), name, O_RDWR | O_CREAT | O_EXCL, 0600);
     if (fd < 0)
-        return mpq_fail_errno(error, "%s: cannot make a segment file", queue->path);
+        return mpq_fail_errno(error, "%s: cannot create a segment file", queue->path);
     struct stat now;
     if (io->chmod(io, fd, queue->initial_options.file_mode) != 0 ||
         io->allocate(io, fd, bytes) != 0 || io->fstat(io, fd, &now) != 0)
         goto failed;
-    if ((uint64_t)now.st_blocks * 512 < bytes) { /* emulated or compressed: not real room */
+    if ((uint64_t)now.st_blocks * 512 < bytes) { /* The filesystem did not reserve the blocks. */
         errno = ENOSPC;
         goto failed;
     }
@@ -404,8 +413,8 @@ failed:;
     return status;
 }
 
-/* Through a mapping, so that only these pages are synced: a reused file may have many dirty ones
- * that nobody needs any more. */
+/* Writes the headers through a mapping, so that msync can flush only these pages. A reused file
+ * may have many other dirty pages with obsolete data. */
 static int store_header(mpq_io *io, int fd, const struct mpq_segment_header *header,
                         const struct mpq_meta_slot *meta)
 {
@@ -427,11 +436,12 @@ static int store_header(mpq_io *io, int fd, const struct mpq_segment_header *hea
     return rc;
 }
 
-/* *named_bytes: of the file that has the name then, or 0 when the generation was used and freed
- * while this preparer stood still; the second look at it, here and in reclaim, follows the link, or
- * the store that frees it, and one of the two sees the other's. */
-static mpq_status name_file(struct mpq_queue *queue, int fd, uint64_t generation, uint64_t bytes,
-                            const char *name, uint64_t *named_bytes, struct mpq_error *error)
+/* Writes the header and links the file to its final name. Sets *installed_bytes to the size of
+ * the file with that name, or to 0 if the generation was used and reclaimed in the meantime.
+ * This function checks oldest_generation after linking, and reclamation checks the name after
+ * advancing oldest_generation, so one of the two always removes a late link. */
+static mpq_status install_file(struct mpq_queue *queue, int fd, uint64_t generation, uint64_t bytes,
+                               const char *name, uint64_t *installed_bytes, struct mpq_error *error)
 {
     mpq_io *io = queue->io;
     struct mpq_segment_header header;
@@ -455,19 +465,19 @@ static mpq_status name_file(struct mpq_queue *queue, int fd, uint64_t generation
                               (unsigned long long)generation);
     const bool linked = io->link(io, mpq_dir_fd(queue), name, final) == 0;
     if (!linked && errno != EEXIST)
-        return mpq_fail_errno(error, "%s: cannot name segment %llu", queue->path,
+        return mpq_fail_errno(error, "%s: cannot link segment %llu into place", queue->path,
                               (unsigned long long)generation);
     if (generation < atomic_load(&queue->control->oldest_generation)) {
         if (linked)
             (void)io->unlink(io, mpq_dir_fd(queue), final);
-        *named_bytes = 0;
+        *installed_bytes = 0;
         return MPQ_OK;
     }
     if (io->stat(io, mpq_dir_fd(queue), final, &now) != 0) {
-        *named_bytes = 0;
-        if (errno == ENOENT) /* somebody else's, and freed just now */
+        *installed_bytes = 0;
+        if (errno == ENOENT) /* Another preparer's file had the name and was just reclaimed. */
             return MPQ_OK;
-        return mpq_fail_errno(error, "%s: cannot look at %s", queue->path, final);
+        return mpq_fail_errno(error, "%s: cannot stat %s", queue->path, final);
     }
     if (io->sync(io, mpq_dir_fd(queue)) != 0) {
         int saved = errno;
@@ -476,12 +486,12 @@ static mpq_status name_file(struct mpq_queue *queue, int fd, uint64_t generation
         mpq_status status = mpq_fail_errno(error, "%s: cannot sync the directory", queue->path);
         return status == MPQ_OK ? MPQ_INTERNAL : MPQ_FLUSH_FAILED;
     }
-    *named_bytes = (uint64_t)now.st_size;
+    *installed_bytes = (uint64_t)now.st_size;
     return MPQ_OK;
 }
 
-/* After PREPARED nobody may find seqs without room below the mark. The generation's mark follows
- * its file, so that one without the other says that the file was taken away. */
+/* Raises seq_mark far enough to cover the claims in the new segment. generation_mark is raised
+ * only after the file exists, so recovery can conclude that a missing file was deleted. */
 static mpq_status raise_marks(struct mpq_queue *queue, uint64_t generation,
                               const struct mpq_call *call, struct mpq_error *error)
 {
@@ -509,20 +519,21 @@ static mpq_status build(struct mpq_queue *queue, uint64_t generation, uint64_t b
     mpq_status status = mpq_check_files_exist(queue, error);
     if (status != MPQ_OK)
         return status;
-    (void)io->list(io, mpq_dir_fd(queue), sweep_dead, queue); /* while others keep the queue open */
-    int fd = take_kept(queue, bytes, name);
+    /* Recovery cannot clean up while the queue stays open, so do it here. */
+    (void)io->list(io, mpq_dir_fd(queue), remove_if_orphaned, queue);
+    int fd = reuse_kept_file(queue, bytes, name);
     bool reused = fd >= 0;
     if (!reused)
-        status = make_file(queue, bytes, name, &fd, error);
+        status = create_file(queue, bytes, name, &fd, error);
     if (status != MPQ_OK)
         return status;
-    uint64_t named_bytes = bytes;
-    status = name_file(queue, fd, generation, bytes, name, &named_bytes, error);
+    uint64_t installed_bytes = bytes;
+    status = install_file(queue, fd, generation, bytes, name, &installed_bytes, error);
     io->close(io, fd);
     (void)io->unlink(io, mpq_dir_fd(queue), name);
-    if (status == MPQ_OK && named_bytes != 0)
+    if (status == MPQ_OK && installed_bytes != 0)
         status = raise_marks(queue, generation, call, error);
-    if (status != MPQ_OK || named_bytes == 0)
+    if (status != MPQ_OK || installed_bytes == 0)
         return status;
     atomic_fetch_add_explicit(reused ? &control->segments_reused : &control->segments_made, 1,
                               memory_order_relaxed);
@@ -530,11 +541,11 @@ static mpq_status build(struct mpq_queue *queue, uint64_t generation, uint64_t b
     uint64_t state = atomic_load(&entry->state);
     while (MPQ_STATE_CODE(state) != MPQ_RING_PREPARED ||
            mpq_load(entry->generation) != generation) {
-        /* Others entered it and it was freed meanwhile; kept under this name, it is reclaim's. */
+        /* The segment was used and reclaimed in the meantime, so leave its ring entry unchanged. */
         if (generation < atomic_load(&control->oldest_generation) ||
             (MPQ_STATE_CODE(state) == MPQ_RING_KEPT && mpq_load(entry->generation) == generation))
             break;
-        mpq_store(entry->bytes, named_bytes);
+        mpq_store(entry->bytes, installed_bytes);
         mpq_store(entry->freed_at, 0);
         mpq_store(entry->generation, generation);
         /* SYNC prepared: release here, acquire in mpq_ring_ready */
@@ -545,40 +556,42 @@ static mpq_status build(struct mpq_queue *queue, uint64_t generation, uint64_t b
     return MPQ_OK;
 }
 
-static bool take_entry(struct mpq_queue *queue, struct mpq_ring_entry *entry, uint64_t generation)
+static bool acquire_entry(struct mpq_queue *queue, struct mpq_ring_entry *entry,
+                          uint64_t generation)
 {
     uint64_t state = atomic_load(&entry->state);
     unsigned code = MPQ_STATE_CODE(state);
     if (code == MPQ_RING_PREPARED && mpq_load(entry->generation) == generation)
-        return false; /* just now, by somebody else */
+        return false; /* Another member has just prepared the segment. */
     if (code == MPQ_RING_PREPARING && !mpq_member_is_dead(queue, MPQ_STATE_INC(state)))
         return false;
     return atomic_compare_exchange_strong(&entry->state, &state,
                                           MPQ_STATE(queue->incarnation, MPQ_RING_PREPARING));
 }
 
-static void give_entry_back(struct mpq_queue *queue, struct mpq_ring_entry *entry)
+static void release_entry(struct mpq_queue *queue, struct mpq_ring_entry *entry)
 {
     uint64_t state = MPQ_STATE(queue->incarnation, MPQ_RING_PREPARING);
     (void)atomic_compare_exchange_strong(&entry->state, &state, MPQ_STATE(0, MPQ_RING_EMPTY));
 }
 
-/* The ring is full. Segments ahead of the tail may be empty and too small for a large item. */
+/* Reports that the ring is full. The message also counts the empty segments after the tail,
+ * which may be too small for an oversized item. */
 static mpq_status ring_full(struct mpq_queue *queue, uint64_t generation, uint64_t bytes,
                             struct mpq_error *error)
 {
     const uint64_t tail = MPQ_POSITION_GEN(mpq_tail_position(queue->control));
     const uint64_t oldest = mpq_load(queue->control->oldest_generation);
-    char own[128] = "";
+    char detail[128] = "";
     if (bytes > queue->segment_size)
-        snprintf(own, sizeof own, "; this item needs one of its own, of %llu bytes",
+        snprintf(detail, sizeof detail, "; this item needs its own segment of %llu bytes",
                  (unsigned long long)bytes);
     mpq_fail(error, MPQ_FULL,
-             "%s: full: no new segment, as max_segments is %u, one stays free, and %llu are in use "
-             "up to the newest item, %llu ahead of it%s; consume and ack, or raise max_segments",
+             "%s: full: max_segments is %u (1 reserved, %llu in use, %llu preallocated)%s; consume "
+             "and ack items, or raise max_segments",
              queue->path, mpq_load(queue->control->max_segments),
              (unsigned long long)(tail >= oldest ? tail + 1 - oldest : 0),
-             (unsigned long long)(generation > tail ? generation - tail - 1 : 0), own);
+             (unsigned long long)(generation > tail ? generation - tail - 1 : 0), detail);
     if (error != NULL)
         error->reason = MPQ_FULL_RING;
     return MPQ_FULL;
@@ -590,28 +603,28 @@ static mpq_status prepare(struct mpq_queue *queue, uint64_t generation, uint64_t
     MPQ_ASSERT_MAY_SLEEP(queue);
     struct mpq_control *control = queue->control;
     struct mpq_ring_entry *entry = mpq_ring_at(queue, generation);
-    uint64_t patience = 0;
+    uint64_t deadline = 0;
     for (;;) {
         if (mpq_ring_ready(queue, generation) && (spare || !mpq_ring_is_spare(queue, generation)))
             return MPQ_OK;
-        if (!(spare ? spare_room : mpq_ring_has_space)(queue, generation))
+        if (!(spare ? spare_available : mpq_ring_has_space)(queue, generation))
             return ring_full(queue, generation, bytes, error);
         uint64_t now = queue->io->monotonic_ns(queue->io);
-        if (patience == 0)
-            patience = now + PATIENCE_NS;
-        bool owned = take_entry(queue, entry, generation);
-        if (owned || now >= patience) {
+        if (deadline == 0)
+            deadline = now + PREPARER_TIMEOUT_NS;
+        bool owned = acquire_entry(queue, entry, generation);
+        if (owned || now >= deadline) {
             mpq_status status = build(queue, generation, bytes, call, error);
             if (owned && status != MPQ_OK)
-                give_entry_back(queue, entry);
+                release_entry(queue, entry);
             mpq_wake(queue, &control->segment_event, &control->segment_waiting);
             return status;
         }
         struct mpq_waiter waiter = mpq_wait_arm(&control->segment_event, &control->segment_waiting);
         if (mpq_ring_ready(queue, generation))
             return MPQ_OK;
-        const struct mpq_call slice = {UINT64_MAX, call->check, call->arg};
-        mpq_status status = mpq_wait_sleep(queue, &waiter, &slice, 20 * MPQ_MS, error);
+        const struct mpq_call unbounded = {UINT64_MAX, call->check, call->arg};
+        mpq_status status = mpq_wait_sleep(queue, &waiter, &unbounded, 20 * MPQ_MS, error);
         if (status != MPQ_OK)
             return status;
     }
@@ -626,8 +639,8 @@ mpq_status mpq_segment_prepare(struct mpq_queue *queue, uint64_t generation, uin
 mpq_status mpq_segment_prepare_spare(struct mpq_queue *queue, uint64_t generation, uint64_t bytes,
                                      const struct mpq_call *call, struct mpq_error *error)
 {
-    if (!mpq_ring_has_space(queue,
-                            generation)) /* before it is there: producers must not enter it */
+    /* Mark the segment as spare before it exists, so that producers cannot start using it. */
+    if (!mpq_ring_has_space(queue, generation))
         mpq_atomic_max(&queue->control->spare_generation, generation);
     return prepare(queue, generation, bytes, true, call, error);
 }

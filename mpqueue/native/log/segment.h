@@ -6,28 +6,29 @@
 
 #include "shm/handle.h"
 
-#define MPQ_RING_CORRUPT 1ULL /* bit of ring entry bytes: never reuse the file */
+#define MPQ_RING_CORRUPT 1ULL /* flag in mpq_ring_entry.bytes that prevents reuse of the file */
 
 void mpq_segment_name(uint64_t generation, char name[MPQ_NAME_MAX]);
 bool mpq_segment_parse_name(const char *name, uint64_t *generation);
 
-/* Mapped and verified, from the table or made now. queue->mutex held; no header lock. The table
- * owns the reference. */
+/* Returns the segment's mapping, creating it if necessary, or NULL on error. The mapping table
+ * owns the reference. The caller holds queue->mutex but not the header lock. */
 struct mpq_segment *mpq_segment_map(struct mpq_queue *queue, uint64_t generation,
                                     struct mpq_error *error);
 
-/* Only what is mapped already. */
+/* Returns the segment's existing mapping, or NULL if it is not mapped. */
 static inline struct mpq_segment *mpq_segment_mapped(struct mpq_queue *queue, uint64_t generation)
 {
     struct mpq_segment *segment = queue->maps[generation % MPQ_MAX_MAPPINGS];
     return segment != NULL && segment->generation == generation ? segment : NULL;
 }
 
-/* Has these pages read together; a fault then maps several of them. */
+/* Starts reading the byte range into the page cache, so that one page fault can map several
+ * pages. */
 void mpq_segment_prefetch(const struct mpq_segment *segment, uint64_t from, uint64_t to);
 void mpq_segments_evict_all(struct mpq_queue *queue);
 
-/* Those of segments that were freed and not kept for reuse. */
+/* Drops the mappings of segments that were reclaimed and not kept for reuse. */
 void mpq_segments_evict_freed(struct mpq_queue *queue);
 mpq_status mpq_segment_header_check(struct mpq_queue *queue, const uint8_t *base, uint64_t bytes,
                                     uint64_t generation);
@@ -36,17 +37,19 @@ void mpq_roll_write(struct mpq_queue *queue, struct mpq_segment *segment,
 bool mpq_roll_read(const struct mpq_queue *queue, const struct mpq_segment *segment,
                    struct mpq_roll *roll);
 
-/* Makes generation's file ready to be entered. Blocking; nothing held. MPQ_FULL(ring) when the
- * ring has no room for it. */
+/* Ensures that the segment is ready for use. This can block, so the caller must hold no locks.
+ * Returns MPQ_FULL with reason MPQ_FULL_RING if max_segments allows no further segment. */
 mpq_status mpq_segment_prepare(struct mpq_queue *queue, uint64_t generation, uint64_t bytes,
                                const struct mpq_call *call, struct mpq_error *error);
 
-/* The same for a copy that makes room: one of the spare ones will do. */
+/* Like mpq_segment_prepare, but may use the spare segments reserved for relocating delayed
+ * items. */
 mpq_status mpq_segment_prepare_spare(struct mpq_queue *queue, uint64_t generation, uint64_t bytes,
                                      const struct mpq_call *call, struct mpq_error *error);
 bool mpq_ring_has_space(const struct mpq_queue *queue, uint64_t generation);
 
-/* It was made for copies that make room, and until they have made some it is theirs. */
+/* Returns true if the segment is reserved for relocated items. Producers can use it once enough
+ * older segments have been reclaimed. */
 static inline bool mpq_ring_is_spare(const struct mpq_queue *queue, uint64_t generation)
 {
     return MPQ_UNLIKELY(mpq_load(queue->control->spare_generation) >= generation) &&
@@ -58,7 +61,7 @@ static inline struct mpq_ring_entry *mpq_ring_at(const struct mpq_queue *queue, 
     return &queue->ring[generation % MPQ_RING];
 }
 
-/* Prepared and of this generation: may be entered. */
+/* Returns true if the segment is prepared, so that the tail may move into it. */
 static inline bool mpq_ring_ready(const struct mpq_queue *queue, uint64_t generation)
 {
     const struct mpq_ring_entry *entry = mpq_ring_at(queue, generation);
@@ -67,14 +70,15 @@ static inline bool mpq_ring_ready(const struct mpq_queue *queue, uint64_t genera
     return MPQ_STATE_CODE(state) == MPQ_RING_PREPARED && mpq_load(entry->generation) == generation;
 }
 
-/* The static header holds, and states this very size: neither cut nor longer than it was made. */
+/* Returns true if the static header is valid and records a file size of exactly `bytes`. */
 bool mpq_segment_matches_header(const struct mpq_queue *queue, const uint8_t *base, uint64_t bytes,
                                 uint64_t generation);
 
-/* Out of the table of mappings. queue->mutex held, or alone. */
+/* Removes a segment from the mapping table. The caller holds queue->mutex or has exclusive
+ * access. */
 void mpq_segment_evict(struct mpq_queue *queue, uint64_t generation);
 
-/* Of what was first put into that segment. */
+/* Returns the epoch in which the segment was written, or the current epoch if that is unknown. */
 static inline uint64_t mpq_segment_epoch(const struct mpq_queue *queue, struct mpq_segment *segment)
 {
     struct mpq_roll roll;

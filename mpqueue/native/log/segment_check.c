@@ -1,11 +1,11 @@
-/* segment_check.c - what lies under a segment's name and is no segment.
+/* segment_check.c - Detect and quarantine preallocated segment files that were truncated,
+ * overwritten or replaced before their first use.
  *
- * A file that was prepared and never entered owes nobody anything, but may be cut short,
- * overwritten or replaced like any other. Who opens alone takes it away and it is made anew; while
- * others live, claims pass its generation (claim.c): a name that may be mapped is not given to a
- * second file.
+ * Such a file contains no items. An exclusive open removes it, so that it is created again.
+ * While the queue is open, producers skip its generation instead (see producer/claim.c), because
+ * other processes may already have mapped the file.
  *
- * I1 nothing that may hold something is destroyed: only an empty file is. */
+ * I1. Only empty files are deleted. All others are moved to corrupt/. */
 #include "log/segment_check.h"
 
 #include <errno.h>
@@ -42,16 +42,16 @@ enum mpq_intact mpq_segment_intact(struct mpq_queue *queue, uint64_t generation)
 bool mpq_segment_quarantine(struct mpq_queue *queue, uint64_t generation)
 {
     mpq_io *io = queue->io;
-    char name[MPQ_NAME_MAX], kept[96];
+    char name[MPQ_NAME_MAX], target[96];
     struct stat now;
     mpq_segment_name(generation, name);
     if (io->stat(io, mpq_dir_fd(queue), name, &now) != 0)
         return errno == ENOENT;
     if (S_ISREG(now.st_mode) && now.st_size == 0)
         return io->unlink(io, mpq_dir_fd(queue), name) == 0;
-    snprintf(kept, sizeof kept, MPQ_QUARANTINE_DIR "/%020llu-%s",
+    snprintf(target, sizeof target, MPQ_QUARANTINE_DIR "/%020llu-%s",
              (unsigned long long)io->wall_ns(io), name);
-    if (!mpq_quarantine_mkdir(queue) || io->rename(io, mpq_dir_fd(queue), name, kept) != 0)
+    if (!mpq_quarantine_mkdir(queue) || io->rename(io, mpq_dir_fd(queue), name, target) != 0)
         return false;
     mpq_counter_add(queue->control->corrupt_saved, 1);
     return true;

@@ -7,11 +7,11 @@
 
 enum mpq_intact { MPQ_INTACT_NO, MPQ_INTACT_YES, MPQ_INTACT_UNKNOWN };
 
-/* Is what has that name a segment as it was prepared? */
+/* Checks that the segment is a regular file with a valid header and its original size. */
 enum mpq_intact mpq_segment_intact(struct mpq_queue *queue, uint64_t generation);
 
-/* Takes what has that name away: into corrupt/, or for good where it is an empty file. True: the
- * name is free. */
+/* Moves the segment file to corrupt/, or deletes it if it is empty. Returns true if its name is
+ * now unused. */
 bool mpq_segment_quarantine(struct mpq_queue *queue, uint64_t generation);
 
 #endif

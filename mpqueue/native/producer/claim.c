@@ -1,12 +1,17 @@
-/* claim.c - 1 claim, 2 write, 3 publish.
+/* claim.c - The three steps of a put: claim frames, write their bodies and publish them.
  *
- * Claim, under the header lock: frame headers are written CLAIMED beyond the tail, then one
- * selector store moves the tail. Killed before it: nothing happened. Between claim and publish
- * there is one straight path: no wait, no lock, no signal check.
+ * To claim, a producer holds the header lock, writes CLAIMED frame headers after the tail, and
+ * advances the tail with a single store. If it dies before that store, the queue is unchanged.
+ * To publish, it changes the frames to READY. It does not wait, acquire locks or check for
+ * signals between the two steps. To roll is to move the tail into the next segment.
  *
- * I1 every frame below the tail has a whole header. I2 seqs are dense and never reused within an
- * epoch. I3 CLAIMED(me) -> READY is a CAS of its own claimant; CLAIMED(n) -> GAP is made by others
- * only when n is dead. I4 limits are exact: they are checked where the tail moves. */
+ * I1. Every frame below the tail has a complete header.
+ * I2. Within an epoch, sequence numbers are consecutive and never reused.
+ * I3. Only the claiming producer changes a frame from CLAIMED to READY. Other members change it
+ *     to GAP only after that producer has died.
+ * I4. Limits are exact, because they are checked under the lock that advances the tail.
+ *
+ * Model: tests/models/spin/claim.pml. */
 #include "producer/claim.h"
 
 #include <string.h>
@@ -24,19 +29,18 @@
 #include "log/segment.h"
 #include "producer/dedup.h"
 
-#define STAMP_TICKS (1u << 15) /* some 10 us */
+#define STAMP_TICKS (1u << 15) /* about 10 us */
 #define PREFETCH_BYTES 512u
-#define ENTER_MAX 16u /* segments that one claim may roll over */
+#define ROLL_MAX 16u /* maximum number of segments by which one claim advances the tail */
 
 static uint64_t extent_of(const struct mpq_item_in *item)
 {
     return MPQ_FRAME_EXTENT(item->ext_length, item->length);
 }
 
-/* Wall clock, at most STAMP_TICKS old: the clock costs a twentieth of a put, a look at the
- * processor's counter a quarter of that. Whoever puts at leisure reads the clock each time.
- * queue->mutex is held. */
-static MPQ_INLINE uint64_t stamp(struct mpq_queue *queue)
+/* Returns the wall clock time, cached for up to STAMP_TICKS on x86-64. Reading the clock takes
+ * about 5% of a put, and reading the CPU's time stamp counter is four times cheaper. */
+static MPQ_INLINE uint64_t timestamp(struct mpq_queue *queue)
 {
     MPQ_ASSERT_QUEUE_LOCKED(queue);
 #ifdef __x86_64__
@@ -49,79 +53,83 @@ static MPQ_INLINE uint64_t stamp(struct mpq_queue *queue)
     return queue->stamp_ns;
 }
 
-static MPQ_INLINE mpq_status refused(struct mpq_queue *queue, enum mpq_claim_kind terms,
-                                     struct mpq_error *error)
+static MPQ_INLINE mpq_status check_accepting(struct mpq_queue *queue,
+                                             enum mpq_claim_kind claim_kind,
+                                             struct mpq_error *error)
 {
     struct mpq_control *control = queue->control;
     if (MPQ_UNLIKELY(mpq_load(queue->removed) != 0))
         return mpq_fail(error, MPQ_REMOVED,
-                        "%s: its files were deleted or replaced while it was open; close every "
-                        "process that has it open, then open it again",
+                        "%s: queue files were deleted or replaced while in use; close the queue in "
+                        "every process, then open it again",
                         queue->path);
     if (mpq_load(control->fault) != 0)
-        return mpq_fail(
-            error, MPQ_INTERNAL,
-            "%s: an invariant was broken (a lock byte was lost, or memory of a queue file "
-            "vanished); close every process that has it open and open it again",
-            queue->path);
+        return mpq_fail(error, MPQ_INTERNAL,
+                        "%s: the queue's shared state is inconsistent (a process lost its file "
+                        "lock, or a queue file was truncated or overwritten); close the queue in "
+                        "every process, then open it again",
+                        queue->path);
     if (mpq_load(control->poison_errno) != 0)
         return mpq_fail_poisoned(queue, error);
-    if (mpq_load(control->sealed) != 0 && terms == MPQ_CLAIM_PUT)
+    if (mpq_load(control->sealed) != 0 && claim_kind == MPQ_CLAIM_PUT)
         return mpq_fail(error, MPQ_SEALED,
-                        "%s: the queue is sealed: no more puts; `mpqueue seal --undo` lifts it",
+                        "%s: the queue is sealed and accepts no more puts; call unseal() or run "
+                        "`mpqueue seal --undo`",
                         queue->path);
-    if (mpq_load(queue->shutdown) != MPQ_SHUTDOWN_NONE && terms == MPQ_CLAIM_PUT)
-        return mpq_fail(error, MPQ_SEALED,
-                        "%s: this handle was shut down: no more puts; open the queue again",
-                        queue->path);
+    if (mpq_load(queue->shutdown) != MPQ_SHUTDOWN_NONE && claim_kind == MPQ_CLAIM_PUT)
+        return mpq_fail(
+            error, MPQ_SEALED,
+            "%s: this handle was shut down and accepts no more puts; open the queue again",
+            queue->path);
     return MPQ_OK;
 }
 
-static mpq_status full(struct mpq_queue *queue, uint32_t reason, struct mpq_error *error)
+static mpq_status fail_full(struct mpq_queue *queue, uint32_t reason, struct mpq_error *error)
 {
     const char *option = reason == MPQ_FULL_CAPACITY ? "capacity" : "max_bytes";
     uint64_t bound = reason == MPQ_FULL_CAPACITY ? mpq_load(queue->control->capacity)
                                                  : mpq_load(queue->control->max_bytes);
-    mpq_fail(error, MPQ_FULL, "%s: full: %s is %llu; consume and ack, or raise it", queue->path,
-             option, (unsigned long long)bound);
+    mpq_fail(error, MPQ_FULL, "%s: full: %s is %llu; consume and ack items, or raise the limit",
+             queue->path, option, (unsigned long long)bound);
     if (error != NULL)
         error->reason = reason;
     return MPQ_FULL;
 }
 
-static mpq_status later_left(struct mpq_queue *queue, const struct mpq_tail_snapshot *tail,
-                             const struct mpq_claim *claim, struct mpq_error *error)
+static mpq_status check_delayed_limit(struct mpq_queue *queue, const struct mpq_tail_snapshot *tail,
+                                      const struct mpq_claim *claim, struct mpq_error *error)
 {
-    const uint64_t most = mpq_max_delayed(queue->initial_options.ack_window, claim->kind);
+    const uint64_t limit = mpq_max_delayed(queue->initial_options.ack_window, claim->kind);
     const struct mpq_consumer_snapshot consumer = mpq_consumer_record_read(queue->control);
-    const uint64_t over = consumer.scheduled + consumer.due;
-    const uint64_t waiting = tail->scheduled > over ? tail->scheduled - over : 0;
-    if (waiting + claim->scheduled <= most)
+    const uint64_t no_longer_delayed = consumer.scheduled + consumer.due;
+    const uint64_t waiting =
+        tail->scheduled > no_longer_delayed ? tail->scheduled - no_longer_delayed : 0;
+    if (waiting + claim->scheduled <= limit)
         return MPQ_OK;
     mpq_fail(error, MPQ_FULL,
-             "%s: full: %llu items wait for their time, and half of ack_window (%llu) may; put it "
-             "later, or init a queue with a larger ack_window",
-             queue->path, (unsigned long long)waiting, (unsigned long long)most);
+             "%s: full: %llu items are delayed, and ack_window limits delayed items to %llu; try "
+             "again later, or create a queue with a larger ack_window",
+             queue->path, (unsigned long long)waiting, (unsigned long long)limit);
     if (error != NULL)
         error->reason = MPQ_FULL_SCHEDULED;
     return MPQ_FULL;
 }
 
-/* The tail lies in a segment that is there to make room. */
-static mpq_status pinned(struct mpq_queue *queue, struct mpq_error *error)
+/* Reports that the tail is in a spare segment, which is reserved for relocating delayed items. */
+static mpq_status fail_pinned(struct mpq_queue *queue, struct mpq_error *error)
 {
     mpq_fail(error, MPQ_FULL,
-             "%s: full: what waits for its time in the oldest segments is moved away by the "
-             "consumer, which makes room; wait for it, start one, or raise max_segments",
+             "%s: full: delayed items occupy the oldest segments until the consumer relocates "
+             "them; make sure that a consumer is running and try again, or raise max_segments",
              queue->path);
     if (error != NULL)
         error->reason = MPQ_FULL_PINNED;
     return MPQ_FULL;
 }
 
-static MPQ_INLINE mpq_status room_left(struct mpq_queue *queue,
-                                       const struct mpq_tail_snapshot *tail, uint32_t count,
-                                       uint64_t bytes, struct mpq_error *error)
+static MPQ_INLINE mpq_status check_capacity(struct mpq_queue *queue,
+                                            const struct mpq_tail_snapshot *tail, uint32_t count,
+                                            uint64_t bytes, struct mpq_error *error)
 {
     struct mpq_control *control = queue->control;
     uint64_t capacity = mpq_load(control->capacity), max_bytes = mpq_load(control->max_bytes);
@@ -135,25 +143,26 @@ static MPQ_INLINE mpq_status room_left(struct mpq_queue *queue,
                         ? tail->bytes - consumer.totals.settled_bytes
                         : 0;
     if (capacity != 0 && items + count > capacity)
-        return full(queue, MPQ_FULL_CAPACITY, error);
+        return fail_full(queue, MPQ_FULL_CAPACITY, error);
     if (max_bytes != 0 && used + bytes > max_bytes)
-        return full(queue, MPQ_FULL_BYTES, error);
+        return fail_full(queue, MPQ_FULL_BYTES, error);
     return MPQ_OK;
 }
 
-static MPQ_INLINE mpq_status bounds(struct mpq_queue *queue, const struct mpq_tail_snapshot *tail,
-                                    uint32_t count, uint64_t bytes, const struct mpq_claim *claim,
-                                    struct mpq_error *error)
+static MPQ_INLINE mpq_status check_limits(struct mpq_queue *queue,
+                                          const struct mpq_tail_snapshot *tail, uint32_t count,
+                                          uint64_t bytes, const struct mpq_claim *claim,
+                                          struct mpq_error *error)
 {
     if (MPQ_UNLIKELY(claim->kind == MPQ_CLAIM_RELOCATE))
         return MPQ_OK;
     mpq_status status = MPQ_OK;
     if (MPQ_LIKELY(claim->kind == MPQ_CLAIM_PUT))
-        status = room_left(queue, tail, count, bytes, error);
+        status = check_capacity(queue, tail, count, bytes, error);
     if (status == MPQ_OK && mpq_ring_is_spare(queue, MPQ_POSITION_GEN(tail->position)))
-        status = pinned(queue, error);
+        status = fail_pinned(queue, error);
     if (status == MPQ_OK && MPQ_UNLIKELY(claim->scheduled != 0))
-        status = later_left(queue, tail, claim, error);
+        status = check_delayed_limit(queue, tail, claim, error);
     return status;
 }
 
@@ -161,22 +170,22 @@ static void touch(struct mpq_segment *segment, uint64_t offset, uint64_t bytes)
 {
     if (offset < MPQ_SEGMENT_FIRST || offset + bytes + MPQ_FRAME_HEADER > segment->bytes)
         return;
-    /* Or-ing nothing into a word is harmless whoever owns it. */
+    /* An atomic OR with 0 faults the page in without disturbing concurrent writers. */
     for (uint64_t at = offset; at < offset + bytes; at += MPQ_PAGE)
         atomic_fetch_or_explicit((_Atomic uint64_t *)(void *)(segment->base + at), 0,
                                  memory_order_relaxed);
 }
 
-/* A page that was just flushed, or never touched, faults at the next store: better here than
- * under the lock. Under sync and group the flush has just cleaned the tail's page; under none and
- * interval pages are made ready in chunks, after a claim. */
-static MPQ_INLINE void touch_before(struct mpq_queue *queue, uint64_t bytes, uint32_t count)
+/* Takes the page fault at the tail before the header lock is acquired. Under the sync and group
+ * policies, the last flush has write-protected that page. Under none and interval,
+ * mpq_prefault_ahead has already covered all but large claims. */
+static MPQ_INLINE void prefault_tail(struct mpq_queue *queue, uint64_t bytes, uint32_t count)
 {
     if (!mpq_visible_is_durable(queue) && bytes <= MPQ_PREFAULT_BYTES / 2)
         return;
     const uint64_t position = mpq_tail_position(queue->control);
     struct mpq_segment *active = mpq_segment_mapped(queue, MPQ_POSITION_GEN(position));
-    if (active != NULL) /* headers alone are written under the lock */
+    if (active != NULL) /* Only frame headers are written under the lock. */
         touch(active, MPQ_POSITION_OFF(position), count == 1 ? MPQ_FRAME_HEADER : bytes);
 }
 
@@ -185,15 +194,15 @@ void mpq_prefault_ahead(struct mpq_queue *queue, const struct mpq_claim *claim)
     MPQ_ASSERT_HEADER_UNLOCKED(queue);
     struct mpq_segment *segment = claim->segment;
     const uint64_t next = claim->offset + claim->bytes + MPQ_PAGE;
-    const uint64_t part = next / MPQ_PREFAULT_BYTES;
-    if (part >= MPQ_PREFAULT_MAX_CHUNKS || mpq_visible_is_durable(queue))
+    const uint64_t chunk = next / MPQ_PREFAULT_BYTES;
+    if (chunk >= MPQ_PREFAULT_MAX_CHUNKS || mpq_visible_is_durable(queue))
         return;
-    uint64_t *word = &segment->prefaulted[part / 64];
-    const uint64_t bit = 1ULL << part % 64;
+    uint64_t *word = &segment->prefaulted[chunk / 64];
+    const uint64_t bit = 1ULL << chunk % 64;
     if (MPQ_LIKELY((*word & bit) != 0))
         return;
     *word |= bit;
-    const uint64_t from = part * MPQ_PREFAULT_BYTES;
+    const uint64_t from = chunk * MPQ_PREFAULT_BYTES;
     if (from < segment->bytes)
         mpq_prefault_for_write(queue->io, segment->base + from,
                                mpq_min64(MPQ_PREFAULT_BYTES, segment->bytes - from));
@@ -227,10 +236,13 @@ static void enter_segment(struct mpq_queue *queue, struct mpq_segment *segment,
     mpq_roll_write(queue, segment, &record);
 }
 
-/* Where the claim goes. MPQ_AGAIN with claim->need when something must be made first. */
-static MPQ_INLINE mpq_status place(struct mpq_queue *queue, const struct mpq_tail_snapshot *tail,
-                                   uint64_t bytes, struct mpq_claim *claim,
-                                   uint64_t generations[ENTER_MAX + 1])
+/* Chooses the claim's segment and offset, and lists the segments to roll into in `generations`,
+ * terminated by 0. Returns MPQ_AGAIN if claim->need_generation must first be prepared
+ * (MPQ_NEED_SEGMENT) or mapped (MPQ_NEED_NOTHING). */
+static MPQ_INLINE mpq_status find_position(struct mpq_queue *queue,
+                                           const struct mpq_tail_snapshot *tail, uint64_t bytes,
+                                           struct mpq_claim *claim,
+                                           uint64_t generations[ROLL_MAX + 1])
 {
     const uint64_t generation = MPQ_POSITION_GEN(tail->position);
     const uint64_t offset = MPQ_POSITION_OFF(tail->position);
@@ -247,11 +259,11 @@ static MPQ_INLINE mpq_status place(struct mpq_queue *queue, const struct mpq_tai
             return MPQ_OK;
         }
     }
-    /* Roll: into the next segment, or over it when the item needs one of its own size. */
+    /* Roll into the next segment, skipping any that are too small for the claim. */
     uint64_t need = MPQ_SEGMENT_FIRST + bytes;
     need = need <= queue->segment_size ? queue->segment_size
                                        : (need + MPQ_PAGE - 1) & ~(uint64_t)(MPQ_PAGE - 1);
-    for (unsigned i = 0; i < ENTER_MAX; i++) {
+    for (unsigned i = 0; i < ROLL_MAX; i++) {
         uint64_t next = generation + 1 + i;
         if (!mpq_ring_ready(queue, next) ||
             (claim->kind != MPQ_CLAIM_RELOCATE && mpq_ring_is_spare(queue, next))) {
@@ -273,7 +285,7 @@ static MPQ_INLINE mpq_status place(struct mpq_queue *queue, const struct mpq_tai
             return MPQ_OK;
         }
     }
-    claim->need = MPQ_NEED_LOCK; /* others' large items first */
+    claim->need = MPQ_NEED_LOCK; /* All ROLL_MAX segments are too small, so retry later. */
     return MPQ_AGAIN;
 }
 
@@ -318,52 +330,53 @@ static MPQ_INLINE void write_headers(struct mpq_queue *queue, const struct mpq_i
     }
 }
 
-static MPQ_INLINE mpq_status sizes(struct mpq_queue *queue, const struct mpq_item_in *items,
-                                   uint32_t count, struct mpq_claim *claim, uint64_t *bytes,
-                                   struct mpq_error *error)
+static MPQ_INLINE mpq_status check_sizes(struct mpq_queue *queue, const struct mpq_item_in *items,
+                                         uint32_t count, struct mpq_claim *claim, uint64_t *bytes,
+                                         struct mpq_error *error)
 {
     struct mpq_control *control = queue->control;
     uint64_t max_item = mpq_load(control->max_item), max_bytes = mpq_load(control->max_bytes);
     uint64_t capacity = mpq_load(control->capacity);
-    const bool moves = claim->kind != MPQ_CLAIM_PUT; /* what was accepted before fits */
+    /* Size limits do not apply to copies of items that were already accepted. */
+    const bool is_copy = claim->kind != MPQ_CLAIM_PUT;
     *bytes = 0;
     claim->scheduled = 0;
     for (uint32_t i = 0; i < count; i++) {
         claim->scheduled += items[i].delayed;
-        if (items[i].length > max_item && !moves)
-            return mpq_fail(
-                error, MPQ_TOO_LARGE,
-                "%s: an item of %u bytes can never fit: it is larger than max_item (%llu bytes); "
-                "split it or raise max_item",
-                queue->path, items[i].length, (unsigned long long)max_item);
+        if (items[i].length > max_item && !is_copy)
+            return mpq_fail(error, MPQ_TOO_LARGE,
+                            "%s: an item of %u bytes can never fit: it is larger than max_item "
+                            "(%llu bytes); split the item or raise max_item",
+                            queue->path, items[i].length, (unsigned long long)max_item);
         *bytes += extent_of(&items[i]);
     }
-    if (moves)
+    if (is_copy)
         return MPQ_OK;
     if (max_bytes != 0 && *bytes > max_bytes)
         return mpq_fail(error, MPQ_TOO_LARGE,
-                        "%s: %llu bytes (framed) can never fit: max_bytes is %llu; split it or "
-                        "raise max_bytes",
+                        "%s: %llu bytes (including frame headers) can never fit: max_bytes is "
+                        "%llu; split the data or raise max_bytes",
                         queue->path, (unsigned long long)*bytes, (unsigned long long)max_bytes);
     if (count > 1 && (count > MPQ_BATCH_MAX || *bytes > queue->segment_size / 2 ||
                       (capacity != 0 && count > capacity)))
-        return mpq_fail(
-            error, MPQ_TOO_LARGE,
-            "%s: a batch of %u items, %llu bytes (framed), is too large: at most %u items, "
-            "half a segment (%llu bytes) and capacity; put_many(atomic=False) splits it",
-            queue->path, count, (unsigned long long)*bytes, MPQ_BATCH_MAX,
-            (unsigned long long)queue->segment_size / 2);
+        return mpq_fail(error, MPQ_TOO_LARGE,
+                        "%s: a batch of %u items and %llu bytes (including frame headers) is too "
+                        "large. It must not exceed %u items, half a segment (%llu bytes) or the "
+                        "capacity; use put_many(atomic=False) to split it",
+                        queue->path, count, (unsigned long long)*bytes, MPQ_BATCH_MAX,
+                        (unsigned long long)queue->segment_size / 2);
     if (claim->scheduled > queue->initial_options.ack_window / 2)
         return mpq_fail(error, MPQ_TOO_LARGE,
-                        "%s: a batch of %u items that wait for their time can never fit: half of "
-                        "ack_window (%u) may; split it",
+                        "%s: the batch has %u delayed items, but the limit is %u (ack_window / 2); "
+                        "split the batch",
                         queue->path, claim->scheduled, queue->initial_options.ack_window / 2);
     return MPQ_OK;
 }
 
-/* Maps what place() missed; false when it cannot. Leaves the reason in *error. *broken: what is
- * there is no segment as it was prepared, and nobody was seen to enter it. */
-static bool map_missing(struct mpq_queue *queue, uint64_t generation, uint64_t *broken,
+/* Maps the segment that find_position needs. Returns true if the claim should be retried, or
+ * false with *status and *error set. If the segment is corrupt and the tail has not reached it,
+ * stores its generation in *corrupt so that the retry skips it. */
+static bool map_missing(struct mpq_queue *queue, uint64_t generation, uint64_t *corrupt,
                         struct mpq_error *error, mpq_status *status)
 {
     struct mpq_error local;
@@ -372,37 +385,38 @@ static bool map_missing(struct mpq_queue *queue, uint64_t generation, uint64_t *
     if (segment != NULL && ahead &&
         !mpq_segment_matches_header(queue, segment->base, segment->bytes, generation)) {
         mpq_segment_evict(queue, generation);
-        *broken = generation;
+        *corrupt = generation;
         return true;
     }
     if (segment != NULL || generation < mpq_load(queue->control->oldest_generation))
-        return true; /* or it was drained and reclaimed meanwhile: the tail has moved on */
-    if (local.status == MPQ_CORRUPT && ahead && *broken != generation) {
-        *broken = generation;
+        return true; /* The segment is mapped, or was reclaimed and is no longer needed. */
+    if (local.status == MPQ_CORRUPT && ahead && *corrupt != generation) {
+        *corrupt = generation;
         return true;
     }
     *status = local.status;
     if (local.status == MPQ_CORRUPT)
-        *status = local.status = MPQ_REMOVED; /* a segment that claims go to was deleted */
+        *status = local.status = MPQ_REMOVED; /* The segment that the claim needs was deleted. */
     if (error != NULL)
         *error = local;
     return false;
 }
 
-/* Claims go on behind a generation that nobody can enter; the walk meets it, and no seq lay there.
- * Its file is left to reclaim. */
-static void pass(struct mpq_queue *queue, struct mpq_tail_snapshot *tail, uint64_t broken,
-                 const uint64_t *entered, uint64_t now_ns)
+/* Moves the tail past a corrupt segment that was never used. No sequence numbers are lost, and
+ * reclamation deletes the file later. */
+static void skip_corrupt_segment(struct mpq_queue *queue, struct mpq_tail_snapshot *tail,
+                                 uint64_t corrupt, const uint64_t *entered, uint64_t now_ns)
 {
     roll(queue, tail, entered, now_ns);
-    tail->position = MPQ_POSITION(broken, 0);
+    tail->position = MPQ_POSITION(corrupt, 0);
     mpq_tail_write(queue->control, tail);
-    struct mpq_ring_entry *entry = mpq_ring_at(queue, broken);
+    struct mpq_ring_entry *entry = mpq_ring_at(queue, corrupt);
     atomic_fetch_or(&entry->bytes, MPQ_RING_CORRUPT);
 }
 
-/* A ring may be full of segments that were prepared ahead and are too small for a large item: they
- * are passed without an item (`stuck`), or it would wait for ever for somebody's small one. */
+/* The ring can fill up with preallocated segments that are too small for an oversized item
+ * (`stuck`). The tail then rolls through them so that they can be reclaimed. Otherwise the put
+ * would block until smaller items had filled them. */
 static MPQ_INLINE mpq_status claim_frames(struct mpq_queue *queue, const struct mpq_item_in *items,
                                           uint32_t count, const struct mpq_lock_wait *wait,
                                           struct mpq_guard *guard, struct mpq_claim *claim,
@@ -412,30 +426,31 @@ static MPQ_INLINE mpq_status claim_frames(struct mpq_queue *queue, const struct 
     uint64_t bytes;
     mpq_status status = mpq_check_control_identity(queue, error);
     if (status == MPQ_OK)
-        status = sizes(queue, items, count, claim, &bytes, error);
+        status = check_sizes(queue, items, count, claim, &bytes, error);
     if (status != MPQ_OK)
         return status;
     claim->need = MPQ_NEED_NOTHING;
-    const uint64_t now_ns = stamp(queue);
+    const uint64_t now_ns = timestamp(queue);
     claim->enqueued_at = now_ns;
-    uint64_t entered[ENTER_MAX + 1];
-    uint64_t broken = 0;
-    /* One round a segment that must be mapped first; more only under a racing tail. */
-    for (unsigned tries = 0; tries < 2 * ENTER_MAX; tries++) {
+    uint64_t entered[ROLL_MAX + 1];
+    uint64_t corrupt = 0;
+    /* Retry once for each segment that must be mapped, and more often if other producers move
+     * the tail. */
+    for (unsigned tries = 0; tries < 2 * ROLL_MAX; tries++) {
         struct mpq_tail_snapshot tail;
-        touch_before(queue, bytes, count);
+        prefault_tail(queue, bytes, count);
         if (!mpq_lock_try(queue, wait)) {
             claim->need = MPQ_NEED_LOCK;
             return MPQ_AGAIN;
         }
-        status = refused(queue, claim->kind, error);
+        status = check_accepting(queue, claim->kind, error);
         if (status == MPQ_OK) {
             if (!mpq_tail_read_verified(control, &tail))
                 status = mpq_fail_overwritten(queue, error);
             else if (MPQ_UNLIKELY(claim->dedup != NULL))
                 status = mpq_dedup_lookup(queue, claim);
             if (status == MPQ_OK)
-                status = bounds(queue, &tail, count, bytes, claim, error);
+                status = check_limits(queue, &tail, count, bytes, claim, error);
             if (status == MPQ_FULL)
                 claim->need = MPQ_NEED_SPACE;
         }
@@ -445,27 +460,28 @@ static MPQ_INLINE mpq_status claim_frames(struct mpq_queue *queue, const struct 
             status = MPQ_AGAIN;
         }
         if (status == MPQ_OK)
-            status = place(queue, &tail, bytes, claim, entered);
+            status = find_position(queue, &tail, bytes, claim, entered);
         const bool stuck = status == MPQ_AGAIN && claim->need == MPQ_NEED_SEGMENT &&
                            entered[0] != 0 && !mpq_ring_has_space(queue, claim->need_generation);
         if (stuck) {
             roll(queue, &tail, entered, now_ns);
             mpq_tail_write(control, &tail);
         }
-        const bool passed = status == MPQ_AGAIN && claim->need == MPQ_NEED_NOTHING && broken != 0 &&
-                            claim->need_generation == broken &&
-                            broken > MPQ_POSITION_GEN(tail.position);
-        if (passed)
-            pass(queue, &tail, broken, entered, now_ns);
+        const bool skipped = status == MPQ_AGAIN && claim->need == MPQ_NEED_NOTHING &&
+                             corrupt != 0 && claim->need_generation == corrupt &&
+                             corrupt > MPQ_POSITION_GEN(tail.position);
+        if (skipped)
+            skip_corrupt_segment(queue, &tail, corrupt, entered, now_ns);
         if (status != MPQ_OK) {
             mpq_lock_release(queue);
-            if (passed)
+            if (skipped)
                 continue;
-            if (stuck) /* the walk over them moves the floor; it flushes them */
+            /* The consumer must scan past the empty segments so that they are reclaimed. */
+            if (stuck)
                 mpq_wake(queue, &control->items_event, &control->items_waiting);
             if (status != MPQ_AGAIN || claim->need != MPQ_NEED_NOTHING)
                 return status;
-            if (!map_missing(queue, claim->need_generation, &broken, error, &status))
+            if (!map_missing(queue, claim->need_generation, &corrupt, error, &status))
                 return status;
             continue;
         }
@@ -509,14 +525,16 @@ MPQ_NOINLINE void mpq_claim_write(struct mpq_queue *queue, const struct mpq_item
 {
     uint64_t offset = claim->offset;
     const uint64_t generation = claim->segment->generation;
-    /* Where the next claim of this size will lie: under the lock it would wait for those lines. */
+    /* Prefetch the likely location of the next claim, to avoid cache misses under the header
+     * lock. */
     const uint64_t ahead = claim->bytes + PREFETCH_BYTES;
     for (uint32_t i = 0; i < count; i++) {
         const struct mpq_item_in *item = &items[i];
         struct mpq_frame *frame = (void *)(claim->segment->base + offset);
         uint8_t *body = (uint8_t *)frame + MPQ_FRAME_HEADER;
         mpq_prefetch_frame(body + ahead);
-        /* Over what is stored: the source may change while it is copied. */
+        /* The checksum must cover the stored bytes, because the source may change during the
+         * copy. */
         const uint64_t seed = mpq_body_seed(mpq_header_seed(queue->hash_seed, generation, offset),
                                             claim->first_seq + i);
         if (MPQ_LIKELY(item->ext_length == 0)) {
@@ -535,18 +553,20 @@ mpq_status mpq_claim_publish(struct mpq_queue *queue, const struct mpq_item_in *
                              uint32_t count, const struct mpq_claim *claim, struct mpq_error *error)
 {
     uint64_t offset = claim->offset + claim->bytes;
-    /* Last to first: the first READY shows all of a batch. */
+    /* Publish from last to first, so that the batch becomes visible atomically with its first
+     * frame. */
     for (uint32_t i = count; i-- > 0;) {
         offset -= extent_of(&items[i]);
         struct mpq_frame *frame = (void *)(claim->segment->base + offset);
         uint64_t expected = MPQ_STATE(queue->incarnation, MPQ_CLAIMED);
-        /* SYNC publish: release here, acquire in load_header and mpq_frame_read_fast.
-         * Sequentially consistent for the waiters flag that mpq_wake looks at next. */
+        /* SYNC publish: release here, acquire in load_header and mpq_frame_read_fast. Sequential
+         * consistency orders this before the load of the waiters flag in mpq_wake. */
         if (!atomic_compare_exchange_strong(mpq_frame_state(frame), &expected,
                                             MPQ_STATE(queue->incarnation, MPQ_READY))) {
             mpq_store(queue->control->fault, 1);
             return mpq_fail(error, MPQ_INTERNAL,
-                            "%s: seq %llu was settled by somebody else while its producer lived",
+                            "%s: cannot publish item %llu because another process changed its "
+                            "frame; close the queue in every process, then open it again",
                             queue->path, (unsigned long long)(claim->first_seq + i));
         }
     }

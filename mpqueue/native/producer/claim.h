@@ -13,48 +13,49 @@ enum mpq_need {
     MPQ_NEED_HIGH_WATER_MARK,
     MPQ_NEED_SPACE,
     MPQ_NEED_DEDUP_WAIT, /* see mpq_dedup_wait */
-    MPQ_NEED_SMALLER_BATCH /* keyed->new_items is less than what was given */
+    MPQ_NEED_SMALLER_BATCH /* duplicates were removed from dedup->new_items; retry with the rest */
 };
 
-enum mpq_claim_kind { /* whose claim it is, and so what stands against it */
-                      MPQ_CLAIM_PUT, /* a producer's: every bound */
-                      MPQ_CLAIM_REQUEUE, /* a copy of what is in the queue: no bound but disk, ring
-                                         and delayed items */
-                      MPQ_CLAIM_RELOCATE /* ... that makes room: it may use the spare segments */
+enum mpq_claim_kind { /* determines which limits apply to a claim */
+                      MPQ_CLAIM_PUT, /* a new item; all limits apply */
+                      /* a copy of a queued item; only the segment and delayed item limits apply */
+                      MPQ_CLAIM_REQUEUE,
+                      /* a copy that frees an old segment; it may use the spare segments */
+                      MPQ_CLAIM_RELOCATE
 };
 
 struct mpq_claim {
-    struct mpq_dedup_batch *dedup; /* NULL: keys play no part */
+    struct mpq_dedup_batch *dedup; /* NULL if the put has no deduplication keys */
     enum mpq_claim_kind kind;
-    uint32_t scheduled; /* how many of the items have a due time */
+    uint32_t scheduled; /* number of delayed items in the claim */
     struct mpq_segment *segment;
-    uint64_t offset, bytes; /* of the frames */
+    uint64_t offset, bytes; /* offset and total extent of the claimed frames */
     uint64_t first_seq;
-    uint64_t items_after; /* claimed items, lifetime, after this claim */
+    uint64_t items_after; /* lifetime count of claimed items, including this claim */
     uint64_t enqueued_at;
-    enum mpq_need need; /* on MPQ_AGAIN */
+    enum mpq_need need; /* the reason for MPQ_AGAIN */
     uint64_t need_generation, need_bytes;
     bool past_half; /* the next segment should be prepared */
 };
 
-/* How many items may wait for their time. They lie in the consumer's window, whose words it passes
- * whole: so one word is left to the others at the least. Producers leave room to what fails: with
- * half of the window full of reminders a retry would otherwise have to wait at the floor. */
-static inline uint64_t mpq_max_delayed(uint64_t ack_window, enum mpq_claim_kind terms)
+/* Returns the maximum number of delayed items. They occupy the ack window, which advances in
+ * words of 32 items, so at least one word is reserved for ready items. New puts may use only
+ * half of the window, which leaves space for delayed retries. */
+static inline uint64_t mpq_max_delayed(uint64_t ack_window, enum mpq_claim_kind kind)
 {
-    if (terms == MPQ_CLAIM_PUT)
+    if (kind == MPQ_CLAIM_PUT)
         return ack_window / 2;
     return ack_window - (ack_window / 8 > 32 ? ack_window / 8 : 32);
 }
 
-/* queue->mutex held; claim->dedup and claim->kind as the caller set them, the items being the
- * fresh ones of the former. MPQ_OK: claimed, the guard knows. MPQ_AGAIN: see need. MPQ_FULL: room
- * (need = MPQ_NEED_SPACE). */
+/* Claims frames for `items` and records the claim in `guard`. The caller holds queue->mutex and
+ * has set claim->kind and claim->dedup. With deduplication, `items` must be dedup->new_items.
+ * After MPQ_AGAIN or MPQ_FULL, claim->need gives the condition to resolve before retrying. */
 mpq_status mpq_claim(struct mpq_queue *queue, const struct mpq_item_in *items, uint32_t count,
                      const struct mpq_lock_wait *wait, struct mpq_guard *guard,
                      struct mpq_claim *claim, struct mpq_error *error);
 
-/* Makes pages behind a claim ready for the next ones; outside the lock. */
+/* Prefaults the pages after a claim for later puts. The caller must not hold the header lock. */
 void mpq_prefault_ahead(struct mpq_queue *queue, const struct mpq_claim *claim);
 void mpq_claim_write(struct mpq_queue *queue, const struct mpq_item_in *items, uint32_t count,
                      const struct mpq_claim *claim);

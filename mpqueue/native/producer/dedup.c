@@ -1,15 +1,17 @@
-/* dedup.c - idempotent puts: the last key_window keyed items are remembered, in control.
+/* dedup.c - Deduplicate puts against the last key_window deduplication keys.
  *
- * A ring of keys in the order of their seqs, chained by buckets, newest first. A chain ends at the
- * first number that left the window, so nothing is ever taken out. Looked up and stored under the
- * header lock, in the hold that claims: two puts of one key agree.
+ * The control file stores key hashes in a ring, numbered in sequence order. Each hash bucket
+ * chains its keys from newest to oldest. A lookup stops at the first key outside the window, so
+ * keys never need to be removed. The lookup, the claim and the insertion happen under one
+ * acquisition of the header lock, so only one of two concurrent puts of a key adds an item.
  *
- * I1 a key is stored after the flip of its claim and before its publication: a claim that dies in
- * between is a gap, with or without its key. I2 its words, then `count`, then its bucket: a bucket
- * never names a number above `count`, and what is not in its bucket belongs to a dead claim. I3 a
- * key counts only while its claim is no gap. The frame tells; where the frame may be gone, below
- * the floor, the consumer has voided the keys of gaps before it settled them. I4 the frame looked
- * at is the first of the claim, which is published last: READY there means all of it. */
+ * I1. A key is inserted after its claim is committed and before it is published. If the producer
+ *     dies in between, the claim becomes a gap.
+ * I2. An insertion writes the slot, then `count`, then the bucket. A bucket thus never refers to
+ *     a key above `count`, and a key missing from its bucket belongs to a dead producer.
+ * I3. A key is ignored if its claim is a gap. Frames below the ack floor may be gone, so the
+ *     consumer invalidates a gap's key before it settles the gap.
+ * I4. A lookup checks the claim's first frame, which is published last. */
 #include "producer/dedup.h"
 
 #include <stdlib.h>
@@ -27,8 +29,8 @@
 #include "log/segment.h"
 #include "producer/claim.h"
 
-/* ---- the hash: SipHash-2-4 with 128 bits. A hash that whoever chooses keys can make collide would
- * drop items, so it takes a secret of the queue. */
+/* ---- Keys are hashed with 128-bit SipHash-2-4 and a per-queue secret. With a predictable hash,
+ * an attacker could choose colliding keys and cause items to be dropped. */
 
 struct sip {
     uint64_t v[4];
@@ -84,7 +86,7 @@ void mpq_dedup_hash(const struct mpq_queue *queue, const uint8_t *key, size_t le
     mpq_siphash128(secret, key, length, hash);
 }
 
-/* ---- one put's keys */
+/* ---- the keys of one batch */
 
 struct order {
     const struct mpq_dedup_key *key;
@@ -98,8 +100,9 @@ static int by_hash(const void *left, const void *right)
     return hashes != 0 ? hashes : (a->index > b->index) - (a->index < b->index);
 }
 
-/* The same key twice in one put: the first one is accepted. */
-static bool find_twins(struct mpq_queue *queue, struct mpq_dedup_batch *keyed)
+/* Points each repeated key in the batch at its first occurrence. Returns false if memory runs
+ * out. */
+static bool find_batch_duplicates(struct mpq_queue *queue, struct mpq_dedup_batch *keyed)
 {
     struct order *order = queue->io->alloc(queue->io, keyed->count * sizeof *order);
     uint32_t count = 0;
@@ -116,7 +119,7 @@ static bool find_twins(struct mpq_queue *queue, struct mpq_dedup_batch *keyed)
     return true;
 }
 
-static void choose_fresh(struct mpq_dedup_batch *keyed)
+static void select_new_items(struct mpq_dedup_batch *keyed)
 {
     keyed->new_count = 0;
     for (uint32_t i = 0; i < keyed->count; i++)
@@ -136,15 +139,15 @@ mpq_status mpq_dedup_batch_init(struct mpq_queue *queue, struct mpq_dedup_batch 
     keyed->new_items = &keyed->one_item;
     if (queue->initial_options.key_window == 0)
         return mpq_fail(error, MPQ_MISMATCH,
-                        "%s: this queue remembers no keys: key_window is none; put without a key, "
-                        "or init another queue with key_window",
+                        "%s: cannot put with a deduplication key because the queue's key_window is "
+                        "none; put without a key, or create a queue with key_window",
                         queue->path);
     if (count > 1) {
         keyed->keys = io->alloc(io, count * sizeof *keyed->keys);
         keyed->new_items = io->alloc(io, count * sizeof *keyed->new_items);
     }
-    bool made = keyed->keys != NULL && keyed->new_items != NULL;
-    for (uint32_t i = 0; i < count && made; i++) {
+    bool allocated = keyed->keys != NULL && keyed->new_items != NULL;
+    for (uint32_t i = 0; i < count && allocated; i++) {
         struct mpq_dedup_key *key = &keyed->keys[i];
         size_t length;
         const uint8_t *bytes =
@@ -154,8 +157,8 @@ mpq_status mpq_dedup_batch_init(struct mpq_queue *queue, struct mpq_dedup_batch 
         if (key->has_key)
             mpq_dedup_hash(queue, bytes, length, key->hash);
     }
-    if (made && (count <= 1 || find_twins(queue, keyed))) {
-        choose_fresh(keyed);
+    if (allocated && (count <= 1 || find_batch_duplicates(queue, keyed))) {
+        select_new_items(keyed);
         return MPQ_OK;
     }
     mpq_dedup_batch_free(queue, keyed);
@@ -180,14 +183,15 @@ static _Atomic uint64_t *bucket_of(const struct mpq_queue *queue, const uint64_t
         queue)[hash[0] & (mpq_dedup_bucket_count(queue->initial_options.key_window) - 1)];
 }
 
-struct bounds { /* read before the keys: what was settled below the floor is voided by then */
+/* These are read before the keys, so the keys of all gaps below `floor` are already invalidated. */
+struct bounds {
     uint64_t floor, oldest, durable;
 };
 
 enum found { FOUND_NONE, FOUND_ITEM, FOUND_PENDING, FOUND_UNMAPPED };
 
-static enum found judge(struct mpq_queue *queue, const struct bounds *bounds, uint64_t seq,
-                        uint64_t position, uint64_t lost_generation)
+static enum found classify_match(struct mpq_queue *queue, const struct bounds *bounds, uint64_t seq,
+                                 uint64_t position, uint64_t lost_generation)
 {
     const uint64_t generation = MPQ_POSITION_GEN(position), offset = MPQ_POSITION_OFF(position);
     if (position == MPQ_DEDUP_INVALID)
@@ -199,12 +203,12 @@ static enum found judge(struct mpq_queue *queue, const struct bounds *bounds, ui
     if (segment == NULL)
         return FOUND_UNMAPPED;
     if (offset < MPQ_SEGMENT_FIRST || offset + MPQ_FRAME_HEADER > segment->bytes)
-        return FOUND_ITEM; /* never stored here */
+        return FOUND_ITEM; /* The position is corrupt, so the frame cannot be checked. */
     /* SYNC publish: acquire here, release in mpq_claim_publish */
     switch (mpq_state_decode(atomic_load(mpq_frame_state((void *)(segment->base + offset))))) {
     case MPQ_GAP: return FOUND_NONE;
     case MPQ_CLAIMED: return FOUND_PENDING;
-    default: return FOUND_ITEM; /* damaged ones too: counted as a loss, not accepted twice */
+    default: return FOUND_ITEM; /* A corrupt item is reported as lost, and its key stays valid. */
     }
 }
 
@@ -221,7 +225,7 @@ static enum found look_up(struct mpq_queue *queue, const struct bounds *bounds,
             *position = atomic_load(&at->position);
             key->seq = mpq_load(at->seq);
             const enum found found =
-                judge(queue, bounds, key->seq, *position, keyed->lost_generation);
+                classify_match(queue, bounds, key->seq, *position, keyed->lost_generation);
             if (found != FOUND_NONE)
                 return found;
         }
@@ -233,13 +237,14 @@ static enum found look_up(struct mpq_queue *queue, const struct bounds *bounds,
     return FOUND_NONE;
 }
 
-/* What was found accepted stays so, and is not looked at again. */
+/* Keys that an earlier attempt identified as duplicates are not looked up again. */
 mpq_status mpq_dedup_lookup(struct mpq_queue *queue, struct mpq_claim *claim)
 {
     MPQ_ASSERT_HEADER_LOCKED(queue);
     struct mpq_dedup_batch *keyed = claim->dedup;
     struct mpq_control *control = queue->control;
-    /* SYNC keys: acquire here; the consumer voids a gap's key, then settles it (release) */
+    /* SYNC keys: acquire here, release when the consumer settles a gap after invalidating its
+     * key */
     const struct bounds bounds = {
         .floor = mpq_consumer_record_read(control).floor,
         .oldest = atomic_load(&control->oldest_generation),
@@ -265,7 +270,7 @@ mpq_status mpq_dedup_lookup(struct mpq_queue *queue, struct mpq_claim *claim)
     }
     if (claim->need == MPQ_NEED_NOTHING)
         return MPQ_OK;
-    choose_fresh(keyed);
+    select_new_items(keyed);
     return MPQ_AGAIN;
 }
 
@@ -278,7 +283,7 @@ void mpq_dedup_append(struct mpq_queue *queue, const uint64_t hash[2], uint64_t 
     const uint64_t number = mpq_load(keys->count) + 1;
     struct mpq_dedup_slot *at = mpq_dedup_slot_at(queue, number);
     _Atomic uint64_t *bucket = bucket_of(queue, hash);
-    /* SYNC slots: whoever reads a word stored below sees `count` as it was before */
+    /* SYNC slots: a reader that sees any store below also sees the preceding update of `count` */
     atomic_thread_fence(memory_order_release);
     mpq_store(at->hash[0], hash[0]);
     mpq_store(at->hash[1], hash[1]);
@@ -313,8 +318,8 @@ void mpq_dedup_add_claim(struct mpq_queue *queue, const struct mpq_claim *claim)
     mpq_count_duplicates(queue, keyed);
 }
 
-/* Number of the first key in the window whose seq is not below; slots are in the order of seqs. */
-static uint64_t number_of(struct mpq_queue *queue, uint64_t seq)
+/* Returns the number of the first key in the window whose sequence number is at least `seq`. */
+static uint64_t first_key_from(struct mpq_queue *queue, uint64_t seq)
 {
     const uint64_t window = queue->initial_options.key_window;
     uint64_t count = atomic_load(&queue->dedup->count), before, low;
@@ -324,7 +329,7 @@ static uint64_t number_of(struct mpq_queue *queue, uint64_t seq)
         low = count > window ? count - window + 1 : 1;
         while (low < high) {
             const uint64_t middle = low + (high - low) / 2;
-            /* SYNC slots: acquire each, so that `count` is read after them */
+            /* SYNC slots: the acquire loads order the next read of `count` after them */
             if (atomic_load_explicit(&mpq_dedup_slot_at(queue, middle)->seq, memory_order_acquire) <
                 seq)
                 low = middle + 1;
@@ -332,24 +337,26 @@ static uint64_t number_of(struct mpq_queue *queue, uint64_t seq)
                 high = middle;
         }
         count = atomic_load(&queue->dedup->count);
-    } while (count - before >= MPQ_BATCH_MAX); /* some were stored anew: out of order */
+    } while (count - before >= MPQ_BATCH_MAX); /* Retry if slots may have been overwritten. */
     return low;
 }
 
-/* Whoever stores the slot anew meanwhile has brought it beyond the window, and gives it another
- * position. A key that a rebuild proved stays: a power cut made a gap of an item that had moved,
- * and left its copy. */
+/* If a producer reuses the slot concurrently, the position changes and the compare-and-swap
+ * fails harmlessly. A key that recovery marked durable stays valid, because a power failure can
+ * turn a relocated item into a gap while its copy survives. */
 void mpq_dedup_invalidate(struct mpq_queue *queue, uint64_t seq)
 {
-    struct mpq_dedup_slot *at = mpq_dedup_slot_at(queue, number_of(queue, seq));
+    struct mpq_dedup_slot *at = mpq_dedup_slot_at(queue, first_key_from(queue, seq));
     uint64_t position = atomic_load(&at->position);
     if (mpq_load(at->seq) == seq && position != MPQ_DEDUP_DURABLE)
         (void)atomic_compare_exchange_strong(&at->position, &position, MPQ_DEDUP_INVALID);
 }
 
-/* ---- a claim in the way */
+/* ---- waiting for an unpublished claim with the same key */
 
-/* Of the frame at wait_position; 0: it is settled now, or the dead one's claim is a gap now. */
+/* Returns the incarnation that has claimed the frame at wait_position, or 0 if the frame is no
+ * longer claimed or is unreadable. If that producer has died, sets *dead and turns the claim
+ * into gaps. */
 static uint64_t claimant_of(struct mpq_queue *queue, struct mpq_dedup_batch *keyed, bool *dead,
                             mpq_status *status, struct mpq_error *error)
 {
@@ -361,25 +368,26 @@ static uint64_t claimant_of(struct mpq_queue *queue, struct mpq_dedup_batch *key
         mpq_segment_retain(segment);
     mpq_guarded_unlock(queue);
     if (segment == NULL) {
-        keyed->lost_generation = generation; /* what was in it is the consumer's to book */
+        keyed->lost_generation = generation; /* The consumer will count the lost items. */
         *status = error->status == MPQ_CORRUPT ? MPQ_OK : error->status;
         return 0;
     }
-    struct mpq_frame_info seen;
+    struct mpq_frame_info info;
     uint64_t claimant = 0;
-    if (mpq_frame_read(queue, segment, offset, 0, &seen) != MPQ_FRAME_VALID) {
+    if (mpq_frame_read(queue, segment, offset, 0, &info) != MPQ_FRAME_VALID) {
         keyed->lost_generation = generation;
-    } else if (seen.code == MPQ_CLAIMED) {
-        claimant = MPQ_STATE_INC(seen.header.state);
+    } else if (info.code == MPQ_CLAIMED) {
+        claimant = MPQ_STATE_INC(info.header.state);
         *dead = mpq_member_is_dead(queue, claimant);
-        if (*dead) /* now: a power cut might show what it wrote as an item, beside the new one */
-            (void)mpq_mark_claim_as_gap(queue, segment, offset, &seen);
+        /* Mark the gap now. Otherwise recovery could accept both this frame and the new put. */
+        if (*dead)
+            (void)mpq_mark_claim_as_gap(queue, segment, offset, &info);
     }
     mpq_segment_release(segment);
     return claimant;
 }
 
-static mpq_status look_at_claim(struct mpq_queue *queue, struct mpq_dedup_batch *keyed,
+static mpq_status inspect_claim(struct mpq_queue *queue, struct mpq_dedup_batch *keyed,
                                 uint64_t *claimant, bool *dead, struct mpq_error *error)
 {
     struct mpq_guard guard;
@@ -401,22 +409,23 @@ mpq_status mpq_dedup_wait(struct mpq_queue *queue, struct mpq_dedup_batch *keyed
     uint64_t claimant = 0;
     bool dead = false;
     mpq_status status =
-        look_at_claim(queue, keyed, &claimant, &dead, error != NULL ? error : &local);
+        inspect_claim(queue, keyed, &claimant, &dead, error != NULL ? error : &local);
     if (status != MPQ_OK || claimant == 0 || dead)
         return status;
     const uint64_t now = queue->io->monotonic_ns(queue->io);
     if (keyed->wait_since_ns == 0)
         keyed->wait_since_ns = now;
     const uint64_t until = mpq_max64(call->deadline_ns, keyed->wait_since_ns + MPQ_GRACE_NS);
-    const struct mpq_call patient = {until, call->check, call->arg};
-    status = mpq_pause(queue, &patient, MPQ_MS, error);
+    const struct mpq_call extended = {until, call->check, call->arg};
+    status = mpq_pause(queue, &extended, MPQ_MS, error);
     if (status != MPQ_TIMEOUT)
         return status;
     const int64_t pid = mpq_member_pid(queue, claimant);
-    mpq_fail(error, MPQ_LOCK_TIMEOUT,
-             "%s: a put with the same key by process %lld has begun and does not go on (stopped, "
-             "in a debugger, or frozen?); let it continue or kill it: nothing was changed",
-             queue->path, (long long)pid);
+    mpq_fail(
+        error, MPQ_LOCK_TIMEOUT,
+        "%s: timed out waiting for another put with the same key; nothing was changed. That put is "
+        "in process %lld, which may be stopped, frozen or in a debugger; resume or kill it",
+        queue->path, (long long)pid);
     if (error != NULL)
         error->pid = pid;
     return MPQ_LOCK_TIMEOUT;

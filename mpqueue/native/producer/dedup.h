@@ -6,22 +6,24 @@
 #include "shm/handle.h"
 #include "producer/claim.h"
 
-/* Under the header lock. MPQ_OK: none of keyed->new_items has been accepted. MPQ_AGAIN: see need.
- */
+/* Looks up the batch's keys under the header lock. Returns MPQ_OK if none of dedup->new_items is
+ * a duplicate, and otherwise MPQ_AGAIN with claim->need set. */
 mpq_status mpq_dedup_lookup(struct mpq_queue *queue, struct mpq_claim *claim);
 
-/* Under the header lock, after the claim's flip and before its publication. */
+/* Inserts the keys of a committed claim before it is published. The caller holds the header
+ * lock. */
 void mpq_dedup_add_claim(struct mpq_queue *queue, const struct mpq_claim *claim);
 
-/* Remembers one more; under the header lock or alone. */
+/* Inserts one key. The caller holds the header lock or has exclusive access to the queue. */
 void mpq_dedup_append(struct mpq_queue *queue, const uint64_t hash[2], uint64_t seq,
                       uint64_t position);
 
-/* Nothing held: does what mpq_dedup_lookup could not, and sleeps at most one slice. */
+/* Handles MPQ_NEED_DEDUP_WAIT by mapping the frame that has the same key and, if a live producer
+ * is still writing it, sleeping briefly. The caller holds no locks, and retries afterward. */
 mpq_status mpq_dedup_wait(struct mpq_queue *queue, struct mpq_dedup_batch *keyed,
                           const struct mpq_call *call, struct mpq_error *error);
 
-/* The claim of seq is a gap, about to be settled. */
+/* Invalidates the key of the gap at `seq`, if it has one. Call this before settling the gap. */
 void mpq_dedup_invalidate(struct mpq_queue *queue, uint64_t seq);
 void mpq_count_duplicates(struct mpq_queue *queue, const struct mpq_dedup_batch *keyed);
 

@@ -7,15 +7,18 @@
 
 #define MPQ_DEDUP_CHUNK 512 /* slots written at once */
 
-/* The file has every remembered key below the floor. The consumer, or the range is held. */
+/* Durably saves the keys below the ack floor. The caller is the consumer or has exclusive
+ * access. */
 mpq_status mpq_dedup_save(struct mpq_queue *queue, struct mpq_error *error);
 
 uint64_t mpq_dedup_record_checksum(const struct mpq_queue *queue,
                                    const struct mpq_dedup_record *saved, uint64_t slot);
 
+/* Returns the first key number from `first` on whose item is not below `floor`. */
 uint64_t mpq_dedup_end_below(const struct mpq_queue *queue, uint64_t first, uint64_t floor);
 
-/* The whole file anew, beside the old one. */
+/* Atomically replaces the file with the keys numbered [first, end). The caller syncs the
+ * directory. */
 mpq_status mpq_dedup_write_file(struct mpq_queue *queue, uint64_t first, uint64_t end,
                                 struct mpq_error *error);
 

@@ -1,7 +1,8 @@
-/* put.c - the producer's calls: claim, write, publish; then what the durability policy asks for.
+/* put.c - The put operations. They claim, write and publish frames (see claim.c), and return the
+ * flush ticket that the durability policy requires.
  *
- * A try call holds queue->mutex from the claim to the publication of small items. Large ones are
- * copied with the mutex released: their frame is theirs alone, and the segment is referenced. */
+ * A small put holds queue->mutex from claim to publication. A large put releases it during the
+ * copy, which is safe because the put owns its frames and holds a reference to the segment. */
 #include "producer/put.h"
 
 #include "base/error.h"
@@ -19,7 +20,7 @@
 
 #define COPY_UNLOCKED_BYTES (64u * 1024u)
 
-static void count_in(struct mpq_queue *queue, uint64_t items, uint64_t bytes)
+static void count_enqueued(struct mpq_queue *queue, uint64_t items, uint64_t bytes)
 {
     struct mpq_member *me = queue->member;
     if (MPQ_UNLIKELY(queue->member_is_shared)) {
@@ -31,10 +32,10 @@ static void count_in(struct mpq_queue *queue, uint64_t items, uint64_t bytes)
     mpq_counter_add(me->enqueued_bytes, bytes);
 }
 
-struct once {
+struct attempt {
     struct mpq_claim claim;
     uint64_t ticket;
-    bool prepare; /* the next segment is due and nobody works on it */
+    bool prepare; /* the caller should prepare the next segment */
 };
 
 static bool preparation_due(const struct mpq_queue *queue)
@@ -46,23 +47,23 @@ static bool preparation_due(const struct mpq_queue *queue)
            mpq_ring_has_space(queue, generation);
 }
 
-static void published(struct mpq_queue *queue, struct once *once)
+static void after_publish(struct mpq_queue *queue, struct attempt *attempt)
 {
     struct mpq_control *control = queue->control;
     if (!mpq_visible_is_durable(queue))
         mpq_wake(queue, &control->items_event, &control->items_waiting);
-    mpq_prefault_ahead(queue, &once->claim);
-    once->ticket = mpq_flush_ticket(queue, once->claim.items_after);
-    once->prepare = once->ticket == 0 && once->claim.past_half && preparation_due(queue);
+    mpq_prefault_ahead(queue, &attempt->claim);
+    attempt->ticket = mpq_flush_ticket(queue, attempt->claim.items_after);
+    attempt->prepare = attempt->ticket == 0 && attempt->claim.past_half && preparation_due(queue);
 }
 
-/* One attempt, nothing waited for. */
-static mpq_status put_once(struct mpq_queue *queue, const struct mpq_item_in *items, uint32_t count,
-                           const struct mpq_lock_wait *wait, struct once *once,
-                           struct mpq_error *error)
+/* Makes one attempt to put the items, without waiting for space or for the header lock. */
+static mpq_status attempt_put(struct mpq_queue *queue, const struct mpq_item_in *items,
+                              uint32_t count, const struct mpq_lock_wait *wait,
+                              struct attempt *attempt, struct mpq_error *error)
 {
     struct mpq_guard guard;
-    struct mpq_segment *volatile unlocked = NULL; /* copied to with the mutex released */
+    struct mpq_segment *volatile unlocked = NULL; /* retained while the mutex is released */
     volatile bool held = true;
     mpq_mutex_lock(&queue->mutex);
     if (MPQ_UNLIKELY(atomic_load_explicit(&queue->closing, memory_order_relaxed) != 0)) {
@@ -75,27 +76,27 @@ static mpq_status put_once(struct mpq_queue *queue, const struct mpq_item_in *it
         status = mpq_guard_recover(&guard, queue, error);
     } else {
         MPQ_GUARD_ARM(&guard);
-        status = mpq_claim(queue, items, count, wait, &guard, &once->claim, error);
+        status = mpq_claim(queue, items, count, wait, &guard, &attempt->claim, error);
         if (status == MPQ_OK) {
-            const uint64_t bytes = once->claim.bytes;
+            const uint64_t bytes = attempt->claim.bytes;
             queue->published = true;
             if (MPQ_UNLIKELY(bytes > COPY_UNLOCKED_BYTES)) {
-                unlocked = once->claim.segment;
+                unlocked = attempt->claim.segment;
                 mpq_segment_retain(unlocked);
                 atomic_fetch_add(&queue->active_calls, 1); /* close waits for the copy */
                 held = false;
                 mpq_mutex_unlock(&queue->mutex);
             }
-            mpq_claim_write(queue, items, count, &once->claim);
-            status = mpq_claim_publish(queue, items, count, &once->claim, error);
+            mpq_claim_write(queue, items, count, &attempt->claim);
+            status = mpq_claim_publish(queue, items, count, &attempt->claim, error);
             guard.claimed = NULL;
             if (status == MPQ_OK) {
                 if (MPQ_UNLIKELY(!held)) {
                     mpq_mutex_lock(&queue->mutex);
                     held = true;
                 }
-                count_in(queue, count, bytes);
-                published(queue, once);
+                count_enqueued(queue, count, bytes);
+                after_publish(queue, attempt);
             }
         }
         MPQ_GUARD_DISARM(&guard);
@@ -109,10 +110,12 @@ static mpq_status put_once(struct mpq_queue *queue, const struct mpq_item_in *it
     return status;
 }
 
-/* Nothing is left to claim: all of it had been accepted before, but may not be durable yet. */
-static mpq_status known_once(struct mpq_queue *queue, struct once *once, struct mpq_error *error)
+/* Completes a put in which every item is a duplicate. The put may still need a flush ticket,
+ * because the original items may not be durable yet. */
+static mpq_status finish_duplicate_put(struct mpq_queue *queue, struct attempt *attempt,
+                                       struct mpq_error *error)
 {
-    const struct mpq_dedup_batch *keyed = once->claim.dedup;
+    const struct mpq_dedup_batch *keyed = attempt->claim.dedup;
     struct mpq_guard guard;
     volatile mpq_status status = MPQ_OK;
     mpq_mutex_lock(&queue->mutex);
@@ -125,11 +128,11 @@ static mpq_status known_once(struct mpq_queue *queue, struct once *once, struct 
         status = mpq_guard_recover(&guard, queue, error);
     } else {
         MPQ_GUARD_ARM(&guard);
-        once->claim.first_seq = 0;
-        once->prepare = false;
-        once->ticket = 0;
+        attempt->claim.first_seq = 0;
+        attempt->prepare = false;
+        attempt->ticket = 0;
         if (keyed->newest != 0)
-            once->ticket = mpq_flush_ticket(queue, mpq_tail_read(queue->control).items);
+            attempt->ticket = mpq_flush_ticket(queue, mpq_tail_read(queue->control).items);
         mpq_count_duplicates(queue, keyed);
         MPQ_GUARD_DISARM(&guard);
     }
@@ -137,27 +140,28 @@ static mpq_status known_once(struct mpq_queue *queue, struct once *once, struct 
     return status;
 }
 
-/* put_once of what is fresh of a keyed put, whose keys tell what that is. */
-static mpq_status keyed_once(struct mpq_queue *queue, struct mpq_dedup_batch *keyed,
-                             const struct mpq_lock_wait *wait, struct once *once,
-                             struct mpq_error *error)
+/* Attempts to put the items that are not duplicates, retrying whenever the lookup removes some. */
+static mpq_status attempt_dedup_put(struct mpq_queue *queue, struct mpq_dedup_batch *keyed,
+                                    const struct mpq_lock_wait *wait, struct attempt *attempt,
+                                    struct mpq_error *error)
 {
     mpq_status status;
     do {
-        once->claim.need = MPQ_NEED_NOTHING;
+        attempt->claim.need = MPQ_NEED_NOTHING;
         status = keyed->new_count == 0
-                     ? known_once(queue, once, error)
-                     : put_once(queue, keyed->new_items, keyed->new_count, wait, once, error);
-    } while (status == MPQ_AGAIN && once->claim.need == MPQ_NEED_SMALLER_BATCH);
+                     ? finish_duplicate_put(queue, attempt, error)
+                     : attempt_put(queue, keyed->new_items, keyed->new_count, wait, attempt, error);
+    } while (status == MPQ_AGAIN && attempt->claim.need == MPQ_NEED_SMALLER_BATCH);
     return status;
 }
 
-/* MPQ_FLUSH also when the next segment is to be prepared: that is work outside the lock. */
-static mpq_status accepted(const struct once *once, uint64_t *seq, uint64_t *ticket)
+/* Returns MPQ_FLUSH if the caller must call mpq_put_flush, to flush or to prepare the next
+ * segment. */
+static mpq_status put_result(const struct attempt *attempt, uint64_t *seq, uint64_t *ticket)
 {
-    *seq = once->claim.first_seq;
-    *ticket = once->ticket;
-    return once->ticket != 0 || once->prepare ? MPQ_FLUSH : MPQ_OK;
+    *seq = attempt->claim.first_seq;
+    *ticket = attempt->ticket;
+    return attempt->ticket != 0 || attempt->prepare ? MPQ_FLUSH : MPQ_OK;
 }
 
 static inline mpq_status batch_try(struct mpq_queue *queue, const struct mpq_item_in *items,
@@ -169,13 +173,13 @@ static inline mpq_status batch_try(struct mpq_queue *queue, const struct mpq_ite
             return mpq_fail(error, MPQ_CLOSED, "%s: this handle was closed", queue->path);
         return MPQ_AGAIN;
     }
-    struct once once;
-    once.claim.dedup = keyed;
-    once.claim.kind = MPQ_CLAIM_PUT;
-    mpq_status status = keyed != NULL ? keyed_once(queue, keyed, NULL, &once, error)
-                                      : put_once(queue, items, count, NULL, &once, error);
+    struct attempt attempt;
+    attempt.claim.dedup = keyed;
+    attempt.claim.kind = MPQ_CLAIM_PUT;
+    mpq_status status = keyed != NULL ? attempt_dedup_put(queue, keyed, NULL, &attempt, error)
+                                      : attempt_put(queue, items, count, NULL, &attempt, error);
     if (MPQ_LIKELY(status == MPQ_OK))
-        return accepted(&once, first_seq, ticket);
+        return put_result(&attempt, first_seq, ticket);
     return status;
 }
 
@@ -192,8 +196,8 @@ mpq_status mpq_put_try(struct mpq_queue *queue, const struct mpq_item_in *item, 
     return mpq_put_batch_try(queue, item, 1, seq, ticket, error);
 }
 
-static mpq_status wait_for_room(struct mpq_queue *queue, const struct mpq_call *call,
-                                struct mpq_error *error)
+static mpq_status wait_for_space(struct mpq_queue *queue, const struct mpq_call *call,
+                                 struct mpq_error *error)
 {
     struct mpq_control *control = queue->control;
     uint64_t before = mpq_load(control->consumer_select);
@@ -210,40 +214,41 @@ static mpq_status wait_for_room(struct mpq_queue *queue, const struct mpq_call *
 
 static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *items,
                             uint32_t count, struct mpq_dedup_batch *keyed,
-                            enum mpq_claim_kind terms, const struct mpq_call *call,
+                            enum mpq_claim_kind claim_kind, const struct mpq_call *call,
                             uint64_t *first_seq, uint64_t *ticket, struct mpq_error *error)
 {
     mpq_status status = mpq_enter(queue, call, error);
     if (status != MPQ_OK)
         return status;
     struct mpq_lock_wait wait = {0};
-    struct once once;
-    once.claim.dedup = keyed;
-    once.claim.kind = terms;
-    bool counted_full = terms != MPQ_CLAIM_PUT;
+    struct attempt attempt;
+    attempt.claim.dedup = keyed;
+    attempt.claim.kind = claim_kind;
+    bool counted_full = claim_kind != MPQ_CLAIM_PUT;
     for (;;) {
-        status = keyed != NULL ? keyed_once(queue, keyed, &wait, &once, error)
-                               : put_once(queue, items, count, &wait, &once, error);
+        status = keyed != NULL ? attempt_dedup_put(queue, keyed, &wait, &attempt, error)
+                               : attempt_put(queue, items, count, &wait, &attempt, error);
         if (status == MPQ_OK) {
-            status = accepted(&once, first_seq, ticket);
+            status = put_result(&attempt, first_seq, ticket);
             break;
         }
         struct mpq_error full;
         bool is_full = status == MPQ_FULL;
-        if (status == MPQ_AGAIN && once.claim.need == MPQ_NEED_SEGMENT) {
-            status = (terms == MPQ_CLAIM_RELOCATE
+        if (status == MPQ_AGAIN && attempt.claim.need == MPQ_NEED_SEGMENT) {
+            status = (claim_kind == MPQ_CLAIM_RELOCATE
                           ? mpq_segment_prepare_spare
-                          : mpq_segment_prepare)(queue, once.claim.need_generation,
-                                                 once.claim.need_bytes, call, error);
+                          : mpq_segment_prepare)(queue, attempt.claim.need_generation,
+                                                 attempt.claim.need_bytes, call, error);
             is_full = status == MPQ_FULL;
-        } else if (status == MPQ_AGAIN && once.claim.need == MPQ_NEED_HIGH_WATER_MARK) {
-            struct mpq_tail_snapshot
-                tail; /* a mark lasts: never one out of an overwritten control */
-            status = mpq_tail_read_verified(queue->control, &tail)
-                         ? mpq_raise_high_water_marks(queue, tail.next_seq + 2 * MPQ_SEQ_BLOCK,
-                                                      once.claim.need_generation + 2, call, error)
-                         : mpq_fail_overwritten(queue, error);
-        } else if (status == MPQ_AGAIN && once.claim.need == MPQ_NEED_DEDUP_WAIT) {
+        } else if (status == MPQ_AGAIN && attempt.claim.need == MPQ_NEED_HIGH_WATER_MARK) {
+            /* Verify the tail first, because a corrupt high-water mark would be permanent. */
+            struct mpq_tail_snapshot tail;
+            status =
+                mpq_tail_read_verified(queue->control, &tail)
+                    ? mpq_raise_high_water_marks(queue, tail.next_seq + 2 * MPQ_SEQ_BLOCK,
+                                                 attempt.claim.need_generation + 2, call, error)
+                    : mpq_fail_overwritten(queue, error);
+        } else if (status == MPQ_AGAIN && attempt.claim.need == MPQ_NEED_DEDUP_WAIT) {
             status = mpq_dedup_wait(queue, keyed, call, error);
         } else if (status == MPQ_AGAIN) {
             status = mpq_lock_sleep(queue, &wait, call, error);
@@ -254,7 +259,7 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
             if (!counted_full)
                 atomic_fetch_add_explicit(&queue->member->full, 1, memory_order_relaxed);
             counted_full = true;
-            status = wait_for_room(queue, call, error);
+            status = wait_for_space(queue, call, error);
             if (status == MPQ_TIMEOUT) {
                 if (error != NULL)
                     *error = full;
@@ -298,16 +303,17 @@ mpq_status mpq_put_dedup(struct mpq_queue *queue, struct mpq_dedup_batch *keyed,
 }
 
 mpq_status mpq_put_copies(struct mpq_queue *queue, const struct mpq_item_in *items, uint32_t count,
-                          enum mpq_claim_kind terms, struct mpq_error *error)
+                          enum mpq_claim_kind claim_kind, struct mpq_error *error)
 {
-    static const struct mpq_call hasty = {0, NULL, NULL}, unbounded = {UINT64_MAX, NULL, NULL};
+    static const struct mpq_call nonblocking = {0, NULL, NULL},
+                                 unbounded = {UINT64_MAX, NULL, NULL};
     uint64_t first_seq, ticket = 0;
     const mpq_status status =
-        batch_put(queue, items, count, NULL, terms, &hasty, &first_seq, &ticket, error);
+        batch_put(queue, items, count, NULL, claim_kind, &nonblocking, &first_seq, &ticket, error);
     if (status != MPQ_OK && status != MPQ_FLUSH)
         return status;
     if (mpq_load(queue->control->durability) == MPQ_DURABILITY_INTERVAL)
-        ticket = MPQ_TICKET_OWN; /* the original must not go before its copy is safe */
+        ticket = MPQ_TICKET_OWN; /* The copy must be durable before the original is acked. */
     return mpq_put_flush(queue, ticket, &unbounded, error);
 }
 
@@ -322,14 +328,14 @@ uint32_t mpq_batch_fit(struct mpq_queue *queue, const struct mpq_item_in *items,
 {
     struct mpq_control *control = queue->control;
     uint64_t capacity = mpq_load(control->capacity), max_bytes = mpq_load(control->max_bytes);
-    uint64_t most = queue->segment_size / 2;
+    uint64_t limit = queue->segment_size / 2;
     if (max_bytes != 0)
-        most = mpq_min64(most, max_bytes);
+        limit = mpq_min64(limit, max_bytes);
     uint64_t bytes = 0;
     uint32_t fit = 0;
     while (fit < count && fit < MPQ_BATCH_MAX && (capacity == 0 || fit < capacity)) {
         bytes += MPQ_FRAME_EXTENT(items[fit].ext_length, items[fit].length);
-        if (bytes > most)
+        if (bytes > limit)
             break;
         fit++;
     }

@@ -5,9 +5,9 @@
 #include "include/mpq.h"
 #include "producer/claim.h"
 
-/* Copies of what is in the queue, durable when this returns MPQ_OK (not under none); waits
- * for no room. */
+/* Appends copies of queued items, without waiting for free space. After MPQ_OK the copies are
+ * durable, unless the durability policy is none. */
 mpq_status mpq_put_copies(struct mpq_queue *queue, const struct mpq_item_in *items, uint32_t count,
-                          enum mpq_claim_kind terms, struct mpq_error *error);
+                          enum mpq_claim_kind kind, struct mpq_error *error);
 
 #endif

@@ -1,8 +1,10 @@
-/* control.c - the shared header: making it, mapping it, and its two A/B records.
+/* control.c - Create and map the control file, and access its tail and consumer records.
  *
- * I1 a record is prepared in the inactive half and becomes true by one store of its selector.
- * I2 a half carries a check word over its other words, so that an opener that finds the queue
- * alone can tell whether control is as its last writer left it. */
+ * Both records are double-buffered. Each has two halves and a selector, a counter whose lowest
+ * bit identifies the active half. Readers take no lock, and retry if the selector changes.
+ *
+ * I1. A writer fills the inactive half and commits it with a single store to the selector.
+ * I2. Each half ends with a checksum, so that corruption of the control file can be detected. */
 #include "shm/control.h"
 
 #include <errno.h>
@@ -73,7 +75,7 @@ mpq_status mpq_control_create(struct mpq_queue *queue, const struct mpq_meta_slo
                               queue->path);
     int fd = io->open(io, mpq_dir_fd(queue), "control-new", O_RDWR | O_CREAT | O_EXCL, 0600);
     if (fd < 0)
-        return mpq_fail_errno(error, "%s: cannot make the control file", queue->path);
+        return mpq_fail_errno(error, "%s: cannot create the control file", queue->path);
     mpq_status status = MPQ_OK;
     if (io->chmod(io, fd, options->file_mode) != 0 || io->allocate(io, fd, at.total) != 0)
         status = mpq_fail_errno(error, "%s: cannot allocate the control file (%llu bytes)",
@@ -127,8 +129,8 @@ mpq_status mpq_control_map(struct mpq_queue *queue, int fd, uint64_t bytes, stru
     uint8_t *base = (uint8_t *)control;
     queue->control = control;
     queue->control_bytes = bytes;
-    /* Where things lie follows from meta: whatever is stored over control, no index, length or
-     * bound of a loop comes from it. */
+    /* Compute the offsets from the options in meta, so that a corrupt control file cannot cause
+     * an out-of-bounds access. */
     const struct offsets at = offsets_of(&queue->initial_options);
     queue->members = (void *)(base + at.members);
     queue->ring = (void *)(base + at.ring);
@@ -152,18 +154,18 @@ void mpq_control_unmap(struct mpq_queue *queue)
     queue->member = NULL;
 }
 
-/* ---- the two A/B records; both are arrays of words that end with their check */
+/* ---- Double-buffered records. Each half is an array of words that ends with a checksum. */
 
 #define TAIL_WORDS (sizeof(struct mpq_tail) / 8)
 #define CONSUMER_WORDS 16 /* floor .. check */
 _Static_assert(offsetof(struct mpq_consumer_record, check) == 8 * (CONSUMER_WORDS - 1),
                "check follows the record's words");
 
-/* On the path of every claim and ack: the rounds of a loop cost as much as the work in them. */
+/* These loops run on every claim and ack, and their overhead would cost as much as their work. */
 #define UNROLLED _Pragma("GCC unroll 16")
 
-/* One flipped bit changes the sum: its weight is an odd multiple of a power of two. */
-static inline uint64_t check_of(const uint64_t *words, unsigned count)
+/* Every multiplier is odd, so any single-bit error changes the sum. */
+static inline uint64_t record_checksum(const uint64_t *words, unsigned count)
 {
     uint64_t sum = MPQ_SEED_OFFSET;
     UNROLLED
@@ -174,7 +176,7 @@ static inline uint64_t check_of(const uint64_t *words, unsigned count)
 
 static inline void store_half(_Atomic uint64_t *half, uint64_t *words, unsigned count)
 {
-    words[count - 1] = check_of(words, count - 1);
+    words[count - 1] = record_checksum(words, count - 1);
     UNROLLED
     for (unsigned i = 0; i < count; i++)
         mpq_store(half[i], words[i]);
@@ -189,14 +191,14 @@ static inline void load_half(const _Atomic uint64_t *half, uint64_t *words, unsi
 
 bool mpq_record_is_valid(const uint64_t *words, unsigned count)
 {
-    return words[count - 1] == check_of(words, count - 1);
+    return words[count - 1] == record_checksum(words, count - 1);
 }
 
-static bool proved(const _Atomic uint64_t *half, unsigned count)
+static bool half_is_valid(const _Atomic uint64_t *half, unsigned count)
 {
     uint64_t words[CONSUMER_WORDS];
     load_half(half, words, count);
-    return words[count - 1] == check_of(words, count - 1);
+    return words[count - 1] == record_checksum(words, count - 1);
 }
 
 static inline struct mpq_tail_snapshot tail_half(const struct mpq_tail *half)
@@ -233,7 +235,7 @@ bool mpq_tail_read_verified(const struct mpq_control *control, struct mpq_tail_s
         load_half(&control->tail[select & 1].position, words, TAIL_WORDS);
     } while (mpq_load(control->tail_select) != select);
     *now = (struct mpq_tail_snapshot){words[0], words[1], words[2], words[3], words[4]};
-    return words[TAIL_WORDS - 1] == check_of(words, TAIL_WORDS - 1);
+    return words[TAIL_WORDS - 1] == record_checksum(words, TAIL_WORDS - 1);
 }
 
 mpq_status mpq_check_control_identity(struct mpq_queue *queue, struct mpq_error *error)
@@ -243,7 +245,7 @@ mpq_status mpq_check_control_identity(struct mpq_queue *queue, struct mpq_error 
     if (MPQ_LIKELY(queue->control == NULL || (queue->control->identity_hash == queue->identity &&
                                               queue->control->magic == MPQ_CONTROL_MAGIC)))
         return MPQ_OK;
-    if (mpq_load(queue->control_truncated) != 0) /* it was this look that met it */
+    if (mpq_load(queue->control_truncated) != 0) /* The read above may have faulted. */
         return mpq_fail_truncated(queue, error);
     return mpq_fail_overwritten(queue, error);
 }
@@ -259,10 +261,11 @@ mpq_status mpq_check_control(struct mpq_queue *queue, struct mpq_error *error)
 
 mpq_status mpq_fail_overwritten(struct mpq_queue *queue, struct mpq_error *error)
 {
-    mpq_store(queue->control->fault, 1); /* nobody claims, and the next to be alone rebuilds it */
+    /* Stops claims until an exclusive open rebuilds control. */
+    mpq_store(queue->control->fault, 1);
     return mpq_fail(error, MPQ_INTERNAL,
-                    "%s: its control file was overwritten while it was open; close every process "
-                    "that has it open, then open it again: control will be rebuilt",
+                    "%s: the control file was overwritten while the queue was open; close the "
+                    "queue in every process, then open it again to rebuild the file",
                     queue->path);
 }
 
@@ -282,15 +285,16 @@ void mpq_tail_write(struct mpq_control *control, const struct mpq_tail_snapshot 
     uint64_t select = mpq_load(control->tail_select);
     uint64_t words[TAIL_WORDS] = {now->position, now->next_seq,  now->items,
                                   now->bytes,    now->scheduled, 0};
-    atomic_thread_fence(memory_order_release); /* the selector of the last flip before these */
+    /* Order the previous selector store before the stores below. */
+    atomic_thread_fence(memory_order_release);
     store_half(&control->tail[(select + 1) & 1].position, words, TAIL_WORDS);
-    /* SYNC tail: the one commit of a claim */
+    /* SYNC tail: this store commits the claim */
     atomic_store_explicit(&control->tail_select, select + 1, memory_order_release);
 }
 
 bool mpq_tail_is_valid(const struct mpq_control *control)
 {
-    return proved(&control->tail[mpq_load(control->tail_select) & 1].position, TAIL_WORDS);
+    return half_is_valid(&control->tail[mpq_load(control->tail_select) & 1].position, TAIL_WORDS);
 }
 
 struct mpq_consumer_snapshot mpq_consumer_record_read(const struct mpq_control *control)
@@ -337,14 +341,14 @@ void mpq_consumer_record_write(struct mpq_control *control, const struct mpq_con
                                       0};
     atomic_thread_fence(memory_order_release);
     store_half(&control->consumer_record[(select + 1) & 1].floor, words, CONSUMER_WORDS);
-    /* SYNC consumer record: the one commit of an ack */
+    /* SYNC consumer record: this store commits the ack */
     atomic_store_explicit(&control->consumer_select, select + 1, memory_order_release);
 }
 
 bool mpq_consumer_record_is_valid(const struct mpq_control *control)
 {
-    return proved(&control->consumer_record[mpq_load(control->consumer_select) & 1].floor,
-                  CONSUMER_WORDS);
+    return half_is_valid(&control->consumer_record[mpq_load(control->consumer_select) & 1].floor,
+                         CONSUMER_WORDS);
 }
 
 uint64_t mpq_dedup_table_bytes(const struct mpq_options *options)

@@ -13,8 +13,8 @@ struct mpq_consumer_snapshot {
     struct mpq_totals totals;
 };
 
-/* The place of a seq in window and attempts. A division costs as much as a locked instruction, and
- * an item needs three. */
+/* Returns the index of `seq` in the ack window and the attempts table. It uses a mask where
+ * possible, because division is slow and this runs three times per item. */
 static inline uint64_t mpq_window_index(const struct mpq_queue *queue, uint64_t seq)
 {
     return MPQ_LIKELY(queue->window_mask != 0) ? seq & queue->window_mask
@@ -37,17 +37,19 @@ void mpq_config_store(struct mpq_control *control, const struct mpq_options *opt
 struct mpq_tail_snapshot mpq_tail_read(const struct mpq_control *control);
 uint64_t mpq_tail_position(const struct mpq_control *control);
 
-/* False: its check does not hold, so somebody else stored over control. */
+/* Reads the tail. Returns false if its checksum is wrong, which means that control was
+ * overwritten. */
 bool mpq_tail_read_verified(const struct mpq_control *control, struct mpq_tail_snapshot *now);
 
-/* Not truncated, and still the control that was mapped. */
+/* Fails if the control file was truncated or its identity has changed since it was mapped. */
 mpq_status mpq_check_control_identity(struct mpq_queue *queue, struct mpq_error *error);
 mpq_status mpq_fail_overwritten(struct mpq_queue *queue, struct mpq_error *error);
 
-/* Under the header lock (or alone): prepares the inactive half and flips. */
+/* Commits a new tail. The caller holds the header lock or has exclusive access to the queue. */
 void mpq_tail_write(struct mpq_control *control, const struct mpq_tail_snapshot *now);
 
-/* Seqs from here to next_seq were never issued when next_seq began an epoch. */
+/* Returns the end of the sequence numbers issued before `next_seq`. This is `next_seq` itself,
+ * except at the start of an epoch, where recovery skips a range of numbers. */
 static inline uint64_t mpq_issued_seq_end(const struct mpq_control *control, uint64_t next_seq)
 {
     return next_seq == mpq_load(control->epoch_first_seq) ? mpq_load(control->epoch_previous_seq)
@@ -60,12 +62,12 @@ void mpq_consumer_record_write(struct mpq_control *control,
                                const struct mpq_consumer_snapshot *now);
 bool mpq_consumer_record_is_valid(const struct mpq_control *control);
 
-/* The words of one half of a record, its check last. */
+/* Verifies one half of a double-buffered record. The last of the `count` words is the checksum. */
 bool mpq_record_is_valid(const uint64_t *words, unsigned count);
 
 uint64_t mpq_dedup_table_bytes(const struct mpq_options *options);
 
-/* A power of two above the window. */
+/* Returns the smallest power of two greater than `window`, or 0 if deduplication is off. */
 static inline uint64_t mpq_dedup_bucket_count(uint32_t window)
 {
     return window == 0 ? 0 : 1ULL << (64 - __builtin_clzll(window));

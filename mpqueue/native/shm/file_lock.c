@@ -1,5 +1,8 @@
-/* file_lock.c - Byte-range locks on the meta file, which the kernel releases when the process dies.
- */
+/* file_lock.c - Byte-range locks on meta, which the kernel releases when the process dies.
+ *
+ * A lock belongs to an open file description. Normally only a mapping keeps that description
+ * alive, so a stray close() cannot release the lock and a forked child does not inherit it.
+ * Where that does not work, a descriptor stays open instead. This is called a weak lock. */
 #include "shm/file_lock.h"
 
 #include <errno.h>
@@ -32,10 +35,10 @@ static int meta_open(struct mpq_queue *queue)
 }
 
 int mpq_file_lock_try(struct mpq_queue *queue, uint64_t offset, uint64_t bytes,
-                      struct mpq_file_lock *pin)
+                      struct mpq_file_lock *file_lock)
 {
     mpq_io *io = queue->io;
-    *pin = MPQ_NO_FILE_LOCK;
+    *file_lock = MPQ_NO_FILE_LOCK;
     int fd = meta_open(queue);
     if (fd < 0)
         return -1;
@@ -54,12 +57,13 @@ int mpq_file_lock_try(struct mpq_queue *queue, uint64_t offset, uint64_t bytes,
     }
     mpq_exclude_from_fork(io, map, MPQ_PAGE);
     io->close(io, fd);
-    pin->map = map;
+    file_lock->map = map;
     if (io->locked(io, mpq_meta_fd(queue), offset) == 1)
         return 0;
-    /* The mapping does not pin here (overlayfs maps another description): keep the descriptor. */
+    /* The mapping did not keep the lock alive (overlayfs maps a different open file
+     * description). Lock again and keep the descriptor open. */
     io->unmap(io, map, MPQ_PAGE);
-    pin->map = NULL;
+    file_lock->map = NULL;
     fd = meta_open(queue);
     if (fd < 0)
         return -1;
@@ -76,31 +80,31 @@ int mpq_file_lock_try(struct mpq_queue *queue, uint64_t offset, uint64_t bytes,
         errno = failed;
         return -1;
     }
-    mpq_descriptor_adopt(io, &pin->file, fd);
+    mpq_descriptor_adopt(io, &file_lock->file, fd);
     return 0;
 }
 
-void mpq_file_lock_release(struct mpq_queue *queue, struct mpq_file_lock *pin)
+void mpq_file_lock_release(struct mpq_queue *queue, struct mpq_file_lock *file_lock)
 {
-    if (pin->map != NULL)
-        queue->io->unmap(queue->io, pin->map, MPQ_PAGE);
-    mpq_descriptor_close(queue->io, &pin->file);
-    pin->map = NULL;
+    if (file_lock->map != NULL)
+        queue->io->unmap(queue->io, file_lock->map, MPQ_PAGE);
+    mpq_descriptor_close(queue->io, &file_lock->file);
+    file_lock->map = NULL;
 }
 
 mpq_status mpq_file_lock_acquire(struct mpq_queue *queue, uint64_t offset,
-                                 const struct mpq_call *call, struct mpq_file_lock *pin,
-                                 const char *what, struct mpq_error *error)
+                                 const struct mpq_call *call, struct mpq_file_lock *file_lock,
+                                 const char *lock_name, struct mpq_error *error)
 {
     MPQ_ASSERT_MAY_SLEEP(queue);
-    uint64_t slice = MPQ_MS / 4;
-    struct mpq_call patient = *call;
+    uint64_t interval_ns = MPQ_MS / 4;
+    struct mpq_call extended = *call;
     mpq_guard_install();
     if (offset == MPQ_BYTE_OPEN)
-        patient.deadline_ns =
+        extended.deadline_ns =
             mpq_max64(call->deadline_ns, queue->io->monotonic_ns(queue->io) + MPQ_GRACE_NS);
     for (;;) {
-        int rc = mpq_file_lock_try(queue, offset, 1, pin);
+        int rc = mpq_file_lock_try(queue, offset, 1, file_lock);
         if (rc == 0)
             return MPQ_OK;
         if (rc < 0) {
@@ -108,16 +112,16 @@ mpq_status mpq_file_lock_acquire(struct mpq_queue *queue, uint64_t offset,
                 return mpq_fail(error, MPQ_REMOVED,
                                 "%s: the queue was deleted or replaced; open it again",
                                 queue->path);
-            return mpq_fail_errno(error, "%s: cannot lock %s", queue->path, what);
+            return mpq_fail_errno(error, "%s: cannot lock %s", queue->path, lock_name);
         }
-        mpq_status status = mpq_pause(queue, &patient, slice, error);
+        mpq_status status = mpq_pause(queue, &extended, interval_ns, error);
         if (atomic_load(&queue->close_started) != 0)
             return mpq_fail(error, MPQ_CLOSED, "%s: this handle was closed", queue->path);
         if (status == MPQ_TIMEOUT)
             return mpq_fail(error, MPQ_TIMEOUT, "%s: %s is still held by another process",
-                            queue->path, what);
+                            queue->path, lock_name);
         if (status != MPQ_OK)
             return status;
-        slice = mpq_min64(slice * 2, 20 * MPQ_MS);
+        interval_ns = mpq_min64(interval_ns * 2, 20 * MPQ_MS);
     }
 }

@@ -5,21 +5,23 @@
 #include "include/mpq.h"
 #include "base/descriptor.h"
 
-struct mpq_file_lock { /* a kernel lock kept by a mapping of its description */
+struct mpq_file_lock { /* The lock is held for as long as `map` or `file` exists. */
     void *map;
     struct mpq_descriptor file; /* open only where a mapping does not keep the lock */
 };
 
 #define MPQ_NO_FILE_LOCK ((struct mpq_file_lock){.file.number = -1})
 
-/* 0 = taken, 1 = somebody holds it, -1 = errno. ESTALE: meta was replaced. */
+/* Returns 0 if the lock was acquired, 1 if it is already held, or -1 with errno set. ESTALE
+ * means that the meta file was replaced. */
 int mpq_file_lock_try(struct mpq_queue *queue, uint64_t offset, uint64_t bytes,
-                      struct mpq_file_lock *pin);
-void mpq_file_lock_release(struct mpq_queue *queue, struct mpq_file_lock *pin);
+                      struct mpq_file_lock *file_lock);
+void mpq_file_lock_release(struct mpq_queue *queue, struct mpq_file_lock *file_lock);
 
-/* Waits for a byte in slices; MPQ_CLOSED once a close of this handle has begun. */
+/* Polls for the lock on one byte until the call's deadline. Returns MPQ_CLOSED if the handle
+ * starts closing. `lock_name` is used in error messages. */
 mpq_status mpq_file_lock_acquire(struct mpq_queue *queue, uint64_t offset,
-                                 const struct mpq_call *call, struct mpq_file_lock *pin,
-                                 const char *what, struct mpq_error *error);
+                                 const struct mpq_call *call, struct mpq_file_lock *file_lock,
+                                 const char *lock_name, struct mpq_error *error);
 
 #endif

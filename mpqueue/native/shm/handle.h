@@ -1,11 +1,12 @@
 /* handle.h - One process's handle of an open queue.
  *
- * Locking inside a process: queue->mutex guards the table of mappings and everything a claim
- * touches in the handle; consumer->mutex guards the consumer; queue->flush_mutex makes flushes
- * through this handle's mappings go one at a time. Order: consumer->mutex, queue->mutex, header
- * lock; flush_mutex is taken with none of them held. Nothing sleeps under queue->mutex or the
- * header lock; mapping a segment happens under queue->mutex but never under the header lock.
- */
+ * queue->mutex protects the mapping table and the handle fields that a claim uses.
+ * consumer->mutex protects the consumer. queue->flush_mutex serializes the handle's flushes.
+ *
+ * I1. The lock order is consumer->mutex, queue->mutex, header lock.
+ * I2. flush_mutex is acquired with none of those locks held.
+ * I3. A thread does not sleep while it holds queue->mutex or the header lock.
+ * I4. Segments are mapped under queue->mutex, but never under the header lock. */
 #ifndef MPQ_SHM_HANDLE_H
 #define MPQ_SHM_HANDLE_H
 
@@ -21,7 +22,7 @@
 #include "shm/file_lock.h"
 #include "shm/mapping.h"
 
-#define MPQ_MAX_MAPPINGS 256u /* mappings a handle keeps, by generation modulo this */
+#define MPQ_MAX_MAPPINGS 256u /* size of the mapping table, indexed by generation modulo this */
 
 struct mpq_flush_timer { /* see flush_timer.c; guarded by queue->mutex */
     pthread_t thread;
@@ -31,7 +32,7 @@ struct mpq_flush_timer { /* see flush_timer.c; guarded by queue->mutex */
     bool failed; /* the thread's flush poisoned the queue; read only after joining it */
 };
 
-struct mpq_fork_page { /* wiped in a forked child */
+struct mpq_fork_page { /* The kernel zeroes this page in a forked child. */
     _Atomic uint64_t incarnation; /* 0 = not joined in this process */
     _Atomic uint64_t joining;
     _Atomic bool flushed; /* this process ran or waited for a flush, so close syncs the watermark */
@@ -56,19 +57,19 @@ struct mpq_queue {
     struct mpq_descriptor directory; /* use mpq_dir_fd */
     struct mpq_descriptor meta_file; /* use mpq_meta_fd; holds no lock, so it can probe all locks */
     uint64_t meta_inode, meta_device;
-    uint8_t uuid[16]; /* of its files */
+    uint8_t uuid[16]; /* the UUID in the file headers, which a backup shares with its source */
     uint8_t own_uuid[16];
     uint32_t previous_uuid_count;
-    struct mpq_previous_uuid previous_uuids[MPQ_MAX_PREVIOUS_UUIDS]; /* before it was copied */
+    struct mpq_previous_uuid previous_uuids[MPQ_MAX_PREVIOUS_UUIDS]; /* identities before backups */
     uint64_t hash_seed;
     char semaphore_name[48];
-    void *semaphore; /* semaphore or NULL */
-    uint64_t semaphore_device, semaphore_inode; /* of the semaphore's file; 0 = unknown */
+    void *semaphore; /* NULL if the handle waits on a futex instead */
+    uint64_t semaphore_device, semaphore_inode; /* identify the semaphore's file; 0 if unknown */
 
     struct mpq_control *control;
     uint64_t control_bytes;
-    uint64_t control_inode; /* of the file that is mapped */
-    uint64_t identity; /* control's identity hash as it was mapped */
+    uint64_t control_inode; /* inode of the mapped control file */
+    uint64_t identity; /* control->identity_hash at the time of mapping */
     struct mpq_member *members;
     struct mpq_ring_entry *ring;
     struct mpq_window_word *window;
@@ -77,7 +78,7 @@ struct mpq_queue {
     uint32_t window_words;
     uint64_t window_mask; /* ack_window - 1 where that is a power of two, else 0 */
     uint64_t segment_size;
-    struct mpq_options initial_options; /* from meta: what cannot change */
+    struct mpq_options initial_options; /* read at open; control has the current mutable options */
 
     struct mpq_fork_page *fork;
     uint64_t incarnation;
@@ -88,25 +89,24 @@ struct mpq_queue {
 
     struct mpq_mutex mutex;
     pthread_mutex_t flush_mutex;
-    struct mpq_member_bytes *member_bytes; /* of members, under flush_mutex; NULL = no memory yet */
+    struct mpq_member_bytes *member_bytes; /* see mpq_members_snapshot_bytes; uses flush_mutex */
     struct mpq_segment *maps[MPQ_MAX_MAPPINGS];
     struct mpq_consumer *consumer;
-    _Atomic uint32_t close_started; /* a close has begun: no consumer registers any more (mutex) */
-    _Atomic uint32_t close_finished; /* ... and has ended */
+    /* set under `mutex`; prevents a new consumer from registering */
+    _Atomic uint32_t close_started;
+    _Atomic uint32_t close_finished;
     _Atomic uint32_t closing;
-    _Atomic uint32_t
-        shutdown; /* enum mpq_shutdown_mode: the end of the input for this handle alone */
-    _Atomic uint32_t close_flush_result; /* 1 + errno of the last flush of a close; 0 = not yet */
-    _Atomic uint32_t removed; /* files that puts go to were deleted: none is claimed any more */
-    _Atomic uint32_t
-        control_truncated; /* control was truncated: some of what is mapped is a stand-in */
-    _Atomic uint32_t active_calls; /* blocking calls inside */
-    _Atomic uint32_t
-        lock_contentions; /* how often the header lock was met taken since it last yielded */
-    bool published; /* something was published by this handle, and not flushed for its close */
-    uint64_t last_put_ticket; /* the ticket of what it put last (mutex) */
-    uint64_t stamp_ns, stamp_ticks; /* the wall clock at the last look, and the counter then */
-    _Atomic uint64_t prepare_after_ns; /* preparing ahead failed: not again before this */
+    _Atomic uint32_t shutdown; /* enum mpq_shutdown_mode; affects only this handle */
+    /* 0 until close has flushed, then 1 + errno (1 = success) */
+    _Atomic uint32_t close_flush_result;
+    _Atomic uint32_t removed; /* queue files were deleted or replaced, so claims fail */
+    _Atomic uint32_t control_truncated; /* part of control is a replacement mapping; see sigbus.c */
+    _Atomic uint32_t active_calls; /* number of blocking calls in progress */
+    _Atomic uint32_t lock_contentions; /* times the header lock was busy since the last yield */
+    bool published; /* this handle has put items, which close may have to flush */
+    uint64_t last_put_ticket; /* flush ticket of the latest put; protected by `mutex` */
+    uint64_t stamp_ns, stamp_ticks; /* cached wall clock time, and the CPU counter at that time */
+    _Atomic uint64_t prepare_after_ns; /* earliest time to retry a failed segment preallocation */
     struct mpq_stats last_stats;
 
     _Atomic uint32_t events;
@@ -115,7 +115,7 @@ struct mpq_queue {
 
 enum mpq_shutdown_mode { MPQ_SHUTDOWN_NONE, MPQ_SHUTDOWN_DRAIN, MPQ_SHUTDOWN_IMMEDIATE };
 
-/* Nothing more is put: by anybody, or through this handle. */
+/* Returns true if the queue is sealed or this handle was shut down. */
 static inline bool mpq_input_closed(const struct mpq_queue *queue)
 {
     return mpq_load(queue->control->sealed) != 0 || mpq_load(queue->shutdown) != MPQ_SHUTDOWN_NONE;
@@ -123,7 +123,7 @@ static inline bool mpq_input_closed(const struct mpq_queue *queue)
 
 void mpq_semaphore_name_from_meta(const struct mpq_meta_slot *meta, char name[48]);
 
-/* Who this queue is, as meta has it now: a backup gets its uuid when it is first opened. */
+/* Copies the UUIDs and semaphore name from meta. They change when a backup is first opened. */
 void mpq_load_identity(struct mpq_queue *queue, const struct mpq_meta_slot *meta);
 
 void mpq_event_post(struct mpq_queue *queue, uint32_t event);

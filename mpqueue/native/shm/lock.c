@@ -1,13 +1,17 @@
-/* lock.c - the header lock: an owner word with an owner.
+/* lock.c - The header lock, which serializes claims and survives the death of its holder.
  *
- * The word (incarnation << 1 | waiters) is the truth and changes by CAS only: 0 -> me, me -> 0,
- * dead -> me. The named semaphore only puts waiters to sleep: lost, surplus or foreign tokens cost
- * a slice, never exclusion. What is done under the lock takes effect by one selector store, so
- * that a takeover has nothing to repair.
+ * The owner word (incarnation << 1 | waiters bit) provides mutual exclusion. It changes only by
+ * compare-and-swap. The named semaphore only lets waiters sleep, so a lost or extra post can
+ * delay a waiter but cannot break exclusion. Work under the lock is committed by a single store,
+ * so there is nothing to repair when the lock is taken over from a dead process.
  *
- * I1 at most one live incarnation is inside. I2 whoever takes the lock after having slept keeps
- * the waiters bit, or the wake-up of another sleeper would be lost. I3 dead means that the kernel
- * says so. */
+ * I1. At most one live member holds the lock.
+ * I2. A thread that has slept acquires the lock with the waiters bit set. Otherwise the
+ *     remaining waiters would not be woken.
+ * I3. The lock is taken over only after the kernel has released the owner's file lock. A timeout
+ *     is never evidence that the owner died.
+ *
+ * Model: tests/models/spin/lock.pml. */
 #include "shm/lock.h"
 
 #include <errno.h>
@@ -21,13 +25,12 @@
 
 #define SPINS 100
 
-/* Producers that run side by side pass the lines of lock and tail to and fro, at the price of all
- * their work. One that met the lock taken this often lets another process have its processor: the
- * consumer, as a rule, which needs neither line. Where no process waits for one, it returns at
- * once. */
-#define MEETINGS 4
+/* A producer yields the CPU after finding the lock busy this many times. Concurrent producers
+ * spend most of their time transferring the cache lines of the lock and the tail, so the CPU is
+ * better used by another process, typically the consumer. */
+#define CONTENTIONS_PER_YIELD 4
 
-static bool take(struct mpq_queue *queue, uint64_t expected, uint64_t mine)
+static bool swap_owner(struct mpq_queue *queue, uint64_t expected, uint64_t mine)
 {
     /* SYNC owner: acquire here, release in mpq_lock_release */
     return atomic_compare_exchange_strong_explicit(&queue->control->owner, &expected, mine,
@@ -40,42 +43,42 @@ bool mpq_lock_try(struct mpq_queue *queue, const struct mpq_lock_wait *wait)
     struct mpq_control *control = queue->control;
     const bool contended = wait != NULL && wait->contended;
     const uint64_t mine = queue->incarnation << 1 | (contended ? 1u : 0u);
-    bool got = take(queue, 0, mine);
-    if (MPQ_UNLIKELY(!got)) {
+    bool acquired = swap_owner(queue, 0, mine);
+    if (MPQ_UNLIKELY(!acquired)) {
         mpq_counter_add(queue->lock_contentions, 1);
-        if (mpq_load(queue->lock_contentions) >= MEETINGS) {
+        if (mpq_load(queue->lock_contentions) >= CONTENTIONS_PER_YIELD) {
             mpq_store(queue->lock_contentions, 0);
             sched_yield();
         }
     }
-    for (int i = 0; !got && i < SPINS; i++) {
+    for (int i = 0; !acquired && i < SPINS; i++) {
         mpq_cpu_relax();
         if (mpq_load(control->owner) == 0)
-            got = take(queue, 0, mine);
+            acquired = swap_owner(queue, 0, mine);
     }
-    if (!got && contended) {
+    if (!acquired && contended) {
         uint64_t owner = mpq_load(control->owner);
         if (owner == 0) {
-            got = take(queue, 0, mine);
+            acquired = swap_owner(queue, 0, mine);
         } else if (owner >> 1 == wait->last_owner >> 1 && mpq_member_is_dead(queue, owner >> 1) &&
-                   take(queue, owner, mine | 1)) {
+                   swap_owner(queue, owner, mine | 1)) {
             atomic_fetch_add_explicit(&control->takeovers, 1, memory_order_relaxed);
             mpq_event_post(queue, MPQ_EVENT_TAKEOVER);
-            got = true;
+            acquired = true;
         }
     }
-    if (got && mpq_guard_top != NULL)
+    if (acquired && mpq_guard_top != NULL)
         mpq_guard_top->locked = queue;
-    return got;
+    return acquired;
 }
 
-/* Where waiters without a semaphore sleep: the low half of the owner word. */
+/* Returns the low half of the owner word, which waiters without a semaphore use as a futex. */
 static _Atomic uint32_t *owner_half(struct mpq_queue *queue)
 {
     return (_Atomic uint32_t *)(uintptr_t)&queue->control->owner;
 }
 
-static void gate_post(struct mpq_queue *queue)
+static void wake_waiter(struct mpq_queue *queue)
 {
     if (queue->semaphore != NULL)
         (void)queue->io->sem_post(queue->io, queue->semaphore);
@@ -89,37 +92,36 @@ void mpq_lock_release(struct mpq_queue *queue)
     uint64_t mine = queue->incarnation << 1;
     if (mpq_guard_top != NULL)
         mpq_guard_top->locked = NULL;
-    /* SYNC owner: release here, acquire in take(). CAS, not a store: never clobbers a successor. */
+    /* SYNC owner: release here, acquire in swap_owner. Unlike a store, compare-and-swap cannot
+     * overwrite another owner. */
     if (atomic_compare_exchange_strong(&control->owner, &mine, 0))
         return;
     mine = queue->incarnation << 1 | 1;
     if (atomic_compare_exchange_strong(&control->owner, &mine, 0)) {
-        gate_post(queue);
+        wake_waiter(queue);
         return;
     }
-    mpq_store(control->fault, 1); /* we were declared dead while alive */
+    mpq_store(control->fault, 1); /* The lock was taken over although this process is alive. */
 }
 
-static mpq_status gate_sleep(struct mpq_queue *queue, uint64_t owner, uint64_t slice_ns)
+static void sleep_on_lock(struct mpq_queue *queue, uint64_t owner, uint64_t timeout_ns)
 {
     mpq_io *io = queue->io;
     if (queue->semaphore != NULL) {
-        if (io->sem_wait(io, queue->semaphore, slice_ns) != 0 && errno == EINVAL)
-            io->pause(io, mpq_min64(slice_ns, MPQ_MS));
+        if (io->sem_wait(io, queue->semaphore, timeout_ns) != 0 && errno == EINVAL)
+            io->pause(io, mpq_min64(timeout_ns, MPQ_MS));
     } else {
-        (void)io->futex_wait(io, owner_half(queue), (uint32_t)owner, slice_ns);
+        (void)io->futex_wait(io, owner_half(queue), (uint32_t)owner, timeout_ns);
     }
-    return MPQ_OK;
 }
 
 static mpq_status timed_out(struct mpq_queue *queue, uint64_t owner, struct mpq_error *error)
 {
     int64_t pid = mpq_member_pid(queue, owner >> 1);
-    mpq_fail(
-        error, MPQ_LOCK_TIMEOUT,
-        "%s: the header lock is held by process %lld, which is alive but does not go on "
-        "(stopped, in a debugger, or frozen?); let it continue or kill it: nothing was changed",
-        queue->path, (long long)pid);
+    mpq_fail(error, MPQ_LOCK_TIMEOUT,
+             "%s: timed out waiting for the header lock; nothing was changed. The lock is held by "
+             "process %lld, which may be stopped, frozen or in a debugger; resume or kill it",
+             queue->path, (long long)pid);
     if (error != NULL)
         error->pid = pid;
     return MPQ_LOCK_TIMEOUT;
@@ -151,7 +153,7 @@ mpq_status mpq_lock_sleep(struct mpq_queue *queue, struct mpq_lock_wait *wait,
     else
         wait->interval_ns = mpq_min64(wait->interval_ns * 2, 64 * MPQ_MS);
     wait->last_owner = owner;
-    (void)gate_sleep(queue, owner, wait->interval_ns);
+    sleep_on_lock(queue, owner, wait->interval_ns);
     atomic_fetch_add_explicit(&queue->member->lock_waits, 1, memory_order_relaxed);
     uint64_t waited = io->monotonic_ns(io) - wait->since_ns;
     mpq_atomic_max(&queue->member->lock_wait_max_ns, waited);
@@ -179,26 +181,27 @@ mpq_status mpq_lock_acquire(struct mpq_queue *queue, const struct mpq_call *call
 
 /* ---- the semaphore */
 
-/* Takes the place of an unknown word, or compares with a known one. */
-static bool agrees(_Atomic uint64_t *word, uint64_t mine)
+/* Sets *word to `mine` if it is 0. Returns true if it now equals `mine`. */
+static bool set_or_match(_Atomic uint64_t *word, uint64_t mine)
 {
     uint64_t found = 0;
     return atomic_compare_exchange_strong(word, &found, mine) || found == mine;
 }
 
-/* The device comes first: whoever finds his own there may add the inode, so that the pair is one
- * even when its first writer was killed between the two. */
-static bool gate_is_theirs(struct mpq_queue *queue)
+/* Returns false if the other members use a different semaphore. Only a member whose device
+ * matches may record the inode, so the pair stays consistent if a process dies between the two
+ * stores. */
+static bool semaphore_is_shared(struct mpq_queue *queue)
 {
     struct mpq_control *control = queue->control;
     return queue->semaphore_inode == 0 ||
-           (agrees(&control->semaphore_device, queue->semaphore_device) &&
-            agrees(&control->semaphore_inode, queue->semaphore_inode));
+           (set_or_match(&control->semaphore_device, queue->semaphore_device) &&
+            set_or_match(&control->semaphore_inode, queue->semaphore_inode));
 }
 
 void mpq_semaphore_verify(struct mpq_queue *queue)
 {
-    if (queue->semaphore != NULL && !gate_is_theirs(queue)) {
+    if (queue->semaphore != NULL && !semaphore_is_shared(queue)) {
         queue->io->sem_close(queue->io, queue->semaphore);
         queue->semaphore = NULL;
         mpq_event_post(queue, MPQ_EVENT_NO_SEMAPHORE);

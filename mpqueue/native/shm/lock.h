@@ -4,10 +4,10 @@
 
 #include "include/mpq.h"
 
-#define MPQ_LOCK_WARN_NS 10000000000ULL /* a longer wait for the header lock is worth a warning */
+#define MPQ_LOCK_WARN_NS 10000000000ULL /* a longer wait for the header lock causes a warning */
 
 struct mpq_lock_wait {
-    bool contended; /* has slept: takes the lock with the waiters bit set */
+    bool contended; /* the caller has waited, so it must set the waiters bit when it locks */
     uint64_t last_owner;
     uint64_t interval_ns;
     uint64_t since_ns;
@@ -17,15 +17,18 @@ struct mpq_lock_wait {
 bool mpq_lock_try(struct mpq_queue *queue, const struct mpq_lock_wait *wait);
 void mpq_lock_release(struct mpq_queue *queue);
 
-/* Sleeps one slice for the lock. */
+/* Sleeps until the lock is released or one backoff interval has passed. Does not acquire the
+ * lock. */
 mpq_status mpq_lock_sleep(struct mpq_queue *queue, struct mpq_lock_wait *wait,
                           const struct mpq_call *call, struct mpq_error *error);
 
-/* Both, until it is taken; MPQ_CLOSED when the handle is closed meanwhile. */
+/* Waits for the lock and acquires it. Returns MPQ_CLOSED if the handle is closed in the
+ * meantime. */
 mpq_status mpq_lock_acquire(struct mpq_queue *queue, const struct mpq_call *call,
                             struct mpq_error *error);
 
-/* Gives up a semaphore that is not the others', and tells them when this handle has none. */
+/* Closes the handle's semaphore if the other members use a different one. If the handle is left
+ * without a semaphore, enables futex wake-ups for all members. */
 void mpq_semaphore_verify(struct mpq_queue *queue);
 
 #endif

@@ -1,12 +1,13 @@
-/* member.c - who is attached, and who is dead.
+/* member.c - Track the members of a queue and detect when they die.
  *
- * A member holds an exclusive open-file-description lock on byte MPQ_BYTE_MEMBERS + incarnation
- * of meta. The lock is pinned by a mapping of that description marked MADV_DONTFORK and the
- * descriptor is closed: a stray close cannot drop it and a forked child does not keep it alive.
+ * A member is an open handle in some process, identified by an incarnation number. It holds an
+ * exclusive file lock on byte MPQ_BYTE_MEMBERS + incarnation of meta (see file_lock.c).
  *
- * I1 incarnations are never reused. I2 a byte that is free means that the address space of its
- * incarnation is gone: no store of it can still arrive. I3 others probe with GETLK and never take
- * the byte. I4 every error means alive. */
+ * I1. Incarnations are never reused.
+ * I2. Once its byte is unlocked, a member can no longer write to shared memory.
+ * I3. Other members only test the lock. They never acquire it.
+ * I4. If the test fails with an error, the member is assumed to be alive.
+ * I5. A member counts its bytes only after it has published them. */
 #include "shm/member.h"
 
 #include <errno.h>
@@ -37,7 +38,8 @@ int64_t mpq_member_pid(struct mpq_queue *queue, uint64_t incarnation)
     return member == NULL ? -1 : (int64_t)mpq_load(member->pid);
 }
 
-/* Weak locks end when somebody closes our descriptor, so they need a second witness. */
+/* A stray close() can release a weak lock, so /proc is checked as well before its owner is
+ * declared dead. */
 static bool weak_but_alive(struct mpq_queue *queue, uint64_t incarnation)
 {
     struct mpq_member *member = member_find(queue, incarnation);
@@ -57,7 +59,7 @@ bool mpq_member_is_dead(struct mpq_queue *queue, uint64_t incarnation)
         return false; /* another thread of this process */
     if (incarnation == 0 || incarnation > MPQ_INCARNATION_MAX ||
         incarnation > mpq_load(queue->control->next_incarnation))
-        return true; /* never given out: damage, nobody will ever store under it */
+        return true; /* This incarnation was never assigned, so the value is corrupt. */
     if (io->locked(io, mpq_meta_fd(queue), MPQ_BYTE_MEMBERS + incarnation) != 0)
         return false;
     if (weak_but_alive(queue, incarnation))
@@ -71,7 +73,7 @@ bool mpq_member_is_dead(struct mpq_queue *queue, uint64_t incarnation)
     X(enqueued_bytes)                                                                              \
     X(full) X(waits) X(lock_waits) X(flushes) X(flush_ns) X(dropped_items) X(duplicate_items)
 
-static void fold(struct mpq_control *control, struct mpq_member *member)
+static void retire_counters(struct mpq_control *control, struct mpq_member *member)
 {
 #define X(name)                                                                                    \
     atomic_fetch_add_explicit(&control->retired.name, mpq_load(member->name),                      \
@@ -95,7 +97,7 @@ void mpq_members_clear(struct mpq_queue *queue)
         struct mpq_member *member = &queue->members[i];
         if (mpq_load(member->incarnation) == 0)
             continue;
-        fold(queue->control, member);
+        retire_counters(queue->control, member);
         mpq_store(member->role, 0);
         mpq_store(member->incarnation, 0);
     }
@@ -105,8 +107,8 @@ struct mpq_member_bytes {
     uint64_t incarnation, bytes;
 };
 
-/* I5 a member counts its bytes when they are published: what is counted before the snapshot of a
- * flush lies below its tail and is covered. Entries are taken in order, so a free one ends them. */
+/* By I5, a flush covers all bytes that were counted before it read the tail. Member entries are
+ * allocated in order, so the first free entry ends the table. */
 void mpq_members_snapshot_bytes(struct mpq_queue *queue)
 {
     mpq_io *io = queue->io;
@@ -114,14 +116,15 @@ void mpq_members_snapshot_bytes(struct mpq_queue *queue)
     if (queue->member_bytes == NULL)
         queue->member_bytes = io->alloc(io, max * sizeof *queue->member_bytes);
     if (queue->member_bytes == NULL)
-        return; /* then a later flush covers them */
+        return; /* A later flush will update the statistics. */
     for (uint32_t i = 0; i < max; i++) {
-        struct mpq_member_bytes *mark = &queue->member_bytes[i];
-        mark->incarnation =
+        struct mpq_member_bytes *snapshot = &queue->member_bytes[i];
+        snapshot->incarnation =
             atomic_load_explicit(&queue->members[i].incarnation, memory_order_acquire);
-        if (mark->incarnation == 0)
+        if (snapshot->incarnation == 0)
             return;
-        mark->bytes = atomic_load_explicit(&queue->members[i].enqueued_bytes, memory_order_acquire);
+        snapshot->bytes =
+            atomic_load_explicit(&queue->members[i].enqueued_bytes, memory_order_acquire);
     }
 }
 
@@ -141,17 +144,17 @@ void mpq_members_sum(struct mpq_queue *queue, uint64_t *full, uint64_t *dropped)
 
 void mpq_members_flushed(struct mpq_queue *queue)
 {
-    const struct mpq_member_bytes *marks = queue->member_bytes;
-    for (uint32_t i = 0; marks != NULL && i < queue->initial_options.max_members; i++) {
+    const struct mpq_member_bytes *snapshots = queue->member_bytes;
+    for (uint32_t i = 0; snapshots != NULL && i < queue->initial_options.max_members; i++) {
         struct mpq_member *member = &queue->members[i];
-        if (marks[i].incarnation == 0)
+        if (snapshots[i].incarnation == 0)
             return;
-        if (marks[i].incarnation == mpq_load(member->incarnation))
-            mpq_atomic_max(&member->flushed_bytes, marks[i].bytes);
+        if (snapshots[i].incarnation == mpq_load(member->incarnation))
+            mpq_atomic_max(&member->flushed_bytes, snapshots[i].bytes);
     }
 }
 
-static void member_enter(struct mpq_queue *queue)
+static void member_register(struct mpq_queue *queue)
 {
     struct mpq_control *control = queue->control;
     struct mpq_member *entry = NULL;
@@ -168,7 +171,7 @@ static void member_enter(struct mpq_queue *queue)
         queue->member = &control->shared;
         return;
     }
-    fold(control, entry);
+    retire_counters(control, entry);
     char state = 'R';
     uint64_t pid = (uint64_t)getpid();
     mpq_store(entry->pid, pid);
@@ -190,28 +193,31 @@ mpq_status mpq_join(struct mpq_queue *queue, struct mpq_error *error)
         return status;
     uint64_t incarnation = atomic_fetch_add(&control->next_incarnation, 1) + 1;
     if (incarnation > MPQ_INCARNATION_MAX)
-        return mpq_fail(error, MPQ_INTERNAL, "%s: incarnation numbers are used up", queue->path);
+        return mpq_fail(error, MPQ_INTERNAL,
+                        "%s: the member id counter in the control file has overflowed; close the "
+                        "queue in every process and run `mpqueue repair`",
+                        queue->path);
     int rc = mpq_file_lock_try(queue, MPQ_BYTE_MEMBERS + incarnation, 1, &queue->member_lock);
     if (rc != 0) {
         if (rc > 0)
             errno = EBUSY;
         if (errno == ENOLCK) {
             mpq_fail(error, MPQ_FILESYSTEM,
-                     "%s: this filesystem does not keep open-file-description locks; use a "
-                     "local one (ext4, XFS, btrfs, tmpfs)",
+                     "%s: this filesystem does not support open-file-description locks; use a "
+                     "local filesystem (ext4, XFS, btrfs, tmpfs)",
                      queue->path);
             if (error != NULL)
                 error->os_errno = ENOLCK;
             return MPQ_FILESYSTEM;
         }
-        return mpq_fail_errno(error, "%s: cannot take a member's lock byte", queue->path);
+        return mpq_fail_errno(error, "%s: cannot acquire the membership lock on meta", queue->path);
     }
     queue->incarnation = incarnation;
     queue->weak_lock = queue->member_lock.file.number >= 0;
-    member_enter(queue);
+    member_register(queue);
     if (queue->weak_lock)
         mpq_event_post(queue, MPQ_EVENT_WEAK_LOCK);
-    /* Stored last: nothing is owned before it. */
+    /* This store comes last, because it allows other threads to use the handle. */
     atomic_store_explicit(&queue->fork->incarnation, incarnation, memory_order_release);
     return MPQ_OK;
 }
@@ -222,47 +228,48 @@ void mpq_leave(struct mpq_queue *queue)
         mpq_load(queue->member->incarnation) == queue->incarnation) {
         mpq_store(queue->member->role, 0);
     }
-    /* SYNC parted: release here, acquire in flush_of_close */
+    /* SYNC close result: release here, acquire in wait_for_close_flush */
     atomic_store_explicit(&queue->fork->incarnation, 0, memory_order_release);
     mpq_file_lock_release(queue, &queue->member_lock);
 }
 
-/* A child that has not joined yet keeps nobody out: an opener may have found the queue alone and
- * made control anew. What the child has mapped is nobody's then. */
-static mpq_status same_control(struct mpq_queue *queue, struct mpq_error *error)
+/* A forked child holds no lock until it joins. In the meantime another process may have opened
+ * the queue exclusively and rebuilt the control file, which leaves the child's mapping stale. */
+static mpq_status check_same_control(struct mpq_queue *queue, struct mpq_error *error)
 {
     struct stat now;
     const int rc = queue->io->stat(queue->io, mpq_dir_fd(queue), "control", &now);
     if (rc != 0 && errno != ENOENT)
-        return mpq_fail_errno(error, "%s: cannot look at control", queue->path);
+        return mpq_fail_errno(error, "%s: cannot stat control", queue->path);
     if (rc == 0 && now.st_ino == queue->control_inode)
         return MPQ_OK;
     return mpq_fail(error, MPQ_REMOVED,
-                    "%s: the queue was rebuilt after its handle was inherited and before it was "
-                    "used here; open it again: nothing was changed",
+                    "%s: the queue was rebuilt after this process inherited the handle through "
+                    "fork(); nothing was changed. Close the handle and open it again",
                     queue->path);
 }
 
-/* Calls inside queues, of this thread: of all that were inside at a fork, those alone go on in the
- * child, where the handle counts anew. They nest where a signal handler forks and uses queues. */
-#define VISITS 16
+/* Counts this thread's calls in progress, per queue. Only the forking thread survives a fork, so
+ * the child resets active_calls from this table. Calls nest when a signal handler uses a queue. */
+#define MAX_NESTED_QUEUES 16
 static _Thread_local struct {
     const struct mpq_queue *queue;
     uint32_t calls;
-} visits[VISITS];
+} thread_calls[MAX_NESTED_QUEUES];
 
-static uint32_t visit(const struct mpq_queue *queue, int change)
+static uint32_t adjust_thread_calls(const struct mpq_queue *queue, int change)
 {
     unsigned at = 0;
-    while (at < VISITS && (visits[at].calls == 0 || visits[at].queue != queue))
+    while (at < MAX_NESTED_QUEUES &&
+           (thread_calls[at].calls == 0 || thread_calls[at].queue != queue))
         at++;
-    for (unsigned i = 0; at == VISITS && change > 0 && i < VISITS; i++)
-        if (visits[i].calls == 0)
+    for (unsigned i = 0; at == MAX_NESTED_QUEUES && change > 0 && i < MAX_NESTED_QUEUES; i++)
+        if (thread_calls[i].calls == 0)
             at = i;
-    if (at == VISITS)
+    if (at == MAX_NESTED_QUEUES)
         return 0;
-    visits[at].queue = queue;
-    return visits[at].calls += (uint32_t)change;
+    thread_calls[at].queue = queue;
+    return thread_calls[at].calls += (uint32_t)change;
 }
 
 mpq_status mpq_rejoin(struct mpq_queue *queue, const struct mpq_call *call, struct mpq_error *error)
@@ -286,28 +293,29 @@ mpq_status mpq_rejoin(struct mpq_queue *queue, const struct mpq_call *call, stru
     /* The parent's mutexes may have been held by a thread that does not exist here. */
     mpq_mutex_init(&queue->mutex);
     pthread_mutex_init(&queue->flush_mutex, NULL);
-    mpq_store(queue->active_calls, visit(queue, 0));
+    mpq_store(queue->active_calls, adjust_thread_calls(queue, 0));
     mpq_store(queue->events, 0);
     mpq_descriptor_close(queue->io, &queue->member_lock.file); /* the parent keeps its lock */
     queue->member_lock.map = NULL; /* not inherited */
-    queue->consumer = NULL; /* the role stays with the parent, as does a close that it was in */
+    queue->consumer = NULL; /* The consumer role and any close in progress stay with the parent. */
     atomic_store(&queue->close_started, 0);
     queue->published = false;
     queue->member = NULL;
     for (unsigned i = 0; i < MPQ_MAX_MAPPINGS; i++)
         if (queue->maps[i] != NULL)
             queue->maps[i]->flushed_before = false;
-    struct mpq_file_lock gate = MPQ_NO_FILE_LOCK;
-    mpq_status status = mpq_file_lock_acquire(queue, MPQ_BYTE_OPEN, call, &gate, "the gate", error);
+    struct mpq_file_lock open_lock = MPQ_NO_FILE_LOCK;
+    mpq_status status =
+        mpq_file_lock_acquire(queue, MPQ_BYTE_OPEN, call, &open_lock, "the open lock", error);
     if (status == MPQ_OK) {
-        status = same_control(queue, error);
+        status = check_same_control(queue, error);
         if (status == MPQ_OK) {
-            /* Who was alone since the fork may use another semaphore. Before other threads of this
-             * process go on, as they do once it has joined. */
+            /* A process that opened the queue exclusively after the fork may have replaced the
+             * semaphore. Check before joining, which lets other threads use the handle. */
             mpq_semaphore_verify(queue);
             status = mpq_join(queue, error);
         }
-        mpq_file_lock_release(queue, &gate);
+        mpq_file_lock_release(queue, &open_lock);
     }
     atomic_store(&queue->fork->joining, 0);
     return status;
@@ -320,24 +328,23 @@ mpq_status mpq_check_files_exist(struct mpq_queue *queue, struct mpq_error *erro
     if (status != MPQ_OK)
         return status;
     if (queue->io->fstat(queue->io, mpq_meta_fd(queue), &now) != 0)
-        return mpq_fail_errno(error, "%s: cannot look at meta", queue->path);
+        return mpq_fail_errno(error, "%s: cannot stat meta", queue->path);
     const bool meta = now.st_nlink > 0 && now.st_ino == queue->meta_inode;
     if (meta && queue->incarnation == 0)
-        return MPQ_OK; /* opening: control may not have its name yet */
+        return MPQ_OK; /* During open, the control file may still have its temporary name. */
     if (meta) {
         if (queue->io->stat(queue->io, mpq_dir_fd(queue), "control", &now) == 0) {
             if (now.st_ino == queue->control_inode)
                 return MPQ_OK;
         } else if (errno != ENOENT) {
-            return mpq_fail_errno(error, "%s: cannot look at control", queue->path);
+            return mpq_fail_errno(error, "%s: cannot stat control", queue->path);
         }
     }
     mpq_store(queue->removed, 1);
-    return mpq_fail(
-        error, MPQ_REMOVED,
-        "%s: the queue's directory, its meta or its control file was deleted or replaced while it "
-        "was open; close every process that has it open, then open it again",
-        queue->path);
+    return mpq_fail(error, MPQ_REMOVED,
+                    "%s: the queue directory, meta file or control file was deleted or replaced "
+                    "while in use; close the queue in every process, then open it again",
+                    queue->path);
 }
 
 mpq_status mpq_enter_for_close(struct mpq_queue *queue, const struct mpq_call *call,
@@ -351,7 +358,7 @@ mpq_status mpq_enter_for_close(struct mpq_queue *queue, const struct mpq_call *c
             return status;
     }
     atomic_fetch_add(&queue->active_calls, 1);
-    visit(queue, 1);
+    adjust_thread_calls(queue, 1);
     if (atomic_load(&queue->closing) != 0) {
         mpq_exit(queue);
         return mpq_fail(error, MPQ_CLOSED, "%s: this handle was closed", queue->path);
@@ -382,17 +389,17 @@ mpq_status mpq_call_check(struct mpq_queue *queue, const struct mpq_call *call,
         return MPQ_OK;
     mpq_status status = mpq_enter(queue, call, error);
     if (status == MPQ_OK)
-        mpq_exit(queue); /* it has been inside since before the fork */
+        mpq_exit(queue); /* This call was already counted before the fork. */
     return status;
 }
 
 void mpq_exit(struct mpq_queue *queue)
 {
-    visit(queue, -1);
+    adjust_thread_calls(queue, -1);
     atomic_fetch_sub(&queue->active_calls, 1);
 }
 
-/* ---- descriptors */
+/* ---- explicit joining */
 
 bool mpq_is_joined(const struct mpq_queue *queue)
 {

@@ -4,40 +4,41 @@
 
 #include "include/mpq.h"
 
-/* True only with the kernel's word for it: monotone. */
+/* Returns true only if the member has certainly closed its handle or died. That result is final. */
 bool mpq_member_is_dead(struct mpq_queue *queue, uint64_t incarnation);
 
-/* Takes an incarnation; the gate is held. */
+/* Assigns the handle an incarnation and locks its byte. The caller holds the open lock. */
 mpq_status mpq_join(struct mpq_queue *queue, struct mpq_error *error);
 void mpq_leave(struct mpq_queue *queue);
 
-/* In a forked child: joins anew (takes the gate). */
+/* Joins a forked child as a new member. Acquires the open lock. */
 mpq_status mpq_rejoin(struct mpq_queue *queue, const struct mpq_call *call,
                       struct mpq_error *error);
 
-/* The range is held: every entry is of the dead. */
+/* Empties the member table. The caller has exclusive access, so all entries are stale. */
 void mpq_members_clear(struct mpq_queue *queue);
 
-/* What members had published before a flush took its snapshot, and that it is done: for
- * unsynced_bytes. */
+/* These maintain each member's unsynced_bytes statistic. A flush calls the first before it reads
+ * the tail, and the second after it succeeds. */
 void mpq_members_snapshot_bytes(struct mpq_queue *queue);
 void mpq_members_flushed(struct mpq_queue *queue);
 
-/* Counters of members of now and before that the cursor keeps. */
+/* Sums the `full` and `dropped_items` counters of current and former members, for the cursor. */
 void mpq_members_sum(struct mpq_queue *queue, uint64_t *full, uint64_t *dropped);
 
-/* -1 when unknown */
+/* Returns the member's process id, or -1 if it is unknown. */
 int64_t mpq_member_pid(struct mpq_queue *queue, uint64_t incarnation);
 
-/* Entry of a blocking call: rejoins after a fork, refuses a closed handle, counts it in. */
+/* Begins a blocking call, rejoining first after a fork. Fails if the handle is closed. After
+ * success, the caller must call mpq_exit. */
 mpq_status mpq_enter(struct mpq_queue *queue, const struct mpq_call *call, struct mpq_error *error);
 
-/* ... also when control was taken away: for what must be given back all the same. */
+/* Like mpq_enter, but also succeeds if control was truncated, so that resources can be released. */
 mpq_status mpq_enter_for_close(struct mpq_queue *queue, const struct mpq_call *call,
                                struct mpq_error *error);
 
-/* Runs call->check, in a wait. A signal handler may fork there: the child goes on with the call as
- * a process of its own. */
+/* Runs call->check during a wait. If that runs a signal handler that forks, the child joins as a
+ * new member and continues the call. */
 mpq_status mpq_call_check(struct mpq_queue *queue, const struct mpq_call *call,
                           struct mpq_error *error);
 void mpq_exit(struct mpq_queue *queue);

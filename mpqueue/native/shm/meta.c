@@ -1,8 +1,10 @@
-/* meta.c - what must last: identity, options, epoch, high-water marks, seal and poison.
+/* meta.c - The meta file stores the identity, options, epoch, high-water marks, and the sealed
+ * and poisoned states of a queue. It has two slots, each a complete copy.
  *
- * I1 meta is never replaced while the queue lives: all kernel lock bytes are on it. I2 a change
- * is written to both slots, one after the other, each synced: at any moment one slot is whole.
- * I3 one writer at a time: a member under MPQ_BYTE_META, or the range holder. */
+ * I1. The file is never replaced while the queue is open, because members hold their locks on
+ *     it.
+ * I2. An update writes and syncs one slot at a time, so at least one slot is always intact.
+ * I3. A writer holds the MPQ_BYTE_META lock or has exclusive access to the queue. */
 #include "shm/meta.h"
 
 #include <errno.h>
@@ -17,20 +19,20 @@
 #include "shm/handle.h"
 #include "shm/wait.h"
 
-/* Values that were never written here, under a hash that somebody made fit, count as damage.
- * Another version is for its own program to judge. */
+/* Out-of-range values count as corruption even if the checksum matches. Slots of other format
+ * versions pass, so that the caller can report the version. */
 static bool is_plausible(const struct mpq_meta_slot *slot)
 {
-    struct mpq_error why;
+    struct mpq_error ignored;
     return slot->version != MPQ_FORMAT_VERSION ||
            (slot->epoch <= MPQ_INCARNATION_MAX / 2 && slot->seq_mark <= MPQ_SEQ_MAX &&
             slot->generation_mark <= MPQ_POSITION_GEN(UINT64_MAX) / 2 &&
             slot->keys_count <= MPQ_MAX_ENCRYPTION_KEYS &&
             slot->previous_uuid_count <= MPQ_MAX_PREVIOUS_UUIDS &&
-            mpq_options_check(&slot->options, &why) == MPQ_OK);
+            mpq_options_check(&slot->options, &ignored) == MPQ_OK);
 }
 
-static bool slot_holds(const struct mpq_meta_slot *slot)
+static bool slot_is_valid(const struct mpq_meta_slot *slot)
 {
     return slot->magic == MPQ_META_MAGIC && slot->slot_bytes == MPQ_PAGE &&
            slot->hash == mpq_xxh64(slot, offsetof(struct mpq_meta_slot, hash), 0) &&
@@ -52,18 +54,18 @@ mpq_status mpq_meta_read(struct mpq_queue *queue, struct mpq_meta_slot *meta,
     struct mpq_meta_slot slots[2];
     struct stat now;
     if (queue->io->fstat(queue->io, mpq_meta_fd(queue), &now) != 0)
-        return mpq_fail_errno(error, "%s: cannot look at meta", queue->path);
+        return mpq_fail_errno(error, "%s: cannot stat meta", queue->path);
     memset(slots, 0, sizeof slots);
     for (int i = 0; i < 2; i++)
         if ((uint64_t)now.st_size >= (uint64_t)(i + 1) * MPQ_PAGE &&
             mpq_io_read(queue->io, mpq_meta_fd(queue), &slots[i], MPQ_PAGE,
                         (uint64_t)i * MPQ_PAGE) != 0)
             return mpq_fail_errno(error, "%s: cannot read meta", queue->path);
-    const bool holds[2] = {slot_holds(&slots[0]), slot_holds(&slots[1])};
+    const bool valid[2] = {slot_is_valid(&slots[0]), slot_is_valid(&slots[1])};
     for (int i = 0; i < 2; i++)
-        if (holds[i] && slots[i].version != MPQ_FORMAT_VERSION)
+        if (valid[i] && slots[i].version != MPQ_FORMAT_VERSION)
             return mpq_fail_version(queue, "meta", slots[i].version, error);
-    if (!holds[0] && !holds[1]) {
+    if (!valid[0] && !valid[1]) {
         if (slots[0].magic != MPQ_META_MAGIC && slots[1].magic != MPQ_META_MAGIC)
             return mpq_fail(error, MPQ_NOT_A_QUEUE,
                             "%s: the file `meta` was not written by mpqueue; choose another "
@@ -74,7 +76,7 @@ mpq_status mpq_meta_read(struct mpq_queue *queue, struct mpq_meta_slot *meta,
                         "repair` to restore the file",
                         queue->path);
     }
-    *meta = slots[!holds[1] || (holds[0] && slots[0].number >= slots[1].number) ? 0 : 1];
+    *meta = slots[!valid[1] || (valid[0] && slots[0].number >= slots[1].number) ? 0 : 1];
     return MPQ_OK;
 }
 
@@ -123,8 +125,8 @@ mpq_status mpq_meta_update(struct mpq_queue *queue,
                            void (*change)(struct mpq_meta_slot *meta, void *arg), void *arg,
                            const struct mpq_call *call, struct mpq_error *error)
 {
-    struct mpq_file_lock pin = MPQ_NO_FILE_LOCK;
-    mpq_status status = mpq_file_lock_acquire(queue, MPQ_BYTE_META, call, &pin, "meta", error);
+    struct mpq_file_lock lock = MPQ_NO_FILE_LOCK;
+    mpq_status status = mpq_file_lock_acquire(queue, MPQ_BYTE_META, call, &lock, "meta", error);
     if (status != MPQ_OK)
         return status;
     struct mpq_meta_slot meta;
@@ -133,7 +135,7 @@ mpq_status mpq_meta_update(struct mpq_queue *queue,
         change(&meta, arg);
         status = mpq_meta_write(queue, &meta, error);
     }
-    mpq_file_lock_release(queue, &pin);
+    mpq_file_lock_release(queue, &lock);
     return status;
 }
 
@@ -165,7 +167,7 @@ mpq_status mpq_meta_create(struct mpq_queue *queue, const struct mpq_options *op
     memset(&meta, 0, sizeof meta);
     if (mpq_uuid_generate(io, meta.uuid) != 0 || io->random(io, &meta.hash_seed, 8) != 0 ||
         io->random(io, &nonce, 8) != 0)
-        return mpq_fail_errno(error, "%s: no random numbers", queue->path);
+        return mpq_fail_errno(error, "%s: cannot generate a random queue id", queue->path);
     meta.magic = MPQ_META_MAGIC;
     meta.version = MPQ_FORMAT_VERSION;
     meta.slot_bytes = MPQ_PAGE;
@@ -175,10 +177,11 @@ mpq_status mpq_meta_create(struct mpq_queue *queue, const struct mpq_options *op
     snprintf(name, sizeof name, "making-%016llx", (unsigned long long)nonce);
     int fd = io->open(io, mpq_dir_fd(queue), name, O_RDWR | O_CREAT | O_EXCL, 0600);
     if (fd < 0)
-        return mpq_fail_errno(error, "%s: cannot make a queue in this directory", queue->path);
+        return mpq_fail_errno(error, "%s: cannot create a queue in this directory", queue->path);
     struct stat now;
     mpq_status status = MPQ_OK;
-    /* Others may do the same: the first link wins, and the winner's open sweeps what is aside. */
+    /* If several processes create the queue at once, the first link() wins. The winner's open
+     * removes the other temporary files. */
     if (io->chmod(io, fd, options->file_mode) != 0 || io->fstat(io, fd, &now) != 0 ||
         io->allocate(io, fd, 2 * MPQ_PAGE) != 0) {
         status = mpq_fail_errno(error, "%s: cannot allocate meta", queue->path);
@@ -188,7 +191,8 @@ mpq_status mpq_meta_create(struct mpq_queue *queue, const struct mpq_options *op
         if (write_slots(queue, fd, &meta) != 0 || io->sync(io, fd) != 0)
             status = mpq_fail_errno(error, "%s: cannot write meta", queue->path);
         else if (io->link(io, mpq_dir_fd(queue), name, "meta") != 0 && !mpq_meta_exists(queue))
-            status = mpq_fail_errno(error, "%s: cannot name meta", queue->path);
+            status =
+                mpq_fail_errno(error, "%s: cannot link the new meta file into place", queue->path);
         else if (io->sync(io, mpq_dir_fd(queue)) != 0)
             status = mpq_fail_errno(error, "%s: cannot sync the directory", queue->path);
     }
@@ -219,12 +223,13 @@ void mpq_poison(struct mpq_queue *queue, int failed_errno, uint32_t stage)
     uint32_t latch = failed_errno == 0 ? EIO : (uint32_t)failed_errno;
     mpq_store(control->poison_stage, stage);
     if (!atomic_compare_exchange_strong(&control->poison_errno, &none, latch))
-        return; /* told already */
+        return; /* The queue is already poisoned. */
     mpq_wake_flush_waiters(queue);
     mpq_wake(queue, &control->space_event, &control->space_waiting);
     mpq_wake(queue, &control->items_event, &control->items_waiting);
-    /* The medium is failing, so this may fail too: then control and, after a power cut, the
-     * boot id carry the news. Bounded, because the caller has an error to report. */
+    /* This write may fail too, since the disk is failing. Recovery is then triggered by the flag
+     * in control or, after a reboot, by the changed boot id. The wait is limited so that the
+     * caller can report its error promptly. */
     struct poison poison = {latch, stage};
     struct mpq_call call = {queue->io->monotonic_ns(queue->io) + 1000 * MPQ_MS, NULL, NULL};
     (void)mpq_meta_update(queue, set_poison, &poison, &call, NULL);
@@ -240,16 +245,15 @@ mpq_status mpq_fail_poisoned(struct mpq_queue *queue, struct mpq_error *error)
     int failed = (int)mpq_load(queue->control->poison_errno);
     mpq_fail(
         error, MPQ_POISONED,
-        "%s: a flush of its %s failed earlier (%s), so nothing more is accepted; reading goes on. "
-        "Close every process that has it open and open it again: that proves or repairs what is "
-        "on the disk",
+        "%s: the queue rejects puts because a %s flush failed earlier (%s). Items can still be "
+        "read. Check the disk, close the queue in every process and open it again to run recovery",
         queue->path, stages[stage <= MPQ_STAGE_KEYS ? stage : 0], strerror(failed));
     if (error != NULL)
         error->os_errno = failed;
     return MPQ_POISONED;
 }
 
-/* ---- marks */
+/* ---- high-water marks */
 
 struct marks {
     uint64_t seq, generation;
@@ -279,7 +283,8 @@ mpq_status mpq_sync_parent(struct mpq_queue *queue, struct mpq_error *error)
     mpq_io *io = queue->io;
     mpq_status status = MPQ_OK;
     int parent = io->open(io, mpq_dir_fd(queue), "..", O_RDONLY | O_DIRECTORY, 0);
-    if (parent < 0) /* of another user: whoever made the directory there has synced it */
+    /* The parent may belong to another user. Assume that the queue's creator synced it. */
+    if (parent < 0)
         return MPQ_OK;
     if (io->sync(io, parent) != 0)
         status = mpq_fail_errno(error, "%s: cannot sync the parent directory", queue->path);

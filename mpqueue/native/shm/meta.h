@@ -6,7 +6,7 @@
 #include "base/io.h"
 
 #define MPQ_SEQ_BLOCK (1ULL << 20)
-#define MPQ_SEQ_MAX (UINT64_MAX / 4) /* nothing above it was written here, whatever its hash */
+#define MPQ_SEQ_MAX (UINT64_MAX / 4) /* a larger value is corrupt even if its checksum matches */
 
 /* Fails with MPQ_FORMAT because the file `name` has the unsupported format `version`. */
 mpq_status mpq_fail_version(const struct mpq_queue *queue, const char *name, uint32_t version,
@@ -17,30 +17,33 @@ mpq_status mpq_meta_read(struct mpq_queue *queue, struct mpq_meta_slot *meta,
 /* Returns a value that changes when meta is overwritten or control is replaced, 0 if unknown. */
 uint64_t mpq_files_stamp(struct mpq_queue *queue);
 
-/* Both slots, each synced. The caller holds MPQ_BYTE_META or the range. */
+/* Writes and syncs both slots. The caller holds MPQ_BYTE_META or has exclusive access. */
 mpq_status mpq_meta_write(struct mpq_queue *queue, struct mpq_meta_slot *meta,
                           struct mpq_error *error);
 
-/* Read, change, write under MPQ_BYTE_META. */
+/* Reads meta, applies `change` and writes the result, all under the MPQ_BYTE_META lock. */
 mpq_status mpq_meta_update(struct mpq_queue *queue,
                            void (*change)(struct mpq_meta_slot *meta, void *arg), void *arg,
                            const struct mpq_call *call, struct mpq_error *error);
 
-/* errno is left alone. */
-int mpq_uuid_generate(mpq_io *io, uint8_t uuid[16]); /* 0, or -1 and errno */
+/* Generates a random UUID. Returns 0, or -1 with errno set. */
+int mpq_uuid_generate(mpq_io *io, uint8_t uuid[16]);
+
+/* Returns true if the directory has an entry named meta. Preserves errno. */
 bool mpq_meta_exists(struct mpq_queue *queue);
 mpq_status mpq_meta_create(struct mpq_queue *queue, const struct mpq_options *options,
                            struct mpq_error *error);
 
-/* Latches a failed flush for every process, present and future. */
+/* Records a failed flush, so that puts fail in every process until recovery has run. */
 void mpq_poison(struct mpq_queue *queue, int failed_errno, uint32_t stage);
 mpq_status mpq_fail_poisoned(struct mpq_queue *queue, struct mpq_error *error);
 
-/* Raises meta's seq mark so that claims up to `seq` may be made; ahead, in blocks. */
+/* Durably raises seq_mark and generation_mark to at least the given values. Callers raise them
+ * in large steps, so that meta is rarely written. */
 mpq_status mpq_raise_high_water_marks(struct mpq_queue *queue, uint64_t seq, uint64_t generation,
                                       const struct mpq_call *call, struct mpq_error *error);
 
-/* The directory's own name is durable. */
+/* Syncs the parent directory, which makes the queue directory's name durable. */
 mpq_status mpq_sync_parent(struct mpq_queue *queue, struct mpq_error *error);
 
 #endif

@@ -1,4 +1,4 @@
-/* options.c - the options of a queue: defaults, bounds, agreement at opening, changes. */
+/* options.c - Defaults and validation of queue options, and access to their current values. */
 #include "shm/options.h"
 
 #include <string.h>
@@ -24,36 +24,37 @@ void mpq_options_default(struct mpq_options *options)
     options->file_mode = 0600;
 }
 
-#define BOUND(condition, text)                                                                     \
+#define REQUIRE(condition, text)                                                                   \
     if (!(condition))                                                                              \
     return mpq_fail(error, MPQ_INVALID, "%s", text)
 
 mpq_status mpq_options_check(const struct mpq_options *o, struct mpq_error *error)
 {
-    BOUND(o->segment_size >= 64 * 1024 && o->segment_size <= 1024 * MIB &&
-              o->segment_size % MPQ_PAGE == 0,
-          "segment_size must be a multiple of 4096 from 64 KiB to 1 GiB");
-    BOUND(o->max_segments >= 4 && o->max_segments <= MPQ_RING / 2,
-          "max_segments must be from 4 to 8192");
-    BOUND(o->keep_segments <= 64, "keep_segments must be from 0 to 64");
-    BOUND(o->max_bytes == 0 || o->max_bytes >= MPQ_FRAME_EXTENT(0, 1),
-          "max_bytes must be at least 64, the frame of the smallest item, or none");
-    BOUND(o->max_item >= 1 && o->max_item <= 2048 * MIB, "max_item must be from 1 byte to 2 GiB");
-    BOUND(o->durability <= MPQ_DURABILITY_SYNC, "durability must be sync, group, interval or none");
-    BOUND(o->interval_items >= 1, "interval_items must be at least 1");
-    BOUND(o->ack_window >= 64 && o->ack_window <= (1u << 22) && o->ack_window % 64 == 0,
-          "ack_window must be a multiple of 64 from 64 to 4194304");
-    BOUND(o->max_members >= 1 && o->max_members <= 65536, "max_members must be from 1 to 65536");
-    BOUND(o->max_attempts <= 0xFFFF, "max_attempts must be from 1 to 65535, or none");
-    BOUND(o->key_window <= (1u << 22), "key_window must be at most 4194304, or none");
-    BOUND(o->backoff_count <= MPQ_BACKOFF_MAX, "backoff takes at most 16 steps");
-    BOUND(o->backoff_jitter <= MPQ_MILLION, "backoff_jitter must be from 0 to 1");
-    BOUND((o->file_mode & ~0777u) == 0 && (o->file_mode & 0600) == 0600,
-          "mode must be permission bits with read and write for the owner");
+    REQUIRE(o->segment_size >= 64 * 1024 && o->segment_size <= 1024 * MIB &&
+                o->segment_size % MPQ_PAGE == 0,
+            "segment_size must be a multiple of 4096 from 64 KiB to 1 GiB");
+    REQUIRE(o->max_segments >= 4 && o->max_segments <= MPQ_RING / 2,
+            "max_segments must be from 4 to 8192");
+    REQUIRE(o->keep_segments <= 64, "keep_segments must be from 0 to 64");
+    REQUIRE(o->max_bytes == 0 || o->max_bytes >= MPQ_FRAME_EXTENT(0, 1),
+            "max_bytes must be at least 64 (the stored size of the smallest item), or none");
+    REQUIRE(o->max_item >= 1 && o->max_item <= 2048 * MIB, "max_item must be from 1 byte to 2 GiB");
+    REQUIRE(o->durability <= MPQ_DURABILITY_SYNC,
+            "durability must be sync, group, interval or none");
+    REQUIRE(o->interval_items >= 1, "interval_items must be at least 1");
+    REQUIRE(o->ack_window >= 64 && o->ack_window <= (1u << 22) && o->ack_window % 64 == 0,
+            "ack_window must be a multiple of 64 from 64 to 4194304");
+    REQUIRE(o->max_members >= 1 && o->max_members <= 65536, "max_members must be from 1 to 65536");
+    REQUIRE(o->max_attempts <= 0xFFFF, "max_attempts must be from 1 to 65535, or none");
+    REQUIRE(o->key_window <= (1u << 22), "key_window must be at most 4194304, or none");
+    REQUIRE(o->backoff_count <= MPQ_BACKOFF_MAX, "backoff takes at most 16 steps");
+    REQUIRE(o->backoff_jitter <= MPQ_MILLION, "backoff_jitter must be from 0 to 1");
+    REQUIRE((o->file_mode & ~0777u) == 0 && (o->file_mode & 0600) == 0600,
+            "mode must be permission bits with read and write for the owner");
     return MPQ_OK;
 }
 
-/* ---- at opening */
+/* ---- checks when an existing queue is opened */
 
 static const char *codec_name(const struct mpq_options *options)
 {
@@ -77,15 +78,14 @@ mpq_status mpq_options_check_match(struct mpq_queue *queue, uint32_t given,
                         queue->path, names[now.durability & 3], names[wanted->durability & 3]);
     }
     if ((given & MPQ_GIVEN_CODEC) != 0 && strncmp(wanted->codec, now.codec, sizeof now.codec) != 0)
-        return mpq_fail(
-            error, MPQ_MISMATCH,
-            "%s: the queue has codec = %.32s, not %.32s; leave the option out, or init another "
-            "queue",
-            queue->path, codec_name(&now), codec_name(wanted));
+        return mpq_fail(error, MPQ_MISMATCH,
+                        "%s: the queue has codec = %.32s, not %.32s; leave the option out, or "
+                        "create another queue",
+                        queue->path, codec_name(&now), codec_name(wanted));
     return MPQ_OK;
 }
 
-/* ---- of an open queue */
+/* ---- current values */
 
 void mpq_options_get(struct mpq_queue *queue, struct mpq_options *options)
 {

@@ -1,23 +1,23 @@
-/* sigbus.c - a mapped file that is truncated under a live process raises SIGBUS; here it becomes an
- * error of the call that touched it.
+/* sigbus.c - Turn the SIGBUS from a truncated mapping into an error of the current call.
  *
- * Calls that touch segments arm a guard on their stack; the handler jumps to the innermost armed
- * one of its thread. Control is also read where no guard can be: between waits, under mutexes, by
- * the helper thread, while leaving. So what was taken away of control is first replaced by private
- * memory, the stand-in, and the handle is marked: `vanished` refuses every later call by name,
- * `fault` every claim.
+ * A guard is a jump target that a call sets up on its stack before it accesses a segment. The
+ * signal handler jumps to the thread's innermost guard.
  *
- * Signals of anybody else go to the handler that was there before. Others install theirs in front
- * of ours at any time, so opens and slow paths look and step in front again. Each time that another
- * handler is found there takes an entry function of its own, which passes on to that one only: a
- * handler that puts back what it displaced and raises again (faulthandler's) meets an older entry,
- * and through it whoever came before, exactly once and in the order of installation.
+ * The control file is also accessed without a guard. The handler therefore maps private memory
+ * (the replacement mapping) over its truncated part. It then sets `control_truncated` and
+ * `fault`, which make later calls fail.
  *
- * I1 the handler only loads, stores and calls mmap, and follows the pointer to a handle only when
- * the faulting address lies in that handle's control, which the faulting thread therefore uses. I2
- * only pages from the fault on are replaced: they lie beyond the end of the file, so nobody shares
- * them any more, while a header page that is left stays shared and its lock can be released. I3 a
- * stand-in belongs to this process: others meet the fault themselves. */
+ * Unrelated signals are passed to the previous handler. Other libraries can install handlers at
+ * any time, so ours is reinstalled on open and on slow paths. Each displaced handler gets its
+ * own entry, a function that chains only to that handler. If a handler restores its predecessor
+ * and raises the signal again, as faulthandler does, each earlier handler thus runs exactly
+ * once.
+ *
+ * I1. The handler takes no locks and does not call malloc. It dereferences a handle only if the
+ *     fault is in that handle's control mapping, which shows that the handle is in use.
+ * I2. Only the faulting page and later pages are replaced. If the first page survives, it stays
+ *     shared, so the header lock can still be released.
+ * I3. A replacement mapping is private. Every other process handles its own fault. */
 #include "shm/sigbus.h"
 
 #include <errno.h>
@@ -36,121 +36,126 @@
 
 __thread struct mpq_guard *mpq_guard_top;
 
-struct watch { /* never freed, so that the handler may walk the list at any time */
-    _Atomic uintptr_t base; /* of control; 0 = free, 1 = being filled in */
+/* A registered control mapping. Nodes are never freed, so the handler can traverse the list at
+ * any time. */
+struct region {
+    _Atomic uintptr_t base; /* start address; 0 = unused node, 1 = being initialized */
     _Atomic uint64_t bytes;
     struct mpq_queue *_Atomic queue;
-    struct watch *next;
+    struct region *next;
 };
 
-static struct watch *_Atomic watches;
+static struct region *_Atomic regions;
 static _Atomic uintptr_t host_page;
 
 enum entry_state { ENTRY_FREE, ENTRY_FILLING, ENTRY_FULL };
 #define ENTRIES 8u
-static struct entry { /* never given back: somebody may have kept it as what was there before */
+/* Entries are never reused, because another library may have saved one as its previous handler. */
+static struct entry {
     _Atomic int state;
     struct sigaction outer; /* written once, before the entry is installed */
 } entries[ENTRIES];
 
-static struct watch *watch_new(void)
+static struct region *region_new(void)
 {
-    for (struct watch *watch = atomic_load(&watches); watch != NULL; watch = watch->next) {
+    for (struct region *region = atomic_load(&regions); region != NULL; region = region->next) {
         uintptr_t none = 0;
-        if (atomic_compare_exchange_strong(&watch->base, &none, 1))
-            return watch;
+        if (atomic_compare_exchange_strong(&region->base, &none, 1))
+            return region;
     }
-    struct watch *made = calloc(1, sizeof *made);
-    if (made == NULL)
-        return NULL; /* a truncated control kills this process, as it would any other */
-    atomic_store(&made->base, 1);
-    made->next = atomic_load(&watches);
-    while (!atomic_compare_exchange_weak(&watches, &made->next, made))
+    struct region *created = calloc(1, sizeof *created);
+    if (created == NULL)
+        return NULL; /* The mapping stays unprotected, so truncating it can kill the process. */
+    atomic_store(&created->base, 1);
+    created->next = atomic_load(&regions);
+    while (!atomic_compare_exchange_weak(&regions, &created->next, created))
         ;
-    return made;
+    return created;
 }
 
 void mpq_guard_register(struct mpq_queue *queue)
 {
-    struct watch *watch = watch_new();
-    if (watch == NULL)
+    struct region *region = region_new();
+    if (region == NULL)
         return;
-    atomic_store(&watch->bytes, queue->control_bytes);
-    atomic_store(&watch->queue, queue);
-    atomic_store(&watch->base, (uintptr_t)queue->control);
+    atomic_store(&region->bytes, queue->control_bytes);
+    atomic_store(&region->queue, queue);
+    atomic_store(&region->base, (uintptr_t)queue->control);
 }
 
 void mpq_guard_unregister(struct mpq_queue *queue)
 {
-    for (struct watch *watch = atomic_load(&watches); watch != NULL; watch = watch->next)
-        if (atomic_load(&watch->queue) == queue &&
-            atomic_load(&watch->base) == (uintptr_t)queue->control)
-            atomic_store(&watch->base, 0);
+    for (struct region *region = atomic_load(&regions); region != NULL; region = region->next)
+        if (atomic_load(&region->queue) == queue &&
+            atomic_load(&region->base) == (uintptr_t)queue->control)
+            atomic_store(&region->base, 0);
 }
 
-/* Zeros are a queue without items; what must not be zero is set. */
-static void pretend(struct mpq_queue *queue)
+/* Zeroed memory represents an empty queue, except for the fields that are set here. */
+static void init_replacement(struct mpq_queue *queue)
 {
     struct mpq_control *control = queue->control;
     mpq_config_store(control, &queue->initial_options);
-    mpq_store(control->next_incarnation, MPQ_INCARNATION_MAX); /* who lives is the kernel's word */
+    /* Keep mpq_member_is_dead from treating live incarnations as never assigned. */
+    mpq_store(control->next_incarnation, MPQ_INCARNATION_MAX);
     mpq_store(control->oldest_generation, 1);
 }
 
-static bool stand_in(uintptr_t address)
+static bool replace_truncated_pages(uintptr_t address)
 {
-    for (struct watch *watch = atomic_load(&watches); watch != NULL; watch = watch->next) {
-        const uintptr_t base = atomic_load(&watch->base);
-        const uintptr_t end = base + atomic_load(&watch->bytes);
+    for (struct region *region = atomic_load(&regions); region != NULL; region = region->next) {
+        const uintptr_t base = atomic_load(&region->base);
+        const uintptr_t end = base + atomic_load(&region->bytes);
         if (base <= 1 || address < base || address >= end)
             continue;
         const uintptr_t from = address & ~(mpq_load(host_page) - 1);
         if (mmap((void *)from, end - from, PROT_READ | PROT_WRITE,
                  MAP_FIXED | MAP_PRIVATE | MAP_ANONYMOUS, -1, 0) == MAP_FAILED)
             return false;
-        struct mpq_queue *queue = atomic_load(&watch->queue);
+        struct mpq_queue *queue = atomic_load(&region->queue);
         mpq_store(queue->control_truncated, 1);
         if (from == base)
-            pretend(queue);
+            init_replacement(queue);
         mpq_store(queue->control->fault, 1);
         return true;
     }
     return false;
 }
 
-/* The end that the signal would have made. A fault repeats when the handler returns. */
-static void die_of(int signal_number, bool fault)
+/* Lets the signal terminate the process. A fault needs no raise(), because it recurs when the
+ * handler returns. */
+static void take_default_action(int signal_number, bool fault)
 {
     signal(signal_number, SIG_DFL);
     if (!fault)
         raise(signal_number);
 }
 
-/* Handlers that lead back to each other end here, not on a full stack, and that may be a small one
- * for signals: each entry passes on once at most, so more are a ring. One that jumps out leaves a
- * frame behind, but the next fault counts only while it lies below that. */
+/* Detects handlers that chain to each other in a cycle, before the stack overflows. Each entry
+ * chains at most once per signal, so a depth above ENTRIES indicates a cycle. A handler that
+ * exits by longjmp leaves this state set, so the depth grows only when the stack is also deeper. */
 static __thread struct {
-    uintptr_t frame; /* of the innermost handler that passes on; 0: none */
+    uintptr_t frame; /* stack frame of the innermost chaining handler, or 0 */
     unsigned depth;
-} passing __attribute__((tls_model("initial-exec")));
+} chain __attribute__((tls_model("initial-exec")));
 
-static bool goes_round(void)
+static bool chain_has_cycle(void)
 {
     const uintptr_t frame = (uintptr_t)__builtin_frame_address(0);
-    passing.depth = passing.frame != 0 && frame < passing.frame ? passing.depth + 1 : 0;
-    passing.frame = frame;
-    return passing.depth > ENTRIES;
+    chain.depth = chain.frame != 0 && frame < chain.frame ? chain.depth + 1 : 0;
+    chain.frame = frame;
+    return chain.depth > ENTRIES;
 }
 
-static void pass_on(const struct sigaction *outer, int signal_number, siginfo_t *info,
-                    void *context, bool fault)
+static void chain_to(const struct sigaction *outer, int signal_number, siginfo_t *info,
+                     void *context, bool fault)
 {
-    const bool informed = (outer->sa_flags & SA_SIGINFO) != 0;
-    if (!informed && outer->sa_handler == SIG_IGN && !fault)
+    const bool wants_siginfo = (outer->sa_flags & SA_SIGINFO) != 0;
+    if (!wants_siginfo && outer->sa_handler == SIG_IGN && !fault)
         return;
-    if ((!informed && (outer->sa_handler == SIG_DFL || outer->sa_handler == SIG_IGN)) ||
-        goes_round()) {
-        die_of(signal_number, fault); /* a fault cannot be ignored */
+    if ((!wants_siginfo && (outer->sa_handler == SIG_DFL || outer->sa_handler == SIG_IGN)) ||
+        chain_has_cycle()) {
+        take_default_action(signal_number, fault); /* a fault cannot be ignored */
         return;
     }
     if ((outer->sa_flags & (int)SA_RESETHAND) != 0)
@@ -159,31 +164,32 @@ static void pass_on(const struct sigaction *outer, int signal_number, siginfo_t 
     if ((outer->sa_flags & SA_NODEFER) == 0)
         sigaddset(&blocked, signal_number);
     (void)pthread_sigmask(SIG_BLOCK, &blocked, &before);
-    if (informed)
+    if (wants_siginfo)
         outer->sa_sigaction(signal_number, info, context);
     else
         outer->sa_handler(signal_number);
     (void)pthread_sigmask(SIG_SETMASK, &before, NULL);
-    passing.frame = 0;
+    chain.frame = 0;
 }
 
 static void on_bus(const struct entry *entry, int signal_number, siginfo_t *info, void *context)
 {
     struct mpq_guard *guard = mpq_guard_top;
     const bool fault = mpq_signal_is_fault(info);
-    /* A handler in front of ours took the fault and raised it again. Without its address nothing
-     * can stand in, but what comes after the jump faults anew, and is ours at once. */
-    const bool again = guard != NULL && mpq_signal_is_from_raise(info);
-    const bool replaced = fault && stand_in((uintptr_t)info->si_addr);
-    if (guard != NULL && (fault || again)) {
+    /* A handler installed after ours may have caught the fault and raised it again. The address
+     * is then lost, so no pages can be replaced yet. The next access faults directly into our
+     * handler. */
+    const bool reraised = guard != NULL && mpq_signal_is_from_raise(info);
+    const bool replaced = fault && replace_truncated_pages((uintptr_t)info->si_addr);
+    if (guard != NULL && (fault || reraised)) {
         sigset_t bus;
         sigemptyset(&bus);
         sigaddset(&bus, signal_number);
-        (void)pthread_sigmask(SIG_UNBLOCK, &bus, NULL); /* the handler in front may block it */
+        (void)pthread_sigmask(SIG_UNBLOCK, &bus, NULL); /* Another handler may have blocked it. */
         siglongjmp(guard->jump, 1);
     }
     if (!replaced)
-        pass_on(&entry->outer, signal_number, info, context, fault);
+        chain_to(&entry->outer, signal_number, info, context, fault);
 }
 
 typedef void bus_handler(int signal_number, siginfo_t *info, void *context);
@@ -219,9 +225,9 @@ static bool same_action(const struct sigaction *one, const struct sigaction *oth
                                              : one->sa_handler == other->sa_handler;
 }
 
-/* The index of the entry that passes on to it; ENTRIES when there are no more. Takes no mutex: a
- * forked child could not take it, where a thread of the parent held it. */
-static unsigned entry_to(const struct sigaction *outer)
+/* Finds or allocates the entry that chains to `outer`. Returns its index, or ENTRIES if all are
+ * in use. This is lock-free, because a mutex held during a fork would stay locked in the child. */
+static unsigned entry_for(const struct sigaction *outer)
 {
     for (unsigned i = 0; i < ENTRIES; i++)
         if (atomic_load(&entries[i].state) == ENTRY_FULL && same_action(&entries[i].outer, outer))
@@ -237,8 +243,8 @@ static unsigned entry_to(const struct sigaction *outer)
     return ENTRIES;
 }
 
-/* Puts the handler in front of others'. A system call: for where the caller sleeps or maps anyway.
- */
+/* Makes our handler the current SIGBUS handler. This costs a system call, so use it only on slow
+ * paths. */
 void mpq_guard_install(void)
 {
     struct sigaction now;
@@ -247,9 +253,9 @@ void mpq_guard_install(void)
         return;
     while (!is_ours(&now)) {
         struct sigaction ours, found;
-        const unsigned index = entry_to(&now);
+        const unsigned index = entry_for(&now);
         if (index == ENTRIES)
-            return; /* whoever is in front stays there */
+            return; /* No entry is free, so the other handler stays installed. */
         memset(&ours, 0, sizeof ours);
         ours.sa_sigaction = handlers[index];
         /* NODEFER: the jump out of the handler must not leave the signal blocked. */
@@ -257,13 +263,13 @@ void mpq_guard_install(void)
         sigemptyset(&ours.sa_mask);
         if (sigaction(SIGBUS, &ours, &found) != 0 || same_action(&found, &now))
             return;
-        now = found; /* installed meanwhile, by another thread */
+        now = found; /* Another thread installed a handler in the meantime. */
     }
 }
 
-/* The claim that this thread made and cannot publish becomes a gap; when that store faults as
- * well, nobody can tell what lies there any more: `fault` stops all further claims. */
-static void give_up_claim(struct mpq_guard *guard, struct mpq_queue *queue)
+/* Turns this thread's unpublished claim into gaps. If that also faults, the state of the frames
+ * is unknown, so `fault` is set to stop all further claims. */
+static void abandon_claim(struct mpq_guard *guard, struct mpq_queue *queue)
 {
     _Atomic uint64_t *claimed = guard->claimed;
     uint64_t state = guard->claimed_state;
@@ -278,7 +284,7 @@ static void give_up_claim(struct mpq_guard *guard, struct mpq_queue *queue)
     }
     MPQ_GUARD_ARM(&second);
     uint8_t *at = (uint8_t *)(uintptr_t)claimed;
-    /* Last to first, like a publication: a batch is dropped whole. */
+    /* Go from the last frame to the first, so that a batch is abandoned atomically. */
     for (; left > 0; left = left - 1) {
         uint64_t offset = 0;
         for (uint32_t i = 1; i < left; i++) {
@@ -297,8 +303,8 @@ mpq_status mpq_fail_truncated(struct mpq_queue *queue, struct mpq_error *error)
 {
     return mpq_fail(
         error, MPQ_REMOVED,
-        "%s: its control file was truncated, or its disk failed, while it was open; close "
-        "every process that has it open, then open it again: control will be rebuilt",
+        "%s: the control file was truncated, or its disk failed, while the queue was open; close "
+        "the queue in every process, then open it again to rebuild the file",
         queue->path);
 }
 
@@ -323,16 +329,16 @@ mpq_status mpq_guard_recover(struct mpq_guard *guard, struct mpq_queue *queue,
     if (guard->mutex != NULL)
         mpq_mutex_unlock(guard->mutex);
     if (guard->claimed != NULL)
-        give_up_claim(guard, queue);
+        abandon_claim(guard, queue);
     if (guard->locked != NULL)
         mpq_lock_release(guard->locked);
-    mpq_status gone = mpq_check_files_exist(queue, error);
-    if (gone != MPQ_OK)
-        return gone;
+    mpq_status status = mpq_check_files_exist(queue, error);
+    if (status != MPQ_OK)
+        return status;
     errno = EFAULT;
     mpq_fail(error, MPQ_SYSTEM,
-             "%s: memory of a file was taken away during the call (a queue file or the source of a "
-             "put was truncated, or its disk failed); run `mpqueue verify`, then `mpqueue repair`",
+             "%s: a memory-mapped file became inaccessible (a queue file or the source of a put "
+             "was truncated, or its disk failed); run `mpqueue verify`, then `mpqueue repair`",
              queue->path);
     if (error != NULL)
         error->os_errno = EFAULT;

@@ -10,18 +10,18 @@
 struct mpq_guard {
     sigjmp_buf jump;
     struct mpq_guard *outer;
-    struct mpq_queue *locked; /* holds the header lock of this queue */
+    struct mpq_queue *locked; /* the queue whose header lock this thread holds, or NULL */
     struct mpq_mutex *volatile mutex; /* taken by mpq_guarded_lock */
     _Atomic uint64_t *claimed; /* state word of a claim not yet published */
     uint64_t claimed_state;
-    uint32_t claimed_count; /* of a batch: its frames follow each other */
+    uint32_t claimed_count; /* number of consecutive frames in the claim */
 };
 
 extern __thread struct mpq_guard *mpq_guard_top __attribute__((tls_model("initial-exec")));
 
 void mpq_guard_install(void);
 
-/* After a fault: undoes what the thread held. Returns the status for the caller. */
+/* After a fault, releases the guard's locks and abandons its claim. Returns the error to report. */
 mpq_status mpq_guard_recover(struct mpq_guard *guard, struct mpq_queue *queue,
                              struct mpq_error *error);
 
@@ -36,7 +36,7 @@ static inline void mpq_guard_init(struct mpq_guard *guard)
 #define MPQ_GUARD_ARM(guard) (mpq_guard_top = (guard))
 #define MPQ_GUARD_DISARM(guard) (mpq_guard_top = (guard)->outer)
 
-/* queue->mutex around looks at mappings inside a guard: given back when one of them faults. */
+/* Locks queue->mutex and records it in the current guard, so that it is released after a fault. */
 static inline void mpq_guarded_lock(struct mpq_queue *queue)
 {
     mpq_mutex_lock(&queue->mutex);
@@ -51,7 +51,8 @@ static inline void mpq_guarded_unlock(struct mpq_queue *queue)
     mpq_mutex_unlock(&queue->mutex);
 }
 
-/* While it is watched, control is replaced by a stand-in where it faults; see sigbus.c. */
+/* While a handle is registered, the SIGBUS handler replaces truncated pages of its control
+ * mapping. */
 void mpq_guard_register(struct mpq_queue *queue);
 void mpq_guard_unregister(struct mpq_queue *queue);
 mpq_status mpq_fail_truncated(struct mpq_queue *queue, struct mpq_error *error);

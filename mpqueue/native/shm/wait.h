@@ -5,11 +5,11 @@
 #include "include/mpq.h"
 #include "base/util.h"
 
-#define MPQ_WAIT_INTERVAL_NS (100 * MPQ_MS) /* no sleep is longer */
+#define MPQ_WAIT_INTERVAL_NS (100 * MPQ_MS) /* maximum duration of a single sleep */
 
-/* The header lock is held for about a microsecond, the gate for about a millisecond, or as long as
- * their owner is off the processor. A call that must not wait for room still gives a living owner
- * this long: being full is an answer, a neighbour's time slice is not. */
+/* Even a non-blocking call waits this long for the header lock or the open lock, so that it does
+ * not fail merely because the holder was preempted. These locks are normally held for about a
+ * microsecond and a millisecond, respectively. */
 #define MPQ_GRACE_NS (250 * MPQ_MS)
 
 struct mpq_waiter {
@@ -18,30 +18,32 @@ struct mpq_waiter {
     uint32_t value;
 };
 
-/* Arms the flag; then the caller re-checks its condition and calls mpq_wait_sleep or just leaves.
- */
+/* Sets the waiters flag. The caller must check its condition again before it calls
+ * mpq_wait_sleep. No cleanup is needed if it does not sleep. */
 struct mpq_waiter mpq_wait_arm(_Atomic uint32_t *event, _Atomic uint32_t *flag);
 
-/* One slice at most, not beyond the deadline. MPQ_OK, MPQ_TIMEOUT, MPQ_INTERRUPTED, or why a child
- * that a signal handler forked could not join; only that fills *error. */
+/* Sleeps until woken, for at most `interval_ns` and not past the call's deadline. Returns
+ * MPQ_OK, MPQ_TIMEOUT or MPQ_INTERRUPTED without filling in *error. Any other status means that
+ * a signal handler forked and the child could not join, and does fill in *error. */
 mpq_status mpq_wait_sleep(struct mpq_queue *queue, const struct mpq_waiter *waiter,
-                          const struct mpq_call *call, uint64_t slice_ns, struct mpq_error *error);
+                          const struct mpq_call *call, uint64_t interval_ns,
+                          struct mpq_error *error);
 
-/* After the state change: wakes whoever armed the flag. */
+/* Wakes all waiters. Call this after changing the state that they wait for. */
 void mpq_wake(struct mpq_queue *queue, _Atomic uint32_t *event, _Atomic uint32_t *flag);
 
-/* ... one of them. */
+/* Wakes one waiter. */
 void mpq_wake_one(struct mpq_queue *queue, _Atomic uint32_t *event, _Atomic uint32_t *flag);
 
-/* A plain pause of one slice with the same returns. */
-mpq_status mpq_pause(struct mpq_queue *queue, const struct mpq_call *call, uint64_t slice_ns,
+/* Like mpq_wait_sleep, but without an event that can end the sleep early. */
+mpq_status mpq_pause(struct mpq_queue *queue, const struct mpq_call *call, uint64_t interval_ns,
                      struct mpq_error *error);
 
-/* Whoever waits for a flush looks again. */
+/* Wakes every thread that is waiting for a flush. */
 void mpq_wake_flush_waiters(struct mpq_queue *queue);
 
-/* Wakes the waiters that flush `number` served, and those of the next flush: all of them, or with
- * `in_turn` one, which then leads that flush. */
-void mpq_wake_flush_tickets(struct mpq_queue *queue, uint64_t number, bool in_turn);
+/* Wakes the waiters of flush `number` and of the next flush. If `in_order` is set, only one
+ * waiter of the next flush is woken, and it becomes the leader. */
+void mpq_wake_flush_tickets(struct mpq_queue *queue, uint64_t number, bool in_order);
 
 #endif
