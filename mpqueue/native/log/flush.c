@@ -326,8 +326,8 @@ static mpq_status flush_locked(struct mpq_queue *queue, struct mpq_error *error)
     mpq_atomic_max(&control->flushed_at_ns, ended);
     mpq_members_flushed(queue);
     count_flush(queue, ended - began);
-    (void)release_leadership(
-        queue); /* Do this first, so that a woken waiter can lead the next flush. */
+    /* Do this first, so that a woken waiter can lead the next flush. */
+    (void)release_leadership(queue);
     mpq_wake_flush_tickets(queue, number, in_order);
     mpq_wake(queue, &control->items_event, &control->items_waiting);
     mpq_store(queue->fork->flushed, true);
@@ -382,8 +382,8 @@ static bool try_become_leader(struct mpq_queue *queue)
 static mpq_status lead_flush(struct mpq_queue *queue, uint64_t ticket, struct mpq_error *error)
 {
     mpq_status status = flush_unless_done(queue, ticket, error);
-    if (release_leadership(
-            queue)) /* This member is still the leader if its flush failed or was not needed. */
+    /* This member is still the leader if its flush failed or was not needed. */
+    if (release_leadership(queue))
         mpq_wake_flush_waiters(queue);
     return status;
 }

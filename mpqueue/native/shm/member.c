@@ -195,7 +195,7 @@ mpq_status mpq_join(struct mpq_queue *queue, struct mpq_error *error)
     if (incarnation > MPQ_INCARNATION_MAX)
         return mpq_fail(error, MPQ_INTERNAL,
                         "%s: the member id counter in the control file has overflowed; close the "
-                        "queue in every process and run `mpqueue repair`",
+                        "queue in every process, then open it again",
                         queue->path);
     int rc = mpq_file_lock_try(queue, MPQ_BYTE_MEMBERS + incarnation, 1, &queue->member_lock);
     if (rc != 0) {

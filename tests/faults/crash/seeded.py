@@ -100,10 +100,10 @@ BUGS = (
     Bug(
         "published before it is written",
         "producer/put.c",
-        "            mpq_claim_write(queue, items, count, &once->claim);\n"
-        "            status = mpq_claim_publish(queue, items, count, &once->claim, error);",
-        "            status = mpq_claim_publish(queue, items, count, &once->claim, error);\n"
-        "            mpq_claim_write(queue, items, count, &once->claim);",
+        "            mpq_claim_write(queue, items, count, &attempt->claim);\n"
+        "            status = mpq_claim_publish(queue, items, count, &attempt->claim, error);",
+        "            status = mpq_claim_publish(queue, items, count, &attempt->claim, error);\n"
+        "            mpq_claim_write(queue, items, count, &attempt->claim);",
         copies("put-none"),
     ),
     Bug(
@@ -130,7 +130,8 @@ BUGS = (
     Bug(
         "a header's hash is not checked",
         "log/frame.c",
-        "        if (!heal(&seen->header, seed))\n            return MPQ_FRAME_CORRUPT;",
+        "        if (!correct_bit_error(&info->header, seed))\n"
+        "            return MPQ_FRAME_CORRUPT;",
         "",
         BITS,
     ),

@@ -58,7 +58,7 @@ def test_an_item_larger_than_the_ring_waits_for_acks_only(open_queue: OpenQueue)
     with pytest.raises(mpqueue.Full) as refused:
         q.put(big, timeout=0)
     assert refused.value.reason == "ring"
-    advises(refused.value, Path(q.path), "max_segments is 4", "of its own", "ack", "raise")
+    advises(refused.value, Path(q.path), "max_segments is 4", "its own segment", "ack", "raise")
     assert "all 4 segments hold items" not in str(refused.value)
     with q.consumer() as c:
         c.ack_many(c.reserve_many(3))

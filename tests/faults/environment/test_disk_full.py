@@ -45,7 +45,7 @@ def no_space(act):
     except mpqueue.NoSpace as error:
         assert error.errno == errno.ENOSPC
         text = str(error)
-        assert os.fsdecode(args[0]) in text and "free space" in text and "as it was" in text, text
+        assert os.fsdecode(args[0]) in text and "free space" in text and "unchanged" in text, text
         return
     raise AssertionError("it found room")
 

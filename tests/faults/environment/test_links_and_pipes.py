@@ -80,7 +80,7 @@ def test_no_link_is_followed_and_no_pipe_waited_for(
         for _ in range(2):
             with pytest.raises(OSError, match="link") as refused:
                 _use(spool)
-            advises(refused.value, spool, "a link, or a special file")
+            advises(refused.value, spool, "not symbolic links or special files")
     assert fingerprint(outside) == before
     (spool / name).unlink()
     kept.rename(spool / name)

@@ -196,9 +196,9 @@ def test_what_is_refused(open_queue: OpenQueue, tmp_path: Path) -> None:
 
 def test_a_queue_without_keys_refuses_them(open_queue: OpenQueue) -> None:
     q = open_queue()
-    with pytest.raises(mpqueue.OptionsMismatch, match="remembers no keys"):
+    with pytest.raises(mpqueue.OptionsMismatch, match="key_window is none"):
         q.put(b"", key="k")
-    with pytest.raises(mpqueue.OptionsMismatch, match="remembers no keys"):
+    with pytest.raises(mpqueue.OptionsMismatch, match="key_window is none"):
         q.put_many([b""], keys=["k"])
     assert len(q) == 0
     assert q.options.key_window is None

@@ -122,10 +122,10 @@ def test_a_delay_that_is_none_is_refused(open_queue: OpenQueue, delay: float) ->
 
 def test_one_too_many_is_refused_by_name(open_queue: OpenQueue) -> None:
     q = open_queue(durability="none", ack_window=64)
-    with pytest.raises(mpqueue.TooLarge, match="half of ack_window"):
+    with pytest.raises(mpqueue.TooLarge, match="ack_window / 2"):
         q.put_many([b"x"] * 33, delay=3600)
     q.put_many([b"x"] * 32, delay=3600)
-    with pytest.raises(mpqueue.Full, match="32 items wait for their time") as full:
+    with pytest.raises(mpqueue.Full, match="32 items are delayed") as full:
         q.put_nowait(b"x", delay=3600)
     assert full.value.reason == "scheduled"
     with pytest.raises(mpqueue.Full):
