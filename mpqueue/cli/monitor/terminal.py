@@ -18,7 +18,6 @@ import tty
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
-from types import FrameType
 
 import mpqueue
 from mpqueue.cli.commands import top
@@ -250,74 +249,66 @@ def show(paths: Sequence[str], interval: float) -> None:
 
 
 class _Screen:
-    """The terminal while it is ours: other screen, no cursor, keys without Enter."""
+    """Switches to the alternate screen, hides the cursor and reads single key presses."""
 
     def __enter__(self) -> _Screen:
-        self._keys = sys.stdin.isatty()
-        self._resized, self._waker = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-        self._wakeup = signal.set_wakeup_fd(self._waker, warn_on_full_buffer=False)
-        self._handlers = {
-            signal.SIGWINCH: signal.signal(signal.SIGWINCH, lambda *_: None),
-            signal.SIGTSTP: signal.signal(signal.SIGTSTP, self._stop),
+        self._keyboard = sys.stdin.fileno() if sys.stdin.isatty() else None
+        # A handler can interrupt a write to stdout, so it must not write there itself. The
+        # handlers do nothing, and wait() reads the signal numbers from the wakeup pipe.
+        self._signals, self._wakeup = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        self._old_wakeup = signal.set_wakeup_fd(self._wakeup, warn_on_full_buffer=False)
+        self._old_handlers = {
+            number: signal.signal(number, lambda *_: None)
+            for number in (signal.SIGWINCH, signal.SIGTSTP)
         }
-        self._take()
+        self._set_up()
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._give_back()
-        for number, handler in self._handlers.items():
+        self._restore()
+        for number, handler in self._old_handlers.items():
             signal.signal(number, handler)
-        signal.set_wakeup_fd(self._wakeup)
-        os.close(self._resized)
-        os.close(self._waker)
+        signal.set_wakeup_fd(self._old_wakeup)
+        os.close(self._signals)
+        os.close(self._wakeup)
 
     def draw(self, changes: Sequence[top.Change], interval: float) -> None:
-        """All that fits, from the top."""
+        """Redraw the screen, omitting the lines that do not fit."""
         columns, rows = _size()
         clock = time.strftime("%H:%M:%S")
-        head = f"mpqueue top  {clock}  every {output.human_time(interval)}  q ends"
-        lines = [_paint(head[:columns], _DIM), *report(changes, columns)]
+        head = f"mpqueue top  {clock}  every {output.human_time(interval)}  press q to quit"
+        lines = [head[:columns], *report(changes, columns)[:-1]]
         if len(lines) > rows:
-            lines = [
-                *lines[: rows - 1],
-                _paint(f"and {len(lines) - rows + 1} lines more"[:columns], _DIM),
-            ]
-        # Erased before it is written: behind a full line the cursor stands on its last character.
+            lines[rows - 1 :] = [f"... {len(lines) - rows + 1} more lines"[:columns]]
+        # Erase each line before writing it. Erasing after a full-width line would remove its
+        # last character.
         lines = [f"\x1b[K{line}" for line in lines[:-1]] + [f"\x1b[J{lines[-1]}"]
-        sys.stdout.write("\x1b[H" + "\n".join(lines) + "\x1b[H")
-        sys.stdout.flush()
+        print("\x1b[H" + "\n".join(lines), end="\x1b[H", flush=True)
 
     def wait(self, seconds: float) -> bool:
-        """Until the time is over, a key is pressed or the size changes. True to end."""
-        watched = [self._resized, *([sys.stdin.fileno()] if self._keys else [])]
+        """Wait for a key press, a signal or the timeout. Return True if the user pressed q."""
+        watched = [fd for fd in (self._signals, self._keyboard) if fd is not None]
         ready, _, _ = select.select(watched, [], [], max(0.0, seconds))
-        if self._resized in ready:
-            with contextlib.suppress(BlockingIOError):
-                while os.read(self._resized, 512):
-                    pass
-        if sys.stdin.fileno() in ready:
-            keys = os.read(sys.stdin.fileno(), 64)
-            if not keys:
-                self._keys = False  # the terminal has gone, or is at its end
-            return b"q" in keys or b"Q" in keys
+        if self._signals in ready and signal.SIGTSTP in os.read(self._signals, 512):
+            self._restore()
+            os.kill(os.getpid(), signal.SIGSTOP)
+            self._set_up()
+        elif self._keyboard is not None and self._keyboard in ready:
+            keys = os.read(self._keyboard, 64)
+            if not keys:  # The terminal hung up.
+                self._keyboard = None
+            return b"q" in keys.lower()
         return False
 
-    def _take(self) -> None:
-        if self._keys:
-            self._mode = termios.tcgetattr(sys.stdin.fileno())
-            tty.setcbreak(sys.stdin.fileno())
-        sys.stdout.write("\x1b[?1049h\x1b[?25l")
-        sys.stdout.flush()
+    def _set_up(self) -> None:
+        if self._keyboard is not None:
+            self._mode = termios.tcgetattr(self._keyboard)
+            tty.setcbreak(self._keyboard)
+        print("\x1b[?1049h\x1b[?25l", end="", flush=True)
 
-    def _give_back(self) -> None:
+    def _restore(self) -> None:
         with contextlib.suppress(OSError, ValueError):
-            sys.stdout.write("\x1b[?25h\x1b[?1049l")
-            sys.stdout.flush()
-        if self._keys:
+            print("\x1b[?25h\x1b[?1049l", end="", flush=True)
+        if self._keyboard is not None:
             with contextlib.suppress(termios.error):
-                termios.tcsetattr(sys.stdin.fileno(), termios.TCSADRAIN, self._mode)
-
-    def _stop(self, number: int, frame: FrameType | None) -> None:
-        self._give_back()
-        os.kill(os.getpid(), signal.SIGSTOP)
-        self._take()
+                termios.tcsetattr(self._keyboard, termios.TCSADRAIN, self._mode)

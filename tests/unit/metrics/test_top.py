@@ -326,7 +326,7 @@ def test_it_draws_follows_the_size_and_ends_with_q(
     lines = window.screen()
     assert len(lines) == 8
     assert max(map(len, lines)) <= 40
-    assert lines[-1].endswith("lines more")
+    assert lines[-1].endswith("more lines")
     os.write(window.master, b"xq")
     window.ended(0)
 
@@ -375,3 +375,17 @@ def test_ctrl_z_gives_the_terminal_back_until_it_goes_on(
     window.screen()
     os.write(window.master, b"q")
     window.ended(0)
+
+
+def test_ctrl_z_is_handled_outside_the_signal_handler(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Writing from the handler raises RuntimeError if the signal interrupted another write."""
+    sent: list[int] = []
+    monkeypatch.setattr(os, "kill", lambda _, number: sent.append(number))
+    with top_screen._Screen() as screen:
+        capsys.readouterr()
+        signal.raise_signal(signal.SIGTSTP)
+        assert (capsys.readouterr().out, sent) == ("", [])
+        screen.wait(0)
+        assert sent == [signal.SIGSTOP]
