@@ -1,32 +1,36 @@
-"""`mpqueue doctor`: what is wrong or could be, as sentences with advice. Joins nothing."""
+"""`mpqueue doctor`: diagnose a queue and its environment without attaching to it."""
 
 from __future__ import annotations
 
 import argparse
 import os
 import resource
-import shutil
-import sys
-import textwrap
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from mpqueue._core import semaphore
 from mpqueue._util.plural import count
 from mpqueue.cli.support import arguments, exit_codes, output
 from mpqueue.reader import Inspection, Report, inspect, verify
 from mpqueue.reader.stats import read_stats
 
-_COLOURS = {"ok": "32", "warning": "33", "damage": "31"}
-_REFUSED = ("nfs", "cifs", "smb", "9p", "fuse", "virtiofs", "ceph", "gluster", "afs", "lustre")
-_INDENT = 21
-_LATE_S = 300
-"""Age of an item at which the rules in docs/_static/prometheus-rules.yml ring, too."""
+EXAMPLES = """\
+mpqueue doctor spool
+mpqueue doctor spool --json
+"""
+
+# The label and color for each level.
+_LEVELS = {"ok": ("ok", "green"), "warning": ("warning", "yellow"), "damage": ("error", "red")}
+_UNSUPPORTED = ("nfs", "cifs", "smb", "9p", "fuse", "virtiofs", "ceph", "gluster", "afs", "lustre")
+_UNWRAPPED_WIDTH = 10_000  # Redirected output has one line per finding.
+_MAX_AGE_S = 300
+"""Older items cause a warning. docs/_static/prometheus-rules.yml uses the same threshold."""
 
 
 class Advice(NamedTuple):
-    """One finding: level is "ok", "warning" or "damage"."""
+    """The result of one check. `level` is "ok", "warning", or "damage" for an error."""
 
     level: str
     topic: str
@@ -34,94 +38,90 @@ class Advice(NamedTuple):
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Adds arguments."""
+    """Add the subcommand's arguments."""
     arguments.add_path(parser)
-    parser.add_argument("--json", action="store_true", help="the findings as JSON")
+    parser.add_argument("--json", action="store_true", help="print the findings as JSON")
 
 
 def run(args: argparse.Namespace) -> int:
-    """Exit code 5 on damage, else 0."""
+    """Print the findings. Return exit code 5 if any is an error, and 0 for only warnings."""
     advice = list(examine(args.path))
-    damage = any(entry.level == "damage" for entry in advice)
+    corrupt = any(entry.level == "damage" for entry in advice)
     if args.json:
-        output.print_json({"damage": damage, "findings": [entry._asdict() for entry in advice]})
+        output.print_json({"damage": corrupt, "findings": [entry._asdict() for entry in advice]})
     else:
-        for entry in advice:
-            level = output.color(f"{entry.level:<7}", _COLOURS[entry.level])
-            print(f"{level}  {entry.topic:<10}  {_wrapped(output.printable(entry.text))}")
-        print(_sum(advice))
-    return exit_codes.CORRUPT if damage else exit_codes.OK
+        print(*_table(advice), _summary(advice), sep="\n")
+    return exit_codes.CORRUPT if corrupt else exit_codes.OK
 
 
-def _wrapped(text: str) -> str:
-    """Sentences in a column of their own, where there is a terminal that has its width."""
-    if not sys.stdout.isatty():
-        return text
-    width = max(20, shutil.get_terminal_size().columns - _INDENT)
-    return f"\n{'':{_INDENT}}".join(textwrap.wrap(text, width, break_on_hyphens=False))
+def _table(advice: Sequence[Advice]) -> list[str]:
+    from rich.table import Column, Table
+    from rich.text import Text
+
+    from mpqueue.cli.monitor import render
+
+    table = Table.grid(*(Column(overflow="fold") for _ in range(3)), padding=(0, 2, 0, 0))
+    for entry in advice:
+        table.add_row(Text(*_LEVELS[entry.level]), entry.topic, output.printable(entry.text))
+    return render.lines(table, render.width(_UNWRAPPED_WIDTH))
 
 
-def _sum(advice: Sequence[Advice]) -> str:
-    """What is to be looked at, in a line."""
-    found = []
-    for level, noun in (("damage", "damage"), ("warning", "to look at")):
-        topics = list(dict.fromkeys(entry.topic for entry in advice if entry.level == level))
-        if topics:
-            found.append(f"{noun}: {', '.join(topics)}")
-    return "; ".join(found) or "all is well"
+def _summary(advice: Sequence[Advice]) -> str:
+    parts = []
+    for level, label in (("damage", "errors"), ("warning", "warnings")):
+        if topics := dict.fromkeys(entry.topic for entry in advice if entry.level == level):
+            parts.append(f"{label}: {', '.join(topics)}")
+    return "; ".join(parts) or "no problems found"
 
 
 def examine(path: str) -> Iterator[Advice]:
-    """All findings. Raises NotAQueue, FormatError, OSError."""
+    """Run every check and yield the results. Raises NotAQueue, FormatError or OSError."""
     report = verify(path, deep=False)
     with inspect(path) as view:
-        yield from _place(view)
+        yield from _location(view)
         yield from _semaphore(view)
         yield from _members(view)
         yield from _history(view)
         yield from _backlog(view, report)
-        yield from _room(view)
-        yield from _dead(view)
+        yield from _disk_space(view)
+        yield from _dead_letters(view)
     yield from _files(report)
 
 
-def _dead(view: Inspection) -> Iterator[Advice]:
+def _dead_letters(view: Inspection) -> Iterator[Advice]:
     path = view.path / "dead"
     if not (path / "meta").exists():
         if path.exists():
-            text = f"{path} is no queue and stands in the way of dead letters: move it away"
+            text = f"{path} is not a queue, so dead letters cannot be stored; move it elsewhere"
             yield Advice("warning", "dead", text)
         return
     with inspect(path) as letters:
         number = letters.counts().ready
     if number:
-        text = (
-            f"{count(number, 'dead letter')}: see `mpqueue dead list`; `retry` puts back, `drop` "
-            "removes"
-        )
+        text = f"{count(number, 'dead letter')}; review with `mpqueue dead list`"
         yield Advice("warning", "dead", text)
     else:
         yield Advice("ok", "dead", "no dead letters")
 
 
-def _place(view: Inspection) -> Iterator[Advice]:
+def _location(view: Inspection) -> Iterator[Advice]:
     kind = filesystem(view.path)
     stat = view.path.stat()
     yield Advice("ok", "path", f"{view.path}, owner {stat.st_uid}, mode {stat.st_mode & 0o777:o}")
-    if kind.startswith(_REFUSED):
-        text = f"{kind} has no coherent shared mappings: move the queue to a local disk"
+    if kind.startswith(_UNSUPPORTED):
+        text = f"{kind} does not support coherent shared mappings; move the queue to a local disk"
         yield Advice("warning", "filesystem", text)
     elif kind == "tmpfs":
-        text = "tmpfs lives in memory: items survive processes, but neither power loss nor reboot"
+        text = "tmpfs is stored in memory, so a reboot or power failure loses all items"
         yield Advice("warning", "filesystem", text)
     elif kind == "overlay":
-        text = "overlay: liveness is weak and segments are not reused; prefer a mounted volume"
+        text = "segment files cannot be reused on overlayfs; put the queue on a mounted volume"
         yield Advice("warning", "filesystem", text)
     elif kind == "btrfs":
-        text = "btrfs: the directory must be NOCOW (chattr +C before the queue is made)"
+        text = "on btrfs, disable copy-on-write with `chattr +C DIR` before creating the queue"
         yield Advice("warning", "filesystem", text)
     else:
-        yield Advice("ok", "filesystem", f"{kind} is local: shared mappings and flushes are real")
+        yield Advice("ok", "filesystem", f"{kind} has no known limitations")
     holes = [
         file.name
         for file in sorted(view.path.glob("segment-*"))
@@ -129,16 +129,16 @@ def _place(view: Inspection) -> Iterator[Advice]:
     ]
     if holes:
         text = (
-            f"{count(len(holes), 'segment', 'are')} not fully allocated: a full disk can fail a "
-            "put late"
+            f"{count(len(holes), 'segment', 'are')} not fully allocated, so a put can fail partway "
+            "if the disk fills up"
         )
         yield Advice("warning", "space", text)
     else:
-        yield Advice("ok", "space", "segments are wholly allocated: a full disk refuses a new one")
+        yield Advice("ok", "space", "disk space is allocated for all existing segments")
 
 
 def filesystem(path: Path) -> str:
-    """Type of the filesystem that holds `path`, "unknown" when the kernel does not say."""
+    """Return the type of the filesystem that contains `path`, or "unknown"."""
     try:
         mounts = Path("/proc/self/mountinfo").read_text(errors="replace").splitlines()
     except OSError:
@@ -151,7 +151,8 @@ def filesystem(path: Path) -> str:
         fields = left.split()
         point = fields[4].replace("\\040", " ")
         inside = point == "/" or f"{path}/".startswith(point + "/")
-        # Subvolumes and overlays have devices of their own, so the longest mount point decides.
+        # Prefer a mount with the same device number. Subvolumes and overlays may have no such
+        # mount, so fall back to the longest mount point.
         score = len(point) + (1 << 16) * (fields[2] == wanted)
         if inside and score > best:
             best, kind = score, right.split()[0]
@@ -159,28 +160,26 @@ def filesystem(path: Path) -> str:
 
 
 def _semaphore(view: Inspection) -> Iterator[Advice]:
-    from mpqueue._core import semaphore
-
     found = semaphore.inspect(f"/mpq-{view.meta.uuid}")
     control = view.source.control
-    theirs = (0, 0)
+    in_use = (0, 0)
     if control is not None and any(member.alive for member in view.members):
-        theirs = (control.values["semaphore_device"], control.values["semaphore_inode"])
+        in_use = (control.values["semaphore_device"], control.values["semaphore_inode"])
     if found is None:
         text = (
-            "none here: it is made at the next open; if processes run in containers, let them "
-            "share /dev/shm, else their waits for the header lock take longer"
+            "not present; the next open creates it. Containers that use the queue should share "
+            "/dev/shm, or they will wait longer for the header lock"
         )
         yield Advice("ok" if not view.members else "warning", "semaphore", text)
     elif found.uid not in (-1, view.path.stat().st_uid):
         text = f"{found.name} belongs to user {found.uid}, not to the owner of the queue"
-        yield Advice("warning", "semaphore", text + ": remove it, it is made again")
-    elif 0 not in (*theirs, *found.identity) and theirs != found.identity:
+        yield Advice("warning", "semaphore", text + "; delete it so that it is recreated")
+    elif 0 not in (*in_use, *found.identity) and in_use != found.identity:
         text = (
-            f"{found.name} is not the one here that the attached processes use, so waits for the "
-            "header lock may last a slice (up to 64 ms) longer: mount the same /dev/shm in every "
-            "container, or start them in one IPC namespace (--ipc=container:NAME); where the "
-            "semaphore was removed, close the queue in every process and open it again"
+            f"{found.name} differs from the semaphore that the attached processes use, so header "
+            "lock waits can take up to 64 ms longer; mount the same /dev/shm in every "
+            "container, or start them in one IPC namespace (--ipc=container:NAME). If the "
+            "semaphore was deleted, close the queue in every process and open it again"
         )
         yield Advice("warning", "semaphore", text)
     else:
@@ -189,33 +188,33 @@ def _semaphore(view: Inspection) -> Iterator[Advice]:
 
 def _members(view: Inspection) -> Iterator[Advice]:
     members = view.members
-    living = [member for member in members if member.alive]
-    most = int(view.options["max_members"])
-    if len(living) >= most:
+    alive = [member for member in members if member.alive]
+    limit = int(view.options["max_members"])
+    if len(alive) >= limit:
         text = (
-            f"{count(most, 'handle')} or more are attached: the table of {most} is full, those "
-            "beyond it work, but cannot be told apart or counted; max_members is fixed when a "
-            "queue is made"
+            f"{count(limit, 'handle')} or more are attached, which fills the member table. "
+            "Additional handles work but are not listed; to list them, recreate the queue with a "
+            "larger max_members"
         )
         yield Advice("warning", "members", text)
     else:
-        gone = len(members) - len(living)
-        text = f"{count(len(living), 'handle')} attached, {gone} left or died, room for {most}"
+        dead = len(members) - len(alive)
+        text = f"{count(len(alive), 'handle')} attached, {dead} exited (max_members is {limit})"
         yield Advice("ok", "members", text)
-    if any(member.weak for member in living):
+    if any(member.weak for member in alive):
         text = (
-            "this filesystem shows the death of a process by its open files alone, so segment "
-            "files are not used again: a local ext4 or xfs has no such limit"
+            "mappings do not keep file locks on this filesystem, so segment files are not reused; "
+            "use ext4 or XFS to avoid this"
         )
         yield Advice("warning", "liveness", text)
     else:
-        yield Advice("ok", "liveness", "the kernel itself says which processes are dead")
+        yield Advice("ok", "liveness", "file locks reliably detect dead processes")
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if 0 <= soft < 256:
-        text = f"only {soft} open files are allowed: raise the limit (ulimit -n) to 1,024"
+        text = f"the open file limit is only {soft}; raise it with `ulimit -n 1024`"
         yield Advice("warning", "limits", text)
     else:
-        yield Advice("ok", "limits", f"{soft} open files are allowed")
+        yield Advice("ok", "limits", f"the open file limit is {soft}")
 
 
 def _history(view: Inspection) -> Iterator[Advice]:
@@ -224,74 +223,73 @@ def _history(view: Inspection) -> Iterator[Advice]:
     if lost:
         size = output.human_bytes(counters.get("lost_bytes", 0))
         items = count(lost, "item", "were")
-        text = f"{items} lost to damage so far ({size}): check the disk, see corrupt/"
+        text = f"{items} lost to corruption ({size}); check the disk and the files in corrupt/"
         yield Advice("warning", "losses", text)
     else:
-        yield Advice("ok", "losses", "no item was ever lost to damage")
+        yield Advice("ok", "losses", "no items have been lost to corruption")
     if torn:
-        text = f"{count(torn, 'item', 'were')} cut off by a crash and not durable yet"
+        text = f"{count(torn, 'unflushed item', 'were')} incomplete after a crash and discarded"
         yield Advice("warning", "losses", text)
     control = view.source.control
     if control is None:
-        reason = view.control.reason if view.control is not None else "control is missing"
-        text = f"the next open will recover: {reason}"
+        reason = view.control.reason if view.control is not None else "the control file is missing"
+        text = f"the next open will run recovery: {reason}"
         yield Advice("ok", "recovery", text)
     elif control.values["recoveries"]:
-        most = control.values["recovered_at_most"]
-        text = f"the last open after a crash may have lost at most {count(most, 'unsynced item')}"
-        yield Advice("warning" if most else "ok", "recovery", text)
+        limit = control.values["recovered_at_most"]
+        text = f"at most {count(limit, 'unflushed item', 'were')} lost before the last recovery"
+        yield Advice("warning" if limit else "ok", "recovery", text)
     else:
-        yield Advice("ok", "recovery", "no recovery was needed since control was built")
+        yield Advice("ok", "recovery", "no recovery has been needed")
     if control is not None and control.values["fault"]:
-        text = "a process met a broken promise of the kernel or a bug: see its log, then restart"
+        text = "an internal check failed; read the application logs, then restart all processes"
         yield Advice("damage", "fault", text)
 
 
 def _backlog(view: Inspection, report: Report) -> Iterator[Advice]:
     counts = report.counts
-    items = count(counts.depth, "item", "are")
-    text = f"{items} owed, {output.human_bytes(counts.backlog_bytes)}"
+    text = f"{count(counts.depth, 'unsettled item')} ({output.human_bytes(counts.backlog_bytes)})"
     capacity = view.options["capacity"]
-    most = view.options["max_bytes"]
+    limit = view.options["max_bytes"]
     oldest = next(view.items(), None) if counts.ready else None
     age = 0.0 if oldest is None else max(0.0, time.time() - oldest.enqueued_at)
     if oldest is not None:
         text += f"; the oldest is {output.human_time(age)} old"
     full = (capacity and counts.depth >= 0.8 * capacity) or (
-        most and counts.backlog_bytes >= 0.8 * most
+        limit and counts.backlog_bytes >= 0.8 * limit
     )
     if full:
-        text += "; the queue is nearly full, then puts wait or fail"
-    yield Advice("warning" if full or age > _LATE_S else "ok", "backlog", text)
+        text += "; the queue is at least 80% full, so puts may soon block or fail"
+    yield Advice("warning" if full or age > _MAX_AGE_S else "ok", "backlog", text)
     if view.meta.sealed:
-        yield Advice("ok", "sealed", "no more puts; `mpqueue seal --undo` lifts it")
+        yield Advice("ok", "sealed", "puts are rejected; run `mpqueue seal --undo` to allow them")
     consumers = [member for member in view.members if member.alive and member.role == "consumer"]
     if counts.ready and not consumers:
-        text = "no consumer is attached: items wait, and their disk space with them"
+        text = "items are waiting, but no consumer is attached"
         yield Advice("warning", "consumer", text)
     for consumer in consumers:
-        text = f"process {consumer.pid} ({consumer.command}) consumes"
+        text = f"process {consumer.pid} ({consumer.command}) is the consumer"
         now = read_stats(view)
         if now is not None:
-            text += f", and has {count(now.reserved_items, 'item')} in hand"
-        if age > _LATE_S:
+            text += f" and has {count(now.reserved_items, 'item')} in flight"
+        if age > _MAX_AGE_S:
             text += (
-                ": it is too slow, or stands still; `mpqueue top` shows what it acks, and with a "
-                "lease_timeout it gets back what it keeps for too long"
+                "; it is too slow or stuck. Check its ack rate with `mpqueue top`, and set "
+                "lease_timeout to redeliver items that it holds for too long"
             )
-        yield Advice("warning" if age > _LATE_S else "ok", "consumer", text)
+        yield Advice("warning" if age > _MAX_AGE_S else "ok", "consumer", text)
     control = view.source.control
     blocked = control.values["blocked_on_claim"] if control is not None else 0
     if blocked:
         owner = next((m for m in view.members if m.incarnation == blocked and m.alive), None)
         if owner is not None:
             text = (
-                f"the consumer waits for process {owner.pid} ({owner.command}), which stands "
-                f"inside a put (state {_process_state(owner.pid)}): let it go on, or end it"
+                f"the consumer is waiting for process {owner.pid} ({owner.command}, state "
+                f"{_process_state(owner.pid)}) to finish a put; resume or kill that process"
             )
             yield Advice("warning", "blocked", text)
     if control is not None and control.values["blocked_on_window"]:
-        text = "items wait for an old one that is not acked: ack or nack it, or raise ack_window"
+        text = "the ack window is full; the consumer must settle its oldest item to receive more"
         yield Advice("warning", "blocked", text)
 
 
@@ -302,7 +300,7 @@ def _process_state(pid: int) -> str:
         return "unknown"
 
 
-def _room(view: Inspection) -> Iterator[Advice]:
+def _disk_space(view: Inspection) -> Iterator[Advice]:
     options = view.options
     used = sum(file.stat().st_size for file in view.path.glob("segment-*"))
     growth = max(0, options["segment_size"] * options["max_segments"] - used)
@@ -311,11 +309,11 @@ def _room(view: Inspection) -> Iterator[Advice]:
     disk = os.statvfs(view.path)
     free = disk.f_bavail * disk.f_frsize
     text = (
-        f"{output.human_bytes(free)} free, the queue uses {output.human_bytes(used)} and may grow "
+        f"{output.human_bytes(free)} free; the queue uses {output.human_bytes(used)} and may grow "
         f"by {output.human_bytes(growth)}"
     )
     if free < growth:
-        text += ": free some space or lower max_segments; a full disk refuses puts cleanly"
+        text += ". Puts fail when the disk is full, so free some space or lower max_segments"
     yield Advice("warning" if free < growth else "ok", "disk", text)
 
 
@@ -326,7 +324,7 @@ def _files(report: Report) -> Iterator[Advice]:
         yield Advice(level, "files", f"{finding.file}: {finding.message}")
     if len(shown) > 10:
         more = count(len(shown) - 10, "more finding")
-        yield Advice("warning", "files", f"{more}: see `mpqueue verify`")
+        yield Advice("warning", "files", f"{more}; run `mpqueue verify` for details")
     if not shown:
-        text = "every header is whole; `mpqueue verify --deep` hashes the bodies too"
+        text = "all headers are intact; run `mpqueue verify --deep` to check item bodies too"
         yield Advice("ok", "files", text)

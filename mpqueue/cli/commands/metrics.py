@@ -1,54 +1,102 @@
-"""`mpqueue metrics`: numbers of queues for Prometheus, on stdout, into a file or over HTTP."""
+"""`mpqueue metrics`: export Prometheus metrics to stdout, to a file or over HTTP."""
 
 from __future__ import annotations
 
 import argparse
+import contextlib
+import socket
 import sys
-from collections.abc import Callable
 
+from mpqueue import metrics
+from mpqueue._util.extras import library
 from mpqueue.cli.support import arguments, exit_codes, output
+
+EXAMPLES = """\
+mpqueue metrics spool
+mpqueue metrics orders emails --listen 9100
+mpqueue metrics spool --textfile /var/lib/node_exporter/mpqueue.prom
+"""
+
+_CLIENT_TIMEOUT_S = 5.0
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Adds arguments."""
+    """Add the subcommand's arguments."""
     arguments.add_paths(parser)
-    where = parser.add_mutually_exclusive_group()
-    where.add_argument(
+    destination = parser.add_mutually_exclusive_group()
+    destination.add_argument(
         "--textfile",
         metavar="FILE",
-        help="replace FILE in one step, for the textfile collector of node_exporter",
+        help="write to FILE atomically, for node_exporter's textfile collector",
     )
-    where.add_argument(
+    destination.add_argument(
         "--listen",
         metavar="[HOST:]PORT",
         type=_address,
-        help="serve /metrics over HTTP until a signal comes; HOST is 127.0.0.1 unless given. "
-        "There is no password: whoever can connect can read. Port 0 takes a free one",
+        help="serve the metrics over HTTP, without authentication, on HOST (default: 127.0.0.1); "
+        "port 0 selects a free port; requires mpqueue[prometheus]",
     )
     parser.add_argument(
-        "--openmetrics", action="store_true", help="OpenMetrics 1.0 instead of Prometheus 0.0.4"
+        "--openmetrics",
+        action="store_true",
+        help="use the OpenMetrics 1.0 format (default: Prometheus text 0.0.4)",
     )
 
 
 def run(args: argparse.Namespace) -> int:
-    """A queue that cannot be read is there as `mpqueue_up 0`, said on stderr, and no failure."""
-    from mpqueue import metrics
+    """Export the metrics. An unreadable queue is logged but does not affect the exit code."""
+    last_errors: dict[str, str] = {}
 
-    if args.listen is not None and args.openmetrics:
-        raise exit_codes.UsageError(
-            "--listen answers in the format asked for: leave out --openmetrics"
-        )
+    def report(queue: str, error: Exception) -> None:
+        text = str(error) or type(error).__name__
+        if last_errors.get(queue) != text:  # Do not repeat the same error on every scrape.
+            last_errors[queue] = text
+            output.report(text if queue in text else f"{queue}: {text}")
+
     if args.listen is not None:
-        from mpqueue.cli.commands import metrics_http
-
-        metrics_http.serve(args.listen, args.paths, report=_once())
+        if args.openmetrics:
+            raise exit_codes.UsageError(
+                "--openmetrics cannot be used with --listen, because the scraper selects the format"
+            )
+        _serve(args.listen, args.paths, report)
         return exit_codes.OK
-    text = metrics.render(args.paths, openmetrics=args.openmetrics, report=_say)
+    text = metrics.render(args.paths, openmetrics=args.openmetrics, report=report)
     if args.textfile is None:
-        sys.stdout.buffer.write(text.encode())  # the format is UTF-8, whatever the locale is
+        sys.stdout.buffer.write(text.encode())  # Both formats require UTF-8 in every locale.
     else:
         output.replace_file(args.textfile, text)
     return exit_codes.OK
+
+
+def _serve(address: tuple[str, int], paths: list[str], report: metrics.Report) -> None:
+    """Print the server's URL and serve requests until SIGINT or SIGTERM."""
+    try:
+        prometheus = library("prometheus_client", "prometheus", "--listen")
+    except ImportError as error:
+        raise exit_codes.UsageError(str(error)) from None
+    registry = prometheus.CollectorRegistry()
+    registry.register(metrics.Collector(*paths, report=report))
+    host, port = address
+    try:
+        server, thread = prometheus.start_http_server(port, host, registry)
+    except OSError as error:
+        raise OSError(error.errno, f"cannot listen on {host}:{port}: {error.strerror}") from error
+    try:
+        # By default, an idle client occupies a thread forever and a disconnect prints a traceback.
+        socket.setdefaulttimeout(_CLIENT_TIMEOUT_S)
+        server.handle_error = _report_request_error
+        host, port = server.server_address[:2]
+        with contextlib.suppress(BrokenPipeError):
+            print(f"http://{f'[{host}]' if ':' in host else host}:{port}/metrics", flush=True)
+        thread.join()
+    finally:
+        server.shutdown()
+        server.server_close()
+
+
+def _report_request_error(*_: object) -> None:
+    if not isinstance(error := sys.exception(), ConnectionError | TimeoutError):
+        output.report(f"a scrape failed: {error!r}")
 
 
 def _address(text: str) -> tuple[str, int]:
@@ -56,24 +104,7 @@ def _address(text: str) -> tuple[str, int]:
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
     elif ":" in host:
-        raise argparse.ArgumentTypeError(f"{text!r}: write an IPv6 address as [::1]:9100")
+        raise argparse.ArgumentTypeError(f"invalid address {text!r}; write IPv6 as [::1]:9100")
     if not port.isascii() or not port.isdigit() or int(port) > 65535:
-        raise argparse.ArgumentTypeError(f"{text!r} is no address; write 9100 or 127.0.0.1:9100")
+        raise argparse.ArgumentTypeError(f"invalid address {text!r}; expected PORT or HOST:PORT")
     return host or "127.0.0.1", int(port)
-
-
-def _say(queue: str, error: Exception) -> None:
-    text = str(error) or type(error).__name__
-    output.report(text if queue in text else f"{queue}: {text}")
-
-
-def _once() -> Callable[[str, Exception], None]:
-    """A report that is silent while the same queue fails in the same way as at the last time."""
-    said: dict[str, str] = {}
-
-    def report(queue: str, error: Exception) -> None:
-        if said.get(queue) != str(error):
-            said[queue] = str(error)
-            _say(queue, error)
-
-    return report

@@ -1,24 +1,30 @@
-"""`mpqueue repair`: settle damage once, saving the damaged bytes in corrupt/."""
+"""`mpqueue repair`: remove corrupt items from a queue and quarantine them in corrupt/."""
 
 from __future__ import annotations
 
 import argparse
 
+import mpqueue
 from mpqueue._util.plural import count
 from mpqueue.cli.support import arguments, exit_codes, output
 
+EXAMPLES = """\
+mpqueue repair spool --dry-run
+mpqueue repair spool
+"""
+
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Adds arguments."""
+    """Add the subcommand's arguments."""
     arguments.add_path(parser)
-    parser.add_argument("--dry-run", action="store_true", help="report only, change nothing")
-    parser.add_argument("--json", action="store_true", help="the report as JSON")
+    parser.add_argument(
+        "--dry-run", action="store_true", help="show the result without modifying the queue"
+    )
+    parser.add_argument("--json", action="store_true", help="print the report as JSON")
 
 
 def run(args: argparse.Namespace) -> int:
-    """Needs the queue alone. Exit code 5 when items were (or, dry, would be) given up as lost."""
-    import mpqueue
-
+    """Repair a queue that no other process has open. Return exit code 5 if items are lost."""
     repaired = mpqueue.repair(args.path, dry_run=args.dry_run)
     report = dict(vars(repaired))
     lost = repaired.lost_items
@@ -28,8 +34,8 @@ def run(args: argparse.Namespace) -> int:
         return code
     output.print_table([(name.replace("_", " "), value) for name, value in report.items()])
     if lost:
-        items = count(lost, "damaged item", "would be" if args.dry_run else "were")
-        print(f"{output.printable(args.path)}: {items} given up; the bytes go to corrupt/")
+        items = count(lost, "corrupt item", "would be" if args.dry_run else "were")
+        print(f"{output.printable(args.path)}: {items} removed; repair saves the data in corrupt/")
     else:
-        print(f"{output.printable(args.path)}: nothing is lost")
+        print(f"{output.printable(args.path)}: no items were lost")
     return code

@@ -1,132 +1,150 @@
-"""`mpqueue stats`: counters and gauges of a queue, without the consumer role."""
+"""`mpqueue stats`: print a queue's statistics without taking the consumer role."""
 
 from __future__ import annotations
 
 import argparse
+import dataclasses
 import errno
-from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
 
+import mpqueue
 from mpqueue._util.plural import count
+from mpqueue.cli.monitor import history, html, sampling
 from mpqueue.cli.support import arguments, exit_codes, output
+from mpqueue.reader import inspect
+from mpqueue.reader.stats import read_members, read_stats
 
-if TYPE_CHECKING:
-    import mpqueue
+EXAMPLES = """\
+mpqueue stats spool
+mpqueue stats spool --all
+mpqueue stats spool --json | jq .depth
+mpqueue stats spool --html spool.html
+"""
+
+_MEMBER_COUNTERS = {
+    "full": "queue full",
+    "items_dropped": "dropped",
+    "flushes": "flushes",
+    "lock_waits": "lock waits",
+}
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Adds arguments."""
+    """Add the subcommand's arguments."""
     arguments.add_path(parser)
     form = parser.add_mutually_exclusive_group()
-    form.add_argument("--json", action="store_true", help="all of them as JSON")
+    form.add_argument(
+        "--all", action="store_true", help="also list every counter, option and attached process"
+    )
+    form.add_argument("--json", action="store_true", help="print all statistics as JSON")
     form.add_argument(
         "--html",
         metavar="FILE",
-        help="one page with drawings, which replaces FILE in one step and goes on with its graph",
+        help="write an HTML report to FILE atomically; each run adds a point to its depth chart",
     )
 
 
 def run(args: argparse.Namespace) -> int:
-    """Joins, and reads shared counters; where that is not allowed, it reads them from outside.
-
-    With no control of this boot to read them from, the files are counted instead.
-    """
+    """Print the statistics or write the HTML report."""
     if args.html is not None:
-        from mpqueue.cli.commands import top
-        from mpqueue.cli.monitor import history, html
-
-        now = top.look_well(args.path)
-        page = html.page(now, history.read(args.html, now.uuid))
-        output.replace_file(args.html, page)
+        now = sampling.snapshot(args.path)
+        output.replace_file(args.html, html.page(now, history.read(args.html, now.uuid)))
         return exit_codes.OK
     try:
-        with arguments.open_queue(args.path) as queue:
-            members = queue.members()
-            others = [member for member in members if member.incarnation != queue._incarnation]
-            stats = _document(queue.stats(), vars(queue.options), others)
-            # This command looks, and is gone; where the table is full it has no entry.
-            stats["members_alive"] -= len(members) - len(others)
+        stats, document = _read_attached(args.path)
     except OSError as error:
         if error.errno not in (errno.EACCES, errno.EPERM, errno.EROFS):
             raise
-        stats = _from_outside(args.path, error)
+        stats, document = _read_files(args.path, error)
     if args.json:
-        output.print_json(stats)
-        return exit_codes.OK
-    rows: list[tuple[str, Any]] = []
-    for name, value in stats.items():
-        if name == "sync_duration_seconds":
-            rows.append(("flushes", value["count"]))
-            rows.append(("flush_seconds", round(value["sum"], 3)))
-        elif name == "options":
-            rows += [(f"option {key}", _option(key, text)) for key, text in value.items()]
-        elif name == "attached":
-            rows += [(f"member {member['pid']}", _member(member)) for member in value]
-        elif "bytes" in name and isinstance(value, int):
-            rows.append((name, f"{value} ({output.human_bytes(value)})"))
-        else:
-            rows.append((name, value))
-    output.print_table(rows)
+        output.print_json(document)
+    elif stats is None:
+        output.print_table([*_details(document)])
+    else:
+        output.print_table([*_summary(stats, sampling.count_dead_letters(args.path))])
+        if args.all:
+            print()
+            output.print_table([*_details(document)])
     return exit_codes.OK
 
 
-_TROUBLES = {
-    "full": "found no room",
-    "items_dropped": "dropped",
-    "flushes": "flushes",
-    "lock_waits": "waits for the lock",
-}
+def _summary(stats: mpqueue.Stats, dead_letters: int | None) -> Iterator[tuple[str, str]]:
+    size, age = output.human_bytes, stats.oldest_ready_age_seconds
+    yield "status", "; ".join(sampling.alerts(stats)) or "ok"
+    yield "depth", f"{stats.depth:,} ({size(stats.backlog_bytes)} of {size(stats.capacity_bytes)})"
+    yield "  ready", f"{stats.ready_items:,}"
+    yield "  in flight", f"{stats.reserved_items:,}"
+    yield "  delayed", f"{stats.scheduled_items:,}"
+    yield "dead letters", sampling.format_count(dead_letters)
+    yield "oldest item", output.human_time(age) if age else "-"
+    totals = f"{stats.items_enqueued:,} enqueued, {stats.items_acked:,} acked"
+    yield "totals", f"{totals}, {stats.items_redelivered:,} redelivered, {stats.lost_items:,} lost"
+    yield "durability", f"{stats.durability}, {stats.unsynced_items:,} unflushed"
+    yield "disk usage", size(stats.disk_bytes)
 
 
-def _option(name: str, value: object) -> object:
+def _details(document: Mapping[str, Any]) -> Iterator[tuple[str, object]]:
+    for name, value in document.items():
+        if name == "sync_duration_seconds":
+            yield "flushes", value["count"]
+            yield "flush_seconds", round(value["sum"], 3)
+        elif name == "options":
+            yield from ((f"option {key}", _format_option(key, value[key])) for key in value)
+        elif name == "attached":
+            yield from ((f"member {member['pid']}", _format_member(member)) for member in value)
+        elif "bytes" in name and isinstance(value, int):
+            yield name, f"{value} ({output.human_bytes(value)})"
+        else:
+            yield name, value
+
+
+def _format_option(name: str, value: object) -> object:
     if name == "mode":
         return f"{value:04o}"
     return "none" if value is None else value
 
 
-def _member(member: Mapping[str, Any]) -> str:
-    state = "alive" if member["alive"] else "dead"
-    role = "consumer" if member["consumer"] else "producer"
-    text = f"{member['command']}, {role}, {state}, put {count(member['items_enqueued'], 'item')}"
-    for name, words in _TROUBLES.items():
-        if member.get(name):  # absent where files were counted instead
-            text += f", {words} {member[name]}"
-    return text
-
-
-def histogram_json(histogram: mpqueue.Histogram) -> dict[str, Any]:
-    """Buckets by upper bound in seconds; JSON has no infinity, so the last one is "inf"."""
-    bounds = [str(bound) for bound in histogram.bounds]
-    return {
-        "count": histogram.count,
-        "sum": histogram.sum,
-        "buckets": dict(zip(bounds, histogram.counts, strict=True)),
-    }
+def _format_member(member: Mapping[str, Any]) -> str:
+    fields = [
+        output.printable(member["command"]),
+        "consumer" if member["consumer"] else "producer",
+        "alive" if member["alive"] else "dead",
+        f"put {count(member['items_enqueued'], 'item')}",
+    ]
+    fields += [f"{text} {member[key]}" for key, text in _MEMBER_COUNTERS.items() if member.get(key)]
+    return ", ".join(fields)
 
 
 def _document(
-    now: mpqueue.Stats, options: Mapping[str, Any], members: Iterable[mpqueue.Member]
+    stats: mpqueue.Stats, options: Mapping[str, Any], members: Iterable[mpqueue.Member]
 ) -> dict[str, Any]:
-    return {
-        **vars(now),
-        "sync_duration_seconds": histogram_json(now.sync_duration_seconds),
-        "options": dict(options),
-        "attached": [vars(member) for member in members],
-    }
+    attached = [vars(member) for member in members]
+    return {**sampling.stats_json(stats), "options": dict(options), "attached": attached}
 
 
-def _from_outside(path: str, refusal: OSError) -> dict[str, Any]:
-    from mpqueue.reader import inspect
-    from mpqueue.reader.stats import read_members, read_stats
+def _read_attached(path: str) -> tuple[mpqueue.Stats | None, dict[str, Any]]:
+    """Open the queue, which recovers it if necessary, and return its Stats and JSON document."""
+    with arguments.open_queue(path) as queue:
+        members, stats = queue.members(), queue.stats()
+        # Exclude this command's own handle. It has no entry if the member table is full.
+        others = [member for member in members if member.incarnation != queue._incarnation]
+        alive = stats.members_alive - (len(members) - len(others))
+        stats = dataclasses.replace(stats, members_alive=alive)
+        return stats, _document(stats, vars(queue.options), others)
 
+
+def _read_files(path: str, open_error: OSError) -> tuple[mpqueue.Stats | None, dict[str, Any]]:
+    """Read the statistics without write permission.
+
+    If the queue awaits recovery, Stats is unavailable and the items are counted by scanning.
+    """
     with inspect(path) as view:
-        now = read_stats(view)
-        if now is not None:
-            return _document(now, view.options, read_members(view))
-        output.report(
-            f"{refusal}; nobody has opened it since the machine started: counting the files"
-        )
-        return {
+        stats = read_stats(view)
+        if stats is not None:
+            return stats, _document(stats, view.options, read_members(view))
+        output.report(f"cannot recover the queue ({open_error}); counting the items in its files")
+        return None, {
             **view.counters,
             **view.counts()._asdict(),
             "floor": view.acks.floor,

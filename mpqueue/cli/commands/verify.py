@@ -1,4 +1,4 @@
-"""`mpqueue verify`: check headers, or every byte, with the independent reader; changes nothing."""
+"""`mpqueue verify`: check a queue for corruption without modifying it."""
 
 from __future__ import annotations
 
@@ -6,51 +6,58 @@ import argparse
 
 from mpqueue._util.plural import count
 from mpqueue.cli.support import arguments, exit_codes, output
+from mpqueue.reader import verify
 
-_COLOURS = {"error": "31", "warning": "33", "note": "36"}
-_SHOWN = 50
+EXAMPLES = """\
+mpqueue verify spool
+mpqueue verify spool --deep --json
+"""
+
+_COLORS = {"error": "31", "warning": "33", "note": "36"}
+_MAX_FINDINGS = 50
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Adds arguments."""
+    """Add the subcommand's arguments."""
     arguments.add_path(parser)
-    parser.add_argument("--deep", action="store_true", help="hash every body too")
-    parser.add_argument("--json", action="store_true", help="the whole report as JSON")
+    parser.add_argument(
+        "--deep", action="store_true", help="also verify item bodies (default: headers only)"
+    )
+    parser.add_argument("--json", action="store_true", help="print the full report as JSON")
 
 
 def run(args: argparse.Namespace) -> int:
-    """Exit code 5 when something that is still owed is damaged."""
-    from mpqueue.reader import verify
+    """Print the findings. Return exit code 5 if unsettled items are corrupt or missing."""
 
     report = verify(args.path, deep=args.deep)
     code = exit_codes.CORRUPT if report.damage else exit_codes.OK
     if args.json:
         output.print_json(report.as_dict())
         return code
-    for finding in report.findings[:_SHOWN]:
-        place = finding.file
+    for finding in report.findings[:_MAX_FINDINGS]:
+        location = finding.file
         if finding.offset >= 0:
-            place += f" at {finding.offset}"
-        severity = output.color(finding.severity, _COLOURS[finding.severity])
-        print(f"{severity}: {place}: {output.printable(finding.message)}")
-    if len(report.findings) > _SHOWN:
-        print(f"... and {len(report.findings) - _SHOWN} more; --json shows all")
+            location += f" at offset {finding.offset}"
+        severity = output.color(finding.severity, _COLORS[finding.severity])
+        print(f"{severity}: {location}: {output.printable(finding.message)}")
+    if len(report.findings) > _MAX_FINDINGS:
+        print(f"... and {len(report.findings) - _MAX_FINDINGS} more; --json shows all")
     counts = report.counts
     output.print_table(
         [
-            ("owed", f"{count(counts.depth, 'item')}, {output.human_bytes(counts.backlog_bytes)}"),
-            ("ready", counts.ready),
+            ("depth", f"{count(counts.depth, 'item')}, {output.human_bytes(counts.backlog_bytes)}"),
+            ("intact", counts.ready),
             ("being written", counts.claimed),
             ("gaps", counts.gaps),
-            ("damaged", counts.damaged),
+            ("corrupt", counts.damaged),
             ("lost", counts.lost),
-            ("torn, never promised", counts.torn),
-            ("acked above floor", counts.settled),
+            ("torn before flush", counts.torn),
+            ("acked out of order", counts.settled),
             ("segments", len(report.segments)),
         ]
     )
-    bodies = "headers and bodies" if args.deep else "headers (--deep hashes bodies too)"
+    scope = "headers and bodies" if args.deep else "headers only (use --deep to check bodies)"
     warned = any(finding.severity == "warning" for finding in report.findings)
-    verdict = "DAMAGED" if report.damage else "whole, with warnings" if warned else "whole"
-    print(f"{output.printable(str(report.path))}: {verdict}; checked {bodies}")
+    verdict = "CORRUPT" if report.damage else "intact, with warnings" if warned else "intact"
+    print(f"{output.printable(str(report.path))}: {verdict}; checked {scope}")
     return code

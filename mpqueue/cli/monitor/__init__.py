@@ -1,1 +1,1 @@
-"""Sampling and rendering for `mpqueue top` and `mpqueue stats`."""
+"""Sampling and rendering for the `top`, `stats` and `doctor` subcommands."""

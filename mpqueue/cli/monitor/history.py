@@ -1,7 +1,7 @@
-"""What earlier pages of `mpqueue stats --html` have shown, kept in the page itself.
+"""The depth history of `mpqueue stats --html`.
 
-So a timer that writes the page again and again makes a graph of it, without a server or a file
-beside it. It is read back from the file that is to be replaced, if that is a page of this queue.
+The history is stored in an attribute of the HTML report. Each run reads it from the previous report
+and appends a sample, so a cron job can build a chart without a server or a separate data file.
 """
 
 from __future__ import annotations
@@ -12,22 +12,22 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 SAMPLES_MAX = 1440
-"""A day of minutes."""
+"""Enough for one day at one sample per minute."""
 _PAGE_MAX = 1 << 20
 
 
 class Sample(NamedTuple):
-    """The queue at one moment."""
+    """The queue's depth at one point in time."""
 
     at: int
-    """Seconds since 1970."""
+    """Unix time in seconds."""
     depth: int
     enqueued: int
-    """Items that were put in all its life."""
+    """The total number of items enqueued so far."""
 
 
 def read(file: str, uuid: str) -> list[Sample]:
-    """The samples of an earlier page; none when there is none, or it is something else."""
+    """Return the samples stored in `file`, or an empty list if it is not this queue's report."""
     with contextlib.suppress(OSError), open(file, "rb") as old:
         match = re.search(rb'data-past="%b ([0-9 -]*)"' % uuid.encode(), old.read(_PAGE_MAX))
         if match is not None:
@@ -37,13 +37,13 @@ def read(file: str, uuid: str) -> list[Sample]:
 
 
 def attribute(uuid: str, samples: Sequence[Sample]) -> str:
-    """What `read` will find, for an element of the page."""
+    """Encode the most recent samples as the HTML attribute that `read` parses."""
     words = " ".join("-".join(map(str, sample)) for sample in samples[-SAMPLES_MAX:])
     return f'data-past="{uuid} {words}"'
 
 
 def line(samples: Sequence[Sample], width: float, height: float) -> Iterator[tuple[float, float]]:
-    """Points of the depth over time, from the left to the right."""
+    """Yield the (x, y) coordinates of the depth chart, from left to right."""
     first, seconds = samples[0].at, max(1, samples[-1].at - samples[0].at)
     most = max(1, *(sample.depth for sample in samples))
     for sample in samples:

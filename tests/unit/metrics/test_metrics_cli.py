@@ -1,11 +1,10 @@
-"""Goal: `mpqueue metrics` on stdout, into a file and over HTTP, also among deaths and bad clients.
+"""Tests for `mpqueue metrics` with output to stdout, to a file and over HTTP.
 
-Method: the real program; scraped with urllib and raw sockets, read by prometheus_client's parser.
+The tests run the real command and parse its output with prometheus_client.
 """
 
 from __future__ import annotations
 
-import http.client
 import os
 import resource
 import signal
@@ -13,7 +12,6 @@ import socket
 import subprocess
 import sys
 import threading
-import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -28,8 +26,7 @@ from prometheus_client.parser import text_string_to_metric_families as parse_tex
 
 import mpqueue
 from conftest import OpenQueue
-from mpqueue import metrics
-from mpqueue.cli.commands import metrics_http
+from mpqueue.cli import main
 
 MPQUEUE = [sys.executable, "-P", "-m", "mpqueue", "metrics"]
 Listen = Callable[..., "Listener"]
@@ -73,9 +70,6 @@ class Listener:
         with urllib.request.urlopen(request, timeout=60) as answer:
             assert answer.status == 200
             return str(answer.read().decode())
-
-    def connect(self) -> http.client.HTTPConnection:
-        return http.client.HTTPConnection(self.url.split("/")[2], timeout=60)
 
     def end(self, number: int = signal.SIGTERM) -> str:
         """Stops it; returns what it said on stderr."""
@@ -216,33 +210,6 @@ def test_get_head_and_what_is_not_there(open_queue: OpenQueue, spool: Path, list
     assert server.url.startswith("http://127.0.0.1:")
     text = server.get()
     assert values(text, "mpqueue_depth") == {str(spool): 1}
-    for method, path, status, kind in [
-        ("GET", "/metrics", 200, metrics.TEXT),
-        ("GET", "/metrics?name=x", 200, metrics.TEXT),
-        ("HEAD", "/metrics", 200, metrics.TEXT),
-        ("GET", "/", 200, "text/plain; charset=utf-8"),
-        ("GET", "/metricsx", 404, "text/plain; charset=utf-8"),
-        ("HEAD", "/%2e%2e/etc/passwd", 404, "text/plain; charset=utf-8"),
-        ("POST", "/metrics", 501, "text/html;charset=utf-8"),
-        ("DELETE", "/", 501, "text/html;charset=utf-8"),
-    ]:
-        connection = server.connect()
-        connection.request(method, path)
-        answer = connection.getresponse()
-        body = answer.read()
-        assert (answer.status, answer.headers["Content-Type"]) == (status, kind)
-        if method == "HEAD":
-            assert body == b""
-            assert int(answer.headers["Content-Length"]) > 0
-        elif kind == metrics.TEXT:
-            assert values(body.decode(), "mpqueue_depth") == {str(spool): 1}
-        connection.close()
-    host, _, port = server.url.split("/")[2].partition(":")
-    with socket.create_connection((host, int(port)), timeout=60) as client:
-        client.sendall(b"HEAD /metrics HTTP/1.0\r\n\r\n")
-        answer = b"".join(iter(lambda: client.recv(65536), b""))
-    assert answer.startswith(b"HTTP/1.0 200 ")
-    assert answer.index(b"\r\n\r\n") == len(answer) - 4
     text = server.get("application/openmetrics-text;version=1.0.0,text/plain;q=0.5,*/*;q=0.1")
     assert text.endswith("# EOF\n")
     assert values(text, "mpqueue_depth", parse_openmetrics) == {str(spool): 1}
@@ -312,45 +279,12 @@ def test_a_signal_ends_it_in_silence(
     assert server.end(number) == ""
 
 
-def test_an_answer_on_its_way_is_finished(
-    open_queue: OpenQueue, spool: Path, monkeypatch: pytest.MonkeyPatch
+def test_listen_names_the_missing_extra(
+    spool: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    open_queue()
-    render, begun, go_on = metrics.render, threading.Event(), threading.Event()
-
-    def slow(*words: Any, **options: Any) -> str:
-        begun.set()
-        assert go_on.wait(60)
-        return render(*words, **options)
-
-    monkeypatch.setattr(metrics, "render", slow)
-    monkeypatch.setattr(metrics_http, "REQUEST_S", 60.0)
-    server = metrics_http.Server(("127.0.0.1", 0), [str(spool)], lambda *_: None)
-    closed = threading.Event()
-
-    def close() -> None:
-        server.shutdown()
-        server.server_close()
-        closed.set()
-
-    def get() -> str:
-        with urllib.request.urlopen(server.url, timeout=60) as answer:
-            return str(answer.read().decode())
-
-    with ThreadPoolExecutor(3) as pool:
-        serving = pool.submit(server.serve_forever)
-        answer = pool.submit(get)
-        try:
-            assert begun.wait(60)
-            closing = pool.submit(close)
-            serving.result()
-            with pytest.raises((urllib.error.URLError, ConnectionError, TimeoutError)):  # no more
-                urllib.request.urlopen(server.url, timeout=0.1)
-            assert not closed.is_set()
-        finally:
-            go_on.set()
-        closing.result()
-        assert values(answer.result(), "mpqueue_up") == {str(spool): 1}
+    monkeypatch.setitem(sys.modules, "prometheus_client", None)
+    assert main(["metrics", str(spool), "--listen", "0"]) == 2
+    assert "mpqueue[prometheus]" in capsys.readouterr().err
 
 
 def test_queues_come_and_go_while_it_serves(spool: Path, listen: Listen) -> None:

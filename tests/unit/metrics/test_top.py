@@ -1,6 +1,6 @@
-"""Goal: `mpqueue top` tells what is true, on a terminal of any size, and gives the terminal back.
+"""Tests for the values and layout of `mpqueue top`, and for restoring the terminal.
 
-Method: known operations between two looks; the real program on a pipe and on a pseudo-terminal.
+Rates are checked against known operations. The real command runs on a pipe and a pseudo-terminal.
 """
 
 from __future__ import annotations
@@ -23,7 +23,8 @@ import pytest
 
 import mpqueue
 from conftest import OpenQueue
-from mpqueue.cli.commands import top
+from mpqueue.cli import main
+from mpqueue.cli.monitor import sampling
 from mpqueue.cli.monitor import terminal as top_screen
 from mpqueue.cli.support import exit_codes
 
@@ -57,7 +58,7 @@ def test_once_as_json_is_what_stats_says(open_queue: OpenQueue, spool: Path) -> 
     assert shown.pop("sync_duration_seconds")["count"] == histogram.count
     assert shown == {name: value for name, value in vars(stats).items() if name in shown}
     assert len(shown) == len(mpqueue.Stats.__annotations__) - 2
-    assert set(queue["rates"]) == {*top.RATES, "flushes"}
+    assert set(queue["rates"]) == {*sampling.RATES, "flushes"}
     assert set(queue["rates"].values()) == {0}
     assert queue["members"] == [{**vars(member), "items_per_second": 0}]
     assert queue["flush"]["median_seconds"] <= queue["flush"]["p99_seconds"]
@@ -68,14 +69,14 @@ def test_once_as_json_is_what_stats_says(open_queue: OpenQueue, spool: Path) -> 
 
 def test_rates_are_what_happened_in_the_time(open_queue: OpenQueue, spool: Path) -> None:
     q = open_queue(capacity=50)
-    before = top.look(str(spool))
+    before = sampling.try_snapshot(str(spool))
     q.put_many([b"x" * 100] * 50)
     assert q.put(b"x", block=False, on_full="drop") is None
     with q.consumer() as c:
         c.ack_many(c.reserve_many(20))
         c.reserve().nack()
-    now = top.look(str(spool))
-    changed = top.change(before._replace(at=0.0), now._replace(at=2.0))
+    now = sampling.try_snapshot(str(spool))
+    changed = sampling.change(before._replace(at=0.0), now._replace(at=2.0))
     assert changed.rates == {
         "items_enqueued": 25,
         "bytes_enqueued": 25 * 160,
@@ -95,7 +96,7 @@ def test_rates_are_what_happened_in_the_time(open_queue: OpenQueue, spool: Path)
     assert changed.flushes is not None
     assert changed.flushes.count == new.count - old.count
     assert list(changed.puts.values()) == [25]
-    again = top.change(now, before._replace(at=now.at + 1))  # destroyed and made anew
+    again = sampling.change(now, before._replace(at=now.at + 1))  # destroyed and made anew
     assert set(again.rates.values()) == {0}
 
 
@@ -103,23 +104,23 @@ def test_quantiles_are_bounds_of_buckets() -> None:
     bounds = mpqueue._model.stats.SYNC_BOUNDS
     counts = (0, 90, 0, 9, *[0] * 15, 1)
     histogram = mpqueue.Histogram(bounds=bounds, counts=counts, count=100, sum=1.0)
-    assert [top.quantile(histogram, q) for q in (0.5, 0.9, 0.91, 0.99, 0.999)] == [
+    assert [sampling.quantile(histogram, q) for q in (0.5, 0.9, 0.91, 0.99, 0.999)] == [
         *(bounds[1], bounds[1], bounds[3], bounds[3], float("inf")),
     ]
     empty = mpqueue.Histogram(bounds=bounds, counts=(0,) * 20, count=0, sum=0.0)
-    assert top.quantile(empty, 0.5) == 0
+    assert sampling.quantile(empty, 0.5) == 0
 
 
 def test_the_map_has_a_cell_for_each_segment(open_queue: OpenQueue, spool: Path) -> None:
     q = open_queue(segment_size=1 << 16, keep_segments=1, max_segments=16, durability="none")
 
     def cells() -> str:
-        now = top.look(str(spool))
+        now = sampling.try_snapshot(str(spool))
         assert now.stats is not None
         live = [segment for segment in now.segments if segment.state != "kept"]
         assert len(live) == now.stats.segments
         assert len(now.segments) - len(live) == now.stats.kept_segments
-        text = "\n".join(top_screen.report([top.change(now, now)]))
+        text = "\n".join(top_screen.report([sampling.change(now, now)]))
         (found,) = re.findall(r"segments  (\S+)", text)
         assert len(found) == 16
         return str(found).replace(".", "")
@@ -134,7 +135,9 @@ def test_the_map_has_a_cell_for_each_segment(open_queue: OpenQueue, spool: Path)
         c.ack_many(items)
         c.checkpoint()
         assert re.fullmatch(r"##" + re.escape(before[3:]) + "k", cells())
-    assert {segment.state for segment in top.look(str(spool)).segments} <= set(top_screen.CELLS)
+    assert {segment.state for segment in sampling.try_snapshot(str(spool)).segments} <= set(
+        top_screen.CELLS
+    )
 
 
 @pytest.mark.crash
@@ -151,8 +154,8 @@ def test_the_dead_are_shown_as_dead(open_queue: OpenQueue, spool: Path) -> None:
         os.getpid(): True,
     }
     assert members[pid]["items_enqueued"] == 7
-    now = top.look(str(spool))
-    lines = top_screen.report([top.change(now, now)])
+    now = sampling.try_snapshot(str(spool))
+    lines = top_screen.report([sampling.change(now, now)])
     (line,) = (line for line in lines if f" {pid} " in line)
     assert " dead " in line
 
@@ -174,13 +177,13 @@ def test_lines_fit_and_names_cannot_steer_the_terminal(open_queue: OpenQueue, sp
     q = open_queue(max_segments=8000, segment_size=1 << 16)
     q.put_many([b"x" * 30000] * 20, atomic=False)
     q.seal()
-    now = top.look(str(spool))
+    now = sampling.try_snapshot(str(spool))
     evil = vars(now.members[0]) | {"command": "\x1b[2Jevil\n\r"}
     now = now._replace(queue="/\x1b]0;evil\x07\n", members=[mpqueue.Member(**evil)])
-    bad = top.look(str(spool.parent / "\x1b[2J"))
-    changed = top.change(now, now)._replace(depths=(0, 1_000_000, 17) * 100)
+    bad = sampling.try_snapshot(str(spool.parent / "\x1b[2J"))
+    changed = sampling.change(now, now)._replace(depths=(0, 1_000_000, 17) * 100)
     for columns in (1, 2, 20, 60, 80, 200):
-        lines = top_screen.report([changed, top.change(bad, bad)], columns)
+        lines = top_screen.report([changed, sampling.change(bad, bad)], columns)
         assert max(map(len, lines)) <= columns
         assert all(line.isascii() and (line.isprintable() or not line) for line in lines)
 
@@ -189,19 +192,36 @@ def test_the_depth_so_far_is_drawn_between_its_least_and_its_most(
     open_queue: OpenQueue, spool: Path
 ) -> None:
     open_queue()
-    now = top.look(str(spool))
-    changed = top.change(now, now)._replace(depths=(2_000, 2_000, 2_004, 2_009))
+    now = sampling.try_snapshot(str(spool))
+    changed = sampling.change(now, now)._replace(depths=(2_000, 2_000, 2_004, 2_009))
     (line,) = (line for line in top_screen.report([changed]) if line.startswith("    depth "))
     assert line == "    depth  ..+@  2,000 to 2,009"
     lines = top_screen.report([changed], columns=37)
     assert "    depth  :@  2,004 to 2,009" in lines, "the newest, as far as there is room"
 
 
-def test_what_waits_for_its_time_is_shown(open_queue: OpenQueue, spool: Path) -> None:
-    open_queue().put_many([b"x"] * 3, delay=3600)
-    now = top.look(str(spool))
-    (line,) = (line for line in top_screen.report([top.change(now, now)]) if "depth 3" in line)
-    assert "depth 3  ready 0  in hand 0  due later 3" in line
+def test_top_and_stats_show_delayed_items_and_current_dead_letters(
+    open_queue: OpenQueue, spool: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    q = open_queue()
+    q.put_many([b"x"] * 8)
+    q.put_many([b"x"] * 3, delay=3600)
+    with q.consumer() as c:
+        for item in c.reserve_many(3):
+            item.dead_letter()
+        c.checkpoint()
+        assert main(["dead", "drop", str(spool), "-n", "1"]) == 0
+        item = c.reserve()
+        now = sampling.try_snapshot(str(spool))
+        capsys.readouterr()
+        assert main(["stats", str(spool)]) == 0
+        item.ack()
+    text = "\n".join(top_screen.report([sampling.change(now, now)]))
+    assert "depth 8  ready 4  in flight 1  delayed 3  dead letters 2" in text
+    summary = [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()]
+    assert len(summary) == 10
+    assert summary[0] == "status ok"
+    assert summary[2:6] == ["ready 4", "in flight 1", "delayed 3", "dead letters 2"]
 
 
 # ---- on a pipe

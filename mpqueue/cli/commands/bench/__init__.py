@@ -1,4 +1,4 @@
-"""`mpqueue bench`: put and consume rates of this machine, how long one put takes, and a verdict."""
+"""`mpqueue bench`: measure throughput and put latency on this machine."""
 
 from __future__ import annotations
 
@@ -14,9 +14,16 @@ from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any
 
+import mpqueue
 from mpqueue.cli.commands.bench import report
 from mpqueue.cli.commands.doctor import filesystem
 from mpqueue.cli.support import arguments, exit_codes, output, subprocesses
+
+EXAMPLES = """\
+mpqueue bench /var/spool
+mpqueue bench --producers 8 --batch 100 --size 1K
+mpqueue bench --durability none --seconds 10 --json
+"""
 
 PRODUCERS_MAX = 256
 BATCH_MAX = 1_000_000
@@ -24,68 +31,73 @@ START_TIMEOUT = 60.0
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Adds arguments."""
+    """Add the subcommand's arguments."""
     parser.add_argument(
-        "path", metavar="PATH", nargs="?", help="where to make the queue (default: temporary)"
+        "path",
+        metavar="PATH",
+        nargs="?",
+        help="directory on the disk to measure (default: a temporary directory)",
     )
     parser.add_argument(
         "--producers",
         type=arguments.int_range(1, PRODUCERS_MAX),
         default=2,
         metavar="N",
-        help=f"processes that put, up to {PRODUCERS_MAX} (default: 2)",
+        help=f"number of producer processes, up to {PRODUCERS_MAX} (default: 2)",
     )
     parser.add_argument(
-        "--size", type=arguments.size, default=256, metavar="B", help="bytes an item (default: 256)"
+        "--size",
+        type=arguments.size,
+        default=256,
+        metavar="B",
+        help="item size in bytes (default: 256)",
     )
     parser.add_argument(
         "--batch",
         type=arguments.int_range(1, BATCH_MAX),
         default=1,
         metavar="N",
-        help=f"items a put, up to {BATCH_MAX:,} (default: 1)",
+        help=f"items per put call, up to {BATCH_MAX:,} (default: 1)",
     )
     parser.add_argument(
         "--durability",
         type=arguments.durability,
         default=("group", None),
         metavar="D",
-        help="sync, group, interval[:50ms] or none (default: group)",
+        help="durability policy: sync, group, interval[:50ms] or none (default: group)",
     )
     parser.add_argument(
         "--seconds",
-        type=_some_time,
+        type=_positive_duration,
         default=3.0,
         metavar="S",
-        help="how long to put (default: 3)",
+        help="duration of the benchmark (default: 3s)",
     )
-    parser.add_argument("--json", action="store_true", help="the result as JSON")
+    parser.add_argument("--json", action="store_true", help="print the results as JSON")
 
 
-def _some_time(text: str) -> float:
+def _positive_duration(text: str) -> float:
     seconds = arguments.duration(text)
     if seconds == 0:
-        raise argparse.ArgumentTypeError("nothing can be measured in no time")
+        raise argparse.ArgumentTypeError(f"must be greater than zero, got {text!r}")
     return seconds
 
 
 def run(args: argparse.Namespace) -> int:
-    """Makes a queue, loads it, prints the rates, removes it."""
-    import mpqueue
-
+    """Benchmark a new queue, delete it and print the results."""
     load = round(os.getloadavg()[0], 1)
     with tempfile.TemporaryDirectory(prefix="mpqueue-bench-") as name:
         path = args.path or str(Path(name) / "queue")
         if os.path.exists(os.path.join(path, "meta")):
-            raise exit_codes.UsageError(f"{path} is a queue already: bench wants one of its own")
+            raise exit_codes.UsageError(f"{path} already contains a queue; choose another path")
         if os.path.isdir(path):  # Keep the directory itself, and whatever it contains.
             path = tempfile.mkdtemp(prefix="mpqueue-bench-", dir=path)
         with arguments.create_queue(path, {"durability": args.durability}) as queue:
-            most = queue.options.max_item
+            max_item = queue.options.max_item
         try:
-            if args.size > most:
+            if args.size > max_item:
                 raise exit_codes.UsageError(
-                    f"--size {args.size} is more than max_item, {most} bytes"
+                    f"--size {args.size} exceeds the maximum item size (max_item) of {max_item} bytes"
                 )
             result = _measure(path, Path(name), args)
             result["load_before"] = load
@@ -108,8 +120,6 @@ def _readable(value: Any) -> str:
 
 
 def _measure(path: str, work: Path, args: argparse.Namespace) -> dict[str, Any]:
-    import mpqueue
-
     consumer = subprocesses.start(_consume, path, work / "consumer")
     with subprocesses.StartLine() as line:
         load = (line, args.size, args.batch, args.seconds)
@@ -127,12 +137,12 @@ def _measure(path: str, work: Path, args: argparse.Namespace) -> dict[str, Any]:
     seconds = time.monotonic() - started
     with mpqueue.Queue(path, create=False) as queue:
         stats = queue.stats()
-    taken = json.loads((work / "consumer").read_text())["items"]
+    consumed = json.loads((work / "consumer").read_text())["items"]
     puts = [json.loads((work / f"producer-{n}").read_text()) for n in range(args.producers)]
     items = sum(put["items"] for put in puts)
     times = sorted(value for put in puts for value in put["times"])
 
-    def at(share: float) -> float:
+    def percentile_us(share: float) -> float:
         nanoseconds = float(times[min(len(times) - 1, int(share * len(times)))])
         return round(nanoseconds / 1e3, 1)
 
@@ -144,10 +154,10 @@ def _measure(path: str, work: Path, args: argparse.Namespace) -> dict[str, Any]:
         "seconds": round(put_seconds, 3),
         "put_items_per_second": round(items / put_seconds),
         "put_megabytes_per_second": round(items * args.size / put_seconds / 1e6, 1),
-        "through_items_per_second": round(taken / seconds),
-        "put_p50_us": at(0.5),
-        "put_p99_us": at(0.99),
-        "put_max_us": at(1.0),
+        "through_items_per_second": round(consumed / seconds),
+        "put_p50_us": percentile_us(0.5),
+        "put_p99_us": percentile_us(0.99),
+        "put_max_us": percentile_us(1.0),
         "flushes": stats.sync_duration_seconds.count,
         "takeovers": stats.lock_takeovers,
         "cpus": os.cpu_count(),
@@ -157,7 +167,7 @@ def _measure(path: str, work: Path, args: argparse.Namespace) -> dict[str, Any]:
 
 
 def _wait_for(processes: list[BaseProcess], others: list[BaseProcess]) -> None:
-    """Until all of `processes` have ended; WorkerFailed when any, also of the others, failed."""
+    """Wait for `processes` to exit. Raise WorkerFailed if one of them or of `others` fails."""
     while pending := [process for process in processes if process.exitcode is None]:
         wait([process.sentinel for process in (*pending, *others)])
         subprocesses.check([*processes, *others], "process")
@@ -167,9 +177,7 @@ def _wait_for(processes: list[BaseProcess], others: list[BaseProcess]) -> None:
 def _produce(
     path: str, out: Path, line: subprocesses.StartLine, size: int, batch: int, seconds: float
 ) -> None:
-    """Puts until the time is over; each put is timed and a sample of the times kept."""
-    import mpqueue
-
+    """Put items for `seconds`, then write the item count and a sample of latencies to `out`."""
     body = os.urandom(size)
     bodies = [body] * batch
     times = []
@@ -193,9 +201,7 @@ def _produce(
 
 
 def _consume(path: str, out: Path) -> None:
-    """Takes everything until the queue is sealed and drained."""
-    import mpqueue
-
+    """Ack items until the queue is sealed and empty, then write the item count to `out`."""
     parent = os.getppid()
     items = 0
     with mpqueue.Queue(path, create=False) as queue, queue.consumer(wait=30) as consumer:

@@ -1,4 +1,4 @@
-"""What the figures of `mpqueue bench` mean for this machine and its disk, in sentences."""
+"""Interpret the results of `mpqueue bench` and identify the bottleneck."""
 
 from __future__ import annotations
 
@@ -8,21 +8,21 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
-_RECORD = 256  # most fall into a page that is in use: a new one costs the filesystem more
+_RECORD = 256  # Small enough that most writes go to an existing page, as they do in a queue.
 _PROBES = 200
 _PROBE_SECONDS = 0.5
-_INSTANT_US = 30.0  # no medium that keeps its bytes without power is known to answer faster
+_INSTANT_US = 30.0  # A faster flush has probably not reached persistent storage.
 _DAY = 86_400
-_PROMISE = {
-    "sync": "each one on the disk when put returned",
-    "group": "each one on the disk when put returned",
-    "interval": "on the disk within the interval",
-    "none": "safe from the death of processes, not from a power cut",
+_GUARANTEES = {
+    "sync": "flushed to disk before put returns",
+    "group": "flushed to disk before put returns",
+    "interval": "flushed to disk periodically",
+    "none": "safe from process crashes but not from power failures",
 }
 
 
 def flush_us(directory: str) -> float:
-    """Median time that the disk takes to confirm one small write, microseconds."""
+    """Return the median time of a small write followed by fdatasync, in microseconds."""
     path = os.path.join(directory, f".mpqueue-bench-{os.getpid()}")
     times: list[float] = []
     fd = os.open(path, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o600)
@@ -30,72 +30,70 @@ def flush_us(directory: str) -> float:
         os.posix_fallocate(fd, 0, _RECORD * _PROBES)
         os.fsync(fd)
         end = time.perf_counter() + _PROBE_SECONDS
-        while len(times) < _PROBES and (begun := time.perf_counter()) < end:
+        while len(times) < _PROBES and (start := time.perf_counter()) < end:
             os.pwrite(fd, b"\1" * _RECORD, _RECORD * len(times))
             os.fdatasync(fd)
-            times.append(time.perf_counter() - begun)
+            times.append(time.perf_counter() - start)
     finally:
         os.close(fd)
         os.unlink(path)
     return statistics.median(times) * 1e6
 
 
-def sentences(found: dict[str, Any]) -> Iterator[str]:
-    """The verdict on a result of bench: what it is enough for, what limits it, what would help."""
-    rate = min(found["put_items_per_second"], found["through_items_per_second"])
-    in_memory = found["filesystem"] in ("tmpfs", "ramfs")
+def sentences(result: dict[str, Any]) -> Iterator[str]:
+    """Yield paragraphs that describe the throughput, the bottleneck and possible improvements."""
+    rate = min(result["put_items_per_second"], result["through_items_per_second"])
+    in_memory = result["filesystem"] in ("tmpfs", "ramfs")
     yield (
-        f"Of items of {found['size']} bytes this machine takes {_short(rate)} a second, "
-        f"{'in memory only' if in_memory else _PROMISE[found['durability']]}: "
-        f"{_short(rate * _DAY)} a day, {_size(rate * _DAY * found['size'])}."
+        f"With {result['size']}-byte items, this machine handles {_short(rate)} per second, "
+        f"{'in memory only' if in_memory else _GUARANTEES[result['durability']]}. "
+        f"That is {_short(rate * _DAY)} per day, or {_size(rate * _DAY * result['size'])}."
     )
-    if found["load_before"] > found["cpus"] / 2:
+    if result["load_before"] > result["cpus"] / 2:
         yield (
-            f"Other programs were at work before it began: a load of {found['load_before']} on "
-            f"{found['cpus']} cpus. When they rest the machine takes more: measure again then."
+            f"The machine was already busy, with a load of {result['load_before']} on "
+            f"{result['cpus']} CPUs. Run the benchmark again when it is idle."
         )
     if in_memory:
         yield (
-            f"{found['filesystem']} is no disk, and nothing on it outlives the power: name a PATH "
-            "on the disk that the queue is to use."
+            f"{result['filesystem']} is stored in memory and does not survive a reboot. Pass a PATH "
+            "on the disk that your queue will use."
         )
         return
-    yield _disk(found["flush_us"])
-    yield _limit(found)
+    yield _disk(result["flush_us"])
+    yield _bottleneck(result)
 
 
 def _disk(flush: float) -> str:
     if flush < _INSTANT_US:
         return (
-            f"The disk confirms a write in {flush:.0f} us, faster than a medium can: find out "
-            "whether it keeps what it confirms when the power goes."
+            f"A flush takes {flush:.0f} us, which is suspiciously fast. Check that the disk "
+            "preserves flushed data during a power failure."
         )
-    return f"The disk confirms a write in {_time(flush)}, and a durable put has to wait for that."
+    return f"A flush takes {_time(flush)}, and every durable put must wait for one."
 
 
-def _limit(found: dict[str, Any]) -> str:
-    waits = found["durability"] in ("sync", "group")
-    # The probe may have met a slow moment of the disk; far more than copying takes is waiting, too.
-    copying_us = _INSTANT_US + found["batch"] * (1 + found["size"] / 500)
-    if waits and found["put_p50_us"] > min(found["flush_us"] / 2, 2 * copying_us):
-        if found["durability"] == "sync":
-            return "The disk is the limit: under group, the default, producers share its flushes."
-        more, larger = 4 * found["producers"], max(100, 10 * found["batch"])
+def _bottleneck(result: dict[str, Any]) -> str:
+    waits = result["durability"] in ("sync", "group")
+    # The probe can overestimate the flush time, so a put also counts as disk-bound if it takes
+    # much longer than copying its data would.
+    copying_us = _INSTANT_US + result["batch"] * (1 + result["size"] / 500)
+    if waits and result["put_p50_us"] > min(result["flush_us"] / 2, 2 * copying_us):
+        if result["durability"] == "sync":
+            return "The disk is the bottleneck. Use --durability group so producers share flushes."
+        more, larger = 4 * result["producers"], max(100, 10 * result["batch"])
         return (
-            "The disk is the limit. Producers that wait at the same time share a flush, and "
-            f"put_many pays one for all its items: try --producers {more}, or --batch {larger}."
+            "The disk is the bottleneck. Concurrent producers share a flush, as do the items in a "
+            f"batch, so try --producers {more} or --batch {larger}."
         )
-    if found["through_items_per_second"] < 0.8 * found["put_items_per_second"]:
+    if result["through_items_per_second"] < 0.8 * result["put_items_per_second"]:
+        return "The consumer is the bottleneck. It only acks items, so a real one will be slower."
+    if result["producers"] >= result["cpus"]:
         return (
-            "The consumer is the limit, and here it does nothing with the items: what you do with "
-            "each will cost more."
+            f"CPU time is the bottleneck: {result['producers']} producers and a consumer share "
+            f"{result['cpus']} CPUs."
         )
-    if found["producers"] >= found["cpus"]:
-        return (
-            f"The processors are the limit: {found['producers']} producers and a consumer share "
-            f"{found['cpus']} cpus."
-        )
-    return "The producers are the limit: put_many, or more of them, put more."
+    return "The producers are the bottleneck. Increase --producers or --batch."
 
 
 def _short(number: float) -> str:

@@ -1,69 +1,81 @@
-"""`mpqueue demo`: real lines through the queue, with SIGKILLs on the way, counted by an oracle.
+"""`mpqueue demo`: show that no items are lost when processes are killed.
 
-Four processes push every line of the given files while one consumes. One producer and the consumer
-are killed in the middle and replaced. At the end each line is accounted for by its content.
+Four producers put every line of the input files while one consumer reads them. One producer and the
+consumer are killed with SIGKILL and restarted along the way. Every delivered line is compared with
+a digest computed directly from the input.
 """
 
 from __future__ import annotations
 
 import argparse
 import os
-import shutil
 import signal
 import sys
 import tempfile
 import time
 from array import array
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from multiprocessing.connection import wait
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any
 
+import mpqueue
 from mpqueue.cli.commands.demo import workers
 from mpqueue.cli.commands.demo.workers import Job, Ledger
 from mpqueue.cli.support import arguments, exit_codes, output, subprocesses
 
+EXAMPLES = """\
+mpqueue demo
+mpqueue demo logs/*.log --durability sync --batch 10
+"""
+
 PRODUCERS = 4
-VICTIM = 0
+VICTIM = 0  # The index of the producer to kill.
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Adds arguments."""
+    """Add the subcommand's arguments."""
     parser.add_argument(
-        "files", metavar="FILE", nargs="*", help="files of lines (default: Python's own library)"
+        "files",
+        metavar="FILE",
+        nargs="*",
+        help="text files to enqueue, one item per line (default: the Python standard library)",
     )
     parser.add_argument(
         "--durability",
         type=arguments.durability,
         default=("group", None),
         metavar="D",
-        help="sync, group, interval[:50ms] or none (default: group)",
+        help="durability policy: sync, group, interval[:50ms] or none (default: group)",
     )
     parser.add_argument(
         "--batch",
         type=arguments.positive_int,
         default=100,
         metavar="N",
-        help="lines a put (default: 100)",
+        help="lines per put call (default: 100)",
     )
-    parser.add_argument("--path", metavar="DIR", help="where to make the queue, and keep it")
-    parser.add_argument("--json", action="store_true", help="the result as JSON")
+    parser.add_argument(
+        "--path",
+        metavar="DIR",
+        help="create the queue in DIR and keep it afterward (default: a temporary directory)",
+    )
+    parser.add_argument("--json", action="store_true", help="print the results as JSON")
 
 
 def run(args: argparse.Namespace) -> int:
-    """Exit code 0 only when nothing was lost and nothing altered, else 5."""
-    import mpqueue
-
+    """Run the demo. Return exit code 5 if any line was lost or altered."""
     files = [Path(name) for name in args.files] or library_files()
     for file in files:
         if not file.is_file():
-            raise exit_codes.UsageError(f"{file} is no file")
+            raise exit_codes.UsageError(f"{file} does not exist or is not a regular file")
     with tempfile.TemporaryDirectory(prefix="mpqueue-demo-") as name:
         work = Path(name)
         path = args.path or str(work / "queue")
         if os.path.exists(os.path.join(path, "meta")):
-            raise exit_codes.UsageError(f"{path} is a queue already: the demo wants one of its own")
+            raise exit_codes.UsageError(f"{path} already contains a queue; choose another path")
         arguments.create_queue(path, {"durability": args.durability}).close()
         shares = [files[index::PRODUCERS] for index in range(PRODUCERS)]
         try:
@@ -76,16 +88,16 @@ def run(args: argparse.Namespace) -> int:
             subprocesses.end_all()
             if args.path is None:
                 mpqueue.destroy(path)
-    good = not result["lost"] and not result["altered"]
+    intact = not result["lost"] and not result["altered"]
     if args.json:
         output.print_json(result)
     else:
-        _show(result, good)
-    return exit_codes.OK if good else exit_codes.CORRUPT
+        _show(result, intact)
+    return exit_codes.OK if intact else exit_codes.CORRUPT
 
 
 def library_files() -> list[Path]:
-    """All Python files of the running interpreter's standard library."""
+    """Return the source files of the running interpreter's standard library."""
     root = Path(os.__file__).parent
     return [
         file
@@ -95,7 +107,7 @@ def library_files() -> list[Path]:
 
 
 class Demo:
-    """One run: starts the processes, kills two of them, counts."""
+    """Starts the workers, kills and restarts two of them, and checks the deliveries."""
 
     def __init__(self, job: Job, digests: list[array[int]], size: int) -> None:
         self._job = job
@@ -103,13 +115,10 @@ class Demo:
         self._size = size
         self._total = sum(job.totals)
         self._ledgers = [Ledger(job.work, index) for index in range(PRODUCERS)]
-        self._progress = Progress(self._total)
         self._kills = {"producer": 0, "consumer": 0}
 
     def run(self) -> dict[str, Any]:
-        """Runs to the end and returns the numbers."""
-        import mpqueue
-
+        """Run until all lines are consumed and return the results."""
         totals = self._job.totals
         started = time.monotonic()
         victim_stops = totals[VICTIM] // 2 if totals[VICTIM] > 1 else -1
@@ -120,13 +129,12 @@ class Demo:
         consumer_stops = self._total // 2 if self._total > 1 else -1
         consumer = self._start(workers.consume, self._digests, consumer_stops)
         sealed = False
-        try:
+        with _progress(self._total) as show_progress:
             while consumer.exitcode is None or not sealed:
                 wait([p.sentinel for p in (*producers, consumer) if p.exitcode is None], 0.05)
-                accepted = self._pushed()[1]
                 delivered = self._delivered()
-                self._progress.show(accepted, delivered)
-                # The victims die at a third of their way, in the middle of whatever they do.
+                show_progress(self._pushed()[1], delivered)
+                # Kill each victim, at an arbitrary instruction, after a third of its work.
                 own = self._ledgers[VICTIM].read()[1]
                 if 3 * own >= totals[VICTIM] > 1 and not self._kills["producer"]:
                     self._kill(producers[VICTIM], "producer")
@@ -139,8 +147,6 @@ class Demo:
                         queue.seal()
                     sealed = True
                 self._check(producers, consumer, sealed)
-        finally:
-            self._progress.end()
         return self._result(time.monotonic() - started)
 
     def _start(self, work: Any, *values: Any) -> BaseProcess:
@@ -155,12 +161,12 @@ class Demo:
 
     @staticmethod
     def _check(producers: list[BaseProcess], consumer: BaseProcess, sealed: bool) -> None:
-        """A process that failed by itself ends the demo; it has said why."""
+        """Raise WorkerFailed if a worker exited unexpectedly."""
         subprocesses.check(producers, "producer")
         subprocesses.check([consumer], "consumer")
         if consumer.exitcode == 0 and not sealed:
             raise exit_codes.WorkerFailed(
-                f"consumer {consumer.pid} ended before the queue was sealed"
+                f"consumer {consumer.pid} exited before the queue was sealed"
             )
 
     def _pushed(self) -> tuple[int, int]:
@@ -175,22 +181,20 @@ class Demo:
         return size // workers.RECORD.size
 
     def _result(self, seconds: float) -> dict[str, Any]:
-        """Compares the log with the oracle, line by line."""
-        import mpqueue
-
+        """Read the consumer's log and account for every input line."""
         seen = [bytearray(total) for total in self._job.totals]
         seqs: set[int] = set()
-        delivered = again = twice = altered = 0
+        delivered = repeated = twice = altered = 0
         log = workers.log_path(self._job.work)
         data = log.read_bytes() if log.exists() else b""
         data = data[: len(data) - len(data) % workers.RECORD.size]
-        for seq, number, producer, good in workers.RECORD.iter_unpack(data):
+        for seq, number, producer, intact in workers.RECORD.iter_unpack(data):
             delivered += 1
             if seq in seqs:
-                again += 1
+                repeated += 1
                 continue
             seqs.add(seq)
-            if not good:
+            if not intact:
                 altered += 1
             elif seen[producer][number]:
                 twice += 1
@@ -207,7 +211,7 @@ class Demo:
             "accepted_unheard": twice,
             "delivered": delivered,
             "redelivered": stats.items_redelivered,
-            "checked_again": again,
+            "checked_again": repeated,
             "gaps": stats.claim_gaps,
             "lost": lost,
             "altered": altered,
@@ -221,68 +225,61 @@ class Demo:
         }
 
 
-class Progress:
-    """A line on stderr that follows the run: redrawn on a terminal, now and then elsewhere."""
+@contextmanager
+def _progress(total: int) -> Iterator[Callable[[int, int], None]]:
+    """Yield a function that shows progress on stderr, as bars or as periodic log lines."""
+    if not output.supports_ansi(sys.stderr):
+        next_report = 0.0
 
-    def __init__(self, total: int) -> None:
-        self._total = total
-        self._live = output.supports_ansi(sys.stderr)
-        self._next = 0.0
-        self._started = time.monotonic()
+        def log(accepted: int, delivered: int) -> None:
+            nonlocal next_report
+            if time.monotonic() >= next_report:
+                next_report = time.monotonic() + 2
+                output.report(f"accepted {accepted}/{total}, delivered {delivered}")
 
-    def show(self, accepted: int, delivered: int) -> None:
-        """Draws when it is time to."""
-        now = time.monotonic()
-        if now < self._next:
-            return
-        self._next = now + (0.1 if self._live else 2.0)
-        rate = delivered / max(now - self._started, 1e-3)
-        text = f"accepted {accepted}/{self._total}  delivered {delivered}  {rate:,.0f}/s"
-        if not self._live:
-            output.report(text)
-            return
-        # One line, whatever the terminal's width: a wrapped one cannot be drawn over.
-        columns = shutil.get_terminal_size().columns
-        width = max(0, min(30, columns - len(text) - 4))
-        filled = width * min(delivered, self._total) // max(self._total, 1)
-        ahead = width * min(accepted, self._total) // max(self._total, 1)
-        bar = ("#" * filled).ljust(ahead, "-").ljust(width)
-        line = f"[{bar}] {text}"[: columns - 1]
-        print(f"\r{line}\x1b[K", end="", file=sys.stderr, flush=True)
+        yield log
+        return
 
-    def end(self) -> None:
-        """Leaves the line."""
-        if self._live:
-            print("\r\x1b[K", end="", file=sys.stderr, flush=True)
+    from rich.console import Console
+    from rich.progress import BarColumn, Progress
+
+    # Workers are forked while the bars are shown, so rich must not start a thread or replace the
+    # standard streams.
+    with Progress(
+        "{task.description}",
+        BarColumn(),
+        "{task.completed:,} of {task.total:,}",
+        console=Console(stderr=True),
+        transient=True,
+        auto_refresh=False,
+        redirect_stdout=False,
+        redirect_stderr=False,
+    ) as bars:
+        puts, deliveries = (bars.add_task(name, total=total) for name in ("accepted", "delivered"))
+
+        def draw(accepted: int, delivered: int) -> None:
+            bars.update(puts, completed=accepted)
+            bars.update(deliveries, completed=min(delivered, total), refresh=True)
+
+        yield draw
 
 
-def _show(result: dict[str, Any], good: bool) -> None:
-    output.print_table(
-        [
-            ("pushed", f"{result['pushed']} lines, {result['lines']} different ones"),
-            (
-                "accepted",
-                f"{result['accepted']}, and {result['accepted_unheard']} whose producer was "
-                "killed before it heard",
-            ),
-            ("delivered", result["delivered"]),
-            (
-                "redelivered",
-                f"{result['redelivered']} after the consumer was killed, "
-                f"{result['checked_again']} of them had been checked before",
-            ),
-            ("gaps", f"{result['gaps']} claims of the killed producer"),
-            ("altered", result["altered"]),
-            ("lost", result["lost"]),
-            ("items/s", f"{result['items_per_second']:,}"),
-            ("MB/s", result["megabytes_per_second"]),
-            ("flushes", f"{result['flushes']} ({result['durability']}, {result['batch']} a put)"),
-            (
-                "kills",
-                f"{result['killed_producers']} producer, {result['killed_consumers']} consumer",
-            ),
-            ("time", output.human_time(result["seconds"])),
-        ]
-    )
-    verdict = "nothing lost, nothing altered" if good else "ITEMS WERE LOST OR ALTERED"
-    print(output.color(verdict, "32" if good else "31"))
+def _show(result: dict[str, Any], intact: bool) -> None:
+    rows = {
+        "input": "{lines:,} lines",
+        "killed": "{killed_producers} producer and {killed_consumers} consumer, with SIGKILL",
+        "accepted": "{accepted:,} of {pushed:,} attempted",
+        "put twice": "{accepted_unheard:,} (the producer died before it recorded their put)",
+        "gaps": "{gaps:,} (puts that the killed producer did not finish)",
+        "delivered": "{delivered:,}",
+        "redelivered": "{redelivered:,} ({checked_again:,} of them were processed twice)",
+        "altered": "{altered:,}",
+        "lost": "{lost:,}",
+        "items/s": "{items_per_second:,}",
+        "MB/s": "{megabytes_per_second}",
+        "flushes": "{flushes:,} (durability {durability}, batch size {batch})",
+        "time": "{seconds:.1f} s",
+    }
+    output.print_table([(name, text.format_map(result)) for name, text in rows.items()])
+    verdict = "nothing lost, nothing altered" if intact else "ITEMS WERE LOST OR ALTERED"
+    print(output.color(verdict, "32" if intact else "31"))

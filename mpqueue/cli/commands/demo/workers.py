@@ -1,9 +1,9 @@
-"""The processes of the demo: producers that push lines, a consumer that checks them.
+"""The demo's producer and consumer processes.
 
-Accounting that survives SIGKILL. A producer writes to its ledger how many lines it is about to push
-and, after the put returned, how many were accepted; its replacement goes on after the last accepted
-line, so lines of the batch in flight may be pushed twice. The consumer appends one record an item
-to its log before it acks, so an item acked is an item logged.
+The workers record their progress in files so that it survives SIGKILL. A producer updates its
+ledger before and after each put. Its replacement resumes after the last accepted line, so the
+interrupted batch may be put twice. The consumer logs each item before acking it, so every acked
+item is in the log.
 """
 
 from __future__ import annotations
@@ -17,13 +17,15 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import NamedTuple
 
-TAG = struct.Struct("<HI")
-RECORD = struct.Struct("<QIHH")
+import mpqueue
+
+TAG = struct.Struct("<HI")  # Prefix of each body: producer index, line number.
+RECORD = struct.Struct("<QIHH")  # Log entry: sequence number, line number, producer, intact flag.
 _LEDGER = struct.Struct("<QQ")
 
 
 class Job(NamedTuple):
-    """What all processes of one demo know."""
+    """The settings shared by all workers. `files` and `totals` are indexed by producer."""
 
     queue: str
     work: Path
@@ -33,14 +35,14 @@ class Job(NamedTuple):
 
 
 def lines_of(files: Iterable[Path]) -> Iterator[bytes]:
-    """All lines of the files, in order, each with its line end."""
+    """Yield the lines of the files in order, including line endings."""
     for file in files:
         with file.open("rb") as stream:
             yield from stream
 
 
 def digests_of(files: Iterable[Path]) -> tuple[array[int], int]:
-    """The oracle: an 8-byte digest of each line, straight from the files; and all their bytes."""
+    """Return the digest of every input line and the total input size in bytes."""
     digests = array("Q")
     size = 0
     for line in lines_of(files):
@@ -50,46 +52,40 @@ def digests_of(files: Iterable[Path]) -> tuple[array[int], int]:
 
 
 def digest(line: bytes) -> int:
-    """What a line is compared by."""
+    """Return a 64-bit hash of a line."""
     return int.from_bytes(blake2b(line, digest_size=8).digest(), "little")
 
 
 class Ledger:
-    """Two numbers of one producer in a file: lines handed to put, lines accepted."""
+    """A file that records how many lines a producer has passed to put and how many succeeded."""
 
     def __init__(self, work: Path, producer: int) -> None:
-        """Makes the file when it is not there."""
+        """Open the ledger, creating it if necessary."""
         self._descriptor = os.open(
             work / f"ledger-{producer}", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600
         )
 
     def read(self) -> tuple[int, int]:
-        """Lines pushed and lines accepted so far."""
+        """Return the numbers of attempted and accepted lines."""
         data = os.pread(self._descriptor, _LEDGER.size, 0)
         pushed, accepted = _LEDGER.unpack(data) if data else (0, 0)
         return int(pushed), int(accepted)
 
     def write(self, pushed: int, accepted: int) -> None:
-        """Replaces both; one small write is whole or absent when the process is killed."""
+        """Update both counts in one small write, which SIGKILL cannot leave half done."""
         os.pwrite(self._descriptor, _LEDGER.pack(pushed, accepted), 0)
-
-    def close(self) -> None:
-        """Closes the file."""
-        os.close(self._descriptor)
 
 
 def log_path(work: Path) -> Path:
-    """The consumer's log."""
+    """Return the path of the consumer's delivery log."""
     return work / "delivered"
 
 
 def produce(job: Job, producer: int, stop_at: int) -> None:
-    """Pushes the producer's lines after the last accepted one; at `stop_at` it waits to be killed.
+    """Put this producer's lines, starting after the last accepted one.
 
-    `stop_at` < 0: it ends when all are accepted.
+    Unless `stop_at` is negative, pause after that many lines and wait to be killed.
     """
-    import mpqueue
-
     ledger = Ledger(job.work, producer)
     pushed, accepted = ledger.read()
     with mpqueue.Queue(job.queue, create=False) as queue:
@@ -107,16 +103,14 @@ def produce(job: Job, producer: int, stop_at: int) -> None:
             ledger.write(pushed, accepted)
             batch = []
             if 0 <= stop_at <= accepted:
-                _wait_for_death()
+                _wait_to_be_killed()
 
 
 def consume(job: Job, digests: list[array[int]], stop_at: int) -> None:
-    """Checks, logs and acks until the queue is sealed and drained; at `stop_at` records it waits.
+    """Verify, log and ack items until the queue is sealed and empty.
 
-    `stop_at` < 0: never.
+    Unless `stop_at` is negative, pause after that many items and wait to be killed.
     """
-    import mpqueue
-
     parent = os.getppid()
     log = os.open(log_path(job.work), os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
     written = os.fstat(log).st_size // RECORD.size
@@ -131,17 +125,17 @@ def consume(job: Job, digests: list[array[int]], stop_at: int) -> None:
                 body = item.body
                 producer, number = TAG.unpack_from(body)
                 table = digests[producer] if producer < len(digests) else array("Q")
-                good = number < len(table) and table[number] == digest(body[TAG.size :])
-                records.append(RECORD.pack(item.seq, number, producer, good))
+                intact = number < len(table) and table[number] == digest(body[TAG.size :])
+                records.append(RECORD.pack(item.seq, number, producer, intact))
             os.write(log, b"".join(records))
             consumer.ack_many(items)
             written += len(items)
             if 0 <= stop_at <= written:
-                _wait_for_death()
+                _wait_to_be_killed()
 
 
-def _wait_for_death() -> None:
-    """A victim that was faster than its killer stays where it is, holding what it holds."""
+def _wait_to_be_killed() -> None:
+    """Pause with the queue open, so that a fast worker cannot finish before it is killed."""
     parent = os.getppid()
     while os.getppid() == parent:
         time.sleep(0.1)

@@ -1,0 +1,42 @@
+"""Render rich objects to lines of text.
+
+Callers print the lines themselves, because rich would exit with status 1 on a broken pipe, and
+status 1 means that the queue is empty.
+"""
+
+from __future__ import annotations
+
+import io
+import os
+import sys
+
+from rich.console import Console, RenderableType
+
+from mpqueue.cli.support import output
+
+
+def terminal_size() -> tuple[int, int]:
+    """Return the columns and rows of stdout. Serial lines and some containers report 0 x 0."""
+    columns, rows = os.get_terminal_size(sys.stdout.fileno())
+    return columns or 80, rows or 24
+
+
+def width(default: int) -> int:
+    """Return the width of the terminal, or `default` if stdout is redirected."""
+    return terminal_size()[0] if sys.stdout.isatty() else default
+
+
+def lines(renderable: RenderableType, columns: int) -> list[str]:
+    """Lay out `renderable` in the given width, in color if stdout supports it."""
+    color = output.supports_ansi(sys.stdout) and not os.environ.get("NO_COLOR")
+    buffer = io.StringIO()
+    Console(
+        file=buffer,
+        width=columns,
+        force_terminal=color,
+        color_system="standard" if color else None,
+        markup=False,
+        emoji=False,
+        highlight=False,
+    ).print(renderable)
+    return [line.rstrip() for line in buffer.getvalue().splitlines()]
