@@ -63,7 +63,7 @@ def restore_meta(directory: Path, *, dry_run: bool) -> bool:
         os.fsync(directory_fd)
     log.warn(
         "%s: restored the file `meta` from %s. Options that were changed after that segment was "
-        "created have their earlier values; check them with `mpqueue stats`",
+        "created have their earlier values; check them with `mpqueue stats --all`",
         directory,
         source.name,
     )

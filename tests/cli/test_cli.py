@@ -197,7 +197,7 @@ def test_peek_and_export_show_without_taking(run: Run, path: str) -> None:
 
 def test_stats_speak_to_people_and_to_programs(run: Run, path: str) -> None:
     run("put", path, stdin=b"a\nb\n")
-    text = run("stats", path).stdout.decode()
+    text = run("stats", path, "--all").stdout.decode()
     assert "depth" in text
     assert "option durability" in text
     values = json.loads(run("stats", path, "--json").stdout)
@@ -224,7 +224,7 @@ def test_damage_is_named_passed_and_repaired(run: Run, path: str) -> None:
     report = json.loads(run("verify", path, "--deep", "--json", code=5).stdout)
     assert report["damage"]
     assert report["counts"]["damaged"] == 1
-    assert b"DAMAGED" in run("verify", path, "--deep", code=5).stdout
+    assert b"CORRUPT" in run("verify", path, "--deep", code=5).stdout
     assert len(run("export", path, code=5).stdout.splitlines()) == 3
     dry = json.loads(run("repair", path, "--dry-run", "--json", code=5).stdout)
     assert dry["lost_items"] == 1
@@ -308,7 +308,7 @@ def test_bench_measures(run: Run) -> None:
     assert result["through_items_per_second"] > 0
     assert result["put_max_us"] >= result["put_p50_us"]
     assert result["flush_us"] > 0
-    assert "items of 100 bytes this machine takes" in result["verdict"][0]
+    assert "100-byte items, this machine handles" in result["verdict"][0]
 
 
 BENCHED = {
@@ -329,16 +329,16 @@ BENCHED = {
 @pytest.mark.parametrize(
     ("changes", "wanted"),
     [
-        ({}, r"2,000 .* on the disk when put returned: 172 million a day, 172 GB"),
-        ({}, r"in 800 us, .*The disk is the limit.*--producers 8, or --batch 100"),
-        ({"flush_us": 4000.0, "put_p50_us": 300.0}, "The disk is the limit"),
-        ({"durability": "sync"}, "disk is the limit: under group"),
-        ({"filesystem": "tmpfs"}, r"in memory only.*tmpfs is no disk.* use\.$"),
-        ({"flush_us": 4.0, "put_p50_us": 1.0}, "faster than a medium can"),
-        ({"durability": "none", "put_p50_us": 1.0}, r"not from a power cut.*producers are the lim"),
-        ({"put_p50_us": 1.0, "cpus": 2}, "2 producers and a consumer share 2 cpus"),
-        ({"put_p50_us": 1.0, "put_items_per_second": 10**7}, "The consumer is the limit"),
-        ({"load_before": 9.5}, r"a load of 9.5 on 8 cpus.* measure again then\."),
+        ({}, r"2,000 .* before put returns. That is 172 million per day, or 172 GB"),
+        ({}, r"takes 800 us, .*The disk is the bottleneck.*--producers 8 or --batch 100"),
+        ({"flush_us": 4000.0, "put_p50_us": 300.0}, "The disk is the bottleneck"),
+        ({"durability": "sync"}, "disk is the bottleneck. Use --durability group"),
+        ({"filesystem": "tmpfs"}, r"in memory only.*tmpfs is stored in memory.* use\.$"),
+        ({"flush_us": 4.0, "put_p50_us": 1.0}, "suspiciously fast"),
+        ({"durability": "none", "put_p50_us": 1.0}, r"not from power.*producers are the bottle"),
+        ({"put_p50_us": 1.0, "cpus": 2}, "2 producers and a consumer share 2 CPUs"),
+        ({"put_p50_us": 1.0, "put_items_per_second": 10**7}, "The consumer is the bottleneck"),
+        ({"load_before": 9.5}, r"a load of 9.5 on 8 CPUs.* again when it is idle\."),
     ],
 )
 def test_bench_says_what_its_figures_mean(changes: dict[str, object], wanted: str) -> None:
@@ -405,7 +405,7 @@ def test_stats_is_no_member_of_what_it_counts(run: Run, path: str) -> None:
     shown = json.loads(run("stats", path, "--json").stdout)
     assert shown["members_alive"] == 0
     assert shown["attached"] == []
-    lines = run("stats", path).stdout.decode().splitlines()
+    lines = run("stats", path, "--all").stdout.decode().splitlines()
     assert [line.split()[-1] for line in lines if line.startswith("option mode")] == ["0660"]
     assert [line.split()[-1] for line in lines if line.startswith("option capacity")] == ["none"]
 

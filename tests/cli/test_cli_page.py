@@ -135,5 +135,5 @@ def test_what_was_lost_is_listed(tmp_path: Path) -> None:
     assert written(path, file).returncode == 0
     text = file.read_text()
     Page(text)
-    assert "Damaged bytes that were saved: 1<" in text
+    assert "Quarantined files: 1<" in text
     assert f"<td>{record.generation}</td><td>{record.offset:,}</td>" in text

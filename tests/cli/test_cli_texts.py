@@ -18,9 +18,9 @@ import mpqueue
 from conftest import OpenQueue
 from mpqueue._util.plural import count
 from mpqueue.cli import SUBCOMMANDS, build_parser, main
-from mpqueue.cli.commands import doctor, top
-from mpqueue.cli.commands.stats import histogram_json
-from mpqueue.cli.monitor import terminal
+from mpqueue.cli.commands import doctor
+from mpqueue.cli.monitor import sampling, terminal
+from mpqueue.cli.monitor.sampling import histogram_json
 from mpqueue.cli.support import arguments, exit_codes, output
 from mpqueue.reader import inspect
 
@@ -60,8 +60,8 @@ def test_buckets_are_keyed_by_their_very_bounds() -> None:
 
 def test_nothing_is_cut_off_an_error_on_a_pipe(tmp_path: Path) -> None:
     path = tmp_path / ("long" * 40)
-    look = top.look(str(path))
-    text = "\n".join(terminal.report([top.change(look, look)]))
+    look = sampling.try_snapshot(str(path))
+    text = "\n".join(terminal.report([sampling.change(look, look)]))
     assert max(map(len, text.splitlines())) <= 100
     whole = re.sub(r"\s+", "", text)
     assert re.sub(r"\s+", "", look.error) in whole
@@ -140,7 +140,7 @@ def test_the_disk_space_of_a_queue_is_one_number(
     q = open_queue(durability="none", key_window=key_window)
     q.put(b"x", key=None if key_window is None else b"key")
     with inspect(q.path) as view:
-        said = next(entry.text for entry in doctor._room(view))
+        said = next(entry.text for entry in doctor._disk_space(view))
     assert f"the queue uses {output.human_bytes(q.stats().disk_bytes)} " in said
 
 
@@ -155,17 +155,17 @@ def test_doctor_says_who_keeps_what_for_how_long(
     q.put_many([b"x"] * 3)
     with q.consumer() as consumer:
         item = consumer.reserve()
-        monkeypatch.setattr(doctor, "_LATE_S", 3600)
+        monkeypatch.setattr(doctor, "_MAX_AGE_S", 3600)
         level, text = _advice(q.path)["consumer"]
-        assert (level, text.endswith("and has 1 item in hand")) == ("ok", True)
+        assert (level, text.endswith("and has 1 item in flight")) == ("ok", True)
         main(["doctor", q.path])
-        assert capsys.readouterr().out.splitlines()[-1] == "all is well"
-        monkeypatch.setattr(doctor, "_LATE_S", 0)
+        assert capsys.readouterr().out.splitlines()[-1] == "no problems found"
+        monkeypatch.setattr(doctor, "_MAX_AGE_S", 0)
         found = _advice(q.path)
-        assert "it is too slow, or stands still" in found["consumer"][1]
+        assert "it is too slow or stuck" in found["consumer"][1]
         assert "the oldest is " in found["backlog"][1]
         main(["doctor", q.path])
-        assert capsys.readouterr().out.splitlines()[-1] == "to look at: backlog, consumer"
+        assert capsys.readouterr().out.splitlines()[-1] == "warnings: backlog, consumer"
         item.ack()
 
 

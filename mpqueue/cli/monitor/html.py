@@ -160,10 +160,10 @@ def _flushes(stats: mpqueue.Stats) -> Iterator[str]:
     step, height, high = _WIDTH / len(found.counts), 120, max(found.counts)
     yield f'<svg viewBox="0 0 {_WIDTH} {height + 18}" role="img" aria-label="flush times">'
     for index, (bound, count) in enumerate(zip(found.bounds, found.counts, strict=True)):
-        pixels = max(1.0, height * count / high) if count else 0.0
+        bar = max(1.0, height * count / high) if count else 0.0
         yield (
-            f'<rect x="{index * step + 2:.1f}" y="{height - pixels:.1f}" width="{step - 4:.1f}" '
-            f'height="{pixels:.1f}" fill="var(--a)"><title>{_bound(bound)}: {count:,}</title></rect>'
+            f'<rect x="{index * step + 2:.1f}" y="{height - bar:.1f}" width="{step - 4:.1f}" '
+            f'height="{bar:.1f}" fill="var(--a)"><title>{_bound(bound)}: {count:,}</title></rect>'
         )
         if index % 2 == 0:
             middle = index * step + step / 2
@@ -178,14 +178,15 @@ def _segments(now: sampling.Snapshot) -> Iterator[str]:
     size, gap, row = 14, 3, 51
     shown = now.segments[:_CELLS_MAX]
     count = min(len(shown) + free, _CELLS_MAX)
-    pixels = -(-count // row) * (size + gap)
-    yield f'<svg viewBox="0 0 {_WIDTH} {pixels}" role="img" aria-label="segment files">'
+    height = -(-count // row) * (size + gap)
+    yield f'<svg viewBox="0 0 {_WIDTH} {height}" role="img" aria-label="segment files">'
     for index in range(count):
         x, y = index % row * (size + gap), index // row * (size + gap)
         box = f'<rect x="{x}" y="{y}" width="{size}" height="{size}" rx="2"'
         if index < len(shown):
             found = shown[index]
-            text = f"{found.generation}: {sampling.SEGMENT_LABELS[found.state]}, {output.human_bytes(found.bytes)}"
+            state = sampling.SEGMENT_LABELS[found.state]
+            text = f"{found.generation}: {state}, {output.human_bytes(found.bytes)}"
             yield f'{box} fill="var({_CELLS[found.state]})"><title>{text}</title></rect>'
         else:
             yield f'{box} fill="none" stroke="var(--line)"/>'

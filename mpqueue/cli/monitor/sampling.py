@@ -144,8 +144,8 @@ def _subtract(old: mpqueue.Histogram, new: mpqueue.Histogram) -> mpqueue.Histogr
 def quantile(histogram: mpqueue.Histogram, fraction: float) -> float:
     """Return the upper bound of the bucket containing the quantile, or 0 if there is no data."""
     total, reached = sum(histogram.counts), 0
-    for bound, count in zip(histogram.bounds, histogram.counts, strict=True):
-        reached += count
+    for bound, size in zip(histogram.bounds, histogram.counts, strict=True):
+        reached += size
         if total and reached >= fraction * total:
             return bound
     return 0.0

@@ -17,7 +17,7 @@ import pytest
 import mpqueue
 from mpqueue import metrics
 from mpqueue.cli.commands.doctor import examine
-from mpqueue.cli.commands.top import look_well
+from mpqueue.cli.monitor.sampling import snapshot
 from mpqueue.reader import verify
 
 
@@ -44,7 +44,7 @@ def _examine(path: Path) -> None:
 
 
 def _top(path: Path) -> None:
-    look_well(str(path))
+    snapshot(str(path))
 
 
 def _export(path: Path) -> None:

@@ -109,7 +109,7 @@ def _warned(path: Path, name: str) -> None:
     command = [sys.executable, "-P", "-m", "mpqueue", "verify", str(path)]
     shown = subprocess.run(command, capture_output=True, text=True, check=True)
     assert f"warning: {name}: " in shown.stdout
-    assert "whole, with warnings" in shown.stdout
+    assert "intact, with warnings" in shown.stdout
 
 
 @pytest.mark.parametrize(("harm", "durability"), [*((harm, "none") for harm in HARMS), *FLUSHED])

@@ -33,7 +33,7 @@ Listen = Callable[..., "Listener"]
 
 
 def values(text: str, name: str, parse: Any = parse_text) -> dict[str, float]:
-    """Samples of one name by queue."""
+    """Return the values of one metric, keyed by queue."""
     return {
         sample.labels["queue"]: sample.value
         for family in parse(text)
@@ -53,7 +53,7 @@ def run(*words: object, code: int = 0, **options: Any) -> subprocess.CompletedPr
 
 
 class Listener:
-    """A listening `mpqueue metrics`."""
+    """A running `mpqueue metrics --listen` process."""
 
     def __init__(self, *words: object) -> None:
         self.process = subprocess.Popen(
@@ -67,16 +67,16 @@ class Listener:
 
     def get(self, accept: str = "") -> str:
         request = urllib.request.Request(self.url, headers={"Accept": accept} if accept else {})
-        with urllib.request.urlopen(request, timeout=60) as answer:
-            assert answer.status == 200
-            return str(answer.read().decode())
+        with urllib.request.urlopen(request, timeout=60) as response:
+            assert response.status == 200
+            return str(response.read().decode())
 
     def end(self, number: int = signal.SIGTERM) -> str:
-        """Stops it; returns what it said on stderr."""
+        """Stop the server and return its stderr output."""
         self.process.send_signal(number)
-        _, said = self.process.communicate(timeout=60)
+        _, stderr = self.process.communicate(timeout=60)
         assert self.process.returncode == 128 + number
-        return said
+        return stderr
 
 
 @pytest.fixture
@@ -97,7 +97,7 @@ def listen() -> Iterator[Listen]:
 # ---- stdout and file
 
 
-def test_stdout_has_the_text(open_queue: OpenQueue, spool: Path) -> None:
+def test_metrics_are_printed_to_stdout(open_queue: OpenQueue, spool: Path) -> None:
     open_queue().put_many([b"x"] * 7)
     done = run(spool)
     assert values(done.stdout, "mpqueue_depth") == {str(spool): 7}
@@ -115,7 +115,9 @@ def test_stdout_is_utf8_in_any_locale(open_queue: OpenQueue, spool: Path) -> Non
     path.rename(spool)
 
 
-def test_a_queue_that_cannot_be_read_is_down_and_named(open_queue: OpenQueue, spool: Path) -> None:
+def test_unreadable_queue_is_logged_and_reported_as_down(
+    open_queue: OpenQueue, spool: Path
+) -> None:
     open_queue()
     done = run(spool, spool / "missing")
     assert values(done.stdout, "mpqueue_up") == {str(spool): 1, str(spool / "missing"): 0}
@@ -133,13 +135,13 @@ def test_a_queue_that_cannot_be_read_is_down_and_named(open_queue: OpenQueue, sp
         *(["q", "--listen", text] for text in ("", "x", "1:2:3", "h:65536", "::1", "[::1]", "-1")),
     ],
 )
-def test_what_cannot_be_is_refused(words: list[str], tmp_path: Path) -> None:
+def test_invalid_arguments_are_rejected(words: list[str], tmp_path: Path) -> None:
     assert "usage" in run(*words, code=2, cwd=tmp_path).stderr
     assert os.listdir(tmp_path) == []
 
 
-def test_the_file_is_replaced_in_one_step(open_queue: OpenQueue, spool: Path) -> None:
-    """Whoever has the old one open reads it whole; its readers may be another user."""
+def test_textfile_is_replaced_atomically(open_queue: OpenQueue, spool: Path) -> None:
+    """An open reader still sees the old contents, and other users can read the new file."""
     q = open_queue()
     target = spool.parent / "mpqueue.prom"
     before = set(os.listdir(spool.parent))
@@ -180,21 +182,24 @@ def test_a_reader_never_sees_half_a_file(open_queue: OpenQueue, spool: Path) -> 
         assert reads.result() > 0
 
 
-def test_a_file_that_cannot_be_written_stays_as_it_was(open_queue: OpenQueue, spool: Path) -> None:
+def test_failed_write_preserves_the_textfile(open_queue: OpenQueue, spool: Path) -> None:
     open_queue()
     target = spool.parent / "mpqueue.prom"
     run(spool, "--textfile", target)
     old = target.read_text()
 
-    def no_room() -> None:
+    def limit_file_size() -> None:
         signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
         resource.setrlimit(resource.RLIMIT_FSIZE, (1000, 1000))
 
-    assert "File too large" in run(spool, "--textfile", target, code=74, preexec_fn=no_room).stderr
+    assert (
+        "File too large"
+        in run(spool, "--textfile", target, code=74, preexec_fn=limit_file_size).stderr
+    )
     assert target.read_text() == old
     (spool.parent / "directory").mkdir()
     run(spool, "--textfile", spool.parent / "directory", code=2)
-    os.mkfifo(spool.parent / "pipe")  # stands for devices: root could replace them
+    os.mkfifo(spool.parent / "pipe")  # Like a device file, a FIFO must not be replaced.
     assert "regular file" in run(spool, "--textfile", spool.parent / "pipe", code=2).stderr
     assert (spool.parent / "pipe").is_fifo()
     run(spool, "--textfile", spool.parent / "none" / "file", code=74)
@@ -204,7 +209,7 @@ def test_a_file_that_cannot_be_written_stays_as_it_was(open_queue: OpenQueue, sp
 # ---- HTTP
 
 
-def test_get_head_and_what_is_not_there(open_queue: OpenQueue, spool: Path, listen: Listen) -> None:
+def test_server_negotiates_the_format(open_queue: OpenQueue, spool: Path, listen: Listen) -> None:
     open_queue().put(b"x")
     server = listen(spool, "--listen", "127.0.0.1:0")
     assert server.url.startswith("http://127.0.0.1:")
@@ -216,10 +221,10 @@ def test_get_head_and_what_is_not_there(open_queue: OpenQueue, spool: Path, list
     assert server.end() == ""
 
 
-def test_clients_that_misbehave_harm_nobody(
+def test_server_survives_malformed_requests(
     open_queue: OpenQueue, spool: Path, listen: Listen
 ) -> None:
-    """None of what they send comes back, nor is anything of it said on stderr."""
+    """Request data is neither echoed to the client nor logged."""
     open_queue()
     server = listen(spool, "--listen", "0")
     host, _, port = server.url.split("/")[2].partition(":")
@@ -231,21 +236,21 @@ def test_clients_that_misbehave_harm_nobody(
         b"\x16\x03\x01 evil.example\r\n\r\n",
         b"GET /" + b"evil.example" * 10000 + b" HTTP/1.1\r\n\r\n",
         b"GET /metrics HTTP/1.1\r\n" + b"evil.example: x\r\n" * 200 + b"\r\n",
-        b"GET /metrics HTTP/1.1\r\nHost: evil.example\r\n",  # and away
+        b"GET /metrics HTTP/1.1\r\nHost: evil.example\r\n",  # Disconnects mid-request.
         b"",
     ]:
         with socket.create_connection((host, int(port)), timeout=60) as client:
             client.sendall(data)
             if data.endswith(b"\r\n\r\n"):
-                answer = b""
+                response = b""
                 try:
                     while piece := client.recv(65536):
-                        answer += piece
+                        response += piece
                 except ConnectionResetError:
-                    pass  # it does not read what is too long
-                assert b"evil.example" not in answer.replace(b"evil.example" * 9, b"")
+                    pass  # The server drops oversized requests.
+                assert b"evil.example" not in response.replace(b"evil.example" * 9, b"")
         assert values(server.get(), "mpqueue_up") == {str(spool): 1}
-    assert server.end() == ""  # though one client is still connected and silent
+    assert server.end() == ""  # The idle connection must not delay the exit.
     idle.close()
 
 
@@ -270,7 +275,7 @@ def test_a_port_that_is_taken_is_an_error(spool: Path) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_signal_ends_it_in_silence(
+def test_signal_stops_the_server_quietly(
     open_queue: OpenQueue, spool: Path, listen: Listen, number: int
 ) -> None:
     open_queue()
@@ -287,21 +292,21 @@ def test_listen_names_the_missing_extra(
     assert "mpqueue[prometheus]" in capsys.readouterr().err
 
 
-def test_queues_come_and_go_while_it_serves(spool: Path, listen: Listen) -> None:
-    """Said once, not at every scrape."""
+def test_queue_is_created_and_destroyed_while_serving(spool: Path, listen: Listen) -> None:
+    """An error is logged once instead of on every scrape."""
     server = listen(spool, "--listen", "0")
     for _ in range(3):
         assert values(server.get(), "mpqueue_up") == {str(spool): 0}
     with mpqueue.Queue(spool, segment_size=1 << 16) as q:
         q.put(b"x")
         assert values(server.get(), "mpqueue_depth") == {str(spool): 1}
-    mpqueue.destroy(spool)  # no scraper has it open
+    mpqueue.destroy(spool)  # This would fail if the server kept the queue open.
     assert values(server.get(), "mpqueue_up") == {str(spool): 0}
     assert len(server.end().splitlines()) == 1
 
 
 @pytest.mark.crash
-def test_many_scrape_while_the_scraped_die(
+def test_concurrent_scrapes_while_members_are_killed(
     open_queue: OpenQueue, spool: Path, listen: Listen
 ) -> None:
     q = open_queue(segment_size=1 << 16, durability="none", capacity=500)

@@ -1,4 +1,4 @@
-"""Goal: page, alert rules and dashboard speak of families that exist, in expressions that parse."""
+"""Check that the documentation, alert rules and dashboard use valid metric names and queries."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ NAMES = {family.name + end for family in metrics.FAMILIES for end in SUFFIXES[fa
 
 
 def expressions() -> list[str]:
-    """Those of the dashboard, with Grafana's variables filled in."""
+    """Return the dashboard's queries with Grafana's variables substituted."""
     board = json.loads((DOCS / "_static/grafana-dashboard.json").read_text())
     found = []
     for panel in board["panels"]:
@@ -39,7 +39,7 @@ def unknown(text: str) -> set[str]:
     return set(re.findall(r"\bmpqueue_\w+", text)) - NAMES
 
 
-def test_the_page_lists_every_family_as_it_is() -> None:
+def test_documented_metrics_match_the_code() -> None:
     rows = re.findall(
         r"^\| `(mpqueue_\w+)` \| (\w+) \| (.+) \|$",
         (DOCS / "howto/metrics.md").read_text(),
@@ -51,7 +51,7 @@ def test_the_page_lists_every_family_as_it_is() -> None:
     ]
 
 
-def test_the_page_names_everything_public() -> None:
+def test_every_public_name_is_documented() -> None:
     page = (DOCS / "howto/metrics.md").read_text()
     assert [name for name in metrics.__all__ if not re.search(rf"\b{name}\b", page)] == []
 

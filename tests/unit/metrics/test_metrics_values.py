@@ -1,8 +1,6 @@
-"""Goal: what is scraped is what `Queue.stats()` says, and a scrape leaves no trace.
+"""Check that scraped metrics match `Queue.stats()` and that scraping has no side effects.
 
-Method: queues with every kind of history, also dead members and reboots; the text is read by
-prometheus_client's parsers (and by promtool where there is one), never by our own; the directory is
-hashed before and after.
+The output is parsed independently by prometheus_client, and by promtool if it is installed.
 """
 
 from __future__ import annotations
@@ -40,7 +38,7 @@ Key = tuple[str, tuple[tuple[str, str], ...]]
 
 
 def scraped(text: str, openmetrics: bool = False) -> dict[Key, float]:
-    """Value by sample name and labels, as a real parser understands them; no sample twice."""
+    """Parse the text into values keyed by name and labels, and check for duplicate samples."""
     found: dict[Key, float] = {}
     for family in (parse_openmetrics if openmetrics else parse_text)(text):
         for sample in family.samples:
@@ -51,7 +49,7 @@ def scraped(text: str, openmetrics: bool = False) -> dict[Key, float]:
 
 
 def expected(stats: mpqueue.Stats, label: str) -> dict[Key, float]:
-    """What Stats says, by names made from its own docstrings' words."""
+    """Build the expected samples from Stats, taking each metric's type from its docstring."""
     kinds = documented_kinds()
     queue = ("queue", label)
     result: dict[Key, float] = {}
@@ -77,7 +75,7 @@ def expected(stats: mpqueue.Stats, label: str) -> dict[Key, float]:
 
 
 def documented_kinds() -> dict[str, str]:
-    """Fields of Stats by the word that their docstring begins with."""
+    """Map each Stats field to the metric type at the start of its docstring."""
     tree = ast.parse((ROOT / "mpqueue/_model/stats.py").read_text())
     (body,) = (node.body for node in tree.body if getattr(node, "name", "") == "Stats")
     kinds = {}
@@ -90,7 +88,7 @@ def documented_kinds() -> dict[str, str]:
 
 
 def fingerprint(path: Path) -> str:
-    """One hash over everything in the directory and over the times of its last changes."""
+    """Hash the directory's contents and modification times."""
     digest = hashlib.sha256()
     for entry in sorted([path, *path.rglob("*")]):
         found = entry.lstat()
@@ -101,7 +99,7 @@ def fingerprint(path: Path) -> str:
 
 
 def close_to(found: dict[Key, float], wanted: dict[Key, float]) -> None:
-    """Equal in every sample, but for the age, which grows while one looks."""
+    """Check that all samples are equal except the age, which grows between readings."""
     ages = {key for key in wanted if key[0] == "mpqueue_oldest_ready_age_seconds"}
     assert found.keys() == wanted.keys()
     assert {k: v for k, v in found.items() if k not in ages} == {
@@ -109,11 +107,11 @@ def close_to(found: dict[Key, float], wanted: dict[Key, float]) -> None:
     }
     for key in ages:
         assert (found[key] == 0) == (wanted[key] == 0)
-        assert found[key] <= wanted[key]  # it was looked at first
+        assert found[key] <= wanted[key]  # The scrape was taken first.
 
 
 def compare(q: mpqueue.Queue, path: Path, openmetrics: bool = False) -> None:
-    """A scrape agrees with Stats. The consumer's helper may write meanwhile: then once more."""
+    """Check a scrape against Stats, retrying if the cursor writer thread ran in between."""
     while True:
         before = q.stats()
         found = scraped(metrics.render([path], openmetrics=openmetrics), openmetrics)
@@ -125,7 +123,7 @@ def compare(q: mpqueue.Queue, path: Path, openmetrics: bool = False) -> None:
 
 @pytest.fixture
 def busy(open_queue: OpenQueue) -> Iterator[mpqueue.Queue]:
-    """A queue with a value in nearly every field that a test can bring about."""
+    """A queue in which most statistics are nonzero."""
     q = open_queue(segment_size=1 << 16, capacity=300, max_members=16, ack_linger=1000.0)
     for number in range(20):
         q.put(b"x" * number)
@@ -140,7 +138,7 @@ def busy(open_queue: OpenQueue) -> Iterator[mpqueue.Queue]:
         pass
     with pytest.raises(mpqueue.Full):
         q.put(b"", block=False)
-    for _ in range(20):  # more than the table holds: some are folded into what is retired
+    for _ in range(20):  # Reusing member entries moves their counts to the retired totals.
         pid = os.fork()
         if pid == 0:
             q.put(b"", block=False, on_full="drop")
@@ -155,7 +153,7 @@ def busy(open_queue: OpenQueue) -> Iterator[mpqueue.Queue]:
 
 
 @pytest.mark.parametrize("openmetrics", [False, True])
-def test_every_value_is_that_of_stats(busy: mpqueue.Queue, spool: Path, openmetrics: bool) -> None:
+def test_every_value_matches_stats(busy: mpqueue.Queue, spool: Path, openmetrics: bool) -> None:
     stats = busy.stats()
     for field in (
         *("items_nacked", "items_skipped", "items_dropped", "full", "reserved_items", "segments"),
@@ -166,8 +164,8 @@ def test_every_value_is_that_of_stats(busy: mpqueue.Queue, spool: Path, openmetr
     compare(busy, spool, openmetrics)
 
 
-def test_every_value_under_every_history(open_queue: OpenQueue, spool: Path) -> None:
-    """After each step again: empty, sealed, reopened, another policy, kept and removed segments."""
+def test_values_match_stats_throughout_the_lifecycle(open_queue: OpenQueue, spool: Path) -> None:
+    """Compare after sealing, reopening, changing durability and reclaiming segments."""
 
     def check() -> None:
         compare(q, spool)
@@ -205,7 +203,7 @@ def test_age_where_the_oldest_item_is_the_first_of_the_next_segment(
 ) -> None:
     q = open_queue(segment_size=1 << 16, ack_linger=1000.0, durability="none")
     for _ in range(8):
-        q.put(b"x" * 12000)  # 4 a segment
+        q.put(b"x" * 12000)  # Four items fit in a segment.
     with q.consumer() as c:
         for _ in range(8):
             assert metrics.read(spool).values["oldest_ready_age_seconds"]
@@ -214,8 +212,8 @@ def test_age_where_the_oldest_item_is_the_first_of_the_next_segment(
         assert metrics.read(spool).values["oldest_ready_age_seconds"] == 0
 
 
-def test_age_is_not_that_of_what_waits_in_its_place(open_queue: OpenQueue, spool: Path) -> None:
-    """A retry that finds no room for its copy has no due time in its frame."""
+def test_age_ignores_items_delayed_in_place(open_queue: OpenQueue, spool: Path) -> None:
+    """In a full queue a retried item is not copied, so its frame has no due time."""
 
     def ages() -> list[float]:
         shown = metrics.read(spool).values["oldest_ready_age_seconds"]
@@ -241,7 +239,7 @@ def test_age_is_not_that_of_what_waits_in_its_place(open_queue: OpenQueue, spool
         assert c.take().body == b"first"
 
 
-# Counters that a test cannot bring about one by one.
+# These counters are hard to trigger individually, so the test writes them directly.
 POKED = [
     *("delivered_items", "redelivered_items", "nacked_items", "loss_events", "torn_items"),
     *("segments_made", "segments_reused", "segments_removed", "unreclaimed", "takeovers"),
@@ -251,7 +249,7 @@ POKED_MEMBER = ["full", "waits", "lock_waits", "lock_wait_max_ns", "flush_ns", "
 
 
 def poke(spool: Path, **words: int) -> None:
-    """Writes words into the control file of a queue that nobody has open."""
+    """Overwrite fields in the control file of a closed queue."""
     with (spool / "control").open("r+b") as file:
         for name, value in words.items():
             owner, _, field = name.rpartition("__")
@@ -261,7 +259,7 @@ def poke(spool: Path, **words: int) -> None:
             file.write(value.to_bytes(8, "little"))
 
 
-def test_every_counter_comes_from_its_own_word(open_queue: OpenQueue, spool: Path) -> None:
+def test_every_counter_reads_the_correct_field(open_queue: OpenQueue, spool: Path) -> None:
     open_queue().close()
     members = [f"{owner}__{name}" for owner in ("retired", "shared") for name in POKED_MEMBER]
     words = {name: 1000 + 7 * number for number, name in enumerate([*POKED, *members])}
@@ -277,7 +275,7 @@ def test_every_counter_comes_from_its_own_word(open_queue: OpenQueue, spool: Pat
 def test_the_histogram_adds_up_while_a_flush_is_being_counted(
     open_queue: OpenQueue, spool: Path
 ) -> None:
-    """Between the two words that a flush adds to they differ; not in what is shown."""
+    """A flush updates the count and the bucket separately, but the output must be consistent."""
     open_queue().close()
     poke(spool, retired__flushes=5, retired__flush_histogram=3)  # the first bucket
     found = scraped(metrics.render([spool]))
@@ -285,13 +283,13 @@ def test_the_histogram_adds_up_while_a_flush_is_being_counted(
     assert found[f"{name}_count", label] == found[f"{name}_bucket", (("le", "+Inf"), *label)]
 
 
-def test_members_are_those_of_the_queue(busy: mpqueue.Queue, spool: Path) -> None:
+def test_reader_members_match_queue_members(busy: mpqueue.Queue, spool: Path) -> None:
     with reader.inspect(spool) as view:
         assert read_members(view) == busy.members()
     assert {member.alive for member in busy.members()} == {False, True}
 
 
-def test_counters_never_fall_over_reopening(open_queue: OpenQueue, spool: Path) -> None:
+def test_counters_do_not_decrease_after_reopening(open_queue: OpenQueue, spool: Path) -> None:
     before: dict[Key, float] = {}
     for number in range(5):
         q = open_queue(segment_size=1 << 16)
@@ -308,8 +306,8 @@ def test_counters_never_fall_over_reopening(open_queue: OpenQueue, spool: Path) 
         before = now
 
 
-def test_a_scrape_leaves_no_trace(busy: mpqueue.Queue, spool: Path) -> None:
-    """Not a byte, name, mode or time; not a member; not the consumer role; not a semaphore."""
+def test_scrape_has_no_side_effects(busy: mpqueue.Queue, spool: Path) -> None:
+    """A scrape changes no files, does not attach and does not create the semaphore."""
     busy.close()
     mpqueue._core.semaphore.unlink(busy._semaphore_name)
     before = fingerprint(spool)
@@ -319,7 +317,7 @@ def test_a_scrape_leaves_no_trace(busy: mpqueue.Queue, spool: Path) -> None:
     assert found == 0
     assert fingerprint(spool) == before
     assert mpqueue._core.semaphore.inspect(busy._semaphore_name) is None
-    mpqueue.destroy(spool)  # nobody has it open
+    mpqueue.destroy(spool)  # This would fail if a scrape kept the queue open.
 
 
 def test_a_live_queue_has_no_scraper_among_its_members(open_queue: OpenQueue, spool: Path) -> None:
@@ -331,7 +329,7 @@ def test_a_live_queue_has_no_scraper_among_its_members(open_queue: OpenQueue, sp
         assert metrics.read(spool).values["consumer_pid"] == os.getpid()
 
 
-def test_a_scrape_makes_no_queue(tmp_path: Path) -> None:
+def test_scrape_does_not_create_a_queue(tmp_path: Path) -> None:
     (tmp_path / "empty").mkdir()
     (tmp_path / "file").write_text("no directory")
     for name in ("missing", "empty", "file"):
@@ -352,25 +350,25 @@ def test_one_bad_queue_does_not_hide_the_others(
     meta[100] ^= 1
     meta[4096 + 100] ^= 1
     (other / "meta").write_bytes(meta)
-    told: list[tuple[str, Exception]] = []
+    recorded: list[tuple[str, Exception]] = []
     paths = [tmp_path / "missing", spool, other]
-    text = metrics.render(paths, report=lambda queue, error: told.append((queue, error)))
+    text = metrics.render(paths, report=lambda queue, error: recorded.append((queue, error)))
     found = scraped(text)
     assert [found["mpqueue_up", (("queue", str(path)),)] for path in paths] == [0, 1, 0]
     assert found["mpqueue_depth", (("queue", str(spool)),)] == 1
     assert {queue for name, ((_, queue), *_) in found if name == "mpqueue_depth"} == {str(spool)}
-    assert [(queue, type(error).__name__) for queue, error in told] == [
+    assert [(queue, type(error).__name__) for queue, error in recorded] == [
         (str(tmp_path / "missing"), "NotAQueue"),
         (str(other), "FormatError"),
     ]
 
 
-def test_several_queues_are_in_one_exposition_and_none_twice(tmp_path: Path) -> None:
+def test_each_queue_is_exported_once(tmp_path: Path) -> None:
     paths = [tmp_path / name for name in ("a", "b", "c")]
     for number, path in enumerate(paths):
         with mpqueue.Queue(path, segment_size=1 << 16, durability="none") as q:
             q.put_many([b"x"] * number)
-    found = scraped(metrics.render([*paths, paths[0]]))  # families are together, or parsing fails
+    found = scraped(metrics.render([*paths, paths[0]]))  # Parsing fails if a family is split.
     depths = [found["mpqueue_depth", (("queue", str(path)),)] for path in paths]
     assert depths == [0, 1, 2]
     for path in paths:
@@ -402,10 +400,10 @@ def test_paths_are_escaped(tmp_path: Path, name: bytes) -> None:
     mpqueue.destroy(path)
 
 
-def test_after_a_reboot_what_the_cursor_kept_is_shown(
+def test_saved_counters_are_exported_after_a_reboot(
     open_queue: OpenQueue, spool: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nobody has opened it since: the scraper must not be the one, and shows no stale gauge."""
+    """The scrape must not recover the queue or export stale gauges."""
     monkeypatch.setenv("MPQ_BOOT_ID", "boot-0")
     monkeypatch.setattr(reader_control, "boot_id", lambda: os.environ["MPQ_BOOT_ID"])
     q = open_queue()
@@ -428,7 +426,7 @@ def test_after_a_reboot_what_the_cursor_kept_is_shown(
     assert all(value <= now[key] for key, value in found.items() if key[0].endswith("_total"))
 
 
-def test_files_that_may_only_be_read_are_enough(open_queue: OpenQueue, spool: Path) -> None:
+def test_read_permission_is_sufficient(open_queue: OpenQueue, spool: Path) -> None:
     if os.geteuid() != 0:
         pytest.skip("needs root to become somebody else")
     q = open_queue(segment_size=1 << 16)
@@ -450,8 +448,8 @@ def test_files_that_may_only_be_read_are_enough(open_queue: OpenQueue, spool: Pa
 
 
 @pytest.mark.crash
-def test_a_reading_under_load_is_whole(open_queue: OpenQueue, spool: Path) -> None:
-    """Producers and a consumer that run and are killed: the histogram adds up, nothing is < 0."""
+def test_readings_are_consistent_under_load(open_queue: OpenQueue, spool: Path) -> None:
+    """While members run and are killed, the histogram adds up and no value is negative."""
     q = open_queue(segment_size=1 << 16, capacity=1000)
     children = []
     for number in range(3):
@@ -493,7 +491,7 @@ def test_a_reading_under_load_is_whole(open_queue: OpenQueue, spool: Path) -> No
 # ---- the table, the collector, promtool
 
 
-def test_the_table_is_complete_and_of_the_kinds_that_the_docstrings_say() -> None:
+def test_families_match_the_documented_stats_fields() -> None:
     kinds = documented_kinds()
     assert kinds.keys() == mpqueue.Stats.__annotations__.keys()
     fields = [family.field for family in metrics.FAMILIES]
@@ -508,19 +506,19 @@ def test_the_table_is_complete_and_of_the_kinds_that_the_docstrings_say() -> Non
     assert len({family.help for family in metrics.FAMILIES}) == len(metrics.FAMILIES)
 
 
-def test_the_collector_gives_the_same_and_registering_reads_nothing(
+def test_collector_matches_render_and_registers_without_reading(
     busy: mpqueue.Queue, spool: Path, tmp_path: Path
 ) -> None:
     registry = prometheus_client.CollectorRegistry()
-    told: list[str] = []
+    recorded: list[str] = []
     missing = tmp_path / "missing"
-    collector = metrics.Collector(spool, missing, report=lambda queue, _: told.append(queue))
+    collector = metrics.Collector(spool, missing, report=lambda queue, _: recorded.append(queue))
     registry.register(collector)
-    assert told == []
+    assert recorded == []
     with pytest.raises(ValueError, match="Duplicated"):
         registry.register(metrics.Collector(spool))
     text = prometheus_client.generate_latest(registry).decode()
-    assert told == [str(missing)]
+    assert recorded == [str(missing)]
     wanted = expected(busy.stats(), str(spool))
     wanted["mpqueue_up", (("queue", str(missing)),)] = 0
     close_to(scraped(text), wanted)
@@ -545,7 +543,7 @@ def promtool() -> str:
     return found
 
 
-def test_promtool_has_nothing_to_say(busy: mpqueue.Queue, spool: Path, promtool: str) -> None:
+def test_promtool_accepts_the_output(busy: mpqueue.Queue, spool: Path, promtool: str) -> None:
     text = metrics.render([spool, spool / "missing"])
     done = subprocess.run(
         [promtool, "check", "metrics"], input=text, capture_output=True, text=True

@@ -1,7 +1,4 @@
-"""Goal: one trace from put to ack across processes, and numbers that are those of the queue.
-
-Method: the OpenTelemetry SDK with in-memory exporters, providers of each test's own.
-"""
+"""Tests for trace propagation and metrics, using the OpenTelemetry SDK's in-memory exporters."""
 
 from __future__ import annotations
 
@@ -23,8 +20,8 @@ from conftest import OpenQueue, RunPython
 from mpqueue import metrics, otel
 
 
-class Told:
-    """Providers, and what was told to them."""
+class Recorder:
+    """Per-test providers that record spans and metrics in memory."""
 
     def __init__(self) -> None:
         self.exporter = InMemorySpanExporter()
@@ -34,13 +31,13 @@ class Told:
         self.meters = MeterProvider([self.reader])
 
     def spans(self) -> list[ReadableSpan]:
-        """Those that ended since the last time, in the order in which they ended."""
+        """Return the spans finished since the previous call, in order of completion."""
         found = list(self.exporter.get_finished_spans())
         self.exporter.clear()
         return found
 
     def points(self) -> dict[str, list[Any]]:
-        """Data points by metric name."""
+        """Return the data points, keyed by metric name."""
         data = self.reader.get_metrics_data()
         return {
             metric.name: list(metric.data.data_points)
@@ -51,11 +48,11 @@ class Told:
 
 
 @pytest.fixture
-def told() -> Iterator[Told]:
-    told = Told()
-    yield told
-    told.tracers.shutdown()
-    told.meters.shutdown()
+def recorded() -> Iterator[Recorder]:
+    recorded = Recorder()
+    yield recorded
+    recorded.tracers.shutdown()
+    recorded.meters.shutdown()
 
 
 @pytest.fixture
@@ -64,8 +61,8 @@ def q(open_queue: OpenQueue) -> mpqueue.Queue:
 
 
 @pytest.fixture
-def traced(q: mpqueue.Queue, told: Told) -> otel.Traced:
-    return otel.Traced(q, tracer_provider=told.tracers, meter_provider=told.meters)
+def traced(q: mpqueue.Queue, recorded: Recorder) -> otel.Traced:
+    return otel.Traced(q, tracer_provider=recorded.tracers, meter_provider=recorded.meters)
 
 
 def attributes(name: str, kind: str, path: Path, **more: object) -> dict[str, object]:
@@ -79,9 +76,9 @@ def attributes(name: str, kind: str, path: Path, **more: object) -> dict[str, ob
 
 
 def test_one_trace_from_put_to_ack(
-    traced: otel.Traced, q: mpqueue.Queue, spool: Path, told: Told
+    traced: otel.Traced, q: mpqueue.Queue, spool: Path, recorded: Recorder
 ) -> None:
-    with told.tracers.get_tracer("test").start_as_current_span("request") as request:
+    with recorded.tracers.get_tracer("test").start_as_current_span("request") as request:
         seq = traced.put(b"hello", headers={"own": "header"})
     assert seq == 1
     with q.consumer() as c:
@@ -90,11 +87,11 @@ def test_one_trace_from_put_to_ack(
         assert item.headers["own"] == "header"
         with traced.process(item) as span:
             assert trace.get_current_span() is span
-            told.tracers.get_tracer("test").start_span("inside").end()
+            recorded.tracers.get_tracer("test").start_span("inside").end()
         assert item.settled
-        assert traced.reserve(c, timeout=0) is None  # makes no span
+        assert traced.reserve(c, timeout=0) is None  # A timeout records no span.
     assert len(q) == 0
-    send, _, receive, inside, settle, process = told.spans()
+    send, _, receive, inside, settle, process = recorded.spans()
     message = {"messaging__message__id": item.id, "messaging__message__body__size": 5}
     assert [
         (s.name, s.kind, dict(s.attributes or {})) for s in (send, receive, settle, process)
@@ -120,7 +117,7 @@ def test_one_trace_from_put_to_ack(
 
 
 def test_the_context_crosses_processes_and_survives_redelivery(
-    traced: otel.Traced, q: mpqueue.Queue, spool: Path, told: Told, run_python: RunPython
+    traced: otel.Traced, q: mpqueue.Queue, spool: Path, recorded: Recorder, run_python: RunPython
 ) -> None:
     code = """
         import sys
@@ -140,7 +137,7 @@ def test_the_context_crosses_processes_and_survives_redelivery(
             assert item.attempts == attempt
             with pytest.raises(RuntimeError, match="work"), traced.process(item):
                 raise RuntimeError("work failed")
-            *_, settle, process = told.spans()
+            *_, settle, process = recorded.spans()
             assert settle.context.trace_id == process.context.trace_id == number
             assert (settle.attributes or {})["messaging.operation.name"] == "nack"
             assert process.status.status_code is StatusCode.ERROR
@@ -150,17 +147,20 @@ def test_the_context_crosses_processes_and_survives_redelivery(
 
 
 def test_items_without_context_begin_a_trace(
-    traced: otel.Traced, q: mpqueue.Queue, told: Told
+    traced: otel.Traced, q: mpqueue.Queue, recorded: Recorder
 ) -> None:
     q.put_many([b"a", b"b"])
     q.put(b"c", headers={"traceparent": "nonsense"})
-    with q.consumer() as c, told.tracers.get_tracer("test").start_as_current_span("loop") as loop:
+    with (
+        q.consumer() as c,
+        recorded.tracers.get_tracer("test").start_as_current_span("loop") as loop,
+    ):
         items = traced.reserve_many(c, 10)
         assert [item.body for item in items] == [b"a", b"b", b"c"]
         for item in items:
             with traced.process(item):
                 pass
-    spans = told.spans()
+    spans = recorded.spans()
     (receive,) = (span for span in spans if span.name.startswith("receive"))
     assert (receive.attributes or {})["messaging.batch.message_count"] == 3
     assert receive.links == ()
@@ -171,7 +171,9 @@ def test_items_without_context_begin_a_trace(
         assert [link.context for link in span.links] == [loop.get_span_context()]
 
 
-def test_what_fails_is_told_and_raised(traced: otel.Traced, q: mpqueue.Queue, told: Told) -> None:
+def test_errors_are_recorded_and_raised(
+    traced: otel.Traced, q: mpqueue.Queue, recorded: Recorder
+) -> None:
     q.put_many([b""] * 100)
     with pytest.raises(mpqueue.Full):
         traced.put(b"x", block=False)
@@ -191,7 +193,7 @@ def test_what_fails_is_told_and_raised(traced: otel.Traced, q: mpqueue.Queue, to
         traced.reserve(c)
     errors = [
         ((span.attributes or {}).get("error.type"), span.status.status_code)
-        for span in told.spans()
+        for span in recorded.spans()
     ]
     failed = StatusCode.ERROR
     assert errors == [
@@ -207,7 +209,7 @@ def test_what_fails_is_told_and_raised(traced: otel.Traced, q: mpqueue.Queue, to
 
 
 def test_an_item_that_is_settled_in_the_block_is_left_alone(
-    traced: otel.Traced, q: mpqueue.Queue, told: Told
+    traced: otel.Traced, q: mpqueue.Queue, recorded: Recorder
 ) -> None:
     q.put_many([b"a", b"b"])
     with q.consumer() as c:
@@ -217,11 +219,11 @@ def test_an_item_that_is_settled_in_the_block_is_left_alone(
             with traced.process(item):
                 act(item)
     assert len(q) == 1
-    names = [(span.attributes or {})["messaging.operation.name"] for span in told.spans()]
+    names = [(span.attributes or {})["messaging.operation.name"] for span in recorded.spans()]
     assert names == ["reserve", "ack", "process", "reserve", "process"]
 
 
-def test_messaging_metrics(traced: otel.Traced, q: mpqueue.Queue, told: Told) -> None:
+def test_messaging_metrics(traced: otel.Traced, q: mpqueue.Queue, recorded: Recorder) -> None:
     for _ in range(3):
         traced.put(b"x")
     with q.consumer() as c:
@@ -229,7 +231,7 @@ def test_messaging_metrics(traced: otel.Traced, q: mpqueue.Queue, told: Told) ->
             with traced.process(item):
                 pass
         traced.reserve(c).nack()  # type: ignore[union-attr]
-    points = told.points()
+    points = recorded.points()
     assert [point.value for point in points["messaging.client.sent.messages"]] == [3]
     assert [point.value for point in points["messaging.client.consumed.messages"]] == [3]
     calls: dict[str, int] = {}
@@ -242,8 +244,8 @@ def test_messaging_metrics(traced: otel.Traced, q: mpqueue.Queue, told: Told) ->
     assert work.count == 2
 
 
-def test_observed_numbers_are_those_of_stats(
-    q: mpqueue.Queue, spool: Path, told: Told, monkeypatch: pytest.MonkeyPatch
+def test_observed_values_match_stats(
+    q: mpqueue.Queue, spool: Path, recorded: Recorder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reads: list[object] = []
     read = metrics.read
@@ -251,11 +253,11 @@ def test_observed_numbers_are_those_of_stats(
     missing = spool.parent / "missing"
     failed: list[str] = []
     otel.observe(
-        spool, missing, meter_provider=told.meters, report=lambda queue, _: failed.append(queue)
+        spool, missing, meter_provider=recorded.meters, report=lambda queue, _: failed.append(queue)
     )
     for turn in (1, 2, 3):
         q.put(b"x")
-        points = told.points()
+        points = recorded.points()
         stats = q.stats()
         assert len(reads) == 2 * turn, "one reading of each queue for a collection"
         assert failed == [str(missing)] * turn
@@ -276,17 +278,17 @@ def test_observed_numbers_are_those_of_stats(
         wanted["mpqueue.sync_duration.sum"] = {str(spool): histogram.sum}
         assert values == wanted
     with pytest.raises(ValueError, match="at least one queue"):
-        otel.observe(meter_provider=told.meters)
+        otel.observe(meter_provider=recorded.meters)
 
 
-def test_a_name_instead_of_the_path(q: mpqueue.Queue, told: Told) -> None:
-    otel.Traced(q, name="orders", tracer_provider=told.tracers).put(b"text")
-    (span,) = told.spans()
+def test_custom_queue_name(q: mpqueue.Queue, recorded: Recorder) -> None:
+    otel.Traced(q, name="orders", tracer_provider=recorded.tracers).put(b"text")
+    (span,) = recorded.spans()
     assert span.name == "send orders"
     assert (span.attributes or {})["messaging.destination.name"] == "orders"
 
 
-def test_without_an_sdk_it_is_the_queue_alone(spool: Path, run_python: RunPython) -> None:
+def test_wrapper_works_without_an_sdk(spool: Path, run_python: RunPython) -> None:
     run_python(
         """
         import sys
@@ -322,7 +324,7 @@ def test_the_missing_extra_is_named(run_python: RunPython) -> None:
     )
 
 
-def test_the_page_names_everything_public() -> None:
+def test_every_public_name_is_documented() -> None:
     page = (Path(__file__).resolve().parents[3] / "docs/howto/metrics.md").read_text()
     calls = [name for name in vars(otel.Traced) if not name.startswith("_") and name != "queue"]
     assert [name for name in [*otel.__all__, *calls] if f"{name}" not in page] == []

@@ -41,7 +41,7 @@ def once(*words: object, code: int = 0) -> dict[str, Any]:
     return dict(json.loads(line))
 
 
-def test_once_as_json_is_what_stats_says(open_queue: OpenQueue, spool: Path) -> None:
+def test_json_report_matches_stats(open_queue: OpenQueue, spool: Path) -> None:
     q = open_queue(segment_size=1 << 16, ack_linger=1000.0)
     q.put_many([b"x" * 1000] * 200, atomic=False)
     with q.consumer() as c:
@@ -67,7 +67,7 @@ def test_once_as_json_is_what_stats_says(open_queue: OpenQueue, spool: Path) -> 
     assert queue["max_segments"] == 64
 
 
-def test_rates_are_what_happened_in_the_time(open_queue: OpenQueue, spool: Path) -> None:
+def test_rates_match_the_operations_between_snapshots(open_queue: OpenQueue, spool: Path) -> None:
     q = open_queue(capacity=50)
     before = sampling.try_snapshot(str(spool))
     q.put_many([b"x" * 100] * 50)
@@ -96,7 +96,7 @@ def test_rates_are_what_happened_in_the_time(open_queue: OpenQueue, spool: Path)
     assert changed.flushes is not None
     assert changed.flushes.count == new.count - old.count
     assert list(changed.puts.values()) == [25]
-    again = sampling.change(now, before._replace(at=now.at + 1))  # destroyed and made anew
+    again = sampling.change(now, before._replace(at=now.at + 1))  # The counters were reset.
     assert set(again.rates.values()) == {0}
 
 
@@ -126,7 +126,7 @@ def test_the_map_has_a_cell_for_each_segment(open_queue: OpenQueue, spool: Path)
         return str(found).replace(".", "")
 
     for _ in range(20):
-        q.put(b"x" * 10000)  # 4 a segment
+        q.put(b"x" * 10000)  # Four items fit in a segment.
     before = cells()
     assert re.fullmatch(r"####wp?", before)
     with q.consumer() as c:
@@ -141,7 +141,7 @@ def test_the_map_has_a_cell_for_each_segment(open_queue: OpenQueue, spool: Path)
 
 
 @pytest.mark.crash
-def test_the_dead_are_shown_as_dead(open_queue: OpenQueue, spool: Path) -> None:
+def test_killed_members_are_shown_as_dead(open_queue: OpenQueue, spool: Path) -> None:
     q = open_queue()
     pid = os.fork()
     if pid == 0:
@@ -160,7 +160,7 @@ def test_the_dead_are_shown_as_dead(open_queue: OpenQueue, spool: Path) -> None:
     assert " dead " in line
 
 
-def test_what_cannot_be_read_is_told_in_its_place(
+def test_errors_are_reported_per_queue(
     open_queue: OpenQueue, spool: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     open_queue()
@@ -173,7 +173,7 @@ def test_what_cannot_be_read_is_told_in_its_place(
     assert once(spool)["queues"] == [{"queue": str(spool), "error": None, "live": False}]
 
 
-def test_lines_fit_and_names_cannot_steer_the_terminal(open_queue: OpenQueue, spool: Path) -> None:
+def test_lines_fit_and_escape_sequences_are_removed(open_queue: OpenQueue, spool: Path) -> None:
     q = open_queue(max_segments=8000, segment_size=1 << 16)
     q.put_many([b"x" * 30000] * 20, atomic=False)
     q.seal()
@@ -188,16 +188,14 @@ def test_lines_fit_and_names_cannot_steer_the_terminal(open_queue: OpenQueue, sp
         assert all(line.isascii() and (line.isprintable() or not line) for line in lines)
 
 
-def test_the_depth_so_far_is_drawn_between_its_least_and_its_most(
-    open_queue: OpenQueue, spool: Path
-) -> None:
+def test_depth_sparkline_is_scaled_to_its_range(open_queue: OpenQueue, spool: Path) -> None:
     open_queue()
     now = sampling.try_snapshot(str(spool))
     changed = sampling.change(now, now)._replace(depths=(2_000, 2_000, 2_004, 2_009))
     (line,) = (line for line in top_screen.report([changed]) if line.startswith("    depth "))
     assert line == "    depth  ..+@  2,000 to 2,009"
     lines = top_screen.report([changed], columns=37)
-    assert "    depth  :@  2,004 to 2,009" in lines, "the newest, as far as there is room"
+    assert "    depth  :@  2,004 to 2,009" in lines, "only the newest samples fit"
 
 
 def test_top_and_stats_show_delayed_items_and_current_dead_letters(
@@ -227,7 +225,7 @@ def test_top_and_stats_show_delayed_items_and_current_dead_letters(
 # ---- on a pipe
 
 
-def test_on_a_pipe_there_is_one_report_after_another(open_queue: OpenQueue, spool: Path) -> None:
+def test_reports_repeat_on_a_pipe(open_queue: OpenQueue, spool: Path) -> None:
     open_queue().put(b"x")
     with subprocess.Popen(
         [*MPQUEUE, spool, "--interval", "1ms"], stdout=subprocess.PIPE, stderr=subprocess.PIPE
@@ -246,14 +244,14 @@ def test_on_a_pipe_there_is_one_report_after_another(open_queue: OpenQueue, spoo
 
 
 @pytest.mark.parametrize("words", [["--interval", "0"], ["--interval", "x"], []])
-def test_what_cannot_be_is_refused(words: list[str]) -> None:
+def test_invalid_arguments_are_rejected(words: list[str]) -> None:
     env = {k: v for k, v in os.environ.items() if not k.startswith("MPQUEUE_")}
     paths = ["spool"] if words else []
     done = subprocess.run([*MPQUEUE, *paths, *words], capture_output=True, env=env)
     assert done.returncode == exit_codes.USAGE
 
 
-def test_looking_changes_nothing(open_queue: OpenQueue, spool: Path) -> None:
+def test_top_does_not_modify_the_queue(open_queue: OpenQueue, spool: Path) -> None:
     q = open_queue()
     q.put(b"x")
     before = {file.name: file.stat().st_mtime_ns for file in spool.iterdir()}, q.members()
@@ -269,7 +267,7 @@ def test_looking_changes_nothing(open_queue: OpenQueue, spool: Path) -> None:
 
 
 class Terminal:
-    """The program on a pseudo-terminal."""
+    """Runs `mpqueue top` on a pseudo-terminal."""
 
     def __init__(self, spool: Path, columns: int, rows: int, kind: str = "xterm") -> None:
         self.master, self.slave = pty.openpty()
@@ -289,22 +287,22 @@ class Terminal:
         fcntl.ioctl(self.slave, termios.TIOCSWINSZ, struct.pack("HHHH", rows, columns, 0, 0))
 
     def until(self, pattern: bytes) -> bytes:
-        """Everything up to the pattern, and no more of what came."""
+        """Consume and return the output up to the end of the first match."""
         while (found := re.search(pattern, self.seen, re.DOTALL)) is None:
             self.seen += os.read(self.master, 4096)
         before, self.seen = self.seen[: found.end()], self.seen[found.end() :]
         return before
 
     def screen(self) -> list[str]:
-        """The next one that is drawn, line by line, without colours."""
+        """Return the lines of the next redraw, without color codes."""
         text = self.until(rb"\x1b\[H.+?\x1b\[H").split(b"\x1b[H")[-2].decode()
         lines = [re.sub(r"\x1b\[[0-9;]*m", "", line) for line in text.split("\r\n")]
-        # What is erased behind a line that fills its row takes the last character along.
+        # Lines must be erased first, or a full-width line would lose its last character.
         assert all(re.match(r"\x1b\[[KJ][^\x1b]*$", line) for line in lines)
         return [line[3:] for line in lines]
 
     def ended(self, code: int) -> None:
-        """It has given the terminal back as it was."""
+        """Check that the process exited with `code` and restored the terminal."""
         self.until(re.escape(LEAVE))
         assert self.process.wait(60) == code
         assert termios.tcgetattr(self.slave) == self.mode
@@ -330,7 +328,7 @@ def terminal(open_queue: OpenQueue, spool: Path) -> Iterator[Callable[..., Termi
         os.close(found.slave)
 
 
-def test_it_draws_follows_the_size_and_ends_with_q(
+def test_display_redraws_on_resize_and_quits_on_q(
     terminal: Callable[[int, int], Terminal], spool: Path
 ) -> None:
     window = terminal(100, 30)
@@ -340,7 +338,7 @@ def test_it_draws_follows_the_size_and_ends_with_q(
     assert str(spool) in lines
     assert any("depth 1,234" in line for line in lines)
     assert not termios.tcgetattr(window.slave)[3] & termios.ICANON
-    window.screen()  # the first rates; the next ones come in an hour
+    window.screen()  # This is the last scheduled redraw for an hour.
     window.resize(40, 8)
     window.process.send_signal(signal.SIGWINCH)
     lines = window.screen()
@@ -351,8 +349,8 @@ def test_it_draws_follows_the_size_and_ends_with_q(
     window.ended(0)
 
 
-def test_a_terminal_that_does_not_know_its_size(terminal: Callable[..., Terminal]) -> None:
-    """It says 0 x 0, as that of a container without -t or of a serial line does."""
+def test_terminal_of_unknown_size(terminal: Callable[..., Terminal]) -> None:
+    """Serial lines and some containers report a size of 0 x 0."""
     window = terminal(0, 0)
     lines = window.screen()
     assert any("depth 1,234" in line for line in lines)
@@ -361,7 +359,7 @@ def test_a_terminal_that_does_not_know_its_size(terminal: Callable[..., Terminal
     window.ended(0)
 
 
-def test_a_terminal_that_draws_nothing_gets_plain_lines_of_its_width(
+def test_dumb_terminal_gets_plain_wrapped_text(
     terminal: Callable[..., Terminal],
 ) -> None:
     text = terminal(60, 20, "dumb").until(rb"members[^\n]*\n").decode()
@@ -371,7 +369,7 @@ def test_a_terminal_that_draws_nothing_gets_plain_lines_of_its_width(
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_signal_gives_the_terminal_back(
+def test_signal_restores_the_terminal(
     terminal: Callable[[int, int], Terminal], number: int
 ) -> None:
     window = terminal(80, 24)
@@ -380,7 +378,7 @@ def test_a_signal_gives_the_terminal_back(
     window.ended(128 + number)
 
 
-def test_ctrl_z_gives_the_terminal_back_until_it_goes_on(
+def test_ctrl_z_restores_the_terminal_while_suspended(
     terminal: Callable[[int, int], Terminal],
 ) -> None:
     window = terminal(80, 24)

@@ -97,7 +97,7 @@ def run(args: argparse.Namespace) -> int:
         try:
             if args.size > max_item:
                 raise exit_codes.UsageError(
-                    f"--size {args.size} exceeds the maximum item size (max_item) of {max_item} bytes"
+                    f"--size {args.size} exceeds the max_item limit of {max_item} bytes"
                 )
             result = _measure(path, Path(name), args)
             result["load_before"] = load

@@ -56,7 +56,7 @@ def sentences(result: dict[str, Any]) -> Iterator[str]:
         )
     if in_memory:
         yield (
-            f"{result['filesystem']} is stored in memory and does not survive a reboot. Pass a PATH "
+            f"{result['filesystem']} is stored in memory and is erased on reboot. Pass a PATH "
             "on the disk that your queue will use."
         )
         return
