@@ -148,6 +148,16 @@ def _advice(path: str) -> dict[str, tuple[str, str]]:
     return {entry.topic: (entry.level, entry.text) for entry in doctor.examine(path)}
 
 
+def test_doctor_does_not_blame_the_consumer_for_delayed_items(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    q = open_queue()
+    q.put(b"x", delay=3600)
+    monkeypatch.setattr(doctor, "_MAX_AGE_S", 0)
+    with q.consumer():
+        assert _advice(q.path)["consumer"][0] == "ok"
+
+
 def test_doctor_says_who_keeps_what_for_how_long(
     open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

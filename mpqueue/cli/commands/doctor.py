@@ -251,9 +251,13 @@ def _backlog(view: Inspection, report: Report) -> Iterator[Advice]:
     text = f"{count(counts.depth, 'unsettled item')} ({output.human_bytes(counts.backlog_bytes)})"
     capacity = view.options["capacity"]
     limit = view.options["max_bytes"]
-    oldest = next(view.items(), None) if counts.ready else None
-    age = 0.0 if oldest is None else max(0.0, time.time() - oldest.enqueued_at)
-    if oldest is not None:
+    now = read_stats(view)
+    if now is not None:  # Unlike a scan of the files, live statistics exclude delayed items.
+        age = now.oldest_ready_age_seconds
+    else:
+        oldest = next(view.items(), None) if counts.ready else None
+        age = 0.0 if oldest is None else max(0.0, time.time() - oldest.enqueued_at)
+    if age:
         text += f"; the oldest is {output.human_time(age)} old"
     full = (capacity and counts.depth >= 0.8 * capacity) or (
         limit and counts.backlog_bytes >= 0.8 * limit
@@ -269,7 +273,6 @@ def _backlog(view: Inspection, report: Report) -> Iterator[Advice]:
         yield Advice("warning", "consumer", text)
     for consumer in consumers:
         text = f"process {consumer.pid} ({consumer.command}) is the consumer"
-        now = read_stats(view)
         if now is not None:
             text += f" and has {count(now.reserved_items, 'item')} in flight"
         if age > _MAX_AGE_S:
