@@ -64,7 +64,14 @@ def reserve(
 
 def of_item(item: _native.Item[Any], dtype: DTypeLike | None) -> NDArray[Any]:
     """Item.array()."""
-    body = item.body
+    value = item.value  # Decoding also decrypts and authenticates the item.
+    if isinstance(value, numpy.ndarray):
+        if dtype is None:
+            view = value.view()
+            view.flags.writeable = False
+            return view
+        value = value.tobytes()
+    body = value if isinstance(value, (bytes, bytearray, memoryview)) else item.body
     if dtype is None:
         try:
             return _npy().decode(body)

@@ -79,6 +79,11 @@ class Consumer(_native.Consumer[T], Loops[T]):
 
         Arguments and waiting are as there; the batch is empty when nothing came in time.
         """
+        if self.queue._cipher is not None and self.queue._decode is not None:
+            raise TypeError(
+                "reserve_buffer() cannot decrypt or authenticate items; use reserve_many(), or "
+                "open the queue with raw=True to read the ciphertext"
+            )
         if n < 1 or (max_bytes is not None and max_bytes < 1):
             raise ValueError("reserve_buffer() wants n >= 1 and max_bytes >= 1")
         n, max_bytes = min(n, 2**63), min(max_bytes or 0, 2**63)
