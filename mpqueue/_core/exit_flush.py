@@ -13,6 +13,7 @@ from typing import Any
 from weakref import ref
 
 from mpqueue import _native
+from mpqueue._core import tasks
 from mpqueue._util import log
 from mpqueue.exceptions import MpqueueError, QueueRemoved
 
@@ -36,6 +37,7 @@ def _flush_all() -> None:
             pass  # A temporary directory is often deleted before the process exits.
         except (MpqueueError, OSError) as error:
             log.warn("the flush at exit failed: %s", error)
+    tasks.warn_at_exit()
 
 
 def _hook_multiprocessing() -> None:

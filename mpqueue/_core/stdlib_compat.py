@@ -113,7 +113,11 @@ class StdlibNames(Generic[T]):
     def task_done(self, value: T | EllipsisType = ...) -> None:
         """Report, from any thread, that an item returned by get() is finished.
 
-        The ack is as durable as `Item.ack()`. With `auto_ack=True`, this method does nothing.
+        The ack is as durable as `Item.ack()`. With `auto_ack=True`, the call only affects join().
+
+        A call in a `finally` block does not ack while SystemExit, KeyboardInterrupt or a
+        cancellation propagates. It counts for join() on this handle, and the item is delivered
+        again to the next consumer, or earlier if it blocks the queue or its lease expires.
 
         Args:
             value: The object that get() returned. Its item is acked immediately. If it is omitted
@@ -126,7 +130,9 @@ class StdlibNames(Generic[T]):
             Closed: The queue is closed.
         """
         if tasks := self._tasks.get(os.getpid()):
-            if not self._auto_ack:
+            if self._auto_ack:
+                tasks.count_done()
+            else:
                 tasks.done(value)
         elif self.closed:
             raise Closed(f"{self.path}: the queue is closed; call task_done() before close()")
@@ -145,9 +151,18 @@ class StdlibNames(Generic[T]):
         After `shutdown(immediate=True)`, only items that get() has returned are counted.
         """
         tasks = self._tasks.get(os.getpid())
-        if self._shut_at_once:
-            return tasks.delivered - tasks.finished if tasks else 0
-        return max(0, len(self) - (tasks.deferred if tasks else 0))
+        deferred = tasks.deferred if tasks and not self._shut_at_once else 0
+        return max(0, self._pending() - deferred)
+
+    def _pending(self) -> int:
+        """Return the number of items that join() has to wait for."""
+        queued = 0 if self._shut_at_once else len(self)
+        tasks = self._tasks.get(os.getpid())
+        if tasks is None or (self._auto_ack and not tasks.finished):
+            return queued
+        if self._auto_ack or self._shut_at_once:
+            return queued + tasks.delivered - tasks.finished
+        return max(0, queued - tasks.interrupted)
 
     def join(self, timeout: float | None = None) -> bool:
         """Block until every item is settled, in whatever process. False when the time is up.
@@ -157,7 +172,7 @@ class StdlibNames(Generic[T]):
         check_timeout(timeout)
         deadline = None if timeout is None else time.monotonic() + timeout
         pause = 0.001
-        while self.unfinished_tasks if self._shut_at_once else len(self):
+        while self._pending():
             if deadline is not None:
                 left = deadline - time.monotonic()
                 if left <= 0:

@@ -6,20 +6,29 @@ evidence either, because values are passed between threads and asyncio tasks sha
 Invariants:
     An item is acked only if the caller names it or every tracked item is finished.
     Until then, each task_done() call is counted as a deferred ack.
+    An item whose work may have been interrupted is not acked, although join() disregards it.
     Nothing here refers to the queue handle, so dropping the handle releases the consumer role.
 """
 
 from __future__ import annotations
 
+import atexit
 import math
+import os
+import sys
 import threading
 import time
+from contextlib import suppress
+from dataclasses import dataclass
 from threading import get_ident
 from typing import TYPE_CHECKING, Any
+from weakref import WeakSet
 
+from mpqueue._core.iteration import ack_on_read
 from mpqueue._model.stats import Stats
 from mpqueue._util import log
-from mpqueue.exceptions import Empty, Sealed, UnfinishedTasks
+from mpqueue._util.plural import count
+from mpqueue.exceptions import Empty, Sealed, StaleItem, UnfinishedTasks
 
 if TYPE_CHECKING:
     from mpqueue._core.stdlib_compat import StdlibNames
@@ -27,7 +36,7 @@ if TYPE_CHECKING:
 POLL_SECONDS = 0.1
 WARN_ITEMS = 1000
 STALL_WARN_SECONDS = 1.0
-STALL_ERROR_SECONDS = 30.0
+SLOW_WARN_SECONDS = 30.0
 # get() pauses once this many acks are deferred, or they have been deferred for this long.
 PAUSE_AFTER_ITEMS = 256
 PAUSE_AFTER_SECONDS = 2.0
@@ -35,6 +44,50 @@ PAUSE_SECONDS = 0.5
 PAUSE_MAX_SECONDS = 5.0
 
 TOO_MANY = "task_done() called too many times: no item from get() is unfinished in this process"
+
+
+_instances: WeakSet[Tasks] = WeakSet()
+
+
+@atexit.register
+def warn_at_exit() -> None:
+    """Report the unacked items of handles that were never closed."""
+    for tasks in list(_instances):
+        tasks.warn_unacked()
+
+
+def _is_interruption(error: BaseException, step: int) -> bool:
+    """Count a get() (+1) or task_done() (-1) made while `error` is being handled.
+
+    Return whether the call belongs to work that was cut short by an exit or a cancellation. This
+    excludes a handler that gets and finishes items itself, for example to drain the queue.
+    """
+    if isinstance(error, Exception):
+        return False
+    balance: int = vars(error).get("_mpqueue_gets", 0) + step
+    vars(error)["_mpqueue_gets"] = max(balance, 0)
+    return balance < 0
+
+
+@dataclass(slots=True, eq=False)
+class _Delivery:
+    item: Any
+    thread: int  # The thread that called get().
+
+
+def _choose(same: list[_Delivery]) -> _Delivery:
+    """Choose among deliveries of one object, preferring the caller's own and then a current one."""
+    candidates = [each for each in same if each.thread == get_ident()] or same
+    chosen = min(candidates, key=lambda each: each.item.settled)
+    # The callers are indistinguishable, so none may get StaleItem for an item that is acked now.
+    for each in candidates:
+        if each.item.seq == chosen.item.seq:
+            each.item = chosen.item
+    return chosen
+
+
+def _out_of_space(queue: StdlibNames[Any]) -> bool:
+    return queue.full() or queue._producer_blocked()
 
 
 class Tasks:
@@ -46,26 +99,51 @@ class Tasks:
         self.delivered = 0
         self.finished = 0
         self.deferred = 0
+        self._path = consumer.queue.path
+        self._pid = os.getpid()
         self._limit = limit
         self._lease = lease_timeout or math.inf
         self._lock = threading.RLock()  # Reentrant for signal handlers.
         self._balanced = threading.Condition(self._lock)
         # An item keeps its value alive, so an id is not reused while it is a key here.
-        self._by_value: dict[int, list[Any]] = {}
+        self._by_value: dict[int, list[_Delivery]] = {}
         self._latest: dict[int, Any] = {}  # The most recent delivery of each seq.
         self._count = 0
+        self._interrupted: dict[int, Any] = {}  # Items that stay in flight unacked, by seq.
+        self._deferred_interrupted = False  # Whether a deferred call reported interrupted work.
         self._workers: set[int] = set()  # Threads that got an item and are not in get() now.
-        self._handed_off = False
+        self._handed_off = False  # Whether items are finished by threads that did not get them.
         self._deferred_at = 0.0
         self._pause_scale = 1
         self._pause_until = 0.0
         self._stall: tuple[int, float] | None = None  # Progress so far, and the start time.
         self._warned = False
+        _instances.add(self)
 
     def __del__(self) -> None:
         # Close first: otherwise each item would be nacked and reported as dropped.
-        if not self.consumer.closed:
-            self.consumer.close()
+        try:
+            if not self.consumer.closed:
+                self.consumer.close()
+        except ReferenceError:  # The StoreQueue was collected first.
+            self.consumer.closed = True
+        self.warn_unacked()
+
+    def warn_unacked(self) -> None:
+        """Warn about items that will be redelivered, unless an exception is being handled."""
+        unacked = self._count + len(self._interrupted)
+        if unacked and self._pid == os.getpid() and sys.exception() is None:
+            self._pid = 0  # Warn only once.
+            log.warn_caller(
+                f"{self._path}: closed with {count(unacked, 'unacked item')} from get(), which "
+                "the next consumer will receive again. Call task_done() for every finished item, "
+                "including a sentinel that stops a worker, or open the queue with auto_ack=True"
+            )
+
+    @property
+    def interrupted(self) -> int:
+        """The number of items that are in flight only because their work was interrupted."""
+        return sum(not item.settled for item in self._interrupted.copy().values())
 
     def get(self, queue: StdlibNames[Any], timeout: float | None) -> Any:
         """Reserve an item and return its value."""
@@ -75,44 +153,66 @@ class Tasks:
         if self.deferred:
             self._pause_to_balance(queue, deadline)
         elif self._count >= WARN_ITEMS and not self.finished:
-            self._warn(queue, "task_done() has never been called")
+            self._warn("task_done() has never been called")
         item = None if self._count and self._at_limit() else self.consumer.reserve(0)
         if item is None:
             item = self._wait(queue, deadline)
         value = item.value
         if queue._auto_ack:
-            try:
-                item.ack()
-            except BaseException as error:
-                error.item = item  # type: ignore[attr-defined]  # It may be acked already.
-                raise
+            self._ack_in_get(item)
             return value
+        if (error := sys.exception()) is not None:
+            _is_interruption(error, +1)
         with self._lock:
             if self.deferred and item.seq in self._latest:
                 # Carrying on would redeliver finished items indefinitely.
                 item.release()
                 problem = f"the lease of item {item.seq} expired while acks were deferred"
-                raise UnfinishedTasks(self._explain(queue, problem))
+                raise UnfinishedTasks(self._explain(problem))
             self._count += 1
             self.delivered += 1
-            self._latest[item.seq] = item
-            self._by_value.setdefault(id(value), []).append(item)
+            self._latest[seq := item.seq] = item
+            self._interrupted.pop(seq, None)
+            self._by_value.setdefault(id(value), []).append(_Delivery(item, thread))
             self._workers.add(thread)
         return value
 
+    def _ack_in_get(self, item: Any) -> None:
+        with self._lock:  # Before the ack, so that join() cannot miss the item.
+            self.delivered += 1
+        try:
+            ack_on_read(item)
+        except BaseException:
+            with self._lock:
+                self.delivered -= 1
+            raise
+
+    def count_done(self) -> None:
+        """Count a task_done() call for an item that get() has already acked."""
+        with self._lock:
+            self.finished = min(self.finished + 1, self.delivered)
+
     def done(self, value: object) -> None:
-        """Record that `value` is finished, or some item if it is `...`, and ack what is certain."""
+        """Record that `value` (any item if it is `...`) is finished, and ack where that is safe."""
+        interrupted = (error := sys.exception()) is not None and _is_interruption(error, -1)
+        items = []
         with self._lock:
             if not self._count:
                 raise ValueError(TOO_MANY)
             if value is ...:
-                items = []
                 self.deferred += 1
+                self._deferred_interrupted |= interrupted
+            elif interrupted:
+                self._hold([self._remove(value)])
             else:
-                items = [self._remove(value)]
+                items.append(self._remove(value))
             if self.deferred == self._count:
-                for same in self._by_value.values():
-                    items += same
+                rest = [each.item for same in self._by_value.values() for each in same]
+                if self._deferred_interrupted:  # It is unknown which of them was interrupted.
+                    self._hold(rest)
+                else:
+                    items += rest
+                self._deferred_interrupted = False
                 self._by_value.clear()
                 self._latest.clear()
                 self._count = self.deferred = 0
@@ -120,10 +220,9 @@ class Tasks:
                 if self._pause_until:
                     self._pause_until = 0.0
                     self._balanced.notify_all()
-            elif value is ...:
-                if self.deferred == 1:
-                    self._deferred_at = time.monotonic()
-                self._handed_off |= get_ident() not in self._workers
+            elif value is ... and self.deferred == 1:
+                self._deferred_at = time.monotonic()
+            self._handed_off |= get_ident() not in self._workers
         try:
             if len(items) == 1:
                 items[0].ack()
@@ -133,6 +232,17 @@ class Tasks:
             with self._lock:  # After the ack, so that join() cannot return before it.
                 self.finished += 1
 
+    def _hold(self, items: list[Any]) -> None:
+        """Leave interrupted items in flight, because `queue.Queue` returns no item twice."""
+        self._interrupted.update((item.seq, item) for item in items if not item.settled)
+
+    def _retry_interrupted(self) -> None:
+        with self._lock:
+            items, self._interrupted = self._interrupted, {}
+        for item in items.values():
+            with suppress(StaleItem):
+                item.nack(reason="interrupted before task_done()")
+
     def _remove(self, value: object) -> Any:
         same = self._by_value.get(id(value))
         if same is None:
@@ -141,11 +251,11 @@ class Tasks:
                 "pass the object that get() returned, not a copy, and pass it only once"
             )
         # Items that share one object, such as None, are interchangeable unless a lease expired.
-        for item in same:
-            if self._latest.get(seq := item.seq) is item:
-                del self._latest[seq]
-                break
-        same.remove(item)
+        delivery = _choose(same) if len(same) > 1 and same[0].item.settled else same[0]
+        same.remove(delivery)
+        item = delivery.item
+        if self._latest.get(item.seq) is item:
+            del self._latest[item.seq]
         if not same:
             del self._by_value[id(value)]
         self._count -= 1
@@ -176,13 +286,13 @@ class Tasks:
             self._pause_until = 0.0
             self._pause_scale *= 2
         if scale >= 4:
-            self._warn(queue, "the get() and task_done() calls do not balance")
+            self._warn("the get() and task_done() calls do not balance")
 
     def _wait(self, queue: StdlibNames[Any], deadline: float) -> Any:
         """Wait for an item, watching for the end of the input and for a stall."""
         while True:
             left = deadline - time.monotonic()
-            if self._count or queue.is_shutdown:
+            if self._count or self._interrupted or queue.is_shutdown:
                 stats = queue.stats()
                 if queue.is_shutdown or stats.sealed:
                     stats = queue.stats()  # The first snapshot may predate the last put.
@@ -190,9 +300,13 @@ class Tasks:
                     if queue._shut_at_once or stats.depth <= stats.reserved_items:
                         cause = "it is sealed" if stats.sealed else "this handle was shut down"
                         raise Sealed(f"{queue.path}: the queue has no more items because {cause}")
+                if self._interrupted and (stats.blocked_on_window or _out_of_space(queue)):
+                    self._retry_interrupted()
+                    if (item := self.consumer.reserve(0)) is not None:
+                        return item
                 self._check_stall(queue, stats, left)
             if left <= 0:
-                raise Empty(f"{queue.path}: nothing was ready in time")
+                raise Empty(f"{queue.path}: no item was ready in time")
             if self._at_limit() and not self.consumer.closed:
                 time.sleep(min(left, POLL_SECONDS))
             elif (item := self.consumer.reserve(min(left, POLL_SECONDS))) is not None:
@@ -204,9 +318,9 @@ class Tasks:
             self._check_stall(queue, queue.stats(), math.inf)
 
     def _check_stall(self, queue: StdlibNames[Any], stats: Stats, left: float) -> None:
-        """Warn, and later raise, if only an ack can let the caller continue."""
+        """Warn if only an ack can unblock the caller, and raise if no thread can provide one."""
         withheld = stats.ready_items and (stats.blocked_on_window or self._at_limit())
-        full = not stats.scheduled_items and (queue.full() or queue._producer_blocked())
+        full = not stats.scheduled_items and _out_of_space(queue)
         suspect = self._suspect()
         if not (self._count and (withheld or full)) or (self._lease < math.inf and not suspect):
             self._stall = None
@@ -214,19 +328,19 @@ class Tasks:
         now, progress, stall = time.monotonic(), self.delivered + self.finished, self._stall
         if stall is None or stall[0] != progress:
             stall = self._stall = progress, now
-        prolonged = now - stall[1] >= STALL_ERROR_SECONDS
+        prolonged = now - stall[1] >= SLOW_WARN_SECONDS
         noticeable = now - stall[1] >= STALL_WARN_SECONDS
         problem = "unacked items " + ("block further deliveries" if withheld else "fill the queue")
         if self._others_working():  # A slow worker is not an error.
             if prolonged and (withheld or self.deferred):
-                self._warn(queue, problem)
+                self._warn(problem)
             return
         if prolonged or (noticeable and suspect):
-            self._warn(queue, problem)
+            self._warn(problem)
         deadlocked = noticeable and left == math.inf and threading.active_count() == 1
         # Empty would be untrue while ready items are withheld.
-        if deadlocked or (prolonged and suspect) or (withheld and left <= 0):
-            raise UnfinishedTasks(self._explain(queue, problem))
+        if deadlocked or (withheld and left <= 0 and not self._handed_off):
+            raise UnfinishedTasks(self._explain(problem))
 
     def _suspect(self) -> bool:
         """Return whether some tracked items may be finished although they are not acked."""
@@ -239,14 +353,14 @@ class Tasks:
         others = self._workers - {get_ident()}
         return any(thread.ident in others for thread in threading.enumerate())
 
-    def _warn(self, queue: StdlibNames[Any], problem: str) -> None:
+    def _warn(self, problem: str) -> None:
         if not self._warned:
             self._warned = True
-            log.warn_caller(self._explain(queue, problem))
+            log.warn_caller(self._explain(problem))
 
-    def _explain(self, queue: StdlibNames[Any], problem: str) -> str:
+    def _explain(self, problem: str) -> str:
         return (
-            f"{queue.path}: {problem} (items from get() without task_done(): "
+            f"{self._path}: {problem} (items from get() without task_done(): "
             f"{self._count - self.deferred}, deferred acks: {self.deferred}). Call task_done() "
             "once for every get(), as task_done(value) if several items are in progress, or open "
             "the queue with auto_ack=True to ack in get()"

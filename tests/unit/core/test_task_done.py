@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import os
 import pickle
@@ -39,7 +40,7 @@ def opener(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Open]:
 @pytest.fixture
 def no_grace(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_tasks, "STALL_WARN_SECONDS", 0)
-    monkeypatch.setattr(_tasks, "STALL_ERROR_SECONDS", 0)
+    monkeypatch.setattr(_tasks, "SLOW_WARN_SECONDS", 0)
 
 
 def jobs(count: int) -> list[bytes]:
@@ -127,14 +128,17 @@ def test_a_producer_blocked_by_unacked_items_is_reported(opener: Open) -> None:
         q.put_many(jobs(2))
         first, _ = q.get(), q.get()
         producer.submit(q.put_many, jobs(2))
-        with pytest.warns(RuntimeWarning), pytest.raises(mpqueue.UnfinishedTasks, match=REMEDIES):
+        with pytest.raises(RuntimeWarning, match=REMEDIES):  # Warnings are errors in this suite.
             q.get(timeout=60)
         q.task_done(first)
         assert q.get() == b"job 0"
 
 
 @pytest.mark.usefixtures("no_grace")
-def test_a_put_blocked_by_its_own_thread_raises(opener: Open) -> None:
+def test_a_put_blocked_by_its_own_thread_raises(
+    opener: Open, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(threading, "active_count", lambda: 1)  # Disregard pytest's threads.
     with opener(capacity=1) as q:
         q.put(b"first")
         q.get()
@@ -234,3 +238,94 @@ def test_a_dropped_handle_releases_the_role(opener: Open, codec: Any) -> None:
         assert opener(codec=codec).dead.redrive() == 1
     finally:
         gc.enable()
+
+
+def interrupt(q: Any, kind: type[BaseException], value: Any = ...) -> None:
+    with pytest.raises(kind):
+        try:
+            raise kind
+        finally:
+            q.task_done(value)
+
+
+@pytest.mark.parametrize("named", [False, True])
+@pytest.mark.parametrize("kind", [SystemExit, KeyboardInterrupt, asyncio.CancelledError])
+def test_interrupted_work_counts_for_join_but_is_not_acked(
+    opener: Open, kind: Any, named: bool
+) -> None:
+    with opener() as q:
+        q.put_many(jobs(3))
+        first, _ = q.get(), q.get()
+        interrupt(q, kind, first if named else ...)
+        q.task_done()
+        assert not q.join(0)
+        interrupt(q, ValueError, q.get())  # An ordinary failure finishes the item.
+        assert q.join(0) and q.unfinished_tasks == 0
+    with opener(auto_ack=True) as q:
+        assert [q.get() for _ in range(len(q))] == jobs(1 if named else 2)
+
+
+def test_an_interrupt_handler_can_drain_the_queue(opener: Open) -> None:
+    with opener() as q:
+        q.put(b"job")
+        try:
+            raise KeyboardInterrupt
+        except KeyboardInterrupt:
+            q.task_done(q.get())
+        assert len(q) == 0
+
+
+def test_interrupted_work_is_redelivered_when_it_blocks_the_queue(opener: Open) -> None:
+    with opener(capacity=1) as q:
+        q.put(b"job")
+        interrupt(q, asyncio.CancelledError, q.get())
+        assert q.get_nowait() == b"job"
+        assert not q.join(0)
+        q.task_done()
+        assert len(q) == 0
+
+
+@pytest.mark.parametrize("end", ["q.close()", "pass"])
+@pytest.mark.parametrize("queue", ["Queue(sys.argv[1])", "StoreQueue(MemoryStore())"])
+def test_an_unacked_sentinel_is_reported_once(open_queue: OpenQueue, queue: str, end: str) -> None:
+    code = "import sys; from mpqueue import Queue; from mpqueue.stores import *; "
+    code += f"q = {queue}; q.put(b'stop'); q.get(); {end}"
+    command = [sys.executable, "-c", code, open_queue().path]
+    errors = subprocess.run(command, capture_output=True, timeout=60, check=True).stderr
+    assert errors.count(b"Warning") == errors.count(b"including a sentinel") == 1
+    assert b"Error" not in errors
+
+
+@pytest.mark.usefixtures("no_grace")
+def test_a_slow_job_in_an_executor_is_not_an_error(opener: Open) -> None:
+    with opener(capacity=2) as q, ThreadPoolExecutor(1) as worker:
+        q.put_many(jobs(2))
+        q.get(), q.get()
+        worker.submit(q.task_done).result()
+        with pytest.warns(RuntimeWarning, match=REMEDIES), pytest.raises(mpqueue.Empty):
+            q.get(timeout=0.01)
+
+
+@pytest.mark.parametrize("same_thread", [False, True])
+def test_a_redelivered_interned_value(opener: Open, same_thread: bool) -> None:
+    with opener(codec="json", lease_timeout=0.5) as q, ThreadPoolExecutor(1) as other:
+        q.put(1)
+        if same_thread:
+            q.get(), q.get()
+            q.task_done(1)
+        else:
+            other.submit(q.get).result(), q.get()
+            assert isinstance(other.submit(q.task_done, 1).exception(), mpqueue.StaleItem)
+        q.task_done(1)
+        assert len(q) == 0
+
+
+def test_join_with_auto_ack_waits_once_task_done_is_in_use(opener: Open) -> None:
+    with opener(auto_ack=True) as q:
+        q.put_many(jobs(2))
+        q.get(), q.get()
+        assert q.join(0)
+        q.task_done()
+        assert not q.join(0)
+        q.task_done()
+        assert q.join(0)
