@@ -1,38 +1,8 @@
-"""What can go wrong, as one tree::
+"""The exceptions that mpqueue raises. All of them are also available from `mpqueue`.
 
-    MpqueueError
-      Full (queue.Full)                  no room; transient; .reason
-      Empty (queue.Empty)                get() and get_nowait() found nothing in time
-      Closed (ValueError)                this handle was closed, or belongs to a parent process
-      Sealed (queue.ShutDown)            no more input; for a consumer: and drained
-      UnfinishedTasks (RuntimeError)     items from get() without task_done() block the queue
-      TooLarge (ValueError)              never fits, whatever the room
-      ConsumerBusy (BlockingIOError)     another process has the role; .pid
-      StaleItem                          settled through an earlier hand-out
-        ConsumerGone (Closed)            the item's consumer was closed, or is a parent process's
-      UnsettledItem (RuntimeError)       a loop left an item unsettled; it is still queued
-      OutOfRange (ValueError)            ack_up_to() beyond what was delivered
-      Corrupt                            damage was met and passed, once a loss; .segment .offset
-                                         .lost_items .lost_bytes
-      Poisoned (OSError)                 an earlier flush failed; .errno of it; latched for all
-        FlushFailed                      this call's own flush failed: outcome unknown
-      NoSpace (OSError)                  the disk is full; the queue is unchanged
-      NotAQueue                          no queue at this path, or another kind of directory
-      QueueRemoved (FileNotFoundError)   deleted or replaced under a live handle
-      FormatError                        newer or unreadable format; nothing was touched
-      OptionsMismatch (ValueError)       the stored options make it unsafe to continue
-      KeyMismatch                        the queue is encrypted, and its key is not at hand
-      UnsupportedFilesystem (OSError)    no coherent shared mappings there; .fstype
-      LockTimeout (TimeoutError)         the wait ended at the header lock; .pid holds it
-      QueueInUse (BlockingIOError)       destroy or repair needs the queue alone; .pid has it
-      CodecError (ValueError)            .item, with .id, could not be decoded; it is still reserved
-      InternalError                      a bug, or a kernel that broke a promise
-
-Errors of the operating system that belong to none of these (EACCES, EMFILE, EIO at open) are plain
-`OSError`. All of them pickle with their attributes, so they cross process pools. An exception of
-`put_many(atomic=False)` has `accepted`: how many items went in before it. What a signal handler
-raises out of a put (KeyboardInterrupt) gets that attribute when it is above 0: those items are in
-the queue, only the wait for the disk was interrupted. So does FlushFailed of a put.
+Each derives from MpqueueError, and most also derive from the matching standard exception. They can
+be pickled with their attributes, so they pass through process pools. Other operating system errors,
+such as EACCES and EMFILE, are raised as plain OSError.
 """
 
 from __future__ import annotations
@@ -81,37 +51,50 @@ __all__ = [
 
 
 class MpqueueError(Exception):
-    """Base of all exceptions of mpqueue."""
+    """Base class of all mpqueue exceptions.
+
+    Attributes:
+        accepted: The number of items that a failed put stored before the error. It is set by
+            `put_many(atomic=False)` and for FlushFailed. An exception from a signal handler, such
+            as KeyboardInterrupt, also gets this attribute if the interrupted put stored any items.
+    """
 
     accepted: int = 0
-    """Items of this put that went in all the same."""
 
 
 class _SystemError(MpqueueError, OSError):
-    """An OSError whose text is its message alone; `errno` is an attribute as ever."""
+    """An OSError whose string form omits the "[Errno N]" prefix."""
 
     def __str__(self) -> str:
         return str(self.args[1] if len(self.args) > 1 else super().__str__())
 
 
 class Full(MpqueueError, _queue.Full):
-    """No room in time; nothing was put. Try again when the consumer has acked."""
+    """The queue had no space before the timeout. Retry after the consumer has acked items.
+
+    Attributes:
+        reason: The limit that was reached. It is "capacity", "bytes" (`max_bytes`), "ring"
+            (`max_segments`), "scheduled" (too many delayed items) or "pinned" (the consumer is
+            relocating delayed items to free their segments).
+    """
 
     reason: str = "capacity"
-    """Which bound: "capacity", "bytes", "ring" (segments), "scheduled" (items that are due later)
-    or "pinned" (the consumer moves such items out of the way just now)."""
 
 
 class Empty(MpqueueError, _queue.Empty):
-    """Nothing was ready in time."""
+    """`get()` or `get_nowait()` found no ready item before the timeout."""
 
 
 class Closed(MpqueueError, ValueError):
-    """The handle was closed, or it is a consumer or batch of a parent process."""
+    """The handle is closed, or a forked child used its parent's consumer or batch."""
 
 
 class Sealed(MpqueueError, _ShutDown):
-    """The queue is sealed: no more puts; a consumer gets this once it is drained as well."""
+    """The queue is sealed, or the handle was shut down.
+
+    Puts raise this immediately. A consumer gets it once the queue is drained. From Python 3.13 on,
+    it is a subclass of `queue.ShutDown`.
+    """
 
 
 class UnfinishedTasks(MpqueueError, RuntimeError):
@@ -119,14 +102,21 @@ class UnfinishedTasks(MpqueueError, RuntimeError):
 
 
 class TooLarge(MpqueueError, ValueError):
-    """The item or batch can never fit; nothing was put."""
+    """The item or batch would not fit even in an empty queue, so it was not stored.
+
+    An item is limited by `max_item` and `max_bytes`. An atomic batch is also limited to 4,096
+    items, half a segment, and `capacity`.
+    """
 
 
 class ConsumerBusy(_SystemError, BlockingIOError):
-    """Another live process or handle has the consumer role."""
+    """Another process or handle holds the consumer role.
+
+    Attributes:
+        pid: The process ID of the holder, or -1 if it is unknown. It is for diagnostics only.
+    """
 
     pid: int = -1
-    """Who has it, for information only; -1 when unknown."""
 
 
 class StaleItem(MpqueueError):
@@ -134,8 +124,10 @@ class StaleItem(MpqueueError):
 
 
 class ConsumerGone(StaleItem, Closed):
-    """Of an item's calls: its consumer was closed, or belongs to a parent process. Nothing was
-    settled; the item of a closed consumer is ready again."""
+    """The item cannot be settled because its consumer is closed or belongs to the parent process.
+
+    If the consumer was closed, the item will be delivered again.
+    """
 
 
 class UnsettledItem(MpqueueError, RuntimeError):
@@ -143,29 +135,38 @@ class UnsettledItem(MpqueueError, RuntimeError):
 
 
 class OutOfRange(MpqueueError, ValueError):
-    """ack_up_to() beyond what was delivered; nothing was acked."""
+    """`ack_up_to()` was given a sequence number beyond the delivered items. Nothing was acked."""
 
 
 class Corrupt(MpqueueError):
-    """Damaged bytes were met, counted and passed. Reported once a loss; reserving goes on."""
+    """The consumer skipped corrupt data.
+
+    Each loss is counted and reported once, and the next reserve continues after it. If the consumer
+    has an `on_loss` callback, the exception is passed to the callback instead of being raised.
+
+    Attributes:
+        segment: The generation number of the affected segment file.
+        offset: The byte offset in that file at which the corruption starts.
+        lost_items: The number of items that are known to be lost.
+        lost_bytes: The number of bytes that were skipped.
+    """
 
     segment: int = 0
-    """Generation of the segment that holds the damage."""
     offset: int = 0
-    """Where it begins there, bytes."""
     lost_items: int = 0
-    """Items lost by it, as far as they are known."""
     lost_bytes: int = 0
-    """Bytes passed over."""
 
 
 class Poisoned(_SystemError):
-    """A flush failed earlier (`errno` says how). Puts and durable acks are refused in every
-    process until the queue is opened or repaired alone and its bytes are proved again."""
+    """An earlier flush failed with the error in `errno`.
+
+    Puts and durable acks fail in every process until the data has been verified again. To do so,
+    close the queue in all processes, and then open it or call `repair()`.
+    """
 
 
 class FlushFailed(Poisoned):
-    """This call's own flush failed: whether its items survive a power cut is unknown."""
+    """The flush of this call failed, so its items may or may not survive a power failure."""
 
 
 class NoSpace(_SystemError):
@@ -173,15 +174,19 @@ class NoSpace(_SystemError):
 
 
 class NotAQueue(MpqueueError):
-    """There is no queue at this path."""
+    """The path contains no queue, or unrelated files prevent creating one there."""
 
 
 class QueueRemoved(_SystemError, FileNotFoundError):
-    """The queue's files were deleted or replaced while this handle was open."""
+    """The queue's files were deleted or replaced while this handle was open.
+
+    Under the "sync" and "group" policies, the next put detects this. Under the other policies, the
+    next flush, durable ack or close does. Renaming the directory does not cause this error.
+    """
 
 
 class FormatError(MpqueueError):
-    """The files are of a newer format or damaged beyond opening; nothing was touched."""
+    """The files have a newer format or are too corrupt to open. They were not changed."""
 
 
 class OptionsMismatch(MpqueueError, ValueError):
@@ -189,41 +194,55 @@ class OptionsMismatch(MpqueueError, ValueError):
 
 
 class KeyMismatch(MpqueueError):
-    """The queue's items are encrypted, and no key or another one was given; nothing was touched."""
+    """The queue is encrypted, and the encryption key is missing or wrong. Nothing was changed."""
 
 
 class UnsupportedFilesystem(_SystemError):
-    """The filesystem has no coherent shared mappings. MPQUEUE_ALLOW_FILESYSTEM=type overrides."""
+    """The filesystem does not keep shared memory mappings coherent between processes.
+
+    To use it anyway, set the environment variable MPQUEUE_ALLOW_FILESYSTEM to its type.
+
+    Attributes:
+        fstype: The filesystem type, or "" if a feature test failed instead of the type check.
+    """
 
     fstype: str = ""
-    """Its type, as MPQUEUE_ALLOW_FILESYSTEM takes it; "" when only a property of it is missing."""
 
 
 class LockTimeout(_SystemError, TimeoutError):
-    """The call's time ended while it waited for the header lock; nothing changed.
+    """The timeout expired while another process held the header lock. Nothing was changed.
 
-    Also calls that do not wait for room give the lock's living owner 250 ms to go on.
+    Even a non-blocking call waits up to 250 ms for this lock, so the holder is probably stopped.
+
+    Attributes:
+        pid: The process ID of the holder, or -1 if it is unknown.
     """
 
     pid: int = -1
-    """Who holds the lock; -1 when unknown."""
 
 
 class QueueInUse(_SystemError, BlockingIOError):
-    """destroy() and repair() need the queue alone; nothing was removed or changed."""
+    """`destroy()` or `repair()` needs exclusive access, but the queue is open. It was not changed.
+
+    Attributes:
+        pid: The ID of one process that has the queue open, or -1 if it is unknown.
+    """
 
     pid: int = -1
-    """One of the processes that have it open; -1 when unknown."""
 
 
 class CodecError(MpqueueError, ValueError):
-    """An item's bytes could not be decoded. It is still reserved: ack() drops it, nack() gives it
-    back, and the consumer's skip() then passes it. `__cause__` is what the codec raised."""
+    """An item could not be decoded. The codec's exception is in `__cause__`.
+
+    The item is still in flight. Ack it to discard it, nack it to retry, or dead-letter it.
+
+    Attributes:
+        item: The item, or None if the exception was pickled.
+        id: The ID of the item.
+    """
 
     item: mpqueue.Item[Any] | None = None
-    """The item; None in another process, where it cannot be settled."""
     id: str = ""
-    """Its id."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         state = {name: value for name, value in self.__dict__.items() if name != "item"}
@@ -231,7 +250,7 @@ class CodecError(MpqueueError, ValueError):
 
 
 class InternalError(MpqueueError):
-    """A bug in mpqueue or a broken promise of the kernel; please report the message."""
+    """mpqueue has a bug, or the kernel behaved unexpectedly. Please report the message."""
 
 
 _DEFAULT_ERRNO = {
@@ -256,7 +275,7 @@ def _from_native(
     lost_bytes: int,
     accepted: int,
 ) -> BaseException:
-    """The exception for a status of the native half, which calls this."""
+    """Build the exception for an error status. The C extension calls this function."""
     if name == "ValueError":
         return ValueError(message)
     if name == "MemoryError":

@@ -1,6 +1,6 @@
-"""numpy records: rows of an array are items of equal length, and come back as one array.
+"""Put the rows of a numpy array as items of equal length, and reserve them as one array.
 
-Arrays of any shape, each an item with its dtype and shape, are the business of the codec "numpy".
+To store an entire array as one item, with its dtype and shape, use the "numpy" codec instead.
 """
 
 from __future__ import annotations
@@ -27,14 +27,16 @@ def put(
     timeout: float | None,
     delay: float | None,
 ) -> range | list[range]:
-    """Queue.put_array()."""
+    """Implement Queue.put_array()."""
     _refuse_codec(queue, queue._encode)
     if not isinstance(array, numpy.ndarray) or isinstance(array, numpy.ma.MaskedArray):
-        raise TypeError(f"{type(array).__name__} is no plain array: use numpy.asarray() first")
+        raise TypeError(
+            f"{type(array).__name__} is not a plain numpy array; call numpy.asarray() first"
+        )
     if array.dtype.hasobject:
-        raise TypeError(f"dtype {array.dtype} holds objects: records are plain bytes")
+        raise TypeError(f"dtype {array.dtype} contains Python objects, which have no raw bytes")
     if not array.ndim:
-        raise ValueError("an array of no dimension has no rows: put(array.tobytes()) is one item")
+        raise ValueError("a 0-dimensional array has no rows; use put(array.tobytes())")
     if not len(array):
         return range(0) if atomic else []
     size = array.nbytes // len(array)
@@ -47,23 +49,23 @@ def put(
 def reserve(
     consumer: _native.Consumer[Any], n: int, dtype: DTypeLike, timeout: float | None
 ) -> ReservedArray:
-    """Consumer.reserve_array()."""
+    """Implement Consumer.reserve_array()."""
     queue = consumer.queue
     _refuse_codec(queue, queue._decode)
     kind = numpy.dtype(dtype)
     if kind.hasobject or not 0 < kind.itemsize < 2**32:
-        raise TypeError(f"dtype {kind} is none of records: it holds objects, or has no bytes")
+        raise TypeError(f"dtype {kind} must have a nonzero size and contain no Python objects")
     if n < 1:
-        raise ValueError("reserve_array() wants n >= 1")
+        raise ValueError(f"reserve_array() requires n >= 1, not {n}")
     found = consumer._reserve_run(ReservedArray, min(n, _ROWS_MAX), kind.itemsize, timeout)
-    row = numpy.empty(1, kind)  # numpy unfolds the dimensions of a dtype, however they are nested
+    row = numpy.empty(1, kind)  # numpy expands a nested dtype into dimensions.
     shape, strides = (len(found), *row.shape[1:]), (found._stride, *row.strides[1:])
     found.array = numpy.ndarray(shape, row.dtype, found._data, 0, strides)
     return found
 
 
 def of_item(item: _native.Item[Any], dtype: DTypeLike | None) -> NDArray[Any]:
-    """Item.array()."""
+    """Implement Item.array(). The C extension calls this function."""
     value = item.value  # Decoding also decrypts and authenticates the item.
     if isinstance(value, numpy.ndarray):
         if dtype is None:
@@ -77,16 +79,16 @@ def of_item(item: _native.Item[Any], dtype: DTypeLike | None) -> NDArray[Any]:
             return _npy().decode(body)
         except ValueError as error:
             raise ValueError(
-                f"item {item.seq} does not say what array it is ({error}): "
-                "name the dtype of its elements, item.array(dtype)"
+                f"item {item.seq} is not in the .npy format ({error}); "
+                "pass the element type, as in item.array(dtype)"
             ) from None
     kind = numpy.dtype(dtype)
     if kind.hasobject or not kind.itemsize:
-        raise TypeError(f"dtype {kind} is none of bytes: it holds objects, or has none")
+        raise TypeError(f"dtype {kind} must have a nonzero size and contain no Python objects")
     if len(body) % kind.itemsize:
         raise ValueError(
-            f"item {item.seq} has {len(body)} bytes: no whole number of elements of {kind}, "
-            f"which take {kind.itemsize}"
+            f"item {item.seq} has {len(body)} bytes, which is not a multiple of the size "
+            f"of {kind} ({kind.itemsize} bytes)"
         )
     array: NDArray[Any] = numpy.ndarray((len(body) // kind.itemsize,), kind, body)
     array.flags.writeable = False
@@ -101,6 +103,6 @@ def _npy() -> Numpy:
 def _refuse_codec(queue: _native.Queue[Any], hook: object) -> None:
     if hook is not None:
         raise TypeError(
-            "records are stored as they are, and this queue's codec is "
-            f"{queue._options()['codec']!r}: use put() and reserve(), or open it with raw=True"
+            "array rows are stored without encoding, but this queue's codec is "
+            f"{queue._options()['codec']!r}; use put() and reserve(), or open it with raw=True"
         )

@@ -1,12 +1,14 @@
-"""backup: a copy of a queue as it was at one moment, while producers and consumer go on.
+"""Copy a consistent snapshot of a queue while its producers and consumer keep running.
 
-The moment lies between two looks at `control`: first at what is acked, then at how far items reach.
-The segments in between are held by the lock that views of items hold: one that is given back before
-it was copied is unlinked, never written over. `control` itself is not copied, so that whoever opens
-the copy begins an epoch of its own, and no item put there has the id of one put here.
+A snapshot reads `control` twice, first for the acks and then for the end of the log. It locks the
+segments in between as a zero-copy view does, so the consumer may delete them but cannot reuse them.
+`control` is not copied. The copy therefore starts a new epoch when it is opened, and its new items
+never share an ID with items of the original.
 
-I1 the copy gets its name when all of it is on the disk. I2 `meta`, without which there is no queue,
-is its last file. I3 nothing in the queue changes.
+Invariants:
+    I1. The copy gets its final name only after all of it is on disk.
+    I2. `meta` is written last, so a partial copy cannot be opened as a queue.
+    I3. The contents of the original queue do not change.
 """
 
 from __future__ import annotations
@@ -38,9 +40,9 @@ from mpqueue.reader.segment import SEGMENT_NAME
 
 CHUNK = 1 << 20
 TRIES = 1000
-UNFINISHED = ".mpqueue-tmp"
-MAKING_META = "making-meta"
-FILES = ("meta", MAKING_META, "cursor", "keys", forward_state.NAME)
+STAGING_SUFFIX = ".mpqueue-tmp"
+TEMPORARY_META = "making-meta"
+FILES = ("meta", TEMPORARY_META, "cursor", "keys", forward_state.NAME)
 COUNTERS = (
     "recoveries",
     "delivered_items",
@@ -55,28 +57,28 @@ COUNTERS = (
 
 
 def create_backup(path: AnyPath, destination: AnyPath) -> Backup:
-    """See `mpqueue.backup`."""
+    """Implement `mpqueue.backup()`."""
     target = Path(os.path.abspath(os.fsdecode(destination)))
     if target.exists() and not (target.is_dir() and not any(target.iterdir())):
         raise FileExistsError(
-            errno.EEXIST, "something is there, and a backup makes its own directory", str(target)
+            errno.EEXIST, "the destination must be a new or empty directory", str(target)
         )
     with Queue(path, create=False, raw=True) as queue, contextlib.ExitStack() as stack:
         if target.resolve().is_relative_to(Path(queue.path).resolve()):
-            text = "it lies in the queue itself: name a place outside"
+            text = "the destination is inside the queue; choose a path outside it"
             raise FileExistsError(errno.EEXIST, text, str(target))
-        moment, letters = _hold(queue, stack)
-        with _unfinished(target) as directory:
+        snapshot, letters = _take_snapshots(queue, stack)
+        with _staging_directory(target) as directory:
             if letters is not None:
                 (directory / DIRECTORY).mkdir()
                 letters.write(directory / DIRECTORY, False)
-            moment.write(directory, True)
+            snapshot.write(directory, True)
             size = sum(file.stat().st_size for file in directory.rglob("*") if file.is_file())
-            _publish(directory, target, moment.owner)
+            _publish(directory, target, snapshot.owner)
             _sync(target.parent)
     return Backup(
         path=str(target),
-        items=moment.items,
+        items=snapshot.items,
         dead_letters=0 if letters is None else letters.items,
         disk_bytes=size,
     )
@@ -90,40 +92,41 @@ def _advance_watermark(queue: Queue) -> None:
             queue.flush()
 
 
-def _hold(queue: Queue, stack: contextlib.ExitStack) -> tuple[_Moment, _Moment | None]:
-    """The queue and its dead letters at one moment.
+def _take_snapshots(
+    queue: Queue, stack: contextlib.ExitStack
+) -> tuple[_Snapshot, _Snapshot | None]:
+    """Take snapshots of the queue and of its dead-letter queue, if it has one.
 
-    What moves from one to the other is put there before it is acked here. So all acks are read
-    first: then it is in the copy of at least one of them.
+    An item that moves between the two is put in the destination before it is acked in the source.
+    Reading the acks of both queues first ensures that the item is in at least one snapshot.
     """
-    moment = stack.enter_context(_Moment(Path(queue.path)))
+    snapshot = stack.enter_context(_Snapshot(Path(queue.path)))
     _advance_watermark(queue)
-    letters: _Moment | None = None
+    letters: _Snapshot | None = None
     for _ in range(TRIES):
-        moment.look()
+        snapshot.read_acks()
         if letters is None and queue.dead.queue is not None:
-            letters = stack.enter_context(_Moment(Path(queue.dead.path)))
+            letters = stack.enter_context(_Snapshot(Path(queue.dead.path)))
             _advance_watermark(queue.dead.queue)
         if letters is not None:
-            letters.look()
-        if moment.hold() and (letters is None or letters.hold()):
-            return moment, letters
-    raise InternalError(f"{queue.path}: its segments go faster than they can be opened: try again")
+            letters.read_acks()
+        if snapshot.lock_segments() and (letters is None or letters.lock_segments()):
+            return snapshot, letters
+    raise InternalError(f"{queue.path}: segments were reclaimed too fast to be copied; try again")
 
 
-class _Moment:
-    """One directory as it was between look() and hold()."""
+class _Snapshot:
+    """The state of one queue directory, as captured by read_acks() and then lock_segments()."""
 
     def __init__(self, directory: Path) -> None:
-        """Raises OSError."""
         self._directory = directory
         self._meta, _ = read_meta(directory)
-        self._files: dict[int, int] = {}  # descriptors by generation
+        self._files: dict[int, int] = {}  # The descriptor of each locked segment, by generation.
         self._control: Control
         self._end = self._claimed = 0
-        self._damaged = False
+        self._segments_missing = False
 
-    def __enter__(self) -> _Moment:
+    def __enter__(self) -> _Snapshot:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -132,43 +135,44 @@ class _Moment:
 
     @property
     def items(self) -> int:
-        """How many are in it."""
+        """The number of unsettled items in the snapshot."""
         return self._claimed - self._control.totals["settled_items"]
 
-    def look(self) -> None:
-        """What is acked from now on, is not acked in the copy. Raises OSError."""
+    def read_acks(self) -> None:
+        """Capture the acks. Items that are acked later remain unacked in the copy."""
         control = read_control(self._directory, self._meta)
-        if control is None or not control.current:  # though this process has it open
+        if control is None or not control.current:  # Unexpected while the queue is open.
             reason = "it is missing" if control is None else control.reason
             raise InternalError(f"{self._directory}: control cannot be read: {reason}")
         self._control = control
 
-    def hold(self) -> bool:
-        """What is put from now on, is not in the copy. Raises OSError.
+    def lock_segments(self) -> bool:
+        """Capture the end of the log and lock the segments. Later puts are not copied.
 
-        False: the consumer gave back what was not held yet, so look again. What is held stays so.
+        Return False if the consumer reclaimed a segment before it was locked. The caller must then
+        start again with read_acks(). Segments that are already locked stay locked.
         """
         self._end, self._claimed, _ = read_tail(self._directory)
         last, offset = layout.position_parts(self._end)
         oldest = int(self._control.values["oldest_generation"])
         floor, _ = layout.position_parts(self._control.consumer["floor_position"])
-        # Remembered keys may be in frames below the floor, and nowhere else.
+        # Some deduplication keys may exist only in frames below the ack floor.
         first = oldest if self._meta.options["key_window"] else max(floor, oldest)
         wanted = range(first, last + (offset >= layout.SEGMENT_FIRST))
         opened = {}
         for generation in wanted:
             if generation not in self._files:
-                descriptor = _open_held(self._directory / layout.segment_name(generation))
+                descriptor = _open_locked(self._directory / layout.segment_name(generation))
                 if descriptor is not None:
                     opened[generation] = descriptor
         _, _, freed = read_tail(self._directory)
         for generation, descriptor in opened.items():
-            if generation < freed:  # it may have been taken for reuse before it was locked
+            if generation < freed:  # The file may have been reused before it was locked.
                 os.close(descriptor)
             else:
                 self._files[generation] = descriptor
         missing = [generation for generation in wanted if generation not in self._files]
-        self._damaged = bool(missing)
+        self._segments_missing = bool(missing)
         return not missing or missing[0] >= freed
 
     # ---- writing
@@ -178,14 +182,14 @@ class _Moment:
         """The status of meta, whose owner and group the copy keeps."""
         return (self._directory / "meta").stat()
 
-    def write(self, target: Path, forwards: bool) -> None:
-        """Writes all files, each synced, `meta` last. forwards: it may. Raises OSError."""
+    def write(self, target: Path, with_forward_state: bool) -> None:
+        """Write and sync all files of the copy, with `meta` last."""
         os.chmod(target, self._directory.stat().st_mode & 0o7777)
         last, offset = layout.position_parts(self._end)
         for generation, descriptor in self._files.items():
             size = os.fstat(descriptor).st_size
             with self._file(target / layout.segment_name(generation)) as out:
-                os.posix_fallocate(out, 0, size)  # a hole could not be filled on a full disk
+                os.posix_fallocate(out, 0, size)  # A sparse file would fail later on a full disk.
                 _copy(descriptor, out, min(size, offset) if generation == last else size)
                 # These records may describe flushes of items that are not part of the copy.
                 for at in (layout.SEGMENT_WATERMARK_A, layout.SEGMENT_WATERMARK_B):
@@ -194,19 +198,19 @@ class _Moment:
         if self._meta.options["key_window"]:
             with self._file(target / "keys") as out:
                 _write(out, read_file(self._directory / "keys"))
-        if forwards:
+        if with_forward_state:
             with self._file(target / forward_state.NAME) as out:
                 _write(out, self._forwarded())
         with self._file(target / "cursor") as out:
             _write(out, 2 * self._cursor())
-        with self._file(target / MAKING_META) as out:
+        with self._file(target / TEMPORARY_META) as out:
             _write(out, 2 * self._newest_meta())
         _sync(target)
-        (target / MAKING_META).rename(target / "meta")
+        (target / TEMPORARY_META).rename(target / "meta")
         _sync(target)
 
     def _forwarded(self) -> bytes:
-        """What is known of its sink, so that the copy goes on there."""
+        """Return the forwarding state, which lets the copy resume at the same sink offset."""
         try:
             return read_file(self._directory / forward_state.NAME)
         except FileNotFoundError:
@@ -224,25 +228,27 @@ class _Moment:
             os.close(descriptor)
 
     def _newest_meta(self) -> bytes:
-        """The newest slot of the file, as marks must be above all that was copied; and a uuid of
-        its own, which whoever opens it first replaces."""
+        """Return the newest `meta` slot, with a new UUID that the first open replaces again.
+
+        The file is reread because its high-water marks must cover everything that was copied.
+        """
         data = read_file(self._directory / "meta", 2 * layout.PAGE)
         slots = (data[: layout.PAGE], data[layout.PAGE :])
-        whole = [slot for slot in slots if slot[-8:] == xxh64(slot[:-8], 0).to_bytes(8, "little")]
-        values = max(map(layout.META_SLOT.unpack, whole), key=itemgetter("number"))
-        lives = [*self._meta.lives, (self._meta.uuid, values["epoch"])]
-        lives = lives[-layout.MAX_PREVIOUS_UUIDS :]
+        intact = [slot for slot in slots if slot[-8:] == xxh64(slot[:-8], 0).to_bytes(8, "little")]
+        values = max(map(layout.META_SLOT.unpack, intact), key=itemgetter("number"))
+        previous = [*self._meta.lives, (self._meta.uuid, values["epoch"])]
+        previous = previous[-layout.MAX_PREVIOUS_UUIDS :]
         values["own_uuid"] = uuid4().bytes
-        values["previous_uuid_count"] = len(lives)
+        values["previous_uuid_count"] = len(previous)
         values["previous_uuids"] = b"".join(
             layout.PREVIOUS_UUID.pack({"uuid": bytes.fromhex(uuid), "epoch": epoch})
-            for uuid, epoch in lives
+            for uuid, epoch in previous
         )
         slot = layout.META_SLOT.pack(values)[:-8]
         return slot + xxh64(slot, 0).to_bytes(8, "little")
 
     def _cursor(self) -> bytes:
-        """A slot with the acks of this moment, as a consumer would have written it then."""
+        """Return the cursor slot that a consumer would have written for the captured acks."""
         control = self._control
         acks = Acks(control, None)
         window = int(self._meta.options["ack_window"])
@@ -265,9 +271,9 @@ class _Moment:
             "totals": layout.TOTALS.pack(control.totals),
             "attempts_count": len(attempts),
             "window": window,
-            # Only with this number would an opener count what is missing at the end, and acks that
-            # came in while the window was read would be missing, too.
-            "durable_items": self._claimed if self._damaged else 0,
+            # Recovery uses this count to report missing items as lost. Set it only if segments are
+            # missing, because items acked during the snapshot would also be reported.
+            "durable_items": self._claimed if self._segments_missing else 0,
         }
         head.update({name: values[name] for name in COUNTERS})
         entries = (layout.CURSOR_ATTEMPT.pack({"seq": s, "attempts": n}) for s, n in attempts)
@@ -281,8 +287,8 @@ class _Moment:
 # ---- files
 
 
-def _open_held(path: Path) -> int | None:
-    """A descriptor with the lock that views have, so that the file is not reused; None: no file."""
+def _open_locked(path: Path) -> int | None:
+    """Open a segment and lock it against reuse. Return None if it is gone or being reused."""
     try:
         descriptor = open_file(path)
     except FileNotFoundError:
@@ -290,19 +296,19 @@ def _open_held(path: Path) -> int | None:
     lock = struct.pack("hhqqi", fcntl.F_RDLCK, os.SEEK_SET, layout.BYTE_VIEWS, 1, 0)
     try:
         fcntl.fcntl(descriptor, fcntl.F_OFD_SETLK, lock + bytes(-len(lock) % 8))
-    except BlockingIOError:  # whoever reuses it has it
+    except BlockingIOError:  # Another process is reusing the file.
         os.close(descriptor)
         return None
     except BaseException:
         os.close(descriptor)
         raise
-    # As the reader does: read-ahead would make later flushes of a live segment write more.
+    # Read-ahead creates large page cache entries, which make flushes of a live segment write more.
     os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_RANDOM)
     return descriptor
 
 
 def _write(descriptor: int, data: bytes) -> None:
-    """All of it: on a disk that runs full, a write takes a part and tells of no error."""
+    """Write all of `data`. On a nearly full disk, write() can be partial without failing."""
     while data:
         data = data[os.write(descriptor, data) :]
 
@@ -314,14 +320,14 @@ def _copy(source: int, target: int, size: int) -> None:
 
 
 @contextlib.contextmanager
-def _unfinished(target: Path) -> Iterator[Path]:
-    """An empty directory beside the target; removed when the block raises."""
-    path = target.with_name(target.name + UNFINISHED)
+def _staging_directory(target: Path) -> Iterator[Path]:
+    """Create and lock an empty directory next to `target`, and remove it if the block raises."""
+    path = target.with_name(target.name + STAGING_SUFFIX)
     try:
         path.mkdir(0o700)
     except FileExistsError:
         if not _is_leftover(path):
-            text = "it is not what a backup of this user has left: move it away"
+            text = "the temporary path is not a partial backup of this user; move it away"
             raise FileExistsError(errno.EEXIST, text, str(path)) from None
     lock = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
     try:
@@ -329,7 +335,7 @@ def _unfinished(target: Path) -> Iterator[Path]:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             raise FileExistsError(
-                errno.EEXIST, "another backup to the same place is at work", str(path)
+                errno.EEXIST, "another backup to this destination is in progress", str(path)
             ) from None
         _clear(path)
         try:
@@ -358,7 +364,7 @@ def _publish(directory: Path, target: Path, owner: os.stat_result) -> None:
 
 
 def _is_leftover(path: Path) -> bool:
-    """A directory of this user with only what a backup writes: a queue has `control`, too."""
+    """Return whether `path` is a directory of this user that contains only a partial backup."""
     found = path.lstat()
     if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.geteuid():
         return False
@@ -371,7 +377,7 @@ def _is_leftover(path: Path) -> bool:
 
 
 def _clear(path: Path) -> None:
-    """Removes what a backup writes, and nothing else; `meta` first."""
+    """Delete only the files that a backup writes, starting with `meta`."""
     for name in FILES:
         (path / name).unlink(missing_ok=True)
     for file in list(path.iterdir()):

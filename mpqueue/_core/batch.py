@@ -1,4 +1,4 @@
-"""Batch: items that are put together."""
+"""Collect items and put them atomically."""
 
 from __future__ import annotations
 
@@ -22,10 +22,13 @@ __all__ = ["Batch"]
 
 
 class Batch(Generic[T]):
-    """Items to be put as one; made by `Queue.batch()`.
+    """A group of items that are put atomically. Create one with `Queue.batch()`.
 
-    commit() puts what was appended so far, as often as wanted; leaving `with` commits the rest.
-    One that is collected with items in it drops them, with a ResourceWarning.
+    Leaving a `with` block normally commits the batch, and an exception discards it. If a batch with
+    uncommitted items is garbage-collected, they are discarded with a ResourceWarning.
+
+    Attributes:
+        seqs: The result of the latest commit(), or None before the first one.
     """
 
     __module__ = "mpqueue"
@@ -37,7 +40,6 @@ class Batch(Generic[T]):
         self._entries: list[_Entry] = []
         self._pid = os.getpid()
         self.seqs: range | list[int] | None = None
-        """Seqs of the items of the newest commit, a list with keys; None before there was one."""
 
     @overload
     def append(
@@ -55,11 +57,19 @@ class Batch(Generic[T]):
     def append(
         self, item: Any, *, key: bytes | str | None = None, delay: float | None = None
     ) -> None:
-        """Add one item, encoded or copied now. TooLarge comes on commit. key: as in put(). delay:
-        seconds from the commit before which nobody gets it.
+        """Encode or copy an item and add it to the batch. Its size is checked on commit.
 
-        What the codec raises, and what put() raises for a key or a delay, adds nothing; caught
-        inside the block, the rest is put all the same.
+        If this call raises, the batch is unchanged and can still be committed.
+
+        Args:
+            item: A bytes-like object, or a value for the queue's codec.
+            key: A deduplication key, as for `Queue.put()`.
+            delay: The number of seconds after the commit before the item can be delivered.
+
+        Raises:
+            TypeError: The item or key has an unsupported type.
+            ValueError: The key or delay is invalid.
+            Closed: The batch belongs to the parent process.
         """
         self._check_process()
         encode = self._queue._encode
@@ -70,19 +80,20 @@ class Batch(Generic[T]):
         self._entries.append((body, key, delay))
 
     def commit(self) -> range | list[int]:
-        """Put what was appended since the last commit, all or nothing; returns the seqs.
+        """Put the appended items atomically, and empty the batch so that it can be reused.
 
-        The batch is empty then, and may be filled again. Without items: an empty range. With keys
-        a list: items that had been accepted before have the seqs of then.
+        Durability, limits and errors are those of `Queue.put_many()`. The items stay in the batch
+        for another attempt after Full, LockTimeout, NoSpace, Sealed, Closed, TypeError, or a
+        ValueError other than TooLarge. After any other error the batch is empty, and the error
+        states whether the items were put.
 
-        Raises what put_many() raises. Full, LockTimeout, NoSpace, Sealed, TypeError and ValueError
-        (Closed too, but not TooLarge) leave the items here for another commit(), or to be dropped
-        with a ResourceWarning; after any other error the batch is empty, and the error says whether
-        they were put.
+        Returns:
+            The sequence numbers as a range, or as a list if any item has a deduplication key. A
+            duplicate has the sequence number of the original item.
         """
         self._check_process()
         entries = self._entries[:]
-        del self._entries[: len(entries)]  # what another thread appends now stays
+        del self._entries[: len(entries)]  # Keep items that another thread has just appended.
         items = [body for body, _, _ in entries]
         keys = [key for _, key, _ in entries]
         delays = tuple(delay for _, _, delay in entries)
@@ -118,11 +129,11 @@ class Batch(Generic[T]):
             self._entries.clear()
 
     def __del__(self) -> None:
-        entries = getattr(self, "_entries", None)  # absent when __init__ raised
+        entries = getattr(self, "_entries", None)  # It is absent if __init__() raised.
         if entries and self._pid == os.getpid():
             warnings.warn(
                 f"{self._queue.path}: a batch was dropped without commit(): {len(entries)} "
-                "appended items were not put; use `with q.batch()` or call it",
+                "appended items were not put; use `with q.batch()` or call commit()",
                 ResourceWarning,
                 stacklevel=2,
                 source=self,
@@ -131,5 +142,5 @@ class Batch(Generic[T]):
     def _check_process(self) -> None:
         if self._pid != os.getpid():
             raise Closed(
-                f"{self._queue.path}: this batch belongs to the parent process; start one here"
+                f"{self._queue.path}: this batch belongs to the parent process; create a new batch"
             )

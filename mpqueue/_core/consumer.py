@@ -1,6 +1,6 @@
-"""Consumer: the role that takes items out, one process at a time, any number of threads in it.
+"""The Consumer class.
 
-The C extension reserves and settles items; `mpqueue._core.iteration` provides iteration.
+The C extension reserves and settles items, and `mpqueue._core.iteration` provides iteration.
 """
 
 from __future__ import annotations
@@ -25,23 +25,28 @@ __all__ = ["Consumer", "Item"]
 
 
 class Consumer(_native.Consumer[T], Loops[T]):
-    """The consumer role of a queue, held until close(), the end of `with`, or the process.
+    """Receives and settles the items of a queue. Create one with `Queue.consumer()`.
 
-    Iterating blocks for items until the queue is sealed and drained. It never acks: write
-    `for item in consumer: with item: ...`, or keep the item and ack it later from any thread.
+    A queue has one consumer at a time, which any number of threads may use. It holds the consumer
+    role until it is closed or its process exits. All unacked items are then delivered again, and
+    their deliveries count as attempts. Closing the consumer inside a `with item:` block therefore
+    makes the block raise Closed, unless the item was acked first.
 
-    Durability: an ack survives the consumer's death at once, and a power cut within `ack_linger`,
-    at flush(), checkpoint() and close(), or when `ack(durable=True)` returns (always under the
-    policy sync; never promised under none).
+    Iteration waits for items until the queue is sealed and drained. It never acks. Use `with
+    item:`, or keep the item and ack it later from any thread. Items are decoded on the first access
+    to `item.value`, which can raise CodecError.
 
-    After a crash of the consumer every item that was not acked is handed out again.
+    An ack survives a crash of the process immediately. It survives a power failure after
+    `ack_linger` seconds, or once flush(), checkpoint(), close() or `ack(durable=True)` returns.
+    Under the "sync" policy every ack is durable on return. The "none" policy gives no guarantee.
 
-    An item that the queue's codec cannot decode raises CodecError from `item.value`, not before. It
-    stays in the queue until it is acked or, once it is ready again, passed by skip().
+    Example:
+        ::
 
-    Closing gives back what is in hand; these hand-outs have counted as attempts. So a `with item:`
-    block that closes its own consumer raises Closed at its end: that item was not acked and comes
-    again. Ack it first.
+            with q.consumer() as consumer:
+                for item in consumer:
+                    with item:
+                        handle(item.value)
     """
 
     __module__ = "mpqueue"
@@ -57,14 +62,7 @@ class Consumer(_native.Consumer[T], Loops[T]):
         views: bool = False,
         on_loss: Callable[[Corrupt], object] | None = None,
     ) -> None:
-        """Take the role; use `queue.consumer()`.
-
-        wait: seconds to wait for a live holder to let go; None does not wait.
-        views: `item.body` is a read-only memoryview over the segment instead of bytes.
-        on_loss: called with each Corrupt instead of it being raised from reserve.
-
-        Raises ConsumerBusy while another live process or handle has the role.
-        """
+        """Take the consumer role. See `Queue.consumer()` for the arguments and errors."""
         super().__init__(queue, wait=wait, views=views, on_loss=on_loss)
 
     def reserve_buffer(
@@ -75,9 +73,23 @@ class Consumer(_native.Consumer[T], Loops[T]):
         linger: float = 0,
         timeout: float | None = None,
     ) -> ReservedBatch:
-        """reserve_many() without an object for each item: all bodies in one buffer.
+        """Reserve several items and copy their stored bodies into one buffer.
 
-        Arguments and waiting are as there; the batch is empty when nothing came in time.
+        Unlike reserve_many(), this creates no object per item and does not apply the codec. It
+        waits in the same way and can raise the same errors.
+
+        Args:
+            n: The maximum number of items.
+            max_bytes: The maximum total size of the bodies. Only the first item may exceed it.
+            linger: The number of seconds to wait for more items after the first one.
+            timeout: The number of seconds to wait for the first item, or None for no limit.
+
+        Returns:
+            The reserved items. The batch is empty if the timeout expired.
+
+        Raises:
+            TypeError: The queue is encrypted and was not opened with `raw=True`.
+            ValueError: `n` or `max_bytes` is less than 1.
         """
         if self.queue._cipher is not None and self.queue._decode is not None:
             raise TypeError(
@@ -85,46 +97,67 @@ class Consumer(_native.Consumer[T], Loops[T]):
                 "open the queue with raw=True to read the ciphertext"
             )
         if n < 1 or (max_bytes is not None and max_bytes < 1):
-            raise ValueError("reserve_buffer() wants n >= 1 and max_bytes >= 1")
+            raise ValueError(
+                f"reserve_buffer() requires n >= 1 and max_bytes >= 1; got {n=}, {max_bytes=}"
+            )
         n, max_bytes = min(n, 2**63), min(max_bytes or 0, 2**63)
         return self._reserve_buffer(ReservedBatch, n, max_bytes, linger, timeout)
 
     def reserve_array(
         self, n: int, dtype: DTypeLike, *, timeout: float | None = None
     ) -> ReservedArray:
-        """Up to n items of one length as one numpy array over the segment; nothing is copied.
+        """Reserve consecutive items of equal length as one numpy array, without copying them.
 
-        Each item is a record of that dtype, which may have a shape: `("f4", 16)` for rows of an
-        array. Every hash is verified. It ends early where the items do not go on one behind the
-        other: at the end of a segment, at a gap or an item that was settled before, and at one of
-        another length, which is a ValueError when it comes first. Waits up to `timeout` seconds for
-        the first, and for no more; empty when nothing came.
+        Every checksum is verified. The array ends early at the end of a segment, at a gap, at a
+        settled item, or at an item of a different length.
+
+        Args:
+            n: The maximum number of items.
+            dtype: The numpy type of one item. It may include a shape, as in `("f4", 16)`.
+            timeout: The number of seconds to wait for the first item, or None for no limit.
+
+        Returns:
+            The reserved items. The array is empty if the timeout expired.
+
+        Raises:
+            TypeError: The queue has a codec, or `dtype` contains objects or has a size of 0.
+            ValueError: The length of the first item does not match `dtype`, or `n` is less than 1.
         """
         from mpqueue._core import arrays
 
         return arrays.reserve(self, n, dtype, timeout)
 
     def park(self, item: Item[T]) -> None:
-        """Set an item in hand aside: on disk among the dead letters, then acked here.
+        """Move an item to the dead-letter queue until unpark() is called.
 
-        It costs the queue nothing there, and no sweep drops it. unpark() puts it back, with its id
-        and attempts. Raises what `Item.dead_letter()` raises; the item is still in hand then.
+        A parked item uses none of the queue's capacity, and sweeps do not delete it. Durability and
+        errors are those of `Item.dead_letter()`. After an error, the item is still in flight.
+
+        Args:
+            item: An item in flight.
         """
         if not isinstance(item, Item):
             raise TypeError(f"only an Item can be parked, not {type(item).__name__}")
         item.dead_letter(PARKED)
 
     def unpark(self, select: Select | None = None, *, timeout: float | None = 0) -> int:
-        """Put parked items back, at the end of the queue; returns how many.
+        """Move parked items to the end of the queue, keeping their IDs and attempt counts.
 
-        select, timeout and errors as for `queue.dead.redrive()`; None takes all.
+        Durability and errors are those of `DeadLetters.redrive()`.
+
+        Args:
+            select: The items to move, as for `DeadLetters.redrive()`, or None for all.
+            timeout: The number of seconds to wait for space, or None for no limit.
+
+        Returns:
+            The number of items moved.
         """
         return self.queue.dead.redrive(parked(select), timeout=timeout)
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(
             "a Consumer cannot be pickled: the role belongs to this process. Pickle the Queue and "
-            "call its consumer() in the process that is to consume"
+            "call its consumer() in the consuming process"
         )
 
     def __repr__(self) -> str:

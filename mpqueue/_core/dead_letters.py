@@ -1,10 +1,10 @@
-"""The dead letters of a queue: what was handed out too often, or was given up by hand.
+"""Read, redrive and delete dead letters: items that failed too often or were rejected.
 
-They are a queue of the same format in `dead/`, made at the first move. The native half moves, each
-letter durable there before it is acked here; here are the looks, the ways back and the sweep.
+The dead-letter queue is an ordinary queue in the `dead/` subdirectory. The C extension creates it
+on first use, and makes each dead letter durable before it acks the original item.
 
-Looking needs no role. Moving letters back, and dropping them, takes the consumer role of `dead/`
-for the time of the call, whoever consumes the queue itself.
+Reading needs no consumer role. Redriving and deleting hold the consumer role of `dead/` for the
+duration of the call, independently of the main queue's consumer.
 """
 
 from __future__ import annotations
@@ -38,72 +38,84 @@ T = TypeVar("T", default=bytes)
 __all__ = ["DeadLetter", "DeadLetters"]
 
 DIRECTORY = "dead"
-_TOGETHER = 256  # letters that one flush is for
-_WINDOW_STEP = 64  # the window moves by words of 32 seqs
+_BATCH_SIZE = 256  # The number of dead letters that share one flush.
+_WINDOW_MARGIN = 64  # The ack window advances in steps of 32, so its end is not always usable.
 PARKED = "parked"
-"""Reason of what was set aside by hand: it is not given up, so no sweep drops it."""
+"""The reason that marks a parked item. Sweeps do not delete such items."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class DeadLetter:
-    """What is known of an item that was given up."""
+    """An item in the dead-letter queue. All times are in seconds since the Unix epoch.
+
+    Attributes:
+        seq: The sequence number in the dead-letter queue.
+        id: The ID of the original item, in the form "uuid:epoch:seq". A redrive preserves it.
+        body: The stored bytes. Use `DeadLetters.value()` to decode them.
+        headers: The item's headers.
+        reason: "attempts" if `max_attempts` was reached, "parked" for a parked item, or the reason
+            that was passed to `Item.dead_letter()`.
+        attempts: The number of times that the item was delivered.
+        dead_at: The time at which the item was dead-lettered.
+        enqueued_at: The time of the original put, or None if it was not recorded.
+        first_failure: The first failure reason that the item's last consumer recorded, or None.
+        first_failed_at: The time of that first failure, or None.
+        last_failure: The most recent failure reason, or None.
+        last_failed_at: The time of the most recent failure, or None.
+    """
 
     __module__ = "mpqueue"
 
     seq: int
-    """Its number among the dead letters."""
     id: str
-    """uuid:epoch:seq of the item that it was, the same as before and after."""
     body: bytes
-    """The payload as it was stored."""
     headers: dict[str, str]
-    """Its headers."""
     reason: str
-    """"attempts" when max_attempts was reached, else what dead() was told."""
     attempts: int
-    """How often it was handed out."""
     dead_at: float
-    """Wall clock of the move, seconds."""
     enqueued_at: float | None
-    """Wall clock of the first put, seconds; None where nobody has noted it."""
     first_failure: str | None
-    """Text of the first failure that its last consumer saw, None when it saw none."""
     first_failed_at: float | None
-    """Wall clock of it, seconds."""
     last_failure: str | None
-    """Text of the newest failure."""
     last_failed_at: float | None
-    """Wall clock of it, seconds."""
 
 
 Select = Callable[[DeadLetter], bool] | Container[int | str] | Iterable[int | str]
 
 
 class DeadLetters(Generic[T]):
-    """The dead letters of a queue: `q.dead`. Usable while the queue is open.
+    """The dead letters of an open queue, available as `Queue.dead`.
 
-    A process that died while it moved an item may leave two letters with one id. redrive() puts one
-    of them back and drops the other.
+    This object supports len() and iteration. redrive(), drop(), purge() and sweep() affect only the
+    dead letters that exist when the call starts.
 
-    redrive(), drop(), purge() and sweep() concern the letters that are there when they begin. What
-    dies meanwhile stays, also an item that has just been put back and dies again.
+    A process that dies while it dead-letters an item can leave two dead letters with the same ID.
+    redrive() moves one of them back and deletes the other.
+
+    Attributes:
+        path: The directory of the dead-letter queue, which is created on first use.
+
+    Example:
+        ::
+
+            for letter in q.dead:
+                print(letter.id, letter.reason, letter.last_failure)
+            q.dead.redrive(lambda letter: letter.reason == "attempts")
     """
 
     __module__ = "mpqueue"
 
     def __init__(self, queue: mpqueue.Queue[T]) -> None:
-        """Use `queue.dead`."""
         refuse_again(self, "path")
         self._queue = queue
         self.path: str = os.path.join(queue.path, DIRECTORY)
-        """The directory, which is there from the first move on."""
 
     @property
     def queue(self) -> mpqueue.Queue[Any] | None:
-        """The queue that they are, opened; None when there never was one. Closed with its owner.
+        """A raw handle on the dead-letter queue, or None if that queue does not exist yet.
 
-        Its items are bytes as they are stored, whatever the codec. Options of it, `capacity` for
-        example, are set here. Raises what opening raises.
+        Use it to set options such as `capacity`. It is opened on first access, which can raise the
+        same errors as `Queue`, and is closed together with the main queue.
         """
         owner = self._queue
         if owner.closed:
@@ -118,20 +130,25 @@ class DeadLetters(Generic[T]):
         return owner._dead
 
     def __len__(self) -> int:
-        """How many there are."""
+        """Return the number of dead letters."""
         queue = self.queue
         return 0 if queue is None else len(queue)
 
     def __bool__(self) -> bool:
-        """True, as a queue is: ask for len()."""
+        """Return True, as `Queue` does. Use len() to test for dead letters."""
         return True
 
-    # ---- looking
+    # ---- reading
 
     def letters(self) -> Iterator[DeadLetter]:
-        """All of them, read from the files. Raises OSError, FormatError.
+        """Iterate over the dead letters without removing them.
 
-        Oldest first, but for those that made way for others: see redrive().
+        Yields:
+            Each dead letter, oldest first unless redrive() or drop() has reordered them.
+
+        Raises:
+            FormatError: The files have a newer format or are too corrupt to read.
+            OSError: A file could not be read.
         """
         from mpqueue import reader
 
@@ -144,13 +161,20 @@ class DeadLetters(Generic[T]):
         return self.letters()
 
     def peek(self) -> DeadLetter | None:
-        """The first one, None when there is none."""
+        """Return the first dead letter, or None if there is none."""
         return next(self.letters(), None)
 
     def value(self, letter: DeadLetter) -> T:
-        """What was put: its body, decoded with the codec of the queue.
+        """Decode a dead letter with the queue's codec.
 
-        CodecError when it cannot be; its `item` then has body, id and seq only.
+        Args:
+            letter: A dead letter of this queue.
+
+        Returns:
+            The value that was put.
+
+        Raises:
+            CodecError: The body cannot be decoded. `error.item` has only `body`, `id` and `seq`.
         """
         decode: Any = self._queue._decode
         if decode is None:
@@ -163,38 +187,68 @@ class DeadLetters(Generic[T]):
     def redrive(
         self, select: Select | None = None, *, limit: int | None = None, timeout: float | None = 0
     ) -> int:
-        """Put letters back into the queue, as the items that they were; returns how many.
+        """Move dead letters back to the end of the main queue.
 
-        select: a predicate, which sees every letter before the first one goes, or seqs and ids of
-        letters; None takes all. limit: takes at most so many, the first ones.
-        Each is put with its id, body and headers and without attempts, durably, and then acked
-        here: killed in between, both are there. A second letter with the id of one that goes back
-        is dropped. What is not selected stays as it was; where more than the `ack_window` of the
-        dead letters lie between one that stays and a selected one, it moves behind the others.
+        Each item keeps its ID, body and headers. Its attempt count is reset unless it was parked.
+        The item is durable in the main queue before its dead letter is deleted, so a crash can
+        leave it in both queues but cannot lose it.
 
-        Waits up to `timeout` seconds for room, then Full; what went back before stays there.
-        Raises ConsumerBusy while another process consumes or redrives the dead letters, ValueError
-        for a limit or timeout below 0, and as put().
+        Unselected dead letters are kept. Any that precede a selected one by more than the ack
+        window are moved to the end of the dead-letter queue.
+
+        Args:
+            select: A predicate, a collection of sequence numbers and IDs, or None for all dead
+                letters. The selection is made before anything is moved.
+            limit: The maximum number of dead letters to move, counted from the first.
+            timeout: The number of seconds to wait for space, or None for no limit.
+
+        Returns:
+            The number of items moved.
+
+        Raises:
+            Full: The main queue had no space. Items that were already moved stay there. The other
+                errors of `Queue.put()` are also possible.
+            ConsumerBusy: Another process is consuming or redriving the dead letters.
+            ValueError: `limit` or `timeout` is negative.
         """
         _check(timeout=timeout)
-        return self._each(select, limit, _Back(self._queue, timeout))
+        return self._process(select, limit, _RedriveTarget(self._queue, timeout))
 
     def drop(self, select: Select | None = None, *, limit: int | None = None) -> int:
-        """Remove letters for good; returns how many. select, limit and what stays: as redrive()."""
-        return self._each(select, limit, None)
+        """Delete dead letters permanently.
+
+        Args:
+            select: The dead letters to delete, as for redrive(), or None for all.
+            limit: The maximum number of dead letters to delete, counted from the first.
+
+        Returns:
+            The number of dead letters deleted.
+
+        Raises:
+            ConsumerBusy: Another process is consuming or redriving the dead letters.
+            ValueError: `limit` is negative.
+        """
+        return self._process(select, limit, None)
 
     def purge(self) -> int:
-        """Remove all of them for good; returns how many."""
+        """Delete all dead letters, including parked items, and return their number."""
         return self.drop()
 
     def sweep(self, *, older: float | None = None, keep: int | None = None) -> int:
-        """Drop what died more than `older` seconds ago, and all but the `keep` that died last;
-        returns how many.
+        """Delete old dead letters. Parked items are neither deleted nor counted.
 
-        Parked items stay, and do not count.
+        Without arguments, this applies the `dead_retain` option, as `Queue.checkpoint()` does.
 
-        older: the option dead_retain when it is None and `keep` too. `queue.checkpoint()` does this
-        when the queue has dead_retain. Raises ValueError for one below 0, and as drop().
+        Args:
+            older: Delete the items that were dead-lettered more than this many seconds ago.
+            keep: Delete all but this many of the most recent dead letters.
+
+        Returns:
+            The number of dead letters deleted.
+
+        Raises:
+            ConsumerBusy: Another process is consuming or redriving the dead letters.
+            ValueError: An argument is negative.
         """
         _check(older=older)
         _check_count(keep=keep)
@@ -202,74 +256,79 @@ class DeadLetters(Generic[T]):
             older = self._retain()
         dropped = 0
         if keep is not None:
-            # By a moment: what others drop meanwhile must not make newer ones take its place.
-            newest = nlargest(keep, (_moment(each) for each in self.letters() if _given_up(each)))
+            # Use a cutoff time, so that concurrent deletions cannot cause newer ones to be deleted.
+            newest = nlargest(
+                keep, (_age_order(each) for each in self.letters() if _sweepable(each))
+            )
             if len(newest) == keep:
                 first = newest[-1] if newest else (math.inf, 0)
-                dropped = self.drop(lambda letter: _given_up(letter) and _moment(letter) < first)
+                dropped = self.drop(
+                    lambda letter: _sweepable(letter) and _age_order(letter) < first
+                )
         if older is not None:
             before = time.time() - older
-            dropped += self.drop(lambda letter: _given_up(letter) and letter.dead_at < before)
+            dropped += self.drop(lambda letter: _sweepable(letter) and letter.dead_at < before)
         return dropped
 
     def _retain(self) -> float | None:
         return self._queue.options.dead_retain
 
     def _sweep_quietly(self) -> None:
-        """sweep(), whose failure is a WARNING."""
+        """Call sweep(), and log a failure instead of raising it."""
         try:
             if self._retain() is not None and len(self):
                 self.sweep()
         except Exception as error:
             log.warn("%s: old dead letters could not be dropped: %s", self.path, error)
 
-    def _each(self, select: Select | None, limit: int | None, back: _Back | None) -> int:
-        """Puts back, or drops, those of now: what went back may be here again before this ends."""
+    def _process(
+        self, select: Select | None, limit: int | None, target: _RedriveTarget | None
+    ) -> int:
+        """Redrive the selected dead letters to `target`, or delete them if it is None."""
         _check_count(limit=limit)
         queue = self.queue
         if queue is None:
             return 0
         with self._role(queue) as consumer:
             end, reach = self._bounds(queue)
-            most = sys.maxsize if limit is None else min(limit, sys.maxsize)
-            wanted = None if select is None else self._select(select, end, most)
-            work = _Round(consumer, queue, back)
+            maximum = sys.maxsize if limit is None else min(limit, sys.maxsize)
+            wanted = None if select is None else self._select(select, end, maximum)
+            work = _Pass(consumer, queue, target)
             try:
-                work.run(wanted, end, most, reach)
+                work.run(wanted, end, maximum, reach)
             finally:
                 work.leave()
             consumer.checkpoint()
         return work.done
 
-    def _select(self, select: Select, end: int, most: int) -> array[int]:
-        """Seqs of the first ones below `end` that are wanted, read from the files."""
+    def _select(self, select: Select, end: int, maximum: int) -> array[int]:
+        """Return the sequence numbers of the first `maximum` selected dead letters below `end`."""
         wanted = _predicate(select)
         found = (each.seq for each in self.letters() if each.seq < end and wanted(each))
-        return array("Q", islice(found, most))
+        return array("Q", islice(found, maximum))
 
     def _role(self, queue: Any) -> Any:
-        """The log has damaged letters; the others are concerned all the same."""
+        """Take the consumer role. Corrupt dead letters are logged and skipped."""
         return queue.consumer(views=True, on_loss=lambda loss: None)
 
     def _bounds(self, queue: Any) -> tuple[int, int]:
-        """Below which seq all letters lie that are there now, while all that come do not; and how
-        far from the oldest one that stays others can be reached."""
-        return queue.stats().next_seq, queue.options.ack_window - _WINDOW_STEP
+        """Return the next sequence number, and how far a pass can read beyond an unacked item."""
+        return queue.stats().next_seq, queue.options.ack_window - _WINDOW_MARGIN
 
     def __repr__(self) -> str:
         return f"<mpqueue.DeadLetters {self.path!r}>"
 
 
-class _Back:
-    """The way back into the queue."""
+class _RedriveTarget:
+    """The destination of a redrive, and the IDs of the items that were sent to it."""
 
     def __init__(self, queue: mpqueue.Queue[Any], timeout: float | None) -> None:
         self.queue = queue
         self.timeout = timeout
-        self._seen: dict[str, int] = {}  # ids whose seqs are near each other share a number
+        self._seen: dict[str, int] = {}  # One bitmap for each block of 1,024 consecutive IDs.
 
     def is_first(self, name: str) -> bool:
-        """No letter with this id has gone back yet."""
+        """Record an item ID, and return whether this is its first occurrence."""
         epoch, _, seq = name.rpartition(":")
         page, bit = divmod(int(seq), 1024)
         key = f"{epoch}:{page}"
@@ -278,29 +337,29 @@ class _Back:
         return not seen >> bit & 1
 
 
-class _Round:
-    """One walk over the dead letters, in the role of their consumer.
+class _Pass:
+    """One pass over the dead-letter queue as its consumer.
 
-    Copies are made for many letters at a time, and are on the disk before their originals go. Those
-    that move behind the others get seqs from `end` up, so the walk ends.
+    Items are copied in batches, and the copies are durable before the originals are acked.
+    Relocated items get sequence numbers of at least `end`, so the pass terminates.
     """
 
-    def __init__(self, consumer: Any, queue: Any, back: _Back | None) -> None:
+    def __init__(self, consumer: Any, queue: Any, target: _RedriveTarget | None) -> None:
         self.done = 0
         self._consumer = consumer
         self._queue = queue
-        self._back = back
-        self._going: list[Item[Any]] = []
-        self._twins: list[Item[Any]] = []  # of what goes back: acked when that is safe
-        self._behind: list[Item[Any]] = []
+        self._target = target
+        self._selected: list[Item[Any]] = []
+        self._duplicates: list[Item[Any]] = []  # These are acked once the first copy is durable.
+        self._to_relocate: list[Item[Any]] = []
 
-    def run(self, wanted: array[int] | None, end: int, most: int, reach: int) -> None:
-        """wanted: ascending seqs; None: the first `most` below `end`."""
+    def run(self, wanted: array[int] | None, end: int, maximum: int, reach: int) -> None:
+        """Process the sorted sequence numbers in `wanted`, or else up to `maximum` items."""
         if wanted is not None:
-            most = len(wanted)
-        in_the_way = wanted[-1] - reach if wanted else 0
-        met = 0
-        while met < most:
+            maximum = len(wanted)
+        relocate_below = wanted[-1] - reach if wanted else 0
+        processed = 0
+        while processed < maximum:
             item = self._consumer.reserve(0)
             if item is None:
                 if not self._settle():
@@ -309,33 +368,33 @@ class _Round:
             if item.seq >= end:
                 self._consumer._stays(item)
                 break
-            while wanted is not None and met < most and wanted[met] < item.seq:
-                met += 1  # it was damaged since
-            if met < most and (wanted is None or wanted[met] == item.seq):
-                met += 1
+            while wanted is not None and processed < maximum and wanted[processed] < item.seq:
+                processed += 1  # This dead letter became corrupt after it was selected.
+            if processed < maximum and (wanted is None or wanted[processed] == item.seq):
+                processed += 1
                 self._take(item)
-            elif item.seq < in_the_way:
-                self._behind.append(item)
+            elif item.seq < relocate_below:
+                self._to_relocate.append(item)
             else:
                 self._consumer._stays(item)
-            if len(self._going) + len(self._behind) >= _TOGETHER:
+            if len(self._selected) + len(self._to_relocate) >= _BATCH_SIZE:
                 self._settle()
         self._settle()
 
     def _take(self, item: Item[Any]) -> None:
-        first = self._back is None or self._back.is_first(item.id)
-        (self._going if first else self._twins).append(item)
+        first = self._target is None or self._target.is_first(item.id)
+        (self._selected if first else self._duplicates).append(item)
 
     def _settle(self) -> bool:
-        """False: there was nothing to do."""
-        if not (self._going or self._twins or self._behind):
+        """Move or ack the collected items, and return whether there were any."""
+        if not (self._selected or self._duplicates or self._to_relocate):
             return False
-        if self._back is None:
-            self.done += self._ack(self._going)
+        if self._target is None:
+            self.done += self._ack(self._selected)
         else:
-            self.done += self._move(self._going, self._back.queue, self._back.timeout)
-        self._ack(self._twins)
-        self._move(self._behind, self._queue, 0)
+            self.done += self._move(self._selected, self._target.queue, self._target.timeout)
+        self._ack(self._duplicates)
+        self._move(self._to_relocate, self._queue, 0)
         return True
 
     def _ack(self, items: list[Item[Any]]) -> int:
@@ -347,41 +406,41 @@ class _Round:
     def _move(self, items: list[Item[Any]], to: Any, timeout: float | None) -> int:
         moved = 0
         while items:
-            went = self._consumer._redrive(tuple(items[:_TOGETHER]), to, timeout)
-            moved += went
-            del items[: went or 1]  # none: the first one was damaged
+            count = self._consumer._redrive(tuple(items[:_BATCH_SIZE]), to, timeout)
+            moved += count
+            del items[: count or 1]  # A count of 0 means that the first item was corrupt.
         return moved
 
     def leave(self) -> None:
-        """What is still in hand stays as it was."""
-        for item in (*self._going, *self._twins, *self._behind):
+        """Leave the unprocessed items queued without counting a delivery attempt."""
+        for item in (*self._selected, *self._duplicates, *self._to_relocate):
             self._consumer._stays(item)
 
 
 def _check(**given: float | None) -> None:
     for name, value in given.items():
         if value is not None and not value >= 0:
-            raise ValueError(f"{name} is {value}: it takes a number from 0 up, or None")
+            raise ValueError(f"{name} is {value}: it must be None or at least 0")
 
 
 def _check_count(**given: int | None) -> None:
     _check(**given)
     for name, value in given.items():
         if value is not None and not hasattr(value, "__index__"):
-            raise TypeError(f"{name} is {value}: it takes a whole number, or None")
+            raise TypeError(f"{name} is {value}: it must be None or an integer")
 
 
-def _given_up(letter: DeadLetter) -> bool:
+def _sweepable(letter: DeadLetter) -> bool:
     return letter.reason != PARKED
 
 
-def _moment(letter: DeadLetter) -> tuple[float, int]:
-    """Of its death; orders letters whatever moved behind the others."""
+def _age_order(letter: DeadLetter) -> tuple[float, int]:
+    """Return a sort key that orders dead letters by age, even after they were relocated."""
     return letter.dead_at, letter.seq
 
 
 def parked(select: Select | None) -> Callable[[DeadLetter], bool]:
-    """Selects, of what `select` does, what was set aside by hand."""
+    """Return a predicate that matches only the parked items in `select`."""
     wanted = _predicate(select)
     return lambda letter: letter.reason == PARKED and wanted(letter)
 
@@ -391,34 +450,34 @@ def _predicate(select: Select | None) -> Callable[[DeadLetter], bool]:
         return lambda letter: True
     if callable(select):
         return select
-    if isinstance(select, range):  # to ask it for an id would take all its numbers
+    if isinstance(select, range):  # Searching a range for a string ID would take linear time.
         return lambda letter: letter.seq in select
-    chosen = _named(select)
+    chosen = _as_container(select)
     return lambda letter: letter.seq in chosen or letter.id in chosen
 
 
-def _named(select: Any) -> Container[int | str]:
-    """Seqs and ids, to be asked for often."""
+def _as_container(select: Any) -> Container[int | str]:
+    """Validate a selection of sequence numbers and IDs, and prepare it for fast lookups."""
     if isinstance(select, (str, bytes, DeadLetter)) or not (
         hasattr(select, "__contains__") or hasattr(select, "__iter__")
     ):
         raise TypeError(
-            f"select is a predicate, or several seqs or ids as in [7, 9], not {select!r:.100}"
+            f"select must be a predicate or a collection of seqs or ids, not {select!r:.100}"
         )
     if hasattr(select, "__contains__") and not isinstance(select, (list, tuple, set, frozenset)):
         return select  # type: ignore[no-any-return]
     chosen = list(select)
     for one in chosen:
         if not isinstance(one, str) and not hasattr(one, "__index__"):
-            raise TypeError(f"a dead letter is named by its seq or its id, not by {one!r:.100}")
+            raise TypeError(f"select a dead letter by its seq or its id, not by {one!r:.100}")
     return set(chosen)
 
 
-# ---- the extension
+# ---- decoding
 
 
 def letters_of(view: Inspection, cipher: FieldCipher | None = None) -> Iterator[DeadLetter]:
-    """The dead letters of an inspected `dead/`, oldest first."""
+    """Yield the dead letters in an inspection of a `dead/` directory."""
     for record in view.items():
         yield _letter(
             record.extension,

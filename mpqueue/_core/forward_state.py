@@ -1,17 +1,16 @@
-"""The last record that the sink has confirmed, kept in the file `forward` of the queue's directory.
+"""The `forward` file, which stores the offset of the last record that the sink confirmed.
 
-The queue's own floor cannot stand for it: that also passes what was skipped, consumed by others or
-moved to the dead letters. With this mark a sink whose last record is an older one is known to have
-lost some, however it came to that: a restored snapshot, a failover, a power cut before its flush.
+If a sink later reports an older offset, it has lost records, for example through a failover or a
+restored snapshot. The ack floor cannot serve this purpose, because it also advances over items that
+were skipped, dead-lettered or consumed by another program. The file is in the queue directory so
+that the two are always copied together.
 
-I1  It is written after the sink has confirmed and before the items are acked. So a record that the
-    queue no longer hands out is covered by it.
-I2  It is one sector, written in place. It outlives the death of the process at once; the disk has
-    it at most `SYNC_S` seconds later, and when the forwarder ends.
-I3  What is offered to a sink is noted before it is sent, so no sink has more of the current epoch
-    from this directory. That needs no sync: after a power cut the epoch is another.
-
-It lies with the queue because a copy of the one without the other would raise false alarms.
+Invariants:
+    I1. The file is written after the sink confirms records and before their items are acked.
+    I2. The file is one sector that is overwritten in place, so it survives a process crash. It is
+        synced every SYNC_S seconds while it changes, and when the forwarder stops.
+    I3. An offset is recorded before its record is sent, so no sink has a higher one in the current
+        epoch. This needs no sync, because a power failure starts a new epoch.
 """
 
 from __future__ import annotations
@@ -33,56 +32,60 @@ SYNC_S = 1.0
 
 
 class State(NamedTuple):
-    """What the file says."""
+    """The contents of the `forward` file.
+
+    Attributes:
+        queue: The UUID of the queue's files. A backup shares it, but a recreated queue does not.
+        sink: A hash of the sink's address, or "" if nothing has been forwarded.
+        name: The name of the queue in the sink.
+        epoch: The epoch of the last confirmed record.
+        seq: The sequence number of the last confirmed record, or 0 if there is none.
+        since: The sink is expected to have the records above this sequence number. Earlier records
+            went elsewhere or were counted as lost.
+        sent: The total number of records that sinks have confirmed.
+        lost: The number of confirmed records that sinks lost and that could not be resent.
+        offered_epoch: The epoch of the last record sent to any sink, whether confirmed or not.
+        offered_seq: The sequence number of that record.
+        offered_time: The latest `enqueued_at` of any record sent.
+        receipt: The sink's own position of the last confirmed record. See `Source.receipt`.
+    """
 
     queue: str
-    """uuid of its files: what one that was destroyed has left means nothing, and a backup goes on
-    where its original was."""
     sink: str = ""
-    """Hash of where it forwards to. "" = nowhere so far."""
     name: str = ""
-    """What the queue is called there."""
     epoch: int = 0
     seq: int = 0
-    """With `epoch`, the mark of the last record that the sink has confirmed; 0 = there is none."""
     since: int = 0
-    """Records above this seq are to be in the sink; those below went elsewhere, or are booked as
-    lost."""
     sent: int = 0
-    """Records that sinks have confirmed, in the life of the queue."""
     lost: int = 0
-    """Records that sinks have lost after that, and that could not be sent again."""
     offered_epoch: int = 0
     offered_seq: int = 0
-    """With `offered_epoch`, the highest mark that any sink was given, whatever it answered."""
     offered_time: float = 0.0
-    """The latest `enqueued_at` of all that they were given."""
     receipt: int = 0
-    """Where the sink has put the confirmed record: see `Source.receipt`."""
 
     @property
     def offered(self) -> Mark:
-        """No record above it has left this directory."""
+        """The highest offset that was ever sent from this directory."""
         return max((self.offered_epoch, self.offered_seq), (self.epoch, self.seq))
 
     @property
     def mark(self) -> Mark | None:
-        """The last record that the sink has confirmed."""
+        """The offset of the last confirmed record, or None if there is none."""
         return (self.epoch, self.seq) if self.seq else None
 
 
 def name_of(path: str | os.PathLike[str]) -> str:
-    """What a queue is called in a sink, if nobody says otherwise."""
+    """Return the default name of a queue in a sink."""
     return re.sub(r"[^A-Za-z0-9_-]", "_", os.path.basename(path))[:64] or "queue"
 
 
 def first(path: str | os.PathLike[str], queue: str) -> bytes:
-    """The file of a backup whose original was never forwarded: it will be called the same."""
+    """Return the file for a backup of a queue that was never forwarded, preserving its name."""
     return sector_record.pack(State(queue, name=name_of(path))._asdict())
 
 
 def read(directory: str | os.PathLike[str], queue: str) -> State | None:
-    """What is known of the queue whose files have this uuid; None when it was never forwarded."""
+    """Return the state of the queue whose files have the UUID `queue`, or None if it has none."""
     state = _read(directory)
     return state if state is not None and state.queue == queue else None
 
@@ -97,10 +100,10 @@ def _read(directory: str | os.PathLike[str]) -> State | None:
 
 
 class Confirmed:
-    """The file, open for the one that forwards: the consumer role keeps others out."""
+    """The open `forward` file. The consumer role ensures that it has only one writer."""
 
     def __init__(self, queue: Queue[Any]) -> None:
-        """Open it, make it if needed. Raises OSError."""
+        """Open the file, creating it if necessary."""
         self.state = read(queue.path, queue._files_uuid) or State(queue._files_uuid)
         self._file = descriptors.open_like(
             os.path.join(queue.path, NAME), os.path.join(queue.path, "meta")
@@ -109,7 +112,7 @@ class Confirmed:
         self._changed = False
 
     def save(self, state: State) -> None:
-        """Remember it from now on. Raises OSError."""
+        """Write `state`, and sync it if the last sync was at least SYNC_S seconds ago."""
         os.pwrite(self._file.fileno(), sector_record.pack(state._asdict()), 0)
         self.state = state
         self._changed = True
@@ -117,14 +120,14 @@ class Confirmed:
             self.sync()
 
     def sync(self) -> None:
-        """It is on the disk when this returns. Raises OSError."""
+        """Make the saved state durable."""
         if self._changed:
             os.fdatasync(self._file.fileno())
             self._changed = False
         self._synced = time.monotonic()
 
     def close(self) -> None:
-        """Syncs, as far as that is possible, and lets go of the file."""
+        """Sync the file, ignoring errors, and close it."""
         with contextlib.suppress(OSError):
             self.sync()
         self._file.close()

@@ -24,8 +24,8 @@ T = TypeVar("T", default=bytes)
 
 __all__ = ["LoopState", "Loops", "ack_on_read"]
 
-_CHECK_INTERVAL_S = 0.1  # between checks of a waiting loop whose items are settled elsewhere
-_DRAIN_TIMEOUT_S = 1.0  # how long drain() waits for an unfinished put or a full ack window
+_CHECK_INTERVAL_S = 0.1  # How often a waiting loop checks the items that the caller has kept.
+_DRAIN_TIMEOUT_S = 1.0  # How long drain() waits for an unfinished put or a full ack window.
 _DRAIN_POLL_S = 0.002
 
 
@@ -55,10 +55,10 @@ class LoopState(Generic[T]):
                 abandoned = is_loop_variable(caller, item)
             if not abandoned:
                 item._on_drop = _DropRecorder(self)
-            elif not item.settled:  # another thread may have settled it before the count
+            elif not item.settled:  # Another thread may have settled it in the meantime.
                 item.release()
                 self._dropped.append(item.seq)
-        del item  # a traceback must not keep it in flight
+        del item  # A traceback must not keep the item in flight.
         if self._dropped:
             raise self._error()
 

@@ -1,8 +1,7 @@
-"""Queue: the handle of one process on a queue directory, and what acts on a path as a whole.
+"""The Queue class, a process's handle on a queue directory.
 
-The native half puts, flushes and counts. Here are paths, options, the method names of
-`queue.Queue`, pickling, and what is said in the log. A handle needs no set-up
-after a fork: a forked child joins anew at its first call.
+The C extension implements puts, flushes and counters. This module adds paths, options, codecs,
+pickling and log messages.
 """
 
 from __future__ import annotations
@@ -52,7 +51,7 @@ T = TypeVar("T", default=bytes)
 V = TypeVar("V")
 
 
-class _Given(TypedDict, total=False):
+class _OpenOptions(TypedDict, total=False):
     create: bool
     auto_ack: bool
     segment_size: int | None
@@ -81,38 +80,68 @@ class _Given(TypedDict, total=False):
 __all__ = ["Path", "Queue", "absolute_path"]
 
 _ALLOW_FILESYSTEM = "MPQUEUE_ALLOW_FILESYSTEM"
-_PATIENCE_S = 10.0  # while another thread of this process has the role for a moment
+_ROLE_TIMEOUT_S = 10.0  # How long checkpoint() waits for another thread to release the role.
 
 
 def absolute_path(path: Path) -> bytes:
+    """Return `path` in the form that the C extension expects."""
     name = os.fsencode(path)
     if not name:
-        raise ValueError("an empty path is no directory of a queue: '.' is the current one")
+        raise ValueError("path must not be empty; use '.' for the current directory")
     return os.path.abspath(name)
 
 
-def _holds_dead_letters(path: str) -> bool:
-    around, name = os.path.split(path)
-    return name == "dead" and os.path.exists(os.path.join(around, "meta"))
+def _is_dead_letter_queue(path: str) -> bool:
+    parent, name = os.path.split(path)
+    return name == "dead" and os.path.exists(os.path.join(parent, "meta"))
 
 
 class Queue(_native.Queue[T], StdlibNames[T]):
-    """A durable queue in a directory: any number of processes put, one consumes.
+    """A durable queue in a directory, with any number of producers and one consumer.
 
-    Items are bytes, or with a codec the objects that it makes bytes of: `Queue[Job]`.
+    No server is needed. Each process opens the path itself, inherits a handle through fork, or
+    unpickles one. Threads can share a handle. Items are bytes unless the queue has a codec.
+    `len(q)` is the number of unacked items, and `bool(q)` is always true.
 
-    Opening needs no server and no parent: every process opens the path itself, or inherits or
-    unpickles the handle. `len(q)` counts unacked items; `bool(q)` is always true.
+    Opening blocks while the queue is being recovered or destroyed. If it fails, an existing queue
+    is unchanged.
 
-    >>> import mpqueue, tempfile
-    >>> with tempfile.TemporaryDirectory() as directory:
-    ...     with mpqueue.Queue(directory + "/spool") as q:
-    ...         q.put(b"hello")
-    ...         with q.consumer() as c, c.reserve() as item:
-    ...             item.body
-    ...     mpqueue.destroy(directory + "/spool")
-    1
-    b'hello'
+    The keyword arguments that are not listed here are described in `Options`, and apply when the
+    queue is created. An existing queue keeps its stored options, with one RuntimeWarning if they
+    differ from the requested ones.
+
+    Args:
+        path: The queue directory.
+        create: Create the queue if the directory is missing or empty. Dotfiles and `lost+found` are
+            ignored.
+        codec: A codec or its name; see `mpqueue.codecs`. None selects the stored codec if it is
+            bytes, json, msgpack or numpy, with or without "+zstd". Any other codec must be given
+            explicitly, and `codecs.Aes` needs its encryption keys.
+        raw: Put and get the stored bytes, without loading the codec.
+        auto_ack: Make get() ack each item before returning it, so that delivery is at most once.
+            This is for code that never calls task_done(). It applies to this handle and its forked
+            or pickled copies.
+        on_loss: The default for the `on_loss` argument of consumer().
+
+    Raises:
+        NotAQueue: There is no queue, and `create` is false or the directory contains other files.
+        FormatError: The files have a newer format or are too corrupt to open.
+        OptionsMismatch: The queue has a different codec, weaker durability or a smaller
+            `key_window` than requested.
+        KeyMismatch: The encryption key is missing or wrong.
+        UnsupportedFilesystem: The filesystem lacks coherent shared mappings.
+        NoSpace: The disk is full.
+        ValueError: An option is out of range, or the codec is unknown.
+        ImportError: The codec's library is not installed.
+        OSError: A file could not be opened.
+
+    Example:
+        ::
+
+            with mpqueue.Queue("spool", codec="json") as q:
+                q.put({"task": "resize"})
+                with q.consumer() as consumer, consumer.reserve() as item:
+                    print(item.value)
     """
 
     __module__ = "mpqueue"
@@ -124,7 +153,7 @@ class Queue(_native.Queue[T], StdlibNames[T]):
         *,
         raw: Literal[True],
         codec: mpqueue.codecs.Codec[Any] | str | None = ...,
-        **options: Unpack[_Given],
+        **options: Unpack[_OpenOptions],
     ) -> None: ...
     @overload
     def __init__(
@@ -133,11 +162,11 @@ class Queue(_native.Queue[T], StdlibNames[T]):
         *,
         codec: mpqueue.codecs.Codec[V],
         raw: bool = ...,
-        **options: Unpack[_Given],
+        **options: Unpack[_OpenOptions],
     ) -> None: ...
     @overload
     def __init__(
-        self, path: Path, *, codec: None = ..., raw: bool = ..., **options: Unpack[_Given]
+        self, path: Path, *, codec: None = ..., raw: bool = ..., **options: Unpack[_OpenOptions]
     ) -> None: ...
     @overload
     def __init__(
@@ -146,11 +175,16 @@ class Queue(_native.Queue[T], StdlibNames[T]):
         *,
         codec: Literal["bytes", "bytes+zstd"],
         raw: bool = ...,
-        **options: Unpack[_Given],
+        **options: Unpack[_OpenOptions],
     ) -> None: ...
     @overload
     def __init__(
-        self: Queue[Any], path: Path, *, codec: str, raw: bool = ..., **options: Unpack[_Given]
+        self: Queue[Any],
+        path: Path,
+        *,
+        codec: str,
+        raw: bool = ...,
+        **options: Unpack[_OpenOptions],
     ) -> None: ...
 
     def __init__(
@@ -183,33 +217,10 @@ class Queue(_native.Queue[T], StdlibNames[T]):
         mode: int | None = None,
         on_loss: Callable[[Corrupt], object] | None = None,
     ) -> None:
-        """Open the queue at `path`, or make it when `create` is true and nothing is there.
-
-        Options (see `mpqueue.Options`; sizes in bytes, durations in seconds) apply when the queue
-        is created. An existing queue keeps its stored options, with one RuntimeWarning if they
-        differ. OptionsMismatch is raised only if the queue has a different codec, weaker durability
-        or a smaller key_window than requested. on_loss is the default of consumer().
-
-        auto_ack: get() acks each item before returning it (at most once), for code that never calls
-        task_done(). It applies to this handle and its forked or pickled copies.
-
-        codec: an object with name, encode and decode, or the name of one (see `mpqueue.codecs`).
-        The queue records the name. None: the one that is recorded, if it is bytes, json, msgpack,
-        numpy or one of these with +zstd; others are used only when they are named, and those that
-        encrypt (`codecs.Aes`) when they are given with their keys.
-        raw: put and get the bytes as they are stored, whatever the codec, which is not loaded.
-
-        Blocks while another process recovers or destroys the queue, and while this one recovers it
-        after an operating-system crash.
-
-        Raises NotAQueue, FormatError, OptionsMismatch, KeyMismatch, UnsupportedFilesystem, NoSpace,
-        ValueError for an option out of range or an unknown codec, ImportError when a codec misses
-        its library, OSError; on any of them nothing that existed was changed.
-        """
         refuse_again(self, "_dead")
         self._given = requested(locals())
         if on_loss is not None and not callable(on_loss):
-            raise TypeError("on_loss is None or a callable that takes a Corrupt")
+            raise TypeError("on_loss must be None or a callable that accepts a Corrupt error")
         self._codec: mpqueue.codecs.Codec[T] | None = None
         self._named = codec
         self._raw = raw
@@ -228,10 +239,10 @@ class Queue(_native.Queue[T], StdlibNames[T]):
         self._consumer: Callable[[], Consumer[T] | None] = lambda: None
         self._consumer_pid = -1
         self._init_tasks(auto_ack)
-        self._gated = False
+        self._has_semaphore = False
         where = absolute_path(path)
         if not raw:
-            self._judge(where)
+            self._check_stored_codec(where)
         super().__init__(
             where,
             create=create,
@@ -244,28 +255,29 @@ class Queue(_native.Queue[T], StdlibNames[T]):
         if self._codec is not None or (codec is None and not raw and stored["codec"]):
             self._use_codec(stored["codec"])
         warn_if_ignored(self.path, self._given, stored)
-        gate = self._semaphore_name
-        if _holds_dead_letters(self.path):  # nobody would remove it with the queue around this one
+        name = self._semaphore_name
+        # destroy() removes only the main queue's semaphore, so a dead-letter queue has none.
+        if _is_dead_letter_queue(self.path):
             self._open_gate(None, 0, 0)
             return
-        self._gated = semaphore.ensure(gate, stored["file_mode"], self.path)
-        self._open_gate(gate if self._gated else None, *semaphore.identity(gate))
+        self._has_semaphore = semaphore.ensure(name, stored["file_mode"], self.path)
+        self._open_gate(name if self._has_semaphore else None, *semaphore.identity(name))
 
-    def _judge(self, path: bytes) -> None:
-        """Refuses by what meta says of codec and keys, before anything is joined or recovered."""
+    def _check_stored_codec(self, path: bytes) -> None:
+        """Reject a wrong codec or encryption key before opening can recover or change the queue."""
         if self._codec is None and self._named is not None:
             return
         try:
-            look = _native.look(path)
+            meta = _native.look(path)
         except (MpqueueError, OSError):
-            return  # there is none yet, or opening says what is wrong
-        if look[1]:
+            return  # The queue does not exist yet, or opening it will report the error.
+        if meta[1]:
             from mpqueue.codecs import registry
 
-            registry.judge(self._codec, look, os.fsdecode(path))
+            registry.judge(self._codec, meta, os.fsdecode(path))
 
     def _use_codec(self, name: str) -> None:
-        """Sets the hooks; `name` is recorded. Keys are judged again: this is the queue itself."""
+        """Install the codec. Its keys are checked again, in case the queue was just replaced."""
         from mpqueue.codecs import registry
 
         try:
@@ -286,12 +298,22 @@ class Queue(_native.Queue[T], StdlibNames[T]):
         views: bool = False,
         on_loss: Callable[[Corrupt], object] | None = None,
     ) -> Consumer[T]:
-        """Take the consumer role. One process at a time, one consumer a handle.
+        """Take the consumer role, which only one consumer can hold at a time.
 
-        wait: seconds to stand by for a live holder to end; None raises ConsumerBusy at once.
-        views: hand out read-only memoryviews over the segments instead of bytes; they stay valid
-        after ack, close and exit of the consumer.
-        on_loss: called with each Corrupt instead of it being raised from reserve.
+        Args:
+            wait: The number of seconds to wait for another consumer to release the role. With None,
+                the call does not wait.
+            views: Deliver bodies as read-only memoryviews of the segment files instead of as bytes.
+                A view stays valid after the ack and after the consumer is closed.
+            on_loss: A function that receives each Corrupt error, which reserve() would otherwise
+                raise.
+
+        Returns:
+            The consumer. Close it, or use it in a `with` block, to release the role.
+
+        Raises:
+            ConsumerBusy: Another consumer holds the role.
+            Closed: This handle is closed.
         """
         if on_loss is None:
             on_loss = self._on_loss
@@ -302,7 +324,7 @@ class Queue(_native.Queue[T], StdlibNames[T]):
         # second object for the same native handle, which avoids a reference cycle.
         alias: Queue[T] = Queue.__new__(Queue)
         alias._share(self)
-        alias._gated = self._gated
+        alias._has_semaphore = self._has_semaphore
         consumer = self._register(Consumer(alias, on_loss=self._on_loss))
         options = self.options
         return Tasks(consumer, options.ack_window, options.lease_timeout)
@@ -313,33 +335,35 @@ class Queue(_native.Queue[T], StdlibNames[T]):
         return consumer
 
     def _own_consumer(self) -> Consumer[T] | None:
-        """The open consumer of this handle in this process, which may be a forked child's."""
+        """Return this handle's open consumer, unless it was inherited through fork."""
         consumer = self._consumer()
         if consumer is None or consumer.closed or self._consumer_pid != os.getpid():
             return None
         return consumer
 
     def qsize(self) -> int:
-        """Items that are ready now; `len(q)` counts those in hand too."""
+        """Return the number of ready items. `len(q)` also counts delayed and in-flight items."""
         return int(self._stats()["ready_items"])
 
     def shutdown(self, immediate: bool = False) -> None:
-        """End the work of this handle, as `queue.Queue.shutdown` of Python 3.13 does.
+        """Shut down this handle, like `queue.Queue.shutdown` in Python 3.13.
 
-        From now on put() raises Sealed, which is `queue.ShutDown` there, and get() does once
-        every item has been delivered. With `immediate`, get() raises at once, and join() waits only
-        for the items that get() has returned. Blocked calls end in the same way.
+        Afterward put() raises Sealed, and get() does so once every item has been delivered. Blocked
+        calls end in the same way. Remaining items stay queued for the next consumer.
 
-        It holds for this handle alone, in this process and in children that are forked later.
-        Nothing is dropped: what was not taken is there for whoever opens the queue next. `seal()`
-        ends the input of all processes, durably.
+        This affects only this handle, including in children that are forked later. Use seal() to
+        stop the puts of all processes durably.
+
+        Args:
+            immediate: Make get() raise immediately, and make join() wait only for the items that
+                get() has already returned.
         """
         self._shut(immediate)
         if immediate:
             self._shut_at_once = True
 
     def full(self) -> bool:
-        """`capacity` or `max_bytes` is reached now. Advisory, as in `queue.Queue`."""
+        """Return whether `capacity` or `max_bytes` is reached. The result is only advisory."""
         bounds, now = self._options(), self._stats()
         capacity, max_bytes = bounds["capacity"], bounds["max_bytes"]
         return bool(
@@ -348,22 +372,24 @@ class Queue(_native.Queue[T], StdlibNames[T]):
         )
 
     def checkpoint(self) -> None:
-        """Flush, persist all acks, and give back the disk space that they free.
+        """Make all puts and acks durable, and reclaim the disk space of acked items.
 
-        With the option dead_retain, old dead letters are dropped; a failure of that is a WARNING.
+        This uses the handle's consumer, or takes the consumer role temporarily. If `dead_retain` is
+        set, it also deletes expired dead letters, and logs a warning if that fails.
 
-        Uses the consumer of this handle, or takes the role for the moment. Raises ConsumerBusy
-        when another process has it, FlushFailed, Poisoned.
+        Raises:
+            ConsumerBusy: Another process holds the consumer role.
+            FlushFailed: The flush failed.
+            Poisoned: An earlier flush failed.
         """
-        patient_until = time.monotonic() + _PATIENCE_S
-        while not self._checkpoint_once(time.monotonic() < patient_until):
+        deadline = time.monotonic() + _ROLE_TIMEOUT_S
+        while not self._checkpoint_once(time.monotonic() < deadline):
             time.sleep(0.001)
         if self._options()["dead_retain_ns"]:
             self.dead._sweep_quietly()
 
-    def _checkpoint_once(self, patient: bool) -> bool:
-        """False, where `patient`: the role is taken, or given back, just now; perhaps by another
-        thread of this process."""
+    def _checkpoint_once(self, may_retry: bool) -> bool:
+        """Try a checkpoint. Return False to retry after a race with another thread for the role."""
         consumer = self._own_consumer()
         try:
             if consumer is not None:
@@ -372,7 +398,7 @@ class Queue(_native.Queue[T], StdlibNames[T]):
                 with self.consumer() as temporary:
                     temporary.checkpoint()
         except ConsumerBusy as busy:
-            if busy.pid not in (-1, os.getpid()) or not patient:
+            if busy.pid not in (-1, os.getpid()) or not may_retry:
                 raise
             return False
         except Closed:
@@ -384,14 +410,21 @@ class Queue(_native.Queue[T], StdlibNames[T]):
     # ---- putting
 
     def batch(self, timeout: float | None = None) -> Batch[T]:
-        """Collect items and put them as one: all or nothing, one flush, on leaving `with`.
+        """Start a batch of items that are put atomically, with a single flush.
 
-        >>> with q.batch() as b:  # doctest: +SKIP
-        ...     b.append(b"one")
-        ...     b.append(b"two")
+        Args:
+            timeout: The number of seconds that each commit waits for space, or None for no limit.
 
-        Nothing is put when the body raises. Without `with`, commit() puts. timeout: as for
-        put_many(), of each commit.
+        Returns:
+            An empty batch. Call its commit(), or use it in a `with` block, which commits unless the
+            block raises.
+
+        Example:
+            ::
+
+                with q.batch() as batch:
+                    batch.append(b"one")
+                    batch.append(b"two")
         """
         check_timeout(timeout)
         return Batch(self, timeout)
@@ -405,54 +438,75 @@ class Queue(_native.Queue[T], StdlibNames[T]):
         timeout: float | None = None,
         delay: float | None = None,
     ) -> range | list[range]:
-        """Put each row of a numpy array as an item: its plain bytes, copied once.
+        """Put the raw bytes of each row of a numpy array as one item.
 
-        Rows are what `len(array)` counts. consumer.reserve_array() takes them back as an array, and
-        item.array(dtype) reads one. Everything else, delay, bounds and errors included, is as
-        for put_many(). For arrays of changing shapes use the codec "numpy" and put().
+        Read the rows with `Consumer.reserve_array()` or `Item.array()`. For arrays of varying
+        shapes, use put() with the "numpy" codec. Durability, limits and further errors are those of
+        put_many().
+
+        Args:
+            array: An array whose first axis indexes the rows.
+            atomic: Put all rows or none. If false, a large array is split into several batches.
+            block: Whether to wait for space.
+            timeout: The number of seconds to wait for space, or None for no limit.
+            delay: The number of seconds before the items can be delivered.
+
+        Returns:
+            The range of sequence numbers, or a list of ranges if `atomic` is false.
+
+        Raises:
+            TypeError: The queue has a codec, or the array is masked or contains objects.
+            ValueError: The array has no dimensions, or its rows are empty.
         """
         from mpqueue._core import arrays
 
         return arrays.put(self, array, atomic, timeout if block else 0, delay)
 
-    # ---- looking
+    # ---- inspection and options
 
     @property
     def dead(self) -> DeadLetters[T]:
-        """The dead letters of this queue: to look at them, put them back, drop them."""
+        """The interface for reading, redriving and deleting this queue's dead letters."""
         return DeadLetters(self)
 
     @property
     def options(self) -> Options:
-        """The options of the queue now."""
+        """A snapshot of the current options."""
         return from_native(self._options())
 
     def set_options(self, **changes: Any) -> None:
-        """Change options for all processes, durably; they see it at their next call.
+        """Change options durably. All processes use the new values from their next call on.
 
-        None stands for "no bound" where an option can be absent. segment_size, ack_window,
-        max_members and key_window are fixed: ValueError.
+        Args:
+            **changes: New values for fields of `Options`. None removes an optional limit.
+
+        Raises:
+            ValueError: A value is out of range, or the option is fixed at creation.
+            TypeError: An option is unknown.
         """
         self._set_options(to_native(changes))
 
     def stats(self) -> Stats:
-        """Counters and gauges now; after close() those from when it began."""
+        """Return the current statistics or, after close(), those from the start of that call."""
         return stats_from_native(self._stats())
 
     def members(self) -> list[Member]:
-        """Who is attached, as far as the table of members has room."""
+        """Return the entries of the member table, which lists up to `max_members` handles."""
         return [member(entry, _native.ROLE_CONSUMER) for entry in self._members()]
 
     # ---- the handle
 
     def close(self) -> None:
-        """Leave the queue. Local and idempotent; other processes go on, sealing is seal().
+        """Flush this handle's puts and close it. Other handles are not affected.
 
-        Flushes what this handle published, closes its consumer (items in hand are ready again),
-        and ends its blocked calls with Closed. Views stay valid. Raises FlushFailed or Poisoned
-        when the flush failed; the handle is closed all the same.
+        The handle's consumer is also closed, so items in flight will be delivered again. Calls that
+        are blocked in other threads raise Closed. Views stay valid. Closing twice has no effect.
+
+        Raises:
+            FlushFailed: The flush failed. The handle is closed anyway.
+            Poisoned: An earlier flush failed. The handle is closed anyway.
         """
-        held = self._own_consumer()  # the native half works with it until the end
+        held = self._own_consumer()  # Keep it alive until the C extension has closed it.
         try:
             try:
                 if held is not None:
@@ -495,11 +549,11 @@ class Queue(_native.Queue[T], StdlibNames[T]):
         at_most: int,
         dead: str,
     ) -> None:
-        """Say in the log what the native half noticed; it calls this on its slow paths."""
+        """Log unusual events. The C extension calls this method."""
         path = self.path
         if events & _native.EVENT_LOSS:
             log.warn(
-                "%s: damage met and passed: %s, %s lost; run `mpqueue verify`",
+                "%s: skipped corrupt data: %s, %s lost; run `mpqueue verify`",
                 path,
                 count(lost_items, "item"),
                 count(lost_bytes, "byte"),
@@ -514,8 +568,8 @@ class Queue(_native.Queue[T], StdlibNames[T]):
             )
         if events & _native.EVENT_DEAD:
             log.warn(
-                "%s: the dead letters in %s/dead take nothing (%s): items past max_attempts stay "
-                "in the queue, are not handed out, and are tried again; `mpqueue doctor` says more",
+                "%s: cannot write to the dead-letter queue %s/dead (%s); items past max_attempts "
+                "stay queued and undelivered while the move is retried; run `mpqueue doctor`",
                 path,
                 path,
                 dead,
@@ -530,17 +584,18 @@ class Queue(_native.Queue[T], StdlibNames[T]):
             )
         if events & _native.EVENT_WEAK:
             log.warn(
-                "%s: this filesystem cannot pin lock bytes by a mapping: descriptors are kept and "
-                "segment files are not reused",
+                "%s: this filesystem cannot hold file locks through a memory mapping, so file "
+                "descriptors stay open and segment files are not reused",
                 path,
             )
-        if events & _native.EVENT_GATE and self._gated:  # else said when it could not be made
+        # A failure to create the semaphore has already been logged.
+        if events & _native.EVENT_GATE and self._has_semaphore:
             log.warn(
-                "%s: its semaphore is missing or not the one that its other processes use: here "
-                "waits for the header lock use a futex, and theirs may last a slice (up to 64 ms) "
-                "longer; nothing is lost. Mount the same /dev/shm in every container, or start "
-                "them in one IPC namespace (--ipc=container:NAME); where the semaphore was "
-                "removed, close the queue in every process and open it again",
+                "%s: the semaphore is missing or differs from the one that other processes use. "
+                "No data is at risk, but this process waits for the header lock on a futex, and "
+                "waits may take up to 64 ms longer. Mount the same /dev/shm in every container, or "
+                "use one IPC namespace (--ipc=container:NAME). If the semaphore was removed, "
+                "close the queue in every process and open it again",
                 path,
             )
 

@@ -1,4 +1,4 @@
-"""What reserve_buffer() and reserve_array() return: many items in hand, in one object."""
+"""Groups of in-flight items, as returned by reserve_buffer() and reserve_array()."""
 
 from mpqueue import _native
 from mpqueue._util.numpy_types import Array
@@ -7,14 +7,15 @@ __all__ = ["ReservedArray", "ReservedBatch"]
 
 
 class ReservedBatch(_native.Reserved):
-    """The bodies of many items in one buffer, without an object for each.
+    """The bodies of several in-flight items in one buffer.
 
-    `len(batch)`, `batch[i]` (one body, as new bytes) and iteration work; `batch.seqs` has the seqs.
-    `ack()` and `nack()` settle all that is still in hand, or with positions only those. In a `with`
-    block a normal end acks and an exception nacks. Dropped unsettled, the items are ready again,
-    with a RuntimeWarning. Headers, keys and attempts are not kept: reserve_many() has them.
+    The batch supports len(), indexing and iteration, which copy each body to a bytes object. Bodies
+    are the stored bytes, even if the queue has a codec. Headers, deduplication keys and attempt
+    counts are available only from `Consumer.reserve_many()`.
 
-    Bodies are the stored bytes, as `item.body`, also where the queue has a codec.
+    ack() and nack() settle all remaining items, or only those at the given positions. A `with`
+    block acks on success and nacks on an exception. If the batch is garbage-collected, its
+    unsettled items are redelivered and a RuntimeWarning is issued.
     """
 
     __module__ = "mpqueue"
@@ -23,24 +24,25 @@ class ReservedBatch(_native.Reserved):
 
     @property
     def data(self) -> memoryview:
-        """All bodies, one behind the other; read-only, and valid for as long as it is held."""
+        """A read-only view of the concatenated bodies. It stays valid after the ack."""
         return memoryview(self._data).toreadonly()
 
     @property
     def offsets(self) -> memoryview:
-        """Where each body begins in `data`, and where the last one ends: len() + 1 int64 numbers.
+        """The boundaries of the bodies in `data`, as `len(batch) + 1` int64 values.
 
-        Body i is `data[offsets[i]:offsets[i + 1]]`, the layout of Apache Arrow's large_binary.
-        Made anew at each access.
+        Body i is `data[offsets[i]:offsets[i + 1]]`, as in Apache Arrow's large_binary layout. The
+        offsets are recomputed on each access.
         """
         return self._offsets
 
 
 class ReservedArray(_native.Reserved):
-    """Records in hand, as one numpy array.
+    """Several in-flight items as one numpy array. They are settled as in `ReservedBatch`.
 
-    `array` is read-only and lies in the segment itself. It stays valid after ack and close, and
-    keeps its segment file from being used again. The rest is as in ReservedBatch.
+    Attributes:
+        array: A read-only array that maps the segment file directly. It stays valid after the ack
+            and after close, and prevents the file from being reused while it exists.
     """
 
     __module__ = "mpqueue"

@@ -1,8 +1,8 @@
-"""The queue's named POSIX semaphore: made, inspected and unlinked through `posix_ipc`.
+"""Create, inspect and remove a queue's named POSIX semaphore.
 
-The semaphore only puts processes to sleep while they wait for the header lock; who holds the lock
-is decided elsewhere. So nothing here may fail a call: without a semaphore the waits use a futex.
-Never waits on the semaphore and never posts it; the native half does both.
+Processes sleep on the semaphore while they wait for the header lock, but it does not determine the
+lock's owner. Without it they sleep on a futex, so failures here are not fatal. Only the C extension
+waits on the semaphore and posts it.
 """
 
 from __future__ import annotations
@@ -19,22 +19,25 @@ _warned = False
 
 @dataclass(frozen=True, kw_only=True)
 class Semaphore:
-    """What is known of a queue's semaphore."""
+    """A description of an existing semaphore.
+
+    Attributes:
+        name: The POSIX name, including the leading slash.
+        file: The backing file in /dev/shm, or "" if it cannot be found.
+        mode: The permission bits of the file, or 0 without a file.
+        uid: The owner of the file, or -1 without a file.
+        identity: The device and inode of the file, or (0, 0) without a file.
+    """
 
     name: str
-    """Its POSIX name, with the leading slash."""
     file: str
-    """The file that stands for it under /dev/shm; "" when the libc hides it."""
     mode: int
-    """Permission bits of that file; 0 when it is hidden."""
     uid: int
-    """Owner of that file; -1 when it is hidden."""
     identity: tuple[int, int]
-    """st_dev and st_ino of that file; (0, 0) when it is hidden."""
 
 
 def _file(name: str) -> str:
-    """glibc and musl name the file differently; "" when there is neither."""
+    """Return the backing file under its glibc or musl name, or "" if neither exists."""
     for candidate in (f"/dev/shm/sem.{name[1:]}", f"/dev/shm/{name[1:]}"):
         if os.path.exists(candidate):
             return candidate
@@ -59,9 +62,9 @@ def _set_mode(name: str, mode: int, directory: str) -> None:
 
 
 def ensure(name: str, mode: int, directory: str) -> bool:
-    """Make the semaphore of the queue in `directory` if it is missing.
+    """Create the semaphore if it is missing, and return whether it is usable.
 
-    False when that failed: said once in the log.
+    Only the first failure in a process is logged.
     """
     global _warned
     try:
@@ -69,7 +72,7 @@ def ensure(name: str, mode: int, directory: str) -> bool:
 
         posix_ipc.Semaphore(name, posix_ipc.O_CREAT, mode=mode, initial_value=0).close()
         _set_mode(name, mode, directory)
-    except Exception as error:  # whatever it is, the queue works without
+    except Exception as error:  # The queue works without a semaphore.
         if not _warned:
             _warned = True
             log.warn(
@@ -83,22 +86,24 @@ def ensure(name: str, mode: int, directory: str) -> bool:
 
 
 def identity(name: str) -> tuple[int, int]:
-    """st_dev and st_ino of the file that stands for it here; (0, 0) when there is none or it is
-    hidden. One name may stand for several semaphores: each /dev/shm has its own."""
+    """Return the device and inode of the backing file, or (0, 0) if it cannot be found.
+
+    The name alone is ambiguous, because each container can have its own /dev/shm.
+    """
     try:
         found = os.stat(_file(name))
-    except OSError:  # hidden, or gone meanwhile
+    except OSError:
         return 0, 0
     return found.st_dev, found.st_ino
 
 
 def inspect(name: str) -> Semaphore | None:
-    """What there is under this name, or None. Makes nothing."""
+    """Describe the semaphore without creating it. Return None if it cannot be opened."""
     try:
         import posix_ipc
 
         posix_ipc.Semaphore(name).close()
-    except Exception:  # missing, hidden or not ours to open: nothing to show
+    except Exception:
         return None
     path = _file(name)
     found = os.stat(path) if path else None
@@ -112,11 +117,11 @@ def inspect(name: str) -> Semaphore | None:
 
 
 def unlink(name: str) -> bool:
-    """Remove the name; sleepers keep what they have open. False when there was none to remove."""
+    """Remove the semaphore's name and return whether that succeeded. Open handles keep working."""
     try:
         import posix_ipc
 
         posix_ipc.unlink_semaphore(name)
-    except Exception:  # gone already, or not ours: it costs nothing to leave it
+    except Exception:  # A leftover semaphore is harmless.
         return False
     return True

@@ -18,26 +18,26 @@ T = TypeVar("T", default=bytes)
 
 __all__ = ["StdlibNames"]
 
-_JOIN_SLICE = 0.05
+_JOIN_POLL_SECONDS = 0.05
 
 
 def check_timeout(timeout: float | None) -> None:
-    """ValueError for what is none."""
+    """Raise ValueError if `timeout` is negative or NaN."""
     if timeout is not None and not timeout >= 0:
-        raise ValueError("a timeout is a number of seconds >= 0, or None to wait for ever")
+        raise ValueError(f"timeout must be None or a number of seconds >= 0, not {timeout}")
 
 
 def check_delay(delay: float | None) -> None:
-    """ValueError for what is none."""
+    """Raise ValueError if `delay` is out of range."""
     if delay is not None and not 0 <= delay <= 1e9:
-        raise ValueError(f"delay is {delay}: it takes seconds from 0 to 1e9")
+        raise ValueError(f"delay is {delay}: it must be from 0 to 1e9 seconds")
 
 
 class StdlibNames(Generic[T]):
-    """What queues have of `queue.Queue`, beside put and put_nowait."""
+    """Mixin that provides the consuming methods of `queue.Queue`."""
 
     _is_shutdown: bool
-    # After shutdown(immediate=True), what nobody has taken is not for join() to wait for.
+    # After shutdown(immediate=True), join() does not wait for undelivered items.
     _shut_at_once = False
 
     if TYPE_CHECKING:
@@ -107,7 +107,7 @@ class StdlibNames(Generic[T]):
         return value
 
     def get_nowait(self) -> T:
-        """get(block=False)."""
+        """Return the value of the next item or raise Empty, like `get(block=False)`."""
         return self.get(block=False)
 
     def task_done(self, value: T | EllipsisType = ...) -> None:
@@ -165,9 +165,20 @@ class StdlibNames(Generic[T]):
         return max(0, queued - tasks.interrupted)
 
     def join(self, timeout: float | None = None) -> bool:
-        """Block until every item is settled, in whatever process. False when the time is up.
+        """Wait until every item in the queue is settled, by this process or another one.
 
-        Raises Closed, QueueRemoved.
+        With `auto_ack=True`, this waits only for delivery until task_done() has been called on this
+        handle for the first time. From then on it also waits for the task_done() calls.
+
+        Args:
+            timeout: The maximum number of seconds to wait, or None for no limit.
+
+        Returns:
+            True if all items are finished, or False if the timeout expired.
+
+        Raises:
+            Closed: The handle was closed.
+            QueueRemoved: The queue was deleted or replaced.
         """
         check_timeout(timeout)
         deadline = None if timeout is None else time.monotonic() + timeout
@@ -182,17 +193,17 @@ class StdlibNames(Generic[T]):
                 raise Closed(f"{self.path}: the queue was closed while join() waited")
             self._still_there()
             time.sleep(pause)
-            pause = min(pause * 2, _JOIN_SLICE)
+            pause = min(pause * 2, _JOIN_POLL_SECONDS)
         if not self.closed:
             self._still_there()
         return True
 
     def join_thread(self) -> None:
-        """Nothing: there is no thread. For code written for `multiprocessing.Queue`."""
+        """Do nothing. This method exists for compatibility with `multiprocessing.Queue`."""
 
     def cancel_join_thread(self) -> None:
-        """Nothing: what was put is in the queue. For code written for `multiprocessing.Queue`."""
+        """Do nothing. This method exists for compatibility with `multiprocessing.Queue`."""
 
     def empty(self) -> bool:
-        """Nothing is ready now."""
+        """Return whether no item is ready for delivery."""
         return self.qsize() == 0

@@ -1,12 +1,10 @@
-"""The bytes of a queue directory, as tables: a mirror of `native/include/layout.h` in plain Python.
+"""The constants and structures of the file format, mirroring `native/include/layout.h`.
 
-Owns the names, offsets and constants of on-disk format version 1 that the independent reader
-uses. It never touches a file. A test compiles `layout.h` and compares every offset and size, so
-that the two cannot drift apart.
+This module does no I/O. A test compiles `layout.h` and compares every offset and size.
 
-A `Layout` is written as one string of `name:format` words, where a format is that of the `struct`
-module without byte order: `Q` u64, `I` u32, `H` u16, `16s` raw bytes, `8Q` an array. Fields lie at
-their natural alignment; a leading `~` moves a field to the next 128-byte line.
+A Layout is declared as a string of `name:format` words. The formats are those of the `struct`
+module: `Q` is a u64, `I` a u32, `H` a u16, `16s` raw bytes and `8Q` an array. Fields are naturally
+aligned, except that a leading `~` aligns a field to a 128-byte cache line.
 """
 
 from __future__ import annotations
@@ -50,7 +48,7 @@ FLAG_DELAYED: Final = 0x0010
 
 SEED_GENERATION: Final = 0x9E3779B185EBCA87
 SEED_OFFSET: Final = 0xC2B2AE3D27D4EB4F
-SEQ_MAX: Final = (1 << 64) // 4 - 1  # nothing above it was written by a queue
+SEQ_MAX: Final = (1 << 64) // 4 - 1  # A larger sequence number indicates corruption.
 SEED_SEQ: Final = 0x165667B19E3779F9
 MASK64: Final = (1 << 64) - 1
 
@@ -84,7 +82,7 @@ MAX_ENCRYPTION_KEYS: Final = 16
 MAX_PREVIOUS_UUIDS: Final = 32
 
 BATCH_MAX: Final = 4096
-"""Items of one claim at most."""
+"""The maximum number of items in an atomic batch."""
 
 CURSOR_HEADER: Final = 512
 CURSOR_ATTEMPTS: Final = 224
@@ -102,11 +100,11 @@ ROLE_CONSUMER: Final = 2
 CODE_OF_BYTE: Final = tuple(
     next((code for code in CODES if (byte ^ code).bit_count() <= 1), -1) for byte in range(256)
 )
-"""State code that a byte stands for: the nearest code word at a distance of at most 1, else -1."""
+"""The state code for each byte value, correcting one flipped bit, or -1 if there is none."""
 
 
 class Field(NamedTuple):
-    """One field: its `struct` format without byte order, and where it lies (bytes)."""
+    """A field of a structure. `offset` and `size` are in bytes, and `repeat` is 0 for a scalar."""
 
     name: str
     format: str
@@ -116,10 +114,10 @@ class Field(NamedTuple):
 
 
 class Layout:
-    """One structure: where its fields lie, and how its bytes are read."""
+    """Packs and unpacks one little-endian C structure."""
 
     def __init__(self, name: str, size: int, text: str) -> None:
-        """`size` is what C says; a table that does not fill it exactly is a programming error."""
+        """Parse the field declarations in `text`. `size` is the size of the C structure."""
         self.name = name
         self.size = size
         self.fields: dict[str, Field] = {}
@@ -148,11 +146,11 @@ class Layout:
         self._struct = struct.Struct("".join(codes))
 
     def offset(self, field: str) -> int:
-        """Offset of a field from the start of the structure, in bytes."""
+        """Return the byte offset of a field from the start of the structure."""
         return self.fields[field].offset
 
     def pack(self, values: Mapping[str, Any]) -> bytes:
-        """The bytes of the structure; a field that is not among the values is zero."""
+        """Encode the structure. Fields that are missing from `values` are zero."""
         given: list[Any] = []
         for field in self.fields.values():
             blank = (0,) * field.repeat if field.repeat else b"" if field.format[-1] == "s" else 0
@@ -161,10 +159,7 @@ class Layout:
         return self._struct.pack(*given)
 
     def unpack(self, data: bytes | memoryview, offset: int = 0) -> dict[str, Any]:
-        """Reads the structure at `offset`: integers, bytes, and tuples for arrays of integers.
-
-        Raises `struct.error` when fewer than `size` bytes are there.
-        """
+        """Decode the structure at `offset`. Raise `struct.error` if `data` is too short."""
         values = iter(self._struct.unpack_from(data, offset))
         result: dict[str, Any] = {}
         for field in self.fields.values():
@@ -319,17 +314,17 @@ LAYOUTS: Final = (
 
 
 def frame_extent(ext_length: int, length: int) -> int:
-    """Bytes that a frame takes in its segment: header, extension and payload, aligned to 32."""
+    """Return the size of a frame in bytes, including its header, extension, body and padding."""
     return (FRAME_HEADER + ext_length + length + FRAME_ALIGN - 1) & ~(FRAME_ALIGN - 1)
 
 
 def header_seed(hash_seed: int, generation: int, offset: int) -> int:
-    """Seed of a frame's header hash; adding `seq * SEED_SEQ` gives that of its body hash."""
+    """Return the seed of a frame's header hash. Add `seq * SEED_SEQ` for the body hash."""
     return (hash_seed + generation * SEED_GENERATION + offset * SEED_OFFSET) & MASK64
 
 
 def record_check(words: Sequence[int]) -> int:
-    """Check word of an A/B record in control, over the words before it."""
+    """Return the checksum of a double-buffered record in `control`, given its other words."""
     total = SEED_OFFSET
     for index, word in enumerate(words):
         total += word * (SEED_GENERATION + 2 * index)
@@ -337,31 +332,31 @@ def record_check(words: Sequence[int]) -> int:
 
 
 def position(generation: int, offset: int) -> int:
-    """The ordered position of an offset (bytes, a multiple of 32) in a generation."""
+    """Combine a segment generation and a byte offset (a multiple of 32) into a log position."""
     return (generation << POSITION_BITS) | (offset >> 5)
 
 
 def position_parts(value: int) -> tuple[int, int]:
-    """Generation and offset (bytes) of a position."""
+    """Split a log position into the segment generation and the byte offset."""
     return value >> POSITION_BITS, (value & ((1 << POSITION_BITS) - 1)) << 5
 
 
 def cursor_slot_bytes(window: int) -> int:
-    """Size of one cursor slot for an ack window of that many items, whole pages."""
+    """Return the page-aligned size of a cursor slot for an ack window of `window` items."""
     raw = CURSOR_HEADER + window // 8 + CURSOR_ATTEMPTS * CURSOR_ATTEMPT.size
     return (raw + PAGE - 1) & ~(PAGE - 1)
 
 
 def keys_offset(attempts_offset: int, window: int) -> int:
-    """Where the ring of keys begins in `control`, behind the attempts of an ack window."""
+    """Return the offset in `control` of the deduplication ring, which follows the attempts."""
     return (attempts_offset + 8 * window + PAGE - 1) & ~(PAGE - 1)
 
 
 def keys_bytes(key_window: int) -> int:
-    """Size of the file `keys` for so many remembered keys; 0 without."""
+    """Return the size of the `keys` file in bytes, or 0 if deduplication is disabled."""
     return (key_window + BATCH_MAX) * DEDUP_RECORD.size if key_window else 0
 
 
 def segment_name(generation: int) -> str:
-    """File name of a segment."""
+    """Return the file name of a segment."""
     return f"segment-{generation:012d}"

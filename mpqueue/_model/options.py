@@ -1,7 +1,6 @@
-"""The options that a queue keeps, in the units of its users: float seconds, bytes, None = none.
+"""Queue options, and their conversion to and from the form that the C extension stores.
 
-Owns the conversion to and from the stored form. Ranges are checked by the native half, which names
-the option and its bounds in a ValueError.
+This module checks types. The C extension checks the range of each option.
 """
 
 import shlex
@@ -25,10 +24,10 @@ __all__ = [
 ]
 
 DURABILITIES: tuple[Durability, ...] = ("none", "interval", "group", "sync")
-"""All policies; the place of each is its stored number."""
+"""The flush policies, indexed by their stored number."""
 
 NO_CODEC = "bytes"
-"""The public name of the codec of a queue that records none."""
+"""The codec name that is reported for a queue without a codec."""
 
 _SECONDS = ("interval", "ack_linger", "retain", "lease_timeout", "dead_retain")
 _NUMBERS = (
@@ -51,107 +50,130 @@ _SECONDS_MAX = 1e9
 
 @dataclass(frozen=True, kw_only=True)
 class Options:
-    """The options of a queue, as every process sees them now."""
+    """A snapshot of a queue's options, which all processes share.
+
+    Pass options to `Queue` to create a queue, and to `Queue.set_options()` to change them later.
+
+    Attributes:
+        segment_size: The size of a segment file in bytes, a multiple of 4,096 from 64 KiB to 1 GiB.
+            Fixed at creation. Default 16 MiB.
+        max_segments: The maximum number of segment files, 4 to 8,192. Default 64.
+        keep_segments: The number of freed segment files to keep for reuse, 0 to 64. Default 2.
+        capacity: The maximum number of unacked items. Default None (no limit).
+        max_bytes: The maximum total size of the frames of unacked items, at least 64 bytes. Default
+            None (no limit).
+        max_item: The maximum size of a body, 1 byte to 2 GiB. Headers have a separate limit of
+            61,440 bytes. Default 64 MiB.
+        durability: The flush policy. Under "sync" and "group", a put returns once the item is on
+            disk, and "group" lets concurrent puts share a flush. "interval" flushes periodically,
+            and "none" leaves flushing to the operating system. Default "group".
+        interval_items: Under the "interval" policy, the maximum number of unflushed items, at least
+            1. Default 1,000.
+        interval: Under the "interval" policy, the maximum number of seconds before an item is
+            flushed, even if the producer is idle. It must be positive. Default 0.1.
+        ack_window: How many sequence numbers deliveries may run ahead of the oldest unacked item, a
+            multiple of 64 from 64 to 4,194,304. The window advances in steps of 32. Sequence
+            numbers jump after a system crash or a repair, so later items are delivered only once
+            all earlier ones are settled. Fixed at creation. Default 32,768.
+        ack_linger: The maximum number of seconds before an ack is written to disk. It does not
+            apply under the "none" policy. Default 0.01.
+        max_members: The number of handles that `Queue.members()` can list, 1 to 65,536. Further
+            handles work but are not listed. Fixed at creation. Default 1,024.
+        key_window: The number of recent deduplication keys to remember, 1 to 4,194,304. Fixed at
+            creation. Default None (puts with a key are rejected).
+        retain: The number of seconds to keep a segment after all of its items are acked. Default 0.
+        lease_timeout: The number of seconds after which an item in flight is redelivered, unless it
+            is settled or its lease is extended. The resolution is 0.26 ms. Default None (never).
+        max_attempts: The number of deliveries, 1 to 65,535, after which a failing item is moved to
+            the dead-letter queue. Default None (no limit).
+        backoff: Up to 16 retry delays in seconds, for the first failure, the second and so on. The
+            last delay applies to all further failures. Default () (retry immediately).
+        backoff_jitter: The maximum fraction, 0 to 1, by which a retry delay is randomly shortened,
+            so that items that failed together are not retried together. Default 0.
+        dead_retain: The age in seconds after which a sweep deletes a dead letter. Default None
+            (never).
+        codec: The name of the codec that encodes items, at most 31 ASCII characters. See
+            `mpqueue.codecs`. Fixed at creation. Default "bytes" (no encoding).
+        mode: The permission bits of the files, which must let the owner read and write. The
+            directory gets the matching execute bits. Fixed at creation. Default 0o600.
+    """
 
     __module__ = "mpqueue"
 
     segment_size: int
-    """Bytes of a segment file, a multiple of 4,096 from 64 KiB to 1 GiB; fixed at creation. Default
-    16 MiB."""
     max_segments: int
-    """At most so many segment files, 4 to 8,192. Default 64."""
     keep_segments: int
-    """Freed segments kept for reuse, 0 to 64. Default 2."""
     capacity: int | None
-    """At most so many unacked items; None = no bound of its own."""
     max_bytes: int | None
-    """At most so many bytes of unacked frames, at least 64; None = no bound of its own."""
     max_item: int
-    """Largest payload, 1 byte to 2 GiB; headers do not count (at most 61,440 bytes). Default 64
-    MiB."""
     durability: Durability
-    """When a put returns: "sync", "group" (default), "interval" or "none"."""
     interval_items: int
-    """Policy interval: at most so many items exposed to a power cut, 1 or more. Default 1,000."""
     interval: float
-    """Policy interval: the maximum time in seconds before an item is flushed, even if the producer
-    is idle; above 0. Default 0.1."""
     ack_window: int
-    """How far acks may run ahead of the oldest unacked item, a multiple of 64 from 64 to 4,194,304;
-    fixed at creation. Default 32,768."""
     ack_linger: float
-    """An ack is on disk within so many seconds, except under none. Default 0.01."""
     max_members: int
-    """Entries of the table of members, 1 to 65,536: so many processes are named in `members()`;
-    more may attach and put. Fixed at creation. Default 1,024."""
     key_window: int | None
-    """So many of the items that were put with a key are remembered, 1 to 4,194,304; fixed at
-    creation. None = keys are refused. Default None."""
     retain: float
-    """Keep acked segments for so many seconds. Default 0."""
     lease_timeout: float | None
-    """An item in hand that is neither settled nor extended for so many seconds is ready again, and
-    its hand-out stale; above 0, counted in steps of 0.26 ms; None (default) = never."""
     max_attempts: int | None
-    """An item that was handed out so often, 1 to 65,535, is not handed out again but moved to the
-    dead letters; None (default) = no bound."""
     backoff: tuple[float, ...]
-    """How long an item waits after its first failure, its second and so on, seconds; at most 16,
-    the last one for all further ones. () (default) = it is ready again at once."""
     backoff_jitter: float
-    """Each of these delays is shorter by a random part of it, up to this one, 0 to 1, so that what
-    failed together is not tried together. Default 0."""
     dead_retain: float | None
-    """A sweep drops dead letters older than so many seconds, above 0; None (default) = none."""
     codec: str
-    """Name of what makes bytes of the items, see `mpqueue.codecs`; fixed at creation. Default
-    "bytes": nothing does."""
     mode: int
-    """Permission bits of the files, with read and write for the owner; the directory has the
-    matching x bits; fixed at creation. Default 0o600."""
 
 
-def _nanoseconds(name: str, seconds: float, above: bool = False) -> int:
+def _nanoseconds(name: str, seconds: float, positive: bool = False) -> int:
     if isinstance(seconds, bool) or not isinstance(seconds, (int, float)):
-        raise ValueError(f"option {name} is {seconds!r}: it takes a number of seconds")
-    if not 0 <= seconds <= _SECONDS_MAX or (above and seconds < 1e-9):
-        least = "above 0" if above else "from 0"
-        raise ValueError(f"option {name} is {seconds!r}: it takes seconds {least} to 1e9")
+        raise ValueError(f"option {name} is {seconds!r}: it must be a number of seconds")
+    if not 0 <= seconds <= _SECONDS_MAX or (positive and seconds < 1e-9):
+        least = "above 0" if positive else "at least 0"
+        raise ValueError(
+            f"option {name} is {seconds!r}: it must be {least} and at most 1e9 seconds"
+        )
     return round(seconds * 1e9)
 
 
 def _number(name: str, value: int, least: int) -> int:
     if isinstance(value, bool) or not isinstance(value, int):
-        raise ValueError(f"option {name} is {value!r}: it takes a whole number")
+        raise ValueError(f"option {name} is {value!r}: it must be an integer")
     if not least <= value < 1 << 64:
-        raise ValueError(f"option {name} is {value!r}: it takes a whole number from {least} up")
+        raise ValueError(
+            f"option {name} is {value!r}: it must be a 64-bit integer of at least {least}"
+        )
     return value
 
 
 def delays_of(value: Iterable[float] | None) -> tuple[float, ...] | None:
-    """The option backoff as it may be kept and given again. ValueError names it."""
+    """Convert the `backoff` option to a tuple, because an iterator can be read only once."""
     if value is None:
         return None
     if isinstance(value, (str, bytes)) or not hasattr(value, "__iter__"):
-        raise ValueError(f"option backoff is {value!r}: it takes delays like (60, 300, 900)")
+        raise ValueError(
+            f"option backoff is {value!r}: it must be a sequence of seconds such as (60, 300, 900)"
+        )
     return tuple(value)
 
 
-def _millionths(name: str, part: float) -> int:
-    if isinstance(part, bool) or not isinstance(part, (int, float)) or not 0 <= part <= 1:
-        raise ValueError(f"option {name} is {part!r}: it takes a number from 0 to 1")
-    return round(part * 1e6)
+def _millionths(name: str, fraction: float) -> int:
+    if (
+        isinstance(fraction, bool)
+        or not isinstance(fraction, (int, float))
+        or not 0 <= fraction <= 1
+    ):
+        raise ValueError(f"option {name} is {fraction!r}: it must be a number from 0 to 1")
+    return round(fraction * 1e6)
 
 
 def to_native(options: Mapping[str, Any]) -> dict[str, object]:
-    """The stored form of some options. ValueError and TypeError name the option."""
+    """Convert options to their stored form. Raise ValueError or TypeError if one is invalid."""
     stored: dict[str, object] = {}
     for name, value in options.items():
-        optional = name in _OPTIONAL  # 0 is the stored form of "none", so it is no value
+        optional = name in _OPTIONAL  # None is stored as 0, so 0 itself is not a valid value.
         if name == "durability":
             if value not in DURABILITIES:
                 raise ValueError(
-                    f"option durability is {value!r}: it is one of {', '.join(DURABILITIES)}"
+                    f"option durability is {value!r}: it must be one of {', '.join(DURABILITIES)}"
                 )
             stored[name] = DURABILITIES.index(value)
         elif name == "backoff":
@@ -161,11 +183,13 @@ def to_native(options: Mapping[str, Any]) -> dict[str, object]:
             stored[name] = _millionths(name, value)
         elif name == "codec":
             if not isinstance(value, str):
-                raise ValueError(f"option codec is {value!r}: its name is wanted")
+                raise ValueError(f"option codec is {value!r}: it must be the name of a codec")
             stored[name] = "" if value == NO_CODEC else value
         elif name == "mode":
             if _number(name, value, 0) > 0o777:
-                raise ValueError(f"option mode is {value!r}: it takes permission bits like 0o660")
+                raise ValueError(
+                    f"option mode is {value!r}: it must be permission bits such as 0o660"
+                )
             stored["file_mode"] = value & 0o666
         elif value is None and optional:
             stored[f"{name}_ns" if name in _SECONDS else name] = 0
@@ -174,12 +198,12 @@ def to_native(options: Mapping[str, Any]) -> dict[str, object]:
         elif name in _NUMBERS:
             stored[name] = _number(name, value, 1 if optional else 0)
         else:
-            raise TypeError(f"no option is called {name!r}")
+            raise TypeError(f"unknown option {name!r}; see mpqueue.Options")
     return stored
 
 
 def from_native(stored: Mapping[str, Any]) -> Options:
-    """Options from their stored form."""
+    """Convert the stored form to Options."""
     values: dict[str, Any] = {}
     for name in Options.__annotations__:
         if name == "durability":

@@ -1,8 +1,4 @@
-"""Numbers of a queue: one frozen snapshot, under the words that the metrics use.
-
-Counters are lifetime totals of the queue, whoever counted; gauges are now. All are read from shared
-memory without a lock, so fields that change together may differ by what happened meanwhile.
-"""
+"""Immutable snapshots of a queue's statistics, and the results of backup() and repair()."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -22,264 +18,291 @@ __all__ = [
 ]
 
 SYNC_BOUNDS: tuple[float, ...] = (*(16e-6 * 2**i for i in range(19)), float("inf"))
-"""Upper bounds of the buckets of `Stats.sync_duration_seconds`, seconds."""
+"""The upper bounds, in seconds, of the buckets of `Stats.sync_duration_seconds`."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Histogram:
-    """How long acts took. Buckets are not cumulative."""
+    """A distribution of durations.
+
+    Attributes:
+        bounds: The upper bound of each bucket in seconds. The last bound is infinite.
+        counts: The number of observations in each bucket. The counts are not cumulative.
+        count: The total number of observations.
+        sum: The total duration in seconds.
+    """
 
     __module__ = "mpqueue"
 
     bounds: tuple[float, ...]
-    """Upper bound of each bucket, seconds; the last is infinite."""
     counts: tuple[int, ...]
-    """How many fell into each."""
     count: int
-    """How many there were."""
     sum: float
-    """Seconds they took together."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Stats:
-    """A snapshot of a queue's counters and gauges."""
+    """A snapshot of a queue's counters and gauges.
+
+    Counters are totals over all processes and the lifetime of the queue. Gauges are current values.
+    The fields are read without a lock, so related fields of a busy queue can differ slightly.
+
+    The most useful fields to monitor are `oldest_ready_age_seconds`, `depth`, `unsynced_items`,
+    `blocked_on_claim`, `poisoned` and `lost_items`.
+
+    Attributes:
+        items_enqueued: Counter of items that received a sequence number, including abandoned puts.
+        bytes_enqueued: Counter of the frame bytes of enqueued items. A frame takes 48 bytes plus
+            the item's metadata and body, rounded up to a multiple of 32.
+        items_delivered: Counter of deliveries, including redeliveries.
+        items_redelivered: Counter of deliveries of items that had been delivered before.
+        items_acked: Counter of acked items.
+        items_nacked: Counter of nacks.
+        leases_expired: Counter of deliveries that ended because their lease expired.
+        dead_items: Counter of items moved to the dead-letter queue. They also count as acked. Use
+            `len(q.dead)` for the current number of dead letters.
+        items_moved: Counter of items copied to the end of the queue by a delayed retry, by
+            requeue(), or to keep a delayed item from blocking others. Each also counts as acked and
+            enqueued.
+        items_skipped: Counter of items discarded by skip() and discard_until().
+        items_dropped: Counter of puts with on_full="drop" that were discarded for lack of space.
+        items_duplicate: Counter of puts that were ignored because of their deduplication key.
+        items_settled: Counter of acked, skipped and lost items and of gaps.
+        bytes_settled: Counter of the frame bytes of settled items.
+        claim_gaps: Counter of gaps, which a producer leaves if it dies or fails during a put.
+        lost_items: Counter of items lost to corruption.
+        lost_bytes: Counter of corrupt bytes that were skipped. It is a lower bound.
+        lost_segments: Counter of segment files with unsettled items that were missing or replaced.
+        loss_events: Counter of losses reported to the consumer.
+        torn_items: Counter of incomplete items that recovery discarded and that were not known to
+            be flushed.
+        lock_takeovers: Counter of takeovers of the header lock from a dead process.
+        lock_waits: Counter of sleeps while waiting for the header lock.
+        lock_wait_max_seconds: The longest wait for the header lock.
+        waits: Counter of sleeps for any reason. A long wait consists of several sleeps.
+        full: Counter of puts that found the queue full, whether or not they then waited.
+        depth: The number of unsettled items, which equals `len(q)`.
+        backlog_bytes: The frame bytes of unsettled items.
+        ready_items: The number of items that are ready for delivery.
+        reserved_items: The number of items in flight.
+        reserved_bytes: The frame bytes of items in flight.
+        scheduled_items: The number of delayed items. An item that has become due is counted until
+            the consumer reaches it.
+        unsynced_items: The maximum number of items that a power failure could lose now, including
+            puts in progress.
+        unsynced_bytes: The frame bytes of unsynced items.
+        oldest_ready_age_seconds: The age of the oldest unsettled item that is due, or 0.0 if there
+            is none. The age of a delayed item is measured from its due time.
+        floor: The ack floor, which is the lowest unsettled sequence number.
+        next_seq: The sequence number of the next put.
+        read_seq: The sequence number that the consumer reads next.
+        floor_lag_items: The difference between `next_seq` and `floor`.
+        epoch: A number that increases when the queue is opened after a system crash or a copy.
+        segments: The number of segment files in use, including those that are preallocated or are
+            waiting to be reclaimed.
+        kept_segments: The number of freed segment files kept for reuse.
+        disk_bytes: The total size of the segment files and of `control`, `cursor`, `keys` and
+            `meta`. It excludes `corrupt/` and `dead/`.
+        capacity_bytes: The frame bytes that the queue can hold, as limited by `max_bytes` or by
+            `max_segments` and `segment_size`. An item larger than a segment gets its own file and
+            can exceed this value.
+        segments_made: Counter of segment files created.
+        segments_reused: Counter of segment files reused.
+        segments_removed: Counter of segment files deleted.
+        unreclaimed: The number of files whose deletion failed and will be retried.
+        keys_remembered: The number of remembered deduplication keys, at most `key_window`.
+        keys_damaged: The number of deduplication keys that the last recovery could not read. A put
+            with such a key is accepted once more.
+        sync_duration_seconds: The distribution of flush durations.
+        cursor_writes: Counter of writes of the ack state to disk.
+        corrupt_saved: Counter of corrupt byte ranges quarantined in `corrupt/`.
+        corrupt_skipped: Counter of corrupt byte ranges that could not be quarantined.
+        members: The number of entries in the member table, including those of handles that no
+            longer exist. New handles reuse such entries.
+        members_alive: The number of open handles that have an entry in the member table.
+        consumer_attached: Whether a process holds the consumer role.
+        consumer_pid: The consumer's process ID in its own PID namespace, or 0 if there is no
+            consumer or it has no entry in the member table.
+        blocked_on_claim: The process ID of a live producer whose unfinished put blocks the
+            consumer, or 0 if there is none or it has no entry in the member table.
+        blocked_on_window: Whether the ack window is full, so that deliveries are blocked until the
+            oldest item is settled.
+        recoveries: Counter of rebuilds of `control` after a reboot, corruption or a failed flush.
+        recovered_at_most: An upper bound on the items lost in the crash before the last recovery.
+        durability: The current flush policy.
+        sealed: Whether the queue is sealed against further puts.
+        poisoned: Whether puts are rejected because a flush failed.
+        poison_errno: The errno of the failed flush, or 0.
+        weak_liveness: Whether the filesystem cannot hold file locks through a memory mapping. Locks
+            then depend on open file descriptors, and segment files are not reused.
+        fault: Whether puts are rejected because of an internal error.
+    """
 
     __module__ = "mpqueue"
 
     items_enqueued: int
-    """Counter: items that took a seq, claims that became gaps included."""
     bytes_enqueued: int
-    """Counter: their frames, bytes (48 and headers and payload, rounded up to 32)."""
     items_delivered: int
-    """Counter: hand-outs, repeated ones included."""
     items_redelivered: int
-    """Counter: hand-outs of items that had been handed out before."""
     items_acked: int
-    """Counter: items acked."""
     items_nacked: int
-    """Counter: items given back."""
     leases_expired: int
-    """Counter: items that were ready again because lease_timeout had passed."""
     dead_items: int
-    """Counter: items moved to the dead letters; they count as acked too. `len(q.dead)` says how
-    many are there now."""
     items_moved: int
-    """Counter: items copied to the end of the queue: to be tried later, by requeue(), or because
-    they waited for their time where others needed the room. Each counts as acked, and as enqueued
-    once more."""
     items_skipped: int
-    """Counter: items dropped by skip() and discard_until()."""
     items_dropped: int
-    """Counter: puts that found no room and were dropped by on_full="drop"."""
     items_duplicate: int
-    """Counter: puts with a key that had been accepted before, which put nothing."""
     items_settled: int
-    """Counter: acked, skipped, lost and gaps together."""
     bytes_settled: int
-    """Counter: their frames, bytes."""
     claim_gaps: int
-    """Counter: claims whose producer died or failed before it published."""
     lost_items: int
-    """Counter: items found damaged."""
     lost_bytes: int
-    """Counter: bytes passed over as damaged, a lower bound."""
     lost_segments: int
-    """Counter: segment files with unsettled items that were missing or not this queue's."""
     loss_events: int
-    """Counter: reports of loss that reserve made."""
     torn_items: int
-    """Counter: items that recovery discarded as incomplete and not known to be flushed."""
     lock_takeovers: int
-    """Counter: times the header lock was taken over from the dead."""
     lock_waits: int
-    """Counter: slices slept for the header lock."""
     lock_wait_max_seconds: float
-    """Longest wait for the header lock."""
     waits: int
-    """Counter: slices slept, for anything."""
     full: int
-    """Counter: puts that found no room, whether they then waited or not."""
     depth: int
-    """Gauge: items not yet settled; len() of the queue."""
     backlog_bytes: int
-    """Gauge: their frames, bytes."""
     ready_items: int
-    """Gauge: items that could be handed out."""
     reserved_items: int
-    """Gauge: items in the consumer's hands."""
     reserved_bytes: int
-    """Gauge: their frames, bytes."""
     scheduled_items: int
-    """Gauge: items that are due later; also those whose time has come since, until the consumer
-    comes to them."""
     unsynced_items: int
-    """Gauge: items that a power cut now could take, at most; claims in flight count."""
     unsynced_bytes: int
-    """Gauge: their frames, bytes."""
     oldest_ready_age_seconds: float
-    """Gauge: age of the oldest unsettled item that is not due later, 0.0 when there is none: the
-    alert to set. That of an item with a delay counts from when it was due."""
     floor: int
-    """Gauge: lowest seq that is not settled."""
     next_seq: int
-    """Gauge: seq of the next put."""
     read_seq: int
-    """Gauge: the seq that the consumer meets next."""
     floor_lag_items: int
-    """Gauge: next_seq - floor."""
     epoch: int
-    """Gauge: which life of the queue; a new one after an operating-system crash or a copy."""
     segments: int
-    """Gauge: segment files from the oldest one that was not given back yet, though its items may
-    all be settled, to the one prepared ahead."""
     kept_segments: int
-    """Gauge: segment files kept for reuse."""
     disk_bytes: int
-    """Gauge: bytes of all files of the queue as its directory has them: segments (those that a
-    killed preparer left, too), control, cursor, keys and meta; not those in corrupt/ and dead/."""
     capacity_bytes: int
-    """Gauge: bytes of frames that there is room for: max_bytes, or what max_segments segments of
-    segment_size hold. Not the option capacity, which counts items; and an item larger than a
-    segment has one of its own size beyond this."""
     segments_made: int
-    """Counter: segment files created."""
     segments_reused: int
-    """Counter: segment files used again."""
     segments_removed: int
-    """Counter: segment files unlinked."""
     unreclaimed: int
-    """Gauge: files whose removal failed; it is tried again."""
     keys_remembered: int
-    """Gauge: keys that a put is compared with, at most key_window."""
     keys_damaged: int
-    """Gauge: remembered keys that the last recovery could not read: their next puts are accepted
-    once more."""
     sync_duration_seconds: Histogram
-    """How long flushes took."""
     cursor_writes: int
-    """Counter: times acks were persisted."""
     corrupt_saved: int
-    """Counter: damaged extents saved in corrupt/."""
     corrupt_skipped: int
-    """Counter: damaged extents that could not be saved."""
     members: int
-    """Gauge: entries in the table of members, also those of handles that are gone: the next ones
-    to attach take them."""
     members_alive: int
-    """Gauge: of them, handles that are attached now, one for each `Queue` that a process has open.
-    At most max_members: handles beyond the table work, but have no entry and do not count here."""
     consumer_attached: bool
-    """Gauge: a process has the consumer role."""
     consumer_pid: int
-    """Which one, in its own pid namespace; 0 when nobody has, or one without an entry."""
     blocked_on_claim: int
-    """Gauge: pid of a live producer that the consumer waits for to finish its put; 0 = none, or
-    one without an entry."""
     blocked_on_window: bool
-    """Gauge: acks ran ahead as far as ack_window allows; the oldest item holds everything."""
     recoveries: int
-    """Counter: opens that had to rebuild `control`: after a reboot, damage or a failed flush."""
     recovered_at_most: int
-    """Items that the newest recovery may have lost to a power cut, at most."""
     durability: Durability
-    """The policy now."""
     sealed: bool
-    """Gauge: no more puts."""
     poisoned: bool
-    """Gauge: a flush failed; puts are refused."""
     poison_errno: int
-    """errno of that flush; 0 when there is none."""
     weak_liveness: bool
-    """Gauge: this filesystem cannot pin lock bytes by a mapping; segments are not reused."""
     fault: bool
-    """Gauge: a bug or a broken promise of the kernel was met; puts are refused."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Member:
-    """One attached process."""
+    """A snapshot of one entry in the member table, which describes a handle in some process.
+
+    Attributes:
+        incarnation: A number that identifies the handle and is never reused.
+        pid: The process ID, in the process's own PID namespace.
+        pid_namespace: The inode of the process's `/proc/self/ns/pid`, or 0 if it was unreadable.
+        command: The command name of the process.
+        consumer: Whether the member holds, or last held, the consumer role.
+        alive: Whether the member still holds its file lock, which the kernel releases on exit.
+        weak: Whether that lock is held through a file descriptor instead of a memory mapping.
+        start_time: The start time of the process in clock ticks since boot.
+        joined_at: The time at which the member opened the queue, in seconds since the Unix epoch.
+        items_enqueued: The number of items that the member has put.
+        bytes_enqueued: The frame bytes of those items.
+        unsynced_bytes: An upper bound on the member's bytes that a power failure could lose now.
+        full: The number of the member's puts that found the queue full.
+        items_dropped: The number of the member's puts that on_full="drop" discarded.
+        waits: The number of times that the member slept for any reason.
+        lock_waits: The number of times that the member slept while waiting for the header lock.
+        lock_wait_max_seconds: The member's longest wait for the header lock.
+        flushes: The number of flushes that the member performed. One flush can cover the puts of
+            several members.
+        flush_seconds: The total duration of those flushes.
+    """
 
     __module__ = "mpqueue"
 
     incarnation: int
-    """Number of its attachment; never reused."""
     pid: int
-    """Its process id, in its own pid namespace."""
     pid_namespace: int
-    """Which one: inode of its /proc/self/ns/pid, 0 when that could not be read."""
     command: str
-    """Its command name."""
     consumer: bool
-    """It has, or last had, the consumer role."""
     alive: bool
-    """The kernel says that its lock byte is held."""
     weak: bool
-    """Its lock byte is held by a descriptor, not pinned by a mapping."""
     start_time: int
-    """Field 22 of its /proc/pid/stat."""
     joined_at: float
-    """When it attached, wall clock seconds."""
     items_enqueued: int
-    """Items it put."""
     bytes_enqueued: int
-    """Their frames, bytes."""
     unsynced_bytes: int
-    """Gauge: at most so many of them a power cut now could take."""
     full: int
-    """Its puts that found no room, whether they then waited or not."""
     items_dropped: int
-    """Its puts that found no room and were dropped by on_full="drop"."""
     waits: int
-    """Slices that it slept, for anything."""
     lock_waits: int
-    """Slices that it slept for the header lock."""
     lock_wait_max_seconds: float
-    """Its longest wait for the header lock."""
     flushes: int
-    """Flushes that it led: one covers the puts of all that wait."""
     flush_seconds: float
-    """How long they took together, seconds."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Backup:
-    """What a backup holds."""
+    """The result of `backup()`.
+
+    Attributes:
+        path: The directory of the copy.
+        items: The number of unacked items in the copy.
+        dead_letters: The number of dead letters in the copy.
+        disk_bytes: The total size of the copied files.
+    """
 
     __module__ = "mpqueue"
 
     path: str
-    """The new directory."""
     items: int
-    """Items that were not acked."""
     dead_letters: int
-    """Dead letters."""
     disk_bytes: int
-    """Bytes of its files."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Repair:
-    """What repair() found and did."""
+    """The result of `repair()`.
+
+    Attributes:
+        items: The number of intact items in the queue.
+        gaps: The number of unfinished puts of dead producers, which are now marked as gaps.
+        lost_items: The number of corrupt items.
+        lost_bytes: The number of corrupt bytes.
+        torn_items: The number of discarded incomplete items that had never been reported durable.
+        quarantined: The number of corrupt byte ranges and files saved in `corrupt/`.
+        cleared_poison: Whether a failed flush was cleared by rewriting all live pages.
+        rebuilt: Whether the `control` file was rebuilt.
+    """
 
     __module__ = "mpqueue"
 
     items: int
-    """Whole items in the queue."""
     gaps: int
-    """Claims of dead producers, now gaps."""
     lost_items: int
-    """Items found damaged."""
     lost_bytes: int
-    """Bytes found damaged."""
     torn_items: int
-    """Items that were never promised durable and are gone."""
     quarantined: int
-    """Damaged extents and files saved in corrupt/."""
     cleared_poison: bool
-    """A failed flush was latched and every live page has been written again."""
     rebuilt: bool
-    """The control file was rebuilt."""
 
 
 _RENAMED = {
@@ -317,7 +340,7 @@ _MEMBER_SECONDS = ("joined_at", "lock_wait_max_seconds", "flush_seconds")
 
 
 def from_native(stored: Mapping[str, Any]) -> Stats:
-    """Stats from the native snapshot."""
+    """Convert a snapshot from the C extension to Stats."""
     values: dict[str, Any] = {}
     for name in Stats.__annotations__:
         if name == "durability":
@@ -339,7 +362,7 @@ def from_native(stored: Mapping[str, Any]) -> Stats:
 
 
 def member(entry: Sequence[Any], consumer_role: int) -> Member:
-    """A Member from the native tuple, whose order is that of the fields."""
+    """Convert a tuple from the C extension, which is in field order, to a Member."""
     values: dict[str, Any] = dict(zip(Member.__annotations__, entry, strict=True))
     values["consumer"] = bool(values["consumer"] & consumer_role)
     for name in _MEMBER_SECONDS:

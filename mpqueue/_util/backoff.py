@@ -1,4 +1,4 @@
-"""Pauses between attempts: they double, and chance spreads them, so that not all come at once."""
+"""Exponential backoff with jitter, so that clients do not all retry at the same time."""
 
 from __future__ import annotations
 
@@ -6,18 +6,18 @@ import random
 
 
 class Backoff:
-    """Full jitter: each pause is anything from 0 to a bound that doubles from `first` to `most`."""
+    """Produces random delays between 0 and a bound that doubles from `first_s` up to `max_s`."""
 
-    def __init__(self, first_s: float = 0.1, most_s: float = 30.0) -> None:
+    def __init__(self, first_s: float = 0.1, max_s: float = 30.0) -> None:
         self._first = first_s
-        self._most = most_s
+        self._max = max_s
         self.reset()
 
     def reset(self) -> None:
-        """Something succeeded: the next pause is a short one."""
+        """Return to the initial bound, typically after a success."""
         self._bound = self._first
 
     def next(self) -> float:
-        """Seconds to wait now."""
-        bound, self._bound = self._bound, min(self._bound * 2, self._most)
+        """Return the number of seconds to wait before the next attempt."""
+        bound, self._bound = self._bound, min(self._bound * 2, self._max)
         return random.uniform(0, bound)

@@ -1,12 +1,12 @@
-"""What has state of its own begins once: a second `__init__()` changes nothing."""
+"""Prevent a second `__init__()` call from resetting an object that is in use."""
 
 from __future__ import annotations
 
 __all__ = ["refuse_again"]
 
 
-def refuse_again(thing: object, last: str) -> None:
-    """Raises TypeError when `thing` has the attribute that its `__init__()` sets last."""
-    if last in vars(thing):
-        name = type(thing).__name__
-        raise TypeError(f"this {name} has begun already: its __init__() runs once; make another")
+def refuse_again(instance: object, attribute: str) -> None:
+    """Raise TypeError if `instance` already has `attribute`, which its `__init__()` sets."""
+    if attribute in vars(instance):
+        name = type(instance).__name__
+        raise TypeError(f"{name} is already initialized; create a new instance")

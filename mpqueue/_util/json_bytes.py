@@ -1,4 +1,4 @@
-"""Bytes as JSON: as text, or under another name where they are no UTF-8."""
+"""Represent bytes in JSON."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import base64
 
 
 def text_or_base64(name: str, data: bytes) -> dict[str, str]:
-    """The field of an object that has these bytes: NAME, or NAME_base64."""
+    """Return the JSON field `name` if `data` is valid UTF-8, and otherwise `name` + "_base64"."""
     try:
         return {name: data.decode()}
     except UnicodeDecodeError:

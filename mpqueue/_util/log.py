@@ -1,7 +1,7 @@
-"""The logger `mpqueue`, imported on its first record.
+"""Report problems through the `mpqueue` logger or the `warnings` module.
 
-Own module so that `import mpqueue` does not pay for `logging`. Nothing is configured here beyond a
-NullHandler: what the application does not ask for stays silent.
+`logging` is slow to import, so it is loaded for the first record. The logger has only a NullHandler
+and prints nothing unless the application configures logging.
 """
 
 import sys
@@ -9,7 +9,7 @@ import warnings
 
 
 def warn(message: str, *args: object) -> None:
-    """Log a WARNING on `mpqueue`. Never called with a lock of the queue held."""
+    """Log a warning. The caller must hold no queue lock, because a log handler may put items."""
     import logging
 
     logger = logging.getLogger("mpqueue")

@@ -1,4 +1,4 @@
-"""Counts in sentences: one item is, two items are."""
+"""Format counts with the correct singular or plural form."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ _SINGULAR = {"are": "is", "were": "was"}
 
 
 def count(number: int, noun: str, verb: str = "") -> str:
-    """`count(1, "item", "are")` is "1 item is", `count(2, "item", "are")` is "2 items are"."""
+    """Return a phrase such as "1 item is" or "2 items are". Pass the verb in the plural."""
     words = [str(number), noun if number == 1 else f"{noun}s"]
     if verb:
         words.append(_SINGULAR.get(verb, verb) if number == 1 else verb)

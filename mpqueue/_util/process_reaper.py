@@ -1,7 +1,7 @@
-"""What ends the commands of a consumer that was killed.
+"""Kill a consumer's subprocesses when it dies, so that they stop working on redelivered items.
 
-A command that outlived it would still be at work on its items while the next consumer has them. So
-a process beside it, the guard, waits for the end of a pipe that it alone holds, and then kills.
+The reaper is a helper process that reads from a pipe whose write end only the consumer holds. An
+unexpected end of file means that the consumer has died.
 """
 
 from __future__ import annotations
@@ -14,10 +14,11 @@ from types import TracebackType
 
 MARK = b"MPQUEUE_EXEC"
 
-# A number that comes is a group, one that comes again is none any more, 0 is an orderly end. Of one
-# that began just at the kill no one may have told: it is found by its mark. The pipe ends only
-# when it has been started, because it held the pipe until then; and the mark shows a moment later.
-_GUARD = """
+# Each input line toggles the registration of a process group, and 0 requests a clean exit. A
+# subprocess that started just before the consumer died may be unregistered, so the reaper also
+# searches /proc for a token in the environment. It searches twice, because the environment of a new
+# process becomes visible slightly after exec closes that process's copy of the pipe.
+_SCRIPT = """
 import os, signal, sys, time
 for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
     signal.signal(number, signal.SIG_IGN)
@@ -29,7 +30,7 @@ while chunk := os.read(0, 4096):
     if 0 in groups:
         sys.exit()
 
-def marked(pid):
+def has_token(pid):
     with open(f"/proc/{pid}/environ", "rb") as file:
         return os.fsencode(sys.argv[1]) in file.read().split(b"\\0") and os.getpgid(pid) == pid
 
@@ -37,7 +38,7 @@ for pause in (0, 0.1):
     time.sleep(pause)
     for pid in [*groups, *(int(name) for name in os.listdir("/proc") if name.isdigit())]:
         try:
-            if pid in groups or marked(pid):
+            if pid in groups or has_token(pid):
                 os.killpg(pid, signal.SIGKILL)
         except OSError:
             pass
@@ -46,14 +47,14 @@ for pause in (0, 0.1):
 
 
 class Guard:
-    """The process that kills the groups of commands whose consumer has ended without a word."""
+    """Controls a helper process that kills the registered process groups if this process dies."""
 
     def __init__(self) -> None:
-        """Starts it, in a session of its own: no signal to the consumer's group is for it."""
+        """Start the reaper in its own session, out of reach of signals to the consumer's group."""
         self.mark = secrets.token_hex(16).encode()
-        """In the environment of all commands, as `MARK`."""
+        """The value that every subprocess must have in the environment variable `MARK`."""
         self._process = subprocess.Popen(
-            [sys.executable, "-I", "-S", "-c", _GUARD, MARK + b"=" + self.mark],
+            [sys.executable, "-I", "-S", "-c", _SCRIPT, MARK + b"=" + self.mark],
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
@@ -74,14 +75,14 @@ class Guard:
         self.close()
 
     def close(self) -> None:
-        """Ends it, and nothing else."""
+        """Stop the reaper without killing any subprocess."""
         self.tell(0)
         assert self._process.stdin is not None
         self._process.stdin.close()
         self._process.wait()
 
     def tell(self, group: int) -> None:
-        """Of a group that has begun; or, the second time, that has ended."""
+        """Register a process group, or unregister it if it is already registered."""
         assert self._process.stdin is not None
-        with contextlib.suppress(BrokenPipeError):  # killed: commands can do without it
+        with contextlib.suppress(BrokenPipeError):  # Subprocesses still run if the reaper died.
             self._process.stdin.write(b"%d\n" % group)

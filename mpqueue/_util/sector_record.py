@@ -1,4 +1,4 @@
-"""A few values in one sector of a file: JSON, blanks, a checksum. What is torn reads as None."""
+"""Store a small JSON object in one disk sector, with a checksum that detects torn writes."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ from typing import Any
 from mpqueue import _native
 
 SIZE = 512
-"""Bytes: disks write a sector whole or not at all."""
+"""The size of a record in bytes. Disks write a sector of this size atomically."""
 
 
 def pack(values: Mapping[str, object]) -> bytes:
-    """One line of `SIZE` bytes. ValueError when the values do not fit."""
+    """Encode `values` as one line of SIZE bytes. Raise ValueError if they do not fit."""
     text = json.dumps(values).encode().ljust(SIZE - 17)
     if len(text) != SIZE - 17:
-        raise ValueError(f"{len(text)} bytes are more than a slot holds")
+        raise ValueError(f"the record has {len(text)} bytes, but the limit is {SIZE - 17}")
     return text + b"%016x\n" % _native.xxh64(text)
 
 
 def unpack(slot: bytes) -> dict[str, Any] | None:
-    """What was packed."""
+    """Decode a record, or return None if it is torn or corrupt."""
     text, check = slot[: SIZE - 17], slot[SIZE - 17 :]
     if check != b"%016x\n" % _native.xxh64(text):
         return None

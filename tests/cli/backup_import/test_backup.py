@@ -184,7 +184,7 @@ def test_a_copy_by_cp_gets_the_room_that_its_files_claim(spool: Path, tmp_path: 
         assert queue.get() == b"item"
 
 
-STEPS = ("look", "hold", "write")
+STEPS = ("read_acks", "lock_segments", "write")
 
 
 def before_step(monkeypatch: pytest.MonkeyPatch, which: int, act: Callable[[], object]) -> None:
@@ -202,7 +202,7 @@ def before_step(monkeypatch: pytest.MonkeyPatch, which: int, act: Callable[[], o
         return stepped
 
     for name in STEPS:
-        monkeypatch.setattr(backup._Moment, name, stepping(getattr(backup._Moment, name)))
+        monkeypatch.setattr(backup._Snapshot, name, stepping(getattr(backup._Snapshot, name)))
 
 
 def test_what_is_given_back_and_reused_meanwhile_is_copied_as_it_was(
@@ -356,7 +356,7 @@ def test_its_place_must_be_free(
         assert "1 item," in capsys.readouterr().out
         before = sorted(taken.iterdir())
         assert main(["backup", str(spool), str(taken)]) == 2
-        assert "makes its own directory" in capsys.readouterr().err
+        assert "must be a new or empty directory" in capsys.readouterr().err
         assert sorted(taken.iterdir()) == before
         assert main(["backup", str(tmp_path / "none"), str(tmp_path / "copy")]) == 7
 

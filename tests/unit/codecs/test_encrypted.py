@@ -297,7 +297,7 @@ def test_the_queue_that_is_opened_counts_not_the_one_that_was_looked_at(
     encrypted: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It may be replaced between the look and the open."""
-    monkeypatch.setattr(mpqueue.Queue, "_judge", lambda self, path: None)
+    monkeypatch.setattr(mpqueue.Queue, "_check_stored_codec", lambda self, path: None)
     for codec in (_wrong(2), None):
         with pytest.raises(mpqueue.KeyMismatch):
             mpqueue.Queue(encrypted, codec=codec)

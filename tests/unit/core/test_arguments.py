@@ -113,7 +113,7 @@ def test_zero_does_not_stand_for_no_bound(spool: Path) -> None:
     for name in ("capacity", "max_bytes"):
         with pytest.raises(ValueError, match=name):
             mpqueue.Queue(spool, **{name: 0})
-    with pytest.raises(ValueError, match="interval is 0: it takes seconds above 0"):
+    with pytest.raises(ValueError, match="interval is 0: it must be above 0"):
         mpqueue.Queue(spool, interval=0)
     assert not spool.exists()
 
@@ -125,7 +125,7 @@ def test_an_empty_path_is_not_the_current_directory(
     """Queue("") used to make a queue among whatever lies there."""
     monkeypatch.chdir(tmp_path)
     for call in (mpqueue.Queue, mpqueue.destroy, mpqueue.inspect, mpqueue.repair):
-        with pytest.raises(ValueError, match="empty path"):
+        with pytest.raises(ValueError, match="path must not be empty"):
             call(empty)
     assert os.listdir(tmp_path) == []
 

@@ -196,7 +196,7 @@ def test_what_is_no_record_is_refused(
     assert q.put_array(np.zeros(0)) == range(0)
     assert len(q) == 0
     for dtype in (object, "V0"):
-        with pytest.raises(TypeError, match="none of records"):
+        with pytest.raises(TypeError, match="must have a nonzero size"):
             c.reserve_array(1, dtype)
     with pytest.raises(ValueError, match="n >= 1"):
         c.reserve_array(0, "i8")
@@ -216,7 +216,7 @@ def test_item_array(q: mpqueue.Queue, c: mpqueue.Consumer, tmp_path: Path) -> No
     item = c.reserve()
     assert item.array(dtype="<u2").tolist() == list(range(6))
     assert item.array(("<u2", 3)).shape == (2, 3)
-    with pytest.raises(ValueError, match="12 bytes: no whole number"):
+    with pytest.raises(ValueError, match="12 bytes, which is not a multiple"):
         item.array("f8")
     with pytest.raises(ValueError, match=r"item\.array\(dtype\)"):
         item.array()
@@ -389,7 +389,7 @@ def test_addresses_of_objects_are_no_item(q: mpqueue.Queue, dtype: Any) -> None:
             batch.append(array)
 
     for put in (q.put, lambda array: q.put_many([array]), in_a_batch):
-        with pytest.raises(TypeError, match="holds objects"):
+        with pytest.raises(TypeError, match="contains Python objects"):
             put(np.zeros(2, dtype))
     assert len(q) == 0
     q.put_many([np.zeros(2, [("Order", "i8")]), np.zeros(2, "M8[s]")])

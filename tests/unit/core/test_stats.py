@@ -670,7 +670,7 @@ def test_foreign_semaphore_is_told_once(
         q.flush()
     q.close()
     (message,) = _told(caplog)
-    assert "its semaphore is missing" in message
+    assert "the semaphore is missing" in message
 
 
 @pytest.mark.exhaustive

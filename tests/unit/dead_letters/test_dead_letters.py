@@ -99,7 +99,7 @@ def test_what_selects_is_taken_at_its_word_or_refused(open_queue: OpenQueue) -> 
     ids = bury(q, *(b"%d" % number for number in range(6)))
     letter = q.dead.peek()
     for wrong in (5, ids[0], letter, [letter], [None], (b"x",)):
-        with pytest.raises(TypeError, match=r"select is a predicate|named by its seq or its id"):
+        with pytest.raises(TypeError, match=r"must be a predicate|letter by its seq or its id"):
             q.dead.drop(wrong)  # type: ignore[arg-type]
     assert len(q.dead) == 6
     assert q.dead.drop(letter.seq for letter in q.dead if letter.body in (b"1", b"4")) == 2
@@ -284,7 +284,7 @@ def test_a_damaged_letter_holds_up_no_other(spool: Path, caplog: pytest.LogCaptu
             file.write(b"H")
         with caplog.at_level(logging.WARNING, "mpqueue"):
             assert q.dead.redrive(limit=2) == 2
-        assert "damage met and passed: 1 item" in caplog.text
+        assert "skipped corrupt data: 1 item" in caplog.text
         assert ([body for body, _, _ in drain(q)], bodies(q)) == (
             [b"whole", b"whole too"],
             [b"stays"],

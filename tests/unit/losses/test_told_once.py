@@ -37,7 +37,7 @@ def damage(queue: mpqueue.Queue, *bodies: bytes) -> None:
 
 
 def warnings_of_loss(caplog: pytest.LogCaptureFixture) -> list[str]:
-    return [r.getMessage() for r in caplog.records if "damage met" in r.getMessage()]
+    return [r.getMessage() for r in caplog.records if "skipped corrupt" in r.getMessage()]
 
 
 def keep(q: mpqueue.Queue) -> mpqueue.Consumer[bytes]:
