@@ -326,7 +326,7 @@ class NatsSubject:
                 fields[WHOLE] = "1"
             if headers:
                 fields[HEADERS] = json.dumps(dict(headers))
-            reply = f"{self._inbox}.{self._turn}.{number}"
+            reply = f"{self._inbox}.{self._batch_id}.{number}"
             await self._client.publish(self._subject, body, reply=reply, headers=fields)
             before = mark
         await self._settled.wait()

@@ -321,7 +321,7 @@ def test_rows_that_a_trigger_takes_away_are_told_of(schema: Schema, once: Once) 
     q, url, client = schema
     client.execute(trigger("RETURN NULL"))
     q.put_many([b"1", b"2", b"3"])
-    assert "keeps rows out of mpq_message, 1 so far" in once(url)
+    assert "keeps rows out of mpq_message (1 so far)" in once(url)
 
 
 def test_another_row_of_the_same_number_does_not_stand_for_an_item(
