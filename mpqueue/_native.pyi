@@ -1,4 +1,4 @@
-"""The native half. Use `mpqueue.Queue` and its consumers; names without underscore are theirs."""
+"""Types of the private C extension. Its public methods are inherited by the mpqueue classes."""
 
 import sys
 from collections.abc import Callable, Iterable, Mapping
@@ -389,12 +389,11 @@ class Item(Generic[_T_co]):
     _on_drop: Callable[[int], bool]
     @property
     def body(self) -> bytes:
-        """bytes, or a read-only memoryview from a consumer with views=True, which typed code
-        reads through memoryview(item.body)."""
+        """The stored bytes. With views=True, this is a read-only memoryview at run time."""
 
     @property
     def value(self) -> _T_co:
-        """What was put: the decoded body where the queue has a codec, else the body itself."""
+        """The decoded body if the queue has a codec, otherwise the body itself."""
 
     @property
     def seq(self) -> int: ...
@@ -436,11 +435,11 @@ class Item(Generic[_T_co]):
 
 @disjoint_base
 class TypedItem(Item[_T_co]):
-    """An item of a queue with a codec: `value` is decoded at its first use."""
+    """An item from a queue with a codec. Its `value` is decoded on first access."""
 
 @disjoint_base
 class Reserved:
-    """Many items in hand; see mpqueue.ReservedBatch and ReservedArray."""
+    """The base class of mpqueue.ReservedBatch and mpqueue.ReservedArray."""
 
     @property
     def seqs(self) -> memoryview[int] | range: ...

@@ -1,5 +1,5 @@
-# mpqcore: the C core, no Python. _native: the extension module over it, limited API of 3.11.
-# Built by pip through scikit-build-core; the C tests have a Makefile of their own (tests/native).
+# Builds the C core (mpqcore) and the Python extension that wraps it (_native).
+# pip runs this through scikit-build-core. The C tests use the Makefile in tests/native.
 cmake_minimum_required(VERSION 3.26)
 project(mpqueue LANGUAGES C)
 
@@ -11,7 +11,7 @@ set(CMAKE_C_STANDARD_REQUIRED ON)
 set(CMAKE_C_EXTENSIONS OFF)
 set(CMAKE_C_FLAGS_RELEASE "-O3 -DNDEBUG")
 
-# The path of an item crosses nine files: inlined across them it takes 4 % fewer instructions.
+# Link-time optimization inlines the hot path across files, which saves 4% of its instructions.
 include(CheckIPOSupported)
 check_ipo_supported(RESULT MPQ_IPO OUTPUT MPQ_IPO_REASON LANGUAGES C)
 if(MPQ_IPO AND CMAKE_BUILD_TYPE STREQUAL "Release")

@@ -1,14 +1,21 @@
-/* mpq.h - the C API of mpqueue: the contract of every call.
+/* mpq.h - The C API of the mpqueue core, which does not depend on Python.
  *
- * No Python here and in nothing below it. Calls are thread-safe per handle unless they say
- * otherwise. Two families: `try` calls never sleep and never wait for the kernel longer than a page
- * fault, so a binding may make them with its interpreter lock held; when they cannot finish they
- * return MPQ_AGAIN (or another "wait" status) with nothing held and nothing changed. All other
- * calls may sleep: they take a struct mpq_call, sleep in slices of at most 100 ms and call its
- * `check` after each slice with nothing held.
+ * Terms:
+ *   try call: A call that does not sleep, so a binding can make it while holding the GIL. If it
+ *     would have to wait, it changes nothing and returns a status such as MPQ_AGAIN.
+ *   blocking call: A call that takes a struct mpq_call. It sleeps at most 100 ms at a time and
+ *     runs the `check` callback between sleeps, with no locks held.
+ *   seq: The sequence number of an item.
+ *   frame: The stored form of an item, consisting of a header, an extension and a body.
+ *   extension: Optional metadata entries, such as user headers or a due time.
+ *   claim, publish: A producer claims space for a frame, writes it, then publishes it to
+ *     readers.
+ *   ticket: The number of the flush that will make a put durable.
+ *   token: Identifies one delivery of an item. It becomes stale when that delivery ends.
+ *   cursor: The file that stores acks.
  *
- * Every call returns a status and, when it is not MPQ_OK and `error` is not NULL, fills *error.
- */
+ * Calls are thread-safe unless noted otherwise. A call that fails fills *error if it is not
+ * NULL. */
 #ifndef MPQ_H
 #define MPQ_H
 
@@ -18,18 +25,18 @@
 
 #include "include/layout.h"
 
-struct mpq_queue; /* one attachment of one process: an incarnation */
+struct mpq_queue; /* a handle to an open queue */
 struct mpq_consumer; /* the consumer role, held by a queue handle */
-struct mpq_segment; /* a mapped segment; kept mapped while references to it live */
-struct mpq_io; /* io.h: every system call of the core */
+struct mpq_segment; /* a reference-counted mapping of a segment file */
+struct mpq_io; /* the table of system calls; see base/io.h */
 
 #define MPQ_CHECKED __attribute__((warn_unused_result))
 
 typedef enum mpq_status {
     MPQ_OK = 0,
-    MPQ_AGAIN = 1, /* try call: would have to wait; make the blocking call */
-    MPQ_FLUSH = 2, /* put: published, now call mpq_put_flush with the ticket */
-    MPQ_EMPTY = 3, /* reserve: nothing ready */
+    MPQ_AGAIN = 1, /* a try call would have to wait; use the blocking call */
+    MPQ_FLUSH = 2, /* the item is published; call mpq_put_flush with the ticket */
+    MPQ_EMPTY = 3, /* no item is ready */
     MPQ_TIMEOUT = 4, /* the call's deadline passed; nothing changed */
     MPQ_INTERRUPTED = 5, /* check() asked to stop; nothing changed */
     MPQ_FULL = 10, /* error->reason: MPQ_FULL_* */
@@ -41,20 +48,20 @@ typedef enum mpq_status {
     MPQ_OUT_OF_RANGE = 16,
     MPQ_CORRUPT = 17, /* error->generation, offset, lost_items, lost_bytes */
     MPQ_POISONED = 18, /* error->os_errno */
-    MPQ_FLUSH_FAILED = 19, /* outcome unknown */
+    MPQ_FLUSH_FAILED = 19, /* it is unknown whether the data reached the disk */
     MPQ_NO_SPACE = 20, /* disk full; the queue is unchanged */
     MPQ_NOT_A_QUEUE = 21,
     MPQ_REMOVED = 22,
-    MPQ_FORMAT = 23, /* newer version, damaged beyond opening: nothing was touched */
-    MPQ_MISMATCH = 24, /* an option disagrees; error->message names it */
+    MPQ_FORMAT = 23, /* the format is too new or the files are corrupt; nothing changed */
+    MPQ_MISMATCH = 24, /* a requested option conflicts with the stored one */
     MPQ_FILESYSTEM = 25, /* error->message names the type */
     MPQ_LOCK_TIMEOUT = 26, /* error->pid holds the header lock */
-    MPQ_ATTACHED = 27, /* destroy/repair/clear: others are attached; error->pid one of them */
+    MPQ_ATTACHED = 27, /* exclusive access is required, but error->pid has the queue open */
     MPQ_FORKED = 28, /* a consumer or batch of the parent was used in a child */
     MPQ_INVALID = 29, /* bad argument */
     MPQ_SYSTEM = 30, /* error->os_errno: EACCES, EMFILE, EIO, ...; nothing was touched */
     MPQ_MEMORY = 31,
-    MPQ_INTERNAL = 32 /* a bug or a broken kernel promise */
+    MPQ_INTERNAL = 32 /* a bug, or unexpected kernel behavior */
 } mpq_status;
 
 #define MPQ_FULL_CAPACITY 1u
@@ -69,15 +76,16 @@ struct mpq_error {
     uint32_t reason; /* MPQ_FULL_* */
     int64_t pid; /* -1 = unknown */
     uint64_t generation, offset, lost_items, lost_bytes;
-    uint64_t accepted; /* items of a non-atomic put_many that went in before the error */
-    const char *fstype; /* MPQ_FILESYSTEM: its name, static */
-    char message[512]; /* what happened, to which path, what to do next */
+    uint64_t accepted; /* number of items that were put before the error */
+    const char *fstype; /* for MPQ_FILESYSTEM, the type name as a static string */
+    char message[512]; /* the path, the failure and the remedy */
 };
 
 struct mpq_call {
-    uint64_t deadline_ns; /* CLOCK_MONOTONIC, absolute; 0 = do not wait; UINT64_MAX = for ever */
-    int (*check)(
-        void *arg); /* after every slice, nothing held; non-zero = MPQ_INTERRUPTED. May be NULL */
+    /* Absolute CLOCK_MONOTONIC time; 0 never waits, UINT64_MAX waits forever. */
+    uint64_t deadline_ns;
+    /* An optional callback run between sleeps. A nonzero result causes MPQ_INTERRUPTED. */
+    int (*check)(void *arg);
     void *arg;
 };
 
@@ -86,14 +94,14 @@ const char *mpq_full_reason_name(uint32_t reason); /* "capacity", "bytes", "ring
 uint64_t mpq_monotonic_ns(void);
 uint64_t mpq_wall_ns(void);
 uint64_t mpq_xxh64(const void *data, size_t bytes, uint64_t seed);
-/* memcpy, and the hash of what was stored, in one pass: the source may change meanwhile. */
+/* Copies and hashes in one pass. The hash matches the copy even if the source is being modified. */
 uint64_t mpq_xxh64_copy(void *to, const void *from, size_t bytes, uint64_t seed);
 
-/* ---- opening ------------------------------------------------------------------------------- */
+/* ---- opening --------------------------------------------------------------------------------- */
 
-/* bits of mpq_open_args.given: which options the caller named. They replace the defaults at
- * creation. An existing queue keeps its own; a different codec, weaker durability or a smaller
- * key_window than requested is MPQ_MISMATCH. */
+/* Bits of mpq_open_args.given, which mark the options that the caller specified. They override
+ * the defaults of a new queue. An existing queue keeps its options, and opening it fails with
+ * MPQ_MISMATCH if it has a different codec, weaker durability or a smaller key_window. */
 #define MPQ_GIVEN_SEGMENT_SIZE (1u << 0)
 #define MPQ_GIVEN_CAPACITY (1u << 1)
 #define MPQ_GIVEN_MAX_BYTES (1u << 2)
@@ -117,140 +125,136 @@ uint64_t mpq_xxh64_copy(void *to, const void *from, size_t bytes, uint64_t seed)
 #define MPQ_GIVEN_BACKOFF_JITTER (1u << 20)
 
 void mpq_options_default(struct mpq_options *options);
-/* Range checks; the message names the option and its bounds. MPQ_OK or MPQ_INVALID. */
+/* Returns MPQ_INVALID if an option is out of range. The message names the option and its limits. */
 MPQ_CHECKED mpq_status mpq_options_check(const struct mpq_options *options,
                                          struct mpq_error *error);
 
 struct mpq_open_args {
     const char *path; /* absolute, NUL-terminated bytes */
-    bool create; /* make the directory and the queue when missing */
-    bool nested; /* the path ends in a name that others may have made: no link is followed there */
-    int parent_fd; /* with inner and create: descriptor of the directory in which that name lies */
+    bool create; /* create the directory and the queue if they are missing */
+    bool nested; /* the last path component is untrusted and must not be a symbolic link */
+    int parent_fd; /* the parent directory, used if both `nested` and `create` are set */
     uint32_t given; /* MPQ_GIVEN_* */
     struct mpq_options options; /* start from mpq_options_default() */
-    const char *allow_filesystem; /* comma-separated type names that may be used anyway, or NULL */
-    const struct mpq_io *io; /* NULL = the real one */
+    /* Comma-separated unsupported filesystem types to accept, or NULL. */
+    const char *allow_filesystem;
+    const struct mpq_io *io; /* NULL selects the real system calls */
 };
 
-/* Opens or creates the queue and joins it. Runs recovery when nobody else is attached and it is
- * needed. May take as long as reading the backlog's headers from disk. On any error nothing that
- * existed before was changed. Free the handle with mpq_close + mpq_free. */
+/* Opens or creates a queue and joins it as a member. If no other handle is open, runs any
+ * recovery that is needed, which may read the whole backlog. On error, existing data is
+ * unchanged. Release the handle with mpq_close followed by mpq_free. */
 MPQ_CHECKED mpq_status mpq_open(const struct mpq_open_args *args, const struct mpq_call *call,
                                 struct mpq_queue **queue, struct mpq_error *error);
 
-/* The named semaphore that puts waiters for the header lock to sleep; made by posix_ipc beforehand.
- * Missing: waits use a futex instead, and it costs latency only. NULL name: futex. */
+/* Opens the named semaphore that is used to wait for the header lock. The caller must have
+ * created it. If it is missing or the name is NULL, waits use a futex, which affects only
+ * latency. */
 void mpq_semaphore_open(struct mpq_queue *queue, const char *semaphore_name);
-/* Which file stands for that semaphore: st_dev and st_ino, both 0 where it is hidden. Call it right
- * after mpq_semaphore_open. When the processes that were here before use another one (another
- * /dev/shm is mounted here, or theirs was unlinked), this handle's waits use a futex:
- * MPQ_EVENT_NO_SEMAPHORE. */
+/* Records the st_dev and st_ino of the semaphore's file, or zeros if unknown. Call this right
+ * after mpq_semaphore_open. If existing members use a different file, for example in another
+ * /dev/shm, this handle falls back to a futex and reports MPQ_EVENT_NO_SEMAPHORE. */
 void mpq_semaphore_set_identity(struct mpq_queue *queue, uint64_t device, uint64_t inode);
 /* "/mpq-<32 hex digits of the uuid>"; valid until mpq_free. */
 const char *mpq_semaphore_name(const struct mpq_queue *queue);
 
-/* Leaves the queue: flushes what this handle published unless the queue is poisoned (a failed
- * flush is reported, the handle is closed all the same), closes the consumer, waits for calls of
- * other threads to end, unmaps. Views and segments with references stay mapped. Idempotent. */
+/* Flushes this handle's items unless the queue is poisoned, closes its consumer, waits for calls
+ * in other threads, and unmaps the files. Segments that are still referenced stay mapped. The
+ * handle is closed even if the flush fails. Idempotent. */
 mpq_status mpq_close(struct mpq_queue *queue, const struct mpq_call *call, struct mpq_error *error);
 /* Prepares an open handle for process exit: flushes the items that wait for the interval timer, and
  * makes later puts under that policy wait for their own flush. */
 mpq_status mpq_flush_at_exit(struct mpq_queue *queue, struct mpq_error *error);
-/* Frees a closed handle. In a forked child also one that was open in the parent. */
+/* Frees a closed handle. A forked child may also free an open handle that it inherited. */
 void mpq_free(struct mpq_queue *queue);
 bool mpq_is_closed(const struct mpq_queue *queue);
 
-/* Current options (those in control, as `set` left them). */
+/* Reads the current options, including changes made by other processes. */
 void mpq_options_get(struct mpq_queue *queue, struct mpq_options *options);
-/* Changes the given options for all processes, durably. segment_size, ack_window, max_members,
- * key_window, mode and codec: MPQ_INVALID. */
+/* Durably changes the given options for all processes. Returns MPQ_INVALID for options that are
+ * fixed at creation: segment_size, ack_window, max_members, key_window, mode and codec. */
 MPQ_CHECKED mpq_status mpq_options_set(struct mpq_queue *queue, uint32_t given,
                                        const struct mpq_options *options,
                                        const struct mpq_call *call, struct mpq_error *error);
-/* ---- keys: which ones a queue's items are encrypted with. The core knows none of them. */
+/* The meta file records the id and a check value of each encryption key, never the key itself. */
 
-struct mpq_meta_info { /* what a queue says of itself before anybody joins it */
+struct mpq_meta_info { /* metadata that can be read without opening the queue */
     uint8_t uuid[16];
     char codec[32]; /* NUL padded */
     uint32_t keys_count;
     struct mpq_encryption_key keys[MPQ_MAX_ENCRYPTION_KEYS]; /* oldest first */
     uint8_t dedup_mask[MPQ_DEDUP_MASK];
 };
-/* Reads meta; nothing is joined, recovered or written. io: NULL is the system. Refusals as of
- * mpq_open. */
+/* Reads the meta file without joining, recovering or modifying the queue. Fails with the same
+ * statuses as mpq_open. `io` may be NULL. */
 MPQ_CHECKED mpq_status mpq_meta_info_read(const char *path, const struct mpq_io *io,
-                                          struct mpq_meta_info *look, struct mpq_error *error);
-/* The same of an open queue, as meta is now. */
-MPQ_CHECKED mpq_status mpq_meta_info_get(struct mpq_queue *queue, struct mpq_meta_info *look,
+                                          struct mpq_meta_info *info, struct mpq_error *error);
+/* Rereads the meta file of an open queue. */
+MPQ_CHECKED mpq_status mpq_meta_info_get(struct mpq_queue *queue, struct mpq_meta_info *info,
                                          const struct mpq_call *call, struct mpq_error *error);
-/* Records a key, durably, as the newest one; beyond MPQ_MAX_ENCRYPTION_KEYS the oldest is
- * forgotten. `newest` is the one that the caller judged the list by, NULL for an empty list:
- * MPQ_STALE, and nothing changes, when another one is the newest by now. Of a key only id and check
- * count. */
+/* Durably appends an encryption key's id and check value, dropping the oldest record if the list
+ * is full. `newest` is the last record that the caller saw, or NULL if there was none. Returns
+ * MPQ_STALE and changes nothing if another record has been added since. */
 MPQ_CHECKED mpq_status mpq_encryption_key_add(struct mpq_queue *queue,
                                               const struct mpq_encryption_key *newest,
                                               const struct mpq_encryption_key *key,
                                               const uint8_t dedup_mask[MPQ_DEDUP_MASK],
                                               const struct mpq_call *call, struct mpq_error *error);
 
-/* Shared and persisted: puts raise MPQ_SEALED in every process; undo lifts it. */
+/* Durably seals the queue, so that puts return MPQ_SEALED in every process. `undo` unseals it. */
 MPQ_CHECKED mpq_status mpq_seal(struct mpq_queue *queue, bool undo, const struct mpq_call *call,
                                 struct mpq_error *error);
-/* For this handle alone, which a forked child inherits, and until it is closed: puts raise
- * MPQ_SEALED, and its consumer gets that when nothing is left, or with at_once from now on. What it
- * does not take any more stays in the queue. Wakes whoever waits. */
+/* Makes puts on this handle return MPQ_SEALED, and wakes blocked calls. Its consumer gets
+ * MPQ_SEALED once the queue is drained, or immediately if `at_once` is set. No items are
+ * removed. A forked child inherits this state. */
 MPQ_CHECKED mpq_status mpq_shutdown(struct mpq_queue *queue, bool at_once,
                                     const struct mpq_call *call, struct mpq_error *error);
 bool mpq_is_shut_down(const struct mpq_queue *queue);
 /* Whether a producer has waited for space since space was last freed. Advisory. */
 bool mpq_producer_blocked(const struct mpq_queue *queue);
-/* Removes the queue's files and the directory when it is then empty. MPQ_ATTACHED while any
- * process (this one's open handles included) has it open: nothing is removed then. gate_name gets
- * the semaphore's name, so that the caller can unlink it (32 + 6 bytes). Foreign files stay. */
-MPQ_CHECKED mpq_status mpq_destroy(const char *path, const struct mpq_io *io, char gate_name[48],
-                                   struct mpq_error *error);
+/* Removes the queue's own files, and the directory if it is then empty. Returns MPQ_ATTACHED and
+ * removes nothing if any handle is open. Stores the semaphore's name for the caller to unlink. */
+MPQ_CHECKED mpq_status mpq_destroy(const char *path, const struct mpq_io *io,
+                                   char semaphore_name[48], struct mpq_error *error);
 
 struct mpq_repair_report {
     uint64_t items, gaps, lost_items, lost_bytes, torn_items;
     uint64_t quarantined; /* files or extents saved in corrupt/ */
     uint32_t cleared_poison, rebuilt;
 };
-/* Needs the queue alone (MPQ_ATTACHED). Runs the recovery that an open after an operating-system
- * crash runs, with every body verified, and settles every damaged extent: bytes are saved in
- * corrupt/, loss is booked once, later readers see no damage. dry_run: reports only, changes
- * nothing. io: NULL is the system. */
+/* Runs full crash recovery and verifies every body. Corrupt data is quarantined in corrupt/ and
+ * counted as lost once, so later readers do not encounter it. Returns MPQ_ATTACHED if any handle
+ * is open. With `dry_run`, only fills the report. `io` may be NULL. */
 MPQ_CHECKED mpq_status mpq_repair_queue(const char *path, const struct mpq_io *io, bool dry_run,
                                         const struct mpq_call *call,
                                         struct mpq_repair_report *report, struct mpq_error *error);
 
-/* ---- producing ----------------------------------------------------------------------------- */
+/* ---- producing ------------------------------------------------------------------------------- */
 
 struct mpq_item_in {
     const void *body;
     uint32_t length;
     const void *ext; /* encoded extension entries, or NULL */
     uint16_t ext_length; /* multiple of 8 */
-    bool delayed; /* one of them is MPQ_EXT_NOT_BEFORE: not handed out before that time */
-    uint64_t enqueued_at; /* wall clock ns of a first put before this one; 0 = now */
+    bool delayed; /* `ext` contains a due time (MPQ_EXT_NOT_BEFORE) */
+    uint64_t enqueued_at; /* wall-clock time of the original put in ns, or 0 for now */
 };
 
-/* One item: claim, write, publish.
- *  MPQ_OK      accepted, nothing to wait for (policies none, interval below its bound)
- *  MPQ_FLUSH   published; call mpq_put_flush(queue, *ticket, ...) before reporting success
- *  MPQ_AGAIN   the lock is busy or a segment must be prepared or (block) there is no room: mpq_put
- *  MPQ_FULL    no room
- *  others      refused, nothing changed */
+/* Puts one item without waiting. Only the first two results change the queue.
+ *   MPQ_OK     The item is published, and the durability policy requires no flush now.
+ *   MPQ_FLUSH  The item is published. Call mpq_put_flush before reporting success.
+ *   MPQ_AGAIN  The header lock is busy or a segment must be prepared. Call mpq_put.
+ *   MPQ_FULL   The queue is full. */
 MPQ_CHECKED mpq_status mpq_put_try(struct mpq_queue *queue, const struct mpq_item_in *item,
                                    uint64_t *seq, uint64_t *ticket, struct mpq_error *error);
-/* The same, waiting for the lock, a segment and room until the call's deadline, then MPQ_FULL with
- * its reason (MPQ_LOCK_TIMEOUT when the wait ended at the lock). Does not flush: returns MPQ_OK or
- * MPQ_FLUSH like the try call. */
+/* The blocking form of mpq_put_try. At the deadline it returns MPQ_FULL, or MPQ_LOCK_TIMEOUT if
+ * it was waiting for the header lock. The caller must still handle MPQ_FLUSH. */
 MPQ_CHECKED mpq_status mpq_put(struct mpq_queue *queue, const struct mpq_item_in *item,
                                const struct mpq_call *call, uint64_t *seq, uint64_t *ticket,
                                struct mpq_error *error);
-/* count items with consecutive seqs, all or nothing: one lock hold, published last to first.
- * MPQ_TOO_LARGE before any claim when they do not fit into one batch (4,096 items, half a segment,
- * capacity, max_bytes). */
+/* Atomically puts `count` items with consecutive seqs. They are published in reverse order, so
+ * the consumer sees all or none. Returns MPQ_TOO_LARGE if the batch exceeds 4,096 items, half a
+ * segment, capacity or max_bytes. */
 MPQ_CHECKED mpq_status mpq_put_batch_try(struct mpq_queue *queue, const struct mpq_item_in *items,
                                          uint32_t count, uint64_t *first_seq, uint64_t *ticket,
                                          struct mpq_error *error);
@@ -258,110 +262,106 @@ MPQ_CHECKED mpq_status mpq_put_batch(struct mpq_queue *queue, const struct mpq_i
                                      uint32_t count, const struct mpq_call *call,
                                      uint64_t *first_seq, uint64_t *ticket,
                                      struct mpq_error *error);
-/* The value of the first extension entry of a type, or NULL. */
+/* Returns the value of the first extension entry of the given type, or NULL. */
 const uint8_t *mpq_extension_find(const uint8_t *ext, size_t ext_length, unsigned type,
                                   size_t *length);
 
-struct mpq_dedup_key { /* of one item of a keyed put */
+struct mpq_dedup_key { /* the deduplication state of one item */
     uint64_t hash[2];
-    uint64_t seq; /* of the item itself, or of the first one with its key */
+    uint64_t seq; /* the item's seq, or the original item's seq for a duplicate */
     uint32_t first_index; /* index of the first item of the call with the same key */
-    bool has_key; /* else the item has no key, and is always accepted */
+    bool has_key; /* an item without a key is never a duplicate */
     bool duplicate;
 };
-struct mpq_dedup_batch { /* a put of items with keys: begin, put, end */
+struct mpq_dedup_batch { /* the state of one mpq_put_dedup operation */
     const struct mpq_item_in *items;
     struct mpq_dedup_key *keys;
-    struct mpq_item_in *new_items; /* the items that are accepted now ... */
+    struct mpq_item_in *new_items; /* the items that are not duplicates */
     uint32_t count;
-    uint32_t new_count; /* ... and how many they are */
-    uint64_t newest; /* position of the newest item that was met, 0 = all are durable */
-    uint64_t wait_position; /* of a claim in the way that is not settled */
+    uint32_t new_count; /* length of new_items */
+    uint64_t newest; /* position of the newest original of a duplicate, or 0 if all are durable */
+    uint64_t wait_position; /* position of an unpublished claim with one of the keys */
     uint64_t wait_since_ns, lost_generation;
-    struct mpq_dedup_key one_key; /* room for a put of one */
+    struct mpq_dedup_key one_key; /* inline storage for a batch of one item */
     struct mpq_item_in one_item;
 };
-/* Items carry their keys in their extensions (MPQ_EXT_KEY); those without one are put like any
- * other. MPQ_INVALID: the queue remembers no keys (option key_window). `items` stay the caller's
- * until mpq_dedup_batch_free. */
+/* Prepares a batch from the MPQ_EXT_KEY entries of the items. Returns MPQ_INVALID if the queue
+ * has no key_window. `items` must stay valid until mpq_dedup_batch_free. */
 MPQ_CHECKED mpq_status mpq_dedup_batch_init(struct mpq_queue *queue, struct mpq_dedup_batch *keyed,
                                             const struct mpq_item_in *items, uint32_t count,
                                             struct mpq_error *error);
 void mpq_dedup_batch_free(struct mpq_queue *queue, struct mpq_dedup_batch *keyed);
-/* Items whose key was accepted before, by any process and within the last key_window keyed items,
- * are left out, and get the seq of the first; the others are put as by mpq_put_batch. Both in one
- * lock hold. MPQ_FLUSH also when an item that was put before is not durable yet. A claim with one
- * of the keys that is not settled is waited for: MPQ_LOCK_TIMEOUT when its process does not go on.
- * call NULL: a try call. */
+/* Like mpq_put_batch, but skips items whose key is among the last key_window keys that the queue
+ * accepted. The lookup and the claim are atomic. A duplicate gets the original's seq, and causes
+ * MPQ_FLUSH if the original is not durable yet. If another producer is writing an item with the
+ * same key, waits for it and may return MPQ_LOCK_TIMEOUT. If `call` is NULL, this is a try call. */
 MPQ_CHECKED mpq_status mpq_put_dedup(struct mpq_queue *queue, struct mpq_dedup_batch *keyed,
                                      const struct mpq_call *call, uint64_t *ticket,
                                      struct mpq_error *error);
-/* How many of these items one batch may take now (at least 1 when the first item fits at all). */
+/* Returns how many of the leading items fit in one batch. */
 uint32_t mpq_batch_fit(struct mpq_queue *queue, const struct mpq_item_in *items, uint32_t count);
 
-/* Waits until a flush with a number >= ticket is done, leading one when nobody does. The deadline
- * of the call is ignored (a flush is bounded by the device); check() is obeyed: MPQ_INTERRUPTED
- * then means published, durability unknown. MPQ_FLUSH_FAILED or MPQ_POISONED: outcome unknown.
- * Where another thread closes the handle meanwhile, the last flush of that close serves; this call
- * waits for it until the deadline: one made inside a call on the same handle, by a signal handler,
- * must not wait, or the close waits for it. */
+/* Waits until a flush numbered `ticket` or later completes, and performs it if no other member
+ * is flushing. After MPQ_INTERRUPTED, MPQ_FLUSH_FAILED or MPQ_POISONED, the item is published
+ * but may not be durable.
+ *
+ * The deadline applies only if another thread is closing the handle, in which case this waits
+ * for the final flush of that close. A signal handler that interrupted a call on the same handle
+ * must pass a deadline of 0 to avoid a deadlock. */
 MPQ_CHECKED mpq_status mpq_put_flush(struct mpq_queue *queue, uint64_t ticket,
                                      const struct mpq_call *call, struct mpq_error *error);
-/* Everything published before the call is durable when it returns, whatever the policy; acks of
- * this handle's consumer too. */
+/* Makes all published items and the acks of this handle's consumer durable, under any policy. */
 MPQ_CHECKED mpq_status mpq_flush(struct mpq_queue *queue, const struct mpq_call *call,
                                  struct mpq_error *error);
 /* Counts a put that the caller dropped after MPQ_FULL (on_full="drop"). */
 void mpq_count_dropped(struct mpq_queue *queue, uint64_t items);
 
-/* ---- consuming ----------------------------------------------------------------------------- */
+/* ---- consuming ------------------------------------------------------------------------------- */
 
 struct mpq_item {
     uint64_t seq;
-    uint64_t epoch; /* of the segment it lies in, or of its origin */
-    uint64_t origin_seq; /* = seq, or that of its origin */
+    uint64_t epoch; /* the epoch in which the item was first put */
+    uint64_t origin_seq; /* the seq of the first put; differs from `seq` after a move */
     uint64_t enqueued_at; /* wall clock ns */
-    uint64_t token; /* of this hand-out: ack and nack need it */
-    uint32_t attempts; /* hand-outs including this one */
+    uint64_t token; /* identifies this delivery to ack and nack */
+    uint32_t attempts; /* number of deliveries, including this one */
     uint32_t length;
-    const uint8_t *body; /* length bytes, valid until mpq_segment_release(segment), or in a room */
+    const uint8_t *body; /* points into `segment`, or into the caller's mpq_buffer */
     const uint8_t *ext; /* ext_length bytes */
     uint16_t ext_length;
-    struct mpq_segment *segment; /* one reference, owned by the caller; NULL: it lies in a room */
+    struct mpq_segment *segment; /* the caller must release it; NULL if the item was copied */
 };
 
-/* Memory of the caller. Items are copied there, one behind the other, up to the first that does not
- * fit, before they count as handed out, and refer to no segment: for small ones cheaper than a
- * reference. */
+/* Caller-owned memory that a reserve copies items into, until one does not fit. For small items,
+ * a copy is cheaper than a segment reference. */
 struct mpq_buffer {
     uint8_t *data;
     size_t bytes;
-    /* mpq_reserve_into may answer MPQ_TOO_LARGE, having taken nothing: with a room of `lacks`
-     * bytes, at most grows_to, the next item is copied and verified in one pass. */
+    /* If the next item does not fit but is at most max_bytes long, mpq_reserve_into may set
+     * needed_bytes and return MPQ_TOO_LARGE without reserving it. A retry with a buffer of that
+     * size copies and verifies the item in one pass. */
     uint32_t max_bytes, needed_bytes;
 };
 
-/* Takes the consumer role. Waits for a live holder until the deadline, then MPQ_CONSUMER_BUSY.
- * One consumer per handle. */
+/* Acquires the consumer role. Returns MPQ_CONSUMER_BUSY if a live consumer still holds it at the
+ * deadline. A handle can have only one consumer. */
 MPQ_CHECKED mpq_status mpq_consumer_open(struct mpq_queue *queue, const struct mpq_call *call,
                                          struct mpq_consumer **consumer, struct mpq_error *error);
-/* Persists acks, gives the role back; outstanding items return to ready. Idempotent. */
+/* Persists acks and releases the role. Items in flight become ready again. Idempotent. */
 mpq_status mpq_consumer_close(struct mpq_consumer *consumer, struct mpq_error *error);
 void mpq_consumer_free(struct mpq_consumer *consumer);
-/* For who closes it next: a loss that was booked and is kept for the next reserve, which would have
- * told it. False: there is none. */
+/* Removes the loss that the next reserve would have reported and stores it in *error. Returns
+ * false if there is none. Call this before closing the consumer. */
 bool mpq_take_pending_loss(struct mpq_consumer *consumer, struct mpq_error *error);
 bool mpq_consumer_is_closed(const struct mpq_consumer *consumer);
 
-/* Hands out the lowest ready item, both hashes verified. Under lease_timeout it is ready again when
- * that time has passed without an ack, nack or mpq_lease_extend; the token is stale from then on.
- *  MPQ_OK       *item filled
- *  MPQ_EMPTY    nothing ready now
- *  MPQ_AGAIN    a segment must be mapped, a dead claim examined, an item past max_attempts moved to
- *               dead/, ...: mpq_reserve_wait, then again
- *  MPQ_SEALED   sealed and drained (nothing unsettled remains but this consumer's own reservations,
- * if any: then MPQ_EMPTY) MPQ_CORRUPT  damage was met, booked and passed: reported once; call again
- */
+/* Reserves the ready item with the lowest seq and verifies its checksums. If the queue has a
+ * lease_timeout, the item becomes ready again when its lease expires.
+ *   MPQ_OK       *item is filled.
+ *   MPQ_EMPTY    No item is ready.
+ *   MPQ_AGAIN    Blocking work is needed first. Call mpq_reserve_wait and retry.
+ *   MPQ_SEALED   The queue is sealed and every item is settled.
+ *   MPQ_CORRUPT  Corrupt data was skipped and counted as lost. Retry to continue. */
 MPQ_CHECKED mpq_status mpq_reserve_try(struct mpq_consumer *consumer, struct mpq_item *item,
                                        struct mpq_error *error);
 /* Restricts a reserve to the seqs from `first` up to, but not including, `end`. */
@@ -372,31 +372,31 @@ struct mpq_range {
 };
 /* Like mpq_reserve_try. `first` is 0 or follows a delivered seq. A NULL range allows any seq. */
 MPQ_CHECKED mpq_status mpq_reserve_into(struct mpq_consumer *consumer, struct mpq_range *range,
-                                        struct mpq_buffer *room, struct mpq_item *item,
+                                        struct mpq_buffer *buffer, struct mpq_item *item,
                                         struct mpq_error *error);
 /* Stores the seq that the next put will get. */
 MPQ_CHECKED mpq_status mpq_end_seq(struct mpq_consumer *consumer, uint64_t *seq,
                                    struct mpq_error *error);
-/* Up to `count` items of at most max_bytes payload together (the first always fits; 0 = no bound).
- * MPQ_OK when *taken > 0. */
+/* Reserves up to `count` items whose bodies total at most max_bytes (0 means no limit). The
+ * first item may exceed the limit. Returns MPQ_OK if *taken > 0. */
 MPQ_CHECKED mpq_status mpq_reserve_many_try(struct mpq_consumer *consumer, struct mpq_item *items,
                                             uint32_t count, uint64_t max_bytes, uint32_t *taken,
                                             struct mpq_error *error);
-MPQ_CHECKED mpq_status mpq_reserve_many_into(struct mpq_consumer *consumer, struct mpq_buffer *room,
-                                             struct mpq_item *items, uint32_t count,
-                                             uint64_t max_bytes, uint32_t *taken,
+MPQ_CHECKED mpq_status mpq_reserve_many_into(struct mpq_consumer *consumer,
+                                             struct mpq_buffer *buffer, struct mpq_item *items,
+                                             uint32_t count, uint64_t max_bytes, uint32_t *taken,
                                              struct mpq_error *error);
-/* Items of one length that lie one behind the other in a segment: records. */
+/* A series of equal-length items that are adjacent in one segment. */
 struct mpq_run {
-    uint32_t wanted, length; /* at most so many items, of so many bytes each */
+    uint32_t wanted, length; /* inputs: maximum number of items, and bytes per body */
     uint32_t count;
-    uint64_t seq, token; /* of the first one; both go up by one */
-    uint64_t stride; /* from one body to the next */
-    const uint8_t *body; /* of the first one, valid until mpq_segment_release(segment) */
+    uint64_t seq, token; /* for the first item; both increase by one per item */
+    uint64_t stride; /* bytes from the start of one body to the start of the next */
+    const uint8_t *body; /* the first body, valid until `segment` is released */
     struct mpq_segment *segment; /* one reference, owned by the caller */
 };
-/* MPQ_OK when run->count > 0; else run->segment is NULL. MPQ_INVALID: the next item has another
- * length, and was not taken. */
+/* Reserves a run. Returns MPQ_OK if run->count > 0, and otherwise leaves run->segment NULL.
+ * Returns MPQ_INVALID without reserving if the next item has a different length. */
 MPQ_CHECKED mpq_status mpq_reserve_run(struct mpq_consumer *consumer, struct mpq_run *run,
                                        struct mpq_error *error);
 /* Nacks with the queue's backoff but without writing a copy, for finalizers and batches. The
@@ -410,140 +410,136 @@ void mpq_set_prefetched(struct mpq_consumer *consumer, uint64_t seq, uint64_t to
 /* Removes an item that is in flight and counts it as skipped. */
 MPQ_CHECKED mpq_status mpq_skip_reserved(struct mpq_consumer *consumer, uint64_t seq,
                                          uint64_t token, struct mpq_error *error);
-/* Whether the queue is sealed and nothing is left but what is reserved: no wait can bring more. */
+/* Stores whether the queue is sealed and all remaining items are in flight. */
 MPQ_CHECKED mpq_status mpq_consumer_at_end(struct mpq_consumer *consumer, bool *at_end,
                                            struct mpq_error *error);
-/* Does what reserve_try could not, and sleeps at most one slice (<= 100 ms, and not beyond the
- * deadline) until an item may be ready. MPQ_OK: try again. MPQ_TIMEOUT: the deadline has passed. */
+/* Performs the blocking work that mpq_reserve_try deferred, and sleeps for at most 100 ms until
+ * an item may be ready. Returns MPQ_OK if the caller should retry, or MPQ_TIMEOUT after the
+ * deadline. */
 MPQ_CHECKED mpq_status mpq_reserve_wait(struct mpq_consumer *consumer, const struct mpq_call *call,
                                         struct mpq_error *error);
-/* A descriptor that polls readable whenever a reserve might do other than wait: items are ready,
- * the queue is sealed and drained, the consumer closed, or there is an error to tell. A reserve (or
- * peek, or skip) that finds nothing clears it. The first call starts a thread, which lives until
- * the consumer is closed; from then on the descriptor is readable for good, until
- * mpq_consumer_free closes it. Nobody else may read or close it. */
+/* Gets a descriptor that is readable whenever a reserve might return an item or an error. A
+ * reserve, peek or skip that finds nothing resets it. The first call starts a thread that runs
+ * until the consumer is closed. The descriptor then stays readable until mpq_consumer_free
+ * closes it. The caller must not read or close it. */
 MPQ_CHECKED mpq_status mpq_consumer_fd(struct mpq_consumer *consumer, int *fd,
                                        struct mpq_error *error);
-/* The next item that reserve would hand out, without taking or counting it. Damage: skipped, not
- * booked. */
+/* Reads the next ready item without reserving it. Corruption is not counted as a loss. */
 MPQ_CHECKED mpq_status mpq_consumer_peek(struct mpq_consumer *consumer, struct mpq_item *item,
                                          struct mpq_error *error);
-/* The next ones, up to count, in the order in which reserve would hand them out. */
+/* Reads up to `count` ready items in delivery order without reserving them. */
 MPQ_CHECKED mpq_status mpq_peek_many(struct mpq_consumer *consumer, struct mpq_item *items,
                                      uint32_t count, uint32_t *found, struct mpq_error *error);
 void mpq_segment_release(struct mpq_segment *segment);
 void mpq_segment_retain(struct mpq_segment *segment);
-/* memcpy out of an item; false when its file was truncated since it was handed out. */
+/* Copies from a mapped item. Returns false if its segment file has been truncated. */
 MPQ_CHECKED bool mpq_copy_out(void *to, const void *from, size_t bytes);
-/* What was copied or mapped before this call is what was handed out. False: somebody settled the
- * item meanwhile, and its segment's file may hold other items by now. The consumer is open. */
+/* Returns whether data copied or mapped from the item before this call is valid. If not, the
+ * item has been settled and its segment file may have been reused. The consumer must be open. */
 bool mpq_item_intact(const struct mpq_consumer *consumer, const struct mpq_item *item);
-/* MPQ_OK: it is not, because it was settled, so the next look finds another one. MPQ_INTERNAL:
- * control was overwritten, and it would be found for ever. */
+/* Call this after mpq_item_intact returns false. MPQ_OK means that the item was settled and a
+ * retry is safe. MPQ_INTERNAL means that the control file was overwritten and retries would
+ * never end. */
 MPQ_CHECKED mpq_status mpq_check_item_settled(struct mpq_consumer *consumer,
                                               struct mpq_error *error);
-/* A second mapping of the item's segment for zero-copy views: as long as a reference to it lives,
- * in this process or a forked child, the file is not reused. *body points into it. NULL when it
- * cannot be made. */
+/* Maps the item's segment again for a zero-copy view and points *body into it. The file is not
+ * reused while this process or a forked child references the mapping. Returns NULL on failure. */
 struct mpq_segment *mpq_item_view(struct mpq_consumer *consumer, const struct mpq_item *item,
                                   const uint8_t **body);
 
-/* durable: returns after the cursor is on disk (always so under policy sync). Never sleeps
- * otherwise. Repeats are harmless (MPQ_OK) while the seq is within the window; behind it, and with
- * another hand-out's token: MPQ_STALE. */
+/* Acks a delivery without waiting for the disk (see mpq_ack_needs_sync). A repeated ack succeeds
+ * while the seq is in the ack window. Returns MPQ_STALE after that, or if the token is stale. */
 MPQ_CHECKED mpq_status mpq_ack(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                struct mpq_error *error);
-/* The same for each. Good ones stand; *bad counts the stale ones and the first of them is reported
- * (MPQ_STALE). */
+/* Acks several deliveries. If some are stale, acks the others, counts the stale ones in *bad,
+ * and returns MPQ_STALE with an error that describes the first. */
 MPQ_CHECKED mpq_status mpq_ack_many(struct mpq_consumer *consumer, const uint64_t *seqs,
                                     const uint64_t *tokens, uint32_t count, uint32_t *bad,
                                     struct mpq_error *error);
-/* Acks everything handed out below seq (exclusive); MPQ_OUT_OF_RANGE beyond what was delivered. */
+/* Acks all items in flight below `seq`. Returns MPQ_OUT_OF_RANGE if `seq` is beyond the items
+ * delivered so far. */
 MPQ_CHECKED mpq_status mpq_ack_up_to(struct mpq_consumer *consumer, uint64_t seq, uint64_t *acked,
                                      struct mpq_error *error);
-/* true: the policy wants mpq_consumer_sync before the ack call returns (policy sync). */
+/* Returns whether the durability policy requires mpq_consumer_sync after each ack. */
 bool mpq_ack_needs_sync(struct mpq_consumer *consumer);
-/* Writes the cursor and waits for the disk: all acks so far are durable. Releases nothing else. */
+/* Writes and syncs the cursor, which makes all acks so far durable. */
 MPQ_CHECKED mpq_status mpq_consumer_sync(struct mpq_consumer *consumer, struct mpq_error *error);
-/* Ready again in its own place, at once. */
+/* Makes the item ready again immediately, in its original position. */
 MPQ_CHECKED mpq_status mpq_nack(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                 struct mpq_error *error);
-/* Ready again in `ns`, as a copy at the tail that lasts like a put, with its identity, attempts and
- * failures. Where that has no room or no disk, it waits in its place, and is ready at once for the
- * next consumer. At once, too, after the last hand-out that max_attempts allows. attempts: of this
- * hand-out; 0: it is not counted. Sleeps. */
+/* Makes the item ready after `ns` by moving it to the tail with its id, attempts and failure
+ * history. The move is as durable as a put. If it fails, the item waits in place and the delay
+ * ends when the consumer closes. No delay applies once max_attempts is reached. Pass the
+ * delivery's `attempts`, or 0 to leave this delivery uncounted. May block. */
 MPQ_CHECKED mpq_status mpq_nack_delayed(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                         uint32_t attempts, uint64_t ns, struct mpq_error *error);
-/* How long an item that failed at its `attempts`th hand-out waits, by the option backoff; 0 = not.
- */
+/* Returns the backoff in nanoseconds after the given number of attempts, or 0 if there is none. */
 uint64_t mpq_backoff(struct mpq_queue *queue, uint32_t attempts);
-/* To the end of the queue, with its identity and attempts; no bound on items or bytes counts.
- * MPQ_STALE, or why there is no room (MPQ_FULL: the ring; MPQ_NO_SPACE, ...): it is still in hand
- * then. Sleeps. */
+/* Moves the item to the tail with its id and attempts, ignoring capacity and max_bytes. After
+ * MPQ_FULL (no free segment) or MPQ_NO_SPACE, the item is still in flight. May block. */
 MPQ_CHECKED mpq_status mpq_requeue(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                    struct mpq_error *error);
-/* Time until a reserve has something to hand out, as far as is known: 0 = now, UINT64_MAX = nothing
- * is there that waits. Errors are those of a peek. */
+/* Stores the time until an item is ready: 0 if one is ready now, or UINT64_MAX if none is ready
+ * or delayed. Fails with the same statuses as mpq_consumer_peek. */
 MPQ_CHECKED mpq_status mpq_next_delay(struct mpq_consumer *consumer, uint64_t *ns,
                                       struct mpq_error *error);
-/* The same for an item that nobody has looked at: the hand-out is not counted as an attempt. */
+/* Like mpq_nack, but does not count the delivery as an attempt. */
 MPQ_CHECKED mpq_status mpq_unreserve(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                      struct mpq_error *error);
-/* The lease of this hand-out ends `ns` from now, sooner or later than it would have. Without one
- * (the queue had no lease_timeout when it was handed out) nothing changes. */
+/* Sets the lease to expire `ns` from now. Does nothing if the delivery has no lease. */
 MPQ_CHECKED mpq_status mpq_lease_extend(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                         uint64_t ns, struct mpq_error *error);
-/* This hand-out is neither settled nor given back, nor did its lease run out. The consumer is open.
- */
+/* Returns whether the delivery is neither settled nor expired. The consumer must be open. */
 bool mpq_is_in_flight(struct mpq_consumer *consumer, uint64_t seq, uint64_t token);
-/* Is it worth to make such a text? */
+/* Returns whether mpq_record_failure stores its text, so that callers can avoid building it. */
 bool mpq_records_failures(struct mpq_consumer *consumer);
-/* What failed, in UTF-8, for the history of a dead letter; the last one and the first are kept
- * while the queue has max_attempts. Changes nothing else; a stale hand-out notes nothing. */
+/* Records a UTF-8 failure description for the item's dead letter. The first and the latest are
+ * kept. Does nothing if the queue has no max_attempts or the token is stale. */
 MPQ_CHECKED mpq_status mpq_record_failure(struct mpq_consumer *consumer, uint64_t seq,
                                           uint64_t token, const char *text, size_t length,
                                           struct mpq_error *error);
-/* Moves an item in hand to the queue in dead/, made when it is missing: durable there, then acked
- * here. MPQ_STALE, or why dead/ takes nothing (MPQ_FULL, MPQ_NO_SPACE, ...): it is still in hand
- * then. MPQ_CORRUPT: damaged since the hand-out, booked. Sleeps. */
+/* Durably copies an item in flight to the dead-letter queue, creating that queue if needed, and
+ * then acks it. If the copy cannot be stored, the item stays in flight. MPQ_CORRUPT means that
+ * the item became corrupt after delivery and was counted as lost. May block. */
 MPQ_CHECKED mpq_status mpq_dead_letter(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                        const char *reason, size_t length, struct mpq_error *error);
-/* Dead letters in hand, `count` from 1 up, of a consumer of dead/: they go to their queue, as the
- * items that they were, or, where that is dead/ itself, behind the other letters, as they are.
- * *moved, 1 or more, of the first ones are durable there, as one batch, then acked here: ask again
- * for the others. Waits for room until the call's deadline. All are still in hand after an error,
- * which concerns the first one, or all; but for MPQ_CORRUPT: it was damaged, booked. */
+/* Moves one or more reserved dead letters to `to`, waiting for space until the deadline. If `to`
+ * is the original queue, they become ordinary items again. If it is the dead-letter queue
+ * itself, they move to its tail unchanged.
+ *
+ * The first *moved items (at least one) are durably copied as one batch and then acked. Call
+ * again for the rest. After an error all items stay in flight, except that MPQ_CORRUPT means the
+ * first was counted as lost. */
 MPQ_CHECKED mpq_status mpq_redrive(struct mpq_consumer *consumer, const uint64_t *seqs,
                                    const uint64_t *tokens, uint32_t count, struct mpq_queue *to,
                                    const struct mpq_call *call, uint32_t *moved,
                                    struct mpq_error *error);
-/* One that stays: it is in hand until the consumer closes, and that hand-out does not count. */
+/* Keeps a dead letter in flight until the consumer closes, without counting an attempt. */
 MPQ_CHECKED mpq_status mpq_redrive_skip(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                         struct mpq_error *error);
-/* Nacks everything handed out; their tokens become stale. */
+/* Nacks all items in flight. Their tokens become stale. */
 MPQ_CHECKED mpq_status mpq_rewind(struct mpq_consumer *consumer, uint64_t *items, uint64_t *bytes,
                                   struct mpq_error *error);
-/* Drops the next ready item undecoded, counted as skipped. MPQ_EMPTY, MPQ_AGAIN like reserve. */
+/* Discards the next ready item and counts it as skipped. The statuses match mpq_reserve_try. */
 MPQ_CHECKED mpq_status mpq_skip(struct mpq_consumer *consumer, uint64_t *seq,
                                 struct mpq_error *error);
-/* The same with everything below seq that is in nobody's hands, delayed items too. What was dropped
- * before an error stays so. */
+/* Discards all ready and delayed items below `seq`. An error does not undo earlier discards. */
 MPQ_CHECKED mpq_status mpq_discard_until(struct mpq_consumer *consumer, uint64_t seq,
                                          uint64_t *dropped, struct mpq_error *error);
-/* flush + cursor in both slots + reclaim of everything that may go. */
+/* Flushes items, writes both cursor slots, and reclaims all segments that are no longer needed. */
 MPQ_CHECKED mpq_status mpq_checkpoint(struct mpq_consumer *consumer, const struct mpq_call *call,
                                       struct mpq_error *error);
 
-/* ---- looking ------------------------------------------------------------------------------- */
+/* ---- statistics and status ------------------------------------------------------------------- */
 
-struct mpq_stats { /* one consistent-enough snapshot; every field also readable after a crash */
-    uint64_t enqueued_items, enqueued_bytes; /* claimed, lifetime; bytes are frame extents */
+struct mpq_stats { /* the fields are not read atomically as a group */
+    uint64_t enqueued_items, enqueued_bytes; /* lifetime totals of claimed frames */
     uint64_t delivered_items, redelivered_items, acked_items, nacked_items;
     uint64_t expired_leases;
-    uint64_t dead_items, moved_items; /* of the acked ones: to dead/, to the tail */
+    uint64_t dead_items, moved_items; /* acked items that moved to dead/ or to the tail */
     uint64_t gap_items, skipped_items, lost_items, lost_bytes, torn_items, dropped_items;
     uint64_t lost_segments;
-    uint64_t duplicate_items; /* keyed puts of what had been accepted before */
+    uint64_t duplicate_items; /* puts skipped by deduplication */
     uint64_t keys_remembered, keys_damaged; /* gauges */
     uint64_t settled_items, settled_bytes;
     uint64_t depth; /* enqueued - settled */
@@ -552,66 +548,65 @@ struct mpq_stats { /* one consistent-enough snapshot; every field also readable 
     uint64_t unsynced_items, unsynced_bytes;
     uint64_t floor, next_seq, read_seq, epoch;
     uint64_t floor_lag_items; /* next_seq - floor */
-    uint64_t oldest_age_ns; /* of the floor item; 0 when empty */
+    uint64_t oldest_age_ns; /* age of the oldest unsettled item, or 0 if there is none */
     uint64_t segments, kept_segments, disk_bytes, capacity_bytes;
     uint64_t oldest_generation, tail_generation;
     uint64_t segments_made, segments_reused, segments_removed, unreclaimed;
     uint64_t flushes, flush_ns, flush_histogram[MPQ_HISTOGRAM];
     uint64_t full, waits, lock_waits, lock_wait_max_ns, takeovers;
     uint64_t cursor_writes, loss_events, corrupt_saved, corrupt_skipped;
-    uint64_t members, members_alive; /* of the table: handles beyond it are not counted */
-    uint64_t consumer_pid; /* 0 = nobody, or not in the table */
+    uint64_t members, members_alive; /* excludes handles that do not fit in the member table */
+    uint64_t consumer_pid; /* 0 if there is no consumer or it is not in the member table */
     uint64_t blocked_on_claim_pid, blocked_on_window; /* 0 = not blocked */
     uint64_t recoveries, recovered_at_most;
     uint32_t sealed, poison_errno, poison_stage, weak, fault, durability;
-    uint32_t consumer_attached; /* also one that has no pid here: it is not in the table */
+    uint32_t consumer_attached; /* set even if the consumer is not in the member table */
 };
-/* A forked child joins with its first call, for which it may have to wait while somebody opens the
- * queue. Calls that have no struct mpq_call wait for that without end: here is how to do it before.
- */
+/* A forked child joins the queue during its first call, and may block while another process is
+ * opening the queue. Calls without a struct mpq_call cannot interrupt that wait, so use
+ * mpq_ensure_joined before them. */
 bool mpq_is_joined(const struct mpq_queue *queue);
 MPQ_CHECKED mpq_status mpq_ensure_joined(struct mpq_queue *queue, const struct mpq_call *call,
                                          struct mpq_error *error);
 void mpq_stats_get(struct mpq_queue *queue, struct mpq_stats *stats);
 uint64_t mpq_depth(struct mpq_queue *queue);
-/* MPQ_OK, or MPQ_REMOVED: the directory or meta was deleted or replaced under this open handle. */
+/* Returns MPQ_REMOVED if the directory or meta file was deleted or replaced since opening. */
 MPQ_CHECKED mpq_status mpq_check_files_exist(struct mpq_queue *queue, struct mpq_error *error);
-/* MPQ_OK, or why what the looks above returned is not to be believed: control was truncated
- * (MPQ_REMOVED) or overwritten (MPQ_INTERNAL) under this open handle. */
+/* Returns MPQ_REMOVED if the control file was truncated, or MPQ_INTERNAL if it was overwritten.
+ * In both cases, statistics and options read before this call are invalid. */
 MPQ_CHECKED mpq_status mpq_check_control(struct mpq_queue *queue, struct mpq_error *error);
 
 struct mpq_member_info {
     uint64_t incarnation, pid, pid_namespace, start_time, joined_at;
     uint64_t enqueued_items, enqueued_bytes, full, dropped_items;
-    uint64_t unsynced_bytes; /* at most so many of enqueued_bytes could a power cut take */
+    uint64_t unsynced_bytes; /* upper bound on this member's bytes that are not yet durable */
     uint64_t waits, lock_waits, lock_wait_max_ns, flushes, flush_ns;
     uint32_t role, alive, weak;
     char command[16];
 };
-/* Fills up to max entries, returns how many there are. */
+/* Fills up to `max` entries and returns the total number of members, which may be larger. */
 uint32_t mpq_members(struct mpq_queue *queue, struct mpq_member_info *infos, uint32_t max);
 
-/* Events worth a WARNING, each told once per handle: bits are cleared by reading. */
+/* Events that the binding should log as warnings. */
 #define MPQ_EVENT_LOSS (1u << 0)
 #define MPQ_EVENT_TAKEOVER (1u << 1)
 #define MPQ_EVENT_WEAK_LOCK (1u << 2)
-#define MPQ_EVENT_LOCK_WAIT (1u << 3) /* the header lock was waited for longer than 10 s; pid */
+#define MPQ_EVENT_LOCK_WAIT (1u << 3) /* waited over 10 s for the header lock */
 #define MPQ_EVENT_RECOVERED (1u << 4)
-#define MPQ_EVENT_DEAD_LETTER_FAILED                                                               \
-    (1u << 6) /* dead/ takes nothing: dead_status says why; it is retried */
-#define MPQ_EVENT_NO_SEMAPHORE (1u << 5) /* the semaphore is missing or not ours: futex waits */
+#define MPQ_EVENT_NO_SEMAPHORE (1u << 5) /* lock waits fall back to a futex */
+#define MPQ_EVENT_DEAD_LETTER_FAILED (1u << 6) /* see dead_status; the move will be retried */
 struct mpq_event_info {
     uint64_t lost_items, lost_bytes, lock_holder_pid, torn_items, recovered_at_most;
     mpq_status dead_status;
 };
-/* Cheap: one load when nothing happened. */
+/* Returns and clears this handle's pending events. Costs one load if there are none. */
 uint32_t mpq_events_take(struct mpq_queue *queue, struct mpq_event_info *info);
 
 const uint8_t *mpq_uuid(const struct mpq_queue *queue); /* 16 bytes */
-/* The same in all backups of a queue: what it remembers, and its encrypted items, are bound to it.
- */
+/* Returns the UUID that a queue shares with its backups. Deduplication state and encrypted items
+ * are bound to it. */
 const uint8_t *mpq_files_uuid(const struct mpq_queue *queue);
-/* "uuid" of an item's id, which goes on with its epoch and seq; 16 bytes, valid until mpq_free. */
+/* Returns the 16-byte UUID in the ids of items put during `epoch`. It is valid until mpq_free. */
 const uint8_t *mpq_item_uuid(const struct mpq_queue *queue, uint64_t epoch);
 uint64_t mpq_incarnation(const struct mpq_queue *queue);
 const char *mpq_path(const struct mpq_queue *queue);

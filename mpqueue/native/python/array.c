@@ -1,43 +1,44 @@
-/* array.c - records: rows of one buffer put as items, and items taken as rows of a segment.
+/* array.c - Put the rows of a buffer as items, and reserve items as rows without copying.
  *
- * What an array is, is known in mpqueue/_core/arrays.py; here are bytes in rows of one length.
- */
+ * A run is a series of equal-length items that are adjacent in one segment. This file handles
+ * only bytes. NumPy support is in mpqueue/_core/arrays.py. */
 #include "python/module.h"
 
-/* (data, size, atomic, timeout, delay): each `size` bytes of data are an item. The result is
- * put_many's. */
+/* Queue._put_rows(data, size, atomic, timeout, delay). Every `size` bytes become one item. */
 PyObject *queue_put_rows(PyObject *object, PyObject *args)
 {
     struct queue_object *self = (struct queue_object *)object;
     Py_buffer data;
     Py_ssize_t size;
     int atomic;
-    PyObject *seconds, *later, *result = NULL;
+    PyObject *seconds, *delay_arg, *result = NULL;
     uint64_t timeout, delay;
-    if (!PyArg_ParseTuple(args, "y*npOO:_put_rows", &data, &size, &atomic, &seconds, &later))
+    if (!PyArg_ParseTuple(args, "y*npOO:_put_rows", &data, &size, &atomic, &seconds, &delay_arg))
         return NULL;
     const size_t count = size > 0 ? (size_t)(data.len / size) : 0;
-    struct put_batch bundle = {.bytes = (uint64_t)data.len};
+    struct put_batch batch = {.bytes = (uint64_t)data.len};
     if (size <= 0 || size > UINT32_MAX || count > UINT32_MAX)
-        PyErr_SetString(PyExc_ValueError, "a row has 1 to 2**32 - 1 bytes, and so many are there");
-    else if (!(bundle.in = PyMem_Calloc(count, sizeof *bundle.in)))
+        PyErr_Format(PyExc_ValueError,
+                     "cannot put %zu rows of %zd bytes; both numbers must be from 1 to 2**32 - 1",
+                     count, size);
+    else if (!(batch.in = PyMem_Calloc(count, sizeof *batch.in)))
         PyErr_NoMemory();
-    else if (timeout_parse(seconds, &timeout) == 0 && delay_parse(later, 0, &delay) == 0 &&
+    else if (timeout_parse(seconds, &timeout) == 0 && delay_parse(delay_arg, 0, &delay) == 0 &&
              handle_if_open(self)) {
-        for (; bundle.count < count; bundle.count++) {
-            bundle.in[bundle.count].body = (const uint8_t *)data.buf + bundle.count * (size_t)size;
-            bundle.in[bundle.count].length = (uint32_t)size;
+        for (; batch.count < count; batch.count++) {
+            batch.in[batch.count].body = (const uint8_t *)data.buf + batch.count * (size_t)size;
+            batch.in[batch.count].length = (uint32_t)size;
         }
-        batch_set_delay(&bundle, delay);
-        result = atomic ? batch_put_atomic(self, &bundle, timeout)
-                        : batch_put_split(self, &bundle, timeout);
+        batch_set_delay(&batch, delay);
+        result = atomic ? batch_put_atomic(self, &batch, timeout)
+                        : batch_put_split(self, &batch, timeout);
     }
-    PyMem_Free(bundle.in);
+    PyMem_Free(batch.in);
     PyBuffer_Release(&data);
     return result;
 }
 
-/* 1: the run has items; 0: nothing came in time; -1: an exception is set. */
+/* Returns 1 if items were reserved, 0 on timeout, or -1 with an exception set. */
 static int run_wait(struct consumer_object *self, struct mpq_run *run, uint64_t timeout)
 {
     const uint64_t deadline = deadline_after(timeout);
@@ -66,8 +67,9 @@ static int run_wait(struct consumer_object *self, struct mpq_run *run, uint64_t 
     }
 }
 
-/* Shows the memory of the run. False without an exception: somebody settled it meanwhile. */
-static bool run_show(struct reserved_object *self, const struct mpq_run *run)
+/* Exposes the run's memory through `self`. Returns false on failure. If no exception is set,
+ * another thread settled the items and the caller should retry. */
+static bool run_export(struct reserved_object *self, const struct mpq_run *run)
 {
     const struct mpq_item all = {
         .body = run->body,
@@ -83,7 +85,7 @@ static bool run_show(struct reserved_object *self, const struct mpq_run *run)
     return self->data && item_intact(self->role, &all);
 }
 
-/* (type, n, length, timeout): up to n items of `length` bytes; none when nothing came in time. */
+/* Consumer._reserve_run(type, n, length, timeout). The result is empty on timeout. */
 PyObject *consumer_reserve_run(PyObject *object, PyObject *args)
 {
     struct consumer_object *self = (struct consumer_object *)object;
@@ -96,15 +98,15 @@ PyObject *consumer_reserve_run(PyObject *object, PyObject *args)
         return NULL;
     for (;;) {
         struct reserved_object *found = reserved_new(self, type);
-        const int came = found ? run_wait(self, &run, timeout) : -1;
-        bool shown = false;
-        if (came == 0)
-            shown = (found->data = PyBytes_FromStringAndSize(NULL, 0)) != NULL;
-        else if (came > 0)
-            shown = run_show(found, &run);
-        if (came > 0)
+        const int reserved = found ? run_wait(self, &run, timeout) : -1;
+        bool exported = false;
+        if (reserved == 0)
+            exported = (found->data = PyBytes_FromStringAndSize(NULL, 0)) != NULL;
+        else if (reserved > 0)
+            exported = run_export(found, &run);
+        if (reserved > 0)
             mpq_segment_release(run.segment);
-        if (shown)
+        if (exported)
             return (PyObject *)found;
         if (found)
             reserved_unreserve(found);

@@ -1,28 +1,28 @@
-/* consumer.c - the Consumer type: taking the role, reserving, settling by number.
+/* consumer.c - The Consumer type: opening, reserving, acking and closing.
  *
- * A reserve that finds an item at once keeps the interpreter lock and reads no clock; otherwise it
- * sleeps in the core, one slice at a time, and runs Python's signal handlers after each.
- */
+ * A reserve that finds an item immediately keeps the GIL and does not read the clock. Otherwise
+ * it sleeps in the core for short intervals and runs Python's signal handlers between them. */
 #include "python/module.h"
 
-#define ONE_PASS_BYTES                                                                             \
-    (2u << 20) /* a larger body is copied apart, without the interpreter lock                      \
-                */
+/* Bodies up to this size are verified and copied in one pass. Larger ones are copied in a separate
+ * step with the GIL released. */
+#define ONE_PASS_BYTES (2u << 20)
 
-/* ---- waiting -------------------------------------------------------------------------------- */
+/* ---- waiting --------------------------------------------------------------------------------- */
 
-enum act { ACT_RESERVE, ACT_PEEK, ACT_WAIT, ACT_SKIP };
+enum operation { OP_RESERVE, OP_PEEK, OP_WAIT, OP_SKIP };
 
-static mpq_status act_try(struct role *role, enum act act, struct mpq_range *range,
-                          struct mpq_buffer *room, struct mpq_item *item, struct mpq_error *error)
+static mpq_status operation_try(struct role *role, enum operation operation,
+                                struct mpq_range *range, struct mpq_buffer *buffer,
+                                struct mpq_item *item, struct mpq_error *error)
 {
     if (UNLIKELY(role_check(role, error) != MPQ_OK))
         return MPQ_CLOSED;
-    switch (act) {
-    case ACT_PEEK:
-    case ACT_WAIT: return mpq_consumer_peek(role->consumer, item, error);
-    case ACT_SKIP: return mpq_skip(role->consumer, &item->seq, error);
-    default: return mpq_reserve_into(role->consumer, range, room, item, error);
+    switch (operation) {
+    case OP_PEEK:
+    case OP_WAIT: return mpq_consumer_peek(role->consumer, item, error);
+    case OP_SKIP: return mpq_skip(role->consumer, &item->seq, error);
+    default: return mpq_reserve_into(role->consumer, range, buffer, item, error);
     }
 }
 
@@ -44,28 +44,29 @@ int wait_for_items(struct consumer_object *self, uint64_t deadline)
     return -1;
 }
 
-/* 1: *item is filled; 2: the room is to grow; 0: nothing came in time; -1: an exception is set. */
-static int act_wait(struct consumer_object *self, enum act act, uint64_t timeout,
-                    struct mpq_range *range, struct mpq_buffer *room, struct mpq_item *item)
+/* Retries an operation until it succeeds or times out. Returns 1 on success, 2 if the buffer is
+ * too small, 0 on timeout, or -1 with an exception set. */
+static int operation_wait(struct consumer_object *self, enum operation operation, uint64_t timeout,
+                          struct mpq_range *range, struct mpq_buffer *buffer, struct mpq_item *item)
 {
     struct role *role = self->role ? self->role : role_of(self);
     if (UNLIKELY(!role || loss_raise(self) < 0))
         return -1;
     struct mpq_error error;
-    mpq_status status = act_try(role, act, range, room, item, &error);
+    mpq_status status = operation_try(role, operation, range, buffer, item, &error);
     if (LIKELY(status == MPQ_OK))
         return 1;
     uint64_t deadline = deadline_after(timeout);
-    bool last = false; /* the deadline has passed; look once more and then stop */
-    for (;; status = act_try(role, act, range, room, item, &error)) {
+    bool last = false; /* the deadline has passed, so the next try is the last */
+    for (;; status = operation_try(role, operation, range, buffer, item, &error)) {
         switch (status) {
         case MPQ_OK: return 1;
         case MPQ_TOO_LARGE: return 2;
         case MPQ_CORRUPT:
-            /* A look does not pass damage: a reserve will, and tell on_loss of it. */
-            if (act == ACT_WAIT)
+            /* Only a reserve or skip moves past corruption and reports it to on_loss. */
+            if (operation == OP_WAIT)
                 return 1;
-            if (act == ACT_PEEK) {
+            if (operation == OP_PEEK) {
                 error_raise(self->state, status, &error);
                 return -1;
             }
@@ -88,33 +89,33 @@ static int act_wait(struct consumer_object *self, enum act act, uint64_t timeout
     }
 }
 
-/* ---- reserving ------------------------------------------------------------------------------ */
+/* ---- reserving ------------------------------------------------------------------------------- */
 
-/* An Item; None when nothing came in time. Small bodies go by way of the stack, others straight
- * into their bytes. */
+/* Returns the next Item, or None on timeout. Small bodies are copied through a stack buffer.
+ * Larger ones are copied directly into their bytes object. */
 static inline PyObject *item_next(struct consumer_object *self, uint64_t timeout,
                                   struct mpq_range *range)
 {
     for (;;) {
         struct mpq_item item;
         uint8_t small[SMALL_BYTES];
-        struct mpq_buffer room = {.data = small};
+        struct mpq_buffer buffer = {.data = small};
         if (!self->views) {
-            room.bytes = sizeof small;
-            room.max_bytes = ONE_PASS_BYTES;
+            buffer.bytes = sizeof small;
+            buffer.max_bytes = ONE_PASS_BYTES;
         }
         PyObject *body = NULL, *wrapped = NULL;
-        int found = act_wait(self, ACT_RESERVE, timeout, range, &room, &item);
+        int found = operation_wait(self, OP_RESERVE, timeout, range, &buffer, &item);
         if (found == 0)
             Py_RETURN_NONE;
         if (found == 2) {
-            if (!(body = PyBytes_FromStringAndSize(NULL, room.needed_bytes)))
+            if (!(body = PyBytes_FromStringAndSize(NULL, buffer.needed_bytes)))
                 return NULL;
-            room = (struct mpq_buffer){.data = (uint8_t *)PyBytes_AsString(body),
-                                       .bytes = room.needed_bytes};
-            found = act_wait(self, ACT_RESERVE, 0, range, &room, &item);
+            buffer = (struct mpq_buffer){.data = (uint8_t *)PyBytes_AsString(body),
+                                         .bytes = buffer.needed_bytes};
+            found = operation_wait(self, OP_RESERVE, 0, range, &buffer, &item);
         }
-        if (LIKELY(found > 0)) { /* it is another one where the one that lacked room was damaged */
+        if (LIKELY(found > 0)) { /* this may be a different item if the first one was corrupt */
             const bool filled = body && !item.segment && item.length == Py_SIZE(body);
             wrapped = item_wrap(self, &item, filled ? body : NULL, false);
         }
@@ -188,7 +189,7 @@ static PyObject *consumer_take(PyObject *object, PyObject *const *args, Py_ssize
     if (item == Py_None)
         return item;
     if (item && self->typed && typed_decode((struct typed_object *)item) < 0)
-        Py_CLEAR(item); /* before the ack: what cannot be decoded stays */
+        Py_CLEAR(item); /* an undecodable item must not be acked */
     if (!item || (item_ack((struct item_object *)item, false) == 0 && PyErr_CheckSignals() == 0))
         return item;
     /* The sync failed or a signal handler raised. The item is acked, so the caller must get it. */
@@ -208,7 +209,7 @@ static PyObject *consumer_peek(PyObject *object, PyObject *ignored)
     struct consumer_object *self = (struct consumer_object *)object;
     struct mpq_item item;
     int found;
-    while ((found = act_wait(self, ACT_PEEK, 0, NULL, NULL, &item)) > 0) {
+    while ((found = operation_wait(self, OP_PEEK, 0, NULL, NULL, &item)) > 0) {
         PyObject *wrapped = item_wrap(self, &item, NULL, true);
         if (wrapped || PyErr_Occurred())
             return wrapped;
@@ -228,7 +229,7 @@ static PyObject *consumer_wait(PyObject *object, PyObject *const *args, Py_ssize
         timeout_parse(given[0], &timeout) < 0)
         return NULL;
     struct mpq_item item = {.segment = NULL};
-    int found = act_wait(self, ACT_WAIT, timeout, NULL, NULL, &item);
+    int found = operation_wait(self, OP_WAIT, timeout, NULL, NULL, &item);
     if (found < 0)
         return NULL;
     if (found > 0)
@@ -240,7 +241,7 @@ static PyObject *consumer_skip(PyObject *object, PyObject *ignored)
 {
     (void)ignored;
     struct mpq_item item;
-    int found = act_wait((struct consumer_object *)object, ACT_SKIP, 0, NULL, NULL, &item);
+    int found = operation_wait((struct consumer_object *)object, OP_SKIP, 0, NULL, NULL, &item);
     if (found > 0)
         return PyLong_FromUnsignedLongLong(item.seq);
     if (found < 0)
@@ -248,13 +249,13 @@ static PyObject *consumer_skip(PyObject *object, PyObject *ignored)
     Py_RETURN_NONE;
 }
 
-/* ---- settling ------------------------------------------------------------------------------- */
+/* ---- settling -------------------------------------------------------------------------------- */
 
-/* The item as one of this consumer's, or NULL: TypeError, or StaleItem for another's. */
 struct item_object *item_check_owner(struct consumer_object *self, PyObject *object)
 {
     if (!PyObject_TypeCheck(object, self->state->item_type)) {
-        PyErr_SetString(PyExc_TypeError, "only an Item can be acked or nacked");
+        PyErr_Format(PyExc_TypeError, "only an Item can be acked or nacked, not %R",
+                     (PyObject *)Py_TYPE(object));
         return NULL;
     }
     struct item_object *item = (struct item_object *)object;
@@ -264,8 +265,7 @@ struct item_object *item_check_owner(struct consumer_object *self, PyObject *obj
         return item;
     struct mpq_error error = {.pid = -1};
     (void)snprintf(error.message, sizeof error.message,
-                   "item %llu was handed out by another consumer: settle it there, or reserve it "
-                   "here",
+                   "item %llu was delivered by another consumer; settle it through that consumer",
                    (unsigned long long)item->seq);
     error_raise(self->state, MPQ_STALE, &error);
     return NULL;
@@ -292,11 +292,10 @@ static PyObject *consumer_ack(PyObject *object, PyObject *const *args, Py_ssize_
     Py_RETURN_NONE;
 }
 
-/* items: an exact list or tuple. No Python runs while they are looked at, so that it stays as it
- * is. */
+/* Acks an exact list or tuple. No Python code runs during the loop, so the list cannot change. */
 static int many_ack(struct consumer_object *self, PyObject *items, bool durable)
 {
-    if (!role_of(self)) /* to make the tuple may have run Python */
+    if (!role_of(self)) /* iterating over the argument may have closed the consumer */
         return -1;
     const Py_ssize_t count = Py_SIZE(items);
     PyObject *(*const at)(PyObject *, Py_ssize_t) =
@@ -308,7 +307,8 @@ static int many_ack(struct consumer_object *self, PyObject *items, bool durable)
     }
     uint64_t *tokens = numbers + count;
     struct item_object **owners = (void *)(tokens + count);
-    uint32_t fresh = 0; /* a repeat may lie behind the window by now, where it would be stale */
+    /* Skip acked items, which the core reports as stale once they leave the ack window. */
+    uint32_t unacked = 0;
     for (Py_ssize_t i = 0; i < count; i++) {
         PyObject *object = at(items, i);
         struct item_object *item = (struct item_object *)object;
@@ -317,16 +317,16 @@ static int many_ack(struct consumer_object *self, PyObject *items, bool durable)
             PyMem_Free(numbers);
             return -1;
         }
-        numbers[fresh] = item->seq;
-        tokens[fresh] = item->token;
-        owners[fresh] = item;
-        fresh += !item->acked;
+        numbers[unacked] = item->seq;
+        tokens[unacked] = item->token;
+        owners[unacked] = item;
+        unacked += !item->acked;
     }
     struct mpq_error error;
     uint32_t bad = 0;
-    mpq_status status = mpq_ack_many(self->role->consumer, numbers, tokens, fresh, &bad, &error);
+    mpq_status status = mpq_ack_many(self->role->consumer, numbers, tokens, unacked, &bad, &error);
     if (status == MPQ_OK || status == MPQ_STALE)
-        for (uint32_t i = 0; i < fresh; i++) {
+        for (uint32_t i = 0; i < unacked; i++) {
             owners[i]->settled = 1;
             owners[i]->acked = status == MPQ_OK;
         }
@@ -414,7 +414,7 @@ static PyObject *consumer_checkpoint(PyObject *object, PyObject *ignored)
 static int role_close(struct consumer_object *self)
 {
     struct role *role = self->role;
-    if (!role->closing) { /* else by what was told of a loss, or by another thread */
+    if (!role->closing) { /* on_loss or another thread may have started the close */
         role->closing = true;
         role->close_deferred = waiter_is_active(role->handle, role);
     }
@@ -435,14 +435,14 @@ static PyObject *consumer_close(PyObject *object, PyObject *ignored)
     struct consumer_object *self = (struct consumer_object *)object;
     if (!self->role || self->role->close_deferred)
         Py_RETURN_NONE;
-    /* Where another thread closes it, this waits for it: acks are durable when it returns. */
-    PyObject *told =
+    /* If another thread is closing the consumer, wait for it so that acks are durable on return. */
+    PyObject *reported =
         self->role->closing ? Py_NewRef(Py_None) : consumer_report_losses(object, ignored);
     PyObject *type = NULL, *value = NULL, *traceback = NULL;
-    if (!told) /* it closes all the same */
+    if (!reported) /* close even if on_loss raised */
         PyErr_Fetch(&type, &value, &traceback);
     const int failed = role_close(self);
-    if (told || failed < 0) {
+    if (reported || failed < 0) {
         Py_XDECREF(type);
         Py_XDECREF(value);
         Py_XDECREF(traceback);
@@ -450,11 +450,11 @@ static PyObject *consumer_close(PyObject *object, PyObject *ignored)
         PyErr_Restore(type, value, traceback);
     }
     if (failed < 0)
-        Py_CLEAR(told);
-    return told;
+        Py_CLEAR(reported);
+    return reported;
 }
 
-/* ---- attributes ----------------------------------------------------------------------------- */
+/* ---- attributes ------------------------------------------------------------------------------ */
 
 static PyObject *consumer_get_closed(PyObject *object, void *closure)
 {
@@ -476,7 +476,7 @@ static int consumer_set_on_loss(PyObject *object, PyObject *value, void *closure
     (void)closure;
     struct consumer_object *self = (struct consumer_object *)object;
     if (value && value != Py_None && !PyCallable_Check(value)) {
-        PyErr_SetString(PyExc_TypeError, "on_loss is None or a callable that takes a Corrupt");
+        PyErr_Format(PyExc_TypeError, "on_loss must be callable or None, not %R", value);
         return -1;
     }
     PyObject *old = self->on_loss;
@@ -485,7 +485,7 @@ static int consumer_set_on_loss(PyObject *object, PyObject *value, void *closure
     return 0;
 }
 
-/* ---- type ----------------------------------------------------------------------------------- */
+/* ---- type ------------------------------------------------------------------------------------ */
 
 static PyObject *consumer_new(PyTypeObject *type, PyObject *args, PyObject *kwargs)
 {
@@ -499,7 +499,7 @@ static PyObject *consumer_new(PyTypeObject *type, PyObject *args, PyObject *kwar
     return (PyObject *)self;
 }
 
-/* Adopts the role of an opened core consumer. */
+/* Acquires the consumer role, waiting up to `timeout` nanoseconds for its current holder. */
 static int consumer_adopt(struct consumer_object *self, struct queue_object *queue,
                           uint64_t timeout)
 {
@@ -514,7 +514,7 @@ static int consumer_adopt(struct consumer_object *self, struct queue_object *que
     struct waiter waiter;
     waiter_begin(&waiter, handle, NULL, deadline_after(timeout));
     mpq_status status = mpq_consumer_open(handle->queue, &waiter.call, &role->consumer, &error);
-    (void)waiter_end(&waiter, status); /* it waits before it opens anything, only */
+    (void)waiter_end(&waiter, status); /* an interrupted open leaves nothing to clean up */
     if (status != MPQ_OK) {
         PyMem_Free(role);
         error_raise(self->state, status, &error);
@@ -541,7 +541,7 @@ static int consumer_init(PyObject *object, PyObject *args, PyObject *kwargs)
         return -1;
     if (wait && wait != Py_None && timeout_parse(wait, &timeout) < 0)
         return -1;
-    if (self->role || self->opening) { /* asked after what may run Python */
+    if (self->role || self->opening) { /* checked last because parsing can run Python code */
         PyErr_SetString(PyExc_TypeError, "this consumer is already open");
         return -1;
     }
@@ -549,7 +549,7 @@ static int consumer_init(PyObject *object, PyObject *args, PyObject *kwargs)
     PyTypeObject *base = self->typed ? self->state->typed_item_type : self->state->item_type;
     PyTypeObject *type = items ? (PyTypeObject *)items : base;
     if (!PyType_IsSubtype(type, base)) {
-        PyErr_Format(PyExc_TypeError, "item_type is %s or a subclass of it",
+        PyErr_Format(PyExc_TypeError, "item_type must be %s or a subclass of it",
                      self->typed ? "TypedItem" : "Item");
         return -1;
     }
@@ -607,21 +607,53 @@ static void consumer_dealloc(PyObject *object)
 
 static PyMethodDef consumer_methods[] = {
     {"reserve", FAST(consumer_reserve),
-     "reserve($self, /, timeout=None)\n--\n\nHand out the lowest ready item, verified. Blocks for "
-     "at most `timeout` seconds; None when\nnothing came. Raises Sealed when the queue is sealed "
-     "and drained, Closed, and Corrupt once a\nloss unless the consumer has on_loss."},
+     "reserve($self, /, timeout=None)\n"
+     "--\n\n"
+     "Reserve the ready item with the lowest sequence number.\n\n"
+     "The item stays in the queue until it is acked. If the consumer closes or dies first,\n"
+     "the item is delivered again. Its checksums are verified before it is returned.\n\n"
+     "Args:\n"
+     "    timeout: Seconds to wait for an item. None waits forever, and 0 does not wait.\n\n"
+     "Returns:\n"
+     "    An :class:`Item`, or None if the timeout expired.\n\n"
+     "Raises:\n"
+     "    Sealed: The queue is sealed and every item is settled.\n"
+     "    Corrupt: Corrupt data was skipped and `on_loss` is not set. Each loss is reported\n"
+     "        once. Call again to continue.\n"
+     "    Closed: The consumer is closed.\n\n"
+     "Example::\n\n"
+     "    with consumer.reserve() as item:\n"
+     "        process(item.value)"},
     {"reserve_many", FAST(consumer_reserve_many),
-     "reserve_many($self, /, n, *, max_bytes=None, linger=0, timeout=None)\n--\n\nUp to n items, "
-     "of at most max_bytes together (the first always fits). Waits up to `timeout`\nseconds for "
-     "the first and then up to `linger` for more, never past the timeout nor once the queue is\n"
-     "sealed and drained."},
+     "reserve_many($self, /, n, *, max_bytes=None, linger=0, timeout=None)\n"
+     "--\n\n"
+     "Reserve up to `n` items.\n\n"
+     "Args:\n"
+     "    n: The maximum number of items, at least 1.\n"
+     "    max_bytes: The maximum total size of the bodies. The first item is returned even\n"
+     "        if it is larger.\n"
+     "    linger: Seconds to wait for more items after the first. The wait ends early if the\n"
+     "        timeout expires or the queue is sealed and has no more items.\n"
+     "    timeout: Seconds to wait in total. None waits forever for the first item.\n\n"
+     "Returns:\n"
+     "    A list of items, which is empty if none arrived before the timeout.\n\n"
+     "Raises:\n"
+     "    Sealed: The queue is sealed and every item is settled.\n"
+     "    Corrupt: See :meth:`reserve`. If items precede the corruption, they are returned\n"
+     "        and the next call raises.\n"
+     "    Closed: The consumer is closed.\n\n"
+     "Example::\n\n"
+     "    items = consumer.reserve_many(100, linger=0.05)\n"
+     "    save([item.value for item in items])\n"
+     "    consumer.ack_many(items)"},
     {"_reserve_buffer", consumer_reserve_buffer, METH_VARARGS,
-     "_reserve_buffer($self, type, n, max_bytes, linger, timeout, /)\n--\n\nreserve_many into one "
-     "buffer."},
+     "_reserve_buffer($self, type, n, max_bytes, linger, timeout, /)\n"
+     "--\n\n"
+     "Like reserve_many(), but copy the bodies into one buffer."},
     {"_reserve_run", consumer_reserve_run, METH_VARARGS,
-     "_reserve_run($self, type, n, length, timeout, /)\n--\n\nUp to n items of `length` bytes, one "
-     "behind "
-     "the other; None when nothing came."},
+     "_reserve_run($self, type, n, length, timeout, /)\n"
+     "--\n\n"
+     "Reserve up to n adjacent items of `length` bytes. The result is empty on timeout."},
     {"_reserve_range", consumer_reserve_range, METH_VARARGS,
      "_reserve_range($self, first, end, /)\n--\n\nReserve the lowest ready item in a range of seqs "
      "without waiting. Returns (item, obstacle)."},
@@ -631,83 +663,171 @@ static PyMethodDef consumer_methods[] = {
      "_at_end($self, /)\n--\n\nReturn whether input has ended and every remaining item is in "
      "flight."},
     {"take", FAST(consumer_take),
-     "take($self, /, timeout=None)\n--\n\nreserve and ack in one step: at most once. When the "
-     "ack's sync fails or is interrupted, the exception has `.item`. What cannot be decoded is not "
-     "acked."},
+     "take($self, /, timeout=None)\n"
+     "--\n\n"
+     "Reserve an item and ack it immediately.\n\n"
+     "Delivery is at most once, because a crash after this call loses the item. If writing\n"
+     "the ack fails or is interrupted, the exception has the item in its `item` attribute.\n\n"
+     "Args:\n"
+     "    timeout: Seconds to wait for an item. None waits forever, and 0 does not wait.\n\n"
+     "Returns:\n"
+     "    The acked :class:`Item`, or None if the timeout expired.\n\n"
+     "Raises:\n"
+     "    CodecError: The item cannot be decoded. It is not acked.\n"
+     "    Sealed: The queue is sealed and every item is settled.\n"
+     "    Corrupt: See :meth:`reserve`."},
     {"peek", consumer_peek, METH_NOARGS,
-     "peek($self, /)\n--\n\nThe item that reserve would hand out now, neither taken nor "
-     "counted. Corrupt, also with\non_loss, when damage lies ahead of it."},
+     "peek($self, /)\n"
+     "--\n\n"
+     "Return the next ready item without reserving it or counting a delivery.\n\n"
+     "Returns:\n"
+     "    An :class:`Item` that cannot be acked, or None if no item is ready.\n\n"
+     "Raises:\n"
+     "    Corrupt: Corrupt data precedes the next item. This is raised even if `on_loss` is\n"
+     "        set. Call :meth:`reserve` to move past the corruption.\n"
+     "    Sealed: The queue is sealed and every item is settled."},
     {"wait", FAST(consumer_wait),
-     "wait($self, /, timeout=None)\n--\n\nBlock until an item, or damage to be told of, is ready "
-     "(True) or the time is up.\nAdvisory: another thread may take it."},
+     "wait($self, /, timeout=None)\n"
+     "--\n\n"
+     "Wait until :meth:`reserve` has an item to return or corruption to report.\n\n"
+     "Nothing is reserved, so another thread may get the item first.\n\n"
+     "Args:\n"
+     "    timeout: Seconds to wait. None waits forever.\n\n"
+     "Returns:\n"
+     "    False if the timeout expired, otherwise True.\n\n"
+     "Raises:\n"
+     "    Sealed: The queue is sealed and every item is settled."},
     {"skip", consumer_skip, METH_NOARGS,
-     "skip($self, /)\n--\n\nDrop the next ready item undecoded, counted; returns its seq, None "
-     "when nothing is ready."},
-    {"ack", FAST(consumer_ack), "ack($self, /, item, durable=False)\n--\n\nSee Item.ack()."},
+     "skip($self, /)\n"
+     "--\n\n"
+     "Discard the next ready item without decoding it, and count it in `items_skipped`.\n\n"
+     "Returns:\n"
+     "    The item's sequence number, or None if no item is ready.\n\n"
+     "Raises:\n"
+     "    Sealed: The queue is sealed and every item is settled."},
+    {"ack", FAST(consumer_ack),
+     "ack($self, /, item, durable=False)\n"
+     "--\n\n"
+     "Remove a processed item from the queue. See :meth:`Item.ack`."},
     {"ack_many", FAST(consumer_ack_many),
-     "ack_many($self, /, items, durable=False)\n--\n\nAck all; the good ones stand when StaleItem "
-     "is raised for the others."},
+     "ack_many($self, /, items, durable=False)\n"
+     "--\n\n"
+     "Ack several items, with at most one wait for the disk.\n\n"
+     "Args:\n"
+     "    items: An iterable of items reserved by this consumer, in any order.\n"
+     "    durable: If true, wait until the acks are on disk. See :meth:`Item.ack`.\n\n"
+     "Raises:\n"
+     "    StaleItem: A reservation has ended, in which case the other items are still acked,\n"
+     "        or an item belongs to another consumer, in which case none are."},
     {"ack_up_to", consumer_ack_up_to, METH_O,
-     "ack_up_to($self, seq, /)\n--\n\nAck everything handed out below seq (exclusive); returns how "
-     "many that were.\nOutOfRange beyond what was delivered."},
+     "ack_up_to($self, seq, /)\n"
+     "--\n\n"
+     "Ack every item in flight whose sequence number is less than `seq`.\n\n"
+     "Items that were nacked and are waiting for redelivery are not acked.\n\n"
+     "Args:\n"
+     "    seq: The exclusive upper bound. Pass `item.seq + 1` to include `item`.\n\n"
+     "Returns:\n"
+     "    The number of items acked.\n\n"
+     "Raises:\n"
+     "    OutOfRange: The bound is beyond the items delivered so far. Nothing is acked."},
     {"_redrive", consumer_redrive, METH_VARARGS,
-     "_redrive(items, queue, timeout=0, /) -> how many of the first ones went; 0: one was damaged"},
+     "Move a prefix of the given dead letters to a queue and return its length. The result\n"
+     "is 0 if the first dead letter was corrupt."},
     {"_stays", consumer_redrive_skip, METH_O,
-     "_stays(item) -> None\n\nIn hand until the consumer closes, without an object, uncounted."},
+     "Keep a dead letter reserved until the consumer closes, without counting an attempt."},
     {"_tell_losses", consumer_report_losses, METH_NOARGS,
-     "_tell_losses() -> None\n\nHand on_loss what was kept for the next call."},
+     "Pass any losses that have not been reported yet to on_loss."},
     {"nack", (PyCFunction)(void (*)(void))consumer_nack, METH_FASTCALL | METH_KEYWORDS,
      "nack($self, /, item, delay=None, *, reason=None)\n--\n\n"
      "Return an item to the queue after a failed attempt. See :meth:`Item.nack`."},
     {"requeue", consumer_requeue, METH_O,
-     "requeue($self, item, /)\n--\n\nMove an item in hand to the end of the queue: durable there "
-     "like a put, then acked here. It\nkeeps id, enqueued_at, headers and attempts. capacity, "
-     "max_bytes and a seal do not count; when\nthere is no segment for it (Full) or no disk "
-     "(NoSpace), it is still in hand. StaleItem as for\nack()."},
+     "requeue($self, item, /)\n"
+     "--\n\n"
+     "Move a reserved item to the end of the queue.\n\n"
+     "A copy is appended with the durability of a put, and then the original is acked. The\n"
+     "copy has a new sequence number but keeps `id`, `enqueued_at`, `headers` and\n"
+     "`attempts`. It is accepted even if the queue is sealed or has reached `capacity` or\n"
+     "`max_bytes`.\n\n"
+     "Args:\n"
+     "    item: An item reserved by this consumer.\n\n"
+     "Raises:\n"
+     "    Full: No segment is available. The item remains reserved.\n"
+     "    NoSpace: The disk is full. The item remains reserved.\n"
+     "    StaleItem: The reservation has ended."},
     {"next_delay", consumer_next_delay, METH_NOARGS,
-     "next_delay($self, /)\n--\n\nSeconds until a reserve may return an item: 0.0 when one is "
-     "ready, None when nothing is there\nthat waits for its time. Advisory: more may be put. "
-     "Raises "
-     "what peek() raises."},
+     "next_delay($self, /)\n"
+     "--\n\n"
+     "Return the time until the next item is ready. A new put can make one ready sooner.\n\n"
+     "Returns:\n"
+     "    The time in seconds, 0.0 if an item is ready now, or None if no item is ready or\n"
+     "    delayed.\n\n"
+     "Raises:\n"
+     "    Corrupt: See :meth:`peek`.\n"
+     "    Sealed: The queue is sealed and every item is settled."},
     {"peek_many", consumer_peek_many, METH_O,
-     "peek_many($self, n, /)\n--\n\nThe next items, at most n, in the order in which reserve() "
-     "would return them, without taking or\ncounting them."},
+     "peek_many($self, n, /)\n"
+     "--\n\n"
+     "Return the next ready items without reserving them or counting deliveries.\n\n"
+     "Args:\n"
+     "    n: The maximum number of items. Values above 65,536 are treated as 65,536.\n\n"
+     "Returns:\n"
+     "    A list of items in delivery order. They cannot be acked."},
     {"discard_until", consumer_discard_until, METH_O,
-     "discard_until($self, seq, /)\n--\n\nDrop every item below seq that is in nobody's hands, "
-     "undecoded, also those that are due later;\nreturns how many, which are counted as "
-     "skipped."},
+     "discard_until($self, seq, /)\n"
+     "--\n\n"
+     "Discard every ready or delayed item whose sequence number is less than `seq`.\n\n"
+     "The items are not decoded and are counted in `items_skipped`. Items in flight are\n"
+     "kept.\n\n"
+     "Args:\n"
+     "    seq: The exclusive upper bound.\n\n"
+     "Returns:\n"
+     "    The number of items discarded."},
     {"rewind", consumer_rewind, METH_NOARGS,
-     "rewind($self, /)\n--\n\nNack everything handed out: how many items, and bytes of "
-     "their frames. Items\nstill in hand become stale."},
+     "rewind($self, /)\n"
+     "--\n\n"
+     "Nack every item in flight and make it ready immediately.\n\n"
+     "Settling one of these :class:`Item` objects afterward raises :exc:`StaleItem`.\n\n"
+     "Returns:\n"
+     "    A tuple of the number of items and their stored size in bytes."},
     {"checkpoint", consumer_checkpoint, METH_NOARGS,
-     "checkpoint($self, /)\n--\n\nFlush, persist all acks, and give back the segments that they "
-     "free."},
+     "checkpoint($self, /)\n"
+     "--\n\n"
+     "Write all items and acks to disk, and reclaim the segments that are no longer needed.\n\n"
+     "Raises:\n"
+     "    FlushFailed: Writing to disk failed.\n"
+     "    Poisoned: An earlier flush failed."},
     {"fileno", consumer_fileno, METH_NOARGS,
-     "fileno($self, /)\n--\n\nA descriptor for event loops. It is readable whenever reserve(0) "
-     "might return or raise\nsomething, until one finds nothing; it may be readable in vain. It "
-     "stays "
-     "readable once the\nconsumer is closed, and is closed when the consumer is collected. Do not "
-     "read or close it.\nThe first call starts a thread of the C core, which ends with close(); a "
-     "forked child has none."},
+     "fileno($self, /)\n"
+     "--\n\n"
+     "Return a file descriptor that an event loop can poll for items.\n\n"
+     "The descriptor is readable whenever `reserve(0)` might return an item or raise, and is\n"
+     "reset when a reserve finds nothing. Spurious wakeups are possible. Do not read or\n"
+     "close the descriptor. After :meth:`close` it stays readable until the consumer is\n"
+     "garbage-collected.\n\n"
+     "The first call starts a background thread that runs until :meth:`close`. A forked\n"
+     "child does not inherit the thread."},
     {"close", consumer_close, METH_NOARGS,
-     "close($self, /)\n--\n\nPersist acks and give the role back; items in hand are ready again. "
-     "Idempotent."},
+     "close($self, /)\n"
+     "--\n\n"
+     "Persist acks and release the consumer role.\n\n"
+     "Items in flight are delivered again to the next consumer. Closing twice has no effect."},
     {"__class_getitem__", Py_GenericAlias, METH_O | METH_CLASS, "Consumer[T], for type checkers."},
     {NULL, NULL, 0, NULL},
 };
 
 static PyMemberDef consumer_members[] = {
     {"queue", T_OBJECT_EX, offsetof(struct consumer_object, queue), READONLY,
-     "The Queue it consumes."},
+     "The queue that this consumer reads from."},
     {"views", T_BOOL, offsetof(struct consumer_object, views), READONLY,
-     "True: item.body is a read-only memoryview over the segment."},
+     "Whether `item.body` is a read-only memoryview of the segment file instead of a copy."},
     {NULL, 0, 0, 0, NULL},
 };
 
 static PyGetSetDef consumer_attributes[] = {
-    {"closed", consumer_get_closed, NULL, "True once closed, here or with the queue.", NULL},
+    {"closed", consumer_get_closed, NULL, "Whether this consumer or its queue has been closed.",
+     NULL},
     {"on_loss", consumer_get_on_loss, consumer_set_on_loss,
-     "None, or a callable that gets each Corrupt instead of it being raised.", NULL},
+     "A function to call with each `Corrupt` error, or None to raise these errors.", NULL},
     {NULL, NULL, NULL, NULL, NULL},
 };
 

@@ -1,13 +1,15 @@
-/* dead_letter.c - what an item failed of, and the ways to the dead letters and back. */
+/* dead_letter.c - Nack with a failure reason, dead-letter an item, and redrive dead letters.
+ *
+ * To redrive is to move a dead letter back to the queue that it came from. */
 #include "python/module.h"
 
-/* The stored form of a reason, encrypted if the queue is, as UTF-8 in *kept; NULL with an
- * exception. */
-static const char *text_of(const struct role *role, PyObject *object, PyObject **kept,
-                           Py_ssize_t *length)
+/* Returns a reason as UTF-8, encrypted if the queue is encrypted, or NULL with an exception set.
+ * The caller must release *kept, which owns the memory. */
+static const char *reason_encode(const struct role *role, PyObject *object, PyObject **kept,
+                                 Py_ssize_t *length)
 {
     if (!PyUnicode_Check(object)) {
-        PyErr_Format(PyExc_TypeError, "reason is a str, not %R", (PyObject *)Py_TYPE(object));
+        PyErr_Format(PyExc_TypeError, "reason must be a str, not %R", (PyObject *)Py_TYPE(object));
         return NULL;
     }
     PyObject *cipher = role->handle->cipher;
@@ -21,7 +23,7 @@ static const char *text_of(const struct role *role, PyObject *object, PyObject *
     return PyBytes_AsString(*kept);
 }
 
-static void note(struct item_object *item, const char *text, Py_ssize_t length)
+static void record_reason(struct item_object *item, const char *text, Py_ssize_t length)
 {
     if (role_check(item->role, NULL) == MPQ_OK)
         (void)!mpq_record_failure(item->role->consumer, item->seq, item->token, text,
@@ -49,11 +51,11 @@ PyObject *failure_text(const struct role *role, PyObject *type, PyObject *value)
     PyObject *name = PyObject_GetAttrString(type, "__name__");
     const bool quote = name && value && may_quote(role);
     PyObject *text = quote ? PyUnicode_FromFormat("%S: %S", name, value) : NULL;
-    if (!text && name && (PyErr_Clear(), true)) /* its own __str__ failed */
+    if (!text && name && (PyErr_Clear(), true)) /* the exception's __str__ may have raised */
         text = Py_NewRef(name);
     Py_ssize_t length;
     if (text)
-        (void)text_of(role, text, &kept, &length);
+        (void)reason_encode(role, text, &kept, &length);
     Py_XDECREF(text);
     Py_XDECREF(name);
     PyErr_Restore(old_type, old_value, old_traceback);
@@ -64,7 +66,7 @@ void item_record_failure(struct item_object *item, PyObject *type, PyObject *val
 {
     PyObject *text = failure_text(item->role, type, value);
     if (text)
-        note(item, PyBytes_AsString(text), PyBytes_Size(text));
+        record_reason(item, PyBytes_AsString(text), PyBytes_Size(text));
     Py_XDECREF(text);
 }
 
@@ -76,10 +78,10 @@ static PyObject *nack_with_reason(struct item_object *item, PyObject *delay, PyO
     if (reason && reason != Py_None) {
         PyObject *kept;
         Py_ssize_t length;
-        const char *text = text_of(item->role, reason, &kept, &length);
+        const char *text = reason_encode(item->role, reason, &kept, &length);
         if (!text)
             return NULL;
-        note(item, text, length);
+        record_reason(item, text, length);
         Py_DECREF(kept);
     }
     if (item_nack(item, delay_ns) < 0)
@@ -121,7 +123,7 @@ PyObject *item_method_dead_letter(PyObject *object, PyObject *const *args, Py_ss
     if (arguments_parse(self->role->state, SIGNATURE_ITEM_DEAD_LETTER, args, nargs, kwnames,
                         given) < 0)
         return NULL;
-    if (given[0] && !(reason = text_of(self->role, given[0], &kept, &length)))
+    if (given[0] && !(reason = reason_encode(self->role, given[0], &kept, &length)))
         return NULL;
     struct mpq_error error;
     mpq_status status = role_check(self->role, &error);
@@ -139,21 +141,21 @@ PyObject *item_method_dead_letter(PyObject *object, PyObject *const *args, Py_ss
     return error_raise_item(self->role->state, status, &error);
 }
 
-/* What mpq_redrive is asked for at a time; it may do less. */
-#define TOGETHER 256
+/* The maximum number of dead letters passed to one mpq_redrive call. */
+#define REDRIVE_CHUNK 256
 
 PyObject *consumer_redrive(PyObject *object, PyObject *args)
 {
     struct consumer_object *self = (struct consumer_object *)object;
     PyObject *given, *queue, *seconds = NULL;
-    uint64_t timeout = 0, seqs[TOGETHER], tokens[TOGETHER];
+    uint64_t timeout = 0, seqs[REDRIVE_CHUNK], tokens[REDRIVE_CHUNK];
     if (!PyArg_ParseTuple(args, "O!O!|O:_redrive", &PyTuple_Type, &given, self->state->queue_type,
                           &queue, &seconds) ||
         (seconds && timeout_parse(seconds, &timeout) < 0))
         return NULL;
-    struct item_object *items[TOGETHER];
+    struct item_object *items[REDRIVE_CHUNK];
     uint32_t count = 0, moved = 0;
-    for (; count < TOGETHER && count < PyTuple_Size(given); count++) {
+    for (; count < REDRIVE_CHUNK && count < PyTuple_Size(given); count++) {
         items[count] = item_check_owner(self, PyTuple_GetItem(given, count));
         if (!items[count])
             return NULL;
@@ -184,7 +186,7 @@ PyObject *consumer_redrive_skip(PyObject *object, PyObject *one)
     struct item_object *item = item_check_owner(self, one);
     if (!item)
         return NULL;
-    if (!item->settled) /* what is stale has nothing that could stay */
+    if (!item->settled) /* a stale reservation needs no action, so errors are ignored */
         (void)!mpq_redrive_skip(item->role->consumer, item->seq, item->token, NULL);
     item->settled = 1;
     Py_RETURN_NONE;

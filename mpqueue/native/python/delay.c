@@ -1,4 +1,6 @@
-/* delay.c - items that are put off, moved behind the others, looked at or dropped ahead. */
+/* delay.c - Encode delays, and implement requeue, next_delay, peek_many and discard_until.
+ *
+ * A delay is stored in the item's extension as a due time in wall-clock nanoseconds. */
 #include "python/module.h"
 
 #define DELAY_MAX_S 1e9
@@ -12,13 +14,15 @@ int delay_parse(PyObject *object, uint64_t otherwise, uint64_t *delay_ns)
     const double seconds = PyFloat_AsDouble(object);
     if (seconds == -1.0 && PyErr_Occurred()) {
         if (PyErr_ExceptionMatches(PyExc_TypeError))
-            PyErr_Format(PyExc_TypeError, "delay is %R: it takes seconds from 0 to 1e9", object);
+            PyErr_Format(PyExc_TypeError, "delay must be a number of seconds from 0 to 1e9, not %R",
+                         object);
         if (!PyErr_ExceptionMatches(PyExc_OverflowError))
             return -1;
-        PyErr_Clear(); /* an int beyond all floats */
+        PyErr_Clear(); /* an int too large for a float fails the range check below */
     }
     if (!(seconds >= 0.0 && seconds <= DELAY_MAX_S)) {
-        PyErr_Format(PyExc_ValueError, "delay is %R: it takes seconds from 0 to 1e9", object);
+        PyErr_Format(PyExc_ValueError, "delay must be a number of seconds from 0 to 1e9, not %R",
+                     object);
         return -1;
     }
     *delay_ns = (uint64_t)(seconds * 1e9);
@@ -38,63 +42,64 @@ int delay_append(uint64_t delay_ns, uint8_t **ext, struct mpq_item_in *in)
 {
     if (LIKELY(delay_ns == 0))
         return 0;
-    const size_t whole = (size_t)in->ext_length + DELAY_ENTRY;
-    if (whole > EXTENSION_MAX) {
-        PyErr_SetString(PyExc_ValueError, "headers, key and delay take more than 61,440 bytes: put "
-                                          "large values into the item's body");
+    const size_t total = (size_t)in->ext_length + DELAY_ENTRY;
+    if (total > EXTENSION_MAX) {
+        PyErr_SetString(
+            PyExc_ValueError,
+            "headers, key and delay exceed 61,440 bytes; move large values into the item's body");
         return -1;
     }
-    uint8_t *grown = PyMem_Realloc(*ext, whole);
+    uint8_t *grown = PyMem_Realloc(*ext, total);
     if (!grown) {
         PyErr_NoMemory();
         return -1;
     }
     delay_write(delay_ns, grown + in->ext_length);
     *ext = grown;
-    in->ext_length = (uint16_t)whole;
+    in->ext_length = (uint16_t)total;
     in->delayed = true;
     return 0;
 }
 
-void batch_set_delay(struct put_batch *bundle, uint64_t delay_ns)
+void batch_set_delay(struct put_batch *batch, uint64_t delay_ns)
 {
     if (delay_ns == 0)
         return;
-    delay_write(delay_ns, bundle->delay);
-    for (uint32_t i = 0; i < bundle->count; i++) {
-        bundle->in[i].ext = bundle->delay;
-        bundle->in[i].ext_length = sizeof bundle->delay;
-        bundle->in[i].delayed = true;
+    delay_write(delay_ns, batch->delay);
+    for (uint32_t i = 0; i < batch->count; i++) {
+        batch->in[i].ext = batch->delay;
+        batch->in[i].ext_length = sizeof batch->delay;
+        batch->in[i].delayed = true;
     }
 }
 
-int batch_set_delays(struct put_batch *bundle, PyObject *tuple)
+int batch_set_delays(struct put_batch *batch, PyObject *tuple)
 {
-    if ((uint64_t)PyTuple_Size(tuple) != bundle->count) {
-        PyErr_SetString(PyExc_ValueError, "one delay an item, or None");
+    if ((uint64_t)PyTuple_Size(tuple) != batch->count) {
+        PyErr_SetString(PyExc_ValueError, "the number of delays must equal the number of items");
         return -1;
     }
-    bundle->delays = PyMem_Malloc((size_t)bundle->count * DELAY_ENTRY);
-    if (!bundle->delays) {
+    batch->delays = PyMem_Malloc((size_t)batch->count * DELAY_ENTRY);
+    if (!batch->delays) {
         PyErr_NoMemory();
         return -1;
     }
-    for (uint32_t i = 0; i < bundle->count; i++) {
+    for (uint32_t i = 0; i < batch->count; i++) {
         uint64_t delay_ns;
         if (delay_parse(PyTuple_GetItem(tuple, (Py_ssize_t)i), 0, &delay_ns) < 0)
             return -1;
         if (delay_ns == 0)
             continue;
-        uint8_t *entry = bundle->delays + (size_t)i * DELAY_ENTRY;
+        uint8_t *entry = batch->delays + (size_t)i * DELAY_ENTRY;
         delay_write(delay_ns, entry);
-        bundle->in[i].ext = entry;
-        bundle->in[i].ext_length = DELAY_ENTRY;
-        bundle->in[i].delayed = true;
+        batch->in[i].ext = entry;
+        batch->in[i].ext_length = DELAY_ENTRY;
+        batch->in[i].delayed = true;
     }
     return 0;
 }
 
-/* ---- Consumer ------------------------------------------------------------------------------- */
+/* ---- Consumer -------------------------------------------------------------------------------- */
 
 PyObject *consumer_requeue(PyObject *object, PyObject *one)
 {
@@ -124,7 +129,7 @@ PyObject *consumer_next_delay(PyObject *object, PyObject *ignored)
     struct role *role = role_of(self);
     if (!role)
         return NULL;
-    if (self->pending) /* the next reserve raises it */
+    if (self->pending) /* the next reserve raises this error without waiting */
         return PyFloat_FromDouble(0.0);
     uint64_t ns;
     struct mpq_error error;

@@ -1,12 +1,14 @@
-/* encryption_keys.c - ids and check values of keys, as meta records them. Keys themselves stay in
- * Python: the core neither sees nor stores one. */
+/* encryption_keys.c - Read and add the encryption key records in the meta file.
+ *
+ * A record holds a key id and a check value, which is used to detect a wrong key. The keys
+ * themselves stay in Python and are never passed to the core. */
 #include "python/module.h"
 
-static PyObject *keys_tuple(const struct mpq_meta_info *look)
+static PyObject *keys_tuple(const struct mpq_meta_info *info)
 {
-    PyObject *tuple = PyTuple_New((Py_ssize_t)look->keys_count);
-    for (uint32_t i = 0; tuple && i < look->keys_count; i++) {
-        const struct mpq_encryption_key *key = &look->keys[i];
+    PyObject *tuple = PyTuple_New((Py_ssize_t)info->keys_count);
+    for (uint32_t i = 0; tuple && i < info->keys_count; i++) {
+        const struct mpq_encryption_key *key = &info->keys[i];
         PyObject *entry = Py_BuildValue("(Iy#)", (unsigned)key->id, (const char *)key->check,
                                         (Py_ssize_t)sizeof key->check);
         if (!entry || PyTuple_SetItem(tuple, (Py_ssize_t)i, entry) < 0)
@@ -15,32 +17,32 @@ static PyObject *keys_tuple(const struct mpq_meta_info *look)
     return tuple;
 }
 
-static PyObject *look_tuple(const struct mpq_meta_info *look)
+static PyObject *meta_info_tuple(const struct mpq_meta_info *info)
 {
     char uuid[33];
-    uuid_text(look->uuid, uuid);
-    Py_ssize_t length = (Py_ssize_t)strnlen(look->codec, sizeof look->codec);
-    PyObject *codec = PyUnicode_DecodeUTF8(look->codec, length, "replace");
-    PyObject *keys = codec ? keys_tuple(look) : NULL;
+    uuid_text(info->uuid, uuid);
+    Py_ssize_t length = (Py_ssize_t)strnlen(info->codec, sizeof info->codec);
+    PyObject *codec = PyUnicode_DecodeUTF8(info->codec, length, "replace");
+    PyObject *keys = codec ? keys_tuple(info) : NULL;
     if (!keys) {
         Py_XDECREF(codec);
         return NULL;
     }
-    return Py_BuildValue("(sNNy#)", uuid, codec, keys, (const char *)look->dedup_mask,
-                         (Py_ssize_t)sizeof look->dedup_mask);
+    return Py_BuildValue("(sNNy#)", uuid, codec, keys, (const char *)info->dedup_mask,
+                         (Py_ssize_t)sizeof info->dedup_mask);
 }
 
 PyObject *module_read_meta(PyObject *module, PyObject *path)
 {
     const char *name = PyBytes_AsString(path);
-    struct mpq_meta_info look;
+    struct mpq_meta_info info;
     struct mpq_error error;
     if (!name)
         return NULL;
-    mpq_status status = mpq_meta_info_read(name, NULL, &look, &error);
+    mpq_status status = mpq_meta_info_read(name, NULL, &info, &error);
     if (status != MPQ_OK)
         return error_raise(PyModule_GetState(module), status, &error);
-    return look_tuple(&look);
+    return meta_info_tuple(&info);
 }
 
 PyObject *queue_encryption_keys(PyObject *object, PyObject *ignored)
@@ -48,15 +50,15 @@ PyObject *queue_encryption_keys(PyObject *object, PyObject *ignored)
     (void)ignored;
     struct queue_object *self = (struct queue_object *)object;
     struct handle *handle = handle_if_open(self);
-    struct mpq_meta_info look;
+    struct mpq_meta_info info;
     struct mpq_error error;
     if (!handle)
         return NULL;
     struct waiter waiter;
     waiter_begin(&waiter, handle, NULL, FOREVER);
-    mpq_status status = mpq_meta_info_get(handle->queue, &look, &waiter.call, &error);
+    mpq_status status = mpq_meta_info_get(handle->queue, &info, &waiter.call, &error);
     status = waiter_end(&waiter, status);
-    return status == MPQ_OK ? look_tuple(&look) : error_raise(self->state, status, &error);
+    return status == MPQ_OK ? meta_info_tuple(&info) : error_raise(self->state, status, &error);
 }
 
 static int key_set(struct mpq_encryption_key *key, unsigned id, PyObject *check)
@@ -66,7 +68,8 @@ static int key_set(struct mpq_encryption_key *key, unsigned id, PyObject *check)
     if (PyBytes_AsStringAndSize(check, &bytes, &length) < 0)
         return -1;
     if (length != (Py_ssize_t)sizeof key->check) {
-        PyErr_SetString(PyExc_ValueError, "the check value of a key has 16 bytes");
+        PyErr_SetString(PyExc_ValueError,
+                        "the check value of an encryption key must be 16 bytes long");
         return -1;
     }
     *key = (struct mpq_encryption_key){.id = id};

@@ -1,8 +1,7 @@
-/* headers.c - the user's headers as an entry of a frame's extension, and back.
+/* headers.c - Convert user headers to and from an entry in a frame's extension.
  *
- * The extension was hashed and verified as a whole by the core; lengths are checked here all the
- * same, because another writer of the format may have made it.
- */
+ * The core has verified the extension's checksum, but the decoder still checks every length
+ * because another program may have written the frame. */
 #include "python/module.h"
 
 #define ENTRY_HEADER 4u /* u16 type, u16 length */
@@ -18,15 +17,16 @@ static size_t get_u16(const uint8_t *at)
     return (size_t)at[0] | (size_t)at[1] << 8;
 }
 
-/* UTF-8 of one half of a header, or NULL with an exception that names the header. */
-static const char *text_of(PyObject *half, PyObject *key, size_t *length)
+/* Returns a header name or value as UTF-8, or NULL with an exception that names the header. */
+static const char *header_utf8(PyObject *string, PyObject *key, size_t *length)
 {
     Py_ssize_t size = 0;
-    const char *text = PyUnicode_AsUTF8AndSize(half, &size);
+    const char *text = PyUnicode_AsUTF8AndSize(string, &size);
     *length = (size_t)size;
     if (!text && PyErr_ExceptionMatches(PyExc_UnicodeEncodeError)) {
         PyErr_Clear();
-        PyErr_Format(PyExc_ValueError, "header %R is no text that UTF-8 has: nothing was put", key);
+        PyErr_Format(PyExc_ValueError, "header %R cannot be encoded as UTF-8; nothing was put",
+                     key);
     }
     return text;
 }
@@ -40,20 +40,20 @@ static size_t pair_append(uint8_t *buffer, size_t end, PyObject *pair)
         value = PyTuple_GetItem(pair, 1);
     }
     if (!key || !PyUnicode_Check(key) || !PyUnicode_Check(value)) {
-        PyErr_Format(PyExc_TypeError, "header %R is no pair of str: headers map str to str",
+        PyErr_Format(PyExc_TypeError, "header %R must have a str name and a str value",
                      key ? key : pair);
         return 0;
     }
     size_t key_length, value_length;
-    const char *key_text = text_of(key, key, &key_length);
-    const char *value_text = key_text ? text_of(value, key, &value_length) : NULL;
+    const char *key_text = header_utf8(key, key, &key_length);
+    const char *value_text = key_text ? header_utf8(value, key, &value_length) : NULL;
     if (!value_text)
         return 0;
     if (key_length > EXTENSION_MAX || value_length > EXTENSION_MAX ||
         end + 4 + key_length + value_length > EXTENSION_MAX) {
         PyErr_Format(PyExc_ValueError,
-                     "with header %R headers take more than 61,440 bytes: put large values into "
-                     "the item's body",
+                     "header %R makes the headers exceed 61,440 bytes; move large values into the "
+                     "item's body",
                      key);
         return 0;
     }
@@ -72,7 +72,8 @@ int headers_encode(PyObject *headers, uint8_t **ext, uint16_t *ext_length)
     if (!pairs) {
         if (PyErr_ExceptionMatches(PyExc_AttributeError)) {
             PyErr_Clear();
-            PyErr_Format(PyExc_TypeError, "headers map str to str: %R is no mapping", headers);
+            PyErr_Format(PyExc_TypeError, "headers must be a mapping of str to str, not %R",
+                         headers);
         }
         return -1;
     }

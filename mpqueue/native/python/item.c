@@ -1,9 +1,8 @@
-/* item.c - Item: one hand-out, and View: the read-only memory under item.body.
+/* item.c - The Item, TypedItem and View types.
  *
- * An item holds the C role and its bytes but no Python object that could lead back to it, so it
- * needs no garbage collector. A TypedItem, which holds its decoded value too, has one. A View holds
- * a segment mapping and outlives item, consumer, queue.
- */
+ * An Item represents one delivery. It cannot be part of a reference cycle, so it is not tracked
+ * by the garbage collector. A TypedItem also holds a decoded value and is tracked. A View keeps
+ * a segment mapped for a zero-copy body, and can outlive its item, consumer and queue. */
 #include <errno.h>
 
 #include "python/module.h"
@@ -14,11 +13,11 @@ struct view_object {
     Py_ssize_t length;
 };
 
-/* ---- settling ------------------------------------------------------------------------------- */
+/* ---- settling -------------------------------------------------------------------------------- */
 
 int role_sync(struct role *role, bool durable)
 {
-    /* The ack before this found the role open and the interpreter lock was held since (I3). */
+    /* The preceding ack checked that the role is open, and the GIL is still held (module.h I3). */
     if (LIKELY(!durable && !mpq_ack_needs_sync(role->consumer)))
         return 0;
     struct mpq_error error;
@@ -119,9 +118,9 @@ static void item_dropped(struct item_object *item)
     PyErr_Restore(type, value, traceback);
 }
 
-/* ---- making --------------------------------------------------------------------------------- */
+/* ---- construction ---------------------------------------------------------------------------- */
 
-/* The file may be truncated between the hash and the copy; what lies in a room is ours. */
+/* Copies from a segment are guarded because the file may have been truncated since verification. */
 static PyObject *bytes_copy(const struct mpq_item *item, const uint8_t *from, size_t length)
 {
     if (LIKELY(item->segment == NULL))
@@ -130,15 +129,15 @@ static PyObject *bytes_copy(const struct mpq_item *item, const uint8_t *from, si
     if (!bytes)
         return NULL;
     char *to = PyBytes_AsString(bytes);
-    bool whole;
+    bool intact;
     if (LIKELY(length <= GIL_BYTES)) {
-        whole = mpq_copy_out(to, from, length);
+        intact = mpq_copy_out(to, from, length);
     } else {
         PyThreadState *thread = PyEval_SaveThread();
-        whole = mpq_copy_out(to, from, length);
+        intact = mpq_copy_out(to, from, length);
         PyEval_RestoreThread(thread);
     }
-    if (UNLIKELY(!whole)) {
+    if (UNLIKELY(!intact)) {
         Py_CLEAR(bytes);
         errno = EFAULT;
         PyErr_SetFromErrno(PyExc_OSError);
@@ -154,10 +153,10 @@ static PyObject *body_copy(const struct mpq_item *item)
 PyObject *item_exporter(struct state *state, struct role *role, const struct mpq_item *item)
 {
     const uint8_t *body;
-    struct mpq_segment *segment = NULL; /* what is empty refers to none */
+    struct mpq_segment *segment = NULL; /* an empty item may have no segment */
     if (item->segment)
         segment = mpq_item_view(role->consumer, item, &body);
-    if (!segment) /* or out of mappings: the promise is a read-only view, not zero copies */
+    if (!segment) /* a copy also satisfies the guarantee of a read-only view */
         return body_copy(item);
     struct view_object *view = PyObject_New(struct view_object, state->view_type);
     if (view) {
@@ -178,7 +177,7 @@ static PyObject *body_view(struct consumer_object *consumer, const struct mpq_it
     return memory;
 }
 
-/* The allocator's round trip is a tenth of what a hand-out costs. */
+/* Reuses freed Items, because allocation accounts for a tenth of the cost of a delivery. */
 static struct item_object *item_new(struct state *state, PyTypeObject *type)
 {
     if (UNLIKELY(type != state->item_type)) {
@@ -201,9 +200,6 @@ static void item_free(struct state *state, PyTypeObject *type, PyObject *object)
     Py_DECREF(type);
 }
 
-/* Making an object may run Python, and a large copy lets go of the interpreter lock: others may
- * have closed the consumer (false, with Closed set), or have settled the item (false). Also false,
- * with InternalError set: control was overwritten. */
 bool item_intact(struct role *role, const struct mpq_item *item)
 {
     struct mpq_error error;
@@ -249,15 +245,15 @@ PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *ite
         self->body = Py_NewRef(body);
     else
         self->body = consumer->views && !peeked ? body_view(consumer, item) : body_copy(item);
-    bool whole = self->body != NULL;
-    if (UNLIKELY(item->ext_length) && whole) {
+    bool intact = self->body != NULL;
+    if (UNLIKELY(item->ext_length) && intact) {
         self->ext = bytes_copy(item, item->ext, item->ext_length);
-        whole = self->ext != NULL;
+        intact = self->ext != NULL;
     }
-    if (item->segment && whole)
-        whole = item_intact(role, item);
+    if (item->segment && intact)
+        intact = item_intact(role, item);
     mpq_segment_release(item->segment);
-    if (LIKELY(whole))
+    if (LIKELY(intact))
         return (PyObject *)self;
     item_unreserve(self);
     Py_DECREF(self);
@@ -278,7 +274,7 @@ static void item_dealloc(PyObject *object)
     item_free(state, type, object);
 }
 
-/* ---- methods -------------------------------------------------------------------------------- */
+/* ---- methods --------------------------------------------------------------------------------- */
 
 static PyObject *item_method_ack(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
                                  PyObject *kwnames)
@@ -297,7 +293,7 @@ static PyObject *item_method_ack(PyObject *object, PyObject *const *args, Py_ssi
     Py_RETURN_NONE;
 }
 
-/* nack, but this hand-out is not counted. */
+/* Returns the item to the queue without counting a delivery attempt. */
 static mpq_status unreserve(struct item_object *self, uint64_t delay_ns, struct mpq_error *error)
 {
     mpq_status status = role_check(self->role, error);
@@ -331,7 +327,7 @@ static PyObject *item_release(PyObject *object, PyObject *args, PyObject *kwargs
     return error_raise_item(self->role->state, status, &error);
 }
 
-/* For who took it on somebody's behalf and could not hand it over. */
+/* Used by wrappers that reserved an item but could not pass it to the application. */
 static PyObject *item_method_unreserve(PyObject *object, PyObject *args)
 {
     struct item_object *self = (struct item_object *)object;
@@ -398,7 +394,7 @@ static PyObject *item_exit(PyObject *object, PyObject *args)
         if (!exiting && !PyErr_GivenExceptionMatches(kind, PyExc_Exception))
             (void)item_abandon(self);
         else if (item_nack(self, exiting ? 0 : DELAY_FROM_BACKOFF) < 0)
-            PyErr_Clear(); /* the exception of the block matters more */
+            PyErr_Clear(); /* propagate the block's exception instead */
         self->settled = 1;
         Py_RETURN_FALSE;
     }
@@ -415,8 +411,8 @@ static PyObject *item_reduce(PyObject *object, PyObject *ignored)
 {
     (void)object;
     (void)ignored;
-    PyErr_SetString(PyExc_TypeError, "an Item belongs to the process that reserved it: send its "
-                                     "body and id, and ack it here");
+    PyErr_SetString(PyExc_TypeError, "cannot pickle an Item; send its body and id instead, and ack "
+                                     "it in the process that reserved it");
     return NULL;
 }
 
@@ -440,7 +436,7 @@ static PyObject *item_repr(PyObject *object)
                                 PyObject_Size(self->body), self->settled ? " settled" : "");
 }
 
-/* ---- attributes ----------------------------------------------------------------------------- */
+/* ---- attributes ------------------------------------------------------------------------------ */
 
 static uint64_t little_u64(const uint8_t *at)
 {
@@ -507,18 +503,19 @@ static PyObject *item_get_settled(PyObject *object, void *closure)
 {
     (void)closure;
     struct item_object *self = (struct item_object *)object;
-    if (!self->settled && role_check(self->role, NULL) == MPQ_OK) /* by ack_up_to, rewind */
+    /* The reservation may have ended through ack_up_to, rewind or lease expiry. */
+    if (!self->settled && role_check(self->role, NULL) == MPQ_OK)
         return PyBool_FromLong(!mpq_is_in_flight(self->role->consumer, self->seq, self->token));
     return PyBool_FromLong(self->settled);
 }
 
-/* ---- typed items ---------------------------------------------------------------------------- */
+/* ---- typed items ----------------------------------------------------------------------------- */
 
 int typed_decode(struct typed_object *typed)
 {
     if (typed->value)
         return 0;
-    if (!typed->decode) { /* the hook was taken away, or the garbage collector was here */
+    if (!typed->decode) { /* the decoder was unset or cleared by the garbage collector */
         PyErr_SetString(PyExc_AttributeError, "this item has no decoder");
         return -1;
     }
@@ -527,7 +524,7 @@ int typed_decode(struct typed_object *typed)
     Py_DECREF(decode);
     if (!value)
         return -1;
-    if (typed->value) /* another thread decoded it meanwhile: one value for all */
+    if (typed->value) /* another thread decoded the item first, so use its value */
         Py_DECREF(value);
     else
         typed->value = value;
@@ -565,44 +562,93 @@ static void typed_dealloc(PyObject *object)
     item_dealloc(object);
 }
 
-/* ---- types ---------------------------------------------------------------------------------- */
+/* ---- types ----------------------------------------------------------------------------------- */
 
 static PyMethodDef item_methods[] = {
     {"ack", (PyCFunction)(void (*)(void))item_method_ack, METH_FASTCALL | METH_KEYWORDS,
-     "ack($self, /, durable=False)\n--\n\nDone: the item will not come again. Repeats are "
-     "harmless; StaleItem when it was handed out anew\nmeanwhile. durable=True (and policy sync) "
-     "returns "
-     "after the ack is on disk."},
+     "ack($self, /, durable=False)\n"
+     "--\n\n"
+     "Mark the item as processed and remove it from the queue.\n\n"
+     "Items can be acked in any order and from any thread. Acking an item twice is harmless.\n\n"
+     "The ack survives a process crash immediately. It reaches the disk within `ack_linger`\n"
+     "seconds, unless the durability policy is \"none\". A power failure before then can cause\n"
+     "a redelivery.\n\n"
+     "Args:\n"
+     "    durable: If true, wait until the ack is on disk. The \"sync\" policy always waits.\n\n"
+     "Raises:\n"
+     "    StaleItem: The reservation has ended, for example because its lease expired or the\n"
+     "        item was nacked.\n"
+     "    ConsumerGone: The consumer is closed or belongs to the parent process.\n"
+     "    FlushFailed: The ack could not be written to disk.\n\n"
+     "Example::\n\n"
+     "    item = consumer.reserve()\n"
+     "    process(item.value)\n"
+     "    item.ack()"},
     {"nack", (PyCFunction)(void (*)(void))item_method_nack, METH_FASTCALL | METH_KEYWORDS,
-     "nack($self, /, delay=None, *, reason=None)\n--\n\nNot done: ready again in `delay` seconds; "
-     "None is as long as the option backoff says, and\nwithout one at once. At once (0) is in its "
-     "own place; later is at the end of the queue, under the same id,\nand on disk like a put. "
-     "`reason` is kept for a dead letter, while the queue has max_attempts.\nStaleItem as for "
-     "ack()."},
+     "nack($self, /, delay=None, *, reason=None)\n"
+     "--\n\n"
+     "Return the item to the queue after a failed attempt.\n\n"
+     "Without a delay, the item keeps its position. With a delay, it is moved to the end of\n"
+     "the queue with the same `id` and the durability of a put. If there is no space for the\n"
+     "move, it waits in place and the delay ends when the consumer closes. An item that has\n"
+     "reached `max_attempts` is dead-lettered instead of being delivered again.\n\n"
+     "Args:\n"
+     "    delay: Seconds before the item can be delivered again. None uses the queue's\n"
+     "        `backoff` option, which defaults to no delay.\n"
+     "    reason: A description of the failure. If the queue has `max_attempts`, it is\n"
+     "        included in the item's dead letter.\n\n"
+     "Raises:\n"
+     "    StaleItem: The reservation has ended, for example because its lease expired.\n\n"
+     "Example::\n\n"
+     "    try:\n"
+     "        send(item.value)\n"
+     "    except ConnectionError as error:\n"
+     "        item.nack(delay=30, reason=str(error))\n"
+     "    else:\n"
+     "        item.ack()"},
     {"dead_letter", (PyCFunction)(void (*)(void))item_method_dead_letter,
      METH_FASTCALL | METH_KEYWORDS,
-     "dead_letter($self, /, reason='rejected')\n--\n\nMove it to the dead letters: durable there, "
-     "then "
-     "acked here. When they take nothing (Full,\nNoSpace, ...) it is still in hand. StaleItem as "
-     "for "
-     "ack()."},
+     "dead_letter($self, /, reason='rejected')\n"
+     "--\n\n"
+     "Move the item to the dead-letter queue.\n\n"
+     "The dead letter is made durable before the item is removed from this queue.\n\n"
+     "Args:\n"
+     "    reason: The explanation to store with the dead letter.\n\n"
+     "Raises:\n"
+     "    Full: The dead-letter queue is full. The item remains reserved.\n"
+     "    NoSpace: The disk is full. The item remains reserved.\n"
+     "    StaleItem: The reservation has ended, for example because its lease expired."},
     {"array", (PyCFunction)(void (*)(void))item_array, METH_VARARGS | METH_KEYWORDS,
-     "array($self, /, dtype=None)\n--\n\nThe body as a read-only numpy array of that dtype, "
-     "without "
-     "a copy. None: as the codec numpy,\nor numpy.save(), has written it, with its shape. "
-     "ValueError when it is none."},
+     "array($self, /, dtype=None)\n"
+     "--\n\n"
+     "Return the body as a read-only NumPy array without copying it.\n\n"
+     "Args:\n"
+     "    dtype: The element type. If None, the body must have been written by the \"numpy\"\n"
+     "        codec or `numpy.save()`, and the stored type and shape are used.\n\n"
+     "Raises:\n"
+     "    ValueError: The body is not an array of the requested type."},
     {"extend_lease", item_extend_lease, METH_O,
-     "extend_lease($self, seconds, /)\n--\n\nThe lease ends that many seconds from now, whatever "
-     "was "
-     "left of "
-     "it. No effect where the\nqueue had no lease_timeout at the hand-out. StaleItem as for "
-     "ack()."},
+     "extend_lease($self, seconds, /)\n"
+     "--\n\n"
+     "Set the item's lease to expire `seconds` from now.\n\n"
+     "This has no effect if the queue had no `lease_timeout` when the item was delivered.\n\n"
+     "Args:\n"
+     "    seconds: The new remaining time, which may be shorter than the current one.\n\n"
+     "Raises:\n"
+     "    StaleItem: The reservation has ended, for example because its lease expired."},
     {"release", (PyCFunction)(void (*)(void))item_release, METH_VARARGS | METH_KEYWORDS,
-     "release($self, delay=0, /)\n--\n\nNot tried: ready again in `delay` seconds, and this "
-     "hand-out is no attempt. For what was taken\nahead, when there is no time left for it. "
-     "StaleItem as for ack()."},
+     "release($self, delay=0, /)\n"
+     "--\n\n"
+     "Return the item to the queue without counting a delivery attempt.\n\n"
+     "Use this for an item that you reserved but did not start to process.\n\n"
+     "Args:\n"
+     "    delay: Seconds before the item can be delivered again.\n\n"
+     "Raises:\n"
+     "    StaleItem: The reservation has ended, for example because its lease expired."},
     {"_unreserve", item_method_unreserve, METH_VARARGS,
-     "_unreserve($self, delay=0, /)\n--\n\nrelease(delay), but a stale one is silent."},
+     "_unreserve($self, delay=0, /)\n"
+     "--\n\n"
+     "Like release(), but ignore errors such as a stale reservation."},
     {"_set_prefetched", item_set_prefetched, METH_O,
      "_set_prefetched($self, prefetched, /)\n--\n\nWhile True, ack_up_to() passes over the item."},
     {"_skip", item_skip, METH_NOARGS,
@@ -616,33 +662,58 @@ static PyMethodDef item_methods[] = {
 
 static PyMemberDef item_members[] = {
     {"body", T_OBJECT_EX, offsetof(struct item_object, body), READONLY,
-     "The payload: bytes, or a read-only memoryview from a consumer with views=True."},
+     "The stored bytes, or a read-only memoryview of them if the consumer has `views=True`."},
     {"value", T_OBJECT_EX, offsetof(struct item_object, body), READONLY,
-     "What was put: the decoded body where the queue has a codec, else the body itself."},
-    {"seq", T_ULONGLONG, offsetof(struct item_object, seq), READONLY, "Its number in the queue."},
+     "The value that was put.\n\n"
+     "Without a codec, this is the same as `body`. With a codec, the body is decoded on\n"
+     "first access, which can raise `CodecError`."},
+    {"seq", T_ULONGLONG, offsetof(struct item_object, seq), READONLY,
+     "The item's sequence number. It changes if the item is moved to the end of the queue."},
     {"attempts", T_UINT, offsetof(struct item_object, attempts), READONLY,
-     "How often it was handed out, this time included; of a peeked item: so far."},
+     "The number of delivery attempts, including this one. Peeking does not count."},
     {"_on_drop", T_OBJECT_EX, offsetof(struct item_object, on_drop), 0,
      "Called with the seq if the item is dropped unsettled. It must not refer to the item."},
     {NULL, 0, 0, 0, NULL},
 };
 
 static PyGetSetDef item_attributes[] = {
-    {"id", item_get_id, NULL, "uuid:epoch:seq, the same in every redelivery and copy.", NULL},
+    {"id", item_get_id, NULL,
+     "A unique string that stays the same when the item is redelivered or moved.\n\n"
+     "Its format is ``uuid:epoch:seq``.",
+     NULL},
     {"enqueued_at", item_get_enqueued_at, NULL,
-     "Wall clock of the first put, seconds; in a burst of puts up to some 10 us old.", NULL},
-    {"key", item_get_key, NULL, "The key that it was put with, as bytes; None without one.", NULL},
-    {"headers", item_get_headers, NULL, "A new dict of its headers; {} when there are none.", NULL},
+     "The time of the original put, in seconds since the Unix epoch.\n\n"
+     "During a burst of puts it can be early by tens of microseconds.",
+     NULL},
+    {"key", item_get_key, NULL, "The item's deduplication key as bytes, or None if it has no key.",
+     NULL},
+    {"headers", item_get_headers, NULL,
+     "A new dict containing the item's headers, which is empty if there are none.", NULL},
     {"_rejected", item_get_rejected, NULL,
      "Whether the caller tried to nack, release, requeue or dead-letter the item.", NULL},
-    {"_extension", item_get_extension, NULL, "Extension of its frame, bytes.", NULL},
-    {"settled", item_get_settled, NULL, "True once acked, nacked or found stale here.", NULL},
+    {"_extension", item_get_extension, NULL, "The encoded extension entries of the item's frame.",
+     NULL},
+    {"settled", item_get_settled, NULL,
+     "Whether this delivery has ended, for example by an ack, a nack or lease expiry.", NULL},
     {NULL, NULL, NULL, NULL, NULL},
 };
 
 static PyType_Slot item_slots[] = {
-    {Py_tp_doc, "An item in the consumer's hands: ack it, nack it, or use it as a context "
-                "manager, which\nacks on a normal exit and nacks on any exception."},
+    {Py_tp_doc,
+     "One delivery of an item to the consumer.\n\n"
+     "Settle the item by calling :meth:`ack`, :meth:`nack`, :meth:`release` or\n"
+     ":meth:`dead_letter`, or use it in a `with` block. The block acks the item when it ends\n"
+     "normally and nacks it on an exception. If an attempt to nack, release, requeue or\n"
+     "dead-letter the item has failed, the block nacks it even if the error was caught.\n\n"
+     "Entering the block of a settled item raises :exc:`StaleItem`. If the consumer is\n"
+     "closed inside the block, an unsettled item returns to the queue and the block raises\n"
+     ":exc:`Closed`.\n\n"
+     "An item that is garbage-collected while unsettled is nacked. This causes a\n"
+     "`RuntimeWarning`, or :exc:`UnsettledItem` in the loop that delivered it.\n\n"
+     "Example::\n\n"
+     "    for item in consumer:\n"
+     "        with item:\n"
+     "            process(item.value)"},
     {Py_tp_dealloc, item_dealloc},
     {Py_tp_repr, item_repr},
     {Py_tp_methods, item_methods},
@@ -660,7 +731,7 @@ PyType_Spec item_spec = {
 
 static PyGetSetDef typed_attributes[] = {
     {"value", typed_get_value, NULL,
-     "The decoded body, made at the first use and kept. CodecError when it cannot be.", NULL},
+     "The body, decoded on first access and cached. Raises `CodecError` if decoding fails.", NULL},
     {NULL, NULL, NULL, NULL, NULL},
 };
 
@@ -700,7 +771,7 @@ static void view_dealloc(PyObject *object)
 }
 
 static PyType_Slot view_slots[] = {
-    {Py_tp_doc, "Keeps a segment mapped while a memoryview of it lives."},
+    {Py_tp_doc, "Keeps a segment mapped while a memoryview refers to it."},
     {Py_tp_dealloc, view_dealloc},
     {Py_bf_getbuffer, view_buffer},
     {0, NULL},

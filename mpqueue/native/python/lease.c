@@ -1,4 +1,4 @@
-/* lease.c - item.extend_lease(): more time, or less, for whoever holds an item. */
+/* lease.c - Item.extend_lease(). A lease limits how long an item can stay in flight. */
 #include "python/module.h"
 
 PyObject *item_extend_lease(PyObject *object, PyObject *seconds)

@@ -1,12 +1,12 @@
-/* loss.c - who is told of a loss: on_loss, the caller, or the next call.
+/* loss.c - Report items lost to corruption, through on_loss or by raising Corrupt.
  *
- * What a call met after its first items is kept for the next one, here or in the core. A consumer
- * that closes before that call hands it to on_loss; where there is none, the WARNING stands.
- */
+ * A call that finds corruption after reserving some items returns them and leaves the error
+ * pending for the next call. If the consumer closes first, the error is passed to on_loss.
+ * Without on_loss, it is only logged. */
 #include "python/module.h"
 
-/* on_loss may take itself away while it runs. */
-static int loss_tell(PyObject *on_loss, PyObject *exception)
+/* Holds a reference during the call because the callback may unset consumer.on_loss. */
+static int loss_callback(PyObject *on_loss, PyObject *exception)
 {
     PyObject *callable = Py_NewRef(on_loss);
     PyObject *done = PyObject_CallFunctionObjArgs(callable, exception, NULL);
@@ -23,9 +23,9 @@ int loss_report(struct consumer_object *self, const struct mpq_error *error, boo
         return -1;
     int result = 0;
     if (self->on_loss) {
-        result = loss_tell(self->on_loss, exception);
+        result = loss_callback(self->on_loss, exception);
     } else if (keep) {
-        if (self->pending) /* another thread's: told together */
+        if (self->pending) /* chain another thread's error so that both are reported */
             PyException_SetContext(exception, self->pending);
         self->pending = Py_NewRef(exception);
     } else {
@@ -47,14 +47,14 @@ int loss_raise(struct consumer_object *self)
     return -1;
 }
 
-/* What is kept, told for the last time; -1 with what on_loss raised. */
-static int loss_last(struct consumer_object *self)
+/* Passes pending errors to on_loss before a close. Returns -1 if the callback raised. */
+static int loss_report_pending(struct consumer_object *self)
 {
     struct mpq_error error;
     PyObject *exception = self->pending;
     if (self->on_loss && exception) {
         self->pending = NULL;
-        const int result = loss_tell(self->on_loss, exception);
+        const int result = loss_callback(self->on_loss, exception);
         Py_DECREF(exception);
         if (result < 0)
             return -1;
@@ -72,7 +72,7 @@ PyObject *consumer_report_losses(PyObject *object, PyObject *ignored)
     if (!self->role || role_check(self->role, NULL) != MPQ_OK)
         Py_RETURN_NONE;
     events_report((struct queue_object *)self->queue);
-    if (loss_last(self) < 0)
+    if (loss_report_pending(self) < 0)
         return NULL;
     Py_RETURN_NONE;
 }

@@ -1,7 +1,6 @@
-/* module.c - the extension module: state, argument tables, waiting, statuses as exceptions.
+/* module.c - Module setup, argument parsing, blocking calls and exception mapping.
  *
- * Multi-phase initialised, heap types only, limited API of Python 3.11.
- */
+ * The module uses multi-phase initialization, heap types and the limited API of Python 3.11. */
 #include "python/module.h"
 
 struct signature {
@@ -29,7 +28,7 @@ static const struct signature signatures[SIGNATURES] = {
     [SIGNATURE_ITEM_DEAD_LETTER] = {"dead_letter", 0, 1, 1, {"reason"}},
 };
 
-/* ---- arguments ------------------------------------------------------------------------------ */
+/* ---- arguments ------------------------------------------------------------------------------- */
 
 static int argument_index(struct state *state, enum signature_index index, PyObject *name)
 {
@@ -72,7 +71,7 @@ int arguments_parse(struct state *state, enum signature_index index, PyObject *c
     }
     for (int i = 0; i < signature->required; i++)
         if (!out[i]) {
-            PyErr_Format(PyExc_TypeError, "%s() misses the required argument '%s'",
+            PyErr_Format(PyExc_TypeError, "%s() missing required argument '%s'",
                          signature->function, signature->names[i]);
             return -1;
         }
@@ -88,14 +87,15 @@ int timeout_parse(PyObject *object, uint64_t *timeout_ns)
     if (seconds == -1.0 && PyErr_Occurred()) {
         if (!PyErr_ExceptionMatches(PyExc_OverflowError))
             return -1;
-        PyErr_Clear(); /* an int beyond all floats */
+        PyErr_Clear(); /* an int too large for a float fails the range check below */
     }
     if (!(seconds >= 0.0)) {
-        PyErr_SetString(PyExc_ValueError,
-                        "a timeout is a number of seconds >= 0, or None to wait for ever");
+        PyErr_Format(PyExc_ValueError,
+                     "timeout must be a number of seconds >= 0, or None to wait forever, not %R",
+                     object);
         return -1;
     }
-    if (seconds < 1e9) /* 30 years; more is for ever */
+    if (seconds < 1e9) /* anything longer (over 31 years) means forever */
         *timeout_ns = (uint64_t)(seconds * 1e9);
     return 0;
 }
@@ -107,8 +107,8 @@ int number_parse(PyObject *object, const char *name, uint64_t *number)
         return 0;
     if (PyErr_ExceptionMatches(PyExc_OverflowError)) {
         PyErr_Clear();
-        PyErr_Format(PyExc_ValueError, "%s is %R: it takes a whole number from 0 to 2**64 - 1",
-                     name, object);
+        PyErr_Format(PyExc_ValueError, "%s must be an integer from 0 to 2**64 - 1, not %R", name,
+                     object);
     }
     return -1;
 }
@@ -137,7 +137,7 @@ void uuid_text(const uint8_t *uuid, char text[33])
         (void)snprintf(text + 2 * i, 3, "%02x", uuid[i]);
 }
 
-/* ---- errors --------------------------------------------------------------------------------- */
+/* ---- errors ---------------------------------------------------------------------------------- */
 
 static const char *const exception_names[] = {
     [MPQ_TIMEOUT] = "LockTimeout",
@@ -217,11 +217,11 @@ PyObject *error_raise_item(struct state *state, mpq_status status, const struct 
     return error_raise(state, status, error);
 }
 
-/* ---- waiting -------------------------------------------------------------------------------- */
+/* ---- waiting --------------------------------------------------------------------------------- */
 
 static _Thread_local struct waiter *innermost;
 
-static bool close_waits(const struct waiter *waiter)
+static bool close_is_deferred(const struct waiter *waiter)
 {
     return (waiter->handle && waiter->handle->close_deferred) ||
            (waiter->role && waiter->role->close_deferred);
@@ -238,8 +238,10 @@ static int check_signals(void *arg)
         interrupted = result ? 0 : -1;
         Py_XDECREF(result);
     }
-    if (!interrupted && close_waits(waiter)) {
-        const struct mpq_error error = {.message = "closed by a signal handler", .pid = -1};
+    if (!interrupted && close_is_deferred(waiter)) {
+        const struct mpq_error error = {
+            .message = "the queue or consumer was closed by a signal handler during this call",
+            .pid = -1};
         error_raise(waiter->handle->state, MPQ_CLOSED, &error);
         interrupted = -1;
     }
@@ -276,7 +278,8 @@ bool waiter_is_active(const struct handle *handle, const struct role *role)
     return false;
 }
 
-/* What a handler has put off. Nobody is there to be told of a failure but the log. */
+/* Performs a close that a signal handler requested. The handler has already returned, so a
+ * failure is reported as an unraisable exception. */
 static void close_now(struct handle *handle, struct role *role)
 {
     PyObject *type, *value, *traceback;
@@ -305,7 +308,7 @@ mpq_status waiter_end(struct waiter *waiter, mpq_status status)
 {
     PyEval_RestoreThread(waiter->thread);
     innermost = waiter->outer;
-    if (close_waits(waiter) && !waiter_is_active(waiter->handle, NULL))
+    if (close_is_deferred(waiter) && !waiter_is_active(waiter->handle, NULL))
         close_now(waiter->handle, waiter->role);
     return PyErr_Occurred() ? MPQ_INTERRUPTED : status;
 }
@@ -317,25 +320,25 @@ int handle_join(struct handle *handle)
     struct waiter waiter;
     waiter_begin(&waiter, handle, NULL, FOREVER);
     const mpq_status status = mpq_ensure_joined(handle->queue, &waiter.call, NULL);
-    return waiter_end(&waiter, status) == MPQ_INTERRUPTED ? -1
-                                                          : 0; /* other errors: the look's own */
+    /* Other errors are left for the caller's own operation to report. */
+    return waiter_end(&waiter, status) == MPQ_INTERRUPTED ? -1 : 0;
 }
 
-/* ---- functions ------------------------------------------------------------------------------ */
+/* ---- functions ------------------------------------------------------------------------------- */
 
 static PyObject *module_destroy(PyObject *module, PyObject *args)
 {
     const char *path;
     if (!PyArg_ParseTuple(args, "y:destroy", &path))
         return NULL;
-    char gate[48] = "";
+    char semaphore_name[48] = "";
     struct mpq_error error = {0};
     PyThreadState *thread = PyEval_SaveThread();
-    mpq_status status = mpq_destroy(path, NULL, gate, &error);
+    mpq_status status = mpq_destroy(path, NULL, semaphore_name, &error);
     PyEval_RestoreThread(thread);
     if (status != MPQ_OK)
         return error_raise(PyModule_GetState(module), status, &error);
-    return PyUnicode_FromString(gate);
+    return PyUnicode_FromString(semaphore_name);
 }
 
 static PyObject *module_repair(PyObject *module, PyObject *args)
@@ -374,26 +377,27 @@ static PyObject *module_xxh64(PyObject *module, PyObject *args)
 }
 
 static PyMethodDef functions[] = {
-    {"destroy", module_destroy, METH_VARARGS, "destroy(path, /) -> name of its semaphore"},
+    {"destroy", module_destroy, METH_VARARGS,
+     "Delete the queue at a path and return the name of its semaphore."},
     {"repair", module_repair, METH_VARARGS,
-     "repair(path, dry_run=False, /) -> items, gaps, lost_items, lost_bytes, torn_items, "
-     "quarantined, cleared_poison, rebuilt"},
+     "Repair the queue at a path. Returns (items, gaps, lost_items, lost_bytes, torn_items,\n"
+     "quarantined, cleared_poison, rebuilt)."},
     {"look", module_read_meta, METH_O,
-     "look(path, /) -> uuid, codec, keys: what a queue says of itself, which is not joined"},
+     "Return (uuid, codec, encryption key records, dedup mask) without opening the queue."},
     {"body_of", module_body_of, METH_O,
-     "body_of(item, /) -> its bytes as they are now, for a put that comes later"},
+     "Validate a bytes-like item and return an immutable snapshot of it."},
     {"xxh64", module_xxh64, METH_VARARGS,
-     "xxh64(data, seed=0, /) -> int: the hash of the file format"},
+     "Return the XXH64 hash of data, with an optional seed. The file format uses this hash."},
     {NULL, NULL, 0, NULL},
 };
 
-/* ---- module --------------------------------------------------------------------------------- */
+/* ---- module ---------------------------------------------------------------------------------- */
 
 static PyModuleDef definition;
 
 struct state *state_of(PyTypeObject *type)
 {
-    /* The class may be a Python subclass; the module hangs at the heap type of ours below it. */
+    /* A Python subclass has no module state, so search its bases for one of this module's types. */
     for (; type; type = PyType_GetSlot(type, Py_tp_base)) {
         PyObject *module = PyType_GetModule(type);
         if (!module)
@@ -401,7 +405,7 @@ struct state *state_of(PyTypeObject *type)
         else if (PyModule_GetDef(module) == &definition)
             return PyModule_GetState(module);
     }
-    PyErr_SetString(PyExc_TypeError, "not a type of mpqueue");
+    PyErr_SetString(PyExc_TypeError, "the class must derive from an mpqueue type");
     return NULL;
 }
 
@@ -504,7 +508,7 @@ static PyModuleDef_Slot slots[] = {
 static PyModuleDef definition = {
     PyModuleDef_HEAD_INIT,
     .m_name = "mpqueue._native",
-    .m_doc = "The native half of mpqueue: subclass and use mpqueue.Queue instead.",
+    .m_doc = "The private C extension of mpqueue. Use mpqueue.Queue instead.",
     .m_size = sizeof(struct state),
     .m_methods = functions,
     .m_slots = slots,

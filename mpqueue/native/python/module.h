@@ -1,15 +1,17 @@
-/* module.h - what the files of the binding share. They alone include Python.h.
+/* module.h - Declarations shared by the files of the C extension.
  *
- * Owns: reference-counted C handles under the Python objects, argument tables, waiting without the
- * interpreter lock. Never: touches a shared byte; that is the core's.
+ * Only these files include Python.h. They leave all changes to shared memory to the core.
  *
- * I1  Reference counts and flags here change only with the interpreter lock held.
- * I2  `try` calls of the core run with that lock held; whatever may sleep or sync runs without it.
- * I3  `closing` is set, with the interpreter lock held, before the core's close begins, and nothing
- *     calls the core with that lock held once it is set: a try call never meets a close under way.
- * I4  A core handle is freed by whoever drops its last reference, so a call in another thread,
- *     which holds one through its object, never sees freed memory; after close it sees MPQ_CLOSED.
- */
+ * A handle is a reference-counted wrapper of the core's queue, and a role is the same for the
+ * core's consumer. See include/mpq.h for try call, token, ticket and extension. Unless noted
+ * otherwise, a function fails by returning -1 or NULL with a Python exception set.
+ *
+ * I1. Reference counts and flags change only while the GIL is held.
+ * I2. Try calls may run with the GIL held. Calls that can sleep or sync release it.
+ * I3. `closing` is set under the GIL before the core starts to close, and no try call starts
+ *     afterward. A try call therefore never overlaps a close.
+ * I4. A core object is freed only with its last reference. A call that races with a close gets
+ *     MPQ_CLOSED and never accesses freed memory. */
 #ifndef MPQ_PYTHON_MODULE_H
 #define MPQ_PYTHON_MODULE_H
 
@@ -25,15 +27,16 @@
 
 #include "include/mpq.h"
 
-#define EXTENSION_MAX 61440u /* of what is put; the rest of a u16 is for what a move adds */
+/* The rest of the 16-bit length is reserved for entries that a move adds. */
+#define EXTENSION_MAX 61440u
 #define LIKELY(x) __builtin_expect(!!(x), 1)
 #define UNLIKELY(x) __builtin_expect(!!(x), 0)
 
 #define FOREVER UINT64_MAX
 #define ARGUMENTS_MAX 7
-#define DELAY_ENTRY 16u /* bytes of a due time in an extension */
-#define SMALL_BYTES 512 /* items up to this go by way of the stack */
-#define GIL_BYTES 65536u /* copying more than this is done without the interpreter lock */
+#define DELAY_ENTRY 16u /* size in bytes of the extension entry for a due time */
+#define SMALL_BYTES 512 /* items up to this size are copied through the stack */
+#define GIL_BYTES 65536u /* larger copies release the GIL */
 
 enum signature_index {
     SIGNATURE_PUT,
@@ -60,8 +63,7 @@ struct state {
     PyTypeObject *reserved_type;
     PyObject *names[SIGNATURES][ARGUMENTS_MAX]; /* interned argument names */
     PyObject *raise, *drop; /* interned values of on_full */
-    PyObject
-        *free_list[FREE_LIST_MAX]; /* memory of dead Items: new ones come as soon, or a batch */
+    PyObject *free_list[FREE_LIST_MAX]; /* deallocated Items, kept for reuse */
     unsigned free_count;
 };
 
@@ -83,15 +85,15 @@ struct role {
     struct mpq_consumer *consumer;
     struct handle *handle;
     struct state *state;
-    bool closing; /* I3; the handle's counts too */
+    bool closing; /* see I3; handle->closing must be checked too */
     bool close_deferred; /* see waiter_end */
 };
 
 struct queue_object {
     PyObject_HEAD struct handle *handle; /* NULL before __init__ */
     struct state *state;
-    PyObject *encode; /* NULL or a callable: what is put -> bytes-like */
-    PyObject *decode; /* NULL or a callable: TypedItem -> its value */
+    PyObject *encode; /* NULL, or a callable that converts a value to a body */
+    PyObject *decode; /* NULL, or a callable that returns the value of a TypedItem */
 };
 
 struct consumer_object {
@@ -99,11 +101,11 @@ struct consumer_object {
     struct state *state;
     PyObject *queue;
     PyObject *on_loss; /* NULL or a callable that gets each Corrupt instead of it being raised */
-    PyTypeObject *items; /* Item or a subclass; of TypedItem when typed */
+    PyTypeObject *items; /* the class of delivered items; derives from TypedItem if `typed` */
     PyObject *pending; /* NULL or an exception that the next reserve raises */
-    size_t batch_bytes; /* what the last reserve_buffer took: room that the next one begins with */
+    size_t batch_bytes; /* size of the last reserve_buffer result, used to size the next one */
     char views;
-    char opening; /* __init__ waits for the role, without the interpreter lock */
+    char opening; /* __init__ is waiting for the role with the GIL released */
     char typed; /* items are decoded by the queue's hook */
 };
 
@@ -115,28 +117,28 @@ struct item_object {
     uint64_t seq, epoch, origin_seq, enqueued_at, token;
     uint32_t attempts;
     char settled;
-    char rejected; /* The caller nacked, released, requeued or dead-lettered the item. */
-    char acked; /* here: what the core has forgotten since is a repeat, not stale */
+    char rejected; /* the caller tried to nack, release, requeue or dead-letter the item */
+    char acked; /* allows a repeated ack after the item has left the ack window */
 };
 
 struct typed_object {
     struct item_object item;
     PyObject *decode; /* a callable: this item -> its value */
-    PyObject *value; /* NULL until it was decoded */
+    PyObject *value; /* NULL until the body is decoded */
 };
 
-/* Many hand-outs without an Item each. Those of a run have consecutive seqs and tokens. */
+/* A batch of deliveries, stored as either a buffer or a run. See reserved.c. */
 struct reserved_object {
     PyObject_HEAD struct role *role;
-    PyObject *data; /* of a batch a bytearray, of a run bytes or a View */
+    PyObject *data; /* a bytearray for a buffer; bytes or a View for a run */
     struct reserved_entry {
-        uint64_t seq, token, end; /* end: of its body in data */
-    } *entries; /* NULL: a run */
-    uint8_t *done; /* NULL, or for each one whether it was settled here */
-    uint64_t seq, token, stride; /* of a run */
-    size_t length; /* of each body of a run */
-    size_t count, capacity; /* marks in use, and allocated */
-    size_t used; /* bytes of bodies in a batch */
+        uint64_t seq, token, end; /* `end` is the offset in `data` just past the body */
+    } *entries; /* NULL for a run */
+    uint8_t *done; /* NULL, or a flag per item that is set when it is settled by position */
+    uint64_t seq, token, stride; /* run only: first seq, first token, bytes per frame */
+    size_t length; /* run only: the size of each body */
+    size_t count, capacity; /* number of items, and number of entries allocated */
+    size_t used; /* buffer only: the total size of the bodies */
     char settled; /* the batch was settled as a whole */
     char rejected; /* a nack had invalid arguments, so it is unknown which items may be acked */
 };
@@ -144,20 +146,21 @@ struct reserved_object {
 /* ---- module.c */
 
 struct state *state_of(PyTypeObject *type);
-/* Sorts the arguments of a METH_FASTCALL|METH_KEYWORDS call into out[]; NULL where not given. */
+/* Stores METH_FASTCALL | METH_KEYWORDS arguments in signature order. Omitted ones are NULL. */
 int arguments_parse(struct state *state, enum signature_index index, PyObject *const *args,
                     Py_ssize_t nargs, PyObject *kwnames, PyObject **out);
-/* None or absent = FOREVER, else nanoseconds; ValueError when negative or not a number. */
+/* Converts non-negative seconds to nanoseconds. NULL and None become FOREVER. */
 int timeout_parse(PyObject *object, uint64_t *timeout_ns);
-/* A whole number from 0 to 2**64 - 1; ValueError names it. */
+/* Parses an unsigned 64-bit integer. `name` is used in the error message. */
 int number_parse(PyObject *object, const char *name, uint64_t *number);
 int flag_parse(PyObject *object, bool *flag);
 uint64_t deadline_after(uint64_t timeout_ns);
-/* A new exception for a status, or NULL with another one set. */
+/* Returns a new exception object for a status without raising it. */
 PyObject *error_create(struct state *state, mpq_status status, const struct mpq_error *error);
-/* Sets it; always NULL. MPQ_INTERRUPTED leaves what the signal handler raised. */
+/* Raises the exception for a status and returns NULL. For MPQ_INTERRUPTED, the exception that
+ * the signal handler raised is kept. */
 PyObject *error_raise(struct state *state, mpq_status status, const struct mpq_error *error);
-/* ... of a call that settles an item: with its consumer a hand-out has ended, too. */
+/* Like error_raise, but raises ConsumerGone if the item's consumer is closed or was inherited. */
 PyObject *error_raise_item(struct state *state, mpq_status status, const struct mpq_error *error);
 
 /* These exceptions are not failures of an item, so no backoff applies to them. */
@@ -169,27 +172,29 @@ static inline bool is_exit_request(PyObject *type)
 
 void uuid_text(const uint8_t *uuid, char text[33]);
 
-/* A core call without the interpreter lock whose check() runs Python's signal handlers. A handler
- * may close what the call works on; the core's close would wait for the call to leave, and the call
- * for the handler. So it is put off: the call ends with Closed, and waiter_end closes. */
+/* The state of a blocking core call, which releases the GIL and periodically runs Python's
+ * signal handlers. A handler that closed the queue or consumer would deadlock, because the close
+ * waits for the call. Such a close is deferred: the call fails with Closed, and waiter_end
+ * performs the close. */
 struct waiter {
     PyThreadState *thread;
     struct mpq_call call;
-    struct handle *handle; /* NULL: of none */
-    struct role *role; /* NULL: not one of a consumer */
+    struct handle *handle; /* NULL if the call does not use an open queue */
+    struct role *role; /* NULL if the call does not use a consumer */
     PyObject *producer; /* the Queue of a put without a timeout, otherwise NULL */
-    struct waiter *outer; /* of this thread, which runs a handler inside it */
+    struct waiter *outer; /* the call that this one is nested in through a signal handler */
 };
 void waiter_begin(struct waiter *waiter, struct handle *handle, struct role *role,
                   uint64_t deadline_ns);
-/* For a put. Without a deadline, it calls Queue._put_blocked(), which may raise, while it waits. */
+/* Begins a put. A put without a deadline calls Queue._put_blocked(), which may raise, as it
+ * waits. */
 void waiter_begin_put(struct waiter *waiter, struct queue_object *queue, uint64_t deadline_ns);
-/* The status, or MPQ_INTERRUPTED when a handler raised during work that the core does not need. */
+/* Reacquires the GIL. Returns `status`, or MPQ_INTERRUPTED if a signal handler raised. */
 mpq_status waiter_end(struct waiter *waiter, mpq_status status);
-/* Before calls that only look: in a forked child the first one joins, and may have to wait. -1: a
- * signal handler raised. */
+/* Joins the queue after a fork, so that the read-only call that follows does not block while
+ * holding the GIL. Fails only if a signal handler raised. */
 int handle_join(struct handle *handle);
-/* Does this thread run a handler inside a call on that handle, or role? */
+/* Returns whether this thread is inside a blocking call on the handle, and on `role` if given. */
 bool waiter_is_active(const struct handle *handle, const struct role *role);
 
 /* ---- options.c */
@@ -201,21 +206,21 @@ struct field {
     uint32_t given; /* MPQ_GIVEN_*, for options */
 };
 PyObject *fields_dict(const struct field *fields, size_t count, const void *from);
-/* Takes over the reference to value, which may be NULL with an exception set. */
+/* Steals the reference to `value`, which may be NULL with an exception set. */
 int dict_add(PyObject *dict, const char *name, PyObject *value);
 PyObject *numbers_tuple(const uint64_t *numbers, size_t count);
 PyObject *options_dict(const struct mpq_options *options);
-/* *given gets what the dict has. -1 with an exception that names the option. */
+/* Copies a dict into *options and sets the MPQ_GIVEN_* bit of each option that it contains. */
 int options_set(PyObject *dict, struct mpq_options *options, uint32_t *given);
 
 /* ---- queue.c */
 
 extern PyType_Spec queue_spec;
 void handle_release(struct handle *handle);
-/* Hands events worth a WARNING to the object's _report_events. What that raises is not the
- * caller's business: it is printed as unraisable. */
+/* Passes pending events to Queue._report_events for logging. An exception from that method is
+ * reported as unraisable so that it does not fail the current operation. */
 void events_report(struct queue_object *queue);
-/* NULL with Closed set once close began, and before __init__ ran. */
+/* Returns the handle. Raises Closed before __init__ or once a close has started. */
 struct handle *handle_if_open(struct queue_object *queue);
 
 /* ---- put.c: METH_FASTCALL | METH_KEYWORDS methods of Queue */
@@ -225,19 +230,19 @@ PyObject *queue_put_nowait(PyObject *object, PyObject *const *args, Py_ssize_t n
                            PyObject *kwnames);
 PyObject *queue_put_many(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
                          PyObject *kwnames);
-/* put_many of what is encoded already. */
+/* Like queue_put_many, for bodies that are already encoded. */
 PyObject *queue_put_encoded(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
                             PyObject *kwnames);
-/* A put in its two parts, for event loops; the first takes what is encoded already. */
+/* The two phases of a put, for event loops: publish an encoded body, then wait for its flush. */
 PyObject *queue_claim(PyObject *object, PyObject *args);
 PyObject *queue_await_flush(PyObject *object, PyObject *number);
 
-/* Waits for what the policy promises. */
+/* Waits for the flush identified by `ticket`, with the GIL released. */
 mpq_status flush_wait(struct queue_object *self, uint64_t ticket, struct mpq_error *error);
-/* Raises what is set, which did not come from the core, and says by it what went in before. */
+/* Sets the `accepted` attribute of the current exception and returns NULL. */
 PyObject *raise_with_accepted(uint64_t accepted);
 PyObject *module_body_of(PyObject *module, PyObject *object);
-/* Adds to the error of a put_many in parts how much of it went in before. */
+/* Appends the number of accepted items to the error message of a non-atomic put_many. */
 void error_set_accepted(mpq_status status, struct mpq_error *error, uint32_t done, uint32_t count);
 
 struct put_batch { /* the items of one put_many */
@@ -246,42 +251,43 @@ struct put_batch { /* the items of one put_many */
     Py_buffer *views; /* NULL while every object is exact bytes */
     uint32_t count;
     uint64_t bytes;
-    uint8_t delay[DELAY_ENTRY]; /* what the extension of each begins with, where it is put off */
-    uint8_t *delays; /* ... by a time of its own, else NULL */
+    uint8_t delay[DELAY_ENTRY]; /* the extension entry for a delay shared by all items */
+    uint8_t *delays; /* NULL, or one such entry per item */
 };
 
-PyObject *batch_put_atomic(struct queue_object *self, struct put_batch *bundle, uint64_t timeout);
-/* As many batches as needed. What went in before an error stays in; the exception says how much. */
-PyObject *batch_put_split(struct queue_object *self, struct put_batch *bundle, uint64_t timeout);
+PyObject *batch_put_atomic(struct queue_object *self, struct put_batch *batch, uint64_t timeout);
+/* Puts the items in as many batches as needed. After an error, earlier batches stay in the queue
+ * and the exception's `accepted` attribute counts their items. */
+PyObject *batch_put_split(struct queue_object *self, struct put_batch *batch, uint64_t timeout);
 
 /* ---- put_dedup.c */
 
-/* Adds a key to an extension, which PyMem_Malloc made, or none; -1 with an exception set. */
+/* Appends a deduplication key to *ext, which is NULL or was allocated with PyMem_Malloc. */
 int dedup_key_append(const struct handle *handle, PyObject *key, uint8_t **ext,
                      uint16_t *ext_length);
-/* The first part of a put of one item with a key in its extension. may_wait false: a try call. */
+/* Publishes one item with a deduplication key, without flushing. Blocks only if `may_wait`. */
 mpq_status dedup_claim(struct queue_object *self, const struct mpq_item_in *in, uint64_t timeout,
                        bool may_wait, uint64_t *seq, bool *duplicate, uint64_t *ticket,
                        struct mpq_error *error);
-/* Raises what a put with that key raises for it. */
+/* Validates a deduplication key as put() would. */
 PyObject *queue_check_key(PyObject *object, PyObject *key);
 PyObject *item_get_key(PyObject *item, void *closure);
-/* A list with the seq of every item; not atomic: in as many batches as needed. */
-PyObject *batch_put_dedup(struct queue_object *self, struct put_batch *bundle, PyObject *key_list,
+/* Implements put_many(keys=...). Returns a list with the sequence number of each item. */
+PyObject *batch_put_dedup(struct queue_object *self, struct put_batch *batch, PyObject *key_list,
                           bool atomic, uint64_t timeout);
 
 /* ---- delay.c */
 
 #define DELAY_MAX_NS 1000000000000000000ull
-#define DELAY_FROM_BACKOFF UINT64_MAX /* item_nack: as the option says */
-/* Every item of it is put off; nothing where delay_ns is 0. */
-void batch_set_delay(struct put_batch *bundle, uint64_t delay_ns);
-/* ... each by its own of a tuple. -1 with an exception set. */
-int batch_set_delays(struct put_batch *bundle, PyObject *tuple);
-/* Seconds from 0 to 1e9; ValueError. NULL and None are `otherwise`. */
+#define DELAY_FROM_BACKOFF UINT64_MAX /* tells item_nack to use the backoff option */
+/* Applies one delay to every item. Does nothing if delay_ns is 0. */
+void batch_set_delay(struct put_batch *batch, uint64_t delay_ns);
+/* Applies a tuple of delays in seconds, one per item. */
+int batch_set_delays(struct put_batch *batch, PyObject *tuple);
+/* Converts 0 to 1e9 seconds to nanoseconds. NULL and None become `otherwise`. */
 int delay_parse(PyObject *object, uint64_t otherwise, uint64_t *delay_ns);
-/* Adds a due time to an extension, which PyMem_Malloc made, or none; nothing where delay_ns is 0.
- */
+/* Appends a due time to *ext, which is NULL or was allocated with PyMem_Malloc. Does nothing if
+ * delay_ns is 0. */
 int delay_append(uint64_t delay_ns, uint8_t **ext, struct mpq_item_in *in);
 PyObject *consumer_requeue(PyObject *object, PyObject *one);
 PyObject *consumer_next_delay(PyObject *object, PyObject *ignored);
@@ -290,17 +296,17 @@ PyObject *consumer_discard_until(PyObject *object, PyObject *number);
 
 /* ---- put_imported.c */
 
-/* Adds what is known of an item that was put before: (origin, enqueued_at, not_before, attempts,
- * history), as the format has them; b"" and 0 are unknown. The last of the appends. */
-int imported_metadata_append(PyObject *past, uint8_t **ext, struct mpq_item_in *in);
+/* Appends an imported item's (origin, enqueued_at, not_before, attempts, history) to *ext. The
+ * values are in their stored form, with b"" or 0 if unknown. Call this after all other appends. */
+int imported_metadata_append(PyObject *metadata, uint8_t **ext, struct mpq_item_in *in);
 
-/* ---- headers.c: the user's headers as an extension entry, and back */
+/* ---- headers.c */
 
 /* Allocates *ext with PyMem_Malloc; NULL and 0 for an empty mapping. */
 int headers_encode(PyObject *headers, uint8_t **ext, uint16_t *ext_length);
 PyObject *headers_decode(const uint8_t *ext, size_t ext_length);
 
-/* ---- encryption_keys.c: which keys a queue's items are encrypted with */
+/* ---- encryption_keys.c */
 
 PyObject *module_read_meta(PyObject *module, PyObject *path);
 PyObject *queue_encryption_keys(PyObject *object, PyObject *ignored);
@@ -314,17 +320,18 @@ static inline void role_release(struct role *role)
     if (role && UNLIKELY(--role->references == 0))
         role_destroy(role);
 }
-/* MPQ_CLOSED, with *error filled unless it is NULL, once close began; else MPQ_OK. */
+/* Returns MPQ_CLOSED once a close has started, otherwise MPQ_OK. `error` may be NULL. */
 mpq_status role_check(const struct role *role, struct mpq_error *error);
-/* The role while it may be used, else NULL with Closed set. */
+/* Returns the consumer's role, or raises Closed if the consumer is not open. */
 struct role *role_of(struct consumer_object *consumer);
 PyObject *consumer_fileno(PyObject *object, PyObject *ignored);
 
 /* ---- loss.c */
 
-/* A loss: told to on_loss, kept for the next call, or raised. -1 with an exception set. */
+/* Passes a Corrupt error to on_loss if it is set. Otherwise raises the error, or with `keep`
+ * saves it for the next call. */
 int loss_report(struct consumer_object *self, const struct mpq_error *error, bool keep);
-/* -1 with what an earlier call has kept. */
+/* Raises the error that an earlier call saved, if there is one. */
 int loss_raise(struct consumer_object *self);
 PyObject *consumer_report_losses(PyObject *object, PyObject *ignored);
 
@@ -332,7 +339,7 @@ PyObject *consumer_report_losses(PyObject *object, PyObject *ignored);
 
 PyObject *item_extend_lease(PyObject *object, PyObject *seconds);
 
-/* ---- dead_letter.c: METH_FASTCALL | METH_KEYWORDS methods of Item, and one of Consumer */
+/* ---- dead_letter.c */
 
 PyObject *item_method_nack(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
                            PyObject *kwnames);
@@ -342,10 +349,10 @@ PyObject *consumer_nack(PyObject *object, PyObject *const *args, Py_ssize_t narg
                         PyObject *kwnames);
 PyObject *consumer_redrive(PyObject *object, PyObject *args);
 PyObject *consumer_redrive_skip(PyObject *object, PyObject *one);
-/* An exception leaves the block of an item: its text is kept for a dead letter. Raises nothing. */
+/* Records the exception that ended a `with item:` block, for a later dead letter. Never raises. */
 void item_record_failure(struct item_object *item, PyObject *type, PyObject *value);
-/* What a dead letter may say of that exception, as bytes. NULL, without an exception: nothing, or
- * the queue keeps none. */
+/* Returns the stored description of an exception as bytes. Returns NULL without raising if the
+ * queue does not record failures or the text cannot be built. */
 PyObject *failure_text(const struct role *role, PyObject *type, PyObject *value);
 
 /* ---- reserve_many.c, array.c */
@@ -354,54 +361,55 @@ PyObject *consumer_reserve_many(PyObject *object, PyObject *const *args, Py_ssiz
                                 PyObject *kwnames);
 PyObject *consumer_reserve_buffer(PyObject *object, PyObject *args);
 PyObject *consumer_reserve_run(PyObject *object, PyObject *args);
-/* put_many of equal parts of one buffer. */
 PyObject *queue_put_rows(PyObject *object, PyObject *args);
 
 /* ---- reserved.c */
 
 extern PyType_Spec reserved_spec;
-/* Empty, of that subclass of Reserved. */
+/* Creates an empty batch. `type` must be a subclass of Reserved. */
 struct reserved_object *reserved_new(struct consumer_object *consumer, PyObject *type);
-/* It is to take items into a buffer that begins with so many bytes. -1 with an exception set. */
+/* Allocates the batch's buffer with an initial size of `bytes`. */
 int reserved_begin(struct reserved_object *self, size_t bytes);
-/* Where the core may copy the next items to; then reserved_add takes them over, also when it fails:
- * then those that are not in are ready again. */
+/* Returns the unused part of the buffer, for the core to copy items into. */
 struct mpq_buffer reserved_buffer(struct reserved_object *self);
+/* Adds items and releases their segment references. Items that cannot be added are nacked. */
 int reserved_add(struct reserved_object *self, struct mpq_item *items, uint32_t taken);
-/* Nothing is added any more. Returns how many bytes it has. */
+/* Shrinks the buffer to fit its contents and returns its size. */
 size_t reserved_end(struct reserved_object *self);
-/* Gives back what is in hand, without a warning. */
+/* Nacks the unsettled items without a backoff or a warning. */
 void reserved_unreserve(struct reserved_object *self);
 
 /* ---- consumer.c, item.c */
 
-/* One slice of waiting for items. 1: try again; 0: time is up; -1: an exception is set. */
+/* Waits for one interval. Returns 1 if the caller should retry, 0 on timeout, or -1 on error. */
 int wait_for_items(struct consumer_object *self, uint64_t deadline);
 extern PyType_Spec consumer_spec;
 extern PyType_Spec item_spec;
 extern PyType_Spec typed_item_spec;
 extern PyType_Spec view_spec;
-/* Wraps what the core handed out and takes over item->segment, also when it fails: then the item
- * is ready again. A peeked item is settled from the start and never a view. NULL without an
- * exception: somebody settled it before its bytes were copied; look again. body: NULL, or the
- * bytes that the core has filled. */
+/* Creates an Item and releases item->segment. On failure the item is nacked. NULL without an
+ * exception means that another thread settled it during the copy, and the caller should retry.
+ * `body` is NULL or a bytes object that the core has filled. A peeked item is always copied and
+ * is created as settled. */
 PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *item, PyObject *body,
                     bool peeked);
-/* Its body over the segment: an exporter, or a copy where no mapping can be had. */
+/* Returns a View of the body, or a copy if the segment cannot be mapped. */
 PyObject *item_exporter(struct state *state, struct role *role, const struct mpq_item *item);
-/* Nobody has settled it, or closed the consumer, since it was handed out: what was copied or mapped
- * is its own. False without an exception: somebody did; look again. */
+/* Checks that a body that was just copied or mapped is valid, since other threads may have run.
+ * Returns false without an exception if the item was settled, and the caller should retry.
+ * Returns false with an exception if the consumer was closed or the control file was
+ * overwritten. */
 bool item_intact(struct role *role, const struct mpq_item *item);
-/* Gives an item of a failed call back without a warning. */
+/* Nacks an item that a failed call could not return, without a backoff or a warning. */
 void item_unreserve(struct item_object *item);
-/* The item as one of this consumer's, or NULL: TypeError, or StaleItem for another's. */
+/* Casts to an Item. Raises TypeError for other types and StaleItem for another consumer's item. */
 struct item_object *item_check_owner(struct consumer_object *self, PyObject *object);
-/* Makes the value of a TypedItem unless it is there; -1 with what its decoder raised. */
+/* Decodes and caches the value of a TypedItem unless it is already cached. */
 int typed_decode(struct typed_object *typed);
-/* -1 with an exception set. Acks are synced where the policy or the caller wants it. */
 PyObject *item_get_id(PyObject *item, void *closure);
 int item_ack(struct item_object *item, bool durable);
 int item_nack(struct item_object *item, uint64_t delay_ns);
+/* Waits until acks are on disk if `durable` or the durability policy requires it. */
 int role_sync(struct role *role, bool durable);
 
 #endif

@@ -1,4 +1,4 @@
-/* options.c - C structures as dicts by the names of their fields; the options also back. */
+/* options.c - Convert C structures to dicts, and dicts to queue options, using field tables. */
 #include "python/module.h"
 
 #define OPTION(name, bit)                                                                          \
@@ -47,7 +47,8 @@ static int field_set(const struct field *field, void *to, PyObject *value)
         return -1;
     uint32_t narrow = (uint32_t)wide;
     if (field->size == sizeof narrow && narrow != wide) {
-        PyErr_Format(PyExc_ValueError, "option %s is out of range", field->name);
+        PyErr_Format(PyExc_ValueError, "option %s must be less than 2**32, not %R", field->name,
+                     value);
         return -1;
     }
     if (field->size == sizeof narrow)
@@ -63,7 +64,8 @@ static int backoff_set(struct mpq_options *options, PyObject *steps)
     if (count < 0)
         return -1;
     if (count > (Py_ssize_t)MPQ_BACKOFF_MAX) {
-        PyErr_Format(PyExc_ValueError, "backoff has at most %d steps", (int)MPQ_BACKOFF_MAX);
+        PyErr_Format(PyExc_ValueError, "backoff must have at most %d steps, not %zd",
+                     (int)MPQ_BACKOFF_MAX, count);
         return -1;
     }
     options->backoff_count = (uint32_t)count;
@@ -82,7 +84,8 @@ static int codec_set(struct mpq_options *options, PyObject *name)
     if (!text)
         return -1;
     if ((size_t)length >= sizeof options->codec || strlen(text) != (size_t)length) {
-        PyErr_Format(PyExc_ValueError, "the name of a codec has at most %d bytes and no NUL: %R",
+        PyErr_Format(PyExc_ValueError,
+                     "a codec name must have at most %d bytes and no NUL character, not %R",
                      (int)sizeof options->codec - 1, name);
         return -1;
     }
@@ -98,7 +101,7 @@ int options_set(PyObject *dict, struct mpq_options *options, uint32_t *given)
     while (PyDict_Next(dict, &at, &key, &value)) {
         size_t i = 0;
         if (!PyUnicode_Check(key)) {
-            PyErr_SetString(PyExc_TypeError, "names of options are str");
+            PyErr_SetString(PyExc_TypeError, "option names must be str");
             return -1;
         }
         if (PyUnicode_CompareWithASCIIString(key, "backoff_ns") == 0) {
@@ -116,7 +119,7 @@ int options_set(PyObject *dict, struct mpq_options *options, uint32_t *given)
         while (i < OPTION_FIELDS && PyUnicode_CompareWithASCIIString(key, option_fields[i].name))
             i++;
         if (i == OPTION_FIELDS) {
-            PyErr_Format(PyExc_TypeError, "no option is called '%U'", key);
+            PyErr_Format(PyExc_TypeError, "unknown option '%U'", key);
             return -1;
         }
         if (field_set(&option_fields[i], options, value) < 0)

@@ -1,22 +1,22 @@
-/* put.c - put, put_nowait and put_many: Python objects in, claims and flushes out.
+/* put.c - Queue.put, put_nowait and put_many.
  *
- * The path of one exact bytes object that finds room and owes no flush makes no allocation but the
- * returned int, reads no clock here, and never lets go of the interpreter lock.
- */
+ * A put publishes its items and then waits for a flush if the durability policy requires one.
+ * Putting a small bytes object without waiting keeps the GIL and allocates only the returned
+ * int. */
 #include "python/module.h"
 
-#define BATCH_WITH_GIL 64 /* items; a larger batch is copied without the interpreter lock */
+#define BATCH_WITH_GIL 64 /* a batch with more items is copied with the GIL released */
 
-/* ---- payloads ------------------------------------------------------------------------------- */
+/* ---- bodies ---------------------------------------------------------------------------------- */
 
-/* The bytes of an array of objects are addresses, which mean nothing to a consumer. In a format
- * (PEP 3118) O is an object, but between two colons part of a field's name. */
+/* Detects arrays of Python objects, whose bytes are pointers that a consumer cannot use. In a
+ * PEP 3118 format, 'O' denotes an object except in a field name, which is enclosed in colons. */
 static bool holds_objects(PyObject *object)
 {
     Py_buffer view;
     bool found = false, name = false;
     if (PyObject_GetBuffer(object, &view, PyBUF_FULL_RO) < 0) {
-        PyErr_Clear(); /* numpy's times have no format */
+        PyErr_Clear(); /* NumPy datetime arrays cannot export a format */
         return false;
     }
     for (const char *at = view.format; at && *at && !found; at++) {
@@ -27,8 +27,8 @@ static bool holds_objects(PyObject *object)
     return found;
 }
 
-/* PyObject_GetBuffer of what may be an item. */
-static int view_take(PyObject *object, Py_buffer *view, int flags)
+/* Like PyObject_GetBuffer, but raises TypeError if the object cannot be used as a body. */
+static int body_get_buffer(PyObject *object, Py_buffer *view, int flags)
 {
     const bool buffer = PyObject_CheckBuffer(object);
     if (buffer) {
@@ -41,8 +41,8 @@ static int view_take(PyObject *object, Py_buffer *view, int flags)
     PyObject *name = PyType_GetName(Py_TYPE(object));
     if (name)
         PyErr_Format(PyExc_TypeError,
-                     "an item is bytes or another bytes-like object, not %U%s: encode it first, "
-                     "or give the queue a codec",
+                     "an item must be a bytes-like object, not %U%s; encode it first, or give the "
+                     "queue a codec",
                      name, buffer ? " that holds objects" : "");
     Py_XDECREF(name);
     return -1;
@@ -52,15 +52,15 @@ PyObject *module_body_of(PyObject *module, PyObject *object)
 {
     (void)module;
     Py_buffer view;
-    if (view_take(object, &view, PyBUF_FULL_RO) < 0)
+    if (body_get_buffer(object, &view, PyBUF_FULL_RO) < 0)
         return NULL;
     PyBuffer_Release(&view);
     return PyBytes_FromObject(object);
 }
 
-/* The bytes of one object; view->obj is NULL when they need no release. */
-static inline __attribute__((always_inline)) int bytes_take(struct state *state, PyObject *object,
-                                                            struct mpq_item_in *in, Py_buffer *view)
+/* Points *in at the object's bytes. The caller must release `view` if view->obj is not NULL. */
+static inline __attribute__((always_inline)) int
+body_borrow(struct state *state, PyObject *object, struct mpq_item_in *in, Py_buffer *view)
 {
     Py_ssize_t size;
     view->obj = NULL;
@@ -72,7 +72,7 @@ static inline __attribute__((always_inline)) int bytes_take(struct state *state,
         in->body = PyBytes_AsString(object);
         size = Py_SIZE(object);
     } else {
-        if (view_take(object, view, PyBUF_SIMPLE) < 0) {
+        if (body_get_buffer(object, view, PyBUF_SIMPLE) < 0) {
             view->obj = NULL;
             return -1;
         }
@@ -81,8 +81,9 @@ static inline __attribute__((always_inline)) int bytes_take(struct state *state,
     }
     if (UNLIKELY((uint64_t)size > UINT32_MAX)) {
         struct mpq_error error = {.pid = -1};
-        (void)snprintf(error.message, sizeof error.message,
-                       "an item of %zd bytes is too large: the format ends at 4 GiB", size);
+        (void)snprintf(
+            error.message, sizeof error.message,
+            "an item of %zd bytes is too large for the file format (4 GiB); split the item", size);
         if (view->obj)
             PyBuffer_Release(view);
         view->obj = NULL;
@@ -96,7 +97,8 @@ static inline __attribute__((always_inline)) int bytes_take(struct state *state,
 mpq_status flush_wait(struct queue_object *self, uint64_t ticket, struct mpq_error *error)
 {
     struct waiter waiter;
-    /* A close waits for the call that a signal handler runs in, so this must not wait for it. */
+    /* In a signal handler, waiting for a concurrent close would deadlock, because that close
+     * waits for the interrupted call. */
     const bool nested = waiter_is_active(self->handle, NULL);
     waiter_begin(&waiter, self->handle, NULL, nested ? 0 : FOREVER);
     const mpq_status status = mpq_put_flush(self->handle->queue, ticket, &waiter.call, error);
@@ -116,7 +118,7 @@ PyObject *raise_with_accepted(uint64_t accepted)
     return NULL;
 }
 
-/* ---- one item ------------------------------------------------------------------------------- */
+/* ---- one item -------------------------------------------------------------------------------- */
 
 static mpq_status one_claim(struct queue_object *self, const struct mpq_item_in *in,
                             uint64_t timeout, uint64_t *seq, uint64_t *ticket,
@@ -126,7 +128,8 @@ static mpq_status one_claim(struct queue_object *self, const struct mpq_item_in 
     mpq_status status;
     if (LIKELY(in->length <= GIL_BYTES)) {
         status = mpq_put_try(queue, in, seq, ticket, error);
-        if (LIKELY(status != MPQ_AGAIN && status != MPQ_FULL)) /* full: counted below */
+        /* Only the blocking call below counts a full queue in the statistics. */
+        if (LIKELY(status != MPQ_AGAIN && status != MPQ_FULL))
             return status;
     }
     struct waiter waiter;
@@ -170,20 +173,20 @@ static PyObject *object_put(struct queue_object *self, PyObject *object, uint64_
     PyObject *encoded = NULL, *result = NULL;
     uint8_t *ext = NULL;
     if (self->encode) {
-        PyObject *encode = Py_NewRef(self->encode); /* it may replace itself */
+        PyObject *encode = Py_NewRef(self->encode); /* the encoder may reassign queue._encode */
         object = encoded = PyObject_CallFunctionObjArgs(encode, object, NULL);
         Py_DECREF(encode);
         if (!encoded)
             return NULL;
     }
-    if (bytes_take(self->state, object, &in, &view) == 0) {
+    if (body_borrow(self->state, object, &in, &view) == 0) {
         const bool keyed = key && key != Py_None;
         if ((!headers || headers == Py_None ||
              headers_encode(headers, &ext, &in.ext_length) == 0) &&
             (!keyed || dedup_key_append(self->handle, key, &ext, &in.ext_length) == 0) &&
             delay_append(delay, &ext, &in) == 0) {
             in.ext = ext;
-            /* Asked last: encoders and buffers may run Python, and so may have closed it. */
+            /* Checked last because the steps above can run Python code that closes the queue. */
             if (LIKELY(handle_if_open(self) != NULL))
                 result = one_put(self, &in, timeout, drop, keyed);
         }
@@ -195,7 +198,7 @@ static PyObject *object_put(struct queue_object *self, PyObject *object, uint64_
     return result;
 }
 
-/* Nothing is given but the item. */
+/* The fast path for a put whose only argument is the item. */
 static inline PyObject *plain_put(struct queue_object *self, PyObject *object, uint64_t timeout)
 {
     if (UNLIKELY(self->encode || !PyBytes_CheckExact(object) || Py_SIZE(object) > GIL_BYTES))
@@ -205,7 +208,6 @@ static inline PyObject *plain_put(struct queue_object *self, PyObject *object, u
     return handle_if_open(self) ? one_put(self, &in, timeout, false, false) : NULL;
 }
 
-/* on_full="raise" or "drop" */
 static int on_full_parse(struct state *state, PyObject *object, bool *drop)
 {
     *drop = false;
@@ -219,7 +221,7 @@ static int on_full_parse(struct state *state, PyObject *object, bool *drop)
         if (PyUnicode_Compare(object, state->raise) == 0)
             return 0;
     }
-    PyErr_SetString(PyExc_ValueError, "on_full is 'raise' or 'drop'");
+    PyErr_Format(PyExc_ValueError, "on_full must be 'raise' or 'drop', not %R", object);
     return -1;
 }
 
@@ -236,7 +238,7 @@ PyObject *queue_put(PyObject *object, PyObject *const *args, Py_ssize_t nargs, P
         on_full_parse(self->state, given[3], &drop) < 0 || delay_parse(given[6], 0, &delay) < 0)
         return NULL;
     if (drop && (!given[2] || given[2] == Py_None))
-        block = false; /* to drop is not to wait, unless a time is given */
+        block = false; /* on_full="drop" waits only if a timeout is given */
     return object_put(self, given[0], block ? timeout : 0, drop, given[4], given[5], delay);
 }
 
@@ -255,22 +257,22 @@ PyObject *queue_put_nowait(PyObject *object, PyObject *const *args, Py_ssize_t n
     return object_put(self, given[0], 0, drop, given[2], given[3], delay);
 }
 
-/* ---- in two parts ---------------------------------------------------------------------------- */
+/* ---- two-phase put --------------------------------------------------------------------------- */
 
-/* (seq, ticket); ticket None: nothing is owed. None: it would have to wait, and timeout was None.
- * If `past` is given (an import), seq is 0 for an item that was deduplicated. */
+/* Queue._claim(). Its docstring in queue.c describes the arguments and the result. */
 PyObject *queue_claim(PyObject *object, PyObject *args)
 {
     struct queue_object *self = (struct queue_object *)object;
-    PyObject *body, *headers, *wait, *key = Py_None, *later = Py_None, *past = Py_None;
+    PyObject *body, *headers, *wait, *key = Py_None, *delay_arg = Py_None, *metadata = Py_None;
     PyObject *result = NULL;
-    if (!PyArg_ParseTuple(args, "OOO|OOO:_claim", &body, &headers, &wait, &key, &later, &past))
+    if (!PyArg_ParseTuple(args, "OOO|OOO:_claim", &body, &headers, &wait, &key, &delay_arg,
+                          &metadata))
         return NULL;
     struct mpq_item_in in;
     Py_buffer view;
     uint64_t timeout, delay, seq, ticket;
-    if (timeout_parse(wait, &timeout) < 0 || delay_parse(later, 0, &delay) < 0 ||
-        bytes_take(self->state, body, &in, &view) < 0)
+    if (timeout_parse(wait, &timeout) < 0 || delay_parse(delay_arg, 0, &delay) < 0 ||
+        body_borrow(self->state, body, &in, &view) < 0)
         return NULL;
     uint8_t *ext = NULL;
     struct mpq_error error;
@@ -278,7 +280,7 @@ PyObject *queue_claim(PyObject *object, PyObject *args)
     if ((headers == Py_None || headers_encode(headers, &ext, &in.ext_length) == 0) &&
         (!keyed || dedup_key_append(self->handle, key, &ext, &in.ext_length) == 0) &&
         delay_append(delay, &ext, &in) == 0 &&
-        (past == Py_None || imported_metadata_append(past, &ext, &in) == 0) &&
+        (metadata == Py_None || imported_metadata_append(metadata, &ext, &in) == 0) &&
         handle_if_open(self)) {
         in.ext = ext;
         mpq_status status = MPQ_AGAIN;
@@ -290,7 +292,7 @@ PyObject *queue_claim(PyObject *object, PyObject *args)
             status = one_claim(self, &in, timeout, &seq, &ticket, &error);
         else if (in.length <= GIL_BYTES)
             status = mpq_put_try(self->handle->queue, &in, &seq, &ticket, &error);
-        if (duplicate && past != Py_None)
+        if (duplicate && metadata != Py_None)
             seq = 0;
         if (status == MPQ_OK)
             result = Py_BuildValue("(KO)", (unsigned long long)seq, Py_None);
@@ -314,7 +316,8 @@ PyObject *queue_await_flush(PyObject *object, PyObject *number)
     if (number_parse(number, "ticket", &ticket) < 0 || (!self->handle && !handle_if_open(self)))
         return NULL;
     struct mpq_error error;
-    mpq_status status = flush_wait(self, ticket, &error); /* closed or not: it was put before */
+    /* The item is already published, so wait even if the handle has been closed. */
+    mpq_status status = flush_wait(self, ticket, &error);
     if (status == MPQ_OK)
         Py_RETURN_NONE;
     if (status == MPQ_INTERRUPTED)
@@ -323,18 +326,18 @@ PyObject *queue_await_flush(PyObject *object, PyObject *number)
     return error_raise(self->state, status, &error);
 }
 
-/* ---- many items ----------------------------------------------------------------------------- */
+/* ---- many items ------------------------------------------------------------------------------ */
 
-static void bundle_release(struct put_batch *bundle)
+static void batch_release(struct put_batch *batch)
 {
-    if (bundle->views)
-        for (uint32_t i = 0; i < bundle->count; i++)
-            if (bundle->views[i].obj)
-                PyBuffer_Release(&bundle->views[i]);
-    PyMem_Free(bundle->views);
-    PyMem_Free(bundle->delays);
-    PyMem_Free(bundle->in);
-    Py_XDECREF(bundle->objects);
+    if (batch->views)
+        for (uint32_t i = 0; i < batch->count; i++)
+            if (batch->views[i].obj)
+                PyBuffer_Release(&batch->views[i]);
+    PyMem_Free(batch->views);
+    PyMem_Free(batch->delays);
+    PyMem_Free(batch->in);
+    Py_XDECREF(batch->objects);
 }
 
 /* Returns a tuple of bodies. An iterator or encoder may reuse one mutable object, so each value is
@@ -361,43 +364,43 @@ static PyObject *bodies_collect(PyObject *items, PyObject *encode)
     return tuple;
 }
 
-static int bundle_take(struct queue_object *self, PyObject *items, PyObject *encode,
-                       struct put_batch *bundle)
+static int batch_init(struct queue_object *self, PyObject *items, PyObject *encode,
+                      struct put_batch *batch)
 {
-    memset(bundle, 0, sizeof *bundle);
+    memset(batch, 0, sizeof *batch);
     if (PyBytes_Check(items) || PyUnicode_Check(items)) {
         PyErr_SetString(PyExc_TypeError, "put_many() takes an iterable of items, not one item");
         return -1;
     }
-    bundle->objects = bodies_collect(items, encode);
-    if (!bundle->objects)
+    batch->objects = bodies_collect(items, encode);
+    if (!batch->objects)
         return -1;
-    Py_ssize_t count = PyTuple_Size(bundle->objects);
+    Py_ssize_t count = PyTuple_Size(batch->objects);
     if ((uint64_t)count > UINT32_MAX) {
         PyErr_SetString(PyExc_OverflowError, "put_many() takes fewer than 2**32 items");
         return -1;
     }
-    bundle->in = PyMem_Malloc((size_t)count * sizeof *bundle->in);
-    if (!bundle->in) {
+    batch->in = PyMem_Malloc((size_t)count * sizeof *batch->in);
+    if (!batch->in) {
         PyErr_NoMemory();
         return -1;
     }
     for (Py_ssize_t i = 0; i < count; i++) {
-        PyObject *object = PyTuple_GetItem(bundle->objects, i);
+        PyObject *object = PyTuple_GetItem(batch->objects, i);
         Py_buffer view;
-        if (bytes_take(self->state, object, &bundle->in[i], &view) < 0)
+        if (body_borrow(self->state, object, &batch->in[i], &view) < 0)
             return -1;
         if (view.obj) {
-            if (!bundle->views &&
-                !(bundle->views = PyMem_Calloc((size_t)count, sizeof *bundle->views))) {
+            if (!batch->views &&
+                !(batch->views = PyMem_Calloc((size_t)count, sizeof *batch->views))) {
                 PyBuffer_Release(&view);
                 PyErr_NoMemory();
                 return -1;
             }
-            bundle->views[i] = view;
+            batch->views[i] = view;
         }
-        bundle->bytes += bundle->in[i].length;
-        bundle->count++;
+        batch->bytes += batch->in[i].length;
+        batch->count++;
     }
     return 0;
 }
@@ -409,7 +412,8 @@ static mpq_status batch_claim(struct queue_object *self, const struct mpq_item_i
     struct mpq_queue *queue = self->handle->queue;
     if (with_gil) {
         mpq_status status = mpq_put_batch_try(queue, in, count, first, ticket, error);
-        if (status != MPQ_AGAIN && status != MPQ_FULL) /* full: counted below */
+        /* Only the blocking call below counts a full queue in the statistics. */
+        if (status != MPQ_AGAIN && status != MPQ_FULL)
             return status;
     }
     struct waiter waiter;
@@ -426,58 +430,58 @@ static PyObject *range_new(uint64_t first, uint64_t count)
                                  (unsigned long long)(first + count));
 }
 
-PyObject *batch_put_atomic(struct queue_object *self, struct put_batch *bundle, uint64_t timeout)
+PyObject *batch_put_atomic(struct queue_object *self, struct put_batch *batch, uint64_t timeout)
 {
     uint64_t first, ticket;
     struct mpq_error error;
-    bool with_gil = bundle->count <= BATCH_WITH_GIL && bundle->bytes <= GIL_BYTES;
-    mpq_status status = batch_claim(self, bundle->in, bundle->count, with_gil,
+    bool with_gil = batch->count <= BATCH_WITH_GIL && batch->bytes <= GIL_BYTES;
+    mpq_status status = batch_claim(self, batch->in, batch->count, with_gil,
                                     deadline_after(timeout), &first, &ticket, &error);
     if (status == MPQ_FLUSH) {
         status = flush_wait(self, ticket, &error);
         if (status == MPQ_INTERRUPTED)
-            return raise_with_accepted(bundle->count);
+            return raise_with_accepted(batch->count);
         if (status != MPQ_OK)
-            error.accepted = bundle->count;
+            error.accepted = batch->count;
     }
     if (status != MPQ_OK)
         return error_raise(self->state, status, &error);
-    return range_new(first, bundle->count);
+    return range_new(first, batch->count);
 }
 
 void error_set_accepted(mpq_status status, struct mpq_error *error, uint32_t done, uint32_t count)
 {
-    if (status == MPQ_INTERRUPTED) /* its exception is set; the error is not */
+    if (status == MPQ_INTERRUPTED) /* a Python exception is set and *error is unused */
         return;
     const size_t used = strlen(error->message);
-    snprintf(error->message + used, sizeof error->message - used, "; %u of %u items went in before",
-             done, count);
+    snprintf(error->message + used, sizeof error->message - used,
+             "; %u of %u items were already put", done, count);
 }
 
-PyObject *batch_put_split(struct queue_object *self, struct put_batch *bundle, uint64_t timeout)
+PyObject *batch_put_split(struct queue_object *self, struct put_batch *batch, uint64_t timeout)
 {
     uint64_t deadline = deadline_after(timeout), ticket = 0;
     uint32_t done = 0;
-    bool owes_flush = false;
+    bool needs_flush = false;
     struct mpq_error error;
     mpq_status status = MPQ_OK;
     PyObject *ranges = PyList_New(0);
-    while (ranges && done < bundle->count) {
+    while (ranges && done < batch->count) {
         uint64_t first;
-        const struct mpq_item_in *in = bundle->in + done;
-        if (!handle_if_open(self)) { /* another thread closed it meanwhile */
+        const struct mpq_item_in *in = batch->in + done;
+        if (!handle_if_open(self)) { /* another thread closed the queue */
             Py_DECREF(ranges);
             return done != 0 ? raise_with_accepted(done) : NULL;
         }
-        uint32_t fit = mpq_batch_fit(self->handle->queue, in, bundle->count - done);
+        uint32_t fit = mpq_batch_fit(self->handle->queue, in, batch->count - done);
         if (fit == 0)
-            fit = 1; /* let the core say why */
+            fit = 1; /* the core reports why the item does not fit */
         status = batch_claim(self, in, fit, false, deadline, &first, &ticket, &error);
         if (status != MPQ_OK && status != MPQ_FLUSH) {
-            error_set_accepted(status, &error, done, bundle->count);
+            error_set_accepted(status, &error, done, batch->count);
             break;
         }
-        owes_flush |= status == MPQ_FLUSH;
+        needs_flush |= status == MPQ_FLUSH;
         status = MPQ_OK;
         done += fit;
         PyObject *range = range_new(first, fit);
@@ -485,7 +489,7 @@ PyObject *batch_put_split(struct queue_object *self, struct put_batch *bundle, u
             Py_CLEAR(ranges);
         Py_XDECREF(range);
     }
-    if (owes_flush && ranges && !PyErr_Occurred()) {
+    if (needs_flush && ranges && !PyErr_Occurred()) {
         struct mpq_error failure;
         mpq_status flushed = flush_wait(self, ticket, &failure);
         if (flushed != MPQ_OK) {
@@ -502,7 +506,7 @@ PyObject *batch_put_split(struct queue_object *self, struct put_batch *bundle, u
     return error_raise(self->state, status, &error);
 }
 
-/* encoded: items are as they are stored, and each may have a delay of its own. */
+/* If `encoded` is true, the items are bodies and `delay` may be a tuple with one delay per item. */
 static PyObject *many_put(struct queue_object *self, PyObject *encode, bool encoded,
                           PyObject *const *args, Py_ssize_t nargs, PyObject *kwnames)
 {
@@ -516,23 +520,23 @@ static PyObject *many_put(struct queue_object *self, PyObject *encode, bool enco
     PyObject *each = encoded && given[5] && PyTuple_Check(given[5]) ? given[5] : NULL;
     if (!each && delay_parse(given[5], 0, &delay) < 0)
         return NULL;
-    struct put_batch bundle;
+    struct put_batch batch;
     PyObject *result = NULL;
-    if (bundle_take(self, given[0], encode, &bundle) == 0 && handle_if_open(self) &&
-        (!each || batch_set_delays(&bundle, each) == 0)) {
-        batch_set_delay(&bundle, delay);
+    if (batch_init(self, given[0], encode, &batch) == 0 && handle_if_open(self) &&
+        (!each || batch_set_delays(&batch, each) == 0)) {
+        batch_set_delay(&batch, delay);
         if (!block)
             timeout = 0;
         if (given[4] && given[4] != Py_None)
-            result = batch_put_dedup(self, &bundle, given[4], atomic, timeout);
+            result = batch_put_dedup(self, &batch, given[4], atomic, timeout);
         else if (!atomic)
-            result = batch_put_split(self, &bundle, timeout);
-        else if (bundle.count == 0)
+            result = batch_put_split(self, &batch, timeout);
+        else if (batch.count == 0)
             result = range_new(0, 0);
         else
-            result = batch_put_atomic(self, &bundle, timeout);
+            result = batch_put_atomic(self, &batch, timeout);
     }
-    bundle_release(&bundle);
+    batch_release(&batch);
     return result;
 }
 
@@ -540,7 +544,7 @@ PyObject *queue_put_many(PyObject *object, PyObject *const *args, Py_ssize_t nar
                          PyObject *kwnames)
 {
     struct queue_object *self = (struct queue_object *)object;
-    PyObject *encode = Py_XNewRef(self->encode); /* it may replace itself */
+    PyObject *encode = Py_XNewRef(self->encode); /* the encoder may reassign queue._encode */
     PyObject *result = many_put(self, encode, false, args, nargs, kwnames);
     Py_XDECREF(encode);
     return result;

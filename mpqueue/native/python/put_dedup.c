@@ -1,13 +1,12 @@
-/* put_dedup.c - puts with keys: what has been accepted before is not put again.
+/* put_dedup.c - Puts with deduplication keys.
  *
- * A key is bytes, or text in UTF-8: the same key either way. It travels in the frame's extension,
- * where the core finds it.
- */
+ * A str key is equivalent to its UTF-8 bytes. The key is stored in the frame's extension, and
+ * the core skips an item whose key it has already accepted. */
 #include "python/module.h"
 
 #define KEY_SPACE(length) ((4u + (length) + 7u) & ~(size_t)7u)
 
-/* The bytes of a key, borrowed from it. */
+/* Validates a key and points *bytes at memory that the key object owns. */
 static int key_bytes(PyObject *key, const char **bytes, size_t *length)
 {
     Py_ssize_t size;
@@ -18,16 +17,17 @@ static int key_bytes(PyObject *key, const char **bytes, size_t *length)
         *bytes = PyUnicode_AsUTF8AndSize(key, &size);
         if (!*bytes) {
             if (PyErr_ExceptionMatches(PyExc_UnicodeEncodeError))
-                PyErr_Format(PyExc_ValueError, "key %A is no text that UTF-8 has", key);
+                PyErr_Format(PyExc_ValueError,
+                             "key %A cannot be encoded as UTF-8; pass it as bytes", key);
             return -1;
         }
     } else {
-        PyErr_SetString(PyExc_TypeError, "a key is bytes or str");
+        PyErr_Format(PyExc_TypeError, "key must be bytes or str, not %R", (PyObject *)Py_TYPE(key));
         return -1;
     }
     if (size == 0 || size > (Py_ssize_t)MPQ_DEDUP_KEY_MAX) {
-        PyErr_Format(PyExc_ValueError, "a key has 1 to %d bytes, not %zd", (int)MPQ_DEDUP_KEY_MAX,
-                     size);
+        PyErr_Format(PyExc_ValueError, "key must have 1 to %d bytes, not %zd",
+                     (int)MPQ_DEDUP_KEY_MAX, size);
         return -1;
     }
     *length = (size_t)size;
@@ -61,21 +61,21 @@ static int stored_append(PyObject *stored, uint8_t **ext, uint16_t *ext_length)
     if (!bytes)
         return -1;
     const size_t length = (size_t)PyBytes_Size(stored);
-    const size_t whole = *ext_length + KEY_SPACE(length);
-    if (whole > EXTENSION_MAX) {
-        PyErr_SetString(PyExc_ValueError,
-                        "headers and key take more than 61,440 bytes: put large values into the "
-                        "item's body");
+    const size_t total = *ext_length + KEY_SPACE(length);
+    if (total > EXTENSION_MAX) {
+        PyErr_SetString(
+            PyExc_ValueError,
+            "headers and key exceed 61,440 bytes; move large values into the item's body");
         return -1;
     }
-    uint8_t *grown = PyMem_Realloc(*ext, whole);
+    uint8_t *grown = PyMem_Realloc(*ext, total);
     if (!grown) {
         PyErr_NoMemory();
         return -1;
     }
     key_write(grown + *ext_length, bytes, length);
     *ext = grown;
-    *ext_length = (uint16_t)whole;
+    *ext_length = (uint16_t)total;
     return 0;
 }
 
@@ -175,7 +175,7 @@ PyObject *item_get_key(PyObject *object, void *closure)
     return result;
 }
 
-/* ---- many ----------------------------------------------------------------------------------- */
+/* ---- batches --------------------------------------------------------------------------------- */
 
 /* Returns a tuple with the stored form of each key; NULL with an exception set. */
 static PyObject *keys_stored(const struct handle *handle, PyObject *key_list)
@@ -192,31 +192,32 @@ static PyObject *keys_stored(const struct handle *handle, PyObject *key_list)
     return result;
 }
 
-/* One buffer with the keys of all items, which refer to it; NULL with an exception set. */
-static uint8_t *keys_encode(PyObject *keys, struct put_batch *bundle)
+/* Builds the extensions of all items with keys in one buffer, which the caller must free. */
+static uint8_t *keys_encode(PyObject *keys, struct put_batch *batch)
 {
-    size_t whole = 1;
-    if ((uint64_t)PyTuple_Size(keys) != bundle->count) {
-        PyErr_Format(PyExc_ValueError, "%u items and %zd keys: one key an item, or None",
-                     (unsigned)bundle->count, PyTuple_Size(keys));
+    size_t total = 1;
+    if ((uint64_t)PyTuple_Size(keys) != batch->count) {
+        PyErr_Format(PyExc_ValueError,
+                     "got %u items and %zd keys; pass one key, or None, for each item",
+                     (unsigned)batch->count, PyTuple_Size(keys));
         return NULL;
     }
-    for (uint32_t i = 0; i < bundle->count; i++) {
+    for (uint32_t i = 0; i < batch->count; i++) {
         PyObject *key = PyTuple_GetItem(keys, (Py_ssize_t)i);
         if (key == Py_None)
             continue;
         const Py_ssize_t length = PyBytes_Size(key);
         if (length < 0)
             return NULL;
-        whole += bundle->in[i].ext_length + KEY_SPACE((size_t)length);
+        total += batch->in[i].ext_length + KEY_SPACE((size_t)length);
     }
-    uint8_t *buffer = PyMem_Malloc(whole), *at = buffer;
+    uint8_t *buffer = PyMem_Malloc(total), *at = buffer;
     if (!buffer) {
         PyErr_NoMemory();
         return NULL;
     }
-    for (uint32_t i = 0; i < bundle->count; i++) {
-        struct mpq_item_in *in = &bundle->in[i];
+    for (uint32_t i = 0; i < batch->count; i++) {
+        struct mpq_item_in *in = &batch->in[i];
         PyObject *key = PyTuple_GetItem(keys, (Py_ssize_t)i);
         if (key == Py_None)
             continue;
@@ -253,54 +254,54 @@ static mpq_status batch_put(struct queue_object *self, const struct mpq_item_in 
     struct waiter waiter;
     waiter_begin_put(&waiter, self, deadline);
     mpq_status status = mpq_dedup_batch_init(queue, &keyed, in, count, error);
-    const bool begun = status == MPQ_OK;
-    if (begun)
+    const bool initialized = status == MPQ_OK;
+    if (initialized)
         status = mpq_put_dedup(queue, &keyed, &waiter.call, ticket, error);
     status = waiter_end(&waiter, status);
     events_report(self);
     if ((status == MPQ_OK || status == MPQ_FLUSH) && seqs_append(seqs, &keyed) < 0)
-        status = MPQ_INTERRUPTED; /* with the exception that is set */
-    if (begun)
+        status = MPQ_INTERRUPTED; /* propagates the Python exception */
+    if (initialized)
         mpq_dedup_batch_free(queue, &keyed);
     return status;
 }
 
-PyObject *batch_put_dedup(struct queue_object *self, struct put_batch *bundle, PyObject *key_list,
+PyObject *batch_put_dedup(struct queue_object *self, struct put_batch *batch, PyObject *key_list,
                           bool atomic, uint64_t timeout)
 {
     const uint64_t deadline = deadline_after(timeout);
     uint64_t ticket = 0, newest = 0;
     uint32_t done = 0;
-    bool owes_flush = false;
+    bool needs_flush = false;
     struct mpq_error error;
     mpq_status status = MPQ_OK;
     if (PyUnicode_Check(key_list) || PyBytes_Check(key_list)) {
         PyErr_SetString(PyExc_TypeError,
-                        "keys is an iterable with a key for each item, not one key");
+                        "keys must be an iterable with a key for each item, not one key");
         return NULL;
     }
     PyObject *keys = keys_stored(self->handle, key_list);
-    uint8_t *buffer = keys ? keys_encode(keys, bundle) : NULL;
+    uint8_t *buffer = keys ? keys_encode(keys, batch) : NULL;
     PyObject *seqs = buffer ? PyList_New(0) : NULL;
-    while (seqs && done < bundle->count && status == MPQ_OK) {
-        const struct mpq_item_in *in = bundle->in + done;
-        if (!handle_if_open(self)) { /* another thread closed it meanwhile */
+    while (seqs && done < batch->count && status == MPQ_OK) {
+        const struct mpq_item_in *in = batch->in + done;
+        if (!handle_if_open(self)) { /* another thread closed the queue */
             status = MPQ_INTERRUPTED;
             break;
         }
         const uint32_t fit =
-            atomic ? bundle->count : mpq_batch_fit(self->handle->queue, in, bundle->count - done);
+            atomic ? batch->count : mpq_batch_fit(self->handle->queue, in, batch->count - done);
         status = batch_put(self, in, fit, deadline, seqs, &ticket, &error);
         if (status == MPQ_OK || status == MPQ_FLUSH) {
-            owes_flush |= status == MPQ_FLUSH;
+            needs_flush |= status == MPQ_FLUSH;
             newest = ticket > newest ? ticket : newest;
             status = MPQ_OK;
             done += fit;
         } else if (!atomic) {
-            error_set_accepted(status, &error, done, bundle->count);
+            error_set_accepted(status, &error, done, batch->count);
         }
     }
-    if (owes_flush) {
+    if (needs_flush) {
         struct mpq_error failure;
         const mpq_status flushed = flush_wait(self, newest, &failure);
         if (flushed != MPQ_OK) {

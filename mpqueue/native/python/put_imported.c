@@ -1,12 +1,11 @@
-/* put_imported.c - an item that was put before, elsewhere: what is known of it comes with it.
+/* put_imported.c - Preserve the metadata of an item that is imported from another queue.
  *
- * Each part is an entry of its extension, as a move within the queue makes it. So whoever moves,
- * backs up or exports it again needs to know nothing of where it came from.
- */
+ * The metadata uses the same extension entries as an item that was moved within a queue, so
+ * other code needs no special case for imported items. */
 #include "python/module.h"
 
 #define ENTRY(length) ((4u + (size_t)(length) + 7u) & ~(size_t)7u)
-#define HISTORY_MAX 2017 /* two times, two texts of 1,000 bytes, what divides them */
+#define HISTORY_MAX 2017 /* two timestamps, two texts of 1,000 bytes and a NUL separator */
 
 static uint8_t *entry_write(uint8_t *at, uint16_t type, const void *value, size_t length)
 {
@@ -19,24 +18,26 @@ static uint8_t *entry_write(uint8_t *at, uint16_t type, const void *value, size_
     return at + ENTRY(length);
 }
 
-int imported_metadata_append(PyObject *past, uint8_t **ext, struct mpq_item_in *in)
+int imported_metadata_append(PyObject *metadata, uint8_t **ext, struct mpq_item_in *in)
 {
     const char *origin, *history;
     Py_ssize_t origin_length, history_length;
     unsigned long long enqueued_at, not_before;
     unsigned attempts;
-    if (!PyArg_ParseTuple(past, "y#KKIy#:_claim", &origin, &origin_length, &enqueued_at,
+    if (!PyArg_ParseTuple(metadata, "y#KKIy#:_claim", &origin, &origin_length, &enqueued_at,
                           &not_before, &attempts, &history, &history_length))
         return -1;
-    const bool told = history_length > 16 && history_length <= HISTORY_MAX &&
-                      memchr(history + 16, 0, (size_t)history_length - 16) != NULL;
-    if ((origin_length != 0 && origin_length != 32) || (history_length != 0 && !told) ||
+    const bool valid_history = history_length > 16 && history_length <= HISTORY_MAX &&
+                               memchr(history + 16, 0, (size_t)history_length - 16) != NULL;
+    if ((origin_length != 0 && origin_length != 32) || (history_length != 0 && !valid_history) ||
         not_before > mpq_wall_ns() + DELAY_MAX_NS) {
-        PyErr_SetString(PyExc_ValueError, "this is no past that an item can have");
+        PyErr_SetString(PyExc_ValueError,
+                        "the imported item has an invalid origin, failure history or due time");
         return -1;
     }
-    const size_t most = in->ext_length + ENTRY(32) + ENTRY(8) + ENTRY(4) + ENTRY(HISTORY_MAX);
-    uint8_t *grown = PyMem_Realloc(*ext, most); /* there is always room: EXTENSION_MAX leaves it */
+    const size_t max_bytes = in->ext_length + ENTRY(32) + ENTRY(8) + ENTRY(4) + ENTRY(HISTORY_MAX);
+    /* EXTENSION_MAX leaves enough of the 16-bit length for these entries. */
+    uint8_t *grown = PyMem_Realloc(*ext, max_bytes);
     if (!grown) {
         PyErr_NoMemory();
         return -1;

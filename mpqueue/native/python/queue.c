@@ -1,13 +1,13 @@
-/* queue.c - the Queue type: opening, closing, options, numbers. Putting is put.c. */
+/* queue.c - The Queue type: opening, closing, options and statistics. Puts are in put.c. */
 #include "python/module.h"
 
-/* ---- handles -------------------------------------------------------------------------------- */
+/* ---- handles --------------------------------------------------------------------------------- */
 
 void handle_release(struct handle *handle)
 {
     if (!handle || --handle->references)
         return;
-    /* Nobody can be told of a failed flush here; the core has latched it for everyone. */
+    /* A flush error cannot be raised here, but the core records it for all processes. */
     struct mpq_call call = {.deadline_ns = FOREVER};
     PyThreadState *thread = PyEval_SaveThread();
     (void)mpq_close(handle->queue, &call, NULL);
@@ -17,7 +17,7 @@ void handle_release(struct handle *handle)
     PyMem_Free(handle);
 }
 
-/* For what can be answered after close too. */
+/* Returns the handle even if it is closed. Raises Closed if __init__ has not run. */
 static struct handle *handle_of(struct queue_object *queue)
 {
     if (LIKELY(queue->handle != NULL))
@@ -61,10 +61,11 @@ void events_report(struct queue_object *queue)
     Py_XDECREF(done);
 }
 
-/* ---- options and numbers --------------------------------------------------------------------- */
+/* ---- options and statistics ------------------------------------------------------------------ */
 
-/* What was read out of a control that was taken away or overwritten is not shown. */
-static bool usable(struct state *state, struct handle *handle)
+/* Raises and returns false if the control file was truncated or overwritten, in which case the
+ * values just read from it are invalid. */
+static bool control_is_valid(struct state *state, struct handle *handle)
 {
     struct mpq_error error;
     if (handle->closing)
@@ -84,7 +85,7 @@ static PyObject *queue_options(PyObject *object, PyObject *ignored)
     struct mpq_options options = handle->last_options;
     if (!handle->closing)
         mpq_options_get(handle->queue, &options);
-    if (!usable(((struct queue_object *)object)->state, handle))
+    if (!control_is_valid(((struct queue_object *)object)->state, handle))
         return NULL;
     return options_dict(&options);
 }
@@ -96,7 +97,7 @@ static PyObject *queue_set_options(PyObject *object, PyObject *dict)
     if (!handle)
         return NULL;
     if (!PyDict_Check(dict)) {
-        PyErr_SetString(PyExc_TypeError, "options are a dict");
+        PyErr_SetString(PyExc_TypeError, "options must be a dict");
         return NULL;
     }
     struct mpq_options options;
@@ -191,7 +192,7 @@ static const struct field stats_fields[] = {
 };
 
 /* A closed handle keeps the snapshot that was taken when close began. */
-static void stats_take(struct handle *handle, struct mpq_stats *stats)
+static void stats_read(struct handle *handle, struct mpq_stats *stats)
 {
     if (handle->closing)
         *stats = handle->last;
@@ -206,8 +207,8 @@ static PyObject *queue_stats(PyObject *object, PyObject *ignored)
     if (!handle || handle_join(handle) < 0)
         return NULL;
     struct mpq_stats stats;
-    stats_take(handle, &stats);
-    if (!usable(((struct queue_object *)object)->state, handle))
+    stats_read(handle, &stats);
+    if (!control_is_valid(((struct queue_object *)object)->state, handle))
         return NULL;
     PyObject *dict =
         fields_dict(stats_fields, sizeof stats_fields / sizeof stats_fields[0], &stats);
@@ -223,7 +224,8 @@ static Py_ssize_t queue_length(PyObject *object)
     if (!handle || handle_join(handle) < 0)
         return -1;
     const uint64_t depth = handle->closing ? handle->last.depth : mpq_depth(handle->queue);
-    return usable(((struct queue_object *)object)->state, handle) ? (Py_ssize_t)depth : -1;
+    return control_is_valid(((struct queue_object *)object)->state, handle) ? (Py_ssize_t)depth
+                                                                            : -1;
 }
 
 static int queue_truth(PyObject *object)
@@ -238,22 +240,22 @@ static PyObject *queue_members(PyObject *object, PyObject *ignored)
     struct handle *handle = handle_if_open((struct queue_object *)object);
     if (!handle || handle_join(handle) < 0 || !handle_if_open((struct queue_object *)object))
         return NULL;
-    uint32_t room = 64, count;
+    uint32_t capacity = 64, count;
     struct mpq_member_info *infos = NULL;
     for (;;) { /* members may join between the calls */
-        struct mpq_member_info *larger = PyMem_Realloc(infos, room * sizeof *infos);
+        struct mpq_member_info *larger = PyMem_Realloc(infos, capacity * sizeof *infos);
         if (!larger) {
             PyMem_Free(infos);
             return PyErr_NoMemory();
         }
         infos = larger;
-        count = mpq_members(handle->queue, infos, room);
-        if (count <= room)
+        count = mpq_members(handle->queue, infos, capacity);
+        if (count <= capacity)
             break;
-        room = count + 16;
+        capacity = count + 16;
     }
     PyObject *members =
-        usable(((struct queue_object *)object)->state, handle) ? PyList_New(0) : NULL;
+        control_is_valid(((struct queue_object *)object)->state, handle) ? PyList_New(0) : NULL;
     for (uint32_t i = 0; members && i < count; i++) {
         const struct mpq_member_info *info = &infos[i];
         PyObject *command =
@@ -287,9 +289,9 @@ static PyObject *queue_members(PyObject *object, PyObject *ignored)
     return members;
 }
 
-/* ---- acts ----------------------------------------------------------------------------------- */
+/* ---- operations ------------------------------------------------------------------------------ */
 
-static PyObject *queue_still_there(PyObject *object, PyObject *ignored)
+static PyObject *queue_check_files_exist(PyObject *object, PyObject *ignored)
 {
     (void)ignored;
     struct queue_object *self = (struct queue_object *)object;
@@ -349,7 +351,7 @@ static PyObject *queue_unseal(PyObject *object, PyObject *ignored)
     return queue_set_sealed(object, false);
 }
 
-static PyObject *queue_shut(PyObject *object, PyObject *at_once)
+static PyObject *queue_shutdown(PyObject *object, PyObject *at_once)
 {
     struct queue_object *self = (struct queue_object *)object;
     bool now = false;
@@ -440,7 +442,7 @@ static PyObject *queue_flush_at_exit(PyObject *object, PyObject *ignored)
     Py_RETURN_NONE;
 }
 
-static PyObject *queue_open_gate(PyObject *object, PyObject *args)
+static PyObject *queue_open_semaphore(PyObject *object, PyObject *args)
 {
     struct queue_object *self = (struct queue_object *)object;
     struct handle *handle = handle_if_open(self);
@@ -461,9 +463,9 @@ static PyObject *queue_report_events(PyObject *object, PyObject *args)
     Py_RETURN_NONE;
 }
 
-/* ---- attributes ----------------------------------------------------------------------------- */
+/* ---- attributes ------------------------------------------------------------------------------ */
 
-/* closure: the offset of the hook */
+/* `closure` is the offset of the encode or decode field. */
 static PyObject *queue_get_hook(PyObject *object, void *closure)
 {
     PyObject *hook = *(PyObject **)((char *)object + (size_t)closure);
@@ -535,7 +537,7 @@ static PyObject *queue_get_path(PyObject *object, void *closure)
     return handle ? PyUnicode_DecodeFSDefault(mpq_path(handle->queue)) : NULL;
 }
 
-static PyObject *queue_get_gate_name(PyObject *object, void *closure)
+static PyObject *queue_get_semaphore_name(PyObject *object, void *closure)
 {
     (void)closure;
     struct handle *handle = handle_of((struct queue_object *)object);
@@ -549,7 +551,7 @@ static PyObject *queue_get_closed(PyObject *object, void *closure)
     return PyBool_FromLong(!handle || handle->closing);
 }
 
-/* ---- type ----------------------------------------------------------------------------------- */
+/* ---- type ------------------------------------------------------------------------------------ */
 
 static PyObject *queue_new(PyTypeObject *type, PyObject *args, PyObject *kwargs)
 {
@@ -590,7 +592,7 @@ static int queue_init(PyObject *object, PyObject *args, PyObject *kwargs)
     struct waiter waiter;
     waiter_begin(&waiter, NULL, NULL, FOREVER);
     mpq_status status = mpq_open(&open, &waiter.call, &handle->queue, &error);
-    (void)waiter_end(&waiter, status); /* it waits before it opens anything, only */
+    (void)waiter_end(&waiter, status); /* an interrupted open leaves nothing to clean up */
     if (status != MPQ_OK) {
         PyMem_Free(handle);
         error_raise(self->state, status, &error);
@@ -632,50 +634,99 @@ static void queue_dealloc(PyObject *object)
 
 #define FAST(function) (PyCFunction)(void (*)(void))(function), METH_FASTCALL | METH_KEYWORDS
 
-#define PUT_DOC                                                                                    \
-    "($self, /, item, block=True, timeout=None, *, on_full='raise', headers=None, "                \
-    "key=None, delay=None)\n--\n\n"                                                                \
-    "Append one bytes-like item and return its seq. When it returns, the item is as durable as\n"  \
-    "the queue's policy says. Blocks while the queue is full, for at most `timeout` seconds;\n"    \
-    "then raises Full. on_full='drop' counts the item as dropped instead and returns None, and\n"  \
-    "waits only where a `timeout` is given.\n"                                                     \
-    "headers: a mapping of str to str that travels with the item.\n"                               \
-    "delay: seconds, 0 to 1e9, before which nobody gets it; Full when too many wait for theirs.\n" \
-    "key: bytes or str of 1 to 1,024 bytes, where there is a key_window: an item whose key was\n"  \
-    "accepted before is not put again; the seq of the first is returned once it is durable.\n"     \
-    "A signal handler that raises while this waits for durability leaves the item in the queue.\n" \
-    "Raises Full, Sealed, Closed, TooLarge, NoSpace, Poisoned, FlushFailed (outcome unknown)."
-#define PUT_NOWAIT_DOC                                                                             \
-    "($self, /, item, *, on_full='raise', headers=None, key=None, delay=None)\n--\n\n"             \
-    "put() that never waits for room; it still waits for durability where the policy asks for it."
-#define PUT_MANY_DOC                                                                               \
-    "($self, /, items, *, atomic=True, block=True, timeout=None, keys=None, delay=None)\n--\n\n"   \
-    "Append all items with consecutive seqs, all or nothing, with one flush; returns a range.\n"   \
-    "A batch holds at most 4,096 items and half a segment, else TooLarge and nothing is put.\n"    \
-    "atomic=False splits into as many batches as needed and returns a list of ranges; its\n"       \
-    "exceptions carry `accepted`, the number of items that went in.\n"                             \
-    "keys: one for each item, or None for one without, as in put(); returns a list of seqs.\n"     \
-    "delay: of all of them, as in put()."
-
 static PyMethodDef queue_methods[] = {
-    {"put", FAST(queue_put), "put" PUT_DOC},
-    {"put_nowait", FAST(queue_put_nowait), "put_nowait" PUT_NOWAIT_DOC},
-    {"put_many", FAST(queue_put_many), "put_many" PUT_MANY_DOC},
+    {"put", FAST(queue_put),
+     "put($self, /, item, block=True, timeout=None, *, on_full='raise', headers=None, "
+     "key=None, delay=None)\n"
+     "--\n\n"
+     "Append an item to the queue.\n\n"
+     "On return, the item survives a crash of any process. Under the \"group\" (default) and\n"
+     "\"sync\" durability policies, it is also on disk. If a signal handler raises during the\n"
+     "wait for the disk, the item stays queued and the exception's `accepted` attribute is\n"
+     "1.\n\n"
+     "Args:\n"
+     "    item: A bytes-like object, or a value for the queue's codec to encode.\n"
+     "    block: Whether to wait for space if the queue is full.\n"
+     "    timeout: Seconds to wait for space. None waits forever. This does not limit the\n"
+     "        wait for the disk.\n"
+     "    on_full: \"raise\" raises :exc:`Full`. \"drop\" discards the item and counts it in\n"
+     "        `items_dropped`, and waits for space first only if `timeout` is given.\n"
+     "    headers: A mapping of str to str that is stored with the item and can be read\n"
+     "        without the codec. Headers, key and delay share a limit of 61,440 bytes.\n"
+     "        Headers use 4 bytes, plus 4 bytes and the UTF-8 name and value for each.\n"
+     "    key: A deduplication key of 1 to 1,024 bytes, as bytes or str. It requires the\n"
+     "        `key_window` option. If the key is among the last `key_window` keys, the item\n"
+     "        is not added again.\n"
+     "    delay: Seconds before the item can be delivered, from 0 to 1e9.\n\n"
+     "Returns:\n"
+     "    The item's sequence number, or None if it was dropped. For a duplicate, the\n"
+     "    sequence number of the original is returned once that item is durable.\n\n"
+     "Raises:\n"
+     "    Full: No space became available in time, or too many items are delayed.\n"
+     "    TooLarge: The item exceeds `max_item` or `max_bytes`.\n"
+     "    Sealed: The queue is sealed or this handle is shut down.\n"
+     "    Closed: This handle is closed.\n"
+     "    NoSpace: The disk is full. The queue is unchanged.\n"
+     "    LockTimeout: The timeout expired while another process held the header lock.\n"
+     "    FlushFailed: The item was added, but it may not be on disk.\n"
+     "    Poisoned: An earlier flush failed, so the queue rejects puts.\n\n"
+     "Example::\n\n"
+     "    queue.put(b\"resize photo.jpg\")\n"
+     "    queue.put(b\"send reminder\", delay=3600, headers={\"user\": \"42\"})"},
+    {"put_nowait", FAST(queue_put_nowait),
+     "put_nowait($self, /, item, *, on_full='raise', headers=None, key=None, delay=None)\n"
+     "--\n\n"
+     "Append an item without waiting for space.\n\n"
+     "This is :meth:`put` with `block=False`. It still waits for the disk if the durability\n"
+     "policy requires it."},
+    {"put_many", FAST(queue_put_many),
+     "put_many($self, /, items, *, atomic=True, block=True, timeout=None, keys=None, "
+     "delay=None)\n"
+     "--\n\n"
+     "Append several items, with at most one wait for the disk.\n\n"
+     "The whole iterable is read before any item is added. Durability and errors are the\n"
+     "same as for :meth:`put`. An exception's `accepted` attribute is the number of items\n"
+     "that were added despite the error.\n\n"
+     "Args:\n"
+     "    items: An iterable of items. A generator may reuse one mutable object.\n"
+     "    atomic: If true, add all items with consecutive sequence numbers, or none. If\n"
+     "        false, split them into as many atomic batches as needed.\n"
+     "    block: Whether to wait for space if the queue is full.\n"
+     "    timeout: Seconds to wait for space in total. None waits forever.\n"
+     "    keys: An iterable with a deduplication key, or None, for each item.\n"
+     "    delay: Seconds before the items can be delivered.\n\n"
+     "Returns:\n"
+     "    A range of sequence numbers, or a list of ranges if `atomic` is false. If `keys`\n"
+     "    is given, a list with the sequence number of each item.\n\n"
+     "Raises:\n"
+     "    TooLarge: An atomic batch exceeds 4,096 items, half a segment, `capacity` or\n"
+     "        `max_bytes`. Nothing is added.\n"
+     "    Full: No space became available in time.\n\n"
+     "Example::\n\n"
+     "    seqs = queue.put_many([b\"first\", b\"second\"])"},
     {"_claim", queue_claim, METH_VARARGS,
-     "_claim(body, headers, timeout, key=None, delay=None, past=None, /) -> (seq, ticket) | None"
-     "\n\nThe first part of a put, of what is encoded already. A ticket that is not None is for\n"
-     "_await_flush(). None: it would have to wait, and timeout was None. past: in place of delay,\n"
-     "what is known of an item that was put before (put_imported.c)."},
-    {"_check_key", queue_check_key, METH_O, "_check_key(key, /) -> None\n\nRaises as put()."},
+     "Publish an encoded body without waiting for its flush.\n\n"
+     "Returns (seq, ticket). Pass the ticket to _await_flush() unless it is None. If timeout\n"
+     "is None, the call returns None instead of blocking. For an import, pass the item's\n"
+     "metadata instead of a delay. The seq of a duplicate is then 0."},
+    {"_check_key", queue_check_key, METH_O, "Validate a deduplication key as put() would."},
     {"_await_flush", queue_await_flush, METH_O,
-     "_await_flush(ticket, /) -> None\n\nThe second part: waits for the disk."},
-    {"_put_encoded", FAST(queue_put_encoded), "put_many() of what is encoded already."},
+     "Wait for the flush identified by a ticket from _claim()."},
+    {"_put_encoded", FAST(queue_put_encoded),
+     "Like put_many(), for bodies that are already encoded."},
     {"_put_rows", queue_put_rows, METH_VARARGS,
-     "_put_rows($self, data, size, atomic, timeout, delay, /)\n--\n\nput_many() of each `size` "
-     "bytes."},
+     "_put_rows($self, data, size, atomic, timeout, delay, /)\n"
+     "--\n\n"
+     "Like put_many(), with every `size` bytes of data as one item."},
     {"flush", queue_flush, METH_NOARGS,
-     "flush($self, /)\n--\n\nReturn when everything published before the call is durable, whatever "
-     "the policy, and\nthe acks of this handle's consumer too. Raises FlushFailed, Poisoned."},
+     "flush($self, /)\n"
+     "--\n\n"
+     "Wait until all items put before this call are on disk.\n\n"
+     "This works under every durability policy. It covers the items of all processes and the\n"
+     "acks of this handle's consumer.\n\n"
+     "Raises:\n"
+     "    FlushFailed: Writing to disk failed, so it is unknown which items are durable.\n"
+     "    Poisoned: An earlier flush failed."},
     {"seal", queue_seal, METH_NOARGS,
      "seal($self, /)\n--\n\n"
      "Stop accepting items from all processes.\n\n"
@@ -688,46 +739,59 @@ static PyMethodDef queue_methods[] = {
      "_share($self, other, /)\n--\n\nInitialize this object with the handle and decoder of other."},
     {"_producer_blocked", queue_producer_blocked, METH_NOARGS,
      "_producer_blocked($self, /)\n--\n\nWhether a producer has been waiting for space."},
-    {"_shut", queue_shut, METH_O,
-     "_shut($self, at_once, /)\n--\n\nNo more puts through this handle, nothing more to take."},
+    {"_shut", queue_shutdown, METH_O,
+     "_shut($self, at_once, /)\n"
+     "--\n\n"
+     "Reject further puts on this handle. If at_once is true, reject reserves too."},
     {"close", queue_close, METH_NOARGS,
-     "close($self, /)\n--\n\nLeave the queue: flush what this handle published, close its "
-     "consumer, "
-     "wake its blocked\ncalls with Closed. Idempotent. Raises FlushFailed or Poisoned; the handle "
-     "is closed all the same."},
-    {"_members", queue_members, METH_NOARGS, "One tuple a member."},
-    {"_options", queue_options, METH_NOARGS, "Options as stored."},
+     "close($self, /)\n"
+     "--\n\n"
+     "Flush the items put through this handle, then close the handle and its consumer.\n\n"
+     "Calls on this handle that are blocked in other threads raise :exc:`Closed`. Other\n"
+     "handles are not affected. The handle is closed even if this method raises, and closing\n"
+     "twice has no effect.\n\n"
+     "Raises:\n"
+     "    FlushFailed: Writing to disk failed, so it is unknown which items are durable.\n"
+     "    Poisoned: An earlier flush failed."},
+    {"_members", queue_members, METH_NOARGS, "Return a list with one tuple per member."},
+    {"_options", queue_options, METH_NOARGS, "Return the stored options as a dict."},
     {"_set_options", queue_set_options, METH_O, "Change stored options."},
-    {"_keys", queue_encryption_keys, METH_NOARGS, "What look() tells, of this queue."},
+    {"_keys", queue_encryption_keys, METH_NOARGS,
+     "Return (uuid, codec, encryption key records, dedup mask)."},
     {"_add_key", queue_add_encryption_key, METH_VARARGS,
-     "Record a key, durably; False: keys changed."},
-    {"_stats", queue_stats, METH_NOARGS, "Counters and gauges as stored."},
-    {"_still_there", queue_still_there, METH_NOARGS, "QueueRemoved when its files are gone."},
+     "Durably add an encryption key record. Returns False if another handle added one first."},
+    {"_stats", queue_stats, METH_NOARGS, "Return the raw counters and gauges as a dict."},
+    {"_still_there", queue_check_files_exist, METH_NOARGS,
+     "Raise QueueRemoved if the queue's files were deleted or replaced."},
     {"_flush_at_exit", queue_flush_at_exit, METH_NOARGS,
      "_flush_at_exit($self, /)\n--\n\nFlush the items that wait for the interval timer."},
-    {"_open_gate", queue_open_gate, METH_VARARGS,
-     "Use the named semaphore of this st_dev and st_ino (0: unknown), or None: a futex."},
-    {"_report_events", queue_report_events, METH_VARARGS, "Called with events worth a warning."},
+    {"_open_gate", queue_open_semaphore, METH_VARARGS,
+     "Open the semaphore with the given name, st_dev and st_ino (0 if unknown). If the name\n"
+     "is None, use a futex instead."},
+    {"_report_events", queue_report_events, METH_VARARGS,
+     "Do nothing. Subclasses override this to log events."},
     {"__class_getitem__", Py_GenericAlias, METH_O | METH_CLASS, "Queue[T], for type checkers."},
     {NULL, NULL, 0, NULL},
 };
 
 static PyGetSetDef queue_attributes[] = {
-    {"uuid", queue_get_uuid, NULL, "32 hex digits that name this queue.", NULL},
-    {"_files_uuid", queue_get_files_uuid, NULL, "The same in all backups of a queue.", NULL},
+    {"uuid", queue_get_uuid, NULL,
+     "The queue's unique identifier as 32 hex digits. The ids of new items start with it.", NULL},
+    {"_files_uuid", queue_get_files_uuid, NULL,
+     "The UUID that a queue shares with all its backups.", NULL},
     {"path", queue_get_path, NULL, "Absolute path of the queue's directory.", NULL},
     {"_incarnation", queue_get_incarnation, NULL,
-     "Number of this process's attachment; never reused.", NULL},
-    {"_semaphore_name", queue_get_gate_name, NULL, "Name of the queue's semaphore.", NULL},
+     "The number assigned to this handle when it joined the queue. It is never reused.", NULL},
+    {"_semaphore_name", queue_get_semaphore_name, NULL, "Name of the queue's semaphore.", NULL},
     {"_is_shutdown", queue_get_is_shutdown, NULL, "Whether _shut() was called.", NULL},
-    {"closed", queue_get_closed, NULL, "True once close() was called.", NULL},
+    {"closed", queue_get_closed, NULL, "Whether this handle has been closed.", NULL},
     {"_cipher", queue_get_cipher, queue_set_cipher,
      "None, or the FieldCipher that encrypts dedup keys and failure reasons.", NULL},
     {"_encode", queue_get_hook, queue_set_hook,
-     "None, or a callable that makes bytes of what put() is given.",
+     "None, or a callable that converts a value to a body.",
      (void *)offsetof(struct queue_object, encode)},
     {"_decode", queue_get_hook, queue_set_hook,
-     "None, or a callable that makes the value of an item that it is given.",
+     "None, or a callable that takes an item and returns its decoded value.",
      (void *)offsetof(struct queue_object, decode)},
     {NULL, NULL, NULL, NULL, NULL},
 };

@@ -1,15 +1,16 @@
-/* reserved.c - Reserved: many hand-outs in one object, settled as a whole or singly.
+/* reserved.c - The Reserved type: a batch of deliveries without an Item object for each.
  *
- * Like an Item it holds the C role and bytes, and nothing that could lead back to it. A batch has a
- * mark for each item, whose bodies lie in a buffer of its own; a run only knows its first one.
+ * A batch is either a buffer or a run. A buffer holds copies of the bodies and an entry per
+ * item. A run refers to adjacent frames in a segment, which have consecutive sequence numbers
+ * and tokens.
  *
- * I1 what is handed out and not `done` is given back when the object goes, with a warning.
- * I2 a batch is seen by its maker alone until reserved_end: nobody else has its buffer. */
+ * I1. Items that are still in flight when the batch is deallocated are nacked with a warning.
+ * I2. Only the creating thread can access a buffer until reserved_end is called. */
 #include <errno.h>
 
 #include "python/module.h"
 
-#define CHUNK 256u /* hand-outs that the core settles at a time */
+#define CHUNK 256u /* maximum number of items per core call */
 
 static uint64_t seq_of(const struct reserved_object *self, size_t index)
 {
@@ -21,12 +22,12 @@ static uint64_t token_of(const struct reserved_object *self, size_t index)
     return self->entries ? self->entries[index].token : self->token + index;
 }
 
-/* ---- making --------------------------------------------------------------------------------- */
+/* ---- construction ---------------------------------------------------------------------------- */
 
 struct reserved_object *reserved_new(struct consumer_object *consumer, PyObject *type)
 {
     if (!PyType_IsSubtype((PyTypeObject *)type, consumer->state->reserved_type)) {
-        PyErr_SetString(PyExc_TypeError, "type is a subclass of Reserved");
+        PyErr_SetString(PyExc_TypeError, "type must be a subclass of Reserved");
         return NULL;
     }
     allocfunc allocate = (allocfunc)PyType_GetSlot((PyTypeObject *)type, Py_tp_alloc);
@@ -38,25 +39,25 @@ struct reserved_object *reserved_new(struct consumer_object *consumer, PyObject 
     return self;
 }
 
-static int marks_grow(struct reserved_object *self, size_t count)
+static int entries_grow(struct reserved_object *self, size_t count)
 {
     if (count <= self->capacity)
         return 0;
-    const size_t room = count < 2 * self->capacity ? 2 * self->capacity : count;
-    struct reserved_entry *marks = PyMem_Realloc(self->entries, room * sizeof *marks);
-    if (!marks) {
+    const size_t capacity = count < 2 * self->capacity ? 2 * self->capacity : count;
+    struct reserved_entry *entries = PyMem_Realloc(self->entries, capacity * sizeof *entries);
+    if (!entries) {
         PyErr_NoMemory();
         return -1;
     }
-    self->entries = marks;
-    self->capacity = room;
+    self->entries = entries;
+    self->capacity = capacity;
     return 0;
 }
 
 int reserved_begin(struct reserved_object *self, size_t bytes)
 {
     self->data = PyByteArray_FromStringAndSize(NULL, (Py_ssize_t)bytes);
-    return self->data ? marks_grow(self, 1) : -1;
+    return self->data ? entries_grow(self, 1) : -1;
 }
 
 struct mpq_buffer reserved_buffer(struct reserved_object *self)
@@ -67,11 +68,11 @@ struct mpq_buffer reserved_buffer(struct reserved_object *self)
     };
 }
 
-/* Appends one body. 1, or 0: the item was settled meanwhile; -1 with an exception set. */
+/* Appends one body. Returns 1 on success, 0 if another thread settled the item, or -1 on error. */
 static int body_add(struct reserved_object *self, const struct mpq_item *item)
 {
     uint8_t *to = reserved_buffer(self).data;
-    if (LIKELY(!item->segment)) { /* copied by the core, behind its extension if it has one */
+    if (LIKELY(!item->segment)) { /* the core already copied the body, preceded by any extension */
         if (item->body != to)
             memmove(to, item->body, item->length);
         return 1;
@@ -102,7 +103,7 @@ static int body_add(struct reserved_object *self, const struct mpq_item *item)
 
 int reserved_add(struct reserved_object *self, struct mpq_item *items, uint32_t taken)
 {
-    int result = marks_grow(self, self->count + taken);
+    int result = entries_grow(self, self->count + taken);
     for (uint32_t i = 0; i < taken; i++) {
         const int added = result < 0 ? -1 : body_add(self, &items[i]);
         mpq_segment_release(items[i].segment);
@@ -121,18 +122,18 @@ int reserved_add(struct reserved_object *self, struct mpq_item *items, uint32_t 
 
 size_t reserved_end(struct reserved_object *self)
 {
-    (void)PyByteArray_Resize(self->data, (Py_ssize_t)self->used); /* smaller: cannot fail */
+    (void)PyByteArray_Resize(self->data, (Py_ssize_t)self->used); /* shrinking cannot fail */
     return self->used;
 }
 
-/* ---- settling ------------------------------------------------------------------------------- */
+/* ---- settling -------------------------------------------------------------------------------- */
 
-enum way { WAY_ACK, WAY_NACK, WAY_NACK_NOW /* without the backoff */ };
+enum outcome { OUTCOME_ACK, OUTCOME_NACK, OUTCOME_NACK_NOW /* without the backoff */ };
 enum { DONE = 1, ACKED = 3 }; /* values of reserved_object.done */
 
 struct settling {
-    enum way way;
-    mpq_status status; /* the first that was not MPQ_OK */
+    enum outcome outcome;
+    mpq_status status; /* the first error, or MPQ_OK */
     struct mpq_error error;
     uint32_t count;
     uint64_t seqs[CHUNK], tokens[CHUNK];
@@ -143,7 +144,7 @@ static void settle_gathered(struct reserved_object *self, struct settling *settl
     struct mpq_consumer *consumer = self->role->consumer;
     struct mpq_error error;
     mpq_status status = MPQ_OK;
-    if (settling->way == WAY_ACK) {
+    if (settling->outcome == OUTCOME_ACK) {
         uint32_t bad;
         status =
             mpq_ack_many(consumer, settling->seqs, settling->tokens, settling->count, &bad, &error);
@@ -151,7 +152,7 @@ static void settle_gathered(struct reserved_object *self, struct settling *settl
         for (uint32_t i = 0; i < settling->count; i++) {
             struct mpq_error one;
             const uint64_t seq = settling->seqs[i], token = settling->tokens[i];
-            const mpq_status now = settling->way == WAY_NACK
+            const mpq_status now = settling->outcome == OUTCOME_NACK
                                        ? mpq_abandon(consumer, seq, token, 0, &one)
                                        : mpq_nack(consumer, seq, token, &one);
             if (now != MPQ_OK && status == MPQ_OK) {
@@ -175,7 +176,7 @@ static void settle_add(struct reserved_object *self, struct settling *settling, 
         settle_gathered(self, settling);
 }
 
-/* Of the whole, what was not settled singly; nobody needs to know which those are any more. */
+/* Adds every item that was not settled by position. The caller then marks the batch as settled. */
 static void settle_all(struct reserved_object *self, struct settling *settling)
 {
     if (!self->settled)
@@ -187,8 +188,9 @@ static void settle_all(struct reserved_object *self, struct settling *settling)
 static int index_of(struct reserved_object *self, PyObject *object, Py_ssize_t *index)
 {
     if (PyBool_Check(object)) {
-        PyErr_SetString(PyExc_TypeError, "positions are wanted, not a mask: numpy.flatnonzero() "
-                                         "makes them of one");
+        PyErr_SetString(
+            PyExc_TypeError,
+            "expected positions, not a boolean mask; convert the mask with numpy.flatnonzero()");
         return -1;
     }
     *index = PyNumber_AsSsize_t(object, PyExc_IndexError);
@@ -198,11 +200,12 @@ static int index_of(struct reserved_object *self, PyObject *object, Py_ssize_t *
         *index += (Py_ssize_t)self->count;
     if (*index >= 0 && (size_t)*index < self->count)
         return 0;
-    PyErr_Format(PyExc_IndexError, "no item %R: there are %zu", object, self->count);
+    PyErr_Format(PyExc_IndexError, "position %R is out of range for a batch of %zu items", object,
+                 self->count);
     return -1;
 }
 
-static int done_make(struct reserved_object *self)
+static int done_allocate(struct reserved_object *self)
 {
     if (self->done || (self->done = PyMem_Calloc(self->count, 1)))
         return 0;
@@ -210,7 +213,7 @@ static int done_make(struct reserved_object *self)
     return -1;
 }
 
-/* The positions that `which` means: one, a slice, or an iterable of them. */
+/* Converts an index, slice or iterable of indexes to an array, which the caller must free. */
 static Py_ssize_t *positions_of(struct reserved_object *self, PyObject *which, Py_ssize_t *count)
 {
     Py_ssize_t start = 0, stop = 1, step = 1;
@@ -242,8 +245,8 @@ static Py_ssize_t *positions_of(struct reserved_object *self, PyObject *which, P
     return found;
 }
 
-/* How many of them are in hand, or with `any` whether one is. */
-static size_t in_hand(const struct reserved_object *self, bool any)
+/* Counts the items in flight. If `any` is true, counting stops at the first one. */
+static size_t count_in_flight(const struct reserved_object *self, bool any)
 {
     size_t held = 0;
     if (self->settled || role_check(self->role, NULL) != MPQ_OK)
@@ -257,7 +260,7 @@ static size_t in_hand(const struct reserved_object *self, bool any)
 /* Raises StaleItem and returns true if the batch has items and none of them is in flight. */
 static bool refuse_settled(const struct reserved_object *self, const char *action)
 {
-    if (self->count == 0 || in_hand(self, true))
+    if (self->count == 0 || count_in_flight(self, true))
         return false;
     struct mpq_error error = {.pid = -1};
     (void)snprintf(
@@ -269,39 +272,41 @@ static bool refuse_settled(const struct reserved_object *self, const char *actio
     return true;
 }
 
-static int settle(struct reserved_object *self, PyObject *which, enum way way, bool durable)
+static int settle(struct reserved_object *self, PyObject *which, enum outcome outcome, bool durable)
 {
-    struct settling settling = {.way = way, .status = MPQ_OK, .count = 0};
+    struct settling settling = {.outcome = outcome, .status = MPQ_OK, .count = 0};
     const bool whole = !which || which == Py_None;
     Py_ssize_t count = 0, *positions = whole ? NULL : positions_of(self, which, &count);
-    if (!whole && (!positions || done_make(self) < 0)) {
-        self->rejected |= way != WAY_ACK;
+    if (!whole && (!positions || done_allocate(self) < 0)) {
+        self->rejected |= outcome != OUTCOME_ACK;
         PyMem_Free(positions);
         return -1;
     }
-    struct mpq_error error; /* asked after what may run Python, and so may have closed it */
+    /* Checked last because parsing positions can run Python code that closes the consumer. */
+    struct mpq_error error;
     mpq_status status = role_check(self->role, &error);
     if (status != MPQ_OK) {
         PyMem_Free(positions);
         error_raise_item(self->role->state, status, &error);
         return -1;
     }
-    if (whole && way == WAY_NACK && self->settled && refuse_settled(self, "nack"))
+    if (whole && outcome == OUTCOME_NACK && self->settled && refuse_settled(self, "nack"))
         return -1;
     if (whole)
         settle_all(self, &settling);
     for (Py_ssize_t i = 0; i < count; i++) {
-        if (way != WAY_ACK || self->done[positions[i]] != ACKED) /* see many_ack */
+        if (outcome != OUTCOME_ACK ||
+            self->done[positions[i]] != ACKED) /* see many_ack in consumer.c */
             settle_add(self, &settling, (size_t)positions[i]);
         self->done[positions[i]] |= DONE;
     }
     if (settling.count)
         settle_gathered(self, &settling);
-    for (Py_ssize_t i = 0; i < count && way == WAY_ACK && settling.status == MPQ_OK; i++)
+    for (Py_ssize_t i = 0; i < count && outcome == OUTCOME_ACK && settling.status == MPQ_OK; i++)
         self->done[positions[i]] = ACKED;
     PyMem_Free(positions);
     self->settled |= whole;
-    if (way == WAY_ACK && role_sync(self->role, durable) < 0)
+    if (outcome == OUTCOME_ACK && role_sync(self->role, durable) < 0)
         return -1;
     if (settling.status == MPQ_OK)
         return 0;
@@ -309,9 +314,9 @@ static int settle(struct reserved_object *self, PyObject *which, enum way way, b
     return -1;
 }
 
-static void nack_remaining(struct reserved_object *self, enum way way)
+static void nack_remaining(struct reserved_object *self, enum outcome outcome)
 {
-    struct settling settling = {.way = way, .status = MPQ_OK, .count = 0};
+    struct settling settling = {.outcome = outcome, .status = MPQ_OK, .count = 0};
     if (role_check(self->role, NULL) == MPQ_OK) {
         settle_all(self, &settling);
         if (settling.count)
@@ -322,21 +327,21 @@ static void nack_remaining(struct reserved_object *self, enum way way)
 
 void reserved_unreserve(struct reserved_object *self)
 {
-    nack_remaining(self, WAY_NACK_NOW);
+    nack_remaining(self, OUTCOME_NACK_NOW);
 }
 
 static void reserved_dealloc(PyObject *object)
 {
     PyTypeObject *type = Py_TYPE(object);
     struct reserved_object *self = (struct reserved_object *)object;
-    const size_t dropped = in_hand(self, false);
+    const size_t dropped = count_in_flight(self, false);
     if (dropped) {
-        nack_remaining(self, WAY_NACK);
+        nack_remaining(self, OUTCOME_NACK);
         PyObject *kind, *value, *traceback;
         PyErr_Fetch(&kind, &value, &traceback);
         if (PyErr_WarnFormat(PyExc_RuntimeWarning, 1,
-                             "%zu reserved items of %s were dropped without ack or nack: they are "
-                             "ready again; use a `with` block or call one of them",
+                             "%zu reserved items of %s were dropped without ack or nack and will "
+                             "be delivered again; use a `with` block, or call ack() or nack()",
                              dropped, mpq_path(self->role->handle->queue)) < 0)
             PyErr_WriteUnraisable((PyObject *)type);
         PyErr_Restore(kind, value, traceback);
@@ -350,7 +355,7 @@ static void reserved_dealloc(PyObject *object)
     Py_DECREF(type);
 }
 
-/* ---- methods -------------------------------------------------------------------------------- */
+/* ---- methods --------------------------------------------------------------------------------- */
 
 static PyObject *reserved_ack(PyObject *object, PyObject *args, PyObject *kwargs)
 {
@@ -358,7 +363,7 @@ static PyObject *reserved_ack(PyObject *object, PyObject *args, PyObject *kwargs
     PyObject *which = NULL;
     int durable = 0;
     if (!PyArg_ParseTupleAndKeywords(args, kwargs, "|O$p:ack", names, &which, &durable) ||
-        settle((struct reserved_object *)object, which, WAY_ACK, durable != 0) < 0)
+        settle((struct reserved_object *)object, which, OUTCOME_ACK, durable != 0) < 0)
         return NULL;
     Py_RETURN_NONE;
 }
@@ -372,7 +377,7 @@ static PyObject *reserved_nack(PyObject *object, PyObject *args, PyObject *kwarg
         self->rejected = 1;
         return NULL;
     }
-    if (settle(self, which, WAY_NACK, false) < 0)
+    if (settle(self, which, OUTCOME_NACK, false) < 0)
         return NULL;
     Py_RETURN_NONE;
 }
@@ -394,10 +399,12 @@ static PyObject *reserved_exit(PyObject *object, PyObject *args)
                 (void)!mpq_record_failure(self->role->consumer, seq_of(self, i), token_of(self, i),
                                           PyBytes_AsString(text), (size_t)PyBytes_Size(text), NULL);
         Py_XDECREF(text);
-        nack_remaining(self, is_exit_request(PyTuple_GetItem(args, 0)) ? WAY_NACK_NOW : WAY_NACK);
+        nack_remaining(self,
+                       is_exit_request(PyTuple_GetItem(args, 0)) ? OUTCOME_NACK_NOW : OUTCOME_NACK);
         Py_RETURN_FALSE;
     }
-    if (!self->settled && settle(self, NULL, self->rejected ? WAY_NACK : WAY_ACK, false) < 0)
+    if (!self->settled &&
+        settle(self, NULL, self->rejected ? OUTCOME_NACK : OUTCOME_ACK, false) < 0)
         return NULL;
     Py_RETURN_FALSE;
 }
@@ -406,8 +413,8 @@ static PyObject *reserved_reduce(PyObject *object, PyObject *ignored)
 {
     (void)object;
     (void)ignored;
-    PyErr_SetString(PyExc_TypeError, "reserved items belong to the process that reserved them: "
-                                     "send their bodies, and ack them here");
+    PyErr_SetString(PyExc_TypeError, "cannot pickle reserved items; send their bodies instead, and "
+                                     "ack them in the process that reserved them");
     return NULL;
 }
 
@@ -420,12 +427,15 @@ static PyObject *reserved_item(PyObject *object, Py_ssize_t index)
 {
     struct reserved_object *self = (struct reserved_object *)object;
     if (index < 0 || (size_t)index >= self->count) {
-        PyErr_Format(PyExc_IndexError, "no item %zd: there are %zu", index, self->count);
+        PyErr_Format(PyExc_IndexError, "position %zd is out of range for a batch of %zu items",
+                     index, self->count);
         return NULL;
     }
     if (self->entries) {
-        if ((size_t)PyByteArray_Size(self->data) < self->used) { /* memoryview.obj leads to it */
-            PyErr_SetString(PyExc_BufferError, "the buffer of this batch was cut short");
+        /* The application can resize the buffer through memoryview.obj. */
+        if ((size_t)PyByteArray_Size(self->data) < self->used) {
+            PyErr_SetString(PyExc_BufferError,
+                            "the buffer of this batch was truncated; do not resize batch.data.obj");
             return NULL;
         }
         const uint64_t from = index ? self->entries[index - 1].end : 0;
@@ -442,12 +452,12 @@ static PyObject *reserved_item(PyObject *object, Py_ssize_t index)
     return body;
 }
 
-/* ---- attributes ----------------------------------------------------------------------------- */
+/* ---- attributes ------------------------------------------------------------------------------ */
 
-/* Numbers of 8 bytes as a read-only memoryview, of a batch: where bodies begin and end, or seqs. */
+/* Returns a buffer's offsets or sequence numbers as a read-only memoryview of 64-bit integers. */
 static PyObject *numbers_new(const struct reserved_object *self, bool offsets)
 {
-    const size_t more = offsets ? 1 : 0; /* begins with 0 */
+    const size_t more = offsets ? 1 : 0; /* offsets have an extra leading 0 */
     PyObject *bytes = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)((self->count + more) * 8));
     if (!bytes)
         return NULL;
@@ -482,19 +492,36 @@ static PyObject *reserved_get_offsets(PyObject *object, void *closure)
 static PyObject *reserved_get_settled(PyObject *object, void *closure)
 {
     (void)closure;
-    return PyBool_FromLong(in_hand((struct reserved_object *)object, true) == 0);
+    return PyBool_FromLong(count_in_flight((struct reserved_object *)object, true) == 0);
 }
 
-/* ---- type ----------------------------------------------------------------------------------- */
+/* ---- type ------------------------------------------------------------------------------------ */
 
 static PyMethodDef reserved_methods[] = {
     {"ack", (PyCFunction)(void (*)(void))reserved_ack, METH_VARARGS | METH_KEYWORDS,
-     "ack($self, /, which=None, *, durable=False)\n--\n\nDone: they will not come again. `which`: "
-     "a position, a slice or positions; None is all that\nwere not settled here yet. StaleItem, "
-     "durable and repeats as for Item.ack(); the others stand."},
+     "ack($self, /, which=None, *, durable=False)\n"
+     "--\n\n"
+     "Mark items as processed and remove them from the queue.\n\n"
+     "Args:\n"
+     "    which: A position in the batch, a slice, or an iterable of positions. None selects\n"
+     "        all items that have not been acked or nacked.\n"
+     "    durable: If true, wait until the acks are on disk. See :meth:`Item.ack`.\n\n"
+     "Raises:\n"
+     "    IndexError: A position is out of range. Nothing is acked.\n"
+     "    StaleItem: A reservation has ended. The other items are still acked."},
     {"nack", (PyCFunction)(void (*)(void))reserved_nack, METH_VARARGS | METH_KEYWORDS,
-     "nack($self, which=None, /)\n--\n\nNot done: ready again in their places, at once. `which` "
-     "and errors as for ack()."},
+     "nack($self, which=None, /)\n"
+     "--\n\n"
+     "Return items to the queue after a failed attempt.\n\n"
+     "Each item is delivered again after the queue's `backoff`. The delay is kept in memory\n"
+     "and can end early if the consumer closes. If the arguments are invalid, an enclosing\n"
+     "`with` block nacks the remaining items instead of acking them.\n\n"
+     "Args:\n"
+     "    which: A position in the batch, a slice, or an iterable of positions. None selects\n"
+     "        all items that have not been acked or nacked.\n\n"
+     "Raises:\n"
+     "    IndexError: A position is out of range.\n"
+     "    StaleItem: A reservation has ended. The other items are still nacked."},
     {"__enter__", reserved_enter, METH_NOARGS, NULL},
     {"__exit__", reserved_exit, METH_VARARGS, NULL},
     {"__reduce__", reserved_reduce, METH_NOARGS, NULL},
@@ -503,22 +530,22 @@ static PyMethodDef reserved_methods[] = {
 
 static PyMemberDef reserved_members[] = {
     {"_data", T_OBJECT_EX, offsetof(struct reserved_object, data), READONLY,
-     "The bodies: of a batch one behind the other, of a run in their frames."},
+     "The concatenated bodies of a buffer, or the segment memory that a run spans."},
     {"_stride", T_ULONGLONG, offsetof(struct reserved_object, stride), READONLY,
-     "From one body of a run to the next, bytes."},
+     "The distance in bytes between the starts of consecutive bodies in a run."},
     {NULL, 0, 0, 0, NULL},
 };
 
 static PyGetSetDef reserved_attributes[] = {
-    {"seqs", reserved_get_seqs, NULL, "Their numbers in the queue, in the same order.", NULL},
-    {"_offsets", reserved_get_offsets, NULL, "Of a batch: where each body begins, and the end.",
-     NULL},
-    {"settled", reserved_get_settled, NULL, "True once none of them is in hand.", NULL},
+    {"seqs", reserved_get_seqs, NULL, "The sequence numbers of the items, in batch order.", NULL},
+    {"_offsets", reserved_get_offsets, NULL,
+     "The start of each body in a buffer, followed by the end of the last one.", NULL},
+    {"settled", reserved_get_settled, NULL, "Whether none of the items is still in flight.", NULL},
     {NULL, NULL, NULL, NULL, NULL},
 };
 
 static PyType_Slot reserved_slots[] = {
-    {Py_tp_doc, "Native base of what reserve_buffer() and reserve_array() return."},
+    {Py_tp_doc, "Native base of mpqueue.ReservedBatch and mpqueue.ReservedArray."},
     {Py_tp_dealloc, reserved_dealloc},
     {Py_tp_methods, reserved_methods},
     {Py_tp_members, reserved_members},

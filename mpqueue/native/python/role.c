@@ -1,9 +1,10 @@
-/* role.c - the role that a Consumer and its items share: its end, and its descriptor. */
+/* role.c - Lifetime of the role: the core consumer that a Consumer shares with its items. */
 #include "python/module.h"
 
 void role_destroy(struct role *role)
 {
-    /* Closing persists acks; a failure is latched in the queue. */
+    /* Closing persists acks. An error cannot be raised here, but the core records it in the
+     * queue. */
     PyThreadState *thread = PyEval_SaveThread();
     (void)mpq_consumer_close(role->consumer, NULL);
     mpq_consumer_free(role->consumer);
@@ -19,8 +20,8 @@ mpq_status role_check(const struct role *role, struct mpq_error *error)
     if (error) {
         *error = (struct mpq_error){.status = MPQ_CLOSED, .pid = -1};
         (void)snprintf(error->message, sizeof error->message,
-                       "%s: this consumer was closed and its items are ready again: take the role "
-                       "anew with consumer()",
+                       "%s: this consumer was closed and its unacked items will be delivered "
+                       "again; call consumer() to open a new one",
                        mpq_path(role->handle->queue));
     }
     return MPQ_CLOSED;
