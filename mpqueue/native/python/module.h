@@ -222,6 +222,11 @@ void handle_release(struct handle *handle);
 void events_report(struct queue_object *queue);
 /* Returns the handle. Raises Closed before __init__ or once a close has started. */
 struct handle *handle_if_open(struct queue_object *queue);
+/* Returns the handle even if it is closed. Raises Closed if __init__ has not run. */
+struct handle *handle_of(struct queue_object *queue);
+/* Raises and returns false if the control file was truncated or overwritten, in which case the
+ * values just read from it are invalid. */
+bool control_is_valid(struct state *state, struct handle *handle);
 
 /* ---- put.c: METH_FASTCALL | METH_KEYWORDS methods of Queue */
 
@@ -311,6 +316,22 @@ PyObject *headers_decode(const uint8_t *ext, size_t ext_length);
 PyObject *module_read_meta(PyObject *module, PyObject *path);
 PyObject *queue_encryption_keys(PyObject *object, PyObject *ignored);
 PyObject *queue_add_encryption_key(PyObject *object, PyObject *args);
+
+/* ---- ack.c */
+
+PyObject *consumer_ack(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
+                       PyObject *kwnames);
+PyObject *consumer_ack_many(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
+                            PyObject *kwnames);
+PyObject *consumer_ack_up_to(PyObject *object, PyObject *number);
+PyObject *consumer_rewind(PyObject *object, PyObject *ignored);
+PyObject *consumer_checkpoint(PyObject *object, PyObject *ignored);
+
+/* ---- stats.c */
+
+PyObject *queue_stats(PyObject *object, PyObject *ignored);
+Py_ssize_t queue_length(PyObject *object);
+PyObject *queue_members(PyObject *object, PyObject *ignored);
 
 /* ---- role.c */
 

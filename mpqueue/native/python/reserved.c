@@ -295,8 +295,7 @@ static int settle(struct reserved_object *self, PyObject *which, enum outcome ou
     if (whole)
         settle_all(self, &settling);
     for (Py_ssize_t i = 0; i < count; i++) {
-        if (outcome != OUTCOME_ACK ||
-            self->done[positions[i]] != ACKED) /* see many_ack in consumer.c */
+        if (outcome != OUTCOME_ACK || self->done[positions[i]] != ACKED) /* see many_ack in ack.c */
             settle_add(self, &settling, (size_t)positions[i]);
         self->done[positions[i]] |= DONE;
     }

@@ -149,5 +149,5 @@ def test_on_loss_must_be_callable(open_queue: OpenQueue, wrong: Any) -> None:
 
 
 def test_names_of_options_are_str(spool: Path) -> None:
-    with mpqueue.Queue(spool) as q, pytest.raises(TypeError, match="names of options are str"):
+    with mpqueue.Queue(spool) as q, pytest.raises(TypeError, match="option names must be str"):
         q._set_options({1: 2})  # type: ignore[dict-item]

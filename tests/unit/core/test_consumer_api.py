@@ -576,7 +576,7 @@ def test_a_linger_ends_with_the_timeout(q: mpqueue.Queue, c: mpqueue.Consumer) -
     item.nack()
     (item,) = c.reserve_many(9, timeout=0.01, linger=3600)
     item.ack()
-    with pytest.raises(TypeError, match="linger is a number of seconds"):
+    with pytest.raises(TypeError, match="linger must be a number of seconds"):
         c.reserve_many(9, linger=None)  # type: ignore[arg-type]
 
 
@@ -639,7 +639,7 @@ def test_closing_the_consumer_inside_its_own_item_is_told(q: mpqueue.Queue) -> N
     """The item was given back, so the block must not end as if it had been acked."""
     q.put_many([b"a", b"b"])
     c = q.consumer()
-    with pytest.raises(mpqueue.Closed, match="ready again"), c.reserve() as item:
+    with pytest.raises(mpqueue.Closed, match="delivered again"), c.reserve() as item:
         c.close()
     assert not item.settled
     c = q.consumer()

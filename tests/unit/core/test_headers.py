@@ -61,11 +61,11 @@ BAD: list[tuple[Any, type[Exception], str]] = [
     ({"\udfff": "x"}, ValueError, r"header '\\udfff'"),
     ({"k": "v" * ROOM}, ValueError, "header 'k' .* 61,440"),
     ({"a": "v" * 40_000, "second": "v" * 40_000}, ValueError, "header 'second' .* 61,440"),
-    ("text", TypeError, "'text' is no mapping"),
-    ([("a", "b")], TypeError, "is no mapping"),
-    (5, TypeError, "5 is no mapping"),
-    (Mapping("ab"), TypeError, "header 'ab' is no pair"),
-    (Mapping(("a", "b", "c")), TypeError, "is no pair"),
+    ("text", TypeError, "mapping of str to str, not 'text'"),
+    ([("a", "b")], TypeError, "must be a mapping"),
+    (5, TypeError, "mapping of str to str, not 5"),
+    (Mapping("ab"), TypeError, "header 'ab' must have a str name"),
+    (Mapping(("a", "b", "c")), TypeError, "must have a str name"),
 ]
 
 

@@ -77,6 +77,6 @@ def test_a_queue_without_a_codec_has_the_codec_bytes(open_queue: OpenQueue) -> N
 def test_a_put_in_parts_says_how_much_went_in(open_queue: OpenQueue, keyed: bool) -> None:
     q = open_queue(capacity=6000, key_window=10_000, durability="none")
     keys = [b"%d" % number for number in range(9000)] if keyed else None
-    with pytest.raises(mpqueue.Full, match="; 4096 of 9000 items went in before") as full:
+    with pytest.raises(mpqueue.Full, match="; 4096 of 9000 items were already put") as full:
         q.put_many([b"x"] * 9000, atomic=False, block=False, keys=keys)
     assert full.value.accepted == len(q) == 4096

@@ -99,7 +99,7 @@ def test_a_nack_and_a_lease_that_ran_out_are_failures_too(open_queue: OpenQueue)
         assert item.settled
     letter = q.dead.peek()
     assert (letter.first_failure, letter.last_failure) == ("no   disk", "its lease ran out")
-    with pytest.raises(TypeError, match="reason is a str"), q.consumer() as c:
+    with pytest.raises(TypeError, match="reason must be a str"), q.consumer() as c:
         q.put(b"more")
         item = c.reserve()
         item.nack(reason=5)
@@ -142,7 +142,7 @@ def test_an_item_is_given_up_by_hand(open_queue: OpenQueue) -> None:
         for late in (a.dead, lambda: a.dead_letter("again")):
             with pytest.raises(mpqueue.StaleItem, match="acked"):
                 late()
-        with pytest.raises(TypeError, match="reason is a str"):
+        with pytest.raises(TypeError, match="reason must be a str"):
             a.dead_letter(b"bytes")
     assert [(letter.body, letter.reason) for letter in q.dead] == [
         (b"b", "no such user \u2603"),

@@ -178,7 +178,7 @@ def test_what_is_refused(open_queue: OpenQueue, tmp_path: Path) -> None:
     with pytest.raises(TypeError, match="bytes or str"):
         q.put(b"", key=7)
     for put in (lambda: q.put(b"", key="k\ud800"), lambda: q.put_many([b""], keys=["k\ud800"])):
-        with pytest.raises(ValueError, match=r"key 'k\\ud800' is no text that UTF-8 has"):
+        with pytest.raises(ValueError, match=r"key 'k\\ud800' cannot be encoded as UTF-8"):
             put()
     for one in ("k", b"k"):
         with pytest.raises(TypeError, match="not one key"):

@@ -105,9 +105,9 @@ def test_a_delay_that_is_none_is_refused(open_queue: OpenQueue, delay: float) ->
         lambda: q.put_array(numpy.zeros(2), delay=delay),
         lambda: batch.append(b"x", delay=delay),
     ):
-        with pytest.raises(ValueError, match=r"delay is .*: it takes seconds from 0 to 1e9"):
+        with pytest.raises(ValueError, match=r"delay must be .* seconds from 0 to 1e9, not ."):
             call()
-    with pytest.raises(TypeError, match=r"delay is '1m': it takes seconds"):
+    with pytest.raises(TypeError, match=r"delay must be .* seconds .*, not '1m'"):
         q.put(b"x", delay="1m")  # type: ignore[arg-type]
     with q.consumer() as c:
         item = c.reserve()

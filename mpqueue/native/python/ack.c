@@ -1,0 +1,141 @@
+/* ack.c - The Consumer methods ack, ack_many, ack_up_to, rewind and checkpoint. */
+#include "python/module.h"
+
+PyObject *consumer_ack(PyObject *object, PyObject *const *args, Py_ssize_t nargs, PyObject *kwnames)
+{
+    struct consumer_object *self = (struct consumer_object *)object;
+    PyObject *one;
+    bool durable = false;
+    if (LIKELY(nargs == 1 && !kwnames)) {
+        one = args[0];
+    } else {
+        PyObject *given[ARGUMENTS_MAX];
+        if (arguments_parse(self->state, SIGNATURE_ACK, args, nargs, kwnames, given) < 0 ||
+            flag_parse(given[1], &durable) < 0)
+            return NULL;
+        one = given[0];
+    }
+    struct item_object *item = item_check_owner(self, one);
+    if (!item || item_ack(item, durable) < 0)
+        return NULL;
+    Py_RETURN_NONE;
+}
+
+/* Acks an exact list or tuple. No Python code runs during the loop, so the list cannot change. */
+static int many_ack(struct consumer_object *self, PyObject *items, bool durable)
+{
+    if (!role_of(self)) /* iterating over the argument may have closed the consumer */
+        return -1;
+    const Py_ssize_t count = Py_SIZE(items);
+    PyObject *(*const at)(PyObject *, Py_ssize_t) =
+        PyList_CheckExact(items) ? PyList_GetItem : PyTuple_GetItem;
+    uint64_t *numbers = PyMem_Malloc((size_t)count * (2 * sizeof *numbers + sizeof(void *)));
+    if (!numbers) {
+        PyErr_NoMemory();
+        return -1;
+    }
+    uint64_t *tokens = numbers + count;
+    struct item_object **owners = (void *)(tokens + count);
+    /* Skip acked items, which the core reports as stale once they leave the ack window. */
+    uint32_t unacked = 0;
+    for (Py_ssize_t i = 0; i < count; i++) {
+        PyObject *object = at(items, i);
+        struct item_object *item = (struct item_object *)object;
+        if (UNLIKELY(Py_TYPE(object) != self->items || item->role != self->role) &&
+            !item_check_owner(self, object)) {
+            PyMem_Free(numbers);
+            return -1;
+        }
+        numbers[unacked] = item->seq;
+        tokens[unacked] = item->token;
+        owners[unacked] = item;
+        unacked += !item->acked;
+    }
+    struct mpq_error error;
+    uint32_t bad = 0;
+    mpq_status status = mpq_ack_many(self->role->consumer, numbers, tokens, unacked, &bad, &error);
+    if (status == MPQ_OK || status == MPQ_STALE)
+        for (uint32_t i = 0; i < unacked; i++) {
+            owners[i]->settled = 1;
+            owners[i]->acked = status == MPQ_OK;
+        }
+    PyMem_Free(numbers);
+    if ((status == MPQ_OK || status == MPQ_STALE) && role_sync(self->role, durable) < 0)
+        return -1;
+    if (status == MPQ_OK)
+        return 0;
+    error_raise(self->state, status, &error);
+    return -1;
+}
+
+PyObject *consumer_ack_many(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
+                            PyObject *kwnames)
+{
+    struct consumer_object *self = (struct consumer_object *)object;
+    PyObject *given[ARGUMENTS_MAX];
+    bool durable = false;
+    if (!role_of(self) ||
+        arguments_parse(self->state, SIGNATURE_ACK_MANY, args, nargs, kwnames, given) < 0 ||
+        flag_parse(given[1], &durable) < 0)
+        return NULL;
+    PyObject *items =
+        PyList_CheckExact(given[0]) ? Py_NewRef(given[0]) : PySequence_Tuple(given[0]);
+    if (!items)
+        return NULL;
+    int failed = Py_SIZE(items) ? many_ack(self, items, durable) : 0;
+    Py_DECREF(items);
+    if (failed < 0)
+        return NULL;
+    Py_RETURN_NONE;
+}
+
+PyObject *consumer_ack_up_to(PyObject *object, PyObject *number)
+{
+    struct consumer_object *self = (struct consumer_object *)object;
+    uint64_t seq, acked = 0;
+    if (number_parse(number, "seq", &seq) < 0)
+        return NULL;
+    struct role *role = role_of(self);
+    if (!role)
+        return NULL;
+    struct mpq_error error;
+    mpq_status status = mpq_ack_up_to(role->consumer, seq, &acked, &error);
+    if (status != MPQ_OK)
+        return error_raise(self->state, status, &error);
+    if (role_sync(role, false) < 0)
+        return NULL;
+    return PyLong_FromUnsignedLongLong(acked);
+}
+
+PyObject *consumer_rewind(PyObject *object, PyObject *ignored)
+{
+    (void)ignored;
+    struct consumer_object *self = (struct consumer_object *)object;
+    struct role *role = role_of(self);
+    if (!role)
+        return NULL;
+    uint64_t items = 0, bytes = 0;
+    struct mpq_error error;
+    mpq_status status = mpq_rewind(role->consumer, &items, &bytes, &error);
+    if (status != MPQ_OK)
+        return error_raise(self->state, status, &error);
+    return Py_BuildValue("(KK)", (unsigned long long)items, (unsigned long long)bytes);
+}
+
+PyObject *consumer_checkpoint(PyObject *object, PyObject *ignored)
+{
+    (void)ignored;
+    struct consumer_object *self = (struct consumer_object *)object;
+    struct role *role = role_of(self);
+    if (!role)
+        return NULL;
+    struct mpq_error error;
+    struct waiter waiter;
+    waiter_begin(&waiter, role->handle, role, FOREVER);
+    mpq_status status = mpq_checkpoint(role->consumer, &waiter.call, &error);
+    status = waiter_end(&waiter, status);
+    events_report((struct queue_object *)self->queue);
+    if (status != MPQ_OK)
+        return error_raise(self->state, status, &error);
+    Py_RETURN_NONE;
+}
