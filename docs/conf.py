@@ -1,8 +1,6 @@
 """The site: `pip install '.[docs]'`, then `sphinx-build -W docs build/site`."""
 
-import html
 import re
-import textwrap
 from importlib.metadata import version as installed
 from typing import Any
 
@@ -31,25 +29,12 @@ def _list_subcommands(app: object, page: str, source: list[str]) -> None:
     """Puts all subcommands and their options where a page asks for them."""
     if "<!-- subcommands" not in source[0]:
         return
-    from mpqueue.cli import build_parser, tree
+    from mpqueue.cli import build_parser
 
-    lines = []
-    for subcommand in tree.subcommands(build_parser()):
-        lines += [
-            f"## {' '.join(subcommand.words)}",
-            f"{subcommand.summary[:1].upper()}{subcommand.summary[1:]}.",
-        ]
-        usage = textwrap.fill(
-            subcommand.usage, 80, subsequent_indent="    ", break_on_hyphens=False
-        )
-        lines.append(f"```text\n{usage}\n```")
-        rows = ["| | |", "|---|---|"]
-        for option in (*subcommand.places, *subcommand.options):
-            value = "|".join(option.choices) or option.metavar
-            names = " ".join((", ".join(option.flags), value)).strip().replace("|", "\\|")
-            text = html.escape(option.summary).replace("|", "\\|")
-            rows.append(f"| `{names}` | {text} |")
-        lines.append("\n".join(rows))
+    lines = [
+        f"## {name}\n\n```text\n{parser.format_help()}```"
+        for name, parser in build_parser().subcommands.items()
+    ]
     source[0] = re.sub("<!-- subcommands.*-->", lambda _: "\n\n".join(lines), source[0])
 
 

@@ -1,29 +1,28 @@
-"""The program: `mpqueue SUBCOMMAND`, also `python -m mpqueue SUBCOMMAND`.
+"""Entry point for `mpqueue` and `python -m mpqueue`.
 
-Importing it takes SIGINT and SIGTERM over for the whole process, before anything slow is imported:
-until a subcommand runs, and after it has ended, they end the program at once and in silence. So nothing
-but the program imports it.
+Importing this module installs process-wide SIGINT and SIGTERM handlers, so library code must not
+import it. The handlers exit without a traceback if a signal arrives during startup or shutdown.
 """
 
 from __future__ import annotations
 
-import _signal  # what `signal` is made of; that one imports more before it can be used
+import _signal  # The `signal` wrapper imports `enum`, which would delay installing the handlers.
 import io
 import os
 import sys
 
 
-def _leave(number: int, frame: object) -> None:
+def _exit_now(number: int, frame: object) -> None:
     os._exit(128 + number)
 
 
 for _number in (_signal.SIGINT, _signal.SIGTERM):
-    if _signal.getsignal(_number) != _signal.SIG_IGN:  # a background job's: so it stays
-        _signal.signal(_number, _leave)
+    if _signal.getsignal(_number) != _signal.SIG_IGN:  # Shells ignore SIGINT for background jobs.
+        _signal.signal(_number, _exit_now)
 
 
 def main() -> int:
-    """Runs the command line and returns its exit code."""
+    """Run the command line and return its exit code."""
     _open_missing()
     if isinstance(getattr(sys.stdout, "buffer", None), io.RawIOBase):
         # With PYTHONUNBUFFERED, a short write would silently truncate an item.
@@ -32,16 +31,16 @@ def main() -> int:
     raw = io.FileIO(2, "w", closefd=False)
     sys.stderr = io.TextIOWrapper(raw, sys.stderr.encoding, "backslashreplace", line_buffering=True)
     if hasattr(sys.stdout, "reconfigure"):
-        sys.stdout.reconfigure(errors="backslashreplace")  # paths and bodies may hold anything
+        sys.stdout.reconfigure(errors="backslashreplace")  # Paths and bodies can contain any byte.
     from mpqueue import cli
 
     return cli.main()
 
 
 def _open_missing() -> None:
-    """Takes the places of standard streams that are closed, so that no other file gets them.
+    """Open /dev/null on closed standard descriptors, so that no queue file receives their numbers.
 
-    Reading or writing such a stream fails with EBADF, as it should; talk on stderr goes nowhere.
+    Using the replacement stdin or stdout still fails with EBADF. Output to stderr is discarded.
     """
     for number, flags in ((0, os.O_WRONLY), (1, os.O_RDONLY), (2, os.O_WRONLY)):
         try:

@@ -377,15 +377,15 @@ def test_get_waits_for_the_role(run: Run, path: str) -> None:
 @pytest.mark.parametrize(
     ("line", "why"),
     [
-        (b"{", b"is no JSON object"),
-        (b"[1]", b"is no JSON object"),
-        (b"{}", b"needs one of body and body_base64"),
-        (b'{"body": "a", "body_base64": "YQ=="}', b"needs one of body and body_base64"),
-        (b'{"body": 1}', b"has a body that is no string"),
-        (b'{"body_base64": null}', b"has a body_base64 that is no string"),
-        (b'{"body_base64": "%%"}', b"has a body_base64 that is no base64"),
-        (b'{"body": "\\ud800"}', b"has a body that is no valid text"),
-        (b'{"body": "a", "headers": 5}', b"headers are no object"),
+        (b"{", b"is not a JSON object"),
+        (b"[1]", b"is not a JSON object"),
+        (b"{}", b"needs exactly one of body and body_base64"),
+        (b'{"body": "a", "body_base64": "YQ=="}', b"needs exactly one of body and body_base64"),
+        (b'{"body": 1}', b"has a body that is not a string"),
+        (b'{"body_base64": null}', b"has a body_base64 that is not a string"),
+        (b'{"body_base64": "%%"}', b"has a body_base64 that is not valid base64"),
+        (b'{"body": "\\ud800"}', b"has a body that is not valid Unicode"),
+        (b'{"body": "a", "headers": 5}', b"headers must be an object"),
     ],
 )
 def test_a_line_that_cannot_be_put_is_named(run: Run, path: str, line: bytes, why: bytes) -> None:
@@ -437,7 +437,7 @@ def test_headers_are_shown_and_a_line_of_its_own_goes_ahead(run: Run, path: str)
     [
         (["a=1", "a=2"], b"'a' is given twice"),
         (["a=" + "x" * 40_000, "b=" + "x" * 40_000], b"more than 61,440 bytes"),
-        (["=1"], b"is not KEY=VALUE"),
+        (["=1"], b"is not NAME=VALUE"),
     ],
 )
 def test_headers_that_cannot_be_are_refused_before_anything_is_made(

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from mpqueue.cli import SUBCOMMANDS, build_parser, tree
+from mpqueue.cli import SUBCOMMANDS, build_parser
 from mpqueue.cli.support import exit_codes
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
-SUBCOMMANDS_OF = {subcommand.words: subcommand for subcommand in tree.subcommands(build_parser())}
+PARSERS = build_parser().subcommands
 
 
 def printed(*words: str) -> str:
@@ -70,20 +70,16 @@ def test_bash_completes(tmp_path: Path) -> None:
     script = tmp_path / "mpqueue.bash"
     script.write_text(printed("--completion", "bash"))
     ask = """
-    source "$1"; options=default
-    compopt() { [[ $1 != +o ]] || options=none; }
+    source "$1"
     read -ra COMP_WORDS <<<"$2"
     [[ $2 != *" " ]] || COMP_WORDS+=("")
     COMP_CWORD=$((${#COMP_WORDS[@]} - 1))
-    _mpqueue
-    if ((${#COMPREPLY[@]} == 0)) && [[ $options = default ]]; then
-        COMPREPLY=($(compgen -f -- "${COMP_WORDS[COMP_CWORD]}"))
-    fi
+    _shtab_mpqueue
     printf '%s\\n' "${COMPREPLY[@]}"
     """
     for line, expected in ASKED.items():
         done = subprocess.run(
-            [need("bash"), "-euc", ask, "ask", script, line],
+            [need("bash"), "-c", ask, "ask", script, line],
             cwd=tmp_path,
             capture_output=True,
             text=True,
@@ -145,19 +141,19 @@ def test_an_unknown_shell_is_refused() -> None:
         text=True,
     )
     assert done.returncode == 2
-    assert "bash, zsh, fish" in done.stderr
+    assert "bash, zsh, fish" in done.stderr.replace("'", "")
 
 
 def test_the_manual_has_every_subcommand_and_option_and_no_mistake(tmp_path: Path) -> None:
     page = tmp_path / "mpqueue.1"
     page.write_text(printed("--manual"))
     source = page.read_text().replace("\\-", "-")
-    assert {words[0] for words in SUBCOMMANDS_OF} == set(SUBCOMMANDS)
-    for words, subcommand in SUBCOMMANDS_OF.items():
-        section = source.partition(f".SS {' '.join(words)}\n")[2].partition("\n.S")[0]
-        assert section, words
-        for option in subcommand.options:
-            assert all(f"\\fB{flag}\\fR" in section for flag in option.flags), (words, option)
+    assert set(PARSERS) == set(SUBCOMMANDS)
+    for name, parser in PARSERS.items():
+        section = source.partition(f".SS \\fBmpqueue {name}\\fR\n")[2].partition("\n.S")[0]
+        assert section, name
+        for flag in parser._option_string_actions.keys() - {"-h", "--help"}:
+            assert f"\\fB{flag}\\fR" in section, (name, flag)
     done = subprocess.run(
         [need("groff"), "-man", "-ww", "-Tutf8", page], capture_output=True, text=True
     )

@@ -79,7 +79,7 @@ def test_a_signal_at_any_import_is_silent(path: str, subcommand: str) -> None:
             done = run(number, at)
             assert (done.returncode, done.stderr) in (
                 (128 + number, b""),
-                (128 + number, b"mpqueue: 0 items were put before this\n"),
+                (128 + number, b"mpqueue: 0 items were put before stopping\n"),
             )
 
 

@@ -233,10 +233,10 @@ def test_a_line_that_is_too_long_is_told_the_way_out(open_queue: OpenQueue, tmp_
 @pytest.mark.parametrize(
     ("policy", "code", "said"),
     [
-        (["fail"], exit_codes.FULL, b"1 item was put before this"),
+        (["fail"], exit_codes.FULL, b"1 item was put before stopping"),
         (["drop"], exit_codes.OK, b"2 items were dropped"),
-        (["block", "--timeout", "1ms"], exit_codes.FULL, b"1 item was put before this"),
-        (["fail", "--timeout", "1ms"], exit_codes.FULL, b"1 item was put before this"),
+        (["block", "--timeout", "1ms"], exit_codes.FULL, b"1 item was put before stopping"),
+        (["fail", "--timeout", "1ms"], exit_codes.FULL, b"1 item was put before stopping"),
         (["drop", "--timeout", "1ms"], exit_codes.OK, b"2 items were dropped"),
     ],
     ids=["fail", "drop", "block for a time", "fail in time", "drop in time"],

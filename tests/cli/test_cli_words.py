@@ -161,13 +161,13 @@ def test_broken_json_lines_are_refused_by_number(line: bytes) -> None:
 @pytest.mark.parametrize(
     ("headers", "problem"),
     [
-        ('{"k": 1}', "'k' is no string"),
-        ('{"k": null}', "'k' is no string"),
-        ('{"k": {"a": "b"}}', "'k' is no string"),
-        ('["k", "v"]', "no object of strings"),
-        ("5", "no object of strings"),
-        ('""', "no object of strings"),
-        ('{"k": "\\ud800"}', "no valid text"),
+        ('{"k": 1}', "'k' is not a string"),
+        ('{"k": null}', "'k' is not a string"),
+        ('{"k": {"a": "b"}}', "'k' is not a string"),
+        ('["k", "v"]', "an object with string values"),
+        ("5", "an object with string values"),
+        ('""', "an object with string values"),
+        ('{"k": "\\ud800"}', "not valid Unicode"),
         (f'{{"k": "{"v" * 61440}"}}', "more than 61,440 bytes"),
     ],
 )
@@ -222,8 +222,8 @@ def test_help_imports_no_subcommand_and_nothing_heavy() -> None:
         "except SystemExit: pass\n"
         "heavy = {'numpy', 'asyncio', 'multiprocessing', 'xxhash', 'mpqueue.reader'}\n"
         "loaded = heavy & set(sys.modules)\n"
-        "subcommands = {m.split('.')[2] for m in sys.modules if m.startswith('mpqueue.cli.')}\n"
-        "sys.exit(f'{loaded} {subcommands}' if loaded or subcommands != {'common', 'watchdog'} else 0)\n"
+        "loaded |= {m for m in sys.modules if m.startswith('mpqueue.cli.commands')}\n"
+        "sys.exit(str(loaded) if loaded else 0)\n"
     )
     done = subprocess.run([sys.executable, "-P", "-c", code], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr

@@ -1,45 +1,47 @@
-"""`mpqueue backup`: a consistent copy of a queue, which may be in use."""
+"""`mpqueue backup`: create a consistent copy of a queue, even while it is in use."""
 
 from __future__ import annotations
 
 import argparse
 
+import mpqueue
 from mpqueue._util.plural import count
 from mpqueue.cli.support import arguments, exit_codes, output
+from mpqueue.reader import inspect
+
+EXAMPLES = """
+mpqueue backup jobs /backups/jobs-monday
+"""
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Adds arguments."""
+    """Add the subcommand's arguments to `parser`."""
     arguments.add_path(parser)
     parser.add_argument(
-        "destination", metavar="DEST", help="the directory to make, which is a queue then"
+        "destination", metavar="DEST", help="directory to create; it can be opened as a queue"
     )
-    parser.add_argument("--json", action="store_true", help="the report as JSON")
+    parser.add_argument("--json", action="store_true", help="print the summary as JSON")
 
 
 def run(args: argparse.Namespace) -> int:
     """Create the copy atomically. Exit with 5 if some of its items are unreadable."""
-    import mpqueue
-
     try:
-        made = mpqueue.backup(args.path, args.destination)
+        backup = mpqueue.backup(args.path, args.destination)
     except FileExistsError as error:
         raise exit_codes.UsageError(f"{error.filename}: {error.strerror}") from None
     if args.json:
-        output.print_json(vars(made))
-        return _check(made.path)
-    holds = count(made.items, "item")
-    if made.dead_letters:
-        holds += f" and {count(made.dead_letters, 'dead letter')}"
-    size = output.human_bytes(made.disk_bytes)
-    print(f"{output.printable(made.path)}: {holds}, {size}")
-    return _check(made.path)
+        output.print_json(vars(backup))
+        return _check(backup.path)
+    contents = count(backup.items, "item")
+    if backup.dead_letters:
+        contents += f" and {count(backup.dead_letters, 'dead letter')}"
+    size = output.human_bytes(backup.disk_bytes)
+    print(f"{output.printable(backup.path)}: {contents}, {size}")
+    return _check(backup.path)
 
 
 def _check(path: str) -> int:
     """Read the copy back, because it inherits any corruption from the source."""
-    from mpqueue.reader import inspect
-
     with inspect(path) as view:
         for _ in view.items():
             pass

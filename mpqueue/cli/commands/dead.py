@@ -1,4 +1,4 @@
-"""`mpqueue dead`: dead letters: list and show them, put them back, drop them."""
+"""`mpqueue dead`: list, show, retry or drop dead letters."""
 
 from __future__ import annotations
 
@@ -9,60 +9,74 @@ import os
 import time
 from collections.abc import Callable
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+import mpqueue
+from mpqueue._core.dead_letters import DeadLetter, letters_of
 from mpqueue._util.plural import count
 from mpqueue.cli.support import arguments, exit_codes, key_file, output
 from mpqueue.exceptions import CodecError, Full
+from mpqueue.reader import inspect
 
-if TYPE_CHECKING:
-    import mpqueue
-    from mpqueue._core.dead_letters import DeadLetter
+EXAMPLES = """
+mpqueue dead list jobs
+mpqueue dead show jobs 3
+mpqueue dead retry jobs --all
+mpqueue dead drop jobs --older 30d
+"""
 
 _ACTIONS = ("list", "show", "retry", "drop")
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Adds arguments."""
+    """Add the subcommand's arguments to `parser`."""
     parser.add_argument(
         "action",
         metavar="ACTION",
         choices=_ACTIONS,
-        help="list (a line for each), show (everything about some), retry (put some "
-        "back into the queue, as the items that they were) or drop (remove some for good)",
+        help="list (print one line each), show (print all fields), retry (move back into the "
+        "queue) or drop (delete permanently)",
     )
     arguments.add_path(parser)
-    parser.add_argument("seqs", metavar="SEQ", nargs="*", type=arguments.seq, help="of these only")
-    parser.add_argument("--reason", metavar="TEXT", help="those with this reason only")
+    parser.add_argument(
+        "seqs",
+        metavar="SEQ",
+        nargs="*",
+        type=arguments.seq,
+        help="select by sequence number, the first column of `dead list`",
+    )
+    parser.add_argument(
+        "--reason", metavar="TEXT", help="select dead letters with exactly this reason"
+    )
     parser.add_argument(
         "-n",
         dest="count",
         metavar="N",
         type=arguments.positive_int,
-        help="at most N, the first ones",
+        help="select only the oldest N matches (default: no limit)",
     )
-    parser.add_argument("--all", action="store_true", help="retry, drop: all of them")
+    parser.add_argument("--all", action="store_true", help="retry or drop every dead letter")
     parser.add_argument(
-        "--older", metavar="T", type=arguments.duration, help="drop: those older than this"
+        "--older", metavar="TIME", type=arguments.duration, help="drop dead letters older than this"
     )
     keep = arguments.int_range(0, arguments.COUNT_MAX)
-    parser.add_argument("--keep", metavar="N", type=keep, help="drop: all but the newest N")
-    parser.add_argument("--json", action="store_true", help="one JSON object a line; or the count")
+    parser.add_argument("--keep", metavar="N", type=keep, help="drop all but the newest N")
+    parser.add_argument("--json", action="store_true", help="print the results as JSON")
     key_file.add_key_file(parser)
 
 
 def run(args: argparse.Namespace) -> int:
-    """Exit code 1 when no letter was concerned, 8 when one that is shown cannot be decrypted."""
-    stands_in = os.environ.get("MPQUEUE_PATH")
-    if stands_in and args.path != stands_in and args.path.isdecimal():
-        args.path, args.seqs = stands_in, [int(args.path), *args.seqs]
+    """Run the action. Exit with 1 if nothing matched, or 8 if a body cannot be decrypted."""
+    default_path = os.environ.get("MPQUEUE_PATH")
+    if default_path and args.path != default_path and args.path.isdecimal():
+        args.path, args.seqs = default_path, [int(args.path), *args.seqs]
     if args.action != "drop" and (args.older is not None or args.keep is not None):
-        raise exit_codes.UsageError(f"dead {args.action}: --older and --keep are of drop")
+        raise exit_codes.UsageError(f"dead {args.action}: --older and --keep apply only to drop")
     return {"list": _list, "show": _show, "retry": _retry, "drop": _drop}[args.action](args)
 
 
-class _Choice:
-    """Those that are asked for; which of the seqs nobody has is said at the end."""
+class _Selection:
+    """A predicate for the selected dead letters that also tracks unmatched sequence numbers."""
 
     def __init__(self, args: argparse.Namespace) -> None:
         self._seqs = set(args.seqs)
@@ -75,8 +89,8 @@ class _Choice:
             self._reason is None or letter.reason == self._reason
         )
 
-    def or_all(self) -> _Choice | None:
-        """None, which is faster, where all are."""
+    def or_all(self) -> _Selection | None:
+        """Return this predicate, or None if it matches everything, which is faster."""
         return self if self._seqs or self._reason is not None else None
 
     def exit_code(self, code: int) -> int:
@@ -87,20 +101,17 @@ class _Choice:
 
 
 def _each(args: argparse.Namespace, show: Callable[[DeadLetter], None]) -> int:
-    """Shows those that are asked for, read from the files: nothing is joined."""
-    from mpqueue._core.dead_letters import letters_of
-    from mpqueue.reader import inspect
-
-    choice = _Choice(args)
+    """Call `show` for each selected dead letter, using read-only access to the files."""
+    selection = _Selection(args)
     code = exit_codes.EMPTY
     with inspect(args.path) as view:
         decryptor = key_file.reader(view, args.key_file)
         dead = view.path / "dead"
         if not (dead / "meta").exists():
-            return choice.exit_code(code)
+            return selection.exit_code(code)
     cipher = None if decryptor is None else decryptor.fields
     with inspect(dead) as view:
-        for letter in islice(filter(choice, letters_of(view, cipher)), args.count):
+        for letter in islice(filter(selection, letters_of(view, cipher)), args.count):
             try:
                 body = key_file.decrypted_body(letter, decryptor)
             except CodecError as error:
@@ -109,7 +120,7 @@ def _each(args: argparse.Namespace, show: Callable[[DeadLetter], None]) -> int:
                 continue
             show(type(letter)(**{**vars(letter), "body": body}))
             code = exit_codes.OK if code == exit_codes.EMPTY else code
-    return choice.exit_code(code)
+    return selection.exit_code(code)
 
 
 def _list(args: argparse.Namespace) -> int:
@@ -135,7 +146,7 @@ def _print_line(letter: DeadLetter) -> None:
 
 
 def _print_all(letter: DeadLetter) -> None:
-    """With an empty line behind it."""
+    """Print every field, followed by a blank line."""
     rows: dict[str, Any] = {}
     for name, value in _as_json(letter).items():
         rows[name] = "-" if value is None else value
@@ -153,39 +164,41 @@ def _open(args: argparse.Namespace) -> mpqueue.Queue[bytes]:
 
 
 def _retry(args: argparse.Namespace) -> int:
-    _check_chosen(args, bool(args.seqs or args.reason is not None or args.all or args.count))
-    choice = _Choice(args)
+    _require_selection(args, bool(args.seqs or args.reason is not None or args.all or args.count))
+    selection = _Selection(args)
     with _open(args) as queue:
         before = len(queue.dead)
         try:
-            number = queue.dead.redrive(choice.or_all(), limit=args.count)
+            number = queue.dead.redrive(selection.or_all(), limit=args.count)
         except Full:
             output.report(f"the queue is full; {len(queue.dead)} of {before} dead letters remain")
             raise
-    return choice.exit_code(_report(args, "put back", number))
+    return selection.exit_code(_report(args, "put back", number))
 
 
 def _drop(args: argparse.Namespace) -> int:
     by_age = args.older is not None or args.keep is not None
     by_choice = bool(args.seqs or args.reason is not None or args.all or args.count)
-    _check_chosen(args, by_age or by_choice)
+    _require_selection(args, by_age or by_choice)
     if by_age and by_choice:
         raise exit_codes.UsageError(
             "dead drop: --older and --keep cannot be combined with SEQ, --reason, -n or --all; "
             "use one kind of selection"
         )
-    choice = _Choice(args)
+    selection = _Selection(args)
     with _open(args) as queue:
         if by_age:
             number = queue.dead.sweep(older=args.older, keep=args.keep)
         else:
-            number = queue.dead.drop(choice.or_all(), limit=args.count)
-    return choice.exit_code(_report(args, "dropped", number))
+            number = queue.dead.drop(selection.or_all(), limit=args.count)
+    return selection.exit_code(_report(args, "dropped", number))
 
 
-def _check_chosen(args: argparse.Namespace, chosen: bool) -> None:
+def _require_selection(args: argparse.Namespace, chosen: bool) -> None:
     if not chosen:
-        raise exit_codes.UsageError(f"dead {args.action}: say which: SEQ..., --reason, -n or --all")
+        raise exit_codes.UsageError(
+            f"dead {args.action}: select dead letters with SEQ, --reason, -n or --all"
+        )
 
 
 def _report(args: argparse.Namespace, what: str, number: int) -> int:
@@ -197,7 +210,7 @@ def _report(args: argparse.Namespace, what: str, number: int) -> int:
 
 
 def _as_json(letter: DeadLetter) -> dict[str, Any]:
-    """All fields; a body that is not UTF-8 becomes body_base64."""
+    """Convert a dead letter to a JSON object, using body_base64 if the body is not UTF-8."""
     value = dict(vars(letter))
     body = letter.body
     del value["body"]

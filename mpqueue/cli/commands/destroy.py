@@ -1,41 +1,49 @@
-"""`mpqueue destroy`: remove a queue from disk; refused while anyone is attached."""
+"""`mpqueue destroy`: delete a queue that no process has open."""
 
 from __future__ import annotations
 
 import argparse
 import os
 
+import mpqueue
+from mpqueue._core.dead_letters import DIRECTORY
 from mpqueue._util.plural import count
 from mpqueue.cli.support import arguments, exit_codes
+from mpqueue.reader import inspect
+
+EXAMPLES = """
+# Delete the queue only if it is empty.
+mpqueue destroy jobs
+
+# Delete the queue and everything in it.
+mpqueue destroy jobs --yes
+"""
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Adds arguments."""
+    """Add the subcommand's arguments to `parser`."""
     arguments.add_path(parser)
-    parser.add_argument("--yes", action="store_true", help="also with items or dead letters in it")
+    parser.add_argument(
+        "--yes", action="store_true", help="delete the queue even if it has items or dead letters"
+    )
 
 
 def run(args: argparse.Namespace) -> int:
-    """Without --yes only an empty queue without dead letters is removed; nothing is ever asked."""
-    import mpqueue
-    from mpqueue._core.dead_letters import DIRECTORY
-
+    """Delete the queue without prompting. A queue that is not empty requires --yes."""
     if not args.yes:
-        holds = []
-        if owed := _depth(args.path):
-            holds.append(count(owed, "item"))
+        contents = []
+        if depth := _depth(args.path):
+            contents.append(count(depth, "item"))
         dead = os.path.join(args.path, DIRECTORY)
         if os.path.lexists(os.path.join(dead, "meta")) and (letters := _depth(dead)):
-            holds.append(count(letters, "dead letter"))
-        if holds:
-            held = " and ".join(holds)
-            raise exit_codes.UsageError(f"{args.path} holds {held}; destroy --yes removes all")
+            contents.append(count(letters, "dead letter"))
+        if contents:
+            held = " and ".join(contents)
+            raise exit_codes.UsageError(f"{args.path} holds {held}; pass --yes to delete it anyway")
     mpqueue.destroy(args.path)
     return exit_codes.OK
 
 
 def _depth(path: str) -> int:
-    from mpqueue.reader import inspect
-
     with inspect(path) as view:
         return view.counts().depth

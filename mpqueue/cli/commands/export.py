@@ -1,4 +1,4 @@
-"""`mpqueue export`: every item that is not acked, read from the files; the queue stays as it is."""
+"""`mpqueue export`: write all unacked items to stdout without modifying the queue."""
 
 from __future__ import annotations
 
@@ -9,23 +9,34 @@ from pathlib import Path
 from mpqueue._util.plural import count
 from mpqueue.cli.formats import export_format, framing
 from mpqueue.cli.support import arguments, exit_codes, key_file, output
+from mpqueue.exceptions import CodecError, MpqueueError
+from mpqueue.reader import inspect
+
+EXAMPLES = """
+mpqueue export jobs > jobs.jsonl
+mpqueue export jobs/dead > dead-letters.jsonl
+mpqueue export jobs --frame full | ssh host mpqueue import jobs --frame full
+"""
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Adds arguments."""
+    """Add the subcommand's arguments to `parser`."""
     arguments.add_path(parser)
     parser.add_argument(
-        "--from", dest="start", metavar="SEQ", type=arguments.seq, help="first seq to write"
+        "--from",
+        dest="start",
+        metavar="SEQ",
+        type=arguments.seq,
+        help="start at this sequence number (default: the oldest item)",
     )
-    parser.add_argument("--settled", action="store_true", help="also acked items still on disk")
+    parser.add_argument(
+        "--settled", action="store_true", help="include acked items that are still on disk"
+    )
     framing.add_format(parser, "jsonl", ("jsonl", "frame"), ("u32", "full"))
     key_file.add_key_file(parser)
 
 
 def _has_dead_letters(path: Path) -> bool:
-    from mpqueue.exceptions import MpqueueError
-    from mpqueue.reader import inspect
-
     try:
         with inspect(path / "dead") as view:
             return any(view.items())
@@ -34,11 +45,7 @@ def _has_dead_letters(path: Path) -> bool:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Exit code 5 when items that are owed could not be read, 8 when some could not be decrypted;
-    all others were written."""
-    from mpqueue.exceptions import CodecError
-    from mpqueue.reader import inspect
-
+    """Write every readable item. Exit with 5 if any is corrupt, or 8 if any cannot be decrypted."""
     out = sys.stdout.buffer
     code = exit_codes.OK
     with inspect(args.path) as view:
@@ -61,8 +68,8 @@ def run(args: argparse.Namespace) -> int:
             )
         if view.unreadable:
             output.report(
-                f"{args.path}: {count(view.unreadable, 'item', 'are')} damaged and left out; "
-                "`mpqueue verify` says which"
+                f"{args.path}: {count(view.unreadable, 'item', 'are')} corrupt and left out; "
+                "run `mpqueue verify --deep` for details"
             )
             return exit_codes.CORRUPT
     return code

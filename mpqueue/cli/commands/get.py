@@ -1,7 +1,7 @@
-"""`mpqueue get`: reserve, write, flush stdout, then ack.
+"""`mpqueue get`: write items to stdout and ack them after the output is flushed.
 
-What could not be written comes again. What a pipe took counts as delivered, though its reader may
-die before it reads it: the pipe holds up to 64 KiB. For more than that, ack in the handler itself.
+An item that could not be written is redelivered. An item in a pipe's buffer is already acked, even
+if the reader dies before reading it. `mpqueue exec` acks only after an item has been processed.
 """
 
 from __future__ import annotations
@@ -10,16 +10,25 @@ import argparse
 import select
 import sys
 import time
-from typing import TYPE_CHECKING
 
+import mpqueue
 from mpqueue.cli.formats import framing
 from mpqueue.cli.support import arguments, exit_codes, key_file, output
+from mpqueue.exceptions import CodecError, Corrupt, Sealed
 
-if TYPE_CHECKING:
-    import mpqueue
+EXAMPLES = """
+# Wait up to ten seconds for one item.
+mpqueue get jobs --timeout 10s
+
+# Drain the queue into a file, with metadata.
+mpqueue get jobs -n all --jsonl > jobs.jsonl
+
+# Print items as they arrive. To ack only after processing, use exec.
+mpqueue get jobs --follow
+"""
 
 BATCH = 256
-LOOK_S = 0.5  # how often a waiting get looks whether anybody still reads what it writes
+PIPE_CHECK_S = 0.5
 
 
 def _count(text: str) -> int:
@@ -27,42 +36,38 @@ def _count(text: str) -> int:
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Adds arguments."""
+    """Add the subcommand's arguments to `parser`."""
     arguments.add_path(parser)
     parser.add_argument(
         "-n",
         dest="count",
         metavar="N",
         type=_count,
-        help='at most N items, or "all" (default: 1, with --follow all)',
+        help='get at most N items, or "all" (default: 1, or all with --follow)',
     )
-    parser.add_argument("--follow", action="store_true", help="go on until the queue is sealed")
+    parser.add_argument(
+        "--follow", action="store_true", help="wait for new items until the queue is sealed"
+    )
     parser.add_argument(
         "--timeout",
-        metavar="S",
+        metavar="TIME",
         type=arguments.duration,
-        help="how long to wait for the next item (default: not at all, with --follow for ever)",
+        help="how long to wait for the next item (default: 0s, or no limit with --follow)",
     )
     arguments.add_wait(parser)
     parser.add_argument(
         "--undecodable",
         choices=("stop", "keep", "skip", "dead"),
         default="stop",
-        help="at an item that cannot be decoded or decrypted: stop there, keep it in the queue and "
-        "go on, skip it for good, or move it to the dead letters (default: stop)",
+        help="how to handle an item that cannot be decoded or decrypted: stop exits, keep leaves "
+        "it queued and continues, skip deletes it, and dead dead-letters it (default: stop)",
     )
     framing.add_format(parser, "lines", ("lines", "null", "jsonl", "frame"))
     key_file.add_key_file(parser)
 
 
 def run(args: argparse.Namespace) -> int:
-    """Exit code 1 when nothing was there, 124 when nothing came in time, 3 when sealed and drained.
-
-    `--follow` that ends because the queue was sealed is an orderly end: 0. 8 at the end when an
-    item could not be decoded.
-    """
-    from mpqueue.exceptions import Corrupt, Sealed
-
+    """Get items until the count is reached, the timeout expires, or a sealed queue is drained."""
     follow = args.follow
     limit = args.count if args.count is not None else (0 if follow else 1)
     timeout = args.timeout if args.timeout is not None else (None if follow else 0.0)
@@ -70,42 +75,40 @@ def run(args: argparse.Namespace) -> int:
         key_file.open_queue(args.path, args.key_file) as queue,
         queue.consumer(wait=args.wait) as consumer,
     ):
-        taker = _Taker(consumer, args.format, args.undecodable, single=limit == 1)
-        while not limit or taker.done < limit:
-            wanted = min(limit - taker.done, BATCH) if limit else BATCH
+        writer = _ItemWriter(consumer, args.format, args.undecodable, single=limit == 1)
+        while not limit or writer.done < limit:
+            wanted = min(limit - writer.done, BATCH) if limit else BATCH
             try:
-                items = _next(consumer, wanted, timeout)
+                items = _wait_for_items(consumer, wanted, timeout)
             except Sealed:
-                return taker.end(exit_codes.OK if follow else exit_codes.SEALED)
+                return writer.end(exit_codes.OK if follow else exit_codes.SEALED)
             except Corrupt as error:
-                # Counted and passed: what lies behind it is whole.
-                taker.damage = True
+                # The consumer has already skipped the corrupt items and can continue.
+                writer.corrupt = True
                 output.report(str(error))
                 continue
             if not items:
-                return taker.end(exit_codes.TIMEOUT if timeout else exit_codes.EMPTY)
-            if not taker.take(items):
+                return writer.end(exit_codes.TIMEOUT if timeout else exit_codes.EMPTY)
+            if not writer.write(items):
                 break
-        return taker.end(exit_codes.OK)
+        return writer.end(exit_codes.OK)
 
 
-class _Taker:
-    """Writes items, then acks them, and knows what happened on the way."""
+class _ItemWriter:
+    """Writes and acks items, and records the errors that determine the exit code."""
 
     def __init__(self, consumer: mpqueue.Consumer, form: str, policy: str, single: bool) -> None:
         self._separator = None if single else framing.SEPARATORS.get(form)
         self._consumer = consumer
         self._form = form
         self._policy = policy
-        self._kept: list[mpqueue.Item] = []  # in hand to the end, so that they do not come again
+        self._kept: list[mpqueue.Item] = []  # Held in flight until exit to prevent redelivery.
         self.done = 0
-        self.damage = False
+        self.corrupt = False
         self.undecodable = False
 
-    def take(self, items: list[mpqueue.Item]) -> bool:
-        """Writes and acks; False where an item that cannot be decoded is to end it."""
-        from mpqueue.exceptions import CodecError
-
+    def write(self, items: list[mpqueue.Item]) -> bool:
+        """Write and ack the items. Return False if an undecodable item must stop the command."""
         out = sys.stdout.buffer
         written = []
         error: Exception | None = None
@@ -144,28 +147,30 @@ class _Taker:
             if isinstance(error, exit_codes.UsageError):
                 raise error
             output.report(
-                "stopped there, and it stays: --undecodable keep goes on behind it, "
-                "--undecodable skip drops it, --undecodable dead moves it to the dead letters"
+                "stopped at this item, which stays queued; use --undecodable keep to continue past "
+                "it, --undecodable skip to delete it, or --undecodable dead to dead-letter it"
             )
         return error is None
 
-    def end(self, nothing: int) -> int:
-        """Damage outweighs all; having got something outweighs the reason why it ended."""
+    def end(self, if_empty: int) -> int:
+        """Release the kept items and return the exit code, or `if_empty` if there were no items."""
         for item in self._kept:
             if not item.settled:
                 item.release()
-        if self.damage:
+        if self.corrupt:
             return exit_codes.CORRUPT
         if self.undecodable:
             return exit_codes.UNDECODABLE
-        return exit_codes.OK if self.done else nothing
+        return exit_codes.OK if self.done else if_empty
 
 
-def _next(consumer: mpqueue.Consumer, wanted: int, timeout: float | None) -> list[mpqueue.Item]:
-    """Waits in slices: a reader that went away is noticed without an item to write."""
+def _wait_for_items(
+    consumer: mpqueue.Consumer, wanted: int, timeout: float | None
+) -> list[mpqueue.Item]:
+    """Wait for items, checking periodically whether the reader has closed stdout."""
     end = None if timeout is None else time.monotonic() + timeout
     while True:
-        left = LOOK_S if end is None else min(LOOK_S, max(0.0, end - time.monotonic()))
+        left = PIPE_CHECK_S if end is None else min(PIPE_CHECK_S, max(0.0, end - time.monotonic()))
         items = consumer.reserve_many(wanted, timeout=left)
         if items or (end is not None and time.monotonic() >= end):
             return items

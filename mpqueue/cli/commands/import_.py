@@ -1,4 +1,4 @@
-"""`mpqueue import`: put what `mpqueue export` wrote, or what lies in a queue of another package."""
+"""`mpqueue import`: put items from `mpqueue export` or from another library's queue."""
 
 from __future__ import annotations
 
@@ -7,40 +7,49 @@ import itertools
 import os
 import sys
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+import mpqueue
 from mpqueue._util.plural import count
 from mpqueue.cli.formats import export_format, framing, other_queues
 from mpqueue.cli.support import arguments, exit_codes, key_file, output
+from mpqueue.codecs.registry import lookup
 from mpqueue.exceptions import Full, LockTimeout, MpqueueError
+from mpqueue.reader import inspect
 
-if TYPE_CHECKING:
-    import mpqueue
+EXAMPLES = """
+mpqueue import jobs < jobs.jsonl
 
-TOGETHER = 1000
-"""Items of another package's queue that one flush serves."""
+# Migrate from persist-queue, litequeue or queuelib.
+mpqueue import jobs --from old-queue/
+"""
 
-_REPEATED = ", so a repeated import puts items twice; --skip N goes on behind those that were put"
+BATCH = 1000
+"""The number of items per flush when importing from another library's queue."""
+
+_REPEATED = ", so repeating this import would put items twice; resume it with --skip N instead"
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Adds arguments."""
+    """Add the subcommand's arguments to `parser`."""
     arguments.add_path(parser)
     framing.add_format(parser, "jsonl", ("jsonl", "frame"), ("u32", "full"))
     parser.add_argument(
         "--from",
         dest="source",
-        metavar="OTHER",
-        help="not stdin but the directory or file of a persist-queue, litequeue or queuelib, which "
-        "stays as it is",
+        metavar="SOURCE",
+        help="read this persist-queue, litequeue or queuelib file or directory, without modifying "
+        "it (default: read an export from stdin)",
     )
-    parser.add_argument("--table", metavar="T", help="which one, where OTHER holds several queues")
+    parser.add_argument(
+        "--table", metavar="NAME", help="table to read if SOURCE has several queues"
+    )
     parser.add_argument(
         "--skip",
         metavar="N",
         type=arguments.int_range(0, arguments.COUNT_MAX),
         default=0,
-        help="leave out the first N items: an import before has put them",
+        help="skip the first N items, to resume an interrupted import (default: 0)",
     )
     parser.add_argument(
         "--allow-plaintext",
@@ -51,13 +60,13 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Waits while there is no room. Says how many items are in the queue, also when it fails."""
+    """Import the items, blocking while the queue is full. Report the count even after an error."""
     if args.table is not None and args.source is None:
-        raise exit_codes.UsageError("--table is of a queue that --from names")
-    found = None if args.source is None else other_queues.read(args.source, args.table)
+        raise exit_codes.UsageError("--table requires --from")
+    foreign = None if args.source is None else other_queues.read(args.source, args.table)
     defaults: dict[str, Any] = {"key_window": export_format.KEY_WINDOW}
     batches: Iterator[list[framing.Entry]] = iter(())
-    if found is None:
+    if foreign is None:
         batches = export_format.read(sys.stdin.fileno(), args.format, _max_item(args.path))
         first = next(filter(None, batches), [])
         batches = itertools.chain([first], batches)
@@ -66,9 +75,9 @@ def run(args: argparse.Namespace) -> int:
             defaults["codec"] = first[0].codec.removesuffix("+aes")
             if args.key_file is None:
                 framing.check_codec(first[0].codec, defaults["codec"], args.allow_plaintext)
-    with key_file.open_or_make(args.path, args.key_file, **defaults) as queue:
-        if found is not None:
-            batches = _entries(found, queue.options.codec)
+    with key_file.open_or_create(args.path, args.key_file, **defaults) as queue:
+        if foreign is not None:
+            batches = _entries(foreign, queue.options.codec)
         importer = _Importer(queue, args.skip, args.allow_plaintext)
         try:
             for entries in batches:
@@ -84,8 +93,6 @@ def _exists(path: str) -> bool:
 
 def _max_item(path: str) -> int:
     """Return the size of the largest item that is worth reading."""
-    from mpqueue.reader import inspect
-
     if not _exists(path):
         return framing.FRAME_MAX
     with inspect(path) as view:
@@ -93,7 +100,7 @@ def _max_item(path: str) -> int:
 
 
 class _Importer:
-    """Puts batches, each with one flush, and counts.
+    """Puts batches of imported items with one flush each, skipping items imported earlier.
 
     An item is identified by its id, not by its dedup key: unrelated items may share a key.
     """
@@ -103,9 +110,9 @@ class _Importer:
         self._codec = queue.options.codec
         self._window = queue.options.key_window
         self._allow_plaintext = allow_plaintext
-        self._ids: set[bytes] | None = None  # of keyed items in the queue; read on demand
+        self._ids: set[bytes] | None = None  # Ids of stored items with keys, loaded on demand.
         self._ticket: int | None = None
-        self._left_out = skip
+        self._to_skip = skip
         self._done = 0
         self._put = 0
         self._waited = False
@@ -113,9 +120,9 @@ class _Importer:
         self._warned: set[str] = set()
 
     def put(self, entries: Sequence[framing.Entry]) -> None:
-        """Returns when they are as durable as the queue's policy has it."""
-        first = min(self._left_out, len(entries))
-        self._left_out -= first
+        """Put the entries and flush them as the queue's durability policy requires."""
+        first = min(self._to_skip, len(entries))
+        self._to_skip -= first
         self._done += first
         try:
             for entry in entries[first:]:
@@ -126,7 +133,7 @@ class _Importer:
                     raise
                 except ValueError as error:
                     raise exit_codes.UsageError(
-                        f"item {self._done + 1} cannot be put: {error}; those before it were"
+                        f"item {self._done + 1} cannot be put: {error}; earlier items were put"
                     ) from None
                 self._done += 1
                 self._warn_of_repeats(entry, key)
@@ -139,21 +146,21 @@ class _Importer:
             self._queue._await_flush(ticket)
 
     def _encrypted(self, entry: framing.Entry) -> framing.Entry:
-        encode, past = self._queue._encode, entry.past
+        encode, metadata = self._queue._encode, entry.metadata
         if encode is None:
             return entry
-        if past is not None and past.history:
-            history = key_file.map_failures(past.history, self._queue._cipher.encrypt_reason)
-            past = past._replace(history=history)
-        return entry._replace(body=bytes(encode(entry.body)), past=past)
+        if metadata is not None and metadata.history:
+            history = key_file.map_failures(metadata.history, self._queue._cipher.encrypt_reason)
+            metadata = metadata._replace(history=history)
+        return entry._replace(body=bytes(encode(entry.body)), metadata=metadata)
 
     def _put_one(self, entry: framing.Entry) -> bytes | None:
         """Put the item unless it is a repeat, and return the dedup key that was used."""
-        if entry.past is None or not entry.past.origin:
+        if entry.metadata is None or not entry.metadata.origin:
             key = entry.key if self._window else None
             self._claim(entry, key)
             return key
-        identity = export_format.id_as_key(entry.past.origin)
+        identity = export_format.id_as_key(entry.metadata.origin)
         if entry.key is not None:
             return self._put_keyed(entry, entry.key, identity)
         return self._claim_first(entry, [identity] if self._window else [])
@@ -177,8 +184,6 @@ class _Importer:
         return used
 
     def _stored_ids(self) -> set[bytes]:
-        from mpqueue.reader import inspect
-
         if self._ids is None:
             self._flush()
             with inspect(self._queue.path) as view:
@@ -202,30 +207,32 @@ class _Importer:
 
     def _claim(self, entry: framing.Entry, key: bytes | None) -> bool:
         """Put the item without flushing. Return False if it was deduplicated."""
-        claim, past = self._queue._claim, entry.past or framing.Past()
+        claim, metadata = self._queue._claim, entry.metadata or framing.Metadata()
         try:
-            seq, ticket = claim(entry.body, entry.headers, 1.0, key, None, past)
+            seq, ticket = claim(entry.body, entry.headers, 1.0, key, None, metadata)
         except (Full, LockTimeout) as error:
             self._flush()
             if not self._waited:
                 self._waited = True
                 output.report(f"waiting: {error}")
-            seq, ticket = claim(entry.body, entry.headers, arguments.DURATION_MAX, key, None, past)
+            seq, ticket = claim(
+                entry.body, entry.headers, arguments.DURATION_MAX, key, None, metadata
+            )
         if ticket is not None:
             self._ticket = max(ticket, self._ticket or 0)
         self._put += seq != 0
         return seq != 0
 
     def _warn_of_repeats(self, entry: framing.Entry, key: bytes | None) -> None:
-        """At once: an import that is killed is the one that will be repeated."""
+        """Warn if repeating the import is unsafe. Do so early, in case the process is killed."""
         if self._window is None:
-            self._warn("it has no key_window" + _REPEATED)
+            self._warn("the queue has no key_window" + _REPEATED)
         elif key is None:
-            self._warn("there are items without a key or an id that serves as one" + _REPEATED)
+            self._warn("some items were stored without a key for deduplication" + _REPEATED)
         elif self._done > self._window:
-            self._warn(f"these are more items than its key_window, {self._window}" + _REPEATED)
-        if entry.past is not None and entry.past.origin.startswith(self._uuid):
-            self._warn("items were exported from this queue: those not acked may be there twice")
+            self._warn(f"the input has more items than key_window ({self._window})" + _REPEATED)
+        if entry.metadata is not None and entry.metadata.origin.startswith(self._uuid):
+            self._warn("some items originated in this queue; unacked ones may now be queued twice")
 
     def _warn(self, text: str) -> None:
         if text not in self._warned:
@@ -233,45 +240,45 @@ class _Importer:
             output.report(f"{self._queue.path}: {text}")
 
     def report(self) -> str:
-        """What is in the queue now, and how to go on behind it."""
+        """Return a summary of how many items were put and skipped."""
         own = self._queue._incarnation
         members = (m.items_enqueued for m in self._queue.members() if m.incarnation == own)
         put = next(members, self._put)
         text = f"{self._queue.path}: {count(put, 'item', 'were')} put"
         if self._done > put:
-            text += f", {self._done - put} had been before"
+            text += f", {self._done - put} already imported"
         return text
 
 
-def _entries(found: Iterator[other_queues.Found], codec: str) -> Iterator[list[framing.Entry]]:
+def _entries(
+    foreign: Iterator[other_queues.ForeignItem], codec: str
+) -> Iterator[list[framing.Entry]]:
     number = itertools.count(1)
     while True:
         entries: list[framing.Entry] = []
         try:
-            for item in itertools.islice(found, TOGETHER):
-                body = _stored(item, codec, next(number))
-                past = framing.Past(enqueued_at=item.enqueued_at)
-                entries.append(framing.Entry(body, None, item.key, past=past))
+            for item in itertools.islice(foreign, BATCH):
+                body = _encode_foreign(item, codec, next(number))
+                metadata = framing.Metadata(enqueued_at=item.enqueued_at)
+                entries.append(framing.Entry(body, None, item.key, metadata=metadata))
         except BaseException:
-            yield entries  # what was good before it is put all the same
+            yield entries  # The valid entries before the error are still put.
             raise
         if not entries:
             return
         yield entries
 
 
-def _stored(item: other_queues.Found, codec: str, number: int) -> bytes:
-    """An object in the form that the queue's codec has within its encryption."""
-    from mpqueue.codecs.registry import lookup
-
+def _encode_foreign(item: other_queues.ForeignItem, codec: str, number: int) -> bytes:
+    """Encode a foreign item with the queue's codec, excluding any encryption layer."""
     name, value = codec.removesuffix("+aes"), item.value
     if name == "bytes" and isinstance(value, str):
         return value.encode()
     if name == "bytes" and not isinstance(value, bytes):
         raise exit_codes.UsageError(
-            f"item {number} is a {type(value).__name__}, and the queue takes bytes: make one with "
-            f"`mpqueue init --codec json --key-window {export_format.KEY_WINDOW}` first; the items "
-            "before it were put"
+            f"item {number} is a {type(value).__name__}, but the queue stores bytes; earlier items "
+            "were put. Import into a queue created with "
+            f"`mpqueue init --codec json --key-window {export_format.KEY_WINDOW}`"
         )
     try:
         target = lookup(name)

@@ -6,14 +6,23 @@ import argparse
 
 from mpqueue.cli.support import arguments, exit_codes, key_file, output
 
+EXAMPLES = """
+mpqueue init jobs
+mpqueue init jobs --codec json --max-attempts 5 --backoff 1s,30s,5m
+mpqueue init events --durability interval:50ms --max-bytes 512M
+"""
+
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Adds arguments."""
+    """Add the subcommand's arguments to `parser`."""
     arguments.add_path(parser)
     key_file.add_key_file(parser)
-    for name, (convert, text) in arguments.OPTIONS.items():
+    for name, option in arguments.OPTIONS.items():
         action = parser.add_argument(
-            "--" + name.replace("_", "-"), type=convert, metavar="X", help=text
+            "--" + name.replace("_", "-"),
+            type=option.parse,
+            metavar=option.metavar,
+            help=f"{option.help} (default: {option.default})",
         )
         if name == "durability":
             arguments.suggest(action, "sync", "group", "interval", "none")

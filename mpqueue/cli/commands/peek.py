@@ -1,4 +1,4 @@
-"""`mpqueue peek`: the next items, read from the files without the consumer role."""
+"""`mpqueue peek`: show the next items by reading the files, without becoming the consumer."""
 
 from __future__ import annotations
 
@@ -6,17 +6,20 @@ import argparse
 import json
 import time
 from itertools import islice
-from typing import TYPE_CHECKING
 
 from mpqueue.cli.formats import framing
 from mpqueue.cli.support import arguments, exit_codes, key_file, output
+from mpqueue.exceptions import CodecError
+from mpqueue.reader import Record, inspect
 
-if TYPE_CHECKING:
-    from mpqueue.reader import Record
+EXAMPLES = """
+mpqueue peek jobs
+mpqueue peek jobs --from 1200 -n 1 --jsonl
+"""
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Adds arguments."""
+    """Add the subcommand's arguments to `parser`."""
     arguments.add_path(parser)
     parser.add_argument(
         "-n",
@@ -24,25 +27,26 @@ def configure(parser: argparse.ArgumentParser) -> None:
         metavar="N",
         type=arguments.positive_int,
         default=10,
-        help="at most N items (default: 10)",
+        help="show at most N items (default: 10)",
     )
     parser.add_argument(
-        "--from", dest="start", metavar="SEQ", type=arguments.seq, help="first seq to show"
+        "--from",
+        dest="start",
+        metavar="SEQ",
+        type=arguments.seq,
+        help="start at this sequence number (default: the oldest item)",
     )
     parser.add_argument(
         *("--jsonl", "--json"),
         dest="json",
         action="store_true",
-        help="one JSON object a line, whole bodies",
+        help="print one JSON object per line, with the complete body",
     )
     key_file.add_key_file(parser)
 
 
 def run(args: argparse.Namespace) -> int:
-    """Exit code 1 when there is nothing to show, 8 when one of the items cannot be decrypted."""
-    from mpqueue.exceptions import CodecError
-    from mpqueue.reader import inspect
-
+    """Print the items. Exit with 1 if there are none, or 8 if one cannot be decrypted."""
     shown = 0
     code = exit_codes.OK
     with inspect(args.path) as view:

@@ -6,60 +6,71 @@ import argparse
 import os
 import sys
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
+import mpqueue
 from mpqueue._util.plural import count
 from mpqueue.cli.formats import framing
-from mpqueue.cli.support import arguments, exit_codes, output
-from mpqueue.cli.support import key_file as keys
+from mpqueue.cli.support import arguments, exit_codes, key_file, output
+from mpqueue.exceptions import Full
 
-if TYPE_CHECKING:
-    import mpqueue
+EXAMPLES = """
+echo hello | mpqueue put jobs
+find . -name '*.png' -print0 | mpqueue put jobs --null
+
+# Put a file as one item, to be delivered in ten minutes.
+mpqueue put jobs --file report.pdf --header kind=report --delay 10m
+"""
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Adds arguments."""
+    """Add the subcommand's arguments to `parser`."""
     arguments.add_path(parser)
     framing.add_format(parser, "lines", ("lines", "null", "jsonl", "frame"))
     parser.set_defaults(
-        format=None,  # so that a format beside --file is seen
+        format=None,  # Lets run() detect an explicit format, which conflicts with --file.
         hint="items are read from stdin, as in: echo hello | mpqueue put PATH",
     )
-    keys.add_key_file(parser)
-    parser.add_argument("--file", metavar="F", help="put the content of this file as one item")
+    key_file.add_key_file(parser)
+    parser.add_argument("--file", metavar="FILE", help="put the content of this file as one item")
     parser.add_argument(
-        "--header", metavar="K=V", action="append", default=[], help="a header for every item"
+        "--header",
+        metavar="NAME=VALUE",
+        action="append",
+        default=[],
+        help="add a header to every item; can be repeated",
     )
     parser.add_argument(
         "--on-full",
         choices=("block", "fail", "drop"),
         default="block",
-        help="when there is no room (default: block)",
+        help="whether to wait, fail or drop the new items when the queue is full (default: block)",
     )
     parser.add_argument(
         "--timeout",
-        metavar="S",
+        metavar="TIME",
         type=arguments.duration,
-        help="how long to wait for room (default: for ever, with fail and drop not at all)",
+        help="how long to wait for free space (default: no limit with --on-full block, else 0s)",
     )
     parser.add_argument(
         "--key-from",
-        metavar="WHAT",
-        help="put each key once: what stands in a line before WHAT (\\t is a tab), or with --jsonl "
-        "the field WHAT, as in headers.order; needs a queue with key_window",
+        metavar="SPEC",
+        help="deduplicate by the text before the delimiter SPEC (\\t is a tab) or, with --jsonl, "
+        "by the field SPEC, such as headers.order; requires a queue with key_window",
     )
-    parser.add_argument("--key", metavar="K", help="with --file: its key")
+    parser.add_argument("--key", metavar="KEY", help="deduplication key for the --file item")
     parser.add_argument(
         "--delay",
-        metavar="S",
+        metavar="TIME",
         type=arguments.duration,
-        help="nobody gets the items before this time has passed",
+        help="delay the delivery of each item by this time (default: 0s)",
     )
-    parser.add_argument("--print-seq", action="store_true", help="print the seq of each item")
+    parser.add_argument(
+        "--print-seq", action="store_true", help="print the sequence number of each item"
+    )
 
 
-class _Putter:
-    """Puts batches by the chosen policy and counts what happened."""
+class _BatchWriter:
+    """Puts batches according to --on-full and counts the accepted and dropped items."""
 
     def __init__(
         self, queue: mpqueue.Queue, args: argparse.Namespace, headers: dict[str, str]
@@ -75,15 +86,18 @@ class _Putter:
         self.accepted = 0
         self.dropped = 0
 
-    def put_before(self) -> int:
-        """How many items went into the queue; an interrupt may have come before they were counted,
-        and what was there by its key did not go in."""
+    def stored_count(self) -> int:
+        """Return the number of items that this process added to the queue.
+
+        The queue's own counter is preferred, because `accepted` includes deduplicated items and
+        can miss a put that a signal interrupted.
+        """
         own = self._queue._incarnation
         entries = (m.items_enqueued for m in self._queue.members() if m.incarnation == own)
         return next(entries, self.accepted)
 
     def put(self, entries: list[framing.Entry]) -> None:
-        """Puts all of them; under "drop" those without room are counted instead."""
+        """Put the entries in order, batching those that have no headers or delay of their own."""
         plain: list[framing.Entry] = []
         for entry in entries:
             framing.check_codec(entry.codec, self._codec)
@@ -96,37 +110,35 @@ class _Putter:
             self._put_one(entry, headers or None, self._block)
         self._put_plain(plain)
 
-    def _put_together(self, entries: list[framing.Entry]) -> list[Sequence[int]]:
+    def _put_batch(self, entries: list[framing.Entry]) -> list[Sequence[int]]:
         bodies = [entry.body for entry in entries]
-        how = {
+        options = {
             "block": self._block and not self._drop,
             "timeout": self._timeout,
             "delay": self._delay,
         }
         if entries[0].key is None:
-            return [*self._queue.put_many(bodies, atomic=False, **how)]
+            return [*self._queue.put_many(bodies, atomic=False, **options)]
         keys = [entry.key for entry in entries]
-        return [self._queue.put_many(bodies, atomic=False, keys=keys, **how)]
+        return [self._queue.put_many(bodies, atomic=False, keys=keys, **options)]
 
     def _put_plain(self, entries: list[framing.Entry]) -> None:
-        from mpqueue.exceptions import Full
-
         rest, wait = entries, self._block
         # A batch that fails midway does not report the seqs of the items that it accepted.
         may_fail = self._drop or not self._block or self._timeout is not None
         if len(entries) > 1 and not (self._print and may_fail):
             try:
-                ranges = self._put_together(entries)
+                ranges = self._put_batch(entries)
             except BaseException as error:
                 accepted = getattr(error, "accepted", 0)
                 self.accepted += accepted
                 if not isinstance(error, Full):
                     raise
-                # There was no room for a whole batch; there may be for some of its items.
+                # The batch did not fit, but some of its items might.
                 rest, wait = entries[accepted:], wait and self._drop
             else:
                 for seqs in ranges:
-                    self._done(seqs)
+                    self._record_accepted(seqs)
                 return
         for entry in rest:
             self._put_one(entry, None, wait)
@@ -151,10 +163,10 @@ class _Putter:
         if seq is None:
             self.dropped += 1
         else:
-            self._done((seq,))
+            self._record_accepted((seq,))
 
-    def _done(self, seqs: Sequence[int]) -> None:
-        """Counts first: they are in the queue, whether or not their numbers can be printed."""
+    def _record_accepted(self, seqs: Sequence[int]) -> None:
+        """Count accepted items before printing their sequence numbers, which can fail."""
         self.accepted += len(seqs)
         if self._print:
             for seq in seqs:
@@ -163,29 +175,29 @@ class _Putter:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Puts until the input ends. The queue is made when it is not there, and that is said."""
+    """Put items until the input ends, creating the queue if necessary."""
     if args.file is not None and args.format is not None:
         raise exit_codes.UsageError(
-            "--file puts a whole file as one item: leave the format of items out, or give the file "
-            "as stdin"
+            "--file puts a whole file as one item and cannot be combined with a format option; "
+            "to split the file into items, redirect it to stdin"
         )
     headers = _headers(args.header)
     key_from, key = _keys(args)
-    with keys.open_or_make(args.path, args.key_file) as queue:
-        putter = _Putter(queue, args, headers)
-        most, form = queue.options.max_item, args.format or "lines"
+    with key_file.open_or_create(args.path, args.key_file) as queue:
+        writer = _BatchWriter(queue, args, headers)
+        max_size, form = queue.options.max_item, args.format or "lines"
         try:
             if args.file is not None:
                 with open(args.file, "rb") as file:
-                    putter.put([framing.Entry(file.read(most + 1), None, key)])
+                    writer.put([framing.Entry(file.read(max_size + 1), None, key)])
             else:
-                for entries in framing.read_batches(sys.stdin.fileno(), form, most, key_from):
-                    putter.put(entries)
+                for entries in framing.read_batches(sys.stdin.fileno(), form, max_size, key_from):
+                    writer.put(entries)
         except BaseException:
-            output.report(f"{count(putter.put_before(), 'item', 'were')} put before this")
+            output.report(f"{count(writer.stored_count(), 'item', 'were')} put before stopping")
             raise
-    if putter.dropped:
-        output.report(f"{count(putter.dropped, 'item', 'were')} dropped: {args.path} was full")
+    if writer.dropped:
+        output.report(f"{count(writer.dropped, 'item', 'were')} dropped: {args.path} was full")
     return exit_codes.OK
 
 
@@ -204,17 +216,15 @@ def _headers(texts: Sequence[str]) -> dict[str, str]:
 
 def _keys(args: argparse.Namespace) -> tuple[str | None, bytes | None]:
     if args.key is not None and args.file is None:
-        raise exit_codes.UsageError("--key is for --file; items of the input have --key-from")
+        raise exit_codes.UsageError("--key requires --file; use --key-from for items from stdin")
     if args.key_from is not None and (args.file is not None or args.format == "u32"):
-        raise exit_codes.UsageError("--key-from is for lines, --null and --jsonl")
+        raise exit_codes.UsageError("--key-from requires --lines, --null or --jsonl input")
     if args.key_from == "":
-        raise exit_codes.UsageError(
-            "--key-from is empty: it ends the key, or is the name of a field"
-        )
+        raise exit_codes.UsageError("--key-from is empty; pass a delimiter or a JSON field name")
     key = None if args.key is None else os.fsencode(args.key)
     if key is not None and not 1 <= len(key) <= framing.KEY_MAX:
         raise exit_codes.UsageError(
-            f"--key has {len(key)} bytes: 1 to {framing.KEY_MAX:,} are possible"
+            f"--key has {len(key)} bytes (must be 1 to {framing.KEY_MAX:,})"
         )
     key_from = args.key_from
     if key_from is not None and args.format != "jsonl":
@@ -225,7 +235,7 @@ def _keys(args: argparse.Namespace) -> tuple[str | None, bytes | None]:
 def _header(text: str) -> tuple[str, str]:
     key, separator, value = text.partition("=")
     if not separator or not key:
-        raise exit_codes.UsageError(f"--header {text!r} is not KEY=VALUE")
+        raise exit_codes.UsageError(f"--header {text!r} is not NAME=VALUE")
     problem = framing.headers_problem({key: value})
     if problem:
         raise exit_codes.UsageError(f"--header {key!r}: {problem}")

@@ -1,4 +1,4 @@
-"""`mpqueue seal`: no more puts in any process; the consumer drains, then ends."""
+"""`mpqueue seal`: reject further puts, so that the consumer stops once the queue is drained."""
 
 from __future__ import annotations
 
@@ -6,15 +6,20 @@ import argparse
 
 from mpqueue.cli.support import arguments, exit_codes
 
+EXAMPLES = """
+mpqueue seal jobs
+mpqueue seal jobs --undo
+"""
+
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Adds arguments."""
+    """Add the subcommand's arguments to `parser`."""
     arguments.add_path(parser)
-    parser.add_argument("--undo", action="store_true", help="lift the seal")
+    parser.add_argument("--undo", action="store_true", help="unseal the queue to accept puts again")
 
 
 def run(args: argparse.Namespace) -> int:
-    """Seals or unseals, durably."""
+    """Durably seal or unseal the queue."""
     with arguments.open_queue(args.path) as queue:
         if args.undo:
             queue.unseal()

@@ -1,4 +1,4 @@
-"""`mpqueue set`: change options of a queue, for all processes, durably."""
+"""`mpqueue set`: durably change a queue's options for all processes."""
 
 from __future__ import annotations
 
@@ -7,23 +7,30 @@ import os
 from typing import Any
 
 from mpqueue.cli.support import arguments, exit_codes
+from mpqueue.exceptions import MpqueueError
+
+EXAMPLES = """
+mpqueue set jobs max_attempts=5 backoff=1s,30s,5m
+mpqueue set jobs capacity=none
+"""
+
+_CHANGEABLE = [name for name in arguments.OPTIONS if name not in arguments.FIXED_OPTIONS]
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Adds arguments."""
+    """Add the subcommand's arguments to `parser`."""
     arguments.add_path(parser)
     options = parser.add_argument(
-        "options", metavar="OPTION=VALUE", nargs="+", help="for example retain=10m"
+        "options",
+        metavar="OPTION=VALUE",
+        nargs="+",
+        help=f"OPTION is one of {', '.join(_CHANGEABLE)}; `mpqueue init --help` describes them",
     )
-    arguments.suggest(
-        options, *(f"{name}=" for name in arguments.OPTIONS if name not in arguments.FIXED_OPTIONS)
-    )
+    arguments.suggest(options, *(f"{name}=" for name in _CHANGEABLE))
 
 
 def run(args: argparse.Namespace) -> int:
-    """Applies all of them in one step."""
-    from mpqueue.exceptions import MpqueueError
-
+    """Apply all changes atomically."""
     given: dict[str, Any] = {}
     path, texts = args.path, args.options
     if os.environ.get("MPQUEUE_PATH") and _name(path) in arguments.OPTIONS and "=" in path:
@@ -32,12 +39,10 @@ def run(args: argparse.Namespace) -> int:
         _, separator, value = text.partition("=")
         name = _name(text)
         if not separator or name not in arguments.OPTIONS:
-            known = ", ".join(
-                name for name in arguments.OPTIONS if name not in arguments.FIXED_OPTIONS
-            )
+            known = ", ".join(_CHANGEABLE)
             raise exit_codes.UsageError(f"{text!r} is not OPTION=VALUE with one of: {known}")
         try:
-            given[name] = arguments.OPTIONS[name][0](value)
+            given[name] = arguments.OPTIONS[name].parse(value)
         except (argparse.ArgumentTypeError, ValueError) as error:
             raise exit_codes.UsageError(f"{name}: {error}") from None
     with arguments.open_queue(path) as queue:

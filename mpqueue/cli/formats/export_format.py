@@ -1,7 +1,7 @@
-"""What `export` writes and `import` reads: items with all that is known of them but their seq.
+"""The formats that `export` writes and `import` reads, which carry each item's metadata.
 
-As JSON lines; or, with `--frame full`, as u32 length, u32 length of the extension, extension and
-body, where the extension has entries as a frame of the queue has them (docs/reference/format.md).
+The default is JSON Lines. With `--frame full`, each item consists of a u32 frame length, a u32
+extension length, the extension and the body. docs/reference/format.md describes extensions.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from mpqueue.cli.support.exit_codes import UsageError
 from mpqueue.reader.inspect import Record
 
 KEY_WINDOW = 100_000
-"""Of a queue that `import` makes, unless the environment says otherwise."""
+"""The key_window of a queue that `import` creates, unless MPQUEUE_KEY_WINDOW is set."""
 
 EXTENSION_MAX = 1 << 16
 _ID = re.compile(r"([0-9a-f]{32}):(\d{1,19}):(\d{1,19})")
 _NS_MAX = 1 << 63
-_KEPT = (layout.EXT_HEADERS, layout.EXT_NOT_BEFORE, layout.EXT_HISTORY)
+_COPIED = (layout.EXT_HEADERS, layout.EXT_NOT_BEFORE, layout.EXT_HISTORY)
 
 
 def write(out: BinaryIO, record: Record, codec: str, form: str) -> None:
@@ -42,26 +42,22 @@ def write(out: BinaryIO, record: Record, codec: str, form: str) -> None:
         entries[layout.EXT_ATTEMPTS] = struct.pack("<I", record.attempts)
     if record.key is not None:
         entries[layout.EXT_KEY] = record.key
-    entries.update({kind: record.extension[kind] for kind in _KEPT if kind in record.extension})
+    entries.update({kind: record.extension[kind] for kind in _COPIED if kind in record.extension})
     packed = extension.pack(entries)
     out.write(struct.pack("<II", 4 + len(packed) + len(body), len(packed)) + packed)
     out.write(body)
 
 
-def read(descriptor: int, form: str, most: int) -> Iterator[list[framing.Entry]]:
-    """Entries as they arrive, each with its past.
-    `most`: bytes of the largest item that can be put.
-
-    Raises UsageError for input that is not in the format, OSError.
-    """
+def read(descriptor: int, form: str, max_size: int) -> Iterator[list[framing.Entry]]:
+    """Like `framing.read_batches`, but also parse each item's metadata."""
     if form == "u32":
-        yield from framing.read_batches(descriptor, form, most)
+        yield from framing.read_batches(descriptor, form, max_size)
         return
     full = form == "full"
     convert = _from_frame if full else _from_line
-    longest = most + EXTENSION_MAX + 4 if full else framing.json_line_max(most)
+    max_length = max_size + EXTENSION_MAX + 4 if full else framing.json_line_max(max_size)
     number = 0
-    for parts in framing.read_batches(descriptor, "u32" if full else "lines", longest):
+    for parts in framing.read_batches(descriptor, "u32" if full else "lines", max_length):
         entries = []
         for part in parts:
             number += 1
@@ -69,36 +65,36 @@ def read(descriptor: int, form: str, most: int) -> Iterator[list[framing.Entry]]
                 if part.body.strip():
                     entries.append(convert(part.body, number))
             except UsageError:
-                yield entries  # what was good before it is put all the same
+                yield entries  # The valid entries before the error are still put.
                 raise
         yield entries
 
 
 def id_as_key(origin: bytes) -> bytes:
-    """The id of an item, from the origin in its past."""
+    """Convert a packed item id to a deduplication key."""
     return extension.unpack_origin(origin).encode()
 
 
 def _from_line(line: bytes, number: int) -> framing.Entry:
     value = framing.parse_object(line, number)
-    entry = framing.entry_of(value, number)
-    past = framing.Past(
+    entry = framing.parse_entry(value, number)
+    metadata = framing.Metadata(
         _origin_of(value, number),
         _time(value.get("enqueued_at") or 0, "an enqueued_at", number),
         _ns(entry.due_at or 0),
         _attempts(value, number),
         _history(value, number),
     )
-    return _kept(entry.body, entry.headers, _key(value, number), past, entry.codec)
+    return _entry(entry.body, entry.headers, _key(value, number), metadata, entry.codec)
 
 
 def _from_frame(frame: bytes, number: int) -> framing.Entry:
     length = int.from_bytes(frame[:4], "little")
     entries = extension.unpack(frame[4 : 4 + length])
     if len(frame) < 4 + length or len(entries.get(layout.EXT_ORIGIN, b"")) not in (0, 32):
-        raise framing.refused(number, "is no full frame: was it written by export --frame full?")
+        raise framing.input_error(number, "is not a full frame as written by `export --frame full`")
 
-    past = framing.Past(
+    metadata = framing.Metadata(
         entries.get(layout.EXT_ORIGIN, b""),
         extension.integer(entries, layout.EXT_ENQUEUED),
         extension.integer(entries, layout.EXT_NOT_BEFORE),
@@ -107,19 +103,19 @@ def _from_frame(frame: bytes, number: int) -> framing.Entry:
     )
     found = extension.unpack_headers(entries.get(layout.EXT_HEADERS, b""))
     codec = entries.get(layout.EXT_CONTENT_TYPE, b"").decode("ascii", "replace") or None
-    return _kept(frame[4 + length :], found or None, entries.get(layout.EXT_KEY), past, codec)
+    return _entry(frame[4 + length :], found or None, entries.get(layout.EXT_KEY), metadata, codec)
 
 
-def _kept(
+def _entry(
     body: bytes,
     found: Mapping[str, str] | None,
     key: bytes | None,
-    past: framing.Past,
+    metadata: framing.Metadata,
     codec: str | None,
 ) -> framing.Entry:
-    if past.not_before <= time.time_ns():
-        past = past._replace(not_before=0)
-    return framing.Entry(body, found, key, past=past, codec=codec)
+    if metadata.not_before <= time.time_ns():
+        metadata = metadata._replace(not_before=0)
+    return framing.Entry(body, found, key, metadata=metadata, codec=codec)
 
 
 # ---- fields of a line ---------------------------------------------------------------------------
@@ -130,8 +126,8 @@ def _origin_of(value: Mapping[str, Any], number: int) -> bytes:
     if name is None:
         return b""
     if not isinstance(name, str) or not _ID.fullmatch(name):
-        raise framing.refused(
-            number, "has an id that export never writes: `mpqueue put --jsonl` takes other lines"
+        raise framing.input_error(
+            number, "has an id that is not an mpqueue id (use `mpqueue put --jsonl` for such input)"
         )
     return extension.pack_origin(name)
 
@@ -144,14 +140,14 @@ def _key(value: Mapping[str, Any], number: int) -> bytes | None:
         elif key is not None:
             key = key.encode()
     except (AttributeError, TypeError, ValueError):
-        raise framing.refused(number, "has a key that is no text and no base64") from None
+        raise framing.input_error(number, "has a key that is not valid text or base64") from None
     return None if key is None else framing.checked_key(key, number)
 
 
 def _attempts(value: Mapping[str, Any], number: int) -> int:
     found = value.get("attempts", 0)
     if not isinstance(found, int) or not 0 <= found < 1 << 32:
-        raise framing.refused(number, "has attempts that are no number of them")
+        raise framing.input_error(number, "has attempts that are not an unsigned 32-bit integer")
     return found
 
 
@@ -163,19 +159,19 @@ def _history(value: Mapping[str, Any], number: int) -> bytes:
         (first_at, first), (last_at, last) = found
         texts = [text.encode()[:1000] for text in (first, last)]
     except (AttributeError, TypeError, ValueError):
-        reason = "has failures that are no two pairs of time and text"
-        raise framing.refused(number, reason) from None
-    times = [_time(when, "a failure", number) for when in (first_at, last_at)]
+        reason = "has failures that are not two [time, reason] pairs"
+        raise framing.input_error(number, reason) from None
+    times = [_time(when, "a failure time", number) for when in (first_at, last_at)]
     return extension.pack_history(*zip(times, texts, strict=True))
 
 
 def _time(seconds: Any, what: str, number: int) -> int:
     if not isinstance(seconds, (int, float)) or not 0 <= seconds < _NS_MAX / 1e9:
-        raise framing.refused(number, f"has {what} that is no number of seconds")
+        raise framing.input_error(number, f"has {what} that is not a Unix time in seconds")
     return _ns(seconds)
 
 
 def _ns(seconds: float) -> int:
-    """Nanoseconds of which `/ 1e9` makes the same number again."""
+    """Convert seconds to nanoseconds so that dividing by 1e9 restores the same float."""
     whole = int(seconds)
     return whole * 1_000_000_000 + round((seconds - whole) * 1e9)

@@ -1,4 +1,4 @@
-"""Items as bytes on a pipe: lines, NUL-separated, JSON lines, length-prefixed frames."""
+"""Read and write streams of items: lines, NUL-terminated, JSON Lines or length-prefixed."""
 
 from __future__ import annotations
 
@@ -24,17 +24,19 @@ KEY_MAX = 1024
 SEPARATORS = {"lines": b"\n", "null": b"\0"}
 
 
-class Past(NamedTuple):
-    """What is known of an item that was put before, as the native half takes it: b"" and 0 are
-    unknown. Times are wall clock, in nanoseconds."""
+class Metadata(NamedTuple):
+    """The metadata of an imported item, in the form that the C extension accepts.
+
+    Empty and zero values mean unknown. Times are Unix times in nanoseconds.
+    """
 
     origin: bytes = b""
-    """Its id: uuid, epoch and seq of its first put."""
+    """The packed item id: the queue UUID, epoch and sequence number of the original put."""
     enqueued_at: int = 0
     not_before: int = 0
     attempts: int = 0
     history: bytes = b""
-    """Its first and its newest failure, as an extension has them (docs/reference/format.md)."""
+    """The first and latest failures, encoded as in docs/reference/format.md."""
 
 
 class Entry(NamedTuple):
@@ -44,29 +46,29 @@ class Entry(NamedTuple):
     headers: Mapping[str, str] | None
     key: bytes | None = None
     due_at: float | None = None
-    """Wall clock, in seconds; what is past is due at once."""
-    past: Past | None = None
+    """The earliest delivery time, as Unix time in seconds."""
+    metadata: Metadata | None = None
     codec: str | None = None
     """The codec of the queue that it was exported from, if known. The body is decrypted."""
 
-    def delay(self, least: float | None = None) -> float | None:
-        """Seconds until it is due, and not less than `least`; None when nothing keeps it."""
+    def delay(self, minimum: float | None = None) -> float | None:
+        """Return the seconds until the item is due, but at least `minimum`. None means no delay."""
         left = 0.0 if self.due_at is None else self.due_at - time.time()
-        return max(left, least or 0.0) if left > 0 else least
+        return max(left, minimum or 0.0) if left > 0 else minimum
 
 
 def add_format(
     parser: argparse.ArgumentParser,
-    default: str,
+    default: str | None,
     formats: tuple[str, ...],
     frames: tuple[str, ...] = ("u32",),
 ) -> None:
-    """The mutually exclusive format flags; `args.format` gets the chosen one."""
+    """Add mutually exclusive format options that set `args.format`."""
     group = parser.add_mutually_exclusive_group()
     texts = {
-        "lines": "one item a line",
-        "null": "items end with a NUL byte",
-        "jsonl": "one JSON object a line: body or body_base64, headers, due_at",
+        "lines": "one item per line",
+        "null": "each item ends with a NUL byte",
+        "jsonl": "one JSON object per line, with body (or body_base64), headers and other metadata",
     }
     for name, text in texts.items():
         if name in formats:
@@ -79,28 +81,33 @@ def add_format(
             "--frame",
             dest="format",
             choices=frames,
-            help="a little-endian u32 length ahead of each item"
-            + ("; full: id, key and headers, too" if "full" in frames else ""),
+            help="binary format; u32 prefixes each body with its 32-bit little-endian length"
+            + (", and full also includes the metadata" if "full" in frames else ""),
         )
     parser.set_defaults(format=default)
 
 
 def read_batches(
-    descriptor: int, form: str, most: int = FRAME_MAX, key_from: str | None = None
+    descriptor: int, form: str, max_size: int = FRAME_MAX, key_from: str | None = None
 ) -> Iterator[list[Entry]]:
-    """Entries as they arrive: all that one read brought, so that a lone line never waits.
+    """Yield the complete entries from each read, so that no item waits for a batch to fill.
 
-    `most`: bytes of the largest item that can be put; input without end is not kept in memory.
-    `key_from`: what ends the key at the beginning of a line; of JSON lines the field that is it.
-    Raises UsageError for input that is not in the format, OSError.
+    Args:
+        descriptor: The file descriptor to read.
+        form: "lines", "null", "jsonl" or "u32".
+        max_size: The largest allowed item in bytes, which bounds memory use.
+        key_from: The delimiter after each line's deduplication key, or the key's JSON field.
+
+    Raises:
+        UsageError: The input is malformed.
     """
     if form == "u32":
-        yield from _read_frames(descriptor, most)
+        yield from _read_frames(descriptor, max_size)
         return
     separator = b"\0" if form == "null" else b"\n"
     number = 0
-    longest = most if form != "jsonl" else json_line_max(most)
-    for parts in _read_split(descriptor, separator, longest, most):
+    max_length = max_size if form != "jsonl" else json_line_max(max_size)
+    for parts in _read_split(descriptor, separator, max_length, max_size):
         if form != "jsonl" and key_from is None:
             yield [Entry(part, None) for part in parts]
             continue
@@ -112,16 +119,16 @@ def read_batches(
                     assert key_from is not None
                     entries.append(Entry(part, None, _prefix(part, key_from, number)))
                 elif part.strip():
-                    entries.append(entry_of(parse_object(part, number), number, key_from))
+                    entries.append(parse_entry(parse_object(part, number), number, key_from))
             except UsageError:
-                yield entries  # what was good before it is put all the same
+                yield entries  # The valid entries before the error are still put.
                 raise
         yield entries
 
 
-def json_line_max(most: int) -> int:
-    """Bytes of a JSON line with a body of so many: one takes up to 6; headers come on top."""
-    return 6 * most + 16 * HEADERS_MAX
+def json_line_max(max_size: int) -> int:
+    """Return the length limit of a JSON line. An escaped byte takes up to six characters."""
+    return 6 * max_size + 16 * HEADERS_MAX
 
 
 def _read(descriptor: int) -> bytes:
@@ -130,7 +137,7 @@ def _read(descriptor: int) -> bytes:
 
 
 def _read_split(
-    descriptor: int, separator: bytes, longest: int, most: int
+    descriptor: int, separator: bytes, max_length: int, max_size: int
 ) -> Iterator[list[bytes]]:
     pending: list[bytes] = []
     size = 0
@@ -138,11 +145,11 @@ def _read_split(
         first, *parts = chunk.split(separator)
         pending.append(first)
         size += len(first)
-        if size > longest:
+        if size > max_length:
             raise UsageError(
-                f"the input has {longest} bytes without the end of an item, more than max_item "
-                f"({most}) allows: keep items apart by --null or --frame u32, put a file as one "
-                "item by --file, or raise max_item by `mpqueue set`"
+                f"no separator found in {max_length} bytes of input, so the item exceeds max_item "
+                f"({max_size}); check the format (--null, --frame u32, --file) or raise max_item "
+                "with `mpqueue set`"
             )
         if not parts:
             continue
@@ -155,7 +162,7 @@ def _read_split(
         yield [rest]
 
 
-def _read_frames(descriptor: int, most: int) -> Iterator[list[Entry]]:
+def _read_frames(descriptor: int, max_size: int) -> Iterator[list[Entry]]:
     pending = bytearray()
     while chunk := _read(descriptor):
         pending += chunk
@@ -163,11 +170,11 @@ def _read_frames(descriptor: int, most: int) -> Iterator[list[Entry]]:
         offset = 0
         while len(pending) - offset >= 4:
             (length,) = struct.unpack_from("<I", pending, offset)
-            if length > most:
+            if length > max_size:
                 yield entries
                 raise UsageError(
-                    f"a frame claims {length} bytes, more than max_item ({most}): is the input "
-                    "really u32 frames?"
+                    f"a frame declares {length} bytes, more than max_item ({max_size}); check that "
+                    "the input consists of u32 frames"
                 )
             if len(pending) - offset - 4 < length:
                 break
@@ -183,7 +190,7 @@ def _read_frames(descriptor: int, most: int) -> Iterator[list[Entry]]:
 def _prefix(part: bytes, separator: str, number: int) -> bytes:
     key, found, _ = part.partition(os.fsencode(separator))
     if not found:
-        raise refused(number, f"has no {separator!r} behind a key")
+        raise input_error(number, f"has no {separator!r} to mark the end of its key")
     return checked_key(key, number)
 
 
@@ -194,42 +201,44 @@ def _field(value: Mapping[str, Any], path: str, number: int) -> bytes:
     if isinstance(found, int) and not isinstance(found, bool):
         found = str(found)
     if not isinstance(found, str):
-        raise refused(number, f"has no field {path!r} with a text or a whole number as its key")
+        raise input_error(
+            number, f"has no field {path!r} with a string or integer to use as its key"
+        )
     try:
         return checked_key(found.encode(), number)
     except UnicodeEncodeError:
-        raise refused(number, f"has a field {path!r} that is no valid text") from None
+        raise input_error(number, f"has a field {path!r} that is not valid Unicode") from None
 
 
 def checked_key(key: bytes, number: int) -> bytes:
-    """The key, when it can be one. Raises UsageError."""
+    """Return the deduplication key, or raise UsageError if its length is invalid."""
     if not 1 <= len(key) <= KEY_MAX:
-        raise refused(number, f"has a key of {len(key)} bytes: 1 to {KEY_MAX:,} are possible")
+        raise input_error(number, f"has a key of {len(key)} bytes (must be 1 to {KEY_MAX:,})")
     return key
 
 
 def parse_object(line: bytes, number: int) -> dict[str, Any]:
-    """A line that is a JSON object. Raises UsageError."""
+    """Parse input line `number` as a JSON object, or raise UsageError."""
     try:
         value = json.loads(line)
     except (ValueError, RecursionError):
         value = None
     if not isinstance(value, dict):
-        raise refused(number, "is no JSON object")
+        raise input_error(number, "is not a JSON object")
     return value
 
 
-def entry_of(value: Mapping[str, Any], number: int, key_from: str | None = None) -> Entry:
-    """The item that such an object describes. Raises UsageError."""
+def parse_entry(value: Mapping[str, Any], number: int, key_from: str | None = None) -> Entry:
+    """Convert a parsed JSON line to an entry, or raise UsageError."""
     if value.get("ciphertext"):
-        raise refused(number, "is ciphertext (read the source queue with --key-file)")
+        raise input_error(number, "is ciphertext (read the source queue with --key-file)")
     codec = value.get("codec")
     if not isinstance(codec, str | None):
-        raise refused(number, "has a codec that is not a string")
+        raise input_error(number, "has a codec that is not a string")
     headers = value.get("headers")
     problem = headers_problem(headers) if headers is not None else ""
     if problem:
-        raise refused(number, f"cannot be put: {problem}")
+        raise input_error(number, f"cannot be put: {problem}")
     key = None if key_from is None else _field(value, key_from, number)
     return Entry(_body(value, number), headers or None, key, _due_at(value, number), codec=codec)
 
@@ -256,48 +265,47 @@ def _due_at(value: Mapping[str, Any], number: int) -> float | None:
     if found is None:
         return None
     if not isinstance(found, (int, float)) or not 0 <= found <= time.time() + DURATION_MAX:
-        raise refused(number, "has a due_at that is no number of seconds, or is 30 years away")
+        raise input_error(number, "has a due_at that is not a Unix time or is over 30 years away")
     return found
 
 
 def _body(value: Mapping[str, Any], number: int) -> bytes:
     given = [name for name in ("body", "body_base64") if name in value]
     if len(given) != 1:
-        raise refused(number, "needs one of body and body_base64")
+        raise input_error(number, "needs exactly one of body and body_base64")
     text = value[given[0]]
     if not isinstance(text, str):
-        raise refused(number, f"has a {given[0]} that is no string")
+        raise input_error(number, f"has a {given[0]} that is not a string")
     try:
         return text.encode() if given == ["body"] else base64.b64decode(text, validate=True)
     except UnicodeEncodeError:
-        raise refused(number, "has a body that is no valid text") from None
+        raise input_error(number, "has a body that is not valid Unicode") from None
     except ValueError:
-        raise refused(number, "has a body_base64 that is no base64") from None
+        raise input_error(number, "has a body_base64 that is not valid base64") from None
 
 
-def refused(number: int, why: str) -> UsageError:
-    """Of a line, or another item of the input."""
+def input_error(number: int, why: str) -> UsageError:
+    """Return the error for an invalid input line or frame."""
     return UsageError(f"line {number} {why}; the lines before it were put")
 
 
 def headers_problem(headers: Any) -> str:
-    """Why these cannot be the headers of an item; empty when they can."""
+    """Return the reason why `headers` are invalid, or an empty string if they are valid."""
     if not isinstance(headers, dict):
-        return "headers are no object of strings"
+        return "headers must be an object with string values"
     size = 4
     for key, value in headers.items():
         if not isinstance(key, str) or not isinstance(value, str):
-            return f"header {key!r} is no string"
+            return f"header {key!r} is not a string"
         try:
             size += 4 + len(key.encode()) + len(value.encode())
         except UnicodeEncodeError:
-            return f"header {key!r} is no valid text"
+            return f"header {key!r} is not valid Unicode"
     return f"headers take more than {HEADERS_MAX:,} bytes" if size > HEADERS_MAX else ""
 
 
 def as_json(item: Any, body: bytes) -> dict[str, Any]:
-    """An item or record as JSON values; a body that is not UTF-8 becomes body_base64, and so does
-    a key."""
+    """Convert an Item or a Record to a JSON object, using base64 for a non-UTF-8 body or key."""
     value: dict[str, Any] = {
         "seq": item.seq,
         "id": item.id,
@@ -305,7 +313,7 @@ def as_json(item: Any, body: bytes) -> dict[str, Any]:
         "attempts": item.attempts,
         "headers": dict(item.headers),
     }
-    if getattr(item, "due_at", None) is not None:  # of a record; one in hand was due
+    if getattr(item, "due_at", None) is not None:  # Only a Record can still be delayed.
         value["due_at"] = item.due_at
     history = getattr(item, "extension", {}).get(layout.EXT_HISTORY, b"")
     if failures := extension.unpack_history(history):

@@ -1,7 +1,7 @@
-"""Items of other queues, read from their files: persist-queue, litequeue, queuelib.
+"""Read items from the files of persist-queue, litequeue and queuelib.
 
-Their packages are not needed, and nothing is changed there. Pickles are read without running what
-they say: those that need a class are refused.
+These packages need not be installed, and their files are not modified. Pickles that refer to a
+class or function are rejected, because loading them could execute code.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ from mpqueue.cli.support.exit_codes import UsageError
 from mpqueue.cli.support.output import report
 
 ACKED = 5
-"""Of persist-queue: from this status on an item is done with."""
+"""The persist-queue status of an acked item. Higher values mean that the item failed."""
 
 DONE = 2
-"""The same of litequeue."""
+"""The litequeue status of a completed item. Higher values mean that the item failed."""
 
 
-class Found(NamedTuple):
-    """One item: the bytes that were put or, of persist-queue, the object (`is_object`).
+class ForeignItem(NamedTuple):
+    """An item of another queue. `value` is bytes, or a deserialized object if `is_object` is set.
 
-    `key` names it for ever, and `enqueued_at` is wall clock ns, where its queue keeps them.
+    `key` (a permanent id) and `enqueued_at` (Unix time in ns) are set if the source stores them.
     """
 
     value: Any
@@ -41,57 +41,56 @@ class Found(NamedTuple):
     enqueued_at: int = 0
 
 
-def read(path: str, table: str | None) -> Iterator[Found]:
-    """The items at `path` that wait there or are in somebody's hands, in their order.
+def read(path: str, table: str | None) -> Iterator[ForeignItem]:
+    """Return the pending and in-flight items at `path` in delivery order.
 
-    table: which one of a database; None where only one has items.
-
-    Raises UsageError for what is no such queue, OSError.
+    `table` selects a queue in a database, and may be None if only one table has items.
+    Raises UsageError if the format is not recognized.
     """
     found = Path(path)
     if (found / "info").is_file():
-        return _whole(path, _persistqueue(found))
+        return _convert_errors(path, _persistqueue(found))
     if (found / "info.json").is_file() or any(found.glob("q[0-9][0-9][0-9][0-9][0-9]")):
-        return _whole(path, _queuelib(found))
+        return _convert_errors(path, _queuelib(found))
     database = found / "data.db" if found.is_dir() else found
     if database.is_file():
-        return _whole(path, _database(database, table))
+        return _convert_errors(path, _database(database, table))
     if not found.exists():
-        raise UsageError(f"{path}: there is nothing")
+        raise UsageError(f"{path}: no such file or directory")
     raise UsageError(
-        f"{path}: no queue of persist-queue, litequeue or queuelib. One of mpqueue is read by "
+        f"{path}: not a persist-queue, litequeue or queuelib queue; to read an mpqueue queue, use "
         "`mpqueue export`"
     )
 
 
-def _whole(path: str, items: Iterator[Found]) -> Iterator[Found]:
-    """Damage is a UsageError: a broken pickle alone may raise nearly anything."""
+def _convert_errors(path: str, items: Iterator[ForeignItem]) -> Iterator[ForeignItem]:
+    """Convert parse errors to UsageError. A corrupt pickle can raise almost any exception."""
     try:
         yield from items
     except (UsageError, OSError):
         raise
     except Exception as error:
-        raise UsageError(f"{path}: is damaged ({error!r}); the items before were put") from None
+        raise UsageError(f"{path} is corrupt ({error!r}); earlier items were put") from None
 
 
 # ---- files --------------------------------------------------------------------------------------
 
 
 def _chunks(path: Path, first: int, offset: int) -> Iterator[BinaryIO]:
-    """The files q00000, q00001 and so on, from a place in the first one on."""
+    """Open the chunk files (q00000, q00001, ...) in order, starting at `offset` in `first`."""
     numbers = [int(name[1:]) for name in os.listdir(path) if re.fullmatch(r"q\d{5,}", name)]
-    oldest = min(numbers, default=0)  # files may have been emptied since the place was written
+    oldest = min(numbers, default=0)  # Chunks may have been consumed since `first` was recorded.
     for number in range(max(first, oldest), max(numbers, default=-1) + 1):
         name = path / f"q{number:05}"
         if not name.exists():
-            raise UsageError(f"{path}: is damaged: {name.name} is missing; those before were put")
+            raise UsageError(f"{path} is corrupt: {name.name} is missing; earlier items were put")
         with name.open("rb") as file:
             file.seek(offset if number == first else 0)
             yield file
 
 
-def _queuelib(path: Path) -> Iterator[Found]:
-    """`info.json` is as old as its last close: the files say where it ends."""
+def _queuelib(path: Path) -> Iterator[ForeignItem]:
+    """Read to the end of the chunk files, because queuelib updates info.json only on close."""
     number = offset = 0
     if (path / "info.json").exists():
         number, _, offset = json.loads((path / "info.json").read_bytes())["tail"]
@@ -100,11 +99,11 @@ def _queuelib(path: Path) -> Iterator[Found]:
             (size,) = struct.unpack(">L", head.ljust(4, b"\0"))
             body = file.read(size)
             if len(head) < 4 or len(body) < size:
-                raise UsageError(f"{file.name}: ends inside an item; those before it were put")
-            yield Found(body)
+                raise UsageError(f"{file.name} ends inside an item; earlier items were put")
+            yield ForeignItem(body)
 
 
-def _persistqueue(path: Path) -> Iterator[Found]:
+def _persistqueue(path: Path) -> Iterator[ForeignItem]:
     load = _loader((path / "info").read_bytes()[:1], path)
     with (path / "info").open("rb") as file:
         info = load(file)
@@ -113,60 +112,62 @@ def _persistqueue(path: Path) -> Iterator[Found]:
     for chunk in _chunks(path, number, offset):
         size = os.fstat(chunk.fileno()).st_size
         while left and chunk.tell() < size:
-            yield Found(load(chunk), is_object=True)
+            yield ForeignItem(load(chunk), is_object=True)
             left -= 1
     if left:
         raise UsageError(
-            f"{path}: is damaged: its files lack {left} of {count(info['size'], 'item')}"
+            f"{path} is corrupt: its files lack {left} of {count(info['size'], 'item')}"
         )
 
 
 def _loader(start: bytes, path: Path) -> Callable[[BinaryIO], Any]:
-    """Reads one object of a file that begins so."""
+    """Return a function that reads one object, given the first byte of a serialized file."""
     if start == b"\x80":
-        return _unpickled
+        return _unpickle
     if start == b"{":
         return lambda file: json.loads(file.readline())
-    raise UsageError(f"{path}: its serializer is neither pickle nor json, which can be read")
+    raise UsageError(f"{path}: unsupported serializer; only pickle and JSON can be imported")
 
 
 class _Unpickler(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> NoReturn:
         raise UsageError(
-            f"an item is a pickle that needs {module}.{name}, and would run it; those before it "
-            "were put. Read such items with persist-queue itself, and put() them"
+            f"cannot safely unpickle an item that needs {module}.{name}; earlier items were put. "
+            "Read the remaining items with persist-queue and pass them to Queue.put()"
         )
 
 
-def _unpickled(file: BinaryIO) -> Any:
+def _unpickle(file: BinaryIO) -> Any:
     return _Unpickler(file).load()
 
 
 # ---- databases ----------------------------------------------------------------------------------
 
 
-def _database(path: Path, table: str | None) -> Iterator[Found]:
+def _database(path: Path, table: str | None) -> Iterator[ForeignItem]:
     address = f"file:{quote(str(path.absolute()))}?mode=ro"
     connection = sqlite3.connect(address, uri=True, isolation_level=None)
     try:
-        connection.execute("BEGIN")  # all of it as it is at one moment
+        connection.execute("BEGIN")  # Read from one consistent snapshot.
         queries = _queries(connection)
         if not queries:
-            raise UsageError(f"{path}: holds no queue of persist-queue, litequeue or queuelib")
+            raise UsageError(f"{path} contains no persist-queue, litequeue or queuelib table")
         if table is not None and table not in queries:
             known = ", ".join(queries)
-            raise UsageError(f"{path}: no queue is called {table!r} there; known are {known}")
+            raise UsageError(f"{path} has no queue table named {table!r}; choose from {known}")
         filled = [name for name in queries if _has_row(connection, queries[name])]
         if table is None and len(filled) > 1:
-            raise UsageError(f"{path}: holds several queues: say --table {' or '.join(filled)}")
+            raise UsageError(f"{path} contains several queues; pass --table {' or '.join(filled)}")
         for name in [table] if table is not None else filled:
             _report_failed(connection, path, name)
             for key, value, is_object, when in connection.execute(queries[name]):
                 if is_object:
-                    value = _loaded(value)
+                    value = _deserialize(value)
                 elif isinstance(value, str):
                     value = value.encode()
-                yield Found(value, None if key is None else key.encode(), bool(is_object), when)
+                yield ForeignItem(
+                    value, None if key is None else key.encode(), bool(is_object), when
+                )
     except sqlite3.DatabaseError as error:
         raise UsageError(f"{path}: cannot be read: {error}") from None
     finally:
@@ -191,13 +192,13 @@ def _quoted(name: str) -> str:
     return '"' + name.replace('"', '""') + '"'
 
 
-def _loaded(data: bytes) -> Any:
+def _deserialize(data: bytes) -> Any:
     if data[:1] == b"\x80":
-        return _unpickled(io.BytesIO(data))
+        return _unpickle(io.BytesIO(data))
     try:
         return json.loads(data)
     except ValueError:
-        raise UsageError("an item is neither a pickle nor JSON; those before it were put") from None
+        raise UsageError("an item is neither a pickle nor JSON; earlier items were put") from None
 
 
 def _has_row(connection: sqlite3.Connection, query: str) -> bool:
@@ -205,8 +206,7 @@ def _has_row(connection: sqlite3.Connection, query: str) -> bool:
 
 
 def _queries(connection: sqlite3.Connection) -> dict[str, str]:
-    """What selects the items of each queue, in the order of their delivery: key, value, whether it
-    is an object, and when it was put."""
+    """Map each queue table to a query for (key, value, is_object, time) rows in delivery order."""
     queries = {}
     for (name,) in connection.execute("SELECT name FROM sqlite_master WHERE type = 'table'"):
         quoted = _quoted(name)
@@ -217,13 +217,13 @@ def _queries(connection: sqlite3.Connection) -> dict[str, str]:
                 "ORDER BY message_id"
             )
         elif {"_id", "data", "timestamp"} <= columns:  # persist-queue
-            open_ones = f"WHERE status < {ACKED}" if "status" in columns else ""
+            unacked = f"WHERE status < {ACKED}" if "status" in columns else ""
             order = "DESC" if "filo_queue" in name else "ASC"
             priority = "priority, " if "priority" in columns else ""
             queries[name] = (
                 "SELECT _id || '@' || printf('%.6f', timestamp), data, 1, "
                 "CAST(timestamp * 1e9 AS INTEGER) "
-                f"FROM {quoted} {open_ones} ORDER BY {priority}_id {order}"
+                f"FROM {quoted} {unacked} ORDER BY {priority}_id {order}"
             )
         elif columns == {"id", "item"}:  # queuelib
             queries[name] = f"SELECT NULL, item, 0, 0 FROM {quoted} ORDER BY id"

@@ -7,7 +7,7 @@ import os
 import re
 import warnings
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import mpqueue
 from mpqueue.cli.support.exit_codes import UsageError
@@ -26,10 +26,10 @@ _BYTES = {"": 1, "K": 1 << 10, "M": 1 << 20, "G": 1 << 30, "T": 1 << 40}
 
 
 def duration(text: str) -> float:
-    """Seconds from "50ms", "10s", "5m", "1h" or a plain number of seconds."""
+    """Parse "50ms", "10s", "5m", "1h" or a plain number into seconds."""
     match = re.fullmatch(r"(\d+(?:\.\d*)?|\.\d+)\s*(ns|us|ms|s|m|h|d|)", text.strip(), re.ASCII)
     if match is None:
-        raise argparse.ArgumentTypeError(f"{text!r} is no duration; write 50ms, 10s, 5m or 1h")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a duration such as 50ms, 10s, 5m or 1h")
     seconds = float(match[1]) * _SECONDS[match[2]]
     if seconds > DURATION_MAX:
         raise argparse.ArgumentTypeError(f"{text!r} is more than {DURATION_MAX} seconds")
@@ -37,37 +37,37 @@ def duration(text: str) -> float:
 
 
 def delays(text: str) -> tuple[float, ...]:
-    """Seconds from "1s,30s,5m"; "none" is ()."""
+    """Parse a list such as "1s,30s,5m" into seconds. "none" is the empty list."""
     return () if text.strip() == "none" else tuple(duration(each) for each in text.split(","))
 
 
 def fraction(text: str) -> float:
-    """A number from 0 to 1."""
+    """Parse a number from 0 to 1."""
     if re.fullmatch(r"0?\.\d+|[01](\.0*)?", text.strip(), re.ASCII) is None:
-        raise argparse.ArgumentTypeError(f"{text!r} is no number from 0 to 1")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a number from 0 to 1")
     return float(text)
 
 
 def size(text: str) -> int:
-    """Bytes from "16M", "64K", "1G" (powers of 1,024) or a plain number."""
+    """Parse "64K", "16M", "1G" (powers of 1,024) or a plain number into bytes."""
     flags = re.IGNORECASE | re.ASCII
     match = re.fullmatch(r"(\d+(?:\.\d+)?)\s*([KMGT]?)(?:i?B)?", text.strip(), flags)
     if match is None:
-        raise argparse.ArgumentTypeError(f"{text!r} is no size; write 4096, 64K, 16M or 1G")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a size such as 4096, 64K, 16M or 1G")
     value = float(match[1]) * _BYTES[match[2].upper()]
     if value > SIZE_MAX:
         raise argparse.ArgumentTypeError(f"{text!r} is more than {SIZE_MAX} bytes")
     return int(value)
 
 
-def int_range(least: int, most: int) -> Callable[[str], int]:
-    """A converter of whole numbers between two bounds, both included."""
+def int_range(low: int, high: int) -> Callable[[str], int]:
+    """Return an argument type for integers from `low` to `high`, inclusive."""
 
     def convert(text: str) -> int:
         digits = text.strip()
-        if re.fullmatch(r"-?\d{1,20}", digits, re.ASCII) and least <= int(digits) <= most:
+        if re.fullmatch(r"-?\d{1,20}", digits, re.ASCII) and low <= int(digits) <= high:
             return int(digits)
-        raise argparse.ArgumentTypeError(f"{text!r} is no whole number from {least} to {most}")
+        raise argparse.ArgumentTypeError(f"{text!r} is not an integer from {low} to {high}")
 
     return convert
 
@@ -77,18 +77,18 @@ seq = int_range(0, SEQ_MAX)
 
 
 def durability(text: str) -> tuple[str, float | None]:
-    """Policy and, for "interval:50ms", its interval in seconds."""
+    """Parse a durability policy into its name and, for "interval:50ms", the interval in seconds."""
     name, _, interval = text.partition(":")
     if name not in ("sync", "group", "interval", "none") or (interval and name != "interval"):
         raise argparse.ArgumentTypeError(
-            f"{text!r} is no durability; use sync, group, interval, interval:50ms or none"
+            f"{text!r} is not a durability policy; use sync, group, interval, interval:50ms or none"
         )
     return name, duration(interval) if interval else None
 
 
 def _mode(text: str) -> int:
     if re.fullmatch(r"0?[0-7]{3}", text, re.ASCII) is None:
-        raise argparse.ArgumentTypeError(f"{text!r} is no octal mode like 0660")
+        raise argparse.ArgumentTypeError(f"{text!r} is not an octal file mode such as 0660")
     return int(text, 8)
 
 
@@ -103,7 +103,9 @@ def _codec(text: str) -> str:
 
 def _path(text: str) -> str:
     if not text:
-        raise argparse.ArgumentTypeError("an empty path is no directory of a queue")
+        raise argparse.ArgumentTypeError(
+            "path must not be empty; use '.' for the current directory"
+        )
     return text
 
 
@@ -114,52 +116,92 @@ def _or_none(convert: Callable[[str], Any]) -> Callable[[str], Any]:
     return optional
 
 
-OPTIONS: Mapping[str, tuple[Callable[[str], Any], str]] = {
-    "segment_size": (size, "bytes of a segment, a multiple of 4096 from 64K to 1G"),
-    "max_segments": (positive_int, "how many segments may exist, 4 to 8192"),
-    "keep_segments": (int_range(0, COUNT_MAX), "freed segments kept for reuse, 0 to 64"),
-    "capacity": (_or_none(positive_int), "how many items the queue may hold, 1 or more, or none"),
-    "max_bytes": (_or_none(size), "how many bytes of frames it may hold, 64 or more, or none"),
-    "max_item": (size, "bytes of the largest item, 1 to 2G"),
-    "durability": (durability, "sync, group, interval[:50ms] or none"),
-    "interval_items": (positive_int, "items that may be unsynced under interval, 1 to 4294967295"),
-    "interval": (duration, "time that items may be unsynced under interval, above 0"),
-    "ack_window": (
+class Option(NamedTuple):
+    """The command-line syntax of a queue option."""
+
+    parse: Callable[[str], Any]
+    help: str
+    metavar: str
+    default: str
+    """The library's default, for display only."""
+
+
+OPTIONS: Mapping[str, Option] = {
+    "segment_size": Option(
+        size, "size of each segment file, a multiple of 4096 from 64K to 1G", "SIZE", "16M"
+    ),
+    "max_segments": Option(positive_int, "maximum number of segments, 4 to 8192", "N", "64"),
+    "keep_segments": Option(
+        int_range(0, COUNT_MAX), "number of freed segments to keep for reuse, 0 to 64", "N", "2"
+    ),
+    "capacity": Option(
+        _or_none(positive_int), "maximum number of queued items, 1 or more", "N", "none"
+    ),
+    "max_bytes": Option(
+        _or_none(size), "maximum queued bytes including framing, 64 or more", "SIZE", "none"
+    ),
+    "max_item": Option(size, "maximum size of one item, 1 to 2G", "SIZE", "64M"),
+    "durability": Option(
+        durability,
+        "when puts are flushed to disk: sync (before each put returns), group (the same, but "
+        "concurrent puts share a flush), interval[:TIME] (periodically) or none",
+        "POLICY",
+        "group",
+    ),
+    "interval_items": Option(
         positive_int,
-        "seqs above the floor in which acks are remembered, a multiple of 64 from 64 to 4194304",
+        "with the interval policy, flush after this many items, 1 to 4294967295",
+        "N",
+        "1000",
     ),
-    "ack_linger": (duration, "time after which acks are durable"),
-    "max_members": (positive_int, "entries of the member table, 1 to 65536"),
-    "key_window": (
-        _or_none(positive_int),
-        "how many items put with a key are remembered, 1 to 4194304, or none",
+    "interval": Option(
+        duration, "with the interval policy, flush after this time, above 0", "TIME", "100ms"
     ),
-    "retain": (duration, "how long acked segments are kept"),
-    "lease_timeout": (
-        _or_none(duration),
-        "time after which an item in hand is ready again, above 0, or none",
+    "ack_window": Option(
+        positive_int,
+        "how many items the consumer can advance past the oldest unacked item, a multiple of 64 "
+        "from 64 to 4194304",
+        "N",
+        "32768",
     ),
-    "max_attempts": (
-        _or_none(positive_int),
-        "hand-outs after which an item is a dead letter, 1 to 65535, or none",
+    "ack_linger": Option(duration, "how long acks are buffered before a flush", "TIME", "10ms"),
+    "max_members": Option(
+        positive_int,
+        "number of open handles that the member table can list, 1 to 65536",
+        "N",
+        "1024",
     ),
-    "backoff": (delays, "how long an item waits after each failure: 1m,5m,15m, or none"),
-    "backoff_jitter": (fraction, "random part by which each of these delays is shorter, 0 to 1"),
-    "dead_retain": (
-        _or_none(duration),
-        "age at which a sweep drops dead letters, above 0, or none",
+    "key_window": Option(
+        _or_none(positive_int), "number of deduplication keys to keep, 1 to 4194304", "N", "none"
     ),
-    "codec": (_codec, "name of what Python makes items with: json, msgpack, ..."),
-    "mode": (_mode, "file mode, octal: 0600, 0660 or 0666"),
+    "retain": Option(duration, "how long to keep fully acked segments on disk", "TIME", "0s"),
+    "lease_timeout": Option(
+        _or_none(duration), "redeliver an item that is in flight this long, above 0", "TIME", "none"
+    ),
+    "max_attempts": Option(
+        _or_none(positive_int), "dead-letter an item after N deliveries, 1 to 65535", "N", "none"
+    ),
+    "backoff": Option(
+        delays, "retry delays after each failure, such as 1m,5m,15m", "TIME,...", "none"
+    ),
+    "backoff_jitter": Option(
+        fraction, "shorten each retry delay at random by up to this much, 0 to 1", "FRACTION", "0"
+    ),
+    "dead_retain": Option(
+        _or_none(duration), "age at which a sweep deletes dead letters, above 0", "TIME", "none"
+    ),
+    "codec": Option(
+        _codec, "codec that the Python API uses, such as json or msgpack", "NAME", "bytes"
+    ),
+    "mode": Option(_mode, "permissions of the queue's files: 0600, 0660 or 0666", "MODE", "0600"),
 }
-"""Options by name: how their text is read, and what they mean."""
 
 FIXED_OPTIONS = ("segment_size", "ack_window", "max_members", "key_window", "codec", "mode")
-"""Those that `set` cannot change."""
+"""Options that cannot be changed after the queue is created."""
 
 
 def option_values(given: Mapping[str, Any]) -> dict[str, Any]:
-    """Keyword arguments for Queue or set(): durability's interval becomes its own option."""
+    """Convert parsed options to keyword arguments for Queue, splitting "interval:50ms" in two."""
     values = {}
     for name, value in given.items():
         if name == "durability":
@@ -172,28 +214,25 @@ def option_values(given: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def environment_options() -> dict[str, Any]:
-    """Options from MPQUEUE_DURABILITY, MPQUEUE_SEGMENT_SIZE and so on."""
+    """Parse queue options from MPQUEUE_DURABILITY, MPQUEUE_SEGMENT_SIZE and similar variables."""
     given = {}
-    for name, (convert, _) in OPTIONS.items():
+    for name, option in OPTIONS.items():
         text = os.environ.get("MPQUEUE_" + name.upper())
         if text:
             try:
-                given[name] = convert(text)
+                given[name] = option.parse(text)
             except (argparse.ArgumentTypeError, ValueError) as error:
                 raise UsageError(f"MPQUEUE_{name.upper()}: {error}") from None
     return given
 
 
-# ---- the queue ----------------------------------------------------------------------------------
-
-
 def suggest(action: argparse.Action, *words: str) -> None:
-    """What completion offers where `choices` would refuse all else."""
+    """Offer `words` in shell completion without restricting the argument to them."""
     vars(action)["suggested"] = words
 
 
 def add_path(parser: argparse.ArgumentParser) -> None:
-    """The PATH argument; MPQUEUE_PATH stands in for it."""
+    """Add the PATH argument, which is optional if MPQUEUE_PATH is set."""
     default = os.environ.get("MPQUEUE_PATH")
     parser.add_argument(
         "path",
@@ -201,12 +240,12 @@ def add_path(parser: argparse.ArgumentParser) -> None:
         nargs="?" if default else None,
         default=default,
         type=_path,
-        help="directory of the queue (default: MPQUEUE_PATH)",
+        help="queue directory (default: $MPQUEUE_PATH)",
     )
 
 
 def add_paths(parser: argparse.ArgumentParser) -> None:
-    """One PATH or more, as `paths`; MPQUEUE_PATH stands in for the one."""
+    """Add one or more PATH arguments, which are optional if MPQUEUE_PATH is set."""
     default = os.environ.get("MPQUEUE_PATH")
     parser.add_argument(
         "paths",
@@ -214,39 +253,35 @@ def add_paths(parser: argparse.ArgumentParser) -> None:
         nargs="*" if default else "+",
         default=[default] if default else None,
         type=_path,
-        help="directories of queues (default: MPQUEUE_PATH)",
+        help="queue directories (default: $MPQUEUE_PATH)",
     )
 
 
 def add_wait(
     parser: argparse.ArgumentParser, what: str = "wait while another process is the consumer"
 ) -> None:
-    """The --wait option, of whoever takes a role that one process has at a time."""
+    """Add --wait to a subcommand that needs an exclusive role, such as the consumer's."""
     parser.add_argument(
         "--wait",
-        metavar="S",
+        metavar="TIME",
         type=duration,
         default=0.0,
-        help=f"how long to {what} (default: not at all)",
+        help=f"how long to {what} (default: 0s)",
     )
 
 
 def open_queue(path: str) -> mpqueue.Queue:
-    """Opens an existing queue, whose items are bytes here whatever its codec.
-
-    Raises NotAQueue and everything that opening raises.
-    """
+    """Open an existing queue in raw mode, where items are bytes regardless of the codec."""
     return mpqueue.Queue(path, create=False, raw=True)
 
 
 def create_queue(
     path: str, given: Mapping[str, Any], codec: Codec[Any] | None = None
 ) -> mpqueue.Queue[Any]:
-    """Create or open a queue, and report ignored options; `given` is as for `option_values`.
+    """Create or open a queue with the parsed options `given`, and report any that are ignored.
 
-    codec: for one that is encrypted; without it items are bytes, whatever the queue's codec.
-
-    Raises UsageError for an option that cannot be, and everything that opening raises.
+    Pass `codec` for an encrypted queue. Otherwise the queue is opened in raw mode.
+    An invalid option raises UsageError.
     """
     try:
         values = option_values(given)

@@ -18,41 +18,38 @@ IO_ERROR = 74
 TIMEOUT = 124
 
 DESCRIPTIONS = (
-    ("0", "ok"),
-    ("1", "empty, not found"),
-    ("2", "usage"),
-    ("3", "sealed"),
-    ("4", "another consumer is attached, or others have the queue open"),
-    ("5", "damage found"),
-    ("6", "full, also when the room did not come within `put --timeout`"),
-    ("7", "refused to open: no queue, version, options, key"),
+    ("0", "success"),
+    ("1", "the queue is empty, or nothing matched"),
+    ("2", "invalid arguments or input"),
+    ("3", "the queue is sealed"),
+    ("4", "another consumer is attached, or the queue is in use"),
+    ("5", "corruption was found"),
+    ("6", "the queue is full, or stayed full until `put --timeout` expired"),
+    ("7", "the queue is missing, or its version, options or key do not match"),
     ("8", "an item cannot be decoded or decrypted"),
-    ("9", "`exec` gave up an item, or more: they are dead letters"),
-    ("74", "I/O error, poisoned; also of stdin and stdout"),
-    ("124", "time-out"),
-    (
-        "130, 143",
-        "SIGINT, SIGTERM: at any time, without a traceback. A second one does not wait",
-    ),
-    ("141", "the reader of stdout went away"),
+    ("9", "`exec` or `forward` dead-lettered an item, or `relay` refused a row"),
+    ("74", "I/O error on the queue, stdin or stdout"),
+    ("124", "a timeout expired"),
+    ("130, 143", "interrupted by SIGINT (130) or SIGTERM (143)"),
+    ("141", "the reader of stdout closed the pipe"),
 )
-"""What each exit code means, in the words of the manual."""
+"""The exit codes as listed in --help and the man page."""
 
 
 class Terminated(BaseException):
-    """SIGTERM arrived; raised where the program stands, so that every block is left in order."""
+    """Raised on SIGTERM, like KeyboardInterrupt on SIGINT, so that cleanup code runs."""
 
 
 class UsageError(Exception):
-    """The command line asks for something that cannot be."""
+    """The arguments or the input are invalid."""
 
 
 class WorkerFailed(Exception):
-    """A process that the command started ended by itself with an error."""
+    """A child process of the subcommand failed."""
 
 
 def for_error(error: BaseException) -> int:
-    """Exit code that an exception stands for; -1 for a bug, which deserves its traceback."""
+    """Return the exit code for an exception, or -1 if it is unexpected and should propagate."""
     table: tuple[tuple[type[BaseException], int], ...] = (
         (UsageError, USAGE),
         (WorkerFailed, IO_ERROR),

@@ -1,4 +1,8 @@
-"""--key-file: the subcommands that move items read and write them in the form within the encryption."""
+"""Support for --key-file.
+
+The command line handles only the encryption layer of a codec. For example, it reads and writes the
+items of a "json+aes" queue as serialized JSON.
+"""
 
 from __future__ import annotations
 
@@ -7,12 +11,13 @@ import os
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+import mpqueue
+from mpqueue import _native
 from mpqueue._model import extension, layout
 from mpqueue.cli.support import arguments, exit_codes, output
 from mpqueue.exceptions import CodecError, KeyMismatch
 
 if TYPE_CHECKING:
-    import mpqueue
     from mpqueue._core.dead_letters import DeadLetter
     from mpqueue.codecs import Aes, Codec
     from mpqueue.codecs.fields import FieldCipher
@@ -22,18 +27,18 @@ _AES = "+aes"
 
 
 def add_key_file(parser: argparse.ArgumentParser) -> None:
-    """The option; MPQUEUE_KEY_FILE stands in for it."""
+    """Add the --key-file option."""
     parser.add_argument(
         "--key-file",
-        metavar="F",
+        metavar="FILE",
         default=os.environ.get("MPQUEUE_KEY_FILE") or None,
-        help="keys of an encrypted queue: lines of ID HEX, the last is current "
-        "(default: MPQUEUE_KEY_FILE)",
+        help='file of encryption keys, one "ID HEX" pair per line; the last key encrypts new items '
+        "(default: $MPQUEUE_KEY_FILE)",
     )
 
 
 def check(path: str, name: str, key_file: str | None) -> None:
-    """Raise KeyMismatch unless a key is given exactly if the codec `name` encrypts.
+    """Raise KeyMismatch if an encrypted queue has no key file or an unencrypted queue has one.
 
     Anyone who can write the directory can replace an encrypted queue with a plain one, so the
     queue's own record must never switch decryption off.
@@ -51,67 +56,58 @@ def check(path: str, name: str, key_file: str | None) -> None:
 
 
 def is_encrypted(name: str) -> bool:
-    """Whether items of this codec are."""
+    """Return whether the named codec encrypts items."""
     return name.endswith(_AES)
 
 
 def encrypted_name(name: str) -> str:
-    """The name of a codec with encryption as its outermost layer."""
+    """Return the codec name with encryption as its outermost layer."""
     return name if is_encrypted(name) else name + _AES
 
 
 def codec(name: str, key_file: str) -> Aes[Any]:
-    """Encrypts and decrypts for `name`, and leaves the form within as it is.
+    """Return a codec that applies only the encryption layer of the codec `name`.
 
-    Raises UsageError for a file that holds no keys, OSError, ImportError.
+    Raises UsageError if the key file is invalid or the cryptography package is missing.
     """
     from mpqueue.codecs import Aes, Bytes
 
-    within = Bytes()
-    within.name = name.removesuffix(_AES)
+    inner = Bytes()
+    inner.name = name.removesuffix(_AES)
     try:
-        return Aes(within, key_file=key_file)
-    except ImportError as error:
-        raise exit_codes.UsageError(str(error)) from None
-    except (TypeError, ValueError) as error:
+        return Aes(inner, key_file=key_file)
+    except (ImportError, TypeError, ValueError) as error:
         raise exit_codes.UsageError(str(error)) from None
 
 
-def recorded(path: str) -> str:
-    """The name of the codec of the queue at `path`. Raises what opening raises."""
-    from mpqueue import _native
-
+def stored_codec(path: str) -> str:
+    """Return the codec name that is stored in the queue at `path`."""
     return _native.look(os.path.abspath(os.fsencode(path)))[1] or "bytes"
 
 
 def open_queue(path: str, key_file: str | None) -> mpqueue.Queue[bytes]:
-    """Opens an existing queue; items are in the form within the encryption, if it has one.
-
-    Raises KeyMismatch, and what opening raises.
-    """
-    import mpqueue
-
-    name = recorded(path)
+    """Open an existing queue whose items are read and written as plaintext bytes."""
+    name = stored_codec(path)
     check(path, name, key_file)
     if key_file is None:
         return arguments.open_queue(path)
     return mpqueue.Queue(path, create=False, codec=codec(name, key_file))
 
 
-def open_or_make(path: str, key_file: str | None, **defaults: Any) -> mpqueue.Queue[Any]:
-    """The same, but a queue that is not there is made, and that is said.
+def open_or_create(path: str, key_file: str | None, **defaults: Any) -> mpqueue.Queue[Any]:
+    """Like `open_queue`, but create a missing queue and report that on stderr.
 
-    Its options are from the environment, then from `defaults`.
+    The options of a new queue come from the environment, falling back to `defaults`.
     """
     exists = os.path.exists(os.path.join(path, "meta"))
     options = {} if exists else {**defaults, **arguments.environment_options()}
-    name = recorded(path) if exists else options.get("codec", "bytes")
+    name = stored_codec(path) if exists else options.get("codec", "bytes")
     if exists or key_file is None:
         check(path, name, key_file)
     aes = None if key_file is None else codec(encrypted_name(name), key_file)
     queue = arguments.create_queue(path, options, aes)
     if not exists:
-        output.report(f"{queue.path}: there was no queue, made one")
+        output.report(f"{queue.path}: created a new queue")
     return queue
 
 

@@ -14,35 +14,38 @@ from mpqueue.cli.support.exit_codes import UsageError
 
 
 def printable(text: str) -> str:
-    """Text that a terminal shows and does not obey: paths may hold any byte but two."""
+    """Escape unprintable characters, so that a path or a body cannot control the terminal."""
     return "".join(c if c.isprintable() else _escape(ord(c)) for c in text)
 
 
 def _escape(code: int) -> str:
-    if 0xDC80 <= code <= 0xDCFF:  # a byte that is no text, as os.fsdecode() keeps it
+    if 0xDC80 <= code <= 0xDCFF:  # os.fsdecode() maps undecodable bytes to these surrogates.
         code -= 0xDC00
     return f"\\x{code:02x}" if code < 0x100 else f"\\u{code:04x}"
 
 
 def report(text: str) -> None:
-    """One line of talk on stderr; silent when nobody listens there."""
+    """Print a one-line diagnostic to stderr, ignoring write errors."""
     with contextlib.suppress(OSError):
         print(f"mpqueue: {printable(text)}", file=sys.stderr, flush=True)
 
 
 def describe_error(error: BaseException) -> str:
-    """What to say of an error. One of the system that names no file is of stdout: others do."""
+    """Return the message for an error.
+
+    A bare OSError is attributed to stdout, because errors from all other files carry a file name.
+    """
     text = str(error) or type(error).__name__
     if isinstance(error, OSError) and error.errno is not None and error.filename is None:
         bare = os.strerror(error.errno)
-        if error.strerror == bare:  # those of the core say more
+        if error.strerror == bare:  # The C extension always adds context to its messages.
             return f"stdout: {bare}"
     return text
 
 
 @contextlib.contextmanager
 def attribute_errors_to(name: str) -> Iterator[None]:
-    """Errors of the system in here are those of `name`, whatever file they were met at."""
+    """Re-raise any OSError from the block with `name` as its file name."""
     try:
         yield
     except OSError as error:
@@ -50,56 +53,56 @@ def attribute_errors_to(name: str) -> Iterator[None]:
 
 
 def replace_file(path: str, text: str) -> None:
-    """Writes beside the file and renames: a reader has the old text or the new, never a part."""
+    """Replace a file atomically, so that readers never see partial contents."""
     from mpqueue.reader.segment import refuse_queue_file
 
     refuse_queue_file(path)
-    if os.path.exists(path) and not os.path.isfile(path):  # root would replace even /dev/null
-        raise UsageError(f"{path} is no regular file, which alone can be replaced")
+    if os.path.exists(path) and not os.path.isfile(path):  # Root could otherwise replace /dev/null.
+        raise UsageError(f"{path} is not a regular file; choose another output path")
     directory, name = os.path.split(path)
-    # Its name does not end in .prom, so that node_exporter does not take it for a second file.
+    # The suffix keeps node_exporter, which reads every *.prom file, away from the temporary file.
     with attribute_errors_to(path):
-        descriptor, beside = tempfile.mkstemp(
+        descriptor, temporary = tempfile.mkstemp(
             prefix=f".{name}.", suffix=".tmp", dir=directory or "."
         )
     try:
         with attribute_errors_to(path):
             with open(descriptor, "w", encoding="utf-8", errors="strict") as file:
-                os.fchmod(descriptor, 0o644)  # read by another user
+                os.fchmod(descriptor, 0o644)  # The reader usually runs as another user.
                 file.write(text)
-            os.replace(beside, path)
+            os.replace(temporary, path)
     except BaseException:
         with contextlib.suppress(OSError):
-            os.unlink(beside)
+            os.unlink(temporary)
         raise
 
 
 def print_json(value: Any) -> None:
-    """One JSON document on stdout."""
+    """Print an indented JSON document to stdout."""
     print(json.dumps(value, indent=2, default=str))
 
 
 def supports_ansi(stream: TextIO) -> bool:
-    """Whether it is a terminal that knows escape sequences."""
+    """Return whether the stream is a terminal that supports ANSI escape sequences."""
     return stream.isatty() and os.environ.get("TERM", "dumb") not in ("dumb", "")
 
 
 def color(text: str, code: str) -> str:
-    """`text` in an ANSI colour where stdout is a terminal that has them and NO_COLOR is not set."""
+    """Apply an ANSI color to `text` if stdout supports it and NO_COLOR is not set."""
     if os.environ.get("NO_COLOR") or not supports_ansi(sys.stdout):
         return text
     return f"\x1b[{code}m{text}\x1b[0m"
 
 
 def print_table(rows: list[tuple[str, Any]]) -> None:
-    """Names and values in two columns on stdout."""
+    """Print names and values in two aligned columns."""
     width = max((len(name) for name, _ in rows), default=0)
     for name, value in rows:
         print(f"{name:<{width}}  {value}")
 
 
 def human_bytes(value: float) -> str:
-    """Bytes for people."""
+    """Format a byte count, for example as "1.5 MiB"."""
     for unit in ("B", "KiB", "MiB", "GiB"):
         if value < 1024 or unit == "GiB":
             return f"{value:.0f} {unit}" if unit == "B" else f"{value:.1f} {unit}"
@@ -108,13 +111,15 @@ def human_bytes(value: float) -> str:
 
 
 def item_name(identity: str) -> str:
-    """Of an item, for people: the seq that it was put with, the end of its id. That stays the same
-    through retries, moves and dead letters, each of which gives it another seq."""
+    """Return an item's short display name: its original sequence number, taken from its id.
+
+    Unlike the current sequence number, this survives retries and dead-lettering.
+    """
     return identity.rpartition(":")[2]
 
 
 def human_time(seconds: float) -> str:
-    """A duration for people."""
+    """Format a duration, for example as "2.5 ms" or "3 min"."""
     if seconds < 1e-3:
         return f"{seconds * 1e6:.0f} us"
     if seconds < 1:

@@ -12,13 +12,11 @@ from mpqueue.cli.support import exit_codes
 from mpqueue.cli.support.watchdog import watchdog
 
 DUPLICATE_WINDOW_S = 0.1
+"""Signals this close together count as one. timeout(1) signals both its child and its group."""
 
 
 class Interrupts:
-    """While a subcommand runs: SIGINT and SIGTERM raise once, the next one does not wait for the end.
-
-    `timeout` signals its child and then the group: what comes within `DUPLICATE_WINDOW_S` is the same signal.
-    """
+    """Context manager in which the first SIGINT or SIGTERM raises and the second exits at once."""
 
     number = 0
 
@@ -41,26 +39,26 @@ class Interrupts:
     def _raise(self, number: int, frame: FrameType | None) -> None:
         self._raised = time.monotonic()
         for other in self._previous:
-            signal.signal(other, self._again)
+            signal.signal(other, self._on_repeat)
         self.number = number
         watchdog.start()
         raise KeyboardInterrupt if number == signal.SIGINT else exit_codes.Terminated
 
-    def _again(self, number: int, frame: FrameType | None) -> None:
+    def _on_repeat(self, number: int, frame: FrameType | None) -> None:
         if time.monotonic() - self._raised > DUPLICATE_WINDOW_S:
-            _leave(number)
+            _exit_now(number)
 
     def _unraisable(self, error: sys.UnraisableHookArgs) -> None:
-        """An interrupt that struck in a destructor was printed and forgotten there."""
+        """Exit if an interrupt was raised inside a destructor, where Python would ignore it."""
         if issubclass(error.exc_type, KeyboardInterrupt):
-            _leave(signal.SIGINT)
+            _exit_now(signal.SIGINT)
         if issubclass(error.exc_type, exit_codes.Terminated):
-            _leave(signal.SIGTERM)
+            _exit_now(signal.SIGTERM)
         self._hook(error)
 
 
-def _leave(number: int) -> None:
-    """At once, but no process that the subcommand started goes on."""
+def _exit_now(number: int) -> None:
+    """Kill the subcommand's child processes and exit without further cleanup."""
     processes = sys.modules.get("multiprocessing")
     for child in processes.active_children() if processes is not None else ():
         child.kill()

@@ -1,4 +1,4 @@
-"""Processes that bench and demo start: quiet about signals and about their own failures."""
+"""Child processes for `bench` and `demo` that handle signals and errors without tracebacks."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ import sys
 from collections.abc import Callable
 from multiprocessing.connection import wait
 from multiprocessing.process import BaseProcess
-from types import TracebackType
 from typing import Any
 
 from mpqueue.cli.support import exit_codes, output
@@ -18,7 +17,7 @@ _SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 
 def start(target: Callable[..., None], *args: Any) -> BaseProcess:
-    """Forks a process. No signal can strike it before it has its own way with signals."""
+    """Fork a process, keeping signals blocked until it has installed its own handlers."""
     process = multiprocessing.get_context("fork").Process(target=_child, args=(target, args))
     blocked = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
     try:
@@ -29,24 +28,24 @@ def start(target: Callable[..., None], *args: Any) -> BaseProcess:
 
 
 def end_all() -> None:
-    """Kills and reaps all that run still."""
+    """Kill and reap all remaining child processes."""
     for process in multiprocessing.active_children():
         process.kill()
         process.join()
 
 
 def check(processes: list[BaseProcess], role: str) -> None:
-    """Raises WorkerFailed when one of them ended by itself with an error; it has said why."""
+    """Raise WorkerFailed if a process exited with an error. Each child reports its own cause."""
     for process in processes:
         if process.exitcode:
             raise exit_codes.WorkerFailed(f"{role} {process.pid} failed ({process.exitcode})")
 
 
 class StartLine:
-    """Where children wait for each other, and for their parent to let them go.
+    """A barrier at which child processes wait until the parent releases them together.
 
-    Of pipes: a signal handler that raises inside a Barrier of multiprocessing meets its lock in a
-    state that its own `with` does not expect.
+    It uses pipes because an exception from a signal handler can leave the lock of a
+    multiprocessing.Barrier in an inconsistent state.
     """
 
     def __init__(self) -> None:
@@ -56,25 +55,20 @@ class StartLine:
     def __enter__(self) -> StartLine:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         for descriptor in (self._arrivals, self._arrive, self._start, self._go):
             os.close(descriptor)
 
     def wait(self) -> None:
-        """In a child: until the parent lets all go, or has ended."""
-        os.close(self._go)  # the parent's alone, so that its end is seen
+        """Block the calling child until the parent releases it or exits."""
+        os.close(self._go)  # With the parent as the only writer, its exit causes end of file.
         os.write(self._arrive, b".")
         os.read(self._start, 1)
 
     def let_go(self, processes: list[BaseProcess], timeout: float) -> None:
-        """Lets `processes` go when all are there.
+        """Wait for all `processes` to reach the barrier, then release them.
 
-        Raises WorkerFailed when one has ended before, or none came for `timeout` seconds.
+        Raises WorkerFailed if one exits early or if none arrives for `timeout` seconds.
         """
         missing = len(processes)
         while missing:
@@ -87,7 +81,7 @@ class StartLine:
 
 
 def _child(target: Callable[..., None], args: tuple[Any, ...]) -> None:
-    # Ctrl-C reaches the whole group; the parent alone decides, and ends its children.
+    # Ctrl-C signals the whole process group. Only the parent handles it, by killing its children.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)

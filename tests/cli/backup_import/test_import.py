@@ -98,7 +98,7 @@ def test_what_export_wrote_comes_back_as_what_it_was(
     assert [fact[0][2] for fact in before if fact[0][4] == b"tried twice"] == [2]
     data = run("export", spool, *form)[1]
     second, third = tmp_path / "second", tmp_path / "third"
-    for told in ("6 items were put\n", "0 items were put, 6 had been before\n"):
+    for told in ("6 items were put\n", "0 items were put, 6 already imported\n"):
         code, _, said = run("import", second, *form, stdin=data)
         assert (code, said.endswith(told)) == (0, True), said
     run("import", third, *form, stdin=run("export", second, *form)[1])
@@ -123,7 +123,7 @@ def test_an_item_that_comes_home_is_known_by_its_id_after_a_crash_too(
         queue.task_done()
         run("import", spool, stdin=data)
     (spool / "control").unlink()
-    assert run("import", spool, stdin=data)[2].endswith("0 items were put, 1 had been before\n")
+    assert run("import", spool, stdin=data)[2].endswith("0 items were put, 1 already imported\n")
     assert json.loads(run("export", spool)[1])["id"] == json.loads(data)["id"]
 
 
@@ -158,7 +158,7 @@ def test_it_goes_on_behind_what_an_import_before_has_put(run: Run, spool: Path) 
     code, _, said = run("import", spool, stdin=b"\n".join([*lines[:3], b"{broken", *lines[3:]]))
     assert code == 2
     assert "3 items were put" in said
-    assert "line 4 is no JSON object" in said
+    assert "line 4 is not a JSON object" in said
     assert run("import", spool, "--skip", 3, stdin=b"\n".join(lines))[0] == 0
     assert [row[0] for row in drained(spool)] == [b"0", b"1", b"2", b"3", b"4"]
 
@@ -166,19 +166,19 @@ def test_it_goes_on_behind_what_an_import_before_has_put(run: Run, spool: Path) 
 @pytest.mark.parametrize(
     ("form", "data", "reason"),
     [
-        ("jsonl", b'{"body": "x", "key": 5}', "key that is no text"),
-        ("jsonl", b'{"body": "x", "key_base64": "%"}', "key that is no text"),
+        ("jsonl", b'{"body": "x", "key": 5}', "key that is not valid text"),
+        ("jsonl", b'{"body": "x", "key_base64": "%"}', "key that is not valid text"),
         ("jsonl", b'{"body": "x", "key": ""}', "key of 0 bytes"),
-        ("jsonl", b'{"body": "x", "id": 5}', "an id that export never writes"),
-        ("jsonl", b'{"body": "x", "id": "order-17"}', "`mpqueue put --jsonl` takes other lines"),
-        ("jsonl", b'{"body": "x", "attempts": -1}', "attempts that are no number"),
-        ("jsonl", b'{"body": "x", "enqueued_at": 1e300}', "enqueued_at that is no number"),
-        ("jsonl", b'{"body": "x", "failures": [[0, 1]]}', "no two pairs"),
-        ("jsonl", b'{"body": "x", "due_at": "5"}', "due_at that is no number"),
-        ("jsonl", b'{"id": "a:1:2"}', "needs one of body"),
-        ("full", b"\x04\0\0\0\xff\0\0\0", "is no full frame"),
-        ("full", b"\x02\0\0\0\0\0", "is no full frame"),
-        ("full", b"\x0c\0\0\0\x08\0\0\0\x03\0\x04\0aaaa", "is no full frame"),
+        ("jsonl", b'{"body": "x", "id": 5}', "not an mpqueue id"),
+        ("jsonl", b'{"body": "x", "id": "order-17"}', "`mpqueue put --jsonl` for such input"),
+        ("jsonl", b'{"body": "x", "attempts": -1}', "attempts that are not an unsigned"),
+        ("jsonl", b'{"body": "x", "enqueued_at": 1e300}', "enqueued_at that is not a Unix time"),
+        ("jsonl", b'{"body": "x", "failures": [[0, 1]]}', "not two [time, reason] pairs"),
+        ("jsonl", b'{"body": "x", "due_at": "5"}', "due_at that is not a Unix time"),
+        ("jsonl", b'{"id": "a:1:2"}', "needs exactly one of body"),
+        ("full", b"\x04\0\0\0\xff\0\0\0", "is not a full frame"),
+        ("full", b"\x02\0\0\0\0\0", "is not a full frame"),
+        ("full", b"\x0c\0\0\0\x08\0\0\0\x03\0\x04\0aaaa", "is not a full frame"),
     ],
 )
 def test_what_it_cannot_read_is_named(
@@ -254,7 +254,7 @@ def test_from_persist_queue(run: Run, tmp_path: Path, kind: str) -> None:
     before, now = {file.name: file.read_bytes() for file in old.iterdir()}, time.time()
     code, _, said = run("import", new, "--from", old)
     assert code == 2
-    assert "is a dict, and the queue takes bytes" in said
+    assert "is a dict, but the queue stores bytes" in said
     if not kind.startswith("files"):  # which do not know when
         assert all(now - 60 < fact[0][1] < now for fact in facts(new))
     texts = [b"bytes", OBJECTS[1].encode()][kind == "files as json" :]
@@ -297,7 +297,7 @@ def test_from_litequeue(run: Run, tmp_path: Path) -> None:
     other = LiteQueue(old, queue_name="Other")
     assert run("import", new, "--from", old)[0] == 0, "the other one is empty"
     assert [fact[0][1] for fact in facts(new)] == put[1:]
-    assert run("import", new, "--from", old)[2].endswith("0 items were put, 2 had been before\n")
+    assert run("import", new, "--from", old)[2].endswith("0 items were put, 2 already imported\n")
     other.put("of another")
     code, _, said = run("import", new, "--from", old)
     assert (code, "--table Queue or Other" in said) == (2, True)
@@ -332,7 +332,11 @@ def test_from_queuelib(run: Run, tmp_path: Path, closed: bool) -> None:
 def test_what_is_no_queue_is_refused(run: Run, tmp_path: Path) -> None:
     (tmp_path / "text").write_text("no database" * 100)
     (tmp_path / "folder").mkdir()
-    for name, reason in (("text", "cannot be read"), ("folder", "no queue of"), ("no", "nothing")):
+    for name, reason in (
+        ("text", "cannot be read"),
+        ("folder", "not a persist-queue"),
+        ("no", "no such file"),
+    ):
         code, _, said = run("import", tmp_path / "new", "--from", tmp_path / name)
         assert (code, reason in said) == (2, True), said
     assert os.listdir(tmp_path / "folder") == []
@@ -364,7 +368,7 @@ def test_damage_in_another_queue_is_told(
     for name, data in files.items():
         (tmp_path / name).write_bytes(data)
     code, _, said = run("import", spool, "--from", tmp_path)
-    assert (code, "is damaged" in said) == (2, True), said
+    assert (code, "is corrupt" in said) == (2, True), said
 
 
 def test_a_database_of_something_else_is_no_empty_queue(

@@ -47,9 +47,9 @@ def test_the_exit_status_decides(rig: Rig) -> None:
         (b"killed", "killed by SIGKILL", 3),
         (b"never", "exit status 3: no luck", 3),
     ]
-    assert "item 6: exit status 3, attempt 1 of 3; again in 1.0 ms\n" in said
-    assert "item 3: exit status 75; again in 1.0 ms\n" in said
-    assert "item 6: exit status 3, attempt 3 of 3; a dead letter now\n" in said, "its name stays"
+    assert "item 6: exit status 3, attempt 1 of 3; retrying in 1.0 ms\n" in said
+    assert "item 3: exit status 75; retrying in 1.0 ms\n" in said
+    assert "item 6: exit status 3, attempt 3 of 3; dead-lettered\n" in said, "its name stays"
     assert said.endswith("mpqueue: 4 done, 7 failed attempts, 4 dead letters\n")
     assert said.count("no luck\n") == 3, "what commands say is passed on"
     assert len(rig.q) == 0
@@ -133,7 +133,7 @@ def test_one_that_waits_for_its_next_attempt_holds_up_no_other(rig: Rig) -> None
     rig.q.set_options(max_attempts=2)
     rig.q.put_many([b"never", b"ok", b"ok"])
     process = rig.start("--backoff", "1h", "--", "sh", "-c", CONTRACT)
-    assert b"attempt 1 of 2; again in 60 min" in until_said(process, b"item 1")
+    assert b"attempt 1 of 2; retrying in 60 min" in until_said(process, b"item 1")
     rig.q.put(b"last")
     while "last 1" not in rig.lines("ran"):
         assert process.poll() is None
@@ -219,12 +219,12 @@ def _untouched(rig: Rig, item_attempts: int = 0) -> None:
 @pytest.mark.parametrize(
     ("words", "text"),
     [
-        ([], "there is no command"),
-        (["--"], "there is no command"),
-        (["--", ""], "no such command"),
-        (["--", "no-such-command"], "no-such-command: no such command"),
-        (["--", "/dev/null"], "may not be run"),
-        (["true"], "-- is to stand before the command"),
+        ([], "no command given"),
+        (["--"], "no command given"),
+        (["--", ""], "command not found"),
+        (["--", "no-such-command"], "no-such-command: command not found"),
+        (["--", "/dev/null"], "not executable"),
+        (["true"], "must be preceded by --"),
         (["-j", "0", "--", "true"], "argument -j"),
         (["--max-attempts", "0", "--", "true"], "argument --max-attempts"),
         (["--backoff", "1s,-1s", "--", "true"], "argument --backoff"),
@@ -391,7 +391,7 @@ def test_talk_begins_its_own_line(rig: Rig) -> None:
     said = rig.run("--max-attempts", 1, "--", "sh", "-c", "printf oops >&2; exit 9", code=9)
     assert said.splitlines()[:2] == [
         "oops",
-        "mpqueue: item 1: exit status 9, attempt 1 of 1; a dead letter now",
+        "mpqueue: item 1: exit status 9, attempt 1 of 1; dead-lettered",
     ]
 
 

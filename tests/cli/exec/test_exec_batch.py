@@ -40,7 +40,7 @@ def test_a_bad_one_is_found_and_the_others_have_had_no_attempt(rig: Rig, status:
     ((body, reason, attempts),) = rig.letters()
     assert (body, attempts) == (b"37", 1)
     assert reason == ("killed by SIGKILL" if status == "KILL" else f"exit status {status}")
-    assert said.count("again in halves") == 7, "100, 50, 25, 13, 7, 4 or 3, 2 or 1"
+    assert said.count("retrying each half") == 7, "100, 50, 25, 13, 7, 4 or 3, 2 or 1"
     assert "99 done" in said
 
 
@@ -49,7 +49,7 @@ def test_status_75_is_of_all_and_counts_for_none(rig: Rig) -> None:
     command = "cat >>ran; [ -e mark ] || { touch mark; exit 75; }"
     words = ["--batch", 10, "--backoff", "1ms", "--max-attempts", 1]
     said = rig.run(*words, "--jsonl", "--", "sh", "-c", command)
-    assert "4 items, 1 to 4: exit status 75; again in 1.0 ms\n" in said
+    assert "4 items, 1 to 4: exit status 75; retrying in 1.0 ms\n" in said
     ran = [json.loads(line) for line in rig.lines("ran")]
     assert [(int(line["id"].rpartition(":")[2]), line["attempts"]) for line in ran] == [
         (seq, 1) for seq in (1, 2, 3, 4) * 2
@@ -88,7 +88,7 @@ def test_a_batch_that_fails_while_it_ends_comes_again_whole(rig: Rig, gate: Gate
     process = rig.start("--batch", 4, "--", "sh", "-c", f"{AT_THE_GATE[-1]}; exit 1")
     gate.arrival()
     process.terminate()
-    until_said(process, b"takes nothing more")
+    until_said(process, b"shutting down")
     gate.let_go()
     assert process.wait() == 143
     with rig.q.consumer() as consumer:

@@ -31,7 +31,7 @@ def test_a_signal_lets_commands_end_and_takes_nothing_more(
     process = rig.start("-j", 2, "--", *gate.command)
     assert {gate.arrival().seq, gate.arrival().seq} == {1, 2}
     process.send_signal(number)
-    until_said(process, b"takes nothing more, waits for 2 commands")
+    until_said(process, b"shutting down; waiting for 2 commands")
     gate.let_go(2)
     assert process.wait() == 128 + number
     with rig.q.consumer() as consumer:

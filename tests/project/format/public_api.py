@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import mpqueue
-from mpqueue.cli import build_parser, tree
+from mpqueue.cli import build_parser
 from mpqueue.cli.support import exit_codes
 
 FOLDER = Path(__file__).resolve().parent / "api"
@@ -38,11 +38,10 @@ def describe() -> dict[str, Any]:
         loaded = importlib.import_module(module)
         for name in loaded.__all__:
             found.update(_names(f"{module}.{name}", getattr(loaded, name)))
-    for subcommand in tree.subcommands(build_parser()):
-        words = " ".join(("mpqueue", *subcommand.words))
-        found[words] = [place.metavar for place in subcommand.places]
-        for option in subcommand.options:
-            found[f"{words} {option.flags[-1]}"] = list(option.choices)
+    for parser in build_parser().subcommands.values():
+        found[parser.prog] = [action.metavar for action in parser._get_positional_actions()]
+        for option in parser._get_optional_actions():
+            found[f"{parser.prog} {option.option_strings[-1]}"] = list(option.choices or ())
     for family in importlib.import_module("mpqueue.metrics").FAMILIES:
         found[f"metric {family.name}"] = family.kind
     found.update({f"exit code {codes}": None for codes, _ in exit_codes.DESCRIPTIONS})

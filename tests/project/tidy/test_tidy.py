@@ -13,6 +13,7 @@ import pytest
 
 import mpqueue
 from mpqueue.cli import SUBCOMMANDS
+from mpqueue.cli.support import exit_codes
 from mpqueue.reader import Counts, Record
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -26,11 +27,11 @@ EXITS = {
     "USAGE",
     "SEALED",
     "BUSY",
-    "DAMAGE",
+    "CORRUPT",
     "FULL",
     "REFUSED",
     "UNDECODABLE",
-    "DEAD",
+    "DEAD_LETTERS",
     "IO_ERROR",
     "TIMEOUT",
 }
@@ -159,6 +160,6 @@ def test_every_attribute_of_an_exception_is_documented() -> None:
 
 def test_every_exit_code_is_documented() -> None:
     page = (ROOT / "docs/reference/cli.md").read_text()
-    codes = {value for name, value in vars(common).items() if name.isupper() and name in EXITS}
+    codes = {value for name, value in vars(exit_codes).items() if name.isupper() and name in EXITS}
     assert len(codes) == len(EXITS)
     assert [code for code in codes if not re.search(rf"^\| {code} \|", page, re.MULTILINE)] == []

@@ -113,16 +113,16 @@ def test_destroy_wants_a_yes_for_dead_letters(graves: Path) -> None:
         assert done.returncode == code, done.stderr
         return done.stderr
 
-    assert "holds 3 dead letters; destroy --yes" in destroy(code=exit_codes.USAGE)
+    assert "holds 3 dead letters; pass --yes" in destroy(code=exit_codes.USAGE)
     with mpqueue.Queue(graves) as q:
         q.put(b"x")
-    assert "holds 1 item and 3 dead letters; destroy --yes" in destroy(code=exit_codes.USAGE)
+    assert "holds 1 item and 3 dead letters; pass --yes" in destroy(code=exit_codes.USAGE)
     with mpqueue.Queue(graves) as q:
         assert (len(q), len(q.dead)) == (1, 3)
         with q.consumer() as c:
             assert c.take().body == b"x"
         q.dead.drop(limit=2)
-    assert "holds 1 dead letter; destroy --yes" in destroy(code=exit_codes.USAGE)
+    assert "holds 1 dead letter; pass --yes" in destroy(code=exit_codes.USAGE)
     destroy("--yes", code=exit_codes.OK)
     assert not graves.exists()
     with mpqueue.Queue(graves, max_attempts=1) as q, q.consumer() as c:

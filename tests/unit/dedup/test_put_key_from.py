@@ -42,7 +42,7 @@ def test_lines(keyed: Path) -> None:
     done = run("put", keyed, "--key-from", ":", stdin="4:four\nnone\n", ends=2)
     assert "line 2 has no ':'" in done.stderr
     done = run("put", keyed, "--key-from", ":", stdin="4:four\n5:five\n4:four\nnone\n", ends=2)
-    assert "1 item was put before this" in done.stderr, "what is there already is not put"
+    assert "1 item was put before stopping" in done.stderr, "what is there already is not put"
     assert run("get", keyed, "-n", "all").stdout == "4:four\n5:five\n"
 
 

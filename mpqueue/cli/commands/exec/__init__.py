@@ -1,7 +1,4 @@
-"""`mpqueue exec`: runs a command for each item, several at once, until it succeeds or is given up.
-
-How it holds items is told in `mpqueue.cli.commands.exec.worker`.
-"""
+"""`mpqueue exec`: run a command for each item, with retries, timeouts and dead letters."""
 
 from __future__ import annotations
 
@@ -13,20 +10,32 @@ from mpqueue._util.process_reaper import Guard
 from mpqueue.cli.commands.exec.signals import Signals
 from mpqueue.cli.commands.exec.worker import ATTEMPTS, BATCH_MAX, Worker
 from mpqueue.cli.formats import framing
-from mpqueue.cli.support import arguments, exit_codes, key_file, output
+from mpqueue.cli.support import arguments, exit_codes, key_file
 from mpqueue.cli.support.sd_notify import Manager
+
+EXAMPLES = """
+# Run four commands at a time, and retry failures after a delay.
+mpqueue exec jobs -j 4 --timeout 5m --backoff 10s,1m -- ./handle.sh
+
+# Environment variables describe the item.
+mpqueue exec jobs -- sh -c 'echo "$MPQUEUE_ID, attempt $MPQUEUE_ATTEMPT"'
+
+# Pass up to 100 lines to each command, and exit when the queue is empty.
+mpqueue exec events --batch 100 --until-empty -- ./load.sh
+"""
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    """Adds arguments."""
+    """Add the subcommand's arguments to `parser`."""
     parser.usage = "%(prog)s [options] PATH -- CMD [ARG ...]"
     arguments.add_path(parser)
     parser.add_argument(
         "command",
         metavar="CMD",
         nargs="*",
-        help="what is run for each item, behind --; 0 acks, 75 is not its fault and comes again, "
-        "65 and 100 make a dead letter, all else is a failed attempt",
+        help="command to run with the item on stdin. Exit status 0 acks the item, 75 retries it "
+        "without counting an attempt, 65 or 100 dead-letters it, and 126 or 127 stops exec. Any "
+        "other status is a failed attempt",
     )
     parser.add_argument(
         "-j",
@@ -34,55 +43,54 @@ def configure(parser: argparse.ArgumentParser) -> None:
         metavar="N",
         type=arguments.int_range(1, 1024),
         default=1,
-        help="at most N commands at once (default: 1)",
+        help="run at most N commands at once (default: 1)",
     )
     parser.add_argument(
         "--batch",
         metavar="N",
         type=arguments.int_range(1, BATCH_MAX),
-        help="give a command all that is ready, at most N items; when it fails they are tried "
-        "again in halves (default: one item, as it is)",
+        help="pass up to N ready items to each command, as lines unless another format is given; "
+        "a failed batch is split in half and retried (default: one item with no separator)",
     )
-    framing.add_format(parser, "lines", ("lines", "null", "jsonl", "frame"))
-    parser.set_defaults(format=None)
+    framing.add_format(parser, None, ("lines", "null", "jsonl", "frame"))
     parser.add_argument(
         "--max-attempts",
         metavar="N",
         type=arguments.int_range(1, 65535),
-        help="attempts after which an item is a dead letter, if the queue's own max_attempts is "
-        f"not less (default: that of the queue, {ATTEMPTS} where it has none)",
+        help="dead-letter an item after N attempts, or after the queue's max_attempts if that is "
+        f"lower (default: the queue's max_attempts, or {ATTEMPTS} if it is not set)",
     )
     parser.add_argument(
         "--backoff",
-        metavar="S,...",
+        metavar="TIME,...",
         type=arguments.delays,
-        help="time before the second attempt, before the third and so on, the last one for all "
-        "further ones: 1m,5m,15m, or none (default: the option backoff of the queue)",
+        help="delays before successive retries, such as 1m,5m,15m, or none; the last delay repeats "
+        "(default: the queue's backoff option)",
     )
     parser.add_argument(
         "--timeout",
-        metavar="S",
+        metavar="TIME",
         type=_above_zero,
-        help="end a command after this, by SIGTERM to its process group (default: never)",
+        help="send SIGTERM to a command's process group after this time (default: no limit)",
     )
     parser.add_argument(
         "--kill-after",
-        metavar="S",
+        metavar="TIME",
         type=arguments.duration,
         default=5.0,
-        help="time from the SIGTERM of --timeout or --grace to SIGKILL (default: 5s)",
+        help="send SIGKILL if a command is still running this long after SIGTERM (default: 5s)",
     )
     parser.add_argument(
         "--grace",
-        metavar="S",
+        metavar="TIME",
         type=arguments.duration,
-        help="when a signal ends exec: give commands this long, then end them as --timeout does, "
-        "but as if their items had not been taken (default: wait for them)",
+        help="after a termination signal, give running commands this long to finish, then "
+        "terminate them without counting an attempt (default: no limit)",
     )
     parser.add_argument(
         "--until-empty",
         action="store_true",
-        help="end when nothing is ready, at work or waiting for its next attempt",
+        help="exit when no item is ready, in flight or delayed",
     )
     arguments.add_wait(parser)
     key_file.add_key_file(parser)
@@ -91,18 +99,16 @@ def configure(parser: argparse.ArgumentParser) -> None:
 def _above_zero(text: str) -> float:
     seconds = arguments.duration(text)
     if seconds == 0:
-        raise argparse.ArgumentTypeError(f"{text!r} leaves no time: it is to be above 0")
+        raise argparse.ArgumentTypeError(f"the timeout must be above 0, not {text!r}")
     return seconds
 
 
 def run(args: argparse.Namespace) -> int:
-    """0 when the queue is sealed and drained, or empty with --until-empty; 9 when items failed."""
+    """Run the worker until it stops. Exit with 9 if any item was dead-lettered."""
     if not args.command:
-        raise exit_codes.UsageError("exec: there is no command: exec PATH -- CMD ARG ...")
+        raise exit_codes.UsageError("exec: no command given; use `mpqueue exec PATH -- CMD`")
     if shutil.which(args.command[0]) is None:
-        raise exit_codes.UsageError(
-            f"exec: {args.command[0]}: no such command, or it may not be run"
-        )
+        raise exit_codes.UsageError(f"exec: {args.command[0]}: command not found or not executable")
     manager = Manager()
     with (
         key_file.open_queue(args.path, args.key_file) as queue,
@@ -113,7 +119,7 @@ def run(args: argparse.Namespace) -> int:
     ):
         worker = Worker(args, queue, consumer, signals, selector, guard, manager)
         try:
-            worker.work()
+            worker.run()
         finally:
             worker.close()
-    return worker.code()
+    return worker.exit_code()

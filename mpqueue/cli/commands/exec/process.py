@@ -1,7 +1,4 @@
-"""One run of the command of `mpqueue exec`, in a process group.
-
-It is given one item, or with --batch several.
-"""
+"""Run the user's command on an item or a batch, in its own process group."""
 
 from __future__ import annotations
 
@@ -12,20 +9,17 @@ import re
 import signal
 import subprocess
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
 
+import mpqueue
 from mpqueue._util.process_reaper import MARK, Guard
-
-if TYPE_CHECKING:
-    import mpqueue
-    from mpqueue.cli.commands.exec.stderr_relay import Talk
+from mpqueue.cli.commands.exec.stderr_relay import StderrRelay
 
 PREFIX = b"MPQUEUE_H_"
-FACTS = ("ID", "SEQ", "ATTEMPT", "ENQUEUED_AT", "SOURCE", "KEY", "HEADERS", "COUNT")
+VARIABLES = ("ID", "SEQ", "ATTEMPT", "ENQUEUED_AT", "SOURCE", "KEY", "HEADERS", "COUNT")
 
 
-def outside(base: Mapping[bytes, bytes], path: str) -> dict[bytes, bytes]:
-    """What every command is told; nothing of what exec itself was told about another item."""
+def base_environment(base: Mapping[bytes, bytes], path: str) -> dict[bytes, bytes]:
+    """Return the environment for all commands, without item variables from an enclosing exec."""
     found = {
         name: value
         for name, value in base.items()
@@ -35,21 +29,21 @@ def outside(base: Mapping[bytes, bytes], path: str) -> dict[bytes, bytes]:
     return found
 
 
-def about(item: mpqueue.Item) -> dict[bytes, bytes]:
-    """What a command is told about its item.
+def item_environment(item: mpqueue.Item) -> dict[bytes, bytes]:
+    """Return the environment variables that describe an item.
 
-    Values of the environment have no NUL: a header or key with one is in MPQUEUE_HEADERS alone, or
-    nowhere. Of headers whose names are written alike there, the first one counts.
+    Variables cannot contain NUL, so such a key is omitted and such a header appears only in
+    MPQUEUE_HEADERS. If several headers map to the same variable name, the first one is used.
     """
     headers = item.headers
-    facts = {
+    values = {
         "ID": item.id,
         "SEQ": str(item.seq),
         "ATTEMPT": str(item.attempts),
         "ENQUEUED_AT": f"{item.enqueued_at:.6f}",
         "HEADERS": json.dumps(headers, ensure_ascii=False),
     }
-    found = {f"MPQUEUE_{name}".encode(): value.encode() for name, value in facts.items()}
+    found = {f"MPQUEUE_{name}".encode(): value.encode() for name, value in values.items()}
     key = item.key
     if key is not None and b"\0" not in key:
         found[b"MPQUEUE_KEY"] = key
@@ -60,78 +54,79 @@ def about(item: mpqueue.Item) -> dict[bytes, bytes]:
     return found
 
 
-_NAMES = frozenset(f"MPQUEUE_{name}".encode() for name in FACTS)
+_NAMES = frozenset(f"MPQUEUE_{name}".encode() for name in VARIABLES)
 
 
 class Command:
-    """A process at work on items."""
+    """A running command and the items that it is processing."""
 
     def __init__(
         self,
-        words: list[str],
+        argv: list[str],
         guard: Guard,
         items: Sequence[mpqueue.Item],
         body: bytes | memoryview,
         environ: Mapping[bytes, bytes],
-        talk: Talk,
+        relay: StderrRelay,
     ) -> None:
-        """Starts it. Raises OSError when that cannot be."""
+        """Start the process, or raise OSError."""
         self.items = items
         self._guard = guard
-        self.late = False
-        """It took longer than it may, and is being ended."""
+        self.timed_out = False
+        """Whether the command is being terminated because it exceeded --timeout."""
         self.cancelled = False
-        """It is being ended for no fault of its own."""
+        """Whether the command is being terminated because the worker is shutting down."""
         self.deadline: float | None = None
-        """When something is to be done about it, by the monotonic clock."""
-        self.voice = talk.listen()
+        """The monotonic time at which to send the next SIGTERM or SIGKILL."""
+        self.pipe = relay.open_pipe()
         stdin = -1
         try:
-            stdin = _file_of(body)
+            stdin = _memory_file(body)
             self._process = subprocess.Popen(
-                words,
+                argv,
                 stdin=stdin,
-                stderr=self.voice.writing,
+                stderr=self.pipe.writing,
                 env={**environ, MARK: guard.mark},
                 process_group=0,
-                close_fds=False,  # what is our own closes itself, the guard's pipe not too early
+                # The reaper's pipe must stay open until exec(), when O_CLOEXEC closes it.
+                close_fds=False,
             )
         except BaseException:
-            talk.forget(self.voice)
+            relay.close_pipe(self.pipe)
             raise
         finally:
-            os.close(self.voice.writing)
+            os.close(self.pipe.writing)
             if stdin >= 0:
                 os.close(stdin)
         self.pid = self._process.pid
-        """Of the process, and of its group."""
+        """The process id, which is also the process group id."""
         guard.tell(self.pid)
 
-    def ended(self) -> bool:
-        """It did; its number is still its own."""
+    def has_exited(self) -> bool:
+        """Return whether the process has exited. It is not reaped, so its pid cannot be reused."""
         flags = os.WEXITED | os.WNOHANG | os.WNOWAIT
         return os.waitid(os.P_PID, self.pid, flags) is not None
 
     def signal(self, number: int) -> None:
-        """Sends a signal to all of its group. Not after `finish`."""
+        """Send a signal to the process group. Must not be called after `finish`."""
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(self.pid, number)
 
     def finish(self) -> int:
-        """What it ended with, a negative number for a signal. Waits until it has ended.
+        """Reap the process and return its exit status, or the negated number of a fatal signal.
 
-        What it has started goes on, unless it was to be ended.
+        The rest of its process group is killed only after a timeout or a cancellation.
         """
         os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOWAIT)
-        if self.late or self.cancelled:
+        if self.timed_out or self.cancelled:
             self.signal(signal.SIGKILL)
-        self.voice.hear()
+        self.pipe.read()
         self._guard.tell(self.pid)
         return self._process.wait()
 
 
-def _file_of(body: bytes | memoryview) -> int:
-    """In memory and without a name: no one has to feed it to a command that may not read it."""
+def _memory_file(body: bytes | memoryview) -> int:
+    """Return an in-memory file with `body`. A pipe would block if the command did not read it."""
     descriptor = os.memfd_create("mpqueue-item")
     try:
         rest = memoryview(body)

@@ -1,7 +1,7 @@
-"""stderr of `mpqueue exec`: what its commands say is passed on as it comes, and its end is kept.
+"""Relay the commands' stderr and keep its last bytes for use in failure reasons.
 
-Nothing here waits. Whoever reads stderr may stand still; the commands then stand still as well, as
-they would without a pipe in between, but deadlines, leases and signals do not.
+The relay never blocks. If the reader of stderr stalls, the commands eventually block on their
+pipes, but the worker continues to handle timeouts, leases and signals.
 """
 
 from __future__ import annotations
@@ -12,25 +12,24 @@ import selectors
 from mpqueue.cli.support import output
 
 STDERR = 2
-CHUNK = 1 << 16  # what a pipe holds
-ATOMIC = 4096  # what a pipe that is writable takes without waiting
+CHUNK = 1 << 16  # The default capacity of a pipe.
+ATOMIC = 4096  # A writable pipe accepts this many bytes without blocking (PIPE_BUF).
 FULL = 1 << 18
 TAIL = 400
 
 
-class Voice:
-    """stderr of one command: `writing` is the command's end, the other one is read here."""
+class StderrPipe:
+    """The pipe that carries one command's stderr. Create it with `StderrRelay.open_pipe`."""
 
-    def __init__(self, talk: Talk) -> None:
-        """Use `talk.listen()`."""
-        self._talk = talk
+    def __init__(self, relay: StderrRelay) -> None:
+        self._relay = relay
         self.tail = b""
-        """The last bytes, at most `TAIL`."""
+        """The last `TAIL` bytes that were read."""
         self.reading, self.writing = os.pipe2(os.O_CLOEXEC)
         os.set_blocking(self.reading, False)
 
-    def hear(self) -> None:
-        """Takes all that is there. It may go on behind the command's end, by what that started."""
+    def read(self) -> None:
+        """Relay the available output. The command's children can keep writing after it exits."""
         if self.reading < 0:
             return
         try:
@@ -39,86 +38,86 @@ class Voice:
             return
         self.tail = (self.tail + chunk)[-TAIL:]
         if chunk:
-            self._talk.pass_on(chunk)
+            self._relay.write(chunk)
         else:
-            self._talk.forget(self)
+            self._relay.close_pipe(self)
 
 
-class Talk:
-    """Passes on what commands and exec itself say, in the order in which it came."""
+class StderrRelay:
+    """Writes the commands' stderr and the worker's own messages to stderr in arrival order."""
 
     def __init__(self, selector: selectors.BaseSelector) -> None:
         self._selector = selector
-        self._voices: set[Voice] = set()
+        self._pipes: set[StderrPipe] = set()
         self._pending = bytearray()
-        self._deaf = False
-        self._in_line = False
+        self._broken = False
+        self._mid_line = False
 
     @property
     def pending(self) -> bool:
-        """stderr has not taken all of it yet."""
+        """Whether any output is still buffered."""
         return bool(self._pending)
 
     @property
     def full(self) -> bool:
-        """stderr is so far behind that nothing more is read."""
+        """Whether the buffer is over its limit, which pauses reading from the commands."""
         return len(self._pending) > FULL
 
-    def say(self, text: str) -> None:
-        """One line of talk, after everything that was heard before."""
+    def report(self, text: str) -> None:
+        """Buffer a diagnostic on a line of its own."""
         line = f"mpqueue: {output.printable(text)}\n".encode("utf-8", "backslashreplace")
-        self.pass_on(b"\n" + line if self._in_line else line)
+        self.write(b"\n" + line if self._mid_line else line)
 
-    def listen(self) -> Voice:
-        """A pipe for the stderr of one command."""
-        voice = Voice(self)
-        self._voices.add(voice)
+    def open_pipe(self) -> StderrPipe:
+        """Create and register a pipe for one command's stderr."""
+        pipe = StderrPipe(self)
+        self._pipes.add(pipe)
         if not self.full:
-            self._selector.register(voice.reading, selectors.EVENT_READ, voice.hear)
-        return voice
+            self._selector.register(pipe.reading, selectors.EVENT_READ, pipe.read)
+        return pipe
 
-    def forget(self, voice: Voice) -> None:
-        """Nothing more comes from there."""
-        if voice in self._voices:
-            self._voices.remove(voice)
-            self._listen(voice, False)
-            os.close(voice.reading)
-            voice.reading = -1
+    def close_pipe(self, pipe: StderrPipe) -> None:
+        """Unregister a pipe and close its read end."""
+        if pipe in self._pipes:
+            self._pipes.remove(pipe)
+            self._set_polling(pipe, False)
+            os.close(pipe.reading)
+            pipe.reading = -1
 
-    def pass_on(self, chunk: bytes) -> None:
-        """Sees that stderr gets it, unless nobody reads that any more."""
-        if self._deaf:
+    def write(self, chunk: bytes) -> None:
+        """Buffer output for stderr, or discard it if an earlier write failed."""
+        if self._broken:
             return
-        self._in_line = not chunk.endswith(b"\n")
+        self._mid_line = not chunk.endswith(b"\n")
         if not self._pending:
-            self._selector.register(STDERR, selectors.EVENT_WRITE, self._write)
+            self._selector.register(STDERR, selectors.EVENT_WRITE, self._flush_chunk)
         before = self.full
         self._pending += chunk
         if self.full and not before:
-            for voice in self._voices:
-                self._listen(voice, False)
+            for pipe in self._pipes:
+                self._set_polling(pipe, False)
 
     def close(self) -> None:
-        """Hears no one any more."""
-        for voice in list(self._voices):
-            self.forget(voice)
+        """Close all pipes."""
+        for pipe in list(self._pipes):
+            self.close_pipe(pipe)
 
-    def _write(self) -> None:
+    def _flush_chunk(self) -> None:
         before = self.full
         try:
             del self._pending[: os.write(STDERR, self._pending[:ATOMIC])]
         except OSError:
-            self._deaf = True
+            self._broken = True
             self._pending.clear()
         if not self._pending:
             self._selector.unregister(STDERR)
         if before and not self.full:
-            for voice in self._voices:
-                self._listen(voice, True)
+            for pipe in self._pipes:
+                self._set_polling(pipe, True)
 
-    def _listen(self, voice: Voice, listens: bool) -> None:
-        known = voice.reading in self._selector.get_map()
-        if listens and not known:
-            self._selector.register(voice.reading, selectors.EVENT_READ, voice.hear)
-        if known and not listens:
-            self._selector.unregister(voice.reading)
+    def _set_polling(self, pipe: StderrPipe, enabled: bool) -> None:
+        known = pipe.reading in self._selector.get_map()
+        if enabled and not known:
+            self._selector.register(pipe.reading, selectors.EVENT_READ, pipe.read)
+        if known and not enabled:
+            self._selector.unregister(pipe.reading)

@@ -1,0 +1,235 @@
+"""Build the argument parser and its help text.
+
+Each subcommand is a module in `mpqueue.cli.commands`. To keep startup fast, only the module of the
+requested subcommand is imported.
+"""
+
+from __future__ import annotations
+
+import argparse
+import importlib
+import re
+import sys
+import textwrap
+from collections.abc import Sequence
+from typing import Any, Protocol, cast
+
+import mpqueue
+from mpqueue.cli.support import exit_codes
+
+GROUPS = {
+    "produce and consume": {
+        "put": "add items from stdin or a file, creating the queue if necessary",
+        "get": "write items to stdout and remove them from the queue",
+        "exec": "run a command for each item, with retries and timeouts",
+        "peek": "show the next items without removing them",
+        "dead": "list, show, retry or drop dead letters",
+    },
+    "manage": {
+        "init": "create a queue",
+        "set": "change a queue's options",
+        "seal": "reject further puts, so that the consumer can finish",
+        "destroy": "delete a queue",
+    },
+    "monitor": {
+        "stats": "show a queue's depth, counters and attached processes",
+        "top": "watch rates, depth and latency in real time",
+        "metrics": "print or serve Prometheus metrics",
+    },
+    "check and repair": {
+        "doctor": "diagnose problems and suggest remedies",
+        "verify": "check a queue for corruption without modifying it",
+        "repair": "quarantine corrupt data and record the lost items",
+    },
+    "copy and migrate": {
+        "backup": "create a consistent copy of a queue, even while it is in use",
+        "export": "write all unacked items to stdout without removing them",
+        "import": "add items from an export, persist-queue, litequeue or queuelib",
+    },
+    "connect to other systems": {
+        "forward": "send items in order to a broker, database or file",
+        "relay": "move rows from a SQLite or PostgreSQL outbox table into a queue",
+        "logd": "write log records from many processes to one rotating file",
+    },
+    "evaluate": {
+        "bench": "measure throughput and latency on this machine",
+        "demo": "kill producers and the consumer, then check that nothing was lost",
+    },
+}
+SUBCOMMANDS = {name: summary for group in GROUPS.values() for name, summary in group.items()}
+
+_EXAMPLES = """
+echo hello | mpqueue put jobs
+mpqueue get jobs
+mpqueue exec jobs -j 4 -- ./handle.sh
+"""
+_UNITS = "Write times as 50ms, 10s, 5m, 1h or 7d, and sizes as 64K, 16M or 1G."
+
+
+class Subcommand(Protocol):
+    """The interface of a subcommand's module."""
+
+    EXAMPLES: str
+    """Shell commands to show in --help and the man page."""
+
+    def configure(self, parser: argparse.ArgumentParser) -> None:
+        """Add the subcommand's arguments to `parser`."""
+
+    def run(self, args: argparse.Namespace) -> int:
+        """Run the subcommand and return its exit code."""
+
+
+class Parser(argparse.ArgumentParser):
+    """An argument parser whose help includes examples and groups the subcommands."""
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
+        self.subcommands: dict[str, Parser] = {}
+        self.examples = ""
+        self.runs_command = False
+
+    def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
+        """Parse `args`. With `runs_command`, everything after the first "--" is the command."""
+        if not self.runs_command:
+            return super().parse_known_args(args, namespace)
+        words = list(args)
+        at = words.index("--") if "--" in words else len(words)
+        parsed, rest = super().parse_known_args(words[:at], namespace)
+        if parsed.command or not all(word.startswith("-") for word in rest):
+            self.error("the command must be preceded by --")
+        parsed.command = words[at + 1 :]
+        return parsed, rest
+
+    def format_help(self) -> str:
+        """Return the text for --help."""
+        examples = _section("examples", self.examples.splitlines())
+        if not self.subcommands:
+            has_units = any(action.metavar in ("TIME", "SIZE") for action in self._actions)
+            units = [f"{_UNITS}\n"] if has_units else []
+            return "\n".join([super().format_help(), *units, examples])
+        options = self._get_formatter()
+        options.start_section("options")
+        options.add_arguments(action for action in self._actions if action.option_strings)
+        options.end_section()
+        groups = [
+            _section(title, [f"{name:<10}{summary}" for name, summary in group.items()])
+            for title, group in GROUPS.items()
+        ]
+        codes = _section(
+            "exit codes", [f"{code:<10}{text}" for code, text in exit_codes.DESCRIPTIONS]
+        )
+        header = f"{self.format_usage()}\n{self.description}\n"
+        footer = "Run `mpqueue SUBCOMMAND --help` for a subcommand's options and examples.\n"
+        return "\n".join([header, *groups, options.format_help(), codes, examples, footer])
+
+    def _print_message(self, message: str, file: Any = None) -> None:
+        # argparse ignores write errors, which would turn a failed --help into exit code 0.
+        if message:
+            (file or sys.stderr).write(message)
+
+
+def _section(title: str, lines: list[str]) -> str:
+    return f"{title}:\n" + textwrap.indent("\n".join(lines), "  ") + "\n"
+
+
+def build_parser(configured: Sequence[str] | None = None) -> Parser:
+    """Build the parser, loading the arguments of the `configured` subcommands (default: all)."""
+    parser = Parser(
+        prog="mpqueue",
+        description="A durable queue for many producer processes and one consumer.",
+    )
+    parser.examples = _EXAMPLES.strip()
+    parser.add_argument("--version", action=_Print, nargs=0, help="print the version and exit")
+    parser.add_argument(
+        "--completion",
+        action=_Print,
+        choices=("bash", "zsh", "fish"),
+        metavar="SHELL",
+        help="print a completion script for bash, zsh or fish and exit",
+    )
+    parser.add_argument("--manual", action=_Print, nargs=0, help="print the man page and exit")
+    subparsers = parser.add_subparsers(
+        title="subcommands", dest="subcommand", metavar="SUBCOMMAND", required=True
+    )
+    for name, summary in SUBCOMMANDS.items():
+        sentence = f"{summary[:1].upper()}{summary[1:]}."
+        child = subparsers.add_parser(name, help=summary, description=sentence)
+        child.runs_command = name == "exec"
+        parser.subcommands[name] = child
+        if configured is None or name in configured:
+            module = "import_" if name == "import" else name
+            subcommand = cast(Subcommand, importlib.import_module(f"mpqueue.cli.commands.{module}"))
+            subcommand.configure(child)
+            child.examples = textwrap.dedent(getattr(subcommand, "EXAMPLES", "")).strip()
+            child.set_defaults(run=subcommand.run, usage_error=child.error)
+    return parser
+
+
+class _Print(argparse.Action):
+    """Prints the version, a completion script or the man page, and exits."""
+
+    def __call__(self, parser: argparse.ArgumentParser, _: object, value: Any, *__: object) -> None:
+        if self.dest == "completion":
+            print(_completion_script(value))
+        elif self.dest == "manual":
+            print(_man_page(), end="")
+        else:
+            print(f"mpqueue {mpqueue.__version__}")
+        parser.exit()
+
+
+def _completion_script(shell: str) -> str:
+    import shtab
+
+    # The word after "--" is a command name, and later words are file names.
+    command_or_file: dict[str, Any] = {
+        "bash": "_mpqueue_command_or_file",
+        "zsh": r"{if [[ \$words[CURRENT-1] = -- ]]; then _command_names -e; else _files; fi}",
+        "fish": "(_mpqueue_command_or_file)",
+        "preamble": {
+            "bash": "_mpqueue_command_or_file() { if [[ ${COMP_WORDS[COMP_CWORD-1]} = -- ]]; "
+            'then compgen -c -- "$1"; else compgen -f -- "$1"; fi; }',
+            "fish": "function _mpqueue_command_or_file; if test (commandline -opc)[-1] = --; "
+            "__fish_complete_command; else; __fish_complete_path (commandline -ct); end; end",
+        },
+    }
+    parser = build_parser()
+    for child in parser.subcommands.values():
+        for action in child._actions:
+            action.choices = getattr(action, "suggested", action.choices)
+            if action.metavar in ("PATH", "FILE", "DIR", "DEST", "SOURCE"):
+                vars(action)["complete"] = shtab.FILE
+            elif action.metavar == "CMD":
+                vars(action)["complete"] = command_or_file
+    # For a repeatable positional argument, shtab's zsh script would complete only the first value.
+    return re.sub(r'"\(\*\)::?', '"*:', shtab.complete(parser, shell))
+
+
+def _man_page() -> str:
+    from argparse_manpage.manpage import Manpage
+
+    environment = (
+        ("MPQUEUE_PATH", "The default for PATH."),
+        ("MPQUEUE_KEY_FILE", "The default for --key-file."),
+        ("MPQUEUE_DURABILITY, MPQUEUE_CAPACITY, ...", "Any option of init, applied to new queues."),
+        ("NO_COLOR", "Disables colored output."),
+    )
+    parser = build_parser()
+    for child in parser.subcommands.values():
+        child.description = None  # The page already shows the summary, which has the same text.
+        child.usage = " ".join(child.format_usage().split()[1:])  # Let man wrap the line.
+    page = Manpage(parser, format="single-commands-section")
+    page.source, page.manual = f"mpqueue {mpqueue.__version__}", "User Commands"
+    page.description = "durable multi-process queue"
+    parser.description = f"{parser.description} {_UNITS}"
+    examples = "\n\n".join(child.examples for child in parser.subcommands.values())
+    page.add_section("examples", "=", f".nf\n{_escape_roff(examples)}\n.fi")
+    for title, rows in (("exit status", exit_codes.DESCRIPTIONS), ("environment", environment)):
+        entries = (f".TP\n.B {name}\n{_escape_roff(text)}" for name, text in rows)
+        page.add_section(title, "=", "\n".join(entries))
+    return str(page).replace("\\\\", "\\e")
+
+
+def _escape_roff(text: str) -> str:
+    escapes = {"\\": r"\e", "-": r"\-", "'": r"\(aq", "`": r"\(ga"}
+    return textwrap.indent(text.translate(str.maketrans(escapes)), r"\&")
