@@ -136,9 +136,9 @@ def _members(change: sampling.Change) -> Table:
     """List the consumer first, then live producers by descending rate, then dead processes."""
     table = Table(box=None, pad_edge=False, header_style="dim")
     for name in ("pid", "command", "role", "state"):
-        table.add_column(name, overflow="fold")
+        table.add_column(name, overflow="crop", no_wrap=name == "pid")
     for name in ("put/s", "total"):
-        table.add_column(name, overflow="fold", justify="right")
+        table.add_column(name, overflow="crop", no_wrap=True, justify="right")
     for member in sorted(
         change.now.members,
         key=lambda m: (not m.alive, not m.consumer, -change.puts[m.incarnation], m.incarnation),
