@@ -1,4 +1,4 @@
-"""A disk that dies at a chosen call of `mpqueue._sinks.rotating_file`, and what it may hold afterwards.
+"""Simulate a crash or power failure at a chosen system call of `mpqueue._sinks.rotating_file`.
 
 The module's `os` is replaced by a `Disk`, which passes every call on to real files and counts those
 that change something. At the chosen one it raises `Death`: before it, after it, or half-way through
