@@ -1,4 +1,4 @@
-"""mpqueue for asyncio: puts that do not hold up the loop, reserves that any number of tasks await.
+"""An asyncio interface to mpqueue, in which many tasks can put and reserve concurrently.
 
 >>> async def main() -> None:
 ...     async with AsyncQueue(mpqueue.Queue("spool")) as q:
@@ -8,12 +8,11 @@
 ...                 with item:  # acks on success, nacks on an exception
 ...                     await handle(item.body)
 
-A reserve costs no thread: the loop watches `Consumer.fileno()`, and one callback hands what is
-ready to the tasks that wait, first come, first served. Puts try at once and go to a few threads
-only for what has to wait: room, the disk, or another process's turn.
+Waiting for an item needs no thread, because the event loop watches `Consumer.fileno()`. A put is
+first tried on the loop. It uses a thread only to wait for free space, the header lock or the disk.
 
-Objects of this module belong to one event loop and one process. In a forked child their calls raise
-Closed, and close() does nothing; the handle itself works there: wrap it anew.
+Each object belongs to one event loop and one process. In a forked child, `close()` does nothing and
+other calls raise `Closed`. The underlying `Queue` still works there and can be wrapped again.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""AsyncConsumer: the consumer role for the tasks of one event loop.
+"""A consumer that the tasks of one event loop can share.
 
-Tasks that wait stand in a line. The loop watches the consumer's descriptor while somebody stands
-there; its callback takes an item for the first in line, then for the next, until nothing is ready,
-which clears the descriptor and arms it anew.
+Waiting tasks are kept in FIFO order. While any task is waiting, the loop watches the consumer's
+notification descriptor. The callback reserves items for the waiters in order until a reserve finds
+nothing, which resets the descriptor.
 """
 
 from __future__ import annotations
@@ -10,106 +10,102 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import OrderedDict, deque
+from collections.abc import Callable, Coroutine, Iterable
 from functools import partial
-from typing import TYPE_CHECKING, Generic
+from types import TracebackType
+from typing import Any, Generic, Self, TypeAlias, overload
 
+from typing_extensions import TypeVar
+
+from mpqueue._core.consumer import Consumer, Item
 from mpqueue._core.iteration import LoopState
+from mpqueue._core.queue import Queue
 from mpqueue._util.init_once import refuse_again
-from mpqueue.aio.executor import Ending, deadline_of, slice_of
+from mpqueue.aio.executor import CloseJob, ThreadPool, deadline_of, next_wait
 from mpqueue.exceptions import Closed, ConsumerBusy, Corrupt, Sealed
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Iterable
-    from types import TracebackType
-    from typing import Any, Self, TypeAlias, overload
-
-    from typing_extensions import TypeVar
-
-    from mpqueue._core.consumer import Consumer, Item
-    from mpqueue._core.queue import Queue
-    from mpqueue.aio.executor import Threads
-
-    T = TypeVar("T", default=bytes)
-    R = TypeVar("R")
-    Line: TypeAlias = "OrderedDict[asyncio.Future[Any], Callable[[], Any]]"
-else:
-    from typing import TypeVar
-
-    T = TypeVar("T")
+T = TypeVar("T", default=bytes)
+R = TypeVar("R")
+Waiters: TypeAlias = OrderedDict[asyncio.Future[Any], Callable[[], Any]]
 
 __all__ = ["AsyncConsumer"]
 
-_AT_ONCE = 100
-"""Takes without a wait after which other tasks of the loop get a turn."""
+_YIELD_EVERY = 100
+"""After this many consecutive reserves that did not wait, yield to the other tasks."""
 
 
 class AsyncConsumer(Generic[T]):
-    """The consumer role; made by `AsyncQueue.consumer()`, taken and given back by `async with`.
+    """The consumer of an `AsyncQueue`, created by `AsyncQueue.consumer()`.
 
-    Any number of tasks may reserve at once. Each item goes to one of them, to the one that has
-    waited longest. Items are those of the queue's own consumer: `item.ack()` and `item.nack()` are
-    plain calls that do not wait, except for acks under the policy sync, `ack(durable=True)`, and
-    nacks with a delay or in a queue with the option backoff, which wait for the disk: await
-    `consumer.ack(item, durable=True)` and `consumer.nack(item)` instead.
+    ``async with`` opens and closes the consumer. Any number of tasks may reserve concurrently, and
+    each item goes to the task that has waited longest.
 
-    `async for item in consumer` yields items until the queue is sealed and drained. It never acks:
-    use `with item:` or `await consumer.ack(item)`. If the loop drops an unsettled item, the item
-    stays queued and the next step raises UnsettledItem. Several tasks may loop over one consumer.
+    Items are ordinary `mpqueue.Item` objects. Their methods block the loop when they wait for the
+    disk, as with a durable ack, any ack under ``durability="sync"``, or a delayed nack. Await the
+    methods of this class to avoid that.
 
-    A reserve that is cancelled takes nothing: an item that had been taken for it already is ready
-    again in its place, and is not counted as an attempt.
+    ``async for item in consumer`` yields items until the queue is sealed and drained. It never
+    acks, so use ``with item:`` or `ack`. If the loop drops an unsettled item, the item stays queued
+    and the next step raises `UnsettledItem`. Several tasks may iterate over one consumer.
 
-    Raises what the consumer raises: Sealed, Corrupt (once a loss, to one task, unless there is
-    on_loss), Closed, and ConsumerBusy from `async with`.
+    Example::
+
+        async with q.consumer() as consumer:
+            async for item in consumer:
+                with item:
+                    await handle(item.value)
     """
 
     def __init__(
         self,
         queue: Queue[T],
-        threads: Threads,
+        threads: ThreadPool,
         wait: float | None,
         options: dict[str, Any],
     ) -> None:
-        """Use `AsyncQueue.consumer()`."""
+        """Do not call this directly. Use `AsyncQueue.consumer()`."""
         refuse_again(self, "_acks_wait")
         self._queue = queue
         self._threads = threads
         self._standby = wait
         self._options = options
         self._consumer: Consumer[T] | None = None
-        self._refuses = False
-        self._ending: Ending | None = None
+        self._closing = False
+        self._close_job: CloseJob | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._line: Line = OrderedDict()
+        self._waiters: Waiters = OrderedDict()
         self._fd = -1
         self._watched = False
-        self._at_once = 0
-        self._untold: deque[Corrupt] = deque()
+        self._since_yield = 0
+        self._unreported: deque[Corrupt] = deque()
         self._acks_wait = False
 
-    # ---- the role
+    # ---- opening and closing
 
     async def __aenter__(self) -> Self:
         self._threads.check_process()
-        if self._consumer is not None or self._refuses:
-            raise Closed(f"{self._queue.path}: a consumer is entered once; ask for another one")
+        if self._consumer is not None or self._closing:
+            raise Closed(
+                f"{self._queue.path}: a consumer can be entered only once; call consumer() to "
+                "create another"
+            )
         deadline = deadline_of(self._standby or 0)
         while self._consumer is None:
-            if self._refuses:
-                raise self._refusal()
-            left = slice_of(deadline)
+            if self._closing:
+                raise self._closed_error()
+            left = next_wait(deadline)
             try:
                 self._consumer = await self._threads.start(
                     self._queue.consumer, wait=left, **self._options
                 )
             except ConsumerBusy:
-                if deadline is not None and slice_of(deadline) == 0:
+                if deadline is not None and next_wait(deadline) == 0:
                     raise
             else:
-                self._ending = Ending(self._threads, self._consumer.close)
-        if self._refuses:  # close() was called meanwhile, and found no role to give back
+                self._close_job = CloseJob(self._threads, self._consumer.close)
+        if self._closing:  # close() ran while the consumer was still being opened.
             await self.close()
-            raise self._refusal()
+            raise self._closed_error()
         self._acks_wait = self._queue.options.durability == "sync"
         return self
 
@@ -122,69 +118,95 @@ class AsyncConsumer(Generic[T]):
         await self.close()
 
     async def close(self) -> None:
-        """Persist acks and give the role back; what is in hand is ready again. Idempotent.
+        """Persist the acks and close the consumer. Items in flight become ready again.
 
-        Tasks that wait in a reserve get Closed. Cancelled, or failed, the role is given back all
-        the same: the job goes on, and calling close() again waits for it.
-
-        Silent in a forked child, where it touches nothing: the role is the parent's.
+        Tasks that are waiting in a reserve get `Closed`. The consumer closes even if this call
+        fails or is cancelled, and calling it again waits for that to finish. In a forked child,
+        this method does nothing.
         """
-        if self._threads.foreign():
+        if self._threads.forked():
             return
-        self._refuses = True
-        while self._line:
-            future, _ = self._line.popitem(last=False)
-            self._refuse(future)
+        self._closing = True
+        while self._waiters:
+            future, _ = self._waiters.popitem(last=False)
+            self._fail_waiter(future)
         self._unwatch()
-        if self._ending is not None:
-            await self._ending.wait()
+        if self._close_job is not None:
+            await self._close_job.wait()
 
-    def _refuse(self, future: asyncio.Future[Any]) -> None:
+    def _fail_waiter(self, future: asyncio.Future[Any]) -> None:
         if not future.done():
-            with contextlib.suppress(RuntimeError):  # its loop was closed: nobody waits there
-                future.set_exception(self._refusal())
+            with contextlib.suppress(RuntimeError):  # The future's event loop is already closed.
+                future.set_exception(self._closed_error())
 
     @property
     def closed(self) -> bool:
-        """It has no role: before `async with`, once close() has given it back or its handle was
-        closed, and in a forked child. False while close() is at work."""
-        if self._threads.foreign() or self._consumer is None or self._ending is None:
+        """Whether the consumer is not open.
+
+        This is true before ``async with``, after the consumer or its queue has finished closing,
+        and in a forked child.
+        """
+        if self._threads.forked() or self._consumer is None or self._close_job is None:
             return True
-        return self._ending.done or (self._consumer.closed and not self._refuses)
+        return self._close_job.done or (self._consumer.closed and not self._closing)
 
     @property
     def consumer(self) -> Consumer[T]:
-        """The consumer behind it, for peek(), skip(), rewind(), ack_up_to(). Closed when it has
-        none."""
-        if self._threads.foreign() or self._refuses or self._consumer is None:
-            raise self._refusal()
+        """The underlying `Consumer`, for calls such as ``peek()`` and ``rewind()``.
+
+        Raises:
+            Closed: The consumer is not open.
+        """
+        if self._threads.forked() or self._closing or self._consumer is None:
+            raise self._closed_error()
         return self._consumer
 
-    def _refusal(self) -> Closed:
-        if self._threads.foreign():
-            return self._threads.refusal()
-        how = "was closed" if self._refuses else "is not open: enter it with `async with`"
+    def _closed_error(self) -> Closed:
+        if self._threads.forked():
+            return self._threads.fork_error()
+        how = "was closed" if self._closing else "is not open: enter it with `async with`"
         return Closed(f"{self._queue.path}: this consumer {how}")
 
     # ---- reserving
 
-    if TYPE_CHECKING:
-
-        @overload
-        async def reserve(self, timeout: None = None) -> Item[T]: ...
-        @overload
-        async def reserve(self, timeout: float | None) -> Item[T] | None: ...
+    @overload
+    async def reserve(self, timeout: None = None) -> Item[T]: ...
+    @overload
+    async def reserve(self, timeout: float | None) -> Item[T] | None: ...
 
     async def reserve(self, timeout: float | None = None) -> Item[T] | None:
-        """The lowest ready item, or None when nothing came within `timeout` seconds."""
+        """Reserve the ready item with the lowest sequence number.
+
+        Cancellation is safe. An item that was already reserved for the cancelled task becomes ready
+        again, and no delivery attempt is counted.
+
+        Args:
+            timeout: Seconds to wait for an item, or None to wait indefinitely.
+
+        Returns:
+            The item, or None if the timeout expired.
+
+        Raises:
+            Sealed: The queue is sealed and drained.
+            Corrupt: Items were lost and `on_loss` is not set. Each loss is reported to one task.
+            Closed: The consumer is not open.
+        """
         return await self._take(partial(self.consumer.reserve, 0), timeout)
 
     async def reserve_many(
         self, n: int, *, max_bytes: int | None = None, timeout: float | None = None
     ) -> list[Item[T]]:
-        """What is ready, up to n items of max_bytes together; waits for the first one only.
+        """Wait for one item, then reserve up to `n` items that are ready.
 
-        The first item may pass max_bytes. [] when nothing came within `timeout` seconds.
+        Cancellation and exceptions are the same as for `reserve`.
+
+        Args:
+            n: The maximum number of items.
+            max_bytes: The maximum total size of the bodies. The first item may exceed it.
+            timeout: Seconds to wait for the first item, or None to wait indefinitely.
+
+        Returns:
+            The items, or an empty list if the timeout expired.
         """
         take = partial(self.consumer.reserve_many, n, max_bytes=max_bytes, timeout=0)
         return await self._take(take, timeout) or []
@@ -194,27 +216,27 @@ class AsyncConsumer(Generic[T]):
 
     async def _take(self, take: Callable[[], R | None], timeout: float | None) -> R | None:
         deadline = deadline_of(timeout)
-        if not self._line:
-            self._at_once += 1
-            if self._at_once > _AT_ONCE:
-                self._at_once = 0
+        if not self._waiters:
+            self._since_yield += 1
+            if self._since_yield > _YIELD_EVERY:
+                self._since_yield = 0
                 await asyncio.sleep(0)
                 self._threads.check_process()
-        if not self._line:  # else it would overtake
-            if self._untold:
-                raise self._untold.popleft()
+        if not self._waiters:  # Do not overtake tasks that are already waiting.
+            if self._unreported:
+                raise self._unreported.popleft()
             found = take()
             if found:
                 return found
-        self._at_once = 0
-        return None if timeout == 0 else await self._stand_in_line(take, deadline)
+        self._since_yield = 0
+        return None if timeout == 0 else await self._wait_in_order(take, deadline)
 
-    async def _stand_in_line(
+    async def _wait_in_order(
         self, take: Callable[[], R | None], deadline: float | None
     ) -> R | None:
         loop = self._watch()
         future: asyncio.Future[R | None] = loop.create_future()
-        self._line[future] = take
+        self._waiters[future] = take
         timer = None if deadline is None else loop.call_at(deadline, _expire, future)
         try:
             found = await future
@@ -223,36 +245,37 @@ class AsyncConsumer(Generic[T]):
             return found
         except asyncio.CancelledError:
             if future.done() and not future.cancelled():
-                self._take_back(future)
+                self._undo_delivery(future)
             raise
         finally:
-            self._line.pop(future, None)
+            self._waiters.pop(future, None)
             if timer is not None:
                 timer.cancel()
 
-    def _take_back(self, future: asyncio.Future[Any]) -> None:
-        """Something was handed to a task that was cancelled before it ran."""
-        if self._threads.foreign():
+    def _undo_delivery(self, future: asyncio.Future[Any]) -> None:
+        """Undo a delivery to a task that was cancelled before it received the result."""
+        if self._threads.forked():
             return
         error = future.exception()
         if error is None:
             for item in _as_list(future.result()):
                 item._unreserve()
-        elif isinstance(error, Corrupt):  # reported once: somebody else has to hear of it
-            for other in self._line:
+        elif isinstance(error, Corrupt):  # A loss is raised only once, so pass it to another task.
+            for other in self._waiters:
                 if not other.done():
                     other.set_exception(error)
                     return
-            self._untold.append(error)
+            self._unreported.append(error)
 
-    def _hand_out(self) -> None:
-        """The descriptor is readable."""
-        if self._threads.foreign():  # a copy of the loop; the descriptor has to stay in it
+    def _dispatch(self) -> None:
+        """Reserve items for the waiting tasks. The loop calls this when the fd is readable."""
+        # A forked child must not modify the selector, which it shares with its parent.
+        if self._threads.forked():
             return
-        if not self._line:
+        if not self._waiters:
             self._unwatch()
-        while self._line:
-            future, take = next(iter(self._line.items()))
+        while self._waiters:
+            future, take = next(iter(self._waiters.items()))
             if not future.done():
                 try:
                     found = take()
@@ -264,7 +287,7 @@ class AsyncConsumer(Generic[T]):
                     for item in _as_list(found):
                         item._set_prefetched(True)
                     future.set_result(found)
-            self._line.pop(future, None)
+            self._waiters.pop(future, None)
 
     def _watch(self) -> asyncio.AbstractEventLoop:
         self._threads.check_process()
@@ -275,12 +298,12 @@ class AsyncConsumer(Generic[T]):
         elif self._loop is not loop:
             raise RuntimeError(f"{self._queue.path}: this consumer belongs to another event loop")
         if not self._watched:
-            loop.add_reader(self._fd, self._hand_out)
+            loop.add_reader(self._fd, self._dispatch)
             self._watched = True
         return loop
 
     def _unwatch(self) -> None:
-        """In its own process only, as all that touches the loop."""
+        """Stop watching the descriptor. This must not be called in a forked child."""
         if self._watched and self._loop is not None and not self._loop.is_closed():
             self._loop.remove_reader(self._fd)
         self._watched = False
@@ -288,9 +311,16 @@ class AsyncConsumer(Generic[T]):
     # ---- settling
 
     async def ack(self, item: Item[T], durable: bool = False) -> None:
-        """As `item.ack()`; what has to wait for the disk waits in a thread.
+        """Ack an item, using a thread if the ack has to wait for the disk.
 
-        Cancelled while it waits: the ack may have been made or not.
+        If the call is cancelled, the item may or may not be acked.
+
+        Args:
+            item: An item in flight.
+            durable: Return only after the ack is on disk.
+
+        Raises:
+            StaleItem: The reservation has ended, for example because its lease expired.
         """
         self._threads.check_process()
         if durable or self._acks_wait:
@@ -299,7 +329,11 @@ class AsyncConsumer(Generic[T]):
             item.ack()
 
     async def ack_many(self, items: Iterable[Item[T]], durable: bool = False) -> None:
-        """Ack all; the good ones stand when StaleItem is raised for the others."""
+        """Ack several items. See `ack` for the arguments.
+
+        Raises:
+            StaleItem: Some of the items are no longer in flight. The others were acked.
+        """
         self._threads.check_process()
         items = list(items)
         if durable or self._acks_wait:
@@ -310,9 +344,18 @@ class AsyncConsumer(Generic[T]):
     async def nack(
         self, item: Item[T], delay: float | None = None, *, reason: str | None = None
     ) -> None:
-        """As `consumer.nack()`; what is tried later is written to the disk, in a thread.
+        """Return an item to the queue for redelivery. A delay is written to disk in a thread.
 
-        Cancelled while it waits: the item may have been given back or not.
+        If the call is cancelled, the item may or may not be nacked, but leaving ``with item:`` will
+        not ack it.
+
+        Args:
+            item: An item in flight.
+            delay: Seconds before the redelivery. None uses the queue's `backoff` option.
+            reason: A description of the failure, kept if the item becomes a dead letter.
+
+        Raises:
+            StaleItem: The reservation has ended, for example because its lease expired.
         """
         self._threads.check_process()
         if delay == 0 or (delay is None and not self._queue.options.backoff):
@@ -321,14 +364,23 @@ class AsyncConsumer(Generic[T]):
             await self._threads.start(lambda: item.nack(delay, reason=reason))
 
     async def requeue(self, item: Item[T]) -> None:
-        """As `consumer.requeue()`, in a thread. Cancelled meanwhile: it may have moved or not."""
+        """Move an item to the end of the queue by running `Consumer.requeue` in a thread.
+
+        If the call is cancelled, the item may or may not be moved, but leaving ``with item:`` will
+        not ack it.
+        """
         self._threads.check_process()
         await self._threads.start(self.consumer.requeue, item)
 
     async def dead_letter(self, item: Item[T], reason: str = "rejected") -> None:
-        """As `item.dead_letter()`; it waits for the disk in a thread.
+        """Move an item to the dead-letter queue by running `Item.dead_letter` in a thread.
 
-        Cancelled while it waits: the item may have been moved or not, and if not, is still in hand.
+        If the call is cancelled, the item may or may not be moved, but leaving ``with item:`` will
+        not ack it.
+
+        Args:
+            item: An item in flight.
+            reason: A description of the failure, stored with the dead letter.
         """
         self._threads.check_process()
         await self._threads.start(item.dead_letter, reason)

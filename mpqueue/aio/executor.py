@@ -1,7 +1,7 @@
-"""Threads: the few in which one AsyncQueue does what has to wait for the kernel.
+"""The thread pool in which an AsyncQueue runs blocking calls.
 
-A thread is busy for the time of a flush, or for a slice of a longer wait, never for ever: the
-interpreter joins such threads when it exits.
+The interpreter joins pool threads at exit, so no job may block indefinitely. Long waits are split
+into jobs of at most `WAIT_INTERVAL` seconds.
 """
 
 from __future__ import annotations
@@ -9,26 +9,24 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import ParamSpec, TypeVar
 
+from mpqueue._core.stdlib_compat import check_timeout
 from mpqueue.exceptions import Closed
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from typing import ParamSpec, TypeVar
-
-    P = ParamSpec("P")
-    R = TypeVar("R")
+P = ParamSpec("P")
+R = TypeVar("R")
 
 THREADS = 4
-SLICE = 0.25
-"""Seconds that one job waits for room or for the consumer role, at most."""
+WAIT_INTERVAL = 0.25
+"""The maximum number of seconds that one job waits for free space or for another consumer."""
 
 
-class Threads:
-    """At most THREADS of them, started at need."""
+class ThreadPool:
+    """A pool of at most `THREADS` threads, which are started on demand."""
 
     def __init__(self, path: str) -> None:
         self._path = path
@@ -39,10 +37,10 @@ class Threads:
     def start(
         self, function: Callable[P, R], *args: P.args, **kwargs: P.kwargs
     ) -> asyncio.Future[R]:
-        """Run it in a thread; its future is of the running loop. Raises Closed after a fork."""
+        """Run `function` in a thread and return its future. Raise Closed in a forked child."""
         self.check_process()
         loop = asyncio.get_running_loop()
-        if self._ended:  # what is closed refuses at once
+        if self._ended:  # The queue is closed, so the call returns or raises without blocking.
             future: asyncio.Future[R] = loop.create_future()
             try:
                 future.set_result(function(*args, **kwargs))
@@ -53,37 +51,39 @@ class Threads:
             self._pool = ThreadPoolExecutor(THREADS, thread_name_prefix="mpqueue-aio")
         return loop.run_in_executor(self._pool, partial(function, *args, **kwargs))
 
-    def foreign(self) -> bool:
-        """This is a forked child. The threads are not here, and the loop's selector is the parent's
-        too: what is taken out of it here is gone there."""
+    def forked(self) -> bool:
+        """Return whether this is a forked child of the process that created the pool.
+
+        The child has none of the threads, and it shares the loop's selector with the parent.
+        """
         return self._pid != os.getpid()
 
-    def refusal(self) -> Closed:
-        """What a forked child gets."""
+    def fork_error(self) -> Closed:
+        """Return the exception to raise in a forked child."""
         return Closed(
-            f"{self._path}: this AsyncQueue belongs to the parent process; wrap the handle "
-            "anew here"
+            f"{self._path}: this AsyncQueue belongs to the parent process; create a new "
+            "AsyncQueue in this process"
         )
 
     def check_process(self) -> None:
-        """Raises Closed in a forked child. First in every call, before it touches anything."""
-        if self.foreign():
-            raise self.refusal()
+        """Raise Closed in a forked child. Public methods call this before changing any state."""
+        if self.forked():
+            raise self.fork_error()
 
     def end(self) -> None:
-        """No more jobs; those that run end by themselves."""
+        """Shut down the pool without waiting. Jobs that were already submitted still run."""
         self._ended = True
         if self._pool is not None:
             self._pool.shutdown(wait=False)
 
 
-class Ending:
-    """A job that ends something, in a thread, once. Who awaits it may be cancelled: it goes on.
+class CloseJob:
+    """Runs a close function once in a thread, even if the task that awaits it is cancelled.
 
-    done: it has run to its end, in success or in error.
+    `done` becomes true when the function has returned or raised.
     """
 
-    def __init__(self, threads: Threads, function: Callable[[], None]) -> None:
+    def __init__(self, threads: ThreadPool, function: Callable[[], None]) -> None:
         self._threads = threads
         self._function = function
         self._running = threading.Lock()
@@ -92,9 +92,9 @@ class Ending:
         self.done = False
 
     async def wait(self) -> None:
-        """Start it, unless it was started; return when it has ended.
+        """Start the function if necessary and wait for it to finish.
 
-        Raises what it raised, once: in the first call that is not cancelled.
+        If the function fails, only the first call that is not cancelled raises its exception.
         """
         if not self.done:
             job, loop = self._job, asyncio.get_running_loop()
@@ -106,7 +106,7 @@ class Ending:
             raise error
 
     def _run(self) -> None:
-        with self._running:  # a job that was started in a loop that is gone may be at it
+        with self._running:  # A job started from an earlier event loop may still be running.
             if not self.done:
                 try:
                     self._function()
@@ -116,16 +116,15 @@ class Ending:
 
 
 def deadline_of(timeout: float | None) -> float | None:
-    """The time of the running loop when `timeout` is over; None: never."""
+    """Return the loop time at which `timeout` expires, or None if it never does."""
     if timeout is None:
         return None
-    if not timeout >= 0:
-        raise ValueError("a timeout is a number of seconds >= 0, or None to wait for ever")
+    check_timeout(timeout)
     return asyncio.get_running_loop().time() + timeout if timeout < 1e9 else None
 
 
-def slice_of(deadline: float | None) -> float:
-    """Seconds until the deadline, at most SLICE; 0 when it is over."""
+def next_wait(deadline: float | None) -> float:
+    """Return the seconds until `deadline`, limited to the range from 0 to `WAIT_INTERVAL`."""
     if deadline is None:
-        return SLICE
-    return min(SLICE, max(0.0, deadline - asyncio.get_running_loop().time()))
+        return WAIT_INTERVAL
+    return min(WAIT_INTERVAL, max(0.0, deadline - asyncio.get_running_loop().time()))

@@ -1,38 +1,38 @@
-"""Together: what the puts of one event loop share, a line for room and the flushes of the disk.
+"""Order the blocked puts of one event loop and combine their flushes.
 
-A loop that was closed in the middle takes its own with it: the next one begins anew.
+Each loop gets its own coordinator, so a loop that was closed during a put cannot block the next
+one.
 """
 
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-if TYPE_CHECKING:
-    from mpqueue._core.queue import Queue
-    from mpqueue.aio.executor import Threads
+from mpqueue._core.queue import Queue
+from mpqueue.aio.executor import ThreadPool
 
-_OWN = 2**64 - 1
-"""The ticket of a put that wants a flush of its own, under the policy sync."""
+_OWN_FLUSH = 2**64 - 1
+"""The ticket of a put that needs its own flush, as under the "sync" durability policy."""
 
 
-class Together:
-    """Made by the first put of a loop."""
+class PutCoordinator:
+    """The state shared by the puts of one event loop."""
 
-    def __init__(self, queue: Queue[Any], threads: Threads) -> None:
+    def __init__(self, queue: Queue[Any], threads: ThreadPool) -> None:
         self.loop = asyncio.get_running_loop()
-        self.line = asyncio.Lock()
-        """Who holds it waits for room; those behind it keep their order."""
+        self.lock = asyncio.Lock()
+        """Held by the put that is waiting for free space. Later puts acquire it in FIFO order."""
         self.waiting = 0
-        """How many hold the line or stand in it: between two holders nobody has the lock."""
+        """The number of puts that hold or await the lock, which is briefly free between holders."""
         self._queue = queue
         self._threads = threads
         self._unflushed: list[tuple[int, asyncio.Future[None]]] = []
         self._flushing = False
 
     async def flushed(self, ticket: int) -> None:
-        """Return when the put with that ticket is on the disk. Raises FlushFailed, Poisoned."""
-        if ticket in (0, _OWN):  # 0: the next segment is to be prepared
+        """Wait for the disk work that a put's `ticket` identifies."""
+        if ticket in (0, _OWN_FLUSH):  # Ticket 0 requests preallocation of the next segment.
             await self._threads.start(self._queue._await_flush, ticket)
             return
         future = self.loop.create_future()
@@ -42,7 +42,7 @@ class Together:
         await future
 
     def _flush_next(self) -> None:
-        """One flush for all that were claimed by now: tickets are numbers of flushes, ascending."""
+        """Start one flush for all waiting puts. The highest ticket covers all lower ones."""
         served, self._unflushed = self._unflushed, []
         newest = max(ticket for ticket, _ in served)
 

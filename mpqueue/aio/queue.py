@@ -1,91 +1,83 @@
-"""AsyncQueue: a Queue whose puts may be awaited.
+"""An asyncio wrapper around `Queue`.
 
-A put has two parts. The claim, which takes microseconds, is tried on the loop; where it would have
-to wait it goes to a thread, one put at a time and in the order in which they came. Then the flush
-that the policy asks for is waited for in a thread, one for all puts that were claimed meanwhile.
+A put has two steps. Writing the item takes microseconds and is tried on the event loop. Writes that
+would block run in a thread, one at a time in FIFO order. If the durability policy requires a flush,
+the put then waits for it in a thread. Concurrent puts share that flush.
 """
 
 from __future__ import annotations
 
 import asyncio
 import weakref
-from typing import TYPE_CHECKING, Generic
+from collections.abc import Callable, Iterable, Mapping
+from types import TracebackType
+from typing import Any, Generic, Self, overload
 
+from typing_extensions import Buffer, TypeVar
+
+from mpqueue._core.queue import Queue
 from mpqueue._util.init_once import refuse_again
 from mpqueue.aio.consumer import AsyncConsumer
-from mpqueue.aio.executor import Ending, Threads, deadline_of, slice_of
-from mpqueue.aio.put_coordinator import Together
-from mpqueue.exceptions import Full
+from mpqueue.aio.executor import CloseJob, ThreadPool, deadline_of, next_wait
+from mpqueue.aio.put_coordinator import PutCoordinator
+from mpqueue.exceptions import Corrupt, Full
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
-    from types import TracebackType
-    from typing import Any, Self, overload
-
-    from typing_extensions import Buffer, TypeVar
-
-    from mpqueue._core.queue import Queue
-    from mpqueue.exceptions import Corrupt
-
-    T = TypeVar("T", default=bytes)
-    R = TypeVar("R")
-else:
-    from typing import TypeVar
-
-    T = TypeVar("T")
+T = TypeVar("T", default=bytes)
+R = TypeVar("R")
 
 __all__ = ["AsyncQueue"]
 
 
 class AsyncQueue(Generic[T]):
-    """A handle on a queue for one event loop: `AsyncQueue(mpqueue.Queue("spool"))`.
+    """Wraps a `Queue` for use in one asyncio event loop.
 
-    The handle is `queue`, for all that does not wait: `len(q.queue)`, `q.queue.stats()`. Opening it
-    may take time, after a crash of the machine in particular: open it before the loop runs, or with
-    `await asyncio.to_thread(mpqueue.Queue, "spool")`.
+    Opening a `Queue` can block, especially after a system crash. Open it before the loop starts, or
+    with ``await asyncio.to_thread(mpqueue.Queue, "spool")``.
 
-    Waits happen in at most four threads, which all tasks share, and each AsyncQueue has its own.
-    One of them at most waits for room.
+    Each AsyncQueue runs blocking calls in its own pool of up to four threads. At most one of them
+    waits for free space. In a forked child, `close` does nothing and other methods raise `Closed`.
 
-    A context manager: leaving `async with` closes the handle.
+    Args:
+        queue: An open queue. It is closed by `close` or on leaving ``async with``. It is available
+            as the ``queue`` attribute for non-blocking calls such as ``q.queue.stats()``.
 
-    It belongs to one process: in a forked child its calls raise Closed before they do anything, but
-    for close() and the end of `async with`, which do nothing. `queue` works there.
+    Example::
+
+        async with AsyncQueue(mpqueue.Queue("spool")) as q:
+            await q.put(b"hello")
     """
 
     def __init__(self, queue: Queue[T]) -> None:
-        """Wrap an open handle, which from then on is closed by close()."""
+        """Wrap an open queue and take ownership of it."""
         refuse_again(self, "_consumer")
         self.queue: Queue[T] = queue
-        self._threads = Threads(queue.path)
-        self._ending = Ending(self._threads, queue.close)
-        self._together: Together | None = None
+        self._threads = ThreadPool(queue.path)
+        self._close_job = CloseJob(self._threads, queue.close)
+        self._coordinator: PutCoordinator | None = None
         self._consumer: Callable[[], AsyncConsumer[T] | None] = lambda: None
 
     # ---- putting
 
-    if TYPE_CHECKING:
-
-        @overload
-        async def put(
-            self: AsyncQueue[bytes],
-            item: Buffer,
-            timeout: float | None = None,
-            *,
-            headers: Mapping[str, str] | None = None,
-            key: bytes | str | None = None,
-            delay: float | None = None,
-        ) -> int: ...
-        @overload
-        async def put(
-            self,
-            item: T,
-            timeout: float | None = None,
-            *,
-            headers: Mapping[str, str] | None = None,
-            key: bytes | str | None = None,
-            delay: float | None = None,
-        ) -> int: ...
+    @overload
+    async def put(
+        self: AsyncQueue[bytes],
+        item: Buffer,
+        timeout: float | None = None,
+        *,
+        headers: Mapping[str, str] | None = None,
+        key: bytes | str | None = None,
+        delay: float | None = None,
+    ) -> int: ...
+    @overload
+    async def put(
+        self,
+        item: T,
+        timeout: float | None = None,
+        *,
+        headers: Mapping[str, str] | None = None,
+        key: bytes | str | None = None,
+        delay: float | None = None,
+    ) -> int: ...
 
     async def put(
         self,
@@ -96,60 +88,68 @@ class AsyncQueue(Generic[T]):
         key: bytes | str | None = None,
         delay: float | None = None,
     ) -> int:
-        """Put one item, wait for what the durability policy promises, return its seq.
+        """Put one item and wait until it is as durable as the queue's policy requires.
 
-        Waits up to `timeout` seconds for room, then raises Full. Puts of one AsyncQueue that wait
-        for room go in in the order in which they came. The time of a flush does not count.
+        Puts that wait for free space complete in FIFO order. If the call is cancelled while it
+        waits behind other puts, the item is not added. If it is cancelled during the flush, the
+        item is in the queue. If it is cancelled while waiting for free space or the header lock,
+        the item may still be added within the next 0.25 seconds.
 
-        Cancelled before anything began, the item is not in the queue; while it waits for the disk,
-        it is. In between, while a thread waits for room or for the header lock on its behalf, the
-        outcome is unknown: it may still be put within a quarter of a second.
+        Args:
+            item: A bytes-like object, or a value that the queue's codec accepts.
+            timeout: Seconds to wait for free space, or None to wait indefinitely. The flush does
+                not count toward the timeout.
+            headers: String metadata to store with the item.
+            key: A deduplication key. This requires the `key_window` option.
+            delay: Seconds before the item can be delivered.
 
-        Raises what `Queue.put` raises.
+        Returns:
+            The sequence number of the item.
+
+        Raises:
+            Full: The timeout expired. See `Queue.put` for the other exceptions.
         """
         self._threads.check_process()
         deadline = deadline_of(timeout)
         encode = self.queue._encode
         body: Any = item if encode is None else encode(item)
         claimed = None
-        together = self._shared()
+        coordinator = self._get_coordinator()
 
-        def at_once() -> tuple[int, int | None] | None:
+        def try_now() -> tuple[int, int | None] | None:
             return self.queue._claim(body, headers, None, key, delay)
 
-        if not together.waiting:  # else it would overtake
-            claimed = at_once()
+        if not coordinator.waiting:  # Do not overtake puts that are already waiting.
+            claimed = try_now()
         if claimed is None:
 
             def claim(left: float) -> tuple[int, int | None]:
                 return self.queue._claim(body, headers, left, key, delay)
 
-            claimed = await self._in_line(deadline, claim, at_once)
+            claimed = await self._claim_in_order(deadline, claim, try_now)
         seq, ticket = claimed
         if ticket is not None:
-            await together.flushed(ticket)
+            await coordinator.flushed(ticket)
         return seq
 
-    if TYPE_CHECKING:
-
-        @overload
-        def put_nowait(
-            self: AsyncQueue[bytes],
-            item: Buffer,
-            *,
-            headers: Mapping[str, str] | None = None,
-            key: bytes | str | None = None,
-            delay: float | None = None,
-        ) -> int: ...
-        @overload
-        def put_nowait(
-            self,
-            item: T,
-            *,
-            headers: Mapping[str, str] | None = None,
-            key: bytes | str | None = None,
-            delay: float | None = None,
-        ) -> int: ...
+    @overload
+    def put_nowait(
+        self: AsyncQueue[bytes],
+        item: Buffer,
+        *,
+        headers: Mapping[str, str] | None = None,
+        key: bytes | str | None = None,
+        delay: float | None = None,
+    ) -> int: ...
+    @overload
+    def put_nowait(
+        self,
+        item: T,
+        *,
+        headers: Mapping[str, str] | None = None,
+        key: bytes | str | None = None,
+        delay: float | None = None,
+    ) -> int: ...
 
     def put_nowait(
         self,
@@ -159,52 +159,50 @@ class AsyncQueue(Generic[T]):
         key: bytes | str | None = None,
         delay: float | None = None,
     ) -> int:
-        """`Queue.put_nowait`: no wait for room, and no task switch.
+        """Call `Queue.put_nowait`, without waiting for free space or yielding to other tasks.
 
-        Under sync and group it holds up the loop for the time of a flush; `await put(item, 0)`
-        does not.
+        Under the "sync" and "group" durability policies, this blocks the event loop during the
+        flush. Use ``await q.put(item, 0)`` to avoid that.
         """
         self._threads.check_process()
         return self.queue.put_nowait(item, headers=headers, key=key, delay=delay)
 
-    if TYPE_CHECKING:
-
-        @overload
-        async def put_many(
-            self: AsyncQueue[bytes],
-            items: Iterable[Buffer],
-            *,
-            timeout: float | None = None,
-            keys: None = None,
-            delay: float | None = None,
-        ) -> range: ...
-        @overload
-        async def put_many(
-            self: AsyncQueue[bytes],
-            items: Iterable[Buffer],
-            *,
-            timeout: float | None = None,
-            keys: Iterable[bytes | str | None],
-            delay: float | None = None,
-        ) -> list[int]: ...
-        @overload
-        async def put_many(
-            self,
-            items: Iterable[T],
-            *,
-            timeout: float | None = None,
-            keys: None = None,
-            delay: float | None = None,
-        ) -> range: ...
-        @overload
-        async def put_many(
-            self,
-            items: Iterable[T],
-            *,
-            timeout: float | None = None,
-            keys: Iterable[bytes | str | None],
-            delay: float | None = None,
-        ) -> list[int]: ...
+    @overload
+    async def put_many(
+        self: AsyncQueue[bytes],
+        items: Iterable[Buffer],
+        *,
+        timeout: float | None = None,
+        keys: None = None,
+        delay: float | None = None,
+    ) -> range: ...
+    @overload
+    async def put_many(
+        self: AsyncQueue[bytes],
+        items: Iterable[Buffer],
+        *,
+        timeout: float | None = None,
+        keys: Iterable[bytes | str | None],
+        delay: float | None = None,
+    ) -> list[int]: ...
+    @overload
+    async def put_many(
+        self,
+        items: Iterable[T],
+        *,
+        timeout: float | None = None,
+        keys: None = None,
+        delay: float | None = None,
+    ) -> range: ...
+    @overload
+    async def put_many(
+        self,
+        items: Iterable[T],
+        *,
+        timeout: float | None = None,
+        keys: Iterable[bytes | str | None],
+        delay: float | None = None,
+    ) -> list[int]: ...
 
     async def put_many(
         self,
@@ -214,11 +212,22 @@ class AsyncQueue(Generic[T]):
         keys: Iterable[bytes | str | None] | None = None,
         delay: float | None = None,
     ) -> range | list[int]:
-        """Put all of them or none, with one flush; returns their seqs.
+        """Put several items atomically, with one flush and the same durability as `put`.
 
-        Bounds, keys and delay as of `Queue.put_many`: at most 4,096 items and half a segment, else
-        TooLarge. Done in a thread. Cancelled once that began, the outcome is unknown: all are put,
-        or none is.
+        If the call is cancelled, either all of the items are added or none is.
+
+        Args:
+            items: The items to put.
+            timeout: Seconds to wait for free space, or None to wait indefinitely.
+            keys: A deduplication key or None for each item.
+            delay: Seconds before the items can be delivered.
+
+        Returns:
+            The sequence numbers, as a range, or as a list if `keys` is given.
+
+        Raises:
+            Full: The timeout expired.
+            TooLarge: The batch exceeds 4,096 items or half a segment.
         """
         self._threads.check_process()
         deadline = deadline_of(timeout)
@@ -229,52 +238,53 @@ class AsyncQueue(Generic[T]):
         def put(left: float) -> range | list[int]:
             return self.queue._put_encoded(bodies, timeout=left, keys=named, delay=delay)
 
-        return await self._in_line(deadline, put)
+        return await self._claim_in_order(deadline, put)
 
-    async def _in_line(
+    async def _claim_in_order(
         self,
         deadline: float | None,
         claim: Callable[[float], R],
-        at_once: Callable[[], R | None] = lambda: None,
+        try_now: Callable[[], R | None] = lambda: None,
     ) -> R:
-        """claim(seconds) in a thread, in slices, once all that came before are through.
+        """Wait for earlier puts, then retry `claim(seconds)` in a thread until the deadline.
 
-        Whoever waited only for those before it needs no thread: `at_once` is tried first.
+        The non-blocking `try_now` is called first, which avoids a thread if there is free space.
         """
-        together = self._shared()
-        together.waiting += 1
+        coordinator = self._get_coordinator()
+        coordinator.waiting += 1
         try:
             try:
                 async with asyncio.timeout_at(deadline):
-                    await together.line.acquire()
+                    await coordinator.lock.acquire()
             except TimeoutError:
-                return await self._threads.start(claim, 0.0)  # it says what is full
+                # Try once more, so that the queue raises its own detailed Full exception.
+                return await self._threads.start(claim, 0.0)
             try:
-                if (claimed := at_once()) is not None:
+                if (claimed := try_now()) is not None:
                     return claimed
                 while True:
                     try:
-                        return await self._threads.start(claim, slice_of(deadline))
+                        return await self._threads.start(claim, next_wait(deadline))
                     except Full:
-                        if deadline is not None and slice_of(deadline) == 0:
+                        if deadline is not None and next_wait(deadline) == 0:
                             raise
             finally:
-                together.line.release()
+                coordinator.lock.release()
         finally:
-            together.waiting -= 1
+            coordinator.waiting -= 1
 
-    def _shared(self) -> Together:
-        together = self._together
-        if together is None or together.loop is not asyncio.get_running_loop():
-            together = self._together = Together(self.queue, self._threads)
-        return together
+    def _get_coordinator(self) -> PutCoordinator:
+        coordinator = self._coordinator
+        if coordinator is None or coordinator.loop is not asyncio.get_running_loop():
+            coordinator = self._coordinator = PutCoordinator(self.queue, self._threads)
+        return coordinator
 
     async def flush(self) -> None:
-        """Everything that was put before, and all acks, are on the disk when it returns."""
+        """Wait until all earlier puts and acks are on disk. See `Queue.flush`."""
         await self._threads.start(self.queue.flush)
 
     async def seal(self) -> None:
-        """No more puts, in any process; the consumer drains, then `async for` ends."""
+        """Reject further puts from all processes. ``async for`` ends once the queue is drained."""
         await self._threads.start(self.queue.seal)
 
     async def unseal(self) -> None:
@@ -289,9 +299,16 @@ class AsyncQueue(Generic[T]):
         views: bool = False,
         on_loss: Callable[[Corrupt], object] | None = None,
     ) -> AsyncConsumer[T]:
-        """The consumer role, taken by `async with`, which raises ConsumerBusy.
+        """Create the queue's consumer, to be opened with ``async with``.
 
-        Arguments as for `Queue.consumer`: `wait` seconds to stand by for a live holder to end.
+        Args:
+            wait: Seconds to wait for another consumer to close before ``async with`` raises
+                `ConsumerBusy`. None does not wait.
+            views: Return bodies as read-only memoryviews instead of copying them.
+            on_loss: A function that receives each `Corrupt` exception instead of it being raised.
+
+        Returns:
+            A consumer that is not open yet.
         """
         self._threads.check_process()
         options = {"views": views, "on_loss": on_loss}
@@ -299,18 +316,20 @@ class AsyncQueue(Generic[T]):
         self._consumer = weakref.ref(consumer)
         return consumer
 
-    # ---- the handle
+    # ---- closing
 
     async def close(self) -> None:
-        """Close the consumer, then the handle, as `Queue.close` does. Idempotent.
+        """Close the consumer, then flush and close the queue. This method is idempotent.
 
-        Tasks that wait get Closed, but for puts that wait for the disk: they return, as the handle
-        is closed when all that was put through it is there. Raises FlushFailed or Poisoned when the
-        last flush failed; it is closed all the same. So it is when this is cancelled: the job goes
-        on, and calling close() again waits for it. Silent in a forked child, where it touches
-        nothing.
+        Puts that are only waiting for a flush complete normally. Other waiting tasks get `Closed`.
+        The queue closes even if this call fails or is cancelled, and calling it again waits for
+        that to finish. In a forked child, this method does nothing.
+
+        Raises:
+            FlushFailed: The final flush failed.
+            Poisoned: An earlier flush failed.
         """
-        if self._threads.foreign():
+        if self._threads.forked():
             return
         consumer = self._consumer()
         try:
@@ -321,9 +340,9 @@ class AsyncQueue(Generic[T]):
 
     async def _end(self) -> None:
         try:
-            await self._ending.wait()
+            await self._close_job.wait()
         finally:
-            self._threads.end()  # what was started before goes on
+            self._threads.end()
 
     async def __aenter__(self) -> Self:
         self._threads.check_process()

@@ -1,41 +1,46 @@
-"""numpy arrays: an item is a .npy file, and reading it makes a view, not a copy.
+"""A codec that stores NumPy arrays in .npy format and decodes them without copying.
 
-The header of that format holds dtype, shape and order in at most 10,000 bytes of text, which is
-read as a literal; arrays of objects, the part of the format that pickles, are refused both ways.
-Streams have few shapes, so headers are kept, made and parsed, a bounded number of each.
+The .npy header is a Python literal of at most 10,000 bytes that gives the dtype, shape and order.
+Object arrays require pickle and are rejected. Most queues contain few distinct shapes, so generated
+and parsed headers are cached.
 """
 
 from __future__ import annotations
 
 import io
+from collections.abc import MutableMapping
+from hashlib import blake2b
 from math import prod
 from typing import TYPE_CHECKING, Any
 
 from mpqueue.codecs.base import Base
 
 if TYPE_CHECKING:
-    from collections.abc import MutableMapping
-
     import numpy as np
     from numpy.typing import NDArray
+
+    Array = NDArray[Any]
+else:
+    Array = Any  # NumPy is slow to import, so it is loaded only when the codec is created.
 
 __all__ = ["Numpy"]
 
 _MAGIC = b"\x93NUMPY\x01\x00"
-_KEPT = 256
+_CACHE_SIZE = 256
 
 
 class Numpy(Base):
-    """Arrays of any shape and any dtype without objects. Values come back read-only.
+    """Stores NumPy arrays of any shape and any dtype that does not contain Python objects.
 
-    With `consumer(views=True)` a value lies in the segment itself: nothing is copied, and it stays
-    valid after ack and close. Without views it lies in `item.body`.
+    Decoded arrays are read-only views of ``item.body``. With ``consumer(views=True)`` they refer
+    directly to the mapped file, and they remain valid after ack and close.
 
-    dtype: None takes and gives arrays of any; else of this one alone, which goes into the name
-    ("numpy:<f4"; a hash of it where it is long), so that only those who name it open the queue.
+    Args:
+        dtype: The only dtype to accept, or None to accept any. The dtype becomes part of the codec
+            name, so every process must open the queue with the same one.
 
-    encode raises TypeError for what is no plain array, ValueError for another dtype and for names
-    of fields that are not Latin-1 or longer than 10,000 bytes together.
+    Raises:
+        TypeError: The dtype contains Python objects.
     """
 
     def __init__(self, dtype: Any = None) -> None:
@@ -49,45 +54,60 @@ class Numpy(Base):
         if self._dtype is not None:
             self._arguments = (self._dtype,)
             if self._dtype.hasobject:
-                raise TypeError(f"dtype {self._dtype} holds objects: they would have to be pickled")
+                raise TypeError(
+                    f"dtype {self._dtype} holds objects, which require pickle; use a fixed-size "
+                    "dtype"
+                )
             self.name = f"numpy:{_label(self._dtype)}"
 
-    def encode(self, value: NDArray[Any], /) -> bytes:
-        """Header and elements; an array that is not contiguous is copied once more."""
+    def encode(self, value: Array, /) -> bytes:
+        """Return the array in .npy format. A non-contiguous array costs one extra copy.
+
+        Raises:
+            TypeError: The value is not an array, is masked, or has an unsupported dtype.
+            ValueError: The dtype differs from the codec's, or its field names are not Latin-1 or
+                exceed 10,000 bytes in total.
+        """
         numpy = self._np
         if not isinstance(value, numpy.ndarray) or isinstance(value, numpy.ma.MaskedArray):
-            raise TypeError(f"{type(value).__name__} is no plain array: use numpy.asarray() first")
+            raise TypeError(
+                f"{type(value).__name__} is not a plain array; convert it with numpy.asarray()"
+            )
         if self._dtype is not None and value.dtype != self._dtype:
-            raise ValueError(f"an array of {value.dtype}: this queue has {self._dtype}")
+            raise ValueError(
+                f"the array has dtype {value.dtype}, but this queue has {self._dtype}; use astype()"
+            )
         fortran = value.flags.f_contiguous and not value.flags.c_contiguous
         plain = numpy.asarray(value.T if fortran else value, order="C")
         key = (value.dtype, value.shape, fortran)
         header = self._headers.get(key)
         if header is None:
             header = self._header(*key)
-            _keep(self._headers, key, header)
+            _cache(self._headers, key, header)
         return b"".join((header, plain.reshape(-1).view(numpy.uint8).data))
 
-    def decode(self, body: bytes, /) -> NDArray[Any]:
-        """A read-only view of the elements in `body`. ValueError."""
+    def decode(self, body: bytes, /) -> Array:
+        """Return a read-only view of the array in `body`. Raise ValueError if it is invalid."""
         length = int.from_bytes(body[8:10], "little")
         header = bytes(body[: 10 + length])
         layout = self._layouts.get(header)
         if layout is None:
             layout = self._layout(header)
-            _keep(self._layouts, header, layout)
+            _cache(self._layouts, header, layout)
         dtype, shape, order, size = layout
         if len(body) != len(header) + size:
-            raise ValueError(f"{len(body) - len(header)} bytes of elements, not {size}")
+            raise ValueError(f"expected {size} bytes of array data, got {len(body) - len(header)}")
         array: NDArray[Any] = self._np.ndarray(shape, dtype, body, len(header), order=order)
         array.flags.writeable = False
         return array
 
     def _header(self, dtype: np.dtype[Any], shape: tuple[int, ...], fortran: bool) -> bytes:
         if dtype.hasobject:
-            raise TypeError(f"dtype {dtype} holds objects: they would have to be pickled")
+            raise TypeError(
+                f"dtype {dtype} holds objects, which require pickle; use a fixed-size dtype"
+            )
         if not dtype.itemsize:
-            raise TypeError(f"dtype {dtype} has no bytes")
+            raise TypeError(f"dtype {dtype} has an item size of zero and cannot be stored")
         form = self._np.lib.format
         out = io.BytesIO()
         fields = {
@@ -103,32 +123,32 @@ class Numpy(Base):
 
     def _layout(self, header: bytes) -> tuple[Any, ...]:
         if not header.startswith(_MAGIC):
-            raise ValueError("no array in .npy format, version 1.0")
+            raise ValueError("the body is not an array in .npy format version 1.0")
         try:
             shape, fortran, dtype = self._np.lib.format.read_array_header_1_0(
                 io.BytesIO(header[len(_MAGIC) :])
             )
-        except Exception as error:  # MemoryError too: the parser's, for text that nests deep
-            raise ValueError(f"a header that numpy cannot read: {error}") from error
+        except Exception as error:  # This includes the parser's MemoryError on deep nesting.
+            raise ValueError(f"numpy cannot read the .npy header: {error}") from error
         if dtype.hasobject:
-            raise ValueError("an array of objects: they would have to be unpickled")
+            raise ValueError(
+                "arrays of objects are not decoded, because they would have to be unpickled"
+            )
         if self._dtype is not None and dtype != self._dtype:
-            raise ValueError(f"an array of {dtype}: this queue has {self._dtype}")
+            raise ValueError(f"the array has dtype {dtype}, but this queue has {self._dtype}")
         if not dtype.itemsize or any(type(length) is not int or length < 0 for length in shape):
-            raise ValueError(f"no array has shape {shape} and dtype {dtype}")
+            raise ValueError(f"the .npy header has an invalid shape {shape} or dtype {dtype}")
         return dtype, shape, "F" if fortran else "C", prod(shape) * dtype.itemsize
 
 
 def _label(dtype: np.dtype[Any]) -> str:
-    """The dtype where it is one word that fits the name of a codec, else a hash of it."""
+    """Return the dtype string for the codec name, or a hash for a structured or long dtype."""
     if dtype.fields is None and dtype.subdtype is None and len(dtype.str) <= 25:
         return dtype.str
-    from hashlib import blake2b
-
     return blake2b(repr(dtype.descr).encode(), digest_size=8).hexdigest()
 
 
-def _keep(kept: MutableMapping[Any, Any], key: Any, value: Any) -> None:
-    if len(kept) >= _KEPT:
-        kept.clear()
-    kept[key] = value
+def _cache(cache: MutableMapping[Any, Any], key: Any, value: Any) -> None:
+    if len(cache) >= _CACHE_SIZE:
+        cache.clear()
+    cache[key] = value

@@ -1,15 +1,47 @@
-"""What the codecs of this package share: identity by arguments, and libraries on demand."""
+"""The codec protocol and the base class of the built-in codecs."""
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Protocol, TypeVar
+
+from typing_extensions import Buffer
+
+T = TypeVar("T")
+
+
+class Codec(Protocol[T]):
+    """The interface that ``Queue(path, codec=...)`` expects. Inheriting from it is optional.
+
+    Both methods must be thread-safe. To pickle a `Queue`, its codec must be picklable.
+    """
+
+    @property
+    def name(self) -> str:
+        """The name of the stored format, in 1 to 31 printable ASCII characters."""
+
+    def encode(self, value: T, /) -> Buffer:
+        """Return the bytes to store for `value`.
+
+        Raise an exception for a value that `decode` could not return. The put then propagates the
+        exception and stores nothing.
+        """
+        ...
+
+    def decode(self, body: bytes, /) -> T:
+        """Return the value stored in `body`, which must be treated as untrusted data.
+
+        With ``consumer(views=True)``, `body` is a read-only memoryview. Raise an exception for
+        invalid input. The caller receives any exception other than MemoryError as a `CodecError`,
+        and the item stays in the queue.
+        """
+        ...
 
 
 class Base:
-    """A codec that pickles, compares and shows as the call that made it."""
+    """Implements pickling, equality and repr in terms of a codec's constructor arguments."""
 
     name: str
-    """Of the stored form, as the queue records it."""
+    """The name of the stored format, which the queue records."""
 
     _arguments: tuple[Any, ...] = ()
 

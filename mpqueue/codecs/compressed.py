@@ -1,17 +1,12 @@
-"""Compression as a codec around a codec."""
+"""A codec that compresses the output of another codec."""
 
 from __future__ import annotations
 
 import threading
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import Any, Generic, Literal, TypeVar, overload
 
 from mpqueue._util.extras import library
-from mpqueue.codecs.base import Base
-
-if TYPE_CHECKING:
-    from typing import Any, Literal, overload
-
-    from mpqueue.codecs import Codec
+from mpqueue.codecs.base import Base, Codec
 
 __all__ = ["Zstd"]
 
@@ -19,34 +14,40 @@ T = TypeVar("T")
 
 
 class Zstd(Base, Generic[T]):
-    """What another codec makes, compressed by Zstandard: one frame an item, with its size in it.
+    """Compresses each item with Zstandard after encoding it with another codec.
 
-    inner: the codec within, or its name. level: 1 (fast) to 22 (small), or below 0 (faster still).
-    max_size: bytes before compression, at most. encode raises ValueError above it, and decode too,
-    before it makes room: a small item cannot fill the memory.
+    Args:
+        inner: The codec to wrap, or its name.
+        level: The compression level, from 1 (fast) to 22 (small). Negative levels are fastest.
+        max_size: The maximum uncompressed size in bytes. Encoding and decoding raise ValueError for
+            larger items, so a small compressed item cannot exhaust memory.
+
+    Raises:
+        ImportError: The ``zstd`` extra is not installed.
+        ValueError: An argument is out of range, or `inner` encrypts its output.
+
+    Example::
+
+        q = mpqueue.Queue("events", codec=Zstd("json", level=9))
     """
 
-    if TYPE_CHECKING:
-
-        @overload
-        def __init__(
-            self: Zstd[bytes],
-            inner: Literal["bytes"] = ...,
-            level: int = ...,
-            max_size: int = ...,
-        ) -> None: ...
-        @overload
-        def __init__(self, inner: Codec[T], level: int = ..., max_size: int = ...) -> None: ...
-        @overload
-        def __init__(
-            self: Zstd[Any], inner: str, level: int = ..., max_size: int = ...
-        ) -> None: ...
+    @overload
+    def __init__(
+        self: Zstd[bytes],
+        inner: Literal["bytes"] = ...,
+        level: int = ...,
+        max_size: int = ...,
+    ) -> None: ...
+    @overload
+    def __init__(self, inner: Codec[T], level: int = ..., max_size: int = ...) -> None: ...
+    @overload
+    def __init__(self: Zstd[Any], inner: str, level: int = ..., max_size: int = ...) -> None: ...
 
     def __init__(
         self, inner: Codec[T] | str = "bytes", level: int = 3, max_size: int = 1 << 30
     ) -> None:
         if not max_size >= 0:
-            raise ValueError(f"max_size is {max_size}: it takes a number of bytes from 0 up")
+            raise ValueError(f"max_size must be at least 0 bytes, got {max_size}")
         self._zstd = library("zstandard", "zstd")
         if isinstance(inner, str):
             from mpqueue.codecs.registry import lookup
@@ -54,39 +55,43 @@ class Zstd(Base, Generic[T]):
             inner = lookup(inner)
         if inner.name.endswith("+aes"):
             raise ValueError(
-                "what is encrypted does not compress: Zstd belongs within Aes, not around it"
+                "encrypted data does not compress; use Aes(Zstd(...)) instead of Zstd(Aes(...))"
             )
-        self._zstd.ZstdCompressor(level=level)  # says now what is wrong with the level
+        self._zstd.ZstdCompressor(level=level)  # Reject an invalid level before the first put.
         self.name = f"{inner.name}+zstd"
         self._arguments = inner, level, max_size
         self._inner = inner
         self._level = level
         self._max = max_size
-        # The library's objects serve one thread at a time.
-        self._own = threading.local()
+        # Compressor and decompressor objects are not thread-safe.
+        self._local = threading.local()
 
     def encode(self, value: T, /) -> bytes:
-        """Encodes by the codec within, then compresses."""
+        """Encode `value` with the inner codec and compress the result."""
         plain = self._inner.encode(value)
         size = memoryview(plain).nbytes
         if size > self._max:
-            raise ValueError(f"{size} bytes before compression: max_size is {self._max}")
+            raise ValueError(
+                f"the item has {size} bytes before compression, but max_size is {self._max}"
+            )
         try:
-            compressor = self._own.compressor
+            compressor = self._local.compressor
         except AttributeError:
-            compressor = self._own.compressor = self._zstd.ZstdCompressor(level=self._level)
-        made: bytes = compressor.compress(plain)
-        return made
+            compressor = self._local.compressor = self._zstd.ZstdCompressor(level=self._level)
+        compressed: bytes = compressor.compress(plain)
+        return compressed
 
     def decode(self, body: bytes, /) -> T:
-        """Decompresses, then decodes by the codec within."""
+        """Decompress `body` and decode the result with the inner codec."""
         size: int = self._zstd.frame_content_size(body)
         if size < 0:
-            raise ValueError("a Zstandard frame that does not say its size")
+            raise ValueError("the Zstandard frame does not record its uncompressed size")
         if size > self._max:
-            raise ValueError(f"{size} bytes when decompressed: max_size is {self._max}")
+            raise ValueError(
+                f"the item has {size} bytes when decompressed, but max_size is {self._max}"
+            )
         try:
-            decompressor = self._own.decompressor
+            decompressor = self._local.decompressor
         except AttributeError:
-            decompressor = self._own.decompressor = self._zstd.ZstdDecompressor()
+            decompressor = self._local.decompressor = self._zstd.ZstdDecompressor()
         return self._inner.decode(decompressor.decompress(body, allow_extra_data=False))

@@ -1,47 +1,45 @@
-"""Encryption as a codec around a codec: AES-256-GCM by the library cryptography.
+"""A codec that encrypts the output of another codec with AES-256-GCM.
 
-A stored item, all integers little endian:
+Layout of a stored item (offset, size and contents, with little-endian integers)::
 
-    0   u32   form: 1
-    4   u32   key id
-    8   16    salt of the session
+    0   u32   format version (1)
+    4   u32   key ID
+    8   16    session salt
     24  12    nonce
-    36  n     ciphertext, as long as the plaintext
-        16    tag
+    36  n     ciphertext, the same length as the plaintext
+        16    authentication tag
 
-E1  The key of an item is HKDF-SHA256 of the user's key, with uuid and salt as its salt. A session
-    is `SESSION` items of one codec object in one process: its salt is 128 random bits. So two
-    queues, two processes, a forked child and a queue that was copied, restored or cut off from
-    power never share a key, and nothing that would have to last decides it.
-E2  A nonce is 96 random bits. The chance that one of a session's nonces repeats is below 2^-57;
-    over 2^48 items of a queue it is below 2^-28. There is no counter that could be set back.
-E3  The tag covers the 36 bytes ahead of the ciphertext, the queue's uuid and the codec's name. It
-    cannot cover the seq, which an item has not got when it is encrypted: who can write the files
-    may drop, repeat or reorder items, and make frames' hashes fit, but not make or change one.
+Invariants:
+
+E1  Items are encrypted with a session key, derived from the user's key by HKDF-SHA256 with the
+    queue's UUID and a random 128-bit salt. A session covers `SESSION` items of one codec object in
+    one process. No persistent state is involved, so a fork, a restored backup or a power failure
+    cannot cause a session key to be reused.
+E2  A nonce is 96 random bits. The probability of a repeated nonce is below 2^-57 for one session
+    and below 2^-28 for 2^48 items.
+E3  The tag also authenticates the 36-byte header, the queue's UUID and the codec name. The sequence
+    number is assigned after encryption and is not covered. An attacker who can write the files can
+    therefore drop, repeat or reorder items, but cannot forge or modify a body.
 """
 
 from __future__ import annotations
 
 import os
 import struct
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from collections.abc import Mapping
+from typing import Any, Generic, Literal, TypedDict, TypeVar, Unpack, overload
+
+from typing_extensions import Buffer
 
 from mpqueue._util.extras import library
-from mpqueue.codecs.base import Base
+from mpqueue.codecs.base import Base, Codec
 from mpqueue.codecs.keys import KEY_BYTES, KeyRing, read_keys
 
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from typing import Literal, TypedDict, Unpack, overload
 
-    from typing_extensions import Buffer
-
-    from mpqueue.codecs import Codec
-
-    class _Keys(TypedDict, total=False):
-        keys: Mapping[int, bytes] | None
-        current: int | None
-        key_file: str | bytes | os.PathLike[str] | os.PathLike[bytes] | None
+class _Keys(TypedDict, total=False):
+    keys: Mapping[int, bytes] | None
+    current: int | None
+    key_file: str | bytes | os.PathLike[str] | os.PathLike[bytes] | None
 
 
 __all__ = ["SUFFIX", "Aes"]
@@ -49,38 +47,47 @@ __all__ = ["SUFFIX", "Aes"]
 T = TypeVar("T")
 
 SUFFIX = "+aes"
-FORM = 1
+FORMAT_VERSION = 1
 SALT_BYTES = 16
 NONCE_BYTES = 12
 TAG_BYTES = 16
 HEAD = struct.Struct(f"<II{SALT_BYTES}s{NONCE_BYTES}s")
 SESSION = 1 << 20
-_KEPT = 256
+_CACHE_SIZE = 256
 
 
 class Aes(Base, Generic[T]):
-    """What another codec makes, encrypted with AES-256-GCM: 52 bytes more an item.
+    """Encrypts each item with AES-256-GCM after encoding it with another codec.
 
-    inner: the codec within, or its name; compression belongs within, as `Aes(Zstd("json"))`.
-    keys: 32 random bytes by key id, 0 to 2^32 - 1. current: the id that new items are encrypted
-    with. key_file: in place of both, a file of lines "ID HEX", whose last one is current.
+    Encryption adds 52 bytes per item. Keys are never pickled and never appear in messages. To pass
+    a queue to a spawned process, use `key_file`, which the child reads again by absolute path.
 
-    Keys do not pickle, and do not show in repr or messages: a queue that travels to processes that
-    are spawned takes key_file, of which the absolute path travels; it is read again there.
+    Args:
+        inner: The codec to wrap, or its name. To compress as well, use ``Aes(Zstd("json"), ...)``.
+        keys: A mapping from key ID (0 to 2^32 - 1) to a key of 32 random bytes.
+        current: The ID of the key that encrypts new items. Required if there are several keys.
+        key_file: A file with one "ID HEX" line per key, used instead of `keys` and `current`. The
+            last key in the file encrypts new items.
 
-    Raises ValueError, TypeError, OSError for the file, ImportError that names the extra.
+    Raises:
+        ImportError: The ``crypto`` extra is not installed.
+        OSError: The key file cannot be read.
+        TypeError: The combination of arguments is invalid, or a key is not bytes.
+        ValueError: A key, a key ID or the key file is invalid.
+
+    Example::
+
+        q = mpqueue.Queue("payments", codec=Aes("json", key_file="queue.keys"))
     """
 
-    if TYPE_CHECKING:
-
-        @overload
-        def __init__(
-            self: Aes[bytes], inner: Literal["bytes"] = ..., **keys: Unpack[_Keys]
-        ) -> None: ...
-        @overload
-        def __init__(self, inner: Codec[T], **keys: Unpack[_Keys]) -> None: ...
-        @overload
-        def __init__(self: Aes[Any], inner: str, **keys: Unpack[_Keys]) -> None: ...
+    @overload
+    def __init__(
+        self: Aes[bytes], inner: Literal["bytes"] = ..., **keys: Unpack[_Keys]
+    ) -> None: ...
+    @overload
+    def __init__(self, inner: Codec[T], **keys: Unpack[_Keys]) -> None: ...
+    @overload
+    def __init__(self: Aes[Any], inner: str, **keys: Unpack[_Keys]) -> None: ...
 
     def __init__(
         self,
@@ -96,31 +103,37 @@ class Aes(Base, Generic[T]):
 
             inner = lookup(inner)
         if (keys is None) == (key_file is None) or (key_file is not None and current is not None):
-            raise TypeError("Aes takes keys= (and current=), or key_file= alone")
+            raise TypeError(
+                "Aes requires either keys= (optionally with current=) or key_file=, but not both"
+            )
         self.name = f"{inner.name}{SUFFIX}"
         self.inner = inner
         self.key_file = None if key_file is None else os.path.abspath(os.fsdecode(key_file))
         self.ring = KeyRing(keys, current) if keys is not None else read_keys(self.key_file or "")
 
     def bind(self, uuid: str) -> Codec[T]:
-        """The codec for the items of one queue: of an inspection, `view.meta.files_uuid`.
+        """Return a codec that encrypts and decrypts the items of one queue.
 
-        A queue that is given an `Aes` does it itself; `inspect()` hands out stored bytes.
+        `Queue` calls this automatically. Call it yourself to decrypt bodies read by `inspect()`.
+
+        Args:
+            uuid: The ``meta.files_uuid`` attribute of an inspection of the queue.
         """
         return _Bound(self.name, self.inner, self.ring, uuid)
 
     def encode(self, value: T, /) -> Buffer:
-        """TypeError: there is no key before `bind`."""
-        raise TypeError("Aes encrypts for one queue: give it to Queue(codec=...), or use bind()")
+        """Raise TypeError. Only the codec returned by `bind` can encrypt."""
+        raise TypeError("Aes is not bound to a queue; pass it to Queue(codec=...) or call bind()")
 
     def decode(self, body: bytes, /) -> T:
-        """TypeError, as encode."""
-        raise TypeError("Aes decrypts for one queue: give it to Queue(codec=...), or use bind()")
+        """Raise TypeError. Only the codec returned by `bind` can decrypt."""
+        raise TypeError("Aes is not bound to a queue; pass it to Queue(codec=...) or call bind()")
 
     def __reduce__(self) -> tuple[Any, ...]:
         if self.key_file is None:
             raise TypeError(
-                "a codec with keys= does not pickle, so that keys do not travel: give it key_file="
+                "cannot pickle a codec created with keys=, because that would expose the keys; "
+                "use key_file="
             )
         return _from_file, (type(self), self.inner, self.key_file)
 
@@ -138,17 +151,17 @@ def _from_file(kind: type[Aes[Any]], inner: Codec[Any], key_file: str) -> Aes[An
 
 
 class _Session:
-    """A key for some items (E1), and what stands ahead of their nonces."""
+    """A session key (E1) and the header bytes that precede the nonce in its items."""
 
     def __init__(self, pid: int, head: bytes, cipher: Any) -> None:
         self.pid = pid
         self.head = head
         self.cipher = cipher
-        self.left = SESSION  # threads that count at once may pass it by a few: E2 has room
+        self.left = SESSION  # Racing threads may exceed this limit slightly, which E2 tolerates.
 
 
 class _Bound(Generic[T]):
-    """An Aes for one queue. Its methods may be called from any thread, and at the same time."""
+    """An `Aes` codec that is bound to one queue. It is thread-safe."""
 
     def __init__(self, name: str, inner: Codec[T], ring: KeyRing, uuid: str) -> None:
         aead = library("cryptography.hazmat.primitives.ciphers.aead", "crypto")
@@ -156,52 +169,57 @@ class _Bound(Generic[T]):
         self._inner = inner
         self._ring = ring
         self._uuid = bytes.fromhex(uuid)
-        self._place = self._uuid + name.encode()
+        self._context = self._uuid + name.encode()
         self._cipher_of = aead.AESGCM
         self._invalid = library("cryptography.exceptions", "crypto").InvalidTag
         self._session: _Session | None = None
         self._ciphers: dict[tuple[int, bytes], Any] = {}
 
     def encode(self, value: T, /) -> bytes:
-        """Encodes by the codec within, then encrypts with the current key."""
+        """Encode `value` with the inner codec and encrypt the result with the current key."""
         plain = self._inner.encode(value)
         if type(plain) is not bytes:
             plain = memoryview(plain).tobytes()
         session = self._session
         if session is None or session.left <= 0 or session.pid != os.getpid():
-            session = self._session = self._begin()
+            session = self._session = self._new_session()
         session.left -= 1
         nonce = os.urandom(NONCE_BYTES)
         head = session.head + nonce
-        sealed: bytes = session.cipher.encrypt(nonce, plain, head + self._place)
+        sealed: bytes = session.cipher.encrypt(nonce, plain, head + self._context)
         return head + sealed
 
     def decode(self, body: bytes, /) -> T:
-        """Decrypts, then decodes by the codec within. ValueError, KeyMismatch."""
+        """Authenticate and decrypt `body`, then decode the result with the inner codec."""
         if len(body) < HEAD.size + TAG_BYTES:
-            raise ValueError(f"{len(body)} bytes are no encrypted item")
+            raise ValueError(
+                f"the body has {len(body)} bytes, which is too short for an encrypted item"
+            )
         form, id, salt, nonce = HEAD.unpack_from(body)
-        if form != FORM:
-            raise ValueError(f"it is no encrypted item of form {FORM}")
+        if form != FORMAT_VERSION:
+            raise ValueError(
+                f"the body is not an encrypted item of format version {FORMAT_VERSION}"
+            )
         head = bytes(body[: HEAD.size])
         cipher = self._ciphers.get((id, salt))
         if cipher is None:
             cipher = self._cipher(id, salt)
-            if len(self._ciphers) >= _KEPT:
+            if len(self._ciphers) >= _CACHE_SIZE:
                 self._ciphers = {}
             self._ciphers[id, salt] = cipher
         try:
-            plain = cipher.decrypt(nonce, memoryview(body)[HEAD.size :], head + self._place)
+            plain = cipher.decrypt(nonce, memoryview(body)[HEAD.size :], head + self._context)
         except self._invalid:
             raise ValueError(
-                f"it was not encrypted with this key {id} for this queue, or changed since"
+                "authentication failed: the item was modified, or was not encrypted with key "
+                f"{id} for this queue"
             ) from None
         return self._inner.decode(plain)
 
-    def _begin(self) -> _Session:
+    def _new_session(self) -> _Session:
         salt = os.urandom(SALT_BYTES)
         id = self._ring.current
-        head = HEAD.pack(FORM, id, salt, b"")[:-NONCE_BYTES]
+        head = HEAD.pack(FORMAT_VERSION, id, salt, b"")[:-NONCE_BYTES]
         return _Session(os.getpid(), head, self._cipher(id, salt))
 
     def _cipher(self, id: int, salt: bytes) -> Any:

@@ -9,15 +9,13 @@ Reasons are encrypted like bodies and stored as text, because the core expects U
 from __future__ import annotations
 
 import base64
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from mpqueue._util.extras import library
 from mpqueue.codecs.encrypted import _Bound
+from mpqueue.codecs.keys import KeyRecord, KeyRing
 from mpqueue.codecs.plain import Bytes
 from mpqueue.exceptions import KeyMismatch
-
-if TYPE_CHECKING:
-    from mpqueue.codecs.keys import KeyRing, Look
 
 PREFIX = "aes:"
 UNREADABLE = "(cannot be decrypted)"
@@ -28,13 +26,13 @@ _FIXED_REASONS = ("parked", "rejected", "cannot be decoded", "attempts")
 class FieldCipher:
     """Encrypts and decrypts the dedup keys and failure reasons of one queue. Thread-safe."""
 
-    def __init__(self, ring: KeyRing, look: Look) -> None:
-        """Derive the ciphers. The ring must already have been checked against `look`."""
+    def __init__(self, ring: KeyRing, record: KeyRecord) -> None:
+        """Derive the ciphers. The ring must already have been checked against `record`."""
         aead = library("cryptography.hazmat.primitives.ciphers.aead", "crypto")
         self._invalid = library("cryptography.exceptions", "crypto").InvalidTag
-        self._dedup = aead.AESSIV(ring.dedup_key(look))
+        self._dedup = aead.AESSIV(ring.dedup_key(record))
         # The name is authenticated, so a reason cannot be passed off as a body.
-        self._reasons: _Bound[Any] = _Bound("reason", Bytes(), ring, look[0])
+        self._reasons: _Bound[Any] = _Bound("reason", Bytes(), ring, record[0])
 
     def encrypt_key(self, key: bytes) -> bytes:
         """Return the stored form of a dedup key, which is 16 bytes longer."""

@@ -1,46 +1,47 @@
-"""Keys: which ones an opener holds, what is derived from them, and whether they are a queue's own.
+"""Load encryption keys, derive subkeys, and verify keys against a queue's record.
 
-K1  A key itself is used for nothing but HKDF-SHA256. What is derived is bound to the uuid of a
-    queue: one key given to two queues makes two sets of keys that have nothing in common.
-K2  A queue records ids and check values of the keys it was used with, the newest 16 of them, never
-    a key. A check value is 16 bytes of HKDF output: it tells another key, and says nothing of it.
-K3  Who opens a queue has to hold the newest key that it records, and no other key under an id that
-    it records. So a wrong or missing key is noticed before anything is joined or written.
+Invariants:
+
+K1  A user's key is used only as input to HKDF-SHA256, salted with the queue's UUID. Two queues that
+    share a key therefore use unrelated subkeys.
+K2  A queue records the IDs and check values of its 16 newest keys, never the keys themselves. A
+    check value is 16 bytes of HKDF output, which detects a wrong key without revealing the key.
+K3  To open a queue, the caller must supply its newest key, and every supplied key with a recorded
+    ID must match. A wrong or missing key is detected before anything is written.
 K4  Deduplication must survive rotation, so each queue has one permanent dedup secret. It is derived
     from the first key. The queue stores it XORed with a pad derived from the newest key, which
-    every opener holds (K3). This mask is all zeros until the first rotation.
+    every caller has (K3). This mask is all zeros until the first rotation.
 """
 
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING, NoReturn
+import re
+from collections.abc import Mapping
+from hmac import compare_digest
+from typing import NoReturn
 
+from mpqueue._native import Queue
 from mpqueue._util.extras import library
 from mpqueue.exceptions import KeyMismatch
 
-if TYPE_CHECKING:
-    from collections.abc import Mapping
+KeyRecord = tuple[str, str, tuple[tuple[int, bytes], ...], bytes]
+"""A queue's UUID, codec name, (key ID, check value) pairs from oldest, and dedup mask."""
 
-    from mpqueue._native import Queue
-
-    Look = tuple[str, str, tuple[tuple[int, bytes], ...], bytes]
-    """uuid, codec, (id, check value) of the recorded keys, oldest first, and the dedup mask."""
-
-__all__ = ["KeyRing", "admit", "read_keys"]
+__all__ = ["KeyRing", "read_keys", "register_keys"]
 
 KEY_BYTES = 32
 ID_MAX = (1 << 32) - 1
 CHECK_BYTES = 16
 
 
-class _Unpickled:
+class _Unpicklable:
     def __reduce__(self) -> NoReturn:
-        raise TypeError("keys do not pickle: give the codec key_file=, whose path does")
+        raise TypeError("encryption keys cannot be pickled; create the codec with key_file=")
 
 
-class _Secret(_Unpickled, bytes):
-    """Bytes that do not show themselves."""
+class _Secret(_Unpicklable, bytes):
+    """Bytes whose value is hidden from repr() and str()."""
 
     def __repr__(self) -> str:
         return "<secret>"
@@ -48,38 +49,40 @@ class _Secret(_Unpickled, bytes):
     __str__ = __repr__
 
 
-class KeyRing(_Unpickled):
-    """Keys by id, and the id of the one that new items are encrypted with."""
+class KeyRing(_Unpicklable):
+    """A set of encryption keys by ID. The key with the ID `current` encrypts new items."""
 
     def __init__(self, keys: Mapping[int, bytes], current: int | None = None) -> None:
-        """current: None where there is one key. ValueError and TypeError name no key."""
+        """Validate the keys. `current` is optional if there is only one key."""
         self._hashes = library("cryptography.hazmat.primitives.hashes", "crypto")
         self._hkdf = library("cryptography.hazmat.primitives.kdf.hkdf", "crypto").HKDF
         if not keys:
-            raise ValueError("there is no key: give one at least")
+            raise ValueError("keys is empty; provide at least one encryption key")
         for id, key in keys.items():
             if isinstance(id, bool) or not isinstance(id, int) or not 0 <= id <= ID_MAX:
-                raise ValueError(f"key id {id!r}: it is a whole number from 0 to {ID_MAX}")
+                raise ValueError(f"key id {id!r} must be an integer from 0 to {ID_MAX}")
             if not isinstance(key, bytes):
-                raise TypeError(f"key {id} is no bytes object but {type(key).__name__}")
+                raise TypeError(f"key {id} must be bytes, not {type(key).__name__}")
             if len(key) != KEY_BYTES:
                 raise ValueError(
-                    f"key {id} has {len(key)} bytes: it takes {KEY_BYTES} random ones, as "
-                    f"secrets.token_bytes({KEY_BYTES}) makes them, and no password"
+                    f"key {id} has {len(key)} bytes, but must be {KEY_BYTES} random bytes rather "
+                    f"than a password; generate one with secrets.token_bytes({KEY_BYTES})"
                 )
         if current is None and len(keys) > 1:
-            raise ValueError(f"which of the keys {self._named(keys)} is current? Give current=")
+            raise ValueError(
+                f"current= is required to choose among the keys {self._format_ids(keys)}"
+            )
         self.current = next(iter(keys)) if current is None else current
         if self.current not in keys:
-            raise ValueError(f"current is {current!r}: the keys are {self._named(keys)}")
+            raise ValueError(f"current is {current!r}, but the keys are {self._format_ids(keys)}")
         self._keys = {id: _Secret(key) for id, key in keys.items()}
 
     @staticmethod
-    def _named(keys: Mapping[int, object]) -> str:
+    def _format_ids(keys: Mapping[int, object]) -> str:
         return ", ".join(map(str, sorted(keys)))
 
     def __repr__(self) -> str:
-        return f"<keys {self._named(self._keys)}; current {self.current}>"
+        return f"<keys {self._format_ids(self._keys)}; current {self.current}>"
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, KeyRing):
@@ -89,81 +92,83 @@ class KeyRing(_Unpickled):
     __hash__ = None  # type: ignore[assignment]
 
     def derive(self, id: int, salt: bytes, purpose: bytes, length: int) -> _Secret:
-        """Bytes for one purpose. KeyMismatch when there is no such key."""
+        """Derive `length` bytes from key `id`. Raise KeyMismatch if that key is missing."""
         key = self._keys.get(id)
         if key is None:
             raise KeyMismatch(
-                f"it was encrypted with key {id}: the keys at hand are {self._named(self._keys)}"
+                f"the item was encrypted with key {id}, but the available keys are "
+                f"{self._format_ids(self._keys)}"
             )
         kdf = self._hkdf(algorithm=self._hashes.SHA256(), length=length, salt=salt, info=purpose)
         return _Secret(kdf.derive(key))
 
     def check(self, id: int, uuid: str) -> bytes:
-        """What a queue records of a key (K2)."""
+        """Return the check value that a queue records for a key (K2)."""
         purpose = b"mpqueue key check %d" % id
         return bytes(self.derive(id, bytes.fromhex(uuid), purpose, CHECK_BYTES))
 
-    def dedup_secret(self, look: Look) -> _Secret:
+    def dedup_secret(self, record: KeyRecord) -> _Secret:
         """Return the queue's permanent dedup secret (K4)."""
-        uuid, _, recorded, mask = look
+        uuid, _, recorded, mask = record
         return self._masked(mask, recorded[-1][0] if recorded else self.current, uuid)
 
-    def dedup_mask(self, look: Look) -> bytes:
+    def dedup_mask(self, record: KeyRecord) -> bytes:
         """Return the mask to store when the current key becomes the newest one (K4)."""
-        return bytes(self._masked(self.dedup_secret(look), self.current, look[0]))
+        return bytes(self._masked(self.dedup_secret(record), self.current, record[0]))
 
-    def dedup_key(self, look: Look) -> _Secret:
+    def dedup_key(self, record: KeyRecord) -> _Secret:
         """Return the AES-SIV key that encrypts the queue's dedup keys."""
         kdf = self._hkdf(self._hashes.SHA256(), 2 * KEY_BYTES, None, b"mpqueue aes-256-siv 1")
-        return _Secret(kdf.derive(self.dedup_secret(look)))
+        return _Secret(kdf.derive(self.dedup_secret(record)))
 
     def _masked(self, data: bytes, id: int, uuid: str) -> _Secret:
         pad = self.derive(id, bytes.fromhex(uuid), b"mpqueue dedup pad %d" % id, KEY_BYTES)
         return _Secret(a ^ b for a, b in zip(data, pad, strict=True))
 
-    def judge(self, look: Look, path: str) -> bool:
-        """Whether the current key is recorded there; raises KeyMismatch by K3."""
-        from hmac import compare_digest
-
-        uuid, _, recorded, _ = look
+    def verify(self, record: KeyRecord, path: str) -> bool:
+        """Raise KeyMismatch if the keys violate K3. Return whether the current key is recorded."""
+        uuid, _, recorded, _ = record
         for id, check in recorded:
             if id in self._keys and not compare_digest(self.check(id, uuid), check):
                 raise KeyMismatch(
-                    f"{path}: the key given as {id} is not the key {id} that this queue was used "
-                    "with; nothing was touched. Give the right one, or a new key a new id"
+                    f"{path}: the key given as {id} does not match the queue's key {id}; nothing "
+                    "was changed. Provide the correct key, or use a new id for a new key"
                 )
         if recorded and recorded[-1][0] not in self._keys:
             raise KeyMismatch(
-                f"{path}: its newest key is {recorded[-1][0]}, and the keys given are "
-                f"{self._named(self._keys)}; nothing was touched. Add that key"
+                f"{path}: the queue's newest key is {recorded[-1][0]}, but the keys given are "
+                f"{self._format_ids(self._keys)}; nothing was changed. Add that key"
             )
         return any(id == self.current for id, _ in recorded)
 
 
-def admit(queue: Queue[object], ring: KeyRing) -> Look:
-    """Judges an open queue's keys, and records the current one, durably, where it is new.
+def register_keys(queue: Queue[object], ring: KeyRing) -> KeyRecord:
+    """Verify `ring` against an open queue, and durably record its current key if that is new.
 
-    Two processes may do so at once: who comes second judges again by what the first one recorded.
-    Returns a record that `ring` was verified against.
+    If another process records a key concurrently, the verification is repeated.
+
+    Returns:
+        The key record that `ring` was verified against.
     """
     while True:
-        look = queue._keys()
-        if ring.judge(look, queue.path):
-            return look
-        newest = look[2][-1] if look[2] else None
-        check = ring.check(ring.current, look[0])
-        if queue._add_key(newest, ring.current, check, ring.dedup_mask(look)):
-            return look
+        record = queue._keys()
+        if ring.verify(record, queue.path):
+            return record
+        newest = record[2][-1] if record[2] else None
+        check = ring.check(ring.current, record[0])
+        if queue._add_key(newest, ring.current, check, ring.dedup_mask(record)):
+            return record
 
 
 def read_keys(path: str | bytes | os.PathLike[str] | os.PathLike[bytes]) -> KeyRing:
-    """The keys of a key file: lines of an id, a space, and 64 hex digits; the last one is current.
+    """Read a key file, in which each line has a key ID, a space and 64 hexadecimal digits.
 
-    Empty lines and lines that begin with # are passed over. Raises OSError, and ValueError that
-    names the line and never shows it.
+    The last key is the current one. Blank lines and lines that start with # are ignored.
+
+    Raises:
+        OSError: The file cannot be read.
+        ValueError: The file is invalid. The message never includes the contents of a line.
     """
-    import re
-
     name = os.fsdecode(path)
     keys: dict[int, bytes] = {}
     with open(path, encoding="ascii", errors="replace") as file:
@@ -174,13 +179,15 @@ def read_keys(path: str | bytes | os.PathLike[str] | os.PathLike[bytes]) -> KeyR
             match = re.fullmatch(r"(\d{1,10})\s+([0-9a-fA-F]{64})", text)
             if match is None:
                 raise ValueError(
-                    f"{name}: line {number} is no id and 64 hex digits, such as "
-                    "`python -c 'import secrets; print(1, secrets.token_hex(32))'` prints"
+                    f"{name}: line {number} must contain a key id and 64 hex digits; generate a "
+                    "line with `python -c 'import secrets; print(1, secrets.token_hex(32))'`"
                 )
             id = int(match[1])
             if id in keys:
-                raise ValueError(f"{name}: line {number} has key {id} for the second time")
+                raise ValueError(
+                    f"{name}: line {number} repeats key id {id}; each id must be unique"
+                )
             keys[id] = bytes.fromhex(match[2])
     if not keys:
-        raise ValueError(f"{name}: there is no key in this file")
+        raise ValueError(f"{name}: the file contains no keys; add a line of the form 'ID HEX'")
     return KeyRing(keys, list(keys)[-1])

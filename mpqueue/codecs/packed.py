@@ -1,15 +1,13 @@
-"""MessagePack by msgpack, and checked JSON or MessagePack by msgspec."""
+"""Codecs based on the msgpack and msgspec libraries."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from collections.abc import Callable
+from typing import Any, Generic, Literal, TypeVar
 
 from mpqueue._util.extras import library
 from mpqueue.codecs.base import Base
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from typing import Literal
+from mpqueue.codecs.schema import fingerprint
 
 __all__ = ["Msgpack", "Msgspec"]
 
@@ -17,9 +15,9 @@ T = TypeVar("T")
 
 
 class Msgpack(Base):
-    """MessagePack: None, bool, int of 64 bits, float, str, bytes, lists and dicts of them.
+    """Stores None, bool, 64-bit int, float, str, bytes, lists and dicts as MessagePack.
 
-    Tuples come back as lists. encode raises TypeError, ValueError or OverflowError for the rest.
+    Tuples are decoded as lists. This codec requires the ``msgpack`` extra.
     """
 
     name = "msgpack"
@@ -30,22 +28,41 @@ class Msgpack(Base):
         self._unpack: Callable[..., Any] = msgpack.unpackb
 
     def encode(self, value: Any, /) -> bytes:
-        """One MessagePack value."""
+        """Return `value` as MessagePack.
+
+        Raises:
+            TypeError: The value contains an unsupported type.
+            OverflowError: An integer does not fit in 64 bits.
+            ValueError: The value could not be decoded again, for example a dict with tuple keys.
+        """
         return self._pack(value)
 
     def decode(self, body: bytes, /) -> Any:
-        """One MessagePack value, with nothing after it."""
+        """Decode exactly one MessagePack value. Trailing bytes are an error."""
         return self._unpack(body, strict_map_key=False)
 
 
 class Msgspec(Base, Generic[T]):
-    """JSON or MessagePack by msgspec, which checks every item against a type when it decodes it.
+    """Stores JSON or MessagePack, using msgspec to validate each item against a type.
 
-    type: a `msgspec.Struct`, or any type that msgspec knows. What does not fit is a CodecError.
-    format: "json" or "msgpack"; it is the codec's name, so other codecs of that name interoperate.
-    schema: a label of your own, such as "job-2". It goes into the name ("json:job-2"), so that only
-    those who name the same label open the queue; leave it out for types that may evolve. True: a
-    fingerprint of the type stands for a label, so that one with other fields does not open it.
+    Args:
+        type: A ``msgspec.Struct`` subclass or any other type that msgspec supports.
+        format: "json" or "msgpack". This is also the codec name, so the queue is compatible with
+            the `Json` or `Msgpack` codec.
+        schema: A label, such as "job-2", that is appended to the codec name. The queue can then be
+            opened only with the same label. True uses a fingerprint of the type's fields as the
+            label. Omit it if the type may evolve.
+
+    Raises:
+        ImportError: The ``msgspec`` extra is not installed.
+        ValueError: The format is unknown.
+
+    Example::
+
+        class Job(msgspec.Struct):
+            url: str
+
+        q = mpqueue.Queue("jobs", codec=Msgspec(Job))
     """
 
     def __init__(
@@ -57,25 +74,23 @@ class Msgspec(Base, Generic[T]):
     ) -> None:
         msgspec = library("msgspec", "msgspec")
         if format not in ("json", "msgpack"):
-            raise ValueError(f"format is {format!r}: it is 'json' or 'msgpack'")
+            raise ValueError(f"format must be 'json' or 'msgpack', got {format!r}")
         library("msgspec." + format, "msgspec")
         part = getattr(msgspec, format)
         if schema is True:
-            from mpqueue.codecs.schema import fingerprint
-
             label = f":{fingerprint(type)}"
         else:
             label = "" if schema is None or schema is False else f":{schema}"
         self.name = format + label
-        self._made = type, format, schema
+        self._arguments = type, format, schema
         self.encode: Callable[[T], bytes] = part.Encoder().encode
         self.decode: Callable[[bytes], T] = part.Decoder(type).decode
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _msgspec, self._made
+        return _msgspec, self._arguments
 
     def __repr__(self) -> str:
-        type, format, schema = self._made
+        type, format, schema = self._arguments
         label = "" if schema is None else f", schema={schema!r}"
         return f"Msgspec({type!r}, {format!r}{label})"
 

@@ -1,79 +1,76 @@
-"""Codecs that need the standard library only: bytes, JSON, and pickle under a name that warns."""
+"""Codecs that need only the standard library: bytes, JSON and pickle."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, NoReturn
+import json
+import pickle
+from typing import Any, NoReturn
+
+from typing_extensions import Buffer
 
 from mpqueue.codecs.base import Base
-
-if TYPE_CHECKING:
-    from typing_extensions import Buffer
 
 __all__ = ["Bytes", "Json", "UnsafePickle"]
 
 
 class Bytes(Base):
-    """Bytes as they are. Of use as what `Zstd` compresses: a queue without a codec is faster."""
+    """Stores bytes unchanged. It is mainly useful as the inner codec of `Zstd` or `Aes`."""
 
     name = "bytes"
 
     def encode(self, value: Buffer, /) -> Buffer:
-        """The same object; put() copies it."""
+        """Return `value` unchanged."""
         return value
 
     def decode(self, body: bytes, /) -> bytes:
-        """The same object."""
+        """Return `body` unchanged."""
         return body
 
 
 class Json(Base):
-    """JSON in UTF-8, strictly: no NaN or Infinity, no lone surrogates.
+    """Stores values as strict JSON in UTF-8.
 
-    As JSON has it, tuples come back as lists and all keys as str. encode raises TypeError for what
-    is no JSON, and ValueError.
+    Tuples are decoded as lists, and dict keys are always decoded as strings.
     """
 
     name = "json"
 
     def __init__(self) -> None:
-        import json
-
         encoder = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"))
         self._to_text = encoder.encode
         self._to_value = json.JSONDecoder(parse_constant=_refuse).decode
 
     def encode(self, value: Any, /) -> bytes:
-        """Compact JSON."""
+        """Return `value` as compact JSON.
+
+        Raises:
+            TypeError: The value contains a type that JSON does not support.
+            ValueError: The value contains NaN, infinity, a lone surrogate or a circular reference.
+        """
         return self._to_text(value).encode()
 
     def decode(self, body: bytes, /) -> Any:
-        """One JSON value. ValueError."""
+        """Decode exactly one JSON value. Raise ValueError if `body` is invalid."""
         return self._to_value(str(body, "utf-8"))
 
 
 def _refuse(constant: str) -> NoReturn:
-    raise ValueError(f"{constant} is no JSON")
+    raise ValueError(f"{constant} is not valid JSON")
 
 
 class UnsafePickle(Base):
-    """Any object that pickles. Unsafe: whoever can write the queue's files runs code in its reader.
+    """Stores any picklable object.
 
-    A queue never makes a reader unpickle: one that was made with this codec is refused unless this
-    codec is named again.
+    This codec is unsafe, because anyone who can write the queue's files can run code in the
+    consumer. It is never selected automatically and must be passed each time the queue is opened.
     """
 
     name = "unsafe-pickle"
 
-    def __init__(self) -> None:
-        import pickle
-
-        self._dumps = pickle.dumps
-        self._loads = pickle.loads
-
     def encode(self, value: Any, /) -> bytes:
-        """A pickle in protocol 5, which every supported Python reads."""
-        return self._dumps(value, 5)
+        """Pickle `value` with protocol 5, which every supported Python version can read."""
+        return pickle.dumps(value, 5)
 
     def decode(self, body: bytes, /) -> Any:
-        """Loads it, and so runs what it says."""
-        return self._loads(body)
+        """Unpickle `body`. This can run arbitrary code."""
+        return pickle.loads(body)

@@ -1,28 +1,25 @@
-"""Codecs by name, and which one a queue gets.
+"""KeyRecord up codecs by name and select the codec for a queue.
 
-R1  What a queue records chooses among the codecs of `_SAFE` alone, which run nothing that the
-    bytes say. Every other codec, pickle and entry points among them, is used by those who name it.
+R1  The name recorded in a queue is untrusted, so it can select only a codec in `_SAFE`, none of
+    which executes code while decoding. The caller must request any other codec explicitly.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
+from mpqueue._native import Item, Queue
 from mpqueue.codecs.arrays import Numpy
+from mpqueue.codecs.base import Codec
 from mpqueue.codecs.compressed import Zstd
 from mpqueue.codecs.encrypted import SUFFIX as _AES
 from mpqueue.codecs.encrypted import Aes
-from mpqueue.codecs.keys import admit
+from mpqueue.codecs.fields import FieldCipher
+from mpqueue.codecs.keys import KeyRecord, register_keys
 from mpqueue.codecs.packed import Msgpack
 from mpqueue.codecs.plain import Bytes, Json, UnsafePickle
 from mpqueue.exceptions import CodecError, KeyMismatch, OptionsMismatch
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from mpqueue._native import Item, Queue
-    from mpqueue.codecs import Codec
-    from mpqueue.codecs.keys import Look
 
 __all__ = ["bind", "check", "decoder", "judge", "lookup", "name_of", "recorded"]
 
@@ -39,40 +36,47 @@ _NAMED: dict[str, Callable[[], Codec[Any]]] = {**_SAFE, "unsafe-pickle": UnsafeP
 
 
 def name_of(codec: object) -> str:
-    """The name under which a queue records `codec`, a codec or a name. TypeError, ValueError."""
+    """Validate and return the name of `codec`, which may be a codec object or a name."""
     name = codec if isinstance(codec, str) else getattr(codec, "name", None)
     if not isinstance(name, str):
-        raise TypeError(f"codec is {codec!r}: it is a name, or an object with name, encode, decode")
+        raise TypeError(
+            f"codec must be a name or an object with name, encode and decode, got {codec!r}"
+        )
     if not (0 < len(name) <= _NAME_MAX and name.isascii() and name.isprintable()):
         raise ValueError(
-            f"the name of a codec is 1 to {_NAME_MAX} printable ASCII characters, not {name!r}"
+            f"a codec name must be 1 to {_NAME_MAX} printable ASCII characters, got {name!r}"
         )
     return name
 
 
 def check(codec: Codec[Any] | str) -> Codec[Any]:
-    """The codec itself, found by its name if it is one. TypeError, ValueError, ImportError."""
+    """Validate and return a codec object, looking it up first if `codec` is a name."""
     if isinstance(codec, str):
         return lookup(codec)
     name_of(codec)
     for method in ("encode", "decode"):
         if isinstance(codec, type) or not callable(getattr(codec, method, None)):
-            raise TypeError(f"codec is {codec!r}: an object with name, encode and decode is wanted")
+            raise TypeError(f"codec must be an object with name, encode and decode, got {codec!r}")
     return codec
 
 
 def lookup(name: str) -> Codec[Any]:
-    """A codec by its name: one of this package, or of the entry points `mpqueue.codecs`.
+    """Return the codec with the given name.
 
-    An entry point refers to a codec, or to something that makes one when it is called without
-    arguments; its name is the codec's.
+    Args:
+        name: The name of a built-in codec or of an entry point in the group ``mpqueue.codecs``,
+            optionally followed by "+zstd". An entry point must refer to a codec of the same name,
+            or to a callable that takes no arguments and returns one.
 
-    Raises ValueError when there is none or more than one, ImportError when a library is missing,
-    KeyMismatch for one that encrypts, which a name does not make.
+    Raises:
+        ValueError: The name is unknown, or several packages register it.
+        ImportError: The codec needs a library that is not installed.
+        KeyMismatch: The name ends in "+aes". Create an `Aes` object with the keys instead.
     """
     if name.endswith(_AES):
         raise KeyMismatch(
-            f"codec {name!r} needs its keys: codecs.Aes({name.removesuffix(_AES)!r}, key_file=...)"
+            f"codec {name!r} needs encryption keys; use codecs.Aes({name.removesuffix(_AES)!r}, "
+            "key_file=...)"
         )
     if name.endswith(_ZSTD):
         return Zstd(lookup(name.removesuffix(_ZSTD)))
@@ -89,68 +93,74 @@ def lookup(name: str) -> Codec[Any]:
             codec = codec()
         codec = check(codec)
         if codec.name != name:
-            raise ValueError(f"the entry point {name!r} gives a codec of another name: {codec!r}")
+            raise ValueError(
+                f"the entry point {name!r} provides a codec with another name, {codec.name!r}; "
+                "the names must match"
+            )
         return codec
     if found:
-        raise ValueError(f"codec {name!r} is claimed by several packages: {', '.join(found)}")
-    hint = " It is called 'unsafe-pickle' here." if name == "pickle" else ""
+        raise ValueError(
+            f"codec {name!r} is registered by several packages: {', '.join(found)}; pass a codec "
+            "object instead"
+        )
+    hint = " The pickle codec is named 'unsafe-pickle'." if name == "pickle" else ""
     known = ", ".join((*_NAMED, "any of them with +zstd"))
     raise ValueError(
-        f"no codec is called {name!r}: known are {known}, and entry points {_GROUP}.{hint}"
+        f"unknown codec {name!r}; use {known}, or an entry point in the group {_GROUP}.{hint}"
     )
 
 
 def recorded(name: str, path: str) -> Codec[Any]:
-    """The codec of a queue that records `name`, for an opener that named none (R1).
+    """Return the codec that a queue has recorded, when the caller did not specify one (R1).
 
-    Raises OptionsMismatch when it takes naming, KeyMismatch when it takes keys, ImportError when
-    its library is missing.
+    Raises:
+        OptionsMismatch: The codec must be requested explicitly.
+        KeyMismatch: The queue is encrypted.
+        ImportError: The codec needs a library that is not installed.
     """
     if name.endswith(_AES):
         raise KeyMismatch(
-            f"{path}: the queue has codec = {name!r}, whose items are encrypted: give "
-            f"codec=codecs.Aes({name.removesuffix(_AES)!r}, key_file=...), or raw=True for the "
-            "bytes as they are stored"
+            f"{path}: the queue has codec = {name!r}, so its items are encrypted; pass "
+            f"codec=codecs.Aes({name.removesuffix(_AES)!r}, key_file=...), or raw=True to read "
+            "the stored bytes"
         )
     inner = name.removesuffix(_ZSTD)
     if inner not in _SAFE:
         raise OptionsMismatch(
-            f"{path}: the queue has codec = {name!r}, which is used only when it is named: give "
-            "codec=, or raw=True for the bytes as they are stored"
+            f"{path}: the queue has codec = {name!r}, which must be requested explicitly; pass "
+            "codec=, or raw=True to read the stored bytes"
         )
     return lookup(name)
 
 
-def judge(codec: Codec[Any] | None, look: Look, path: str) -> None:
-    """Refuses an opener by what the queue records, before it joins.
+def judge(codec: Codec[Any] | None, record: KeyRecord, path: str) -> None:
+    """Check the caller's codec and keys against the queue's record before a handle is opened.
 
-    Raises OptionsMismatch, KeyMismatch, ImportError.
+    Raises the same exceptions as `recorded`, or KeyMismatch for a wrong or missing key.
     """
-    name = look[1]
+    name = record[1]
     if codec is None:
         recorded(name, path)
     elif isinstance(codec, Aes) and codec.name == name:
-        codec.ring.judge(look, path)
+        codec.ring.verify(record, path)
 
 
 def bind(codec: Codec[Any], queue: Queue[Any]) -> Codec[Any]:
-    """The codec for an open queue: the same, but where it encrypts. Raises KeyMismatch."""
+    """Verify the keys of an `Aes` codec and bind it to `queue`. Return other codecs unchanged."""
     if not isinstance(codec, Aes):
         return codec
-    from mpqueue.codecs.fields import FieldCipher
-
-    queue._cipher = FieldCipher(codec.ring, admit(queue, codec.ring))
+    queue._cipher = FieldCipher(codec.ring, register_keys(queue, codec.ring))
     return codec.bind(queue._files_uuid)
 
 
 def decoder(codec: Codec[Any], path: str) -> Callable[[Item[Any]], Any]:
-    """What makes the value of an item, or raises CodecError with the item in it."""
+    """Return a function that decodes an item and reports failures as CodecError."""
     decode, name = codec.decode, codec.name
 
     def value(item: Item[Any]) -> Any:
         try:
             return decode(item.body)
-        except MemoryError:  # of the machine: the item may be as good as any
+        except MemoryError:  # Running out of memory does not mean that the item is invalid.
             raise
         except Exception as error:
             raise _failure(item, name, path, error) from error
@@ -159,14 +169,15 @@ def decoder(codec: Codec[Any], path: str) -> Callable[[Item[Any]], Any]:
 
 
 def _failure(item: Item[Any], name: str, path: str, error: Exception) -> CodecError:
-    what = (
-        "ack() drops it, dead() makes it a dead letter; nack() gives it back, and skip() passes it"
+    advice = (
+        "Call ack() to discard it, dead_letter() to move it to the dead-letter queue, or nack() "
+        "to return it to the queue"
     )
-    if item.settled:  # of peek(), too
-        what = "It is not in hand: skip() passes it while it is the next one"
+    if item.settled:  # This includes items returned by peek().
+        advice = "The item is not in flight; if it is the next item, call skip() to discard it"
     failure = CodecError(
         f"{path}: item {item.id} cannot be decoded as {name!r}: {type(error).__name__}: {error}. "
-        f"{what}"
+        f"{advice}"
     )
     failure.item = item
     failure.id = item.id

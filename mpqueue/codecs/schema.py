@@ -1,9 +1,9 @@
-"""A fingerprint of a type that msgspec knows: equal where the encoded forms are.
+"""Compute a fingerprint of the encoded structure of a msgspec type.
 
-It covers what a decoder insists on: kinds, encoded names of fields and whether they are required,
-tags, members of enumerations, bounds. Not names of classes, defaults, descriptions, or the order of
-fields where they go by name: those may change. An attribute that a later msgspec adds counts only
-where it is set, so that another version makes the same fingerprint of the same type.
+The fingerprint covers everything that decoding validates: types, encoded field names, required
+fields, tags, enum values and constraints. It ignores class names, defaults, descriptions and the
+order of named fields. Unset attributes are also ignored, so the fingerprint does not change when a
+later version of msgspec adds an attribute.
 """
 
 from __future__ import annotations
@@ -12,12 +12,11 @@ from hashlib import blake2b
 from typing import Any
 
 DIGITS = 12
-"""Hexadecimal ones: enough to tell versions of a type, and the name of a codec has room for them
-beside "msgpack", "+zstd" and "+aes"."""
+"""The length of a fingerprint, short enough for the codec name "msgpack:...+zstd+aes"."""
 
 
 def fingerprint(type: Any) -> str:
-    """Hexadecimal digits. Raises TypeError for what msgspec does not take."""
+    """Return the fingerprint in hexadecimal. Raise TypeError if msgspec rejects the type."""
     import msgspec.inspect
 
     shape = _shape(msgspec.inspect.type_info(type), ())
@@ -25,7 +24,7 @@ def fingerprint(type: Any) -> str:
 
 
 def _shape(node: Any, above: tuple[int, ...]) -> object:
-    """Nested tuples of strings and numbers. `above`: what the node lies in, which it may be."""
+    """Describe a type as nested tuples. `above` lists the enclosing nodes to detect recursion."""
     if id(node) in above:
         return "above", len(above) - above.index(id(node))
     kind = type(node).__name__

@@ -1,11 +1,10 @@
-"""A second, independent reader of queue directories: it looks and never touches.
+"""Read-only access to the files of a queue, implemented independently of the C core.
 
-Shares no code with the C core: only the bytes of the files, the published XXH64 and the tables of
-`mpqueue._model.layout`. It opens every file read-only, takes no lock, joins nothing, and therefore works
-on a read-only medium, on a dead queue and on a live one. On a live queue it shows a snapshot that
-may be a few operations old.
+The reader opens every file read-only, takes no lock and does not register as a member. It works on
+read-only media and on queues that other processes are using. The snapshot of a queue in use may be
+a few operations old.
 
-`inspect` gives items and numbers, `verify` proves every byte that is still owed to the consumer.
+`inspect` returns items and statistics. `verify` checks all unsettled data for corruption.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""What is settled: floor, acked window and attempts, from control or from the cursor.
+"""Read the ack floor, the ack window and the delivery counts.
 
-Control's word counts while it speaks of this boot; otherwise the newest valid cursor slot does.
-Every doubt is decided as "not acked", because that can only deliver an item again.
+The control file is the source if it is current. Otherwise the newest valid cursor slot is used. An
+item whose state is uncertain counts as unacked, which at worst causes a redelivery.
 """
 
 from __future__ import annotations
@@ -18,35 +18,35 @@ _ATTEMPTS_SEQ = (1 << 47) - 1
 
 
 class Acks:
-    """The settled seqs: all below `floor`, and those whose bit is set in the window above it."""
+    """The settled sequence numbers: those below `floor` and those marked in the ack window."""
 
     def __init__(self, control: Control | None, cursor: Cursor | None) -> None:
-        """`control` is None where it must not be believed."""
+        """Combine both sources. Pass None for `control` if that file is not current."""
         self.floor = 0
         self.floor_position = 0
         self._words: dict[int, int] = {}
-        self._waiting: set[int] = set()
+        self._delayed: set[int] = set()
         self._attempts: dict[int, int] = dict(cursor.attempts) if cursor is not None else {}
         if cursor is not None:
             self.floor = cursor.floor
             self.floor_position = cursor.floor_position
-            self._take_bitmap(cursor)
+            self._load_bitmap(cursor)
         if control is not None:
             if control.consumer["floor"] >= self.floor:
                 self.floor = control.consumer["floor"]
                 self.floor_position = control.consumer["floor_position"]
             self._words = {}
-            self._take_window(control)
-        self._uncounted = control  # the table of attempts is long, and few ask for it
+            self._load_window(control)
+        self._unparsed = control  # Parsed on demand, because the attempts table is large.
 
     def acked(self, seq: int) -> bool:
-        """Whether that seq is settled."""
+        """Return whether the item with this sequence number is settled."""
         if seq < self.floor:
             return True
         return bool(self._words.get(seq >> 5, 0) >> (seq & 31) & 1)
 
     def acked_above_floor(self) -> int:
-        """Number of settled seqs above the floor."""
+        """Return the number of settled items above the ack floor."""
         first = self.floor >> 5
         total = 0
         for index, bits in self._words.items():
@@ -57,35 +57,35 @@ class Acks:
         return total
 
     def bitmap(self, window: int) -> bytes:
-        """The window as a cursor slot has it: a bit a seq, from the word of the floor on."""
+        """Return the ack window as a cursor bitmap, starting at the word that holds the floor."""
         first = self.floor >> 5
         words = (self._words.get(first + index, 0) for index in range(window // 32))
         return struct.pack(f"<{window // 32}I", *words)
 
     def attempts(self, seq: int) -> int:
-        """Hand-outs of that seq so far, as far as they were counted."""
+        """Return the number of recorded deliveries of an item."""
         return self.counted().get(seq, 0)
 
     def counted(self) -> Mapping[int, int]:
-        """All that were counted: hand-outs by seq."""
-        if self._uncounted is not None:
-            self._take_attempts(self._uncounted)
-            self._uncounted = None
+        """Return all recorded delivery counts by sequence number."""
+        if self._unparsed is not None:
+            self._load_attempts(self._unparsed)
+            self._unparsed = None
         return self._attempts
 
-    def waits_in_place(self, seq: int) -> bool:
-        """Whether its consumer, where that lives, lets it wait for a time that is in no frame."""
+    def delayed_in_place(self, seq: int) -> bool:
+        """Return whether the consumer delayed the item in memory, without rewriting its frame."""
         self.counted()
-        return seq in self._waiting
+        return seq in self._delayed
 
-    def _take_bitmap(self, cursor: Cursor) -> None:
+    def _load_bitmap(self, cursor: Cursor) -> None:
         first = cursor.floor >> 5
         for index, (bits,) in enumerate(struct.iter_unpack("<I", cursor.bitmap)):
             if bits:
                 self._words[first + index] = bits
 
-    def _take_window(self, control: Control) -> None:
-        """Takes the words whose tag and complement hold, then the record's own last word."""
+    def _load_window(self, control: Control) -> None:
+        """Load the window words that have a valid tag and complement."""
         count = int(control.values["ack_window"]) // 32
         base = int(control.values["window_offset"])
         window = control.raw[base : base + count * layout.WINDOW_WORD.size]
@@ -96,15 +96,19 @@ class Acks:
             index = first + (slot - first) % count
             if value >> 32 == index & _TAG and value & _TAG:
                 self._words[index] = value & _TAG
-        # An ack flips the record first and stores the word second; a death between the two leaves
-        # the word behind.
+        # An ack updates the consumer record before the window word. The consumer may have died
+        # between the two writes, so also apply the copy of the word in the record.
         last = control.consumer["word_value"]
         index = first + ((last >> 32) - first) % (1 << 32)
         if index < first + count:
             self._words[index] = self._words.get(index, 0) | (last & _TAG)
 
-    def _take_attempts(self, control: Control) -> None:
-        """One word a seq of the window: whether it waits, low 47 bits of the seq, hand-outs."""
+    def _load_attempts(self, control: Control) -> None:
+        """Load the attempts table.
+
+        From the highest bit down, a word holds the delayed flag, the low 47 bits of the sequence
+        number and a 16-bit delivery count.
+        """
         count = int(control.values["ack_window"])
         base = int(control.values["attempts_offset"])
         table = control.raw[base : base + 8 * count]
@@ -115,4 +119,4 @@ class Acks:
             if value & 0xFFFF:
                 self._attempts[seq] = max(self._attempts.get(seq, 0), value & 0xFFFF)
             if value >> 63:
-                self._waiting.add(seq)
+                self._delayed.add(seq)

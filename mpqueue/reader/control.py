@@ -1,7 +1,7 @@
-"""The shared control file, and who is alive.
+"""Read the shared control file without locking, and check which members are alive.
 
-Owns the question whether control may be believed: only when it was built since the last boot for
-this very meta, and when its records pass their checks. Reads with plain reads; takes no lock.
+A control file is current if it was built since the last boot for this meta file and its records
+pass their checksums. Only a current control file describes the state of the queue.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from mpqueue._util import descriptors
 from mpqueue.exceptions import Closed
 from mpqueue.reader.files import Meta, check_version, open_file, xxh64
 
-# Reads of a record repeat while it is being written; more often than this it is damaged.
+# A read can overlap a write, so a record counts as corrupt only after this many failed reads.
 STABLE_READS = 16
 
 
 class Member(NamedTuple):
-    """One entry of the member table. `alive` is the kernel's word: the lock byte is held."""
+    """An entry of the member table. `alive` is true while the member holds its file lock."""
 
     incarnation: int
     pid: int
@@ -40,7 +40,17 @@ class Member(NamedTuple):
 
 
 class Control(NamedTuple):
-    """A snapshot of `control`. Only `current` ones (this boot, this meta) are the truth."""
+    """A snapshot of the control file.
+
+    Attributes:
+        current: Whether the file is valid and was built for this queue since the last boot.
+        reason: Why the file is not current, or an empty string.
+        values: The header fields by name.
+        tail: The record that describes the end of the queue.
+        consumer: The record that describes the consumer's progress.
+        totals: The lifetime counters of settled items.
+        raw: The contents of the file.
+    """
 
     current: bool
     reason: str
@@ -52,7 +62,7 @@ class Control(NamedTuple):
 
 
 def boot_id() -> str:
-    """The kernel's id of this boot; empty where it cannot be read (then control is not used)."""
+    """Return the kernel's boot ID, or an empty string if it cannot be read."""
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     except OSError:
@@ -60,10 +70,7 @@ def boot_id() -> str:
 
 
 def read_control(directory: Path, meta: Meta) -> Control | None:
-    """A snapshot of control, or None when there is none that parses. Raises OSError.
-
-    `current` says whether it speaks of this boot and of this meta; `reason` says why not.
-    """
+    """Return a snapshot of the control file, or None if the file is missing or too short."""
     path = directory / "control"
     try:
         descriptor = open_file(path)
@@ -77,17 +84,17 @@ def read_control(directory: Path, meta: Meta) -> Control | None:
         values = layout.CONTROL.unpack(raw)
         try:
             consumer = _consumer(descriptor)
-            # The window must belong to the record: look again while acks go on, but not for ever.
+            # Retry if an ack happened during the read, so that the ack window matches the record.
             for _ in range(STABLE_READS):
                 raw = os.pread(descriptor, size, 0)
                 before = consumer
                 consumer = _consumer(descriptor)
                 if consumer == before:
                     break
-            # Last, so that the floor is never ahead of it.
+            # Read the tail last, so that the ack floor in the snapshot never exceeds it.
             tail = _active(descriptor, "tail_select", "tail", layout.TAIL)
         except ValueError as error:
-            text = f"its record {error} fails its check"
+            text = f"its {error} record fails its checksum"
             return Control(False, text, values, {}, {}, {}, raw)
     finally:
         os.close(descriptor)
@@ -97,8 +104,11 @@ def read_control(directory: Path, meta: Meta) -> Control | None:
 
 
 def read_tail(directory: Path) -> tuple[int, int, int]:
-    """How far a live queue reaches: position of its end, items claimed so far, and the oldest
-    generation that was not given back. Raises OSError, ValueError for a damaged record."""
+    """Return the tail position, the number of items claimed and the oldest live generation.
+
+    Raises:
+        ValueError: The tail record is corrupt.
+    """
     descriptor = open_file(directory / "control")
     try:
         tail = _active(descriptor, "tail_select", "tail", layout.TAIL)
@@ -113,7 +123,7 @@ def _consumer(descriptor: int) -> dict[str, Any]:
 
 
 def _active(descriptor: int, select: str, name: str, table: layout.Layout) -> dict[str, Any]:
-    """The active half of an A/B record; raises ValueError when it fails its check word."""
+    """Return the active copy of a double-buffered record. Raise ValueError if it is corrupt."""
     select_at = layout.CONTROL.offset(select)
     base = layout.CONTROL.offset(name)
     for _ in range(STABLE_READS):
@@ -121,18 +131,18 @@ def _active(descriptor: int, select: str, name: str, table: layout.Layout) -> di
         half = os.pread(descriptor, table.size, base + (selector[0] & 1) * table.size)
         *words, check = struct.unpack(f"<{table.size // 8}Q", half)
         if check == layout.record_check(words):
-            # Whole, and the selector only grows: if it moved meanwhile, this was true a moment ago.
+            # Even if the selector has advanced since, a valid copy is a consistent recent state.
             return table.unpack(half)
     raise ValueError(name)
 
 
 def _control_reason(raw: bytes, values: Mapping[str, Any], meta: Meta, path: Path) -> str:
-    """Why control is not the truth now; empty when it is."""
+    """Return why the control file is not current, or an empty string if it is current."""
     identity = layout.CONTROL.offset("identity_hash")
     if values["magic"] != layout.CONTROL_MAGIC:
-        return "it has no control magic"
+        return "its magic number is wrong"
     if values["identity_hash"] != xxh64(raw[:identity], 0):
-        return "its identity fails its hash"
+        return "its header fails its checksum"
     check_version(path.with_name("control"), values["version"])
     if values["uuid"] != bytes.fromhex(meta.files_uuid):
         return "it belongs to another queue"
@@ -141,31 +151,31 @@ def _control_reason(raw: bytes, values: Mapping[str, Any], meta: Meta, path: Pat
     if (values["meta_inode"], values["meta_device"]) != here or (meta.inode, meta.device) != here:
         return "it was copied or restored"
     if values["epoch"] != meta.epoch:
-        return "it is of another epoch"
+        return "it belongs to another epoch"
     if values["boot_id"].rstrip(b"\0").decode("ascii", "replace") != boot_id():
         return "it was built before the last boot"
     if len(raw) < values["total_bytes"]:
-        return "it is cut short"
+        return "it is truncated"
     return ""
 
 
 class Liveness:
-    """Asks the kernel whether incarnations live, by a probe that takes no lock.
+    """Checks whether members are alive by querying their file locks, without taking any.
 
-    Holds one descriptor, until `close` or until nobody refers to it any more.
+    The object keeps one file descriptor open until it is closed or garbage collected.
     """
 
     def __init__(self, directory: Path) -> None:
-        """Raises OSError when meta cannot be opened for reading."""
+        """Open the meta file of the queue in `directory`."""
         self._path = directory
         self._file = descriptors.Descriptor(open_file(directory / "meta"), directory / "meta")
 
     def close(self) -> None:
-        """Closes the descriptor. Idempotent."""
+        """Close the file descriptor. This method is idempotent."""
         self._file.close()
 
     def held(self, byte: int) -> bool:
-        """Whether somebody holds that lock byte; any error means yes. Raises Closed."""
+        """Return whether a byte of the meta file is locked. A failed query counts as locked."""
         if self._file.closed or self._file.lost:
             raise Closed(f"{self._path}: this inspection was closed; call inspect() again")
         probe = struct.pack("hhqqi", fcntl.F_WRLCK, os.SEEK_SET, byte, 1, 0)
@@ -178,12 +188,12 @@ class Liveness:
         return bool(kind != fcntl.F_UNLCK)
 
     def alive(self, incarnation: int) -> bool:
-        """Whether that attachment lives; any error means yes."""
+        """Return whether a member is alive. A failed query counts as alive."""
         return self.held(layout.BYTE_MEMBERS + incarnation)
 
 
 def members(control: Control, liveness: Liveness) -> Iterator[Member]:
-    """The entries of the member table that are in use."""
+    """Yield the entries of the member table that are in use."""
     base = int(control.values["members_offset"])
     for index in range(int(control.values["max_members"])):
         offset = base + index * layout.MEMBER.size

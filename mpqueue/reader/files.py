@@ -1,8 +1,7 @@
-"""The durable small files of a queue, read as they lie: meta and cursor.
+"""Parse and validate the meta, cursor and deduplication key files.
 
-Owns parsing and the question whether a structure may be believed. It never writes, never locks,
-never maps (a file cut short under a mapping would kill the process). What is damaged but has a
-whole twin is a `Finding`; what leaves no truth at all raises.
+The files are read rather than mapped, because truncation of a mapped file would raise SIGBUS.
+Recoverable corruption is returned as a `Finding`. An unusable meta file raises an exception.
 """
 
 from __future__ import annotations
@@ -22,10 +21,15 @@ from mpqueue.exceptions import FormatError, NotAQueue
 
 
 class Finding(NamedTuple):
-    """One thing that `verify` has to say.
+    """A problem or observation reported by `verify`.
 
-    `severity` is "error" (damage to something still owed), "warning" (a twin or a bound is gone,
-    nothing is lost) or "note". `offset` (bytes) and `seq` are -1 where they do not apply.
+    Attributes:
+        severity: "error" if unsettled data is affected, "warning" if metadata is corrupt but no
+            item is lost, or "note".
+        file: The file name, relative to the queue directory.
+        offset: The byte offset in the file, or -1 if not applicable.
+        seq: The sequence number of the item, or -1 if not applicable.
+        message: A description for the user.
     """
 
     severity: str
@@ -36,11 +40,11 @@ class Finding(NamedTuple):
 
 
 class Meta(NamedTuple):
-    """The newest valid slot of `meta`. Times are wall clock ns.
+    """The newest valid slot of the meta file. Times are Unix time in nanoseconds.
 
-    `keys` are id and check value of those that items are encrypted with, oldest first. `files_uuid`
-    is the same in all backups of a queue; `lives` are uuid and last epoch of what the queue was
-    before each time that it was copied, oldest first.
+    `keys` holds the ID and check value of each encryption key, oldest first. `files_uuid` is shared
+    by a queue and all its backups. A copied queue gets a new `uuid`, and `lives` lists
+    each earlier UUID with the last epoch in which it was used, oldest first.
     """
 
     number: int
@@ -62,12 +66,12 @@ class Meta(NamedTuple):
     lives: tuple[tuple[str, int], ...]
 
     def uuid_in(self, epoch: int) -> str:
-        """What the ids of items begin with that were put in an epoch."""
+        """Return the UUID that appears in the IDs of items put during `epoch`."""
         return next((uuid for uuid, last in self.lives if epoch <= last), self.uuid)
 
 
 class Cursor(NamedTuple):
-    """One valid slot of `cursor`: what was settled when it was written."""
+    """A valid slot of the cursor file, which persists the consumer's progress."""
 
     number: int
     floor: int
@@ -94,14 +98,16 @@ class Cursor(NamedTuple):
 
 
 xxh64: Callable[[bytes | memoryview, int], int] = xxhash.xxh64_intdigest
-"""XXH64 of some bytes with a seed below 2^64."""
+"""Return the XXH64 hash of a buffer, given a 64-bit seed."""
 
 
 def open_file(path: Path) -> int:
-    """A descriptor of a regular file, for reading.
+    """Open a regular file for reading and return its descriptor.
 
-    Raises FormatError for what is something else, which may never answer, or lead elsewhere;
-    OSError, with advice where it is forbidden.
+    Raises:
+        FormatError: The file is not a regular file. A FIFO could block, and a symbolic link could
+            lead outside the queue.
+        OSError: The file cannot be opened.
     """
     descriptors.reserve_standard_streams()
     flags = os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK
@@ -111,8 +117,8 @@ def open_file(path: Path) -> int:
     except PermissionError as error:
         raise PermissionError(
             error.errno,
-            "this user may not read the queue: check owner and mode of the directory and its "
-            "files (`mpqueue init --mode`), or look as their owner",
+            "this user may not read the queue; check the owner and mode of the directory and its "
+            "files (`mpqueue init --mode`), or run as their owner",
             str(path),
         ) from None
     except OSError as error:
@@ -128,8 +134,8 @@ def open_file(path: Path) -> int:
 def _irregular(path: Path, mode: int) -> FormatError:
     found = _KINDS.get(stat.S_IFMT(mode), "a special file")
     return FormatError(
-        f"{path}: this is {found}, and the files of a queue are regular files: put back the file "
-        "that was there, or remove it; nothing was touched"
+        f"{path}: this is {found}, but queue files must be regular files; restore the original "
+        "file or remove this one; nothing was changed"
     )
 
 
@@ -144,7 +150,7 @@ _KINDS = {
 
 
 def read_file(path: Path, limit: int = -1) -> bytes:
-    """The bytes of a file. Raises as open_file()."""
+    """Return the contents of a regular file, up to `limit` bytes if that is not negative."""
     with open(path, "rb", buffering=0, opener=lambda name, flags: open_file(path)) as file:
         data = file.read() if limit < 0 else file.read(limit)
     return data or b""
@@ -155,7 +161,7 @@ def check_version(path: Path, version: int) -> None:
     if version != layout.FORMAT_VERSION:
         raise FormatError(
             f"{path}: the file has format version {version}, but this mpqueue reads version "
-            f"{layout.FORMAT_VERSION}; use a newer mpqueue, nothing was touched"
+            f"{layout.FORMAT_VERSION}; use a newer mpqueue; nothing was changed"
         )
 
 
@@ -163,10 +169,12 @@ def check_version(path: Path, version: int) -> None:
 
 
 def read_meta(directory: Path) -> tuple[Meta, list[Finding]]:
-    """The newest valid meta slot, and a finding for a slot that is not.
+    """Return the newest valid meta slot, and a finding if the other slot is invalid.
 
-    Raises NotAQueue when there is no meta or it is somebody else's, FormatError when neither slot
-    holds or a newer format wrote them, OSError when the file cannot be read.
+    Raises:
+        NotAQueue: The meta file is missing or was not written by mpqueue.
+        FormatError: Both slots are invalid, or the format version is unsupported.
+        OSError: The file cannot be read.
     """
     path = directory / "meta"
     try:
@@ -174,11 +182,11 @@ def read_meta(directory: Path) -> tuple[Meta, list[Finding]]:
     except FileNotFoundError:
         why = "no file `meta`" if directory.is_dir() else "no such directory"
         raise NotAQueue(
-            f"{directory}: no queue here ({why}); check the path, or make one with `mpqueue init`"
+            f"{directory}: no queue here ({why}); check the path, or create one with `mpqueue init`"
         ) from None
     except NotADirectoryError:
         raise NotAQueue(
-            f"{directory}: not a directory; a queue is a directory: check the path"
+            f"{directory}: not a directory; pass the path of the queue directory"
         ) from None
     good: list[dict[str, Any]] = []
     findings: list[Finding] = []
@@ -186,25 +194,31 @@ def read_meta(directory: Path) -> tuple[Meta, list[Finding]]:
     for index in range(2):
         offset = index * layout.PAGE
         slot = data[offset : offset + layout.PAGE]
-        problem = "is cut short"
+        problem = "is truncated"
         if len(slot) == layout.PAGE:
             values = layout.META_SLOT.unpack(slot)
-            problem = "fails its hash"
+            problem = "fails its checksum"
             ours |= values["magic"] == layout.META_MAGIC
             if values["magic"] != layout.META_MAGIC:
-                problem = "has no meta magic"
+                problem = "has the wrong magic number"
             elif values["hash"] == xxh64(slot[:-8], 0):
                 check_version(path, values["version"])
                 good.append(values)
                 continue
         findings.append(
-            Finding("warning", "meta", offset, -1, f"slot {'AB'[index]} {problem}; its twin counts")
+            Finding(
+                "warning",
+                "meta",
+                offset,
+                -1,
+                f"slot {'AB'[index]} {problem}; the other slot is used",
+            )
         )
     if not ours:
-        raise NotAQueue(f"{path}: not a file of mpqueue; check the path")
+        raise NotAQueue(f"{path}: not an mpqueue file; check the path")
     if not good:
         raise FormatError(
-            f"{path}: neither slot is valid, so the queue cannot be opened; nothing was touched. "
+            f"{path}: neither slot is valid, so the queue cannot be opened; nothing was changed. "
             "Run `mpqueue repair` to restore the file"
         )
     best = max(good, key=lambda values: int(values["number"]))
@@ -215,13 +229,13 @@ def _meta(values: Mapping[str, Any]) -> Meta:
     stages = layout.STAGE_NAMES
     stage = int(values["poison_stage"])
     used = range(min(values["previous_uuid_count"], layout.MAX_PREVIOUS_UUIDS))
-    lives = [
+    previous_uuids = [
         layout.PREVIOUS_UUID.unpack(values["previous_uuids"], index * layout.PREVIOUS_UUID.size)
         for index in used
     ]
     return Meta(
         number=values["number"],
-        uuid=values["own_uuid" if lives else "uuid"].hex(),
+        uuid=values["own_uuid" if previous_uuids else "uuid"].hex(),
         hash_seed=values["hash_seed"],
         created_at=values["created_at"],
         epoch=values["epoch"],
@@ -236,7 +250,7 @@ def _meta(values: Mapping[str, Any]) -> Meta:
         keys=_keys(values["keys"], values["keys_count"]),
         dedup_mask=values["dedup_mask"],
         files_uuid=values["uuid"].hex(),
-        lives=tuple((life["uuid"].hex(), life["epoch"]) for life in lives),
+        lives=tuple((entry["uuid"].hex(), entry["epoch"]) for entry in previous_uuids),
     )
 
 
@@ -249,7 +263,7 @@ def _keys(data: bytes, count: int) -> tuple[tuple[int, bytes], ...]:
 
 
 def _options(values: Mapping[str, Any]) -> dict[str, Any]:
-    """Options under their public names: durations in float seconds, absent ones None."""
+    """Return the options by public name, with durations in seconds and None for unset values."""
     names = layout.DURABILITY_NAMES
     durability = int(values["durability"])
     return {
@@ -281,9 +295,9 @@ def _options(values: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def check_keys(directory: Path, meta: Meta) -> list[Finding]:
-    """Findings about the file of remembered keys: what fails there may be accepted once more."""
+    """Check the deduplication key file and return a warning for each problem."""
     size = layout.keys_bytes(int(meta.options["key_window"] or 0))
-    text = "puts of keys that it held may be accepted once more"
+    text = "duplicates of the affected deduplication keys may be accepted"
     if not size:
         return []
     try:
@@ -293,13 +307,13 @@ def check_keys(directory: Path, meta: Meta) -> list[Finding]:
     if len(data) != size:
         return [Finding("warning", "keys", -1, -1, f"has {len(data)} bytes, not {size}: {text}")]
     return [
-        Finding("warning", "keys", offset, -1, f"an entry does not validate: {text}")
+        Finding("warning", "keys", offset, -1, f"an entry is corrupt: {text}")
         for offset in range(0, size, layout.DEDUP_RECORD.size)
-        if not _key_holds(data, offset, meta)
+        if not _key_is_valid(data, offset, meta)
     ]
 
 
-def _key_holds(data: bytes, offset: int, meta: Meta) -> bool:
+def _key_is_valid(data: bytes, offset: int, meta: Meta) -> bool:
     entry = layout.DEDUP_RECORD.unpack(data, offset)
     if not any(data[offset : offset + layout.DEDUP_RECORD.size]):
         return True
@@ -313,9 +327,9 @@ def _key_holds(data: bytes, offset: int, meta: Meta) -> bool:
 
 
 def read_cursor(directory: Path, meta: Meta) -> tuple[Cursor | None, list[Finding]]:
-    """The newest valid cursor slot, or None; a finding for a slot that is damaged.
+    """Return the newest valid cursor slot, or None, and a finding for each corrupt slot.
 
-    A slot of zeros was never written and is no damage. Raises OSError.
+    A slot that contains only zeros was never written and is not corrupt.
     """
     try:
         data = read_file(directory / "cursor")
@@ -335,8 +349,8 @@ def read_cursor(directory: Path, meta: Meta) -> tuple[Cursor | None, list[Findin
             _cursor(directory / "cursor", slot, size, window, meta) if len(slot) == size else None
         )
         if cursor is None:
-            text = f"slot {'AB'[index]} does not validate; the other one counts, which can only "
-            findings.append(Finding("warning", "cursor", index * size, -1, text + "redeliver"))
+            text = f"slot {'AB'[index]} is corrupt and is ignored; acked items may be redelivered"
+            findings.append(Finding("warning", "cursor", index * size, -1, text))
         elif best is None or cursor.number > best.number:
             best = cursor
     return best, findings

@@ -1,4 +1,4 @@
-"""What the walk hands on: frames, their kinds, and what it looks at to tell them."""
+"""The input (`Source`) and output (`Frame`) of a scan."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from mpqueue._model import layout
 from mpqueue.reader.acks import Acks
 from mpqueue.reader.control import Control, Liveness
 from mpqueue.reader.files import Cursor, Meta
-from mpqueue.reader.loss_bounds import Evidence
+from mpqueue.reader.loss_bounds import LossBounds
 
 ITEM = "item"
 GAP = "gap"
@@ -21,11 +21,16 @@ PAD = "pad"
 
 
 class Frame(NamedTuple):
-    """One frame met by the walk, or (kinds "lost", "torn") a hole of `span` seqs from `seq` on.
+    """A frame found by a scan, or a range of `span` missing items that starts at `seq`.
 
-    "claimed" is being written by a living producer. "damaged" has a whole header and a body that
-    fails its hash. "torn" is either of the two above the durable watermark, or another item of
-    the same batch; the next open quarantines it. Bytes: `extent` from `offset`.
+    The frame occupies `extent` bytes starting at `offset`. Its `kind` is one of:
+
+    - ITEM: a published item.
+    - GAP: space that a producer claimed but never published.
+    - CLAIMED: a frame that a live producer is still writing.
+    - DAMAGED: a frame with a valid header whose body fails its checksum.
+    - LOST: items whose frames cannot be found.
+    - TORN: corrupt or missing items above the durable watermark, and the rest of their batch.
     """
 
     kind: str
@@ -43,12 +48,12 @@ class Frame(NamedTuple):
 
     @property
     def position(self) -> int:
-        """Ordered place in the queue."""
+        """The generation and offset, combined into one number that sorts in queue order."""
         return layout.position(self.generation, self.offset)
 
 
 class Source(NamedTuple):
-    """Everything that a walk looks at. `control` is None where it must not be believed."""
+    """The queue state that a scan reads. `control` is None if that file is not current."""
 
     directory: Path
     meta: Meta
@@ -56,17 +61,17 @@ class Source(NamedTuple):
     control: Control | None
     liveness: Liveness
     acks: Acks
-    evidence: Evidence
-    recorded: int = 0  # the greatest watermark in any segment, once a walk has looked
+    loss_bounds: LossBounds
+    recorded: int = 0  # The highest durable watermark recorded in any segment, set by the scan.
 
     def durable_position(self) -> int:
-        """The durable watermark, as far as it was persisted or is shared now."""
+        """Return the durable watermark: the position up to which data is known to be flushed."""
         if self.control is not None:
             return int(self.control.values["durable_position"])
         return max(self.cursor.durable_position if self.cursor is not None else 0, self.recorded)
 
     def torn(self, position: int) -> bool:
-        """Whether what cannot be read there was never promised: a power cut may have taken it."""
+        """Return whether a power failure before a flush can explain bad data at `position`."""
         if self.control is not None:
             return False
-        return position >= max(self.durable_position(), self.evidence.position)
+        return position >= max(self.durable_position(), self.loss_bounds.position)

@@ -1,7 +1,8 @@
-"""What a control that is not believed proves all the same: how much was accepted, and up to where.
+"""Derive lower bounds on the accepted data from a control file that is no longer current.
 
-A control of this boot lost nothing with the machine (its directory was copied, or a record of it is
-damaged): every claim in it counts. Of another boot only what a finished flush had covered does.
+A scan uses the bounds to detect missing items. If the file dates from this boot (the directory was
+copied, or one record is corrupt), no power failure occurred and every claim counts. If it dates
+from an earlier boot, only items covered by a completed flush count.
 """
 
 from __future__ import annotations
@@ -14,19 +15,24 @@ from mpqueue.reader.control import Control, boot_id
 from mpqueue.reader.files import Meta, xxh64
 
 
-class Evidence(NamedTuple):
-    """`position`: no power cut took what lay before it. `accepted` and `settled` items: lifetime
-    totals; `settled` is -1 where no record tells."""
+class LossBounds(NamedTuple):
+    """Lower bounds on the data that the queue must contain.
+
+    Attributes:
+        position: Data before this position cannot have been lost to a power failure.
+        accepted: The lifetime total of accepted items.
+        settled: The lifetime total of settled items, or -1 if unknown.
+    """
 
     position: int
     accepted: int
     settled: int
 
 
-def read_evidence(control: Control | None, meta: Meta) -> Evidence:
-    """What its records say whose check holds; zeros where there is none of this queue's epoch."""
-    if control is None or not _is_older_self(control, meta):
-        return Evidence(0, 0, -1)
+def read_loss_bounds(control: Control | None, meta: Meta) -> LossBounds:
+    """Compute the bounds from the valid records of a control file of the same queue and epoch."""
+    if control is None or not _same_queue_and_epoch(control, meta):
+        return LossBounds(0, 0, -1)
     values = control.values
     this_boot = values["boot_id"].rstrip(b"\0").decode("ascii", "replace") == boot_id()
     position = accepted = 0
@@ -48,10 +54,10 @@ def read_evidence(control: Control | None, meta: Meta) -> Evidence:
         *words, check = struct.unpack(f"<{layout.CONSUMER_RECORD.size // 8}Q", half)
         if check == layout.record_check(words):
             settled = max(settled, layout.CONSUMER_RECORD.unpack(half)["totals"][0])
-    return Evidence(position, accepted, settled)
+    return LossBounds(position, accepted, settled)
 
 
-def _is_older_self(control: Control, meta: Meta) -> bool:
+def _same_queue_and_epoch(control: Control, meta: Meta) -> bool:
     values = control.values
     identity = control.raw[: layout.CONTROL.offset("identity_hash")]
     return bool(

@@ -1,24 +1,28 @@
-"""The walk over frames: what is an item, what is a gap, what is lost.
+"""Scan the segments of a queue and classify every frame.
 
-Invariants.
-W1  An item is a frame whose header hash and body hash hold for this queue, generation and offset,
-    and that is not a gap. The state word alone proves nothing.
-W2  A frame whose seq is not above the last one met is a leftover and is ignored.
-W3  A header that fails is searched past in steps of 32 bytes; the search ends only at an item, at a
-    whole gap or at a live claim, or where the padding begins that ends there: what that stands for
-    was settled when it was written. So one damaged frame costs itself alone.
-W4  Losses are counted by seq, from the frame before to the frame (or segment, or tail) behind, and
-    only where bytes between them could not be read. Seqs that are missing between frames that touch
-    were settled by a repair, which leaves padding.
-W5  While control speaks of this boot the walk ends at its tail; nothing behind it exists.
-W6  Otherwise a frame above the durable watermark that is no item may be the leftover of a killed
-    claim, its length pointing anywhere: an item that validates inside its extent wins.
-W7  A segment goes only when the floor has passed it. So the first segment met is the floor's own;
-    where another one is, or its roll record does not hold, the seqs from the floor on are lost.
-W8  No search passes the floor, where a frame or recovery's padding begins.
-W9  Where control is not believed, what the next open will drop is torn, not lost: by its rules, in
-    its order, so that both count alike (rebuild_scan.c). A segment without an item that holds, a
-    gap, or a published one at its beginning is dropped with all that lies in it.
+A roll record is written when producers start using a segment. It stores the segment's first
+sequence number and the end of the previous segment. The durable watermark is the position up to
+which data is known to be flushed.
+
+Invariants:
+
+W1  A frame is an item if it is not a gap and its checksums are valid for this queue, generation and
+    offset. The state word alone is not sufficient.
+W2  A frame whose sequence number does not exceed the previous one is stale and is ignored.
+W3  After an invalid header, the scan searches in 32-byte steps for an item, a valid gap or a live
+    claim, so one corrupt frame does not hide later ones. If padding directly precedes the match,
+    the scan resumes at the padding, which replaces items that are already settled.
+W4  Missing sequence numbers count as lost only where bytes are unreadable. Numbers missing between
+    adjacent frames were settled by a repair, which leaves padding.
+W5  If the control file is current, the scan ends at its tail position.
+W6  Otherwise, a frame above the durable watermark that is not an item may be an abandoned claim
+    with a wrong length. A valid item inside its extent takes precedence.
+W7  A segment is reclaimed only after the ack floor has passed it. If the floor's segment or its
+    roll record is missing, items from the floor to the first readable frame are lost.
+W8  A search never skips the ack floor position, where a frame or recovery padding starts.
+W9  If the control file is not current, the scan applies the rules of rebuild_scan.c in the same
+    order, so both count the same items as torn. A segment is discarded unless it contains a valid
+    item or a gap, or starts with a published frame.
 """
 
 from __future__ import annotations
@@ -30,15 +34,15 @@ from mpqueue._model import layout
 from mpqueue.reader.files import Finding
 from mpqueue.reader.frame import LOST, Frame, Source
 from mpqueue.reader.segment import Roll, list_segments, open_segment
-from mpqueue.reader.segment_gaps import Opened, close_up_to
-from mpqueue.reader.segment_scan import SegmentWalk
+from mpqueue.reader.segment_gaps import ScannedSegment, missing_before
+from mpqueue.reader.segment_scan import SegmentScan
 
 
-class Walk:
-    """All frames of a queue from one generation on, batches judged, holes filled with losses."""
+class Scan:
+    """An iterable over the frames of a queue, including placeholders for missing items."""
 
     def __init__(self, source: Source, first_generation: int, deep: bool) -> None:
-        """Looks at the directory now. Raises OSError."""
+        """List the segments from `first_generation` on. If `deep` is true, verify all bodies."""
         names = list_segments(source.directory)
         if source.control is None:
             source = _with_watermarks(source, names)
@@ -46,13 +50,14 @@ class Walk:
         self._deep = deep
         self.segments: list[SegmentSummary] = []
         self.next_seq = 0
-        self._expected, self._end, self._epoch = 0, 0, source.meta.epoch  # behind the last frame
+        # The next sequence number, the position and the epoch after the last frame scanned.
+        self._expected, self._end, self._epoch = 0, 0, source.meta.epoch
         tail = source.control.tail["position"] if source.control is not None else 0
         self._tail = layout.position_parts(tail) if source.control is not None else None
         self.tail_generation = self._tail[0] if self._tail is not None else None
         self._nothing_left, self._floor_position = False, source.acks.floor_position
         self.first_generation = first_generation
-        # Of the last byte: a position at offset 0 stands for a segment that is yet to be made.
+        # Use the position of the last byte, because offset 0 refers to a segment not yet created.
         end = max(tail, source.durable_position(), 1) - 1
         self.last_generation = layout.position_parts(end)[0]
         self.generations = [
@@ -63,19 +68,19 @@ class Walk:
         ]
 
     def __iter__(self) -> Iterator[Frame]:
-        """Yields frames by seq; "lost" ones stand where the missing seqs were."""
-        owed = 0
+        """Yield the frames in sequence order."""
+        pending = 0
         rebuilt = self._source.control is None
         for frame in self._frames_of_rebuild() if rebuilt else self._frames():
-            owed += self._unsettled(frame.seq, frame.span)
+            pending += self._unsettled(frame.seq, frame.span)
             yield frame
-        yield from self._lost_at_end(owed)
+        yield from self._lost_at_end(pending)
 
     def _unsettled(self, seq: int, span: int) -> int:
         return sum(not self._source.acks.acked(one) for one in range(seq, seq + span))
 
     def _frames(self) -> Iterator[Frame]:
-        """All but what is missing at the end."""
+        """Scan with a current control file. The caller reports items missing at the end."""
         expected = -1
         last_seq = -1
         end = 0
@@ -92,33 +97,33 @@ class Walk:
                     limit = self._tail[1]
                 inside = generation == floor_generation and floor_offset > layout.SEGMENT_FIRST
                 floor_at = floor_offset if inside else 0
-                walk = SegmentWalk(self._source, segment, last_seq, floor_at, limit, self._deep)
-                walk.epoch = roll.epoch if roll is not None else epoch
-                frames = iter(walk)
+                scan = SegmentScan(self._source, segment, last_seq, floor_at, limit, self._deep)
+                scan.epoch = roll.epoch if roll is not None else epoch
+                frames = iter(scan)
                 first = next(frames, None)
                 own = generation == floor_generation and roll is not None
                 if expected < 0 and generation >= floor_generation and not own:
                     expected, end = self._from_floor()
-                # A roll record binds only if something came after it; the tail says so too.
+                # Trust a roll record only if a frame or the tail shows that the segment was used.
                 if roll is not None and (first is not None or self._tail is not None):
                     epoch = roll.epoch
-                    if expected >= 0 and self._cut_short(roll, expected, end):
+                    if expected >= 0 and self._truncated(roll, expected, end):
                         yield from self._lost(
                             expected, roll.previous_seq, end, roll.previous_end, epoch
                         )
-                    # Seqs between the two were skipped by a new epoch: nobody ever had them.
+                    # A new epoch skips sequence numbers, which must not count as lost.
                     expected = max(expected, roll.base_seq)
                     end = layout.position(generation, layout.SEGMENT_FIRST)
                 if first is not None:
                     headless = roll is None and not inside
-                    if 0 <= expected < first.seq and (walk.first_gap or headless):
-                        start = first.offset - walk.first_gap
-                        yield walk.lost(expected, first.seq, start, first.offset)
+                    if 0 <= expected < first.seq and (scan.first_gap or headless):
+                        start = first.offset - scan.first_gap
+                        yield scan.lost(expected, first.seq, start, first.offset)
                     yield first
                     yield from frames
-                    expected = walk.expected
-                    end = layout.position(generation, walk.end)
-                last_seq = max(last_seq, walk.last_seq)
+                    expected = scan.expected
+                    end = layout.position(generation, scan.end)
+                last_seq = max(last_seq, scan.last_seq)
                 self.segments.append(
                     SegmentSummary(generation, segment.name, segment.size, roll, segment.findings)
                 )
@@ -129,14 +134,14 @@ class Walk:
         self._expected, self._end, self._epoch = max(expected, 0), end, epoch
 
     def _frames_of_rebuild(self) -> Iterator[Frame]:
-        """The same where the next open walks as well: it decides what is torn and what is owed."""
+        """Scan without a current control file, following the rules of recovery (W9)."""
         source, epoch = self._source, self._source.meta.epoch
         expected, end = self._floor_of_rebuild()
         self._floor_position = end
         floor_generation, floor_offset = layout.position_parts(end)
-        opened: list[Opened] = []
+        opened: list[ScannedSegment] = []
         any_file = False
-        met = False
+        found_frame = False
         for generation in self.generations:
             segment = open_segment(source.directory, generation, source.meta)
             if segment is None:
@@ -152,55 +157,57 @@ class Walk:
                 settled = inside or generation < floor_generation
                 floor_at = floor_offset if inside else 0
                 last_seq = -1 if settled else expected - 1
-                walk = SegmentWalk(source, segment, last_seq, floor_at, segment.size, self._deep)
-                walk.epoch = roll.epoch if roll is not None else epoch
-                frames = iter(walk)
+                scan = SegmentScan(source, segment, last_seq, floor_at, segment.size, self._deep)
+                scan.epoch = roll.epoch if roll is not None else epoch
+                frames = iter(scan)
                 if generation < floor_generation:
                     yield from frames
                     continue
-                any_file |= segment.whole
+                any_file |= segment.intact
                 first: list[Frame] = []
-                while walk.binding < 0 and (frame := next(frames, None)) is not None:
+                while scan.first_valid_seq < 0 and (frame := next(frames, None)) is not None:
                     first.append(frame)
-                if walk.binding >= 0:
-                    into = Opened(generation, roll, 0, segment.size, segment.whole, False)
-                    closed, expected = close_up_to(
-                        source, opened, into, walk.binding, expected, end, met
+                if scan.first_valid_seq >= 0:
+                    into = ScannedSegment(generation, roll, 0, segment.size, segment.intact, False)
+                    closed, expected = missing_before(
+                        source, opened, into, scan.first_valid_seq, expected, end, found_frame
                     )
                     yield from (frame._replace(epoch=epoch) for frame in closed)
                     opened = []
                     if roll is not None:
                         epoch = roll.epoch
-                        # Seqs that a new epoch skipped: nobody ever had them.
-                        expected = max(expected, min(roll.base_seq, walk.binding))
-                entered = walk.binding >= 0 or inside
+                        # A new epoch skips sequence numbers, which must not count as lost.
+                        expected = max(expected, min(roll.base_seq, scan.first_valid_seq))
+                entered = scan.first_valid_seq >= 0 or inside
                 if entered:
                     kept = first if inside else [f for f in first if f.seq >= expected]
-                    ahead = walk.first_gap or len(kept) < len(first)
+                    ahead = scan.first_gap or len(kept) < len(first)
                     if kept and not inside and ahead and expected < kept[0].seq:
                         start = layout.SEGMENT_FIRST
-                        yield walk.lost(expected, kept[0].seq, start, kept[0].offset)
+                        yield scan.lost(expected, kept[0].seq, start, kept[0].offset)
                     yield from kept
                     yield from frames
-                    expected = max(expected, walk.expected)
+                    expected = max(expected, scan.expected)
                 start = floor_at or layout.SEGMENT_FIRST
-                if entered and walk.tail > start:
-                    met = True
-                    end = layout.position(generation, walk.tail)
-                tail = walk.tail if entered else start
-                padded = walk.padded and walk.tail == tail
-                opened.append(Opened(generation, roll, tail, segment.size, segment.whole, padded))
+                if entered and scan.tail > start:
+                    found_frame = True
+                    end = layout.position(generation, scan.tail)
+                tail = scan.tail if entered else start
+                padded = scan.padded and scan.tail == tail
+                opened.append(
+                    ScannedSegment(generation, roll, tail, segment.size, segment.intact, padded)
+                )
             finally:
                 segment.close()
         self._expected, self._end, self._epoch = expected, end, epoch
-        self._nothing_left = not met and not any_file
+        self._nothing_left = not found_frame and not any_file
 
     def _from_floor(self) -> tuple[int, int]:
-        """The floor and its position (W7)."""
+        """Return the ack floor and its position (W7)."""
         return self._source.acks.floor, self._source.acks.floor_position
 
     def _floor_of_rebuild(self) -> tuple[int, int]:
-        """... where no cursor tells of one, what the first file says that it began with."""
+        """Return the ack floor and its position, or the oldest segment's start if unknown."""
         source = self._source
         if source.cursor is not None or not self.generations:
             return self._from_floor()
@@ -212,13 +219,13 @@ class Walk:
         return floor, layout.position(generation, 0)
 
     @staticmethod
-    def _cut_short(roll: Roll, expected: int, end: int) -> bool:
+    def _truncated(roll: Roll, expected: int, end: int) -> bool:
         return roll.previous_seq > expected and roll.previous_end > end
 
     def _lost(self, first: int, until: int, start: int, stop: int, epoch: int) -> Iterator[Frame]:
-        """The seqs `first` to before `until`, which lay between two positions.
+        """Yield LOST frames for `range(first, until)`, stored between `start` and `stop`.
 
-        Without those that the current epoch skipped, which nobody ever had.
+        Sequence numbers that the current epoch skipped were never assigned and are excluded.
         """
         generation, offset = layout.position_parts(start)
         stop_generation, stop_offset = layout.position_parts(stop)
@@ -236,45 +243,51 @@ class Walk:
                 )
                 extent = 0
 
-    def _lost_at_end(self, owed: int) -> Iterator[Frame]:
-        """The seqs that the tail promises and nobody has; after a reboot, as many as are owed by
-        the cursor's totals and were not found (`owed` were): numbers do not count across epochs."""
+    def _lost_at_end(self, pending: int) -> Iterator[Frame]:
+        """Yield LOST frames for the items that are missing after the last frame.
+
+        A current control file gives the exact range. Otherwise the number of missing items is the
+        stored count of unsettled items minus the `pending` items that the scan found. Sequence
+        numbers cannot be subtracted here, because a new epoch skips some.
+        """
         source = self._source
         expected = self._expected
         self.next_seq = expected
         if source.control is not None:
-            promised, until = source.control.tail["next_seq"], source.control.tail["position"]
-            self.next_seq = max(expected, promised)
+            end_seq, until = source.control.tail["next_seq"], source.control.tail["position"]
+            self.next_seq = max(expected, end_seq)
             if until <= self._end:
                 return
         else:
             cursor, until = source.cursor, source.durable_position()
-            accepted, settled = source.evidence.accepted, source.evidence.settled
+            accepted, settled = source.loss_bounds.accepted, source.loss_bounds.settled
             if cursor is not None:
                 self.next_seq = max(expected, cursor.next_seq)
                 accepted = max(cursor.durable_items, accepted)
                 settled = cursor.totals["settled_items"]
-            missing = accepted - settled - owed if settled >= 0 else 0
-            if missing <= 0 and self._all_taken():
+            missing = accepted - settled - pending if settled >= 0 else 0
+            if missing <= 0 and self._all_segments_missing():
                 missing = 1
-            expected = promised = max(expected, source.acks.floor)
+            expected = end_seq = max(expected, source.acks.floor)
             while missing > 0:
-                missing -= not source.acks.acked(promised)
-                promised += 1
-        if promised > expected:
-            yield from self._lost(expected, promised, self._end, until, self._epoch)
+                missing -= not source.acks.acked(end_seq)
+                end_seq += 1
+        if end_seq > expected:
+            yield from self._lost(expected, end_seq, self._end, until, self._epoch)
 
-    def _all_taken(self) -> bool:
-        """Was a segment made, durably, that neither the cursor has seen nor anybody can see now?
-        Nothing says how much it held: one item stands for it."""
+    def _all_segments_missing(self) -> bool:
+        """Return whether all segments are gone, including one created after the last cursor write.
+
+        The number of items in that segment is unknown, so the caller reports one lost item.
+        """
         mark = self._source.meta.generation_mark - layout.GENERATION_BLOCK
         position = max(self._source.durable_position(), self._floor_position)
         return self._nothing_left and mark > max(0, layout.position_parts(position)[0])
 
 
 def _with_watermarks(source: Source, generations: Iterable[int]) -> Source:
-    """Add what the segments record about completed flushes to `source`. Raises OSError."""
-    best, accepted = 0, source.evidence.accepted
+    """Return `source` updated with the durable watermarks recorded in the segments."""
+    best, accepted = 0, source.loss_bounds.accepted
     for generation in generations:
         segment = open_segment(source.directory, generation, source.meta)
         if segment is not None:
@@ -283,11 +296,13 @@ def _with_watermarks(source: Source, generations: Iterable[int]) -> Source:
             if source.cursor is not None and segment.watermark.epoch == source.cursor.epoch:
                 accepted = max(accepted, segment.watermark.items)
             segment.close()
-    return source._replace(recorded=best, evidence=source.evidence._replace(accepted=accepted))
+    return source._replace(
+        recorded=best, loss_bounds=source.loss_bounds._replace(accepted=accepted)
+    )
 
 
 class SegmentSummary(NamedTuple):
-    """A segment that the walk went through."""
+    """The header information and findings of a scanned segment."""
 
     generation: int
     name: str

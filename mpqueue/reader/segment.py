@@ -1,4 +1,4 @@
-"""Segment files: their names, headers and roll records, and reading their bytes in pieces."""
+"""List segment files, validate their headers and read their contents in chunks."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ QUEUE_FILE_NAME = re.compile(
 
 
 class Roll(NamedTuple):
-    """The valid roll record of a segment."""
+    """The record that is written to a segment when producers start using it."""
 
     base_seq: int
     epoch: int
@@ -40,7 +40,7 @@ class Watermark(NamedTuple):
 
 
 def list_segments(directory: Path) -> dict[int, str]:
-    """Generation to file name, ascending. Raises OSError."""
+    """Return the segment file names by generation, in ascending order."""
     found = {}
     for name in os.listdir(directory):
         match = SEGMENT_NAME.fullmatch(name)
@@ -50,40 +50,40 @@ def list_segments(directory: Path) -> dict[int, str]:
 
 
 class SegmentFile:
-    """One segment, read through a window of at most `CHUNK` bytes (more for a larger item).
+    """An open segment file with a read buffer of `CHUNK` bytes, or more for a larger item.
 
-    Its descriptor is closed by `close`, or when nobody refers to it any more.
+    The file stays open until the object is closed or garbage collected.
     """
 
     CHUNK = 1 << 20
 
     def __init__(self, directory: Path, generation: int, meta: Meta) -> None:
-        """Opens the file and reads its headers; raises OSError (FileNotFoundError: reclaimed)."""
+        """Open the file and read its headers. Raise FileNotFoundError if it was reclaimed."""
         self.generation = generation
         self.name = layout.segment_name(generation)
         self._file = descriptors.Descriptor(open_file(directory / self.name), directory / self.name)
-        # Read-ahead would leave large folios behind in the page cache of a live segment, and every
-        # later flush of a small item would write such a folio whole.
+        # Read-ahead would create large folios in the page cache. Every later flush of a small item
+        # would then have to write an entire folio.
         os.posix_fadvise(self._file.fileno(), 0, 0, os.POSIX_FADV_RANDOM)
         self.size = os.fstat(self._file.fileno()).st_size
         self._start = 0
         self._data = b""
         head = self._pread(0, layout.SEGMENT_FIRST)
         self.findings: list[Finding] = []
-        self.whole = False  # it is as long as its header says
-        self.as_made = False  # ... and not longer
+        self.intact = False  # The file is at least as long as its header states.
+        self.exact_size = False  # The file is exactly as long as its header states.
         self.valid = self._read_static(directory / self.name, head, meta)
         self.roll = self._read_roll(head, meta)
         self.watermark = self._read_watermark(head, meta)
 
     def close(self) -> None:
-        """Closes the file. Idempotent."""
+        """Close the file. This method is idempotent."""
         self._file.close()
 
     def window(self, offset: int, length: int) -> tuple[bytes, int]:
-        """A buffer that holds bytes `offset`..`offset + length` of the file, and where it starts.
+        """Return a buffer that covers the given byte range, and the buffer's offset in the file.
 
-        Shorter at the end of the file. Raises OSError.
+        The buffer ends early if the range extends past the end of the file.
         """
         if offset < self._start or offset + length > self._start + len(self._data):
             self._data = self._pread(offset, max(length, self.CHUNK))
@@ -91,12 +91,12 @@ class SegmentFile:
         return self._data, self._start
 
     def read(self, offset: int, length: int) -> bytes:
-        """Bytes of the file, shorter at its end. Raises OSError."""
+        """Return `length` bytes starting at `offset`, or fewer at the end of the file."""
         data, start = self.window(offset, length)
         return data[offset - start : offset - start + length]
 
-    def forget(self) -> None:
-        """Drops the buffer, so that the next read sees the file as it is then."""
+    def discard_buffer(self) -> None:
+        """Discard the buffer, so that the next read returns the current file contents."""
         self._data = b""
 
     def _pread(self, offset: int, length: int) -> bytes:
@@ -127,14 +127,14 @@ class SegmentFile:
                     stated = values["bytes"]
                     continue
             self.findings.append(
-                Finding("warning", self.name, offset, -1, f"static header {letter} is damaged")
+                Finding("warning", self.name, offset, -1, f"static header {letter} is corrupt")
             )
-        self.whole = stated is not None and stated <= self.size
-        self.as_made = stated == self.size
+        self.intact = stated is not None and stated <= self.size
+        self.exact_size = stated == self.size
         if stated is not None and stated != self.size:
-            text = f"is {self.size} bytes long, its header says {stated}"
+            text = f"is {self.size} bytes long, but its header says {stated}"
             if stated < self.size:
-                text += "; what is behind that is not looked at"
+                text += "; the extra bytes are ignored"
             self.findings.append(Finding("warning", self.name, -1, -1, text))
             self.size = min(self.size, stated)
         return stated is not None
@@ -169,14 +169,19 @@ class SegmentFile:
             ):
                 best = Roll(*(values[name] for name in Roll._fields))
             elif values["generation"] == self.generation and values["magic"] != 0:
-                text = f"roll record {letter} is damaged; its twin or the frames replace it"
+                text = (
+                    f"roll record {letter} is corrupt; the other copy or the frames are used "
+                    "instead"
+                )
                 self.findings.append(Finding("warning", self.name, offset, -1, text))
         return best
 
 
 def open_segment(directory: Path, generation: int, meta: Meta) -> SegmentFile | None:
-    """The segment, or None when it was reclaimed meanwhile or is no regular file, which the core
-    takes for missing too. Raises OSError otherwise."""
+    """Open a segment, or return None if it is missing.
+
+    As in the C core, anything other than a regular file counts as missing.
+    """
     try:
         if not stat.S_ISREG(os.lstat(directory / layout.segment_name(generation)).st_mode):
             return None

@@ -1,9 +1,9 @@
-"""What is missing between segments after a reboot, by the rules of the rebuild that will follow.
+"""Find the items missing between segments after a reboot, following the rules of recovery.
 
-A segment that holds an item was entered, so its roll record tells where the walk before it ended.
-What that says is missing lay in the files before, and is torn where they are there and it began at
-or above the watermark. Files that are missing took promised items along: a power cut takes no name
-away. Where the floor waits for this very segment to be made there was none before.
+The roll record of a segment states where the previous segment ended. Items missing before that
+point are torn if their file exists and they start at or above the durable watermark. If the file is
+missing they are lost, because a power failure does not remove a segment file. The exception is a
+segment that had not been created yet when the ack floor reached it.
 """
 
 from __future__ import annotations
@@ -17,38 +17,45 @@ from mpqueue.reader.frame import LOST, TORN, Frame, Source
 from mpqueue.reader.segment import Roll
 
 
-class Opened(NamedTuple):
-    """A segment that was looked at and may yet turn out to have held more.
+class ScannedSegment(NamedTuple):
+    """A scanned segment that may be missing items at its end.
 
-    Its frames end at offset `tail`, where whole padding follows if `padded`.
+    Its last frame ends at offset `tail`. `padded` is true if valid padding follows that frame.
     """
 
     generation: int
     roll: Roll | None
     tail: int
     size: int
-    whole: bool
+    intact: bool
     padded: bool
 
 
-def close_up_to(
+def missing_before(
     source: Source,
-    opened: Sequence[Opened],
-    into: Opened,
+    opened: Sequence[ScannedSegment],
+    into: ScannedSegment,
     first_seq: int,
     expected: int,
     end: int,
-    met: bool,
+    found_frame: bool,
 ) -> tuple[list[Frame], int]:
-    """The holes before segment `into`, whose first item is `first_seq`, and the next seq behind.
+    """Return the missing ranges before a segment, and the sequence number that follows them.
 
-    `expected` is the seq behind the last frame, which ended at position `end`; `met` says whether
-    there was one at all.
+    Args:
+        source: The queue state.
+        opened: The preceding segments whose ends have not been checked yet.
+        into: The segment that the scan is entering.
+        first_seq: The sequence number of the first item in that segment.
+        expected: The sequence number after the last frame scanned.
+        end: The position at which that frame ends.
+        found_frame: Whether the scan has found any frame yet.
     """
     frames: list[Frame] = []
     for before, after in pairwise([*opened, into]):
         if before.roll is not None and expected >= before.roll.previous_seq:
-            expected = max(expected, min(before.roll.base_seq, first_seq))  # an epoch skipped them
+            # A new epoch skips sequence numbers, which must not count as lost.
+            expected = max(expected, min(before.roll.base_seq, first_seq))
         if after.generation != before.generation + 1:
             continue
         until = expected
@@ -59,7 +66,7 @@ def close_up_to(
         if until <= expected:
             continue
         full = before.tail + layout.FRAME_HEADER > before.size
-        if not (before.whole if full else before.padded):
+        if not (before.intact if full else before.padded):
             torn = source.torn(layout.position(before.generation, before.tail))
             extent = max(0, before.size - before.tail)
             at = (before.generation, before.tail, extent)
@@ -68,7 +75,7 @@ def close_up_to(
     ended = first_seq if into.roll is None else min(into.roll.previous_seq, first_seq)
     floor_position = source.acks.floor_position
     if into.generation != layout.position_parts(floor_position)[0] and ended > expected:
-        made = not met and floor_position == layout.position(into.generation - 1, 0)
+        made = not found_frame and floor_position == layout.position(into.generation - 1, 0)
         start = layout.position(into.generation, layout.SEGMENT_FIRST)
         if made:
             at = (into.generation, layout.SEGMENT_FIRST, 0)

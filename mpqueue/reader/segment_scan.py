@@ -1,4 +1,4 @@
-"""The walk over the frames of one segment. Its invariants, W1 to W9, are told in `walk`."""
+"""Scan the frames of one segment. The invariants W1 to W9 are listed in scan.py."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ _HEADER = struct.Struct("<QQIHHQQQ")
 _SCAN_BYTES = 4 << 20
 
 
-class SegmentWalk:
-    """The frames of one segment in order, batches judged, holes filled with losses."""
+class SegmentScan:
+    """An iterable over the frames of one segment, including placeholders for missing items."""
 
     def __init__(
         self,
@@ -26,39 +26,43 @@ class SegmentWalk:
         limit: int,
         deep: bool,
     ) -> None:
-        """Frames count above `last_seq` and below offset `limit`; `deep` hashes every body. The
-        floor lies at offset `floor_at`; 0 when it is not within this segment.
+        """Prepare the scan. The caller reports any items missing before the first frame.
 
-        `expected` is the seq that must come next, -1 before the first frame: what is missing
-        ahead of that one is the caller's to say.
+        Args:
+            source: The queue state.
+            segment: The file to scan.
+            last_seq: Ignore frames with this or a lower sequence number.
+            floor_at: The offset of the ack floor, or 0 if it is not inside this segment.
+            limit: The offset at which the scan ends.
+            deep: Verify the checksum of every body.
         """
         self._source = source
         self._segment = segment
         self._seed = source.meta.hash_seed + segment.generation * layout.SEED_GENERATION
-        self._leftovers = source.control is None
+        self._recovering = source.control is None
         self._floor_at = floor_at
         self._limit = min(limit, segment.size)
-        self._deep_from = layout.SEGMENT_FIRST if deep else self._doubted_from()
+        self._deep_from = layout.SEGMENT_FIRST if deep else self._unflushed_from()
         self._start = floor_at or layout.SEGMENT_FIRST
         self.last_seq = last_seq
-        self.expected = -1
+        self.expected = -1  # The next sequence number, or -1 before the first frame.
         self.epoch = 0
         self.end = layout.SEGMENT_FIRST
         self.first_gap = 0
         self.frames = 0
-        self.binding = -1  # seq of the first frame that proves that the segment was entered
-        self.tail = self._start  # behind the last frame from the floor on
-        self.padded = False  # whole padding follows there
+        self.first_valid_seq = -1  # The first frame that shows that producers used this segment.
+        self.tail = self._start  # The end offset of the last frame at or after the ack floor.
+        self.padded = False  # Whether valid padding starts at `tail`.
 
-    def _doubted_from(self) -> int:
-        """Offset from which a header proves nothing: a power cut may have taken the body."""
+    def _unflushed_from(self) -> int:
+        """Return the offset from which bodies may be unflushed and must always be verified."""
         generation, offset = layout.position_parts(self._source.durable_position())
-        if not self._leftovers or self._segment.generation < generation:
+        if not self._recovering or self._segment.generation < generation:
             return self._limit
         return offset if self._segment.generation == generation else layout.SEGMENT_FIRST
 
     def __iter__(self) -> Iterator[Frame]:
-        """Yields frames; after the walk `end` is the offset behind the last one."""
+        """Yield the frames. Afterwards, `end` is the end offset of the last one."""
         batch: list[Frame] = []
         for frame in self._frames():
             if batch and (
@@ -66,19 +70,19 @@ class SegmentWalk:
                 or not frame.flags & layout.FLAG_BATCH
                 or frame.seq != batch[-1].seq + 1
             ):
-                yield from self._judged(batch)
+                yield from self._resolve_batch(batch)
                 batch = []
             if not frame.flags & layout.FLAG_BATCH:
                 yield frame
                 continue
             batch.append(frame)
             if frame.flags & layout.FLAG_BATCH_LAST:
-                yield from self._judged(batch)
+                yield from self._resolve_batch(batch)
                 batch = []
-        yield from self._judged(batch)
+        yield from self._resolve_batch(batch)
 
     def _frames(self) -> Iterator[Frame]:
-        """The hot loop: everything in it is local, and only what is odd leaves it."""
+        """Yield frames without regard to batches. The common case is inlined for speed."""
         segment, generation, size, limit = (
             self._segment,
             self._segment.generation,
@@ -108,10 +112,10 @@ class SegmentWalk:
             seed = (base_seed + offset * per_offset) & mask
             good = hashed(data[at + 8 : at + 32], seed) == header_hash
             if not good:
-                healed = self._healed(data[at + 8 : at + 32], values, seed)
-                if healed is not None:
-                    state, seq, length, ext, flags, enqueued_at, header_hash, body_hash = healed
-                    values, good = healed, True
+                corrected = self._correct_bit_flip(data[at + 8 : at + 32], values, seed)
+                if corrected is not None:
+                    state, seq, length, ext, flags, enqueued_at, header_hash, body_hash = corrected
+                    values, good = corrected, True
             extent = (48 + ext + length + 31) & ~31
             likely = self.last_seq < seq <= layout.SEQ_MAX and offset + extent <= size
             if not good or not likely:
@@ -129,12 +133,12 @@ class SegmentWalk:
                 kind = ITEM
             elif code == layout.READY and offset + extent <= stop:
                 body = data[at + 48 : at + 48 + ext + length]
-                whole = hashed(body, (seed + seq * layout.SEED_SEQ) & mask) == body_hash
-                kind = ITEM if whole else DAMAGED
+                intact = hashed(body, (seed + seq * layout.SEED_SEQ) & mask) == body_hash
+                kind = ITEM if intact else DAMAGED
             else:
                 kind = self._kind(offset, values)
                 stop = 0
-            if kind != ITEM and self._leftovers and code != layout.GAP:
+            if kind != ITEM and self._recovering and code != layout.GAP:
                 inner = self._inside(offset, extent)
                 if inner:
                     offset = inner
@@ -151,8 +155,8 @@ class SegmentWalk:
                 yield self.lost(self.expected, seq, hole, offset)
             self.expected = seq + 1
             self.last_seq = seq
-            if self._leftovers and offset >= self._start:
-                kind = self._met(kind, code, seq, offset)
+            if self._recovering and offset >= self._start:
+                kind = self._classify_after_reboot(kind, code, seq, offset)
                 self.tail, self.padded = offset + extent, False
             yield Frame(
                 kind, seq, 1, generation, offset, extent, length, ext, flags, enqueued_at, state,
@@ -161,19 +165,21 @@ class SegmentWalk:
             offset += extent
             self.end = hole = offset
 
-    def _met(self, kind: str, code: int, seq: int, offset: int) -> str:
-        """The kind of a frame after a reboot; notes whether it binds the segment."""
+    def _classify_after_reboot(self, kind: str, code: int, seq: int, offset: int) -> str:
+        """Return the kind of a frame after a reboot, and update `first_valid_seq`."""
         torn = self._source.torn(layout.position(self._segment.generation, offset))
-        binds = kind == ITEM or code == layout.GAP
-        binds |= kind == DAMAGED and (code == layout.READY or not torn) and offset == self._start
-        if binds and self.binding < 0:
-            self.binding = seq
+        shows_use = kind == ITEM or code == layout.GAP
+        shows_use |= (
+            kind == DAMAGED and (code == layout.READY or not torn) and offset == self._start
+        )
+        if shows_use and self.first_valid_seq < 0:
+            self.first_valid_seq = seq
         if kind == DAMAGED and torn and not self._source.acks.acked(seq):
             return TORN if code == layout.READY else GAP
         return kind
 
     def _missing(self, until: int, hole: int, end: int) -> Iterator[Frame]:
-        """What cannot be read between `hole` and `end`, where `until` is the seq that follows."""
+        """Report the items before `until` as missing between the offsets `hole` and `end`."""
         expected, roll = self.expected, self._segment.roll
         if expected < 0:
             expected = roll.base_seq if roll is not None else until
@@ -184,7 +190,7 @@ class SegmentWalk:
         self.last_seq = max(self.last_seq, until - 1)
 
     def lost(self, first: int, until: int, start: int, end: int) -> Frame:
-        """The seqs from `first` to before `until`, which lay in `start`..`end`."""
+        """Return a placeholder for `range(first, until)`, stored from offset `start` to `end`."""
         generation = self._segment.generation
         kind = TORN if self._source.torn(layout.position(generation, start)) else LOST
         return Frame(
@@ -192,8 +198,10 @@ class SegmentWalk:
         )
 
     @staticmethod
-    def _healed(covered: bytes, values: tuple[int, ...], seed: int) -> tuple[int, ...] | None:
-        """The header with its one flipped bit undone, or None if it has more than one."""
+    def _correct_bit_flip(
+        covered: bytes, values: tuple[int, ...], seed: int
+    ) -> tuple[int, ...] | None:
+        """Correct a single flipped bit in a header. Return None if that is not possible."""
         if not any(covered):
             return None
         if (xxh64(covered, seed) ^ values[6]).bit_count() == 1:
@@ -206,7 +214,7 @@ class SegmentWalk:
         return None
 
     def _kind(self, offset: int, values: tuple[int, ...]) -> str:
-        """What a frame with a whole header is, when its state does not decide it."""
+        """Classify a frame with a valid header by checking its state, producer and body."""
         body_hash = values[7]
         code = layout.CODE_OF_BYTE[values[0] & 0xFF]
         if code == layout.GAP:
@@ -214,27 +222,30 @@ class SegmentWalk:
         if code == layout.CLAIMED and self._source.control is not None:
             if self._source.liveness.alive(values[0] >> 8):
                 return CLAIMED
-            # Its owner may have published and left since the bytes were read.
-            self._segment.forget()
+            # The producer may have published the frame and exited since the buffer was read.
+            self._segment.discard_buffer()
             fresh = self._segment.read(offset, 8)
             if layout.CODE_OF_BYTE[fresh[0]] in (layout.CLAIMED, layout.GAP):
                 return GAP
             body_hash = int.from_bytes(self._segment.read(offset + 40, 8), "little")
-        if self._body_holds(offset, values, body_hash):
+        if self._body_is_valid(offset, values, body_hash):
             return ITEM
         return GAP if code == layout.CLAIMED else DAMAGED
 
-    def _body_holds(self, offset: int, values: tuple[int, ...], body_hash: int) -> bool:
+    def _body_is_valid(self, offset: int, values: tuple[int, ...], body_hash: int) -> bool:
         body = self._segment.read(offset + layout.FRAME_HEADER, values[3] + values[2])
         seed = self._seed + offset * layout.SEED_OFFSET + values[1] * layout.SEED_SEQ
         return xxh64(body, seed & layout.MASK64) == body_hash
 
-    def _judged(self, batch: list[Frame]) -> list[Frame]:
-        """Below the watermark, and while control is believed, a batch is what its first frame is:
-        that one is published last."""
+    def _resolve_batch(self, batch: list[Frame]) -> list[Frame]:
+        """Reclassify the frames of a batch so that the batch is atomic.
+
+        The first frame is published last, so it determines the state of the batch. This does not
+        hold for unflushed data after a reboot, where any frame may be missing.
+        """
         if not batch:
             return batch
-        if self._leftovers and batch[0].position >= self._source.durable_position():
+        if self._recovering and batch[0].position >= self._source.durable_position():
             return self._all_or_nothing(batch)
         kinds = {frame.kind for frame in batch}
         verdict = ""
@@ -245,12 +256,14 @@ class SegmentWalk:
         return [frame._replace(kind=verdict) for frame in batch] if verdict else batch
 
     def _all_or_nothing(self, batch: list[Frame]) -> list[Frame]:
-        """Members of a batch that was torn are dropped. One that was settled proves that the
-        consumer once saw the batch whole: those behind it stay."""
+        """Discard the items of a batch that a power failure left incomplete.
+
+        A settled item shows that the batch was once complete, so the items after it are kept.
+        """
         result = list(batch)
         acked = self._source.acks.acked
         pending: list[int] = []
-        whole, following = False, -1
+        intact, following = False, -1
 
         def drop() -> None:
             for index in pending:
@@ -262,20 +275,20 @@ class SegmentWalk:
             seq, item = frame.seq, frame.kind in (ITEM, DAMAGED)
             first = bool(frame.flags & layout.FLAG_BATCH_FIRST)
             follows = not first and seq == following
-            known = not first and ((follows and whole) or acked(seq - 1))
-            goes_on = follows and (item or known)
-            if not goes_on:
+            known = not first and ((follows and intact) or acked(seq - 1))
+            continues = follows and (item or known)
+            if not continues:
                 drop()
-                whole = known
+                intact = known
             following = -1
             if not (item or known):
                 continue
             if acked(seq):
-                whole = True
+                intact = True
                 pending.clear()
-            if not whole and item:
+            if not intact and item:
                 pending.append(index)
-            if not goes_on and not first and not whole:  # its beginning is missing
+            if not continues and not first and not intact:  # The start of the batch is missing.
                 drop()
                 continue
             following = seq + 1
@@ -286,13 +299,13 @@ class SegmentWalk:
         return result
 
     def _inside(self, offset: int, extent: int) -> int:
-        """Offset of an item that validates inside a frame that is none, or 0 (W6)."""
+        """Return the offset of a valid frame inside the given extent, or 0 if none exists (W6)."""
         if layout.position(self._segment.generation, offset) < self._source.durable_position():
             return 0
         return self._resync(offset, offset + extent)
 
     def _resync(self, offset: int, limit: int) -> int:
-        """Offset of the next frame that ends a search (W3), or 0 when there is none."""
+        """Return the offset of the next valid frame, or 0 if there is none (W3)."""
         offset += layout.FRAME_ALIGN
         while offset + layout.FRAME_HEADER <= limit:
             stop = min(offset + _SCAN_BYTES, limit)
@@ -305,7 +318,7 @@ class SegmentWalk:
         return 0
 
     def _pads_before(self, start: int, end: int) -> tuple[int, int]:
-        """Where padding begins that ends exactly at `end`, and its seq; zeros without any."""
+        """Return the offset and sequence number of padding that ends at `end`, or (0, 0)."""
         if start >= end:
             return 0, 0
         for place in self._candidates(self._segment.read(start, end - start), end - start):
@@ -320,7 +333,7 @@ class SegmentWalk:
         return 0, 0
 
     def _pad_at(self, offset: int, min_seq: int) -> tuple[int, int]:
-        """Extent and seq of whole padding, or zeros."""
+        """Return the size and sequence number of valid padding at `offset`, or (0, 0)."""
         data = self._segment.read(offset, layout.FRAME_HEADER)
         if len(data) < layout.FRAME_HEADER:
             return 0, 0
@@ -332,7 +345,7 @@ class SegmentWalk:
         return (layout.FRAME_HEADER + values[3] + values[2] + 31) & ~31, values[1]
 
     def _candidates(self, data: bytes, length: int) -> Iterator[int]:
-        """Places where a header could lie: seq above the last, extent within the segment."""
+        """Yield the offsets in `data` that hold a plausible sequence number and frame size."""
         if data.count(0) == len(data):
             return
         import numpy
@@ -370,4 +383,4 @@ class SegmentWalk:
             return True
         if code == layout.CLAIMED and self._source.control is not None:
             return self._source.liveness.alive(values[0] >> 8)
-        return self._body_holds(offset, values, values[7])
+        return self._body_is_valid(offset, values, values[7])

@@ -1,9 +1,11 @@
-"""`Stats` and members of a queue from the outside: what `Queue.stats()` says, without joining.
+"""Compute the results of `Queue.stats()` and `Queue.members()` without opening a handle.
 
-A scraper must leave no trace: joining takes a place in the table of members, makes a missing
-semaphore, and after a reboot rebuilds `control`, all of it owned by whoever scrapes. Plain reads of
-`control` need nothing but permission to read. Every number is that of one moment, but not all of
-the same: the consumer's were read before the producers', so that depth errs upwards.
+Monitoring must not modify the queue. Opening a handle takes a member slot and may create the
+semaphore or rebuild the control file, which the monitoring user would then own. This module needs
+only read permission.
+
+The values are not one atomic snapshot. Consumer counters are read before producer counters, so the
+depth may be overestimated but not underestimated.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from mpqueue.reader.files import xxh64
 from mpqueue.reader.inspect import Inspection, extension
 from mpqueue.reader.segment import QUEUE_FILE_NAME, SegmentFile, open_segment
 
-_DAMAGED = 1  # bit of a ring entry's bytes: the file is never used again
+_DAMAGED = 1  # A flag in the size field of a ring entry. The segment is corrupt and is not reused.
 _KEPT_MAX = 64
 
 _SUMMED = (
@@ -62,11 +64,17 @@ _COPIED = (
 
 
 class SegmentState(NamedTuple):
-    """One segment file: its size in bytes, and what it is to the consumer.
+    """The generation, size in bytes and state of a segment file.
 
-    `state` is "settled" (kept by the option retain), "reserved" (from the oldest item in hand to
-    where the consumer reads), "ready", "written" (puts go there), "prepared" (for the next ones),
-    "kept" (empty, for reuse) or "damaged" (never used again).
+    `state` is one of:
+
+    - "settled": all its items are settled, but the `retain` option keeps the file.
+    - "reserved": it is between the oldest item in flight and the consumer's read position.
+    - "ready": its items are waiting for delivery.
+    - "written": producers are appending to it.
+    - "prepared": it is preallocated for future puts.
+    - "kept": it is empty and available for reuse.
+    - "damaged": it is corrupt and will not be reused.
     """
 
     generation: int
@@ -75,10 +83,7 @@ class SegmentState(NamedTuple):
 
 
 def read_stats(view: Inspection) -> stats.Stats | None:
-    """The numbers of a queue that some process has opened since the last boot, else None.
-
-    None also for a copied directory. Raises OSError, Closed.
-    """
+    """Return the statistics, or None if the queue was not opened since a reboot or a copy."""
     control = view.source.control
     if control is None:
         return None
@@ -86,9 +91,9 @@ def read_stats(view: Inspection) -> stats.Stats | None:
     totals = {name: value for name, value in control.totals.items() if name != "torn_items"}
     depth = max(0, tail["items"] - totals["settled_items"])
     backlog = max(0, tail["bytes"] - totals["settled_bytes"])
-    of_members = _of_members(view)
-    attached = of_members["consumer_attached"]
-    of_consumer = _of_consumer(values, consumer["floor"], attached)
+    member_stats = _member_stats(view)
+    attached = member_stats["consumer_attached"]
+    consumer_stats = _consumer_stats(values, consumer["floor"], attached)
     scheduled = max(0, tail["scheduled"] - consumer["scheduled"] - consumer["due"])
     scheduled = min(depth, scheduled + (values["delayed_in_place"] if attached else 0))
     numbers: dict[str, Any] = {
@@ -99,7 +104,7 @@ def read_stats(view: Inspection) -> stats.Stats | None:
         "depth": depth,
         "backlog_bytes": backlog,
         "scheduled_items": scheduled,
-        "ready_items": max(0, depth - of_consumer["reserved_items"] - scheduled),
+        "ready_items": max(0, depth - consumer_stats["reserved_items"] - scheduled),
         "unsynced_items": min(depth, max(0, tail["items"] - values["durable_items"])),
         "unsynced_bytes": min(backlog, max(0, tail["bytes"] - values["durable_bytes"])),
         "floor": consumer["floor"],
@@ -108,8 +113,8 @@ def read_stats(view: Inspection) -> stats.Stats | None:
         "oldest_age_ns": _oldest_age(view, attached and values["delayed_in_place"]) if depth else 0,
         **_segments(values, control.raw, tail["position"]),
         "disk_bytes": _disk_bytes(view.path),
-        **of_members,
-        **of_consumer,
+        **member_stats,
+        **consumer_stats,
         **_keys(view),
     }
     if not attached:
@@ -117,8 +122,8 @@ def read_stats(view: Inspection) -> stats.Stats | None:
     return stats.from_native(numbers)
 
 
-def _of_consumer(values: Mapping[str, Any], floor: int, attached: bool) -> dict[str, int]:
-    """What the consumer has in hand, and waits for: a dead one left its gauges."""
+def _consumer_stats(values: Mapping[str, Any], floor: int, attached: bool) -> dict[str, int]:
+    """Return the consumer's gauges, ignoring stale values left by a dead consumer."""
     return {
         "read_seq": max(floor, values["read_seq"]) if attached else floor,
         **{
@@ -129,7 +134,7 @@ def _of_consumer(values: Mapping[str, Any], floor: int, attached: bool) -> dict[
 
 
 def read_members(view: Inspection) -> list[stats.Member]:
-    """Who is attached, or died attached: as `Queue.members()`. Raises Closed."""
+    """Return the handles that are open or whose process died, like `Queue.members()`."""
     return [
         stats.member(
             (
@@ -161,7 +166,7 @@ def read_members(view: Inspection) -> list[stats.Member]:
 
 
 def read_segments(view: Inspection) -> list[SegmentState]:
-    """The segment files as control knows them, oldest first; those that are kept come last."""
+    """Return the live segments, oldest first, followed by those that are kept for reuse."""
     control = view.source.control
     if control is None:
         return []
@@ -187,7 +192,7 @@ def read_segments(view: Inspection) -> list[SegmentState]:
 
 
 def _entries(view: Inspection) -> Iterator[dict[str, Any]]:
-    """The places of the table of members that are or were taken."""
+    """Yield the occupied slots of the member table, including those of dead members."""
     control = view.source.control
     if control is None:
         return
@@ -198,8 +203,8 @@ def _entries(view: Inspection) -> Iterator[dict[str, Any]]:
             yield layout.MEMBER.unpack(control.raw, offset)
 
 
-def _of_members(view: Inspection) -> dict[str, Any]:
-    """Sums over members of now and before, and what is known of two of them by incarnation."""
+def _member_stats(view: Inspection) -> dict[str, Any]:
+    """Return counters summed over current and past members, and the PIDs that `Stats` reports."""
     control = view.source.control
     assert control is not None
     entries = list(_entries(view))
@@ -228,7 +233,7 @@ def _of_members(view: Inspection) -> dict[str, Any]:
 
 
 def _keys(view: Inspection) -> dict[str, int]:
-    """What control says of remembered keys."""
+    """Return the numbers of stored and corrupt deduplication keys."""
     control = view.source.control
     assert control is not None
     window = int(view.meta.options["key_window"] or 0)
@@ -241,18 +246,18 @@ def _keys(view: Inspection) -> dict[str, int]:
 
 
 def _segments(values: Mapping[str, Any], raw: bytes, position: int) -> dict[str, int]:
-    """How many segment files there are, and the room that their bound gives."""
+    """Return the segment counts and the capacity of the queue in bytes."""
     live, kept = _files(values, raw, layout.position_parts(position)[0])
-    room = (values["max_segments"] - 1) * (values["segment_size"] - layout.SEGMENT_FIRST)
+    capacity = (values["max_segments"] - 1) * (values["segment_size"] - layout.SEGMENT_FIRST)
     return {
         "segments": len(live),
         "kept_segments": len(kept),
-        "capacity_bytes": values["max_bytes"] or room,
+        "capacity_bytes": values["max_bytes"] or capacity,
     }
 
 
 def _disk_bytes(path: Path) -> int:
-    """Bytes of the queue's own files, also of those that a killed preparer left. Raises OSError."""
+    """Return the total size of the queue's files, including partly preallocated segments."""
     total = 0
     with os.scandir(path) as entries:
         for entry in entries:
@@ -266,11 +271,11 @@ def _disk_bytes(path: Path) -> int:
     return total
 
 
-Files = list[tuple[int, int]]  # generation, and bytes with the damaged bit
+Files = list[tuple[int, int]]  # Pairs of generation and size. The size includes the _DAMAGED flag.
 
 
 def _files(values: Mapping[str, Any], raw: bytes, tail: int) -> tuple[Files, Files]:
-    """The live segments up to the one prepared ahead, and those that are kept for reuse."""
+    """Return the live segments, including the preallocated one, and those kept for reuse."""
     oldest = int(values["oldest_generation"])
     live = range(oldest, tail + 2)[: layout.RING]
     behind = range(max(0, oldest - _KEPT_MAX), oldest)
@@ -283,7 +288,7 @@ def _files(values: Mapping[str, Any], raw: bytes, tail: int) -> tuple[Files, Fil
 def _ring(
     values: Mapping[str, Any], raw: bytes, generations: range, code: int
 ) -> Iterator[tuple[int, int]]:
-    """Those among `generations` that are in that state."""
+    """Yield the generation and size of each segment in `generations` whose state is `code`."""
     for generation in generations:
         place = values["ring_offset"] + generation % layout.RING * layout.RING_ENTRY.size
         entry = layout.RING_ENTRY.unpack(raw, place)
@@ -291,23 +296,23 @@ def _ring(
             yield generation, entry["bytes"]
 
 
-def _oldest_age(view: Inspection, some_wait: bool) -> int:
-    """Age of the first item from the floor on that is neither settled nor due later, ns; 0 when
-    there is none, or its frame cannot be read. some_wait: in their places, for a live consumer."""
+def _oldest_age(view: Inspection, any_delayed: bool) -> int:
+    """Return the age in nanoseconds of the first unsettled item that is not delayed.
+
+    The result is 0 if no such item can be read. `any_delayed` is true if a live consumer has
+    delayed items in memory.
+    """
     control = view.source.control
     assert control is not None
     now = time.time_ns()
-    return max(
-        0,
-        now
-        - next(_ready_since(view, control.consumer, control.tail["position"], now, some_wait), now),
-    )
+    times = _ready_since(view, control.consumer, control.tail["position"], now, any_delayed)
+    return max(0, now - next(times, now))
 
 
 def _ready_since(
-    view: Inspection, consumer: Mapping[str, Any], tail: int, now: int, some_wait: bool
+    view: Inspection, consumer: Mapping[str, Any], tail: int, now: int, any_delayed: bool
 ) -> Iterator[int]:
-    """Since when each item within the window could have been handed out, wall clock ns."""
+    """Yield the Unix time in nanoseconds at which each item in the ack window became ready."""
     generation, offset = layout.position_parts(consumer["floor_position"])
     seq = consumer["floor"]
     last = seq + view.options["ack_window"]
@@ -322,7 +327,7 @@ def _ready_since(
                         break
                     if view.acks.acked(frame["seq"]):
                         continue
-                    if some_wait and view.acks.waits_in_place(frame["seq"]):
+                    if any_delayed and view.acks.delayed_in_place(frame["seq"]):
                         continue
                     since = frame["enqueued_at"]
                     if frame["flags"] & layout.FLAG_DELAYED:
@@ -338,8 +343,7 @@ def _ready_since(
 def _headers(
     view: Inspection, segment: SegmentFile, offset: int, seq: int, tail: int
 ) -> Iterator[tuple[dict[str, Any], int]]:
-    """Headers of items that follow each other, and where they lie, up to the first that is
-    damaged."""
+    """Yield the header and offset of consecutive items, stopping at the first corrupt header."""
     while layout.position(segment.generation, offset) < tail:
         raw = segment.read(offset, layout.FRAME_HEADER)
         if len(raw) < layout.FRAME_HEADER:

@@ -1,7 +1,7 @@
-"""`verify`: every structure checked, every frame hashed, everything owed counted again.
+"""Check the files of a queue for corruption and recount its unsettled items.
 
-Changes no byte. What it finds on a live queue is looked at twice, because a segment may be
-reclaimed while it is read: only what is still owed afterwards is reported and counted.
+A running consumer can reclaim a segment while it is being read. The acks are therefore read again
+after the scan, and only items that are still unsettled are reported as lost.
 """
 
 from __future__ import annotations
@@ -18,17 +18,20 @@ from mpqueue.reader.acks import Acks
 from mpqueue.reader.files import Finding, check_keys
 from mpqueue.reader.frame import DAMAGED, GAP, LOST, TORN, Frame
 from mpqueue.reader.inspect import Counts, Inspection, Tally, unsettled
-from mpqueue.reader.scan import Walk
+from mpqueue.reader.scan import Scan
 from mpqueue.reader.segment import QUEUE_FILE_NAME, SEGMENT_NAME, list_segments, open_segment
 
-_AHEAD = (
-    "it was prepared for the next items and nothing in it is owed: puts pass it, or the next open "
-    "sets it aside in corrupt/ and it is made anew"
+_PREALLOCATED = (
+    "it is preallocated and contains no items; producers will skip it, or the next open will "
+    "move it to corrupt/ and create it again"
 )
 
 
 class SegmentCount(NamedTuple):
-    """Recount of one segment; bytes are frame extents of what is owed, `size` is the file's."""
+    """The item counts of one segment, as defined by `Counts`.
+
+    `items` includes ready and claimed frames. `size` is the file size in bytes.
+    """
 
     generation: int
     size: int
@@ -43,7 +46,18 @@ class SegmentCount(NamedTuple):
 
 
 class Report(NamedTuple):
-    """What `verify` found. `damage` is true when something that is still owed is damaged."""
+    """The result of `verify`.
+
+    Attributes:
+        path: The absolute path of the queue directory.
+        uuid: The UUID of the queue.
+        trusted: Whether the control file is valid and was built since the last boot.
+        deep: Whether every body was verified.
+        findings: The problems and observations, most severe first.
+        counts: The item counts computed from the frames.
+        segments: The counts for each segment.
+        stated: The depth and backlog size recorded in the control file, if it is trusted.
+    """
 
     path: str
     uuid: str
@@ -60,7 +74,7 @@ class Report(NamedTuple):
         return any(finding.severity == "error" for finding in self.findings)
 
     def as_dict(self) -> dict[str, Any]:
-        """The report as plain values for JSON."""
+        """Return the report as a dict that can be serialized to JSON."""
         return {
             "path": self.path,
             "uuid": self.uuid,
@@ -75,7 +89,7 @@ class Report(NamedTuple):
 
 
 def _dead_letters(path: Path, deep: bool) -> list[Finding]:
-    """What is wrong with the queue of the dead letters, where there is one."""
+    """Return the findings for the dead-letter queue, if it exists."""
     if not (path / "meta").exists():
         return []
     try:
@@ -86,38 +100,54 @@ def _dead_letters(path: Path, deep: bool) -> list[Finding]:
 
 
 def verify(path: str | bytes | os.PathLike[str] | os.PathLike[bytes], deep: bool = True) -> Report:
-    """Checks a queue directory and counts again what it owes.
+    """Check a queue and its dead-letter queue for corruption, without modifying them.
 
-    `deep` hashes every body; without it headers only, at the speed of the walk. Safe on a live
-    queue and on a read-only copy. Raises NotAQueue, FormatError, OSError.
+    The queue may be in use or on read-only media.
+
+    Args:
+        path: The queue directory.
+        deep: Verify the checksum of every body. If false, check only headers, which is faster.
+
+    Returns:
+        A report whose `damage` attribute is true if any error was found.
+
+    Raises:
+        NotAQueue: The directory does not contain a queue.
+        FormatError: The meta file is corrupt or has an unsupported format version.
+        OSError: A file cannot be read.
+
+    Example::
+
+        for finding in verify("spool").findings:
+            print(finding.severity, finding.file, finding.message)
     """
     with Inspection(path) as inspection:
         findings = list(inspection.findings)
         findings += _dead_letters(inspection.path / "dead", deep)
         findings += _structure(inspection)
-        walk = inspection.walk(deep=deep)
+        scan = inspection.walk(deep=deep)
         tallies: dict[int, Tally] = {}
         tally = Tally(inspection.acks)
         generation = -1
         bad: list[tuple[Frame, int]] = []
-        for frame in walk:
+        for frame in scan:
             if frame.generation != generation:
                 generation = frame.generation
                 tally = tallies.setdefault(generation, Tally(inspection.acks))
-            owed = tally.add(frame)
+            pending = tally.add(frame)
             if frame.kind in (DAMAGED, LOST, TORN, GAP):
-                bad.append((frame, owed))
-        for summary in walk.segments:
+                bad.append((frame, pending))
+        for summary in scan.segments:
             findings += summary.findings
-        findings += _bounds(inspection, walk)
-        later, moved = _later(inspection)
-        findings = [finding for finding in findings if not _passed(finding, later)]
-        absent = _absent(walk)
-        for frame, owed in bad:
-            still = unsettled(frame, later) if owed and moved else owed
-            if still != owed:
+        findings += _bounds(inspection, scan)
+        later, moved = _reread_acks(inspection)
+        findings = [finding for finding in findings if not _below_floor(finding, later)]
+        absent = _absent(scan)
+        for frame, pending in bad:
+            still = unsettled(frame, later) if pending and moved else pending
+            if still != pending:
                 tallies[frame.generation].settle(frame, still)
-            if still or not owed:
+            if still or not pending:
                 findings += _frame_finding(frame, still, absent)
         total = Tally(inspection.acks)
         for tally in tallies.values():
@@ -134,58 +164,62 @@ def verify(path: str | bytes | os.PathLike[str] | os.PathLike[bytes], deep: bool
             deep=deep,
             findings=tuple(findings),
             counts=counts,
-            segments=_per_segment(walk, tallies, inspection.acks),
+            segments=_per_segment(scan, tallies, inspection.acks),
             stated=stated,
         )
 
 
-def _frame_finding(frame: Frame, owed: int, absent: Mapping[int, int]) -> list[Finding]:
+def _frame_finding(frame: Frame, pending: int, absent: Mapping[int, int]) -> list[Finding]:
     name = layout.segment_name(frame.generation)
     last = frame.seq + frame.span - 1
     items = f"items {frame.seq} to {last} are" if frame.span > 1 else f"item {frame.seq} is"
     if frame.kind == GAP:
-        if not owed:
+        if not pending:
             return []
         text = (
-            "the producer of this item died or failed before it was published; it was never "
-            "accepted, and the consumer will pass it"
+            "the producer died or failed before publishing this item; the put never succeeded, "
+            "and the consumer will skip the item"
         )
         return [Finding("note", name, frame.offset, frame.seq, text)]
     if frame.kind == TORN and frame.flags & layout.FLAG_BATCH:
         text = f"item {frame.seq} belongs to an incomplete batch"
     elif frame.kind == DAMAGED or (frame.kind == TORN and frame.length):
-        text = f"the body of item {frame.seq} ({frame.length} bytes) fails its hash"
+        text = f"the body of item {frame.seq} ({frame.length} bytes) fails its checksum"
     elif frame.kind == LOST and (first := _next_absent(frame, absent)):
         name = layout.segment_name(first)
-        text = f"{items} gone with the file, which is missing"
+        text = f"{items} gone because the file is missing"
         number = absent[first]
         if number > 1:
-            text = f"{items} gone with the files: {number} from this one on are missing"
+            text = f"{items} gone because {number} files are missing, starting with this one"
     elif frame.extent:
         text = f"{frame.extent} bytes are unreadable: {items} gone"
     else:
-        text = f"{items} gone: the file is missing or short"
-    if not owed:
-        return [Finding("note", name, frame.offset, frame.seq, text + "; they were settled before")]
+        text = f"{items} gone because the file is missing or truncated"
+    if not pending:
+        return [
+            Finding(
+                "note", name, frame.offset, frame.seq, text + "; only settled items are affected"
+            )
+        ]
     if frame.kind == TORN:
         text += (
-            f"; {count(owed, 'item', 'were')} above the durable watermark when the power went, "
-            "not known to be flushed; the next open counts that as torn and saves the bytes"
+            f"; {count(pending, 'item', 'were')} not known to be flushed when the system stopped; "
+            "the next open counts this data as torn and quarantines it"
         )
         return [Finding("note", name, frame.offset, frame.seq, text)]
     text += (
-        f"; {owed} lost, the consumer will report it once and go on; `mpqueue repair` settles it "
-        "now and saves the bytes"
+        f"; {pending} lost. The consumer will report the loss once and continue, or run `mpqueue "
+        "repair` to record it now and quarantine the data"
     )
     return [Finding("error", name, frame.offset, frame.seq, text)]
 
 
-def _absent(walk: Walk) -> dict[int, int]:
-    """Runs of segments that the walk should have met and did not: first generation to length."""
+def _absent(scan: Scan) -> dict[int, int]:
+    """Return the runs of missing segments as a mapping from first generation to length."""
     runs: dict[int, int] = {}
-    there = {summary.generation for summary in walk.segments}
+    there = {summary.generation for summary in scan.segments}
     first = 0
-    for generation in range(max(walk.first_generation, 1), walk.last_generation + 1):
+    for generation in range(max(scan.first_generation, 1), scan.last_generation + 1):
         if generation in there:
             first = 0
             continue
@@ -195,9 +229,9 @@ def _absent(walk: Walk) -> dict[int, int]:
 
 
 def _next_absent(frame: Frame, absent: Mapping[int, int]) -> int:
-    """The first segment that is missing where this hole begins; 0 when its files are there.
+    """Return the generation of the missing segment that explains a LOST frame, or 0.
 
-    A hole begins behind the last frame that was met, so often at the end of the file before it.
+    A LOST frame starts after the last readable frame, which is often in the previous segment.
     """
     if frame.generation in absent:
         return frame.generation
@@ -206,7 +240,7 @@ def _next_absent(frame: Frame, absent: Mapping[int, int]) -> int:
 
 
 def _structure(inspection: Inspection) -> list[Finding]:
-    """Control, poison, and files that do not belong here."""
+    """Report an unusable control file, a failed flush, unknown files and quarantined data."""
     findings: list[Finding] = []
     meta, control = inspection.meta, inspection.control
     if control is None:
@@ -221,16 +255,19 @@ def _structure(inspection: Inspection) -> list[Finding]:
     if failed:
         text = (
             f"the queue is poisoned: a flush failed with {os.strerror(failed)}; check the disk, "
-            "close every process that uses the queue, then open it again to prove the bytes"
+            "close the queue in every process, then open it again to verify the data"
         )
         findings.append(Finding("error", "meta", -1, -1, text))
     for name in sorted(os.listdir(inspection.path)):
         if name in ("corrupt", "dead") or QUEUE_FILE_NAME.fullmatch(name):
             continue
-        findings.append(Finding("note", name, -1, -1, "is no file of the queue; it is left alone"))
+        findings.append(Finding("note", name, -1, -1, "is not a queue file and is ignored"))
     saved = _saved(inspection.path / "corrupt")
     if saved:
-        text = f"holds {saved} saved extents of damaged bytes; delete them when looked at"
+        text = (
+            f"contains {count(saved, 'file')} of quarantined data, which you can delete after "
+            "inspection"
+        )
         findings.append(Finding("note", "corrupt", -1, -1, text))
     return findings
 
@@ -242,44 +279,48 @@ def _saved(path: Path) -> int:
         return 0
 
 
-def _bounds(inspection: Inspection, walk: Walk) -> list[Finding]:
-    """Marks, keys, and headers of files beside the walk."""
+def _bounds(inspection: Inspection, scan: Scan) -> list[Finding]:
+    """Check the deduplication keys, the unscanned segments and the sequence number bounds."""
     meta = inspection.meta
     findings = check_keys(inspection.path, meta)
-    walked = {summary.generation for summary in walk.segments}
+    scanned = {summary.generation for summary in scan.segments}
     for generation, name in list_segments(inspection.path).items():
-        if generation in walked:
+        if generation in scanned:
             continue
         segment = open_segment(inspection.path, generation, meta)
-        ahead = walk.tail_generation is not None and generation > walk.tail_generation
+        ahead = scan.tail_generation is not None and generation > scan.tail_generation
         if segment is None:
             if os.path.lexists(inspection.path / name):
-                text = "is no regular file; " + (_AHEAD if ahead else "it counts as missing")
+                text = "is not a regular file; " + (
+                    _PREALLOCATED if ahead else "it counts as missing"
+                )
                 findings.append(Finding("warning", name, -1, -1, text))
             continue
-        if ahead and not segment.as_made:
-            text = "is not as it was made (cut short, or overwritten); " + _AHEAD
+        if ahead and not segment.exact_size:
+            text = "was truncated or overwritten; " + _PREALLOCATED
             findings.append(Finding("warning", name, -1, -1, text))
         elif not segment.valid:
-            text = "has no valid static header; nothing in it is owed"
+            text = "has no valid static header, but contains no unsettled items"
             findings.append(Finding("note", name, -1, -1, text))
         segment.close()
     control = inspection.source.control
     if control is not None and control.tail["next_seq"] > meta.seq_mark:
-        # Meta is raised ahead of the tail, and was read before control.
+        # The high-water mark may have been raised since the meta file was read, so read it again.
         marks = inspection.__class__(inspection.path)
         with marks:
             if control.tail["next_seq"] > marks.meta.seq_mark:
-                text = f"seq mark {marks.meta.seq_mark} is below the tail"
+                text = (
+                    f"the sequence number high-water mark ({marks.meta.seq_mark}) is below the tail"
+                )
                 findings.append(Finding("error", "meta", -1, control.tail["next_seq"], text))
-    if inspection.acks.floor > walk.next_seq:
-        text = f"the floor lies beyond the end of data ({walk.next_seq})"
+    if inspection.acks.floor > scan.next_seq:
+        text = f"the ack floor is beyond the end of the data (sequence number {scan.next_seq})"
         findings.append(Finding("error", "cursor", -1, inspection.acks.floor, text))
     return findings
 
 
-def _per_segment(walk: Walk, tallies: Mapping[int, Tally], acks: Acks) -> tuple[SegmentCount, ...]:
-    sizes = {summary.generation: summary.size for summary in walk.segments}
+def _per_segment(scan: Scan, tallies: Mapping[int, Tally], acks: Acks) -> tuple[SegmentCount, ...]:
+    sizes = {summary.generation: summary.size for summary in scan.segments}
     result = []
     for generation in sorted(sizes.keys() | tallies.keys()):
         tally = tallies.get(generation, Tally(acks))
@@ -301,8 +342,8 @@ def _per_segment(walk: Walk, tallies: Mapping[int, Tally], acks: Acks) -> tuple[
     return tuple(result)
 
 
-def _later(inspection: Inspection) -> tuple[Acks, bool]:
-    """What is settled now, and whether the queue moved during the walk."""
+def _reread_acks(inspection: Inspection) -> tuple[Acks, bool]:
+    """Return the current acks, and whether the queue changed during the scan."""
     if inspection.source.control is None:
         return inspection.acks, False
     with Inspection(inspection.path) as later:
@@ -316,14 +357,14 @@ def _later(inspection: Inspection) -> tuple[Acks, bool]:
         return later.acks, moved
 
 
-def _passed(finding: Finding, later: Acks) -> bool:
-    """Whether it speaks of a segment that the floor has passed by now."""
+def _below_floor(finding: Finding, later: Acks) -> bool:
+    """Return whether a finding concerns a segment that is now entirely below the ack floor."""
     match = SEGMENT_NAME.fullmatch(finding.file)
     return match is not None and int(match[1]) < layout.position_parts(later.floor_position)[0]
 
 
 def _stated(inspection: Inspection) -> dict[str, int]:
-    """Depth and bytes as control's totals have them; empty where control is not believed."""
+    """Return the depth and backlog size from the control file, or {} if it is not current."""
     control = inspection.source.control
     if control is None:
         return {}
@@ -334,17 +375,20 @@ def _stated(inspection: Inspection) -> dict[str, int]:
 
 
 def _compare(counts: Counts, stated: Mapping[str, int]) -> list[Finding]:
-    """Items that control owes and no file holds are lost, whatever the walk could say of them."""
+    """Compare the scan with the control file's counters to detect losses the scan missed."""
     findings: list[Finding] = []
     if counts.lost:
         return findings
     for name, value in stated.items():
         counted = getattr(counts, name)
         if counted != value:
-            text = f"{name} is stated as {value}, the frames count {counted}"
+            text = f"{name} is recorded as {value}, but the scan counted {counted}"
             severity = "warning"
             if name == "depth" and counted < value:
                 severity = "error"
-                text += f": {count(value - counted, 'item', 'are')} owed and in no file"
+                text += (
+                    f": {count(value - counted, 'unsettled item', 'are')} missing from the "
+                    "segment files"
+                )
             findings.append(Finding(severity, "control", -1, -1, text))
     return findings

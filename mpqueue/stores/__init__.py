@@ -8,8 +8,8 @@
 ...     item.body
 b'hello'
 
-`Store` is what a store has to offer: four calls. The libraries of LMDB and RocksDB are extras and
-are imported when such a store is opened.
+Implement the `Store` protocol to add a backend. The LMDB and RocksDB libraries are optional extras,
+which are imported when the corresponding store is opened.
 """
 
 from mpqueue.stores.base import Op, Store

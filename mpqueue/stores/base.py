@@ -1,4 +1,4 @@
-"""What a queue asks of a store: ordered keys, and one write that is whole or absent."""
+"""The `Store` protocol, and helpers shared by the on-disk stores."""
 
 from __future__ import annotations
 
@@ -11,44 +11,52 @@ from typing import Protocol, TypeAlias
 from mpqueue._util import descriptors
 from mpqueue.exceptions import QueueInUse
 
-__all__ = ["Op", "Store", "hold"]
+__all__ = ["Op", "Store", "lock_file"]
 
 Op: TypeAlias = tuple[bytes, bytes | None]
-"""A key, and the value that it gets; None deletes it, and is no error where it is not there."""
+"""A key and its new value. A value of None deletes the key if it exists."""
 
 
 class Store(Protocol):
-    """A map of bytes to bytes in the order of the keys. It knows nothing of queues.
+    """An ordered mapping from bytes to bytes with atomic commits, as needed by `StoreQueue`.
 
-    All calls may come from any thread, at the same time. A key has at most 16 bytes.
+    All methods must be thread-safe. Keys are at most 16 bytes long.
     """
 
     def get(self, key: bytes, /) -> bytes | None:
-        """The value of a key."""
+        """Return the value of `key`, or None if the key does not exist."""
 
     def seek(self, key: bytes, /) -> tuple[bytes, bytes] | None:
-        """The smallest key that is not below this one, and its value."""
+        """Return the first (key, value) pair at or after `key`, or None."""
 
     def seek_back(self, key: bytes, /) -> tuple[bytes, bytes] | None:
-        """The greatest key that is not above this one, and its value."""
+        """Return the last (key, value) pair at or before `key`, or None."""
 
     def commit(self, ops: Sequence[Op], durable: bool, /) -> None:
-        """Do all of it or nothing. durable: with all commits before it, it survives a power cut
-        when this returns; else at least the end of the process.
+        """Apply a sequence of writes atomically.
 
-        Raises NoSpace when there was no room, LockTimeout when somebody else was writing: nothing
-        was done then. After any other exception nobody knows what was done, and the queue takes
-        nothing more until it is opened anew.
+        Any exception not listed below means that the outcome is unknown. The queue then rejects
+        puts until it is reopened.
+
+        Args:
+            ops: (key, value) pairs. A value of None deletes the key if it exists.
+            durable: If true, this and all earlier commits must survive a power failure on return.
+                Otherwise the commit must survive a crash of the process.
+
+        Raises:
+            NoSpace: The store is full. Nothing was written.
+            LockTimeout: Another writer has locked the store. Nothing was written.
         """
 
     def close(self) -> None:
-        """Give back what it has open. Idempotent."""
+        """Release the store's resources. This method must be idempotent."""
 
 
-def hold(path: str) -> descriptors.Descriptor:
-    """A descriptor that keeps other processes, and other stores of this one, out of `path`.
+def lock_file(path: str) -> descriptors.Descriptor:
+    """Lock the file at `path` exclusively until the returned descriptor is closed.
 
-    Raises QueueInUse, OSError.
+    Raises:
+        QueueInUse: Another store object, in this or another process, holds the lock.
     """
     descriptors.reserve_standard_streams()
     descriptor = descriptors.Descriptor(os.open(path, os.O_RDWR | os.O_CREAT, 0o600), path)
@@ -58,8 +66,8 @@ def hold(path: str) -> descriptors.Descriptor:
         descriptor.close()
         raise QueueInUse(
             errno.EAGAIN,
-            f"{path}: the store is open already, here or in another process, and it is for one: "
-            "close it there, or use mpqueue.Queue, which any number of processes share",
+            f"{path}: the store is already open in this or another process; close it there, or "
+            "use mpqueue.Queue to share a queue between processes",
         ) from None
     return descriptor
 

@@ -1,54 +1,48 @@
-"""The dead letters of a StoreQueue: another lane of the same store."""
+"""The dead-letter queue of a StoreQueue, kept in the same store under another key prefix."""
 
 from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Generic
+from typing import Any, Generic
 
+from typing_extensions import TypeVar
+
+from mpqueue import stores
 from mpqueue._core.dead_letters import DeadLetter, DeadLetters, _letter_of
 from mpqueue.stores import entry as entries
 from mpqueue.stores.entry import LETTERS, key_of, seq_of
 from mpqueue.stores.item import StoreItem
 
-if TYPE_CHECKING:
-    from typing_extensions import TypeVar
-
-    from mpqueue.stores.queue import StoreQueue
-
-    T = TypeVar("T", default=bytes)
-else:
-    from typing import TypeVar
-
-    T = TypeVar("T")
+T = TypeVar("T", default=bytes)
 
 __all__ = ["StoreDeadLetters"]
 
 
 class StoreDeadLetters(DeadLetters[T], Generic[T]):
-    """See `mpqueue.DeadLetters`. An item comes here, and goes back, in one commit of the store."""
+    """The `mpqueue.DeadLetters` of a `StoreQueue`. Each move in or out is one atomic commit."""
 
-    def __init__(self, queue: StoreQueue[T], letters: StoreQueue[bytes]) -> None:
-        """Use `queue.dead`."""
+    def __init__(self, queue: stores.StoreQueue[T], letters: stores.StoreQueue[bytes]) -> None:
+        """Do not call this directly. Use `StoreQueue.dead`."""
         super().__init__(queue)  # type: ignore[arg-type]
-        self._letters: Any = letters
+        self._dead_queue: Any = letters
 
     @property
     def queue(self) -> Any:
-        """The StoreQueue that they are. Its items are bytes, whatever the codec."""
-        return self._letters
+        """The `StoreQueue` that holds the dead letters. Its items are undecoded bytes."""
+        return self._dead_queue
 
     def letters(self) -> Iterator[DeadLetter]:
-        """All of them, oldest first."""
+        """Yield all dead letters, oldest first, without removing them."""
         seq = 0
-        while (found := self._letters.store.seek(key_of(LETTERS, seq))) is not None:
+        while (found := self._dead_queue.store.seek(key_of(LETTERS, seq))) is not None:
             if found[0][:1] != LETTERS:
                 return
             seq = seq_of(found[0])
-            consumer: Any = SimpleNamespace(queue=self._letters)
-            looked: Any = StoreItem(consumer, seq, entries.unpack(found[1]), 0, 0)
-            yield _letter_of(looked, self._queue._cipher)
+            consumer: Any = SimpleNamespace(queue=self._dead_queue)
+            item: Any = StoreItem(consumer, seq, entries.unpack(found[1]), 0, 0)
+            yield _letter_of(item, self._queue._cipher)
             seq += 1
 
     def _role(self, queue: Any) -> Any:
@@ -58,5 +52,5 @@ class StoreDeadLetters(DeadLetters[T], Generic[T]):
         return queue._next, sys.maxsize
 
     def _retain(self) -> float | None:
-        seconds: float | None = self._letters.dead_retain
+        seconds: float | None = self._dead_queue.dead_retain
         return seconds

@@ -1,46 +1,47 @@
-"""Keys of a StoreQueue: what was put with one of the newest `window` keys is not put again.
+"""Deduplication for StoreQueue, based on a window of the most recent keys.
 
-They lie in a lane of their own, by the seq of their item, and in memory by their hash, so that a
-put looks one up without the store.
+The store holds the hash of each key under its item's sequence number. An in-memory index by hash
+lets a put detect a duplicate without reading the store.
 
-I1 a key is written in the commit of its item. I2 it is known from the claim on, with the put that
-is to write it: another put of the key waits for that one, and tries again where it failed.
+Invariants:
+
+I1  A key is written in the same commit as its item.
+I2  A key is indexed as soon as its put has a sequence number. A concurrent put with the same key
+    waits for that commit, and retries if the commit wrote nothing.
 """
 
 from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from mpqueue.exceptions import OptionsMismatch
+from mpqueue.stores.base import Op, Store
 from mpqueue.stores.entry import KEYS, key_of, seq_of
-
-if TYPE_CHECKING:
-    from mpqueue.stores.base import Op, Store
 
 KEY_MAX = 1024
 
 
 def checked(key: object) -> bytes:
-    """The bytes of a key. TypeError, ValueError."""
+    """Validate a deduplication key and return it as bytes."""
     if isinstance(key, str):
         key = key.encode()
     if not isinstance(key, bytes):
-        raise TypeError("a key is bytes or str")
+        raise TypeError(f"a deduplication key must be bytes or str, not {type(key).__name__}")
     if not 1 <= len(key) <= KEY_MAX:
-        raise ValueError(f"a key has 1 to {KEY_MAX} bytes, not {len(key)}")
+        raise ValueError(f"a deduplication key must have 1 to {KEY_MAX} bytes, not {len(key)}")
     return key
 
 
-class Keys:
-    """The window. The queue's lock is held during all calls but the first two."""
+class DedupWindow:
+    """The most recent deduplication keys. All methods except `hashes` need the queue's lock."""
 
     def __init__(self, store: Store, window: int | None) -> None:
-        """Reads what the store has. window: None remembers nothing."""
+        """Load the newest `window` keys from the store. None disables deduplication."""
         self.window = window
-        self._known: dict[bytes, int] = {}  # seqs by hash, oldest first
-        self._pending: dict[bytes, Any] = {}  # who writes it
+        self._known: dict[bytes, int] = {}  # Sequence numbers by key hash, oldest first.
+        self._pending: dict[bytes, Any] = {}  # Uncommitted puts by key hash.
         if window is None:
             return
         old: list[Op] = []
@@ -53,9 +54,11 @@ class Keys:
             store.commit(old, False)
 
     def hashes(self, keys: Sequence[bytes | None], path: str) -> list[bytes | None]:
-        """By which they are known. OptionsMismatch without a window."""
+        """Return the hash of each key. Raise OptionsMismatch if deduplication is disabled."""
         if self.window is None:
-            raise OptionsMismatch(f"{path}: this queue remembers no keys: open it with key_window")
+            raise OptionsMismatch(
+                f"{path}: deduplication is not enabled; open the queue with key_window"
+            )
         digest = hashlib.blake2b
         return [None if key is None else digest(key, digest_size=16).digest() for key in keys]
 
@@ -63,7 +66,7 @@ class Keys:
         return len(self._known)
 
     def fresh(self, hashes: Sequence[bytes | None]) -> list[int]:
-        """Which of them are to be put: those without a key, and the first of each new one."""
+        """Return the indexes of the items that have no key or are the first with a new key."""
         seen: set[bytes | None] = set()
         chosen = []
         for at, name in enumerate(hashes):
@@ -73,17 +76,17 @@ class Keys:
         return chosen
 
     def find(self, name: bytes) -> tuple[int, Any]:
-        """Seq of the item that has the key, and who is about to write it, or None."""
+        """Return the sequence number for a key hash, and its put if that is not committed yet."""
         return self._known[name], self._pending.get(name)
 
     def remember(self, name: bytes, seq: int, put: object) -> list[Op]:
-        """What the commit of the item has to do."""
+        """Index a key hash and return the operations to add to its item's commit."""
         self._known[name] = seq
         self._pending[name] = put
         return [(key_of(KEYS, seq), name), *self._trim()]
 
     def written(self, names: Iterable[bytes], accepted: bool) -> None:
-        """The commit has ended; where it put nothing, its keys are free again."""
+        """Record the end of a commit. If it wrote nothing, remove its keys from the index."""
         for name in names:
             self._pending.pop(name, None)
             if not accepted:

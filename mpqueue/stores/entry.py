@@ -1,7 +1,8 @@
-"""An item as a value of the store, and the keys that a queue has there.
+"""The format of the keys and values that a StoreQueue writes to its store.
 
-A value is u64 enqueued_at (ns), u64 epoch, u32 length of the extension, the extension, whose
-entries are those of a frame of the ring (docs/reference/format.md), and the body.
+An item's value consists of the enqueue time in nanoseconds (u64), the epoch (u64), the extension
+length (u32), the extension and the body. The extension holds metadata entries in the same format as
+a frame of `mpqueue.Queue` (see docs/reference/format.md).
 """
 
 from __future__ import annotations
@@ -19,19 +20,18 @@ ITEMS = b"\1"
 LETTERS = b"\2"
 ATTEMPTS = b"\3"
 KEYS = b"\4"
-"""The first byte of a key; behind it the seq, big endian, but for META, which is one."""
+"""Key prefixes. All except META are followed by a big-endian sequence number."""
 
 CIPHERS = META + b"\1"
-"""The key of what tells a wrong encryption key from the right one."""
+"""The store key for the IDs and check values of the encryption keys."""
 
 FLUSHED = META + b"\2"
-"""Gets another value at each flush: a store need not sync for a commit that changes nothing."""
+"""Each flush changes this key, because a store may skip the sync for an empty commit."""
 
 DEDUP_MASK = META + b"\3"
 """The wrapped dedup secret of an encrypted store; see `codecs.keys`."""
 
-EXTENSION_MAX = 61_440
-_OF_LETTERS = (
+_RETRY_METADATA = (
     layout.EXT_ATTEMPTS,
     layout.EXT_REASON,
     layout.EXT_HISTORY,
@@ -42,7 +42,7 @@ _HEAD = struct.Struct("<QQI")
 
 
 class Entry(NamedTuple):
-    """A value, taken apart."""
+    """The parsed fields of a stored item."""
 
     enqueued_at: int
     epoch: int
@@ -50,38 +50,38 @@ class Entry(NamedTuple):
     body: bytes
 
 
-def key_of(lane: bytes, seq: int) -> bytes:
-    """The key of a seq."""
-    return lane + seq.to_bytes(8, "big")
+def key_of(prefix: bytes, seq: int) -> bytes:
+    """Return the store key for a sequence number under a key prefix."""
+    return prefix + seq.to_bytes(8, "big")
 
 
 def seq_of(key: bytes) -> int:
-    """The seq of a key."""
+    """Return the sequence number in a store key."""
     return int.from_bytes(key[1:], "big")
 
 
 def pack(entry: Entry) -> bytes:
-    """The value that stands for it."""
+    """Serialize an entry to a store value."""
     head = _HEAD.pack(entry.enqueued_at, entry.epoch, len(entry.extension))
     return head + entry.extension + entry.body
 
 
 def unpack(value: bytes) -> Entry:
-    """The other way."""
+    """Parse a store value into an entry."""
     enqueued_at, epoch, length = _HEAD.unpack_from(value)
     start = _HEAD.size + length
     return Entry(enqueued_at, epoch, value[_HEAD.size : start], value[start:])
 
 
 def pack_headers(headers: Mapping[str, str] | None) -> bytes:
-    """An extension with these headers. TypeError, ValueError."""
+    """Validate `headers` and return their extension entry, which is empty without headers."""
     if not headers:
         return b""
     return extension.pack({layout.EXT_HEADERS: extension.pack_headers(headers)})
 
 
 def pack_delay(delay: float | None) -> bytes:
-    """An extension with the time before which nobody gets the item. ValueError."""
+    """Validate `delay` and return an extension entry with the earliest delivery time."""
     check_delay(delay)
     if not delay:
         return b""
@@ -90,13 +90,13 @@ def pack_delay(delay: float | None) -> bytes:
 
 
 def delay_of(entry: Entry) -> float:
-    """Seconds until it is due; not above 0: it is."""
+    """Return the seconds until the item is due. The result is zero or negative if it is ready."""
     due = extension.unpack(entry.extension).get(layout.EXT_NOT_BEFORE)
     return 0.0 if due is None else (int.from_bytes(due, "little") - time.time_ns()) / 1e9
 
 
 def delayed(entry: Entry, delay: float) -> Entry:
-    """The same item, due so much later than now."""
+    """Return a copy of `entry` that is due `delay` seconds from now."""
     kept = extension.unpack(entry.extension)
     kept.pop(layout.EXT_NOT_BEFORE, None)
     packed = extension.pack(kept)
@@ -104,10 +104,13 @@ def delayed(entry: Entry, delay: float) -> Entry:
 
 
 def moved(entry: Entry, origin: bytes, **more: Any) -> Entry:
-    """The item in another lane: with its origin, and what is said of it there, without what was
-    said of it here."""
+    """Return a copy of `entry` for a requeue, a dead-lettering or a redrive.
+
+    The copy keeps the original item ID. Its delay and failure metadata are replaced by `more`,
+    whose keys are the lowercase names of `layout.EXT_*` constants.
+    """
     kept = extension.unpack(entry.extension)
-    for kind in _OF_LETTERS:
+    for kind in _RETRY_METADATA:
         kept.pop(kind, None)
     kept.setdefault(layout.EXT_ORIGIN, origin)
     kept.update({getattr(layout, f"EXT_{name.upper()}"): value for name, value in more.items()})

@@ -1,46 +1,55 @@
-"""What the consumer of a StoreQueue hands out."""
+"""The items that a StoreConsumer delivers."""
 
 from __future__ import annotations
 
 import warnings
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Generic, Self
+from typing import Any, Generic, Self
 
+from typing_extensions import TypeVar
+
+from mpqueue import stores
 from mpqueue._model import extension, layout
 from mpqueue.stores.entry import Entry
 
-if TYPE_CHECKING:
-    from typing_extensions import TypeVar
-
-    from mpqueue.stores.consumer import StoreConsumer, _Held
-
-    T = TypeVar("T", default=bytes)
-else:
-    from typing import TypeVar
-
-    T = TypeVar("T")
+T = TypeVar("T", default=bytes)
 
 __all__ = ["StoreItem"]
 
 
+class Delivery:
+    """The state of one delivery of an item."""
+
+    __slots__ = ("acked", "committing", "due", "received", "size", "token")
+
+    def __init__(self, token: int) -> None:
+        self.token, self.size, self.due = token, 0, 0.0
+        self.acked = False  # Stored here because ack_up_to() has no access to the item objects.
+        self.received = False  # ack_up_to() skips items that the application has not received.
+        self.committing = False  # A commit is in progress, so lease expiry and rewind() skip it.
+
+
 class StoreItem(Generic[T]):
-    """One hand-out of an item; see `mpqueue.Item`."""
+    """One delivery of an item from a `StoreQueue`. It behaves like `mpqueue.Item`.
+
+    ``with item:`` acks the item when the block succeeds and nacks it when the block raises.
+    """
 
     def __init__(
-        self, consumer: StoreConsumer[T], seq: int, entry: Entry, attempts: int, token: int
+        self, consumer: stores.StoreConsumer[T], seq: int, entry: Entry, attempts: int, token: int
     ) -> None:
         self._consumer = consumer
         self._entry = entry
         self._token = token
-        self._told = token == 0  # what became of it; 0: it was only looked at
-        self._hand_out: _Held | None = None
+        self._settled = token == 0  # Token 0 marks a peeked item, which needs no ack or nack.
+        self._delivery: Delivery | None = None
         self._on_drop: Callable[[int], bool] | None = None
-        self._moved = False  # to or from the dead letters
+        self._moved = False  # Whether the item was requeued, dead-lettered or redriven.
         self._value: tuple[T] | None = None
         self.seq = seq
-        """Its number in the queue."""
+        """The sequence number of the item."""
         self.attempts = attempts
-        """Hand-outs so far, this one included."""
+        """The number of deliveries, including this one."""
 
     @property
     def body(self) -> bytes:
@@ -49,7 +58,7 @@ class StoreItem(Generic[T]):
 
     @property
     def value(self) -> T:
-        """What was put. Raises CodecError."""
+        """The body decoded by the queue's codec. Raises `CodecError` if decoding fails."""
         if self._value is None:
             decode: Any = self._consumer.queue._decode
             value: Any = self._entry.body if decode is None else decode(self)
@@ -58,7 +67,7 @@ class StoreItem(Generic[T]):
 
     @property
     def id(self) -> str:
-        """uuid:epoch:seq of when it was first put."""
+        """The ID assigned by the original put, in the form ``uuid:epoch:seq``."""
         origin = extension.unpack(self._extension).get(layout.EXT_ORIGIN)
         if origin is None:
             return f"{self._consumer.queue.uuid}:{self._entry.epoch}:{self.seq}"
@@ -66,57 +75,95 @@ class StoreItem(Generic[T]):
 
     @property
     def enqueued_at(self) -> float:
-        """Wall clock of the put, seconds."""
+        """The time of the put, as Unix time in seconds."""
         return self._entry.enqueued_at / 1e9
 
     @property
     def headers(self) -> dict[str, str]:
-        """Its headers."""
+        """The headers that were passed to the put."""
         return extension.unpack_headers(
             extension.unpack(self._extension).get(layout.EXT_HEADERS, b"")
         )
 
     @property
     def key(self) -> bytes | None:
-        """The key that it was put with."""
+        """The deduplication key that was passed to the put, or None."""
         key = extension.unpack(self._extension).get(layout.EXT_KEY)
         cipher = self._consumer.queue._cipher
         return key if key is None or cipher is None else cipher.decrypt_key(key)
 
     @property
     def settled(self) -> bool:
-        """It is not in hand any more, by whatever way."""
-        return self._told or not self._consumer._holds(self)
+        """Whether this delivery has ended, for example by an ack, a nack or an expired lease."""
+        return self._settled or not self._consumer._holds(self)
 
     @property
     def _extension(self) -> bytes:
         return self._entry.extension
 
     def ack(self, durable: bool = False) -> None:
-        """It is done with. Repeats are harmless. Raises StaleItem, Closed, FlushFailed."""
+        """Remove the item from the queue. Acking it again has no effect.
+
+        Args:
+            durable: Return only after the ack is on disk. The "sync" policy always does this.
+
+        Raises:
+            StaleItem: The reservation has ended, for example because its lease expired.
+            Closed: The consumer or the queue is closed.
+            FlushFailed: The commit failed, and its outcome is unknown.
+        """
         self._consumer.ack(self, durable)
 
     def nack(self, delay: float | None = None, *, reason: str | None = None) -> None:
-        """Ready again in its place, at once or after `delay` seconds, which are kept in the store;
-        None is as long as `backoff` says.
-        reason: goes with a dead letter. Raises StaleItem, Closed, ValueError."""
+        """Return the item to its position in the queue for redelivery.
+
+        Args:
+            delay: Seconds before the redelivery. None uses the queue's `backoff` option. A delay is
+                stored as durably as a put.
+            reason: A description of the failure, kept if the item becomes a dead letter.
+
+        Raises:
+            StaleItem: The reservation has ended.
+            Closed: The consumer or the queue is closed.
+        """
         self._consumer._nack(self, delay, reason)
 
     def dead_letter(self, reason: str = "rejected") -> None:
-        """Move it to the dead letters. Raises StaleItem, Closed, FlushFailed."""
-        self._consumer._bury(self, reason)
+        """Move the item to the dead-letter queue, atomically and as durably as a put.
+
+        Args:
+            reason: A description of the failure, stored with the dead letter.
+
+        Raises:
+            StaleItem: The reservation has ended.
+            Closed: The consumer or the queue is closed.
+            FlushFailed: The commit failed, and its outcome is unknown.
+        """
+        self._consumer._dead_letter(self, reason)
 
     def extend_lease(self, seconds: float) -> None:
-        """Its lease ends so much later than now. Raises StaleItem, Closed, ValueError."""
+        """Make the lease expire `seconds` from now. This has no effect without `lease_timeout`.
+
+        Raises:
+            StaleItem: The reservation has ended.
+            Closed: The consumer or the queue is closed.
+        """
         self._consumer._extend(self, seconds)
 
     def release(self, delay: float = 0, /) -> None:
-        """Not tried: ready again after `delay` seconds, and this hand-out is no attempt.
-        Raises StaleItem, Closed, ValueError."""
+        """Return the item to the queue without counting a delivery attempt.
+
+        Args:
+            delay: Seconds before the item can be delivered again.
+
+        Raises:
+            StaleItem: The reservation has ended.
+            Closed: The consumer or the queue is closed.
+        """
         self._consumer._release(self, delay)
 
     def _unreserve(self) -> None:
-        """Gives it back as if it had never been handed out."""
+        """Undo the delivery. Do nothing if the item is no longer in flight."""
         self._consumer._unreserve(self)
 
     def __enter__(self) -> Self:
@@ -124,7 +171,7 @@ class StoreItem(Generic[T]):
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: object, _: object) -> None:
-        if self._told:
+        if self._settled:
             return
         if kind is None:
             self.ack()
@@ -133,7 +180,7 @@ class StoreItem(Generic[T]):
             self.nack(0 if exiting else None, reason=f"{kind.__name__}: {error}")
 
     def __del__(self) -> None:
-        if getattr(self, "_told", True):
+        if getattr(self, "_settled", True):
             return
         consumer = self._consumer
         if consumer.closed or consumer.queue._closed or not consumer._has(self):

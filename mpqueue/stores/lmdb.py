@@ -1,8 +1,9 @@
-"""A store in an environment of LMDB.
+"""A store backed by LMDB.
 
-LMDB copies each page that it changes, so in a map that is full nothing can be deleted either. The
-map is therefore larger than `map_size`, and commits are bounded here by the pages in use: new items
-by `map_size`; items that are moved or put off, and grow by it, by twice that; others by the map.
+LMDB copies every page that it changes, so even a delete fails when the map is full. The real map is
+therefore larger than `map_size`, and this module limits the pages in use. New items may fill
+`map_size`. Moved or delayed items, which gain metadata, may fill twice that. Other commits may use
+the entire map.
 """
 
 from __future__ import annotations
@@ -15,47 +16,57 @@ from typing import Any
 
 from mpqueue._util.extras import library
 from mpqueue.exceptions import NoSpace
-from mpqueue.stores.base import Op, abandon_if_lost, hold
+from mpqueue.stores.base import Op, abandon_if_lost, lock_file
 from mpqueue.stores.entry import ITEMS, LETTERS
 
 __all__ = ["LmdbStore"]
 
-_SPARE = 1 << 20  # for LMDB's own pages, however small map_size is
+_SPARE = 1 << 20  # Extra bytes for LMDB's internal pages, which matter when map_size is small.
 _PAGES = ("branch_pages", "leaf_pages", "overflow_pages")
 
 
 class LmdbStore:
-    """One map in a directory. Every commit is durable, also where the queue does not ask for it:
-    without its syncs a power cut could damage all that LMDB has."""
+    """A `Store` in an LMDB environment.
+
+    Every commit is durable regardless of the queue's policy, because a power failure can corrupt an
+    LMDB database that is not synced.
+
+    Args:
+        path: The directory of the environment. It is created if necessary.
+        map_size: The number of bytes that puts may fill. The space is not preallocated.
+
+    Raises:
+        ImportError: The ``lmdb`` extra is not installed.
+        QueueInUse: The store is already open.
+        lmdb.Error: LMDB cannot open the environment.
+    """
 
     def __init__(self, path: str | os.PathLike[str], *, map_size: int = 1 << 34) -> None:
-        """Opens or makes the environment. map_size: bytes that puts may fill; it takes none of
-        them ahead. Raises ImportError, QueueInUse, OSError, lmdb.Error."""
         self._lmdb: Any = library("lmdb", "lmdb", "LmdbStore")
         self.path = os.path.abspath(path)
         os.makedirs(self.path, mode=0o700, exist_ok=True)
         self._size = map_size
-        self._held = hold(os.path.join(self.path, "in-use"))
+        self._file_lock = lock_file(os.path.join(self.path, "in-use"))
         try:
             self._env = self._lmdb.open(self.path, map_size=4 * map_size + _SPARE)
         except BaseException:
-            self._held.close()
+            self._file_lock.close()
             raise
-        weakref.finalize(self, abandon_if_lost, self._held, self._env)
+        weakref.finalize(self, abandon_if_lost, self._file_lock, self._env)
 
     def get(self, key: bytes) -> bytes | None:
-        """See Store."""
+        """Return the value of `key`, or None if the key does not exist."""
         with self._env.begin() as transaction:
             value: bytes | None = transaction.get(key)
             return value
 
     def seek(self, key: bytes) -> tuple[bytes, bytes] | None:
-        """See Store."""
+        """Return the first (key, value) pair at or after `key`, or None."""
         with self._env.begin() as transaction, transaction.cursor() as cursor:
             return cursor.item() if cursor.set_range(key) else None
 
     def seek_back(self, key: bytes) -> tuple[bytes, bytes] | None:
-        """See Store."""
+        """Return the last (key, value) pair at or before `key`, or None."""
         with self._env.begin() as transaction, transaction.cursor() as cursor:
             found = cursor.set_range(key)
             if not found or cursor.key() != key:
@@ -63,8 +74,8 @@ class LmdbStore:
             return cursor.item() if found else None
 
     def commit(self, ops: Sequence[Op], durable: bool) -> None:
-        """See Store."""
-        self._held.fileno()  # Raises if other code closed the store's descriptors.
+        """Apply `ops` atomically. See `Store.commit`."""
+        self._file_lock.fileno()  # Raises if other code closed the store's descriptors.
         try:
             with self._env.begin(write=True) as transaction:
                 written = removed = 0
@@ -87,15 +98,15 @@ class LmdbStore:
     def _full(self) -> NoSpace:
         return NoSpace(
             errno.ENOSPC,
-            f"{self.path}: it has grown to its map_size: consume items, purge dead letters, or "
-            "give LmdbStore a larger one",
+            f"{self.path}: the store has reached its map_size of {self._size} bytes; consume "
+            "items, purge dead letters, or increase map_size",
         )
 
     def close(self) -> None:
-        """See Store."""
-        if not self._held.closed and not abandon_if_lost(self._held, self._env):
+        """Close the database and release its lock. This method is idempotent."""
+        if not self._file_lock.closed and not abandon_if_lost(self._file_lock, self._env):
             self._env.close()
-            self._held.close()
+            self._file_lock.close()
 
     def __repr__(self) -> str:
         return f"<LmdbStore {self.path!r}>"

@@ -1,4 +1,4 @@
-"""A store in memory: for tests, and for queues that need not outlive their process."""
+"""An in-memory store, for tests and for queues that need not outlive their process."""
 
 from __future__ import annotations
 
@@ -12,23 +12,21 @@ __all__ = ["MemoryStore"]
 
 
 class MemoryStore:
-    """A dictionary, and its keys in order. Nothing is ever durable; closing keeps all.
-
-    Deleted keys stay in the list until they are more than the others, so that a queue, which
-    deletes at the front, does not move the rest each time.
-    """
+    """A `Store` that keeps its data in memory. Nothing is durable."""
 
     def __init__(self) -> None:
         self._values: dict[bytes, bytes] = {}
+        # Deleted keys are removed from this sorted list in bulk. A queue deletes at the front, so
+        # removing them one by one would shift the whole list each time.
         self._keys: list[bytes] = []
         self._lock = threading.Lock()
 
     def get(self, key: bytes) -> bytes | None:
-        """See Store."""
+        """Return the value of `key`, or None if the key does not exist."""
         return self._values.get(key)
 
     def seek(self, key: bytes) -> tuple[bytes, bytes] | None:
-        """See Store."""
+        """Return the first (key, value) pair at or after `key`, or None."""
         with self._lock:
             for at in range(bisect_left(self._keys, key), len(self._keys)):
                 value = self._values.get(self._keys[at])
@@ -37,7 +35,7 @@ class MemoryStore:
         return None
 
     def seek_back(self, key: bytes) -> tuple[bytes, bytes] | None:
-        """See Store."""
+        """Return the last (key, value) pair at or before `key`, or None."""
         with self._lock:
             for at in range(bisect_right(self._keys, key) - 1, -1, -1):
                 value = self._values.get(self._keys[at])
@@ -46,7 +44,7 @@ class MemoryStore:
         return None
 
     def commit(self, ops: Sequence[Op], durable: bool) -> None:
-        """See Store."""
+        """Apply `ops` atomically. See `Store.commit`."""
         with self._lock:
             for key, value in ops:
                 if value is None:
@@ -60,7 +58,7 @@ class MemoryStore:
                 self._keys = sorted(self._values)
 
     def close(self) -> None:
-        """Nothing: the next queue over it finds what this one left."""
+        """Do nothing. The data remains available to the next queue that uses this store."""
 
     def __repr__(self) -> str:
         return f"<MemoryStore of {len(self._values)} keys>"

@@ -1,12 +1,12 @@
-"""StoreQueue: a durable queue over any store, for the threads of one process.
+"""A durable queue on top of a `Store`, shared by the threads of one process.
 
-Keys are seqs, and cursors are not stored: the next seq is that of the last key and one, the oldest
-item the first key. What is in hand is known in memory alone, so that it is ready again after a
-crash.
+Items are keyed by sequence number, so the first and last keys give the head and tail. Reservations
+exist only in memory, so items in flight become ready again after a crash.
 
-I1 the lock is never held while the store works. I2 puts are written in the order of their seqs, by
-whoever comes first for all that wait; the consumer sees what is written, so nothing appears below
-what it has seen. I3 an item moves between queue and dead letters in one commit.
+I1  The state lock is never held during a call to the store.
+I2  Puts are committed in sequence order, so no item appears below the consumer's cursor. The first
+    thread to take the commit lock writes the puts of all waiting threads.
+I3  An item moves to or from the dead-letter queue in a single commit.
 """
 
 from __future__ import annotations
@@ -20,8 +20,10 @@ import uuid
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import copy
 from itertools import repeat
-from typing import TYPE_CHECKING, Any, Generic, Literal, Self, overload
+from typing import Any, Generic, Literal, Self, overload
 from weakref import WeakValueDictionary, finalize, proxy, ref
+
+from typing_extensions import TypeVar
 
 from mpqueue import _native
 from mpqueue._core.batch import Batch
@@ -29,6 +31,8 @@ from mpqueue._core.stdlib_compat import StdlibNames, check_timeout
 from mpqueue._core.tasks import Tasks
 from mpqueue._model import extension, layout
 from mpqueue._model.options import to_native
+from mpqueue._model.stats import Stats
+from mpqueue.codecs import Aes, Codec, registry
 from mpqueue.exceptions import (
     Closed,
     ConsumerBusy,
@@ -44,36 +48,14 @@ from mpqueue.exceptions import (
     TooLarge,
 )
 from mpqueue.stores import entry as entries
-from mpqueue.stores.base import errno_of
-from mpqueue.stores.consumer import SLICE_S, StoreConsumer
-from mpqueue.stores.dedup import Keys, checked
-from mpqueue.stores.entry import (
-    ATTEMPTS,
-    CIPHERS,
-    FLUSHED,
-    ITEMS,
-    KEYS,
-    LETTERS,
-    META,
-    Entry,
-    key_of,
-    seq_of,
-)
+from mpqueue.stores.base import Op, Store, errno_of
+from mpqueue.stores.consumer import POLL_S, StoreConsumer
+from mpqueue.stores.dead import StoreDeadLetters
+from mpqueue.stores.dedup import DedupWindow, checked
+from mpqueue.stores.entry import ATTEMPTS, CIPHERS, ITEMS, KEYS, META, Entry, key_of, seq_of
 from mpqueue.stores.stats import Tally, stats_of
 
-if TYPE_CHECKING:
-    from typing_extensions import TypeVar
-
-    from mpqueue._model.stats import Stats
-    from mpqueue.codecs import Codec
-    from mpqueue.stores.base import Op, Store
-    from mpqueue.stores.dead import StoreDeadLetters
-
-    T = TypeVar("T", default=bytes)
-else:
-    from typing import TypeVar
-
-    T = TypeVar("T")
+T = TypeVar("T", default=bytes)
 
 __all__ = ["StoreQueue"]
 
@@ -81,10 +63,10 @@ Durability = Literal["sync", "group", "none"]
 
 FORMAT = 1
 _UNACKED_MAX = 32768  # Bounds the memory of get(), as the default ack_window does for Queue.
-_NOT_DONE = (NoSpace, LockTimeout)
+_NOT_WRITTEN = (NoSpace, LockTimeout)
 _META = struct.Struct("<IIQ16s")  # format, sealed, epoch, uuid
 _CIPHER = struct.Struct("<I16s")  # id, check value
-_OPEN: WeakValueDictionary[int, StoreQueue[Any]] = WeakValueDictionary()  # by the id of the store
+_OPEN: WeakValueDictionary[int, StoreQueue[Any]] = WeakValueDictionary()  # Keyed by id(store).
 
 
 class _Put:
@@ -95,16 +77,33 @@ class _Put:
         self.ops: list[Op] = []
         self.done = count == 0
         self.error: BaseException | None = None
-        self.names: list[bytes] = []  # hashes of its keys
-        self.seqs: list[int] = []  # with keys: of each item that was given
-        self.before: dict[int, _Put] = {}  # ... and who puts it, where that is another one
+        self.names: list[bytes] = []  # The hashes of the new deduplication keys.
+        self.seqs: list[int] = []  # In a keyed put, the sequence number for each input item.
+        self.before: dict[int, _Put] = {}  # For duplicates, the uncommitted original put by index.
 
 
 class StoreQueue(StdlibNames[T], Generic[T]):
-    """The producer and consumer API of `mpqueue.Queue` over a `Store`, inside one process.
+    """A queue with the API of `mpqueue.Queue`, kept in a `Store` and used by one process.
 
-    Calls, semantics and exceptions are those of `mpqueue.Queue`; docs/howto/stores.md says what is for
-    that one alone. `len(q)` counts unacked items.
+    The options have the same meaning as for `mpqueue.Queue`, but they are not stored, so pass them
+    each time. ``len(q)`` is the number of unacked items.
+
+    Args:
+        store: An empty store, or one that holds a queue that is not open.
+        codec: A codec or its name. An encrypted queue always requires its codec and keys.
+        durability: With "sync", each put has its own durable commit. With "group", concurrent puts
+            share one. With "none", a put does not wait for the disk unless the store always does.
+
+    Raises:
+        FormatError: The store contains other data or a queue in a newer format.
+        KeyMismatch: An encryption key is wrong or missing.
+        OptionsMismatch: The stored items are encrypted and the codec is not `Aes`, or vice versa.
+        QueueInUse: Another StoreQueue is using the store.
+
+    Example::
+
+        with StoreQueue(SqliteStore("jobs.db"), codec="json") as q:
+            q.put({"id": 1})
     """
 
     def __init__(
@@ -123,26 +122,13 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         dead_retain: float | None = None,
         key_window: int | None = None,
     ) -> None:
-        """Take what is in the store, or begin there. One queue at a time has a store.
-
-        Options are those of `mpqueue.Queue`; none is kept in the store. codec: one that encrypts
-        has to be given at each opening, and its keys are those that were. durability: under "sync"
-        each put has a commit of its own, under "group" one is for all that wait, and both are
-        durable when put() returns; under "none" as the store has it.
-
-        Raises FormatError for a store of something else or of a newer version, KeyMismatch,
-        OptionsMismatch where items are encrypted and this codec does not, or the other way round,
-        QueueInUse, what the store raises, ValueError.
-        """
         if durability not in ("sync", "group", "none"):
-            raise ValueError(f"durability is {durability!r}: it is sync, group or none")
-        bounds = {"capacity": capacity, "max_item": max_item, "key_window": key_window}
-        for name, value in bounds.items():
-            if value is not None and value < 1:
-                raise ValueError(f"{name} is {value}: it is 1 or more")
-        for name, option in (("lease_timeout", lease_timeout), ("max_attempts", max_attempts)):
-            if option is not None and not option > 0:
-                raise ValueError(f"{name} is {option}: it is above 0, or None")
+            raise ValueError(f"durability must be 'sync', 'group' or 'none', got {durability!r}")
+        if max_item < 1:
+            raise ValueError(f"max_item must be at least 1 byte, got {max_item}")
+        # Validate the remaining options as Queue does.
+        to_native({"capacity": capacity, "key_window": key_window, "max_attempts": max_attempts})
+        to_native({"lease_timeout": lease_timeout, "dead_retain": dead_retain})
         to_native({"backoff": (delays := tuple(backoff)), "backoff_jitter": backoff_jitter})
         self.store = store
         self.backoff, self.backoff_jitter = delays, backoff_jitter
@@ -153,18 +139,22 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         self.max_attempts = max_attempts
         self.dead_retain = dead_retain
         other = _OPEN.get(id(store))
-        if other is not None and not (other._closed or other._poison or other._letters._poison):
-            raise QueueInUse(errno.EAGAIN, f"{self.path}: has an open queue: share or close that")
+        if other is not None and not (other._closed or other._poison or other._dead_queue._poison):
+            raise QueueInUse(
+                errno.EAGAIN, f"{self.path}: another queue has this store open; share or close it"
+            )
         self.uuid, self.epoch, self._sealed = _begin(store)
         self._start(ITEMS, auto_ack)
-        self._remembered = Keys(store, key_window)
+        self._dedup = DedupWindow(store, key_window)
         self._set_codec(codec)
-        self._letters: Any = copy(self)  # a queue of its own beside this one
-        self._letters._remembered = Keys(store, None)
-        self._letters.capacity = self._letters.lease_timeout = self._letters.max_attempts = None
-        self._letters._encode = self._letters._decode = None
-        self._letters._sealed = False
-        self._letters._start(LETTERS)
+        self._dead_queue: Any = copy(self)  # The dead-letter queue uses the same store.
+        self._dead_queue._dedup = DedupWindow(store, None)
+        self._dead_queue.capacity = self._dead_queue.lease_timeout = (
+            self._dead_queue.max_attempts
+        ) = None
+        self._dead_queue._encode = self._dead_queue._decode = None
+        self._dead_queue._sealed = False
+        self._dead_queue._start(entries.LETTERS)
         _OPEN[id(store)] = self
 
     def _set_codec(self, codec: Codec[T] | str | None) -> None:
@@ -174,13 +164,11 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         encrypted = bool(self._keys()[2])
         if codec is None and not encrypted:
             return
-        from mpqueue.codecs import Aes, registry
-
         found: Any = None if codec is None else registry.check(codec)
         if encrypted and not isinstance(found, Aes):
-            raise OptionsMismatch(f"{self.path}: its items are encrypted: give the codec and keys")
+            raise OptionsMismatch(f"{self.path}: the items are encrypted; pass an Aes codec")
         if isinstance(found, Aes) and not encrypted and self._next > 1:
-            raise OptionsMismatch(f"{self.path}: holds items that are not encrypted")
+            raise OptionsMismatch(f"{self.path}: the items are not encrypted; do not use Aes")
         bound = registry.bind(found, self)  # type: ignore[arg-type]
         self._encode, self._decode = bound.encode, registry.decoder(bound, self.path)
 
@@ -189,7 +177,7 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         return self.uuid
 
     def _keys(self) -> tuple[str, str, tuple[tuple[int, bytes], ...], bytes]:
-        """Ids and check values of the keys that items are encrypted with; see `codecs.keys`."""
+        """Return the record of the queue's encryption keys. See `codecs.keys`."""
         value = self.store.get(CIPHERS) or b""
         mask = self.store.get(entries.DEDUP_MASK) or bytes(32)
         return self.uuid, "", tuple(_CIPHER.iter_unpack(value)), mask
@@ -199,9 +187,9 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         self.store.commit([(CIPHERS, value), (entries.DEDUP_MASK, mask)], True)
         return True
 
-    def _start(self, lane: bytes, auto_ack: bool = False) -> None:
-        """Derives the cursors from the keys of a lane."""
-        self._lane = lane
+    def _start(self, prefix: bytes, auto_ack: bool = False) -> None:
+        """Initialize the in-memory state from the keys that start with `prefix`."""
+        self._prefix = prefix
         self._pid = os.getpid()
         self._closed = self._is_shutdown = self._wants_space = False
         self._poison: str | None = None
@@ -212,27 +200,29 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         self._committing = threading.Lock()
         self._waiting: list[_Put] = []
         self._consumer_ref: Callable[[], StoreConsumer[T] | None] = lambda: None
-        self._counts: dict[int, int] = {}  # hand-outs of items that were handed out
-        counts = self.store.seek(ATTEMPTS) if lane == ITEMS else None
-        # What an earlier opening counted has to go with its item, as seqs may begin anew.
+        self._counts: dict[int, int] = {}  # Delivery counts by sequence number.
+        counts = self.store.seek(ATTEMPTS) if prefix == ITEMS else None
+        # Stored counts must be deleted with their items, because sequence numbers can be reused.
         self._has_counts = bool(self.max_attempts or (counts and counts[0][:1] == ATTEMPTS))
         self._tally = Tally()
         self._init_tasks(auto_ack)
-        last = self.store.seek_back(key_of(lane, (1 << 64) - 1))
-        found = last is not None and last[0][:1] == lane
+        last = self.store.seek_back(key_of(prefix, (1 << 64) - 1))
+        found = last is not None and last[0][:1] == prefix
         self._next = seq_of(last[0]) + 1 if last is not None and found else 1
-        if lane == ITEMS:  # a key that is remembered has the seq of its item
+        if prefix == ITEMS:  # Do not reuse a sequence number that a deduplication key refers to.
             known = self.store.seek_back(key_of(KEYS, (1 << 64) - 1))
             if known is not None and known[0][:1] == KEYS:
                 self._next = max(self._next, seq_of(known[0]) + 1)
-        self._written = self._next  # all below it is in the store, or will never be
-        first = self.store.seek(key_of(lane, 0)) if found else None
+        self._written = self._next  # All puts below this number have committed or failed.
+        first = self.store.seek(key_of(prefix, 0)) if found else None
         self._oldest = seq_of(first[0]) if first is not None else self._next
         self._depth = self._count(self._oldest) if found else 0
 
     def _count(self, seq: int) -> int:
         number = 0
-        while (found := self.store.seek(key_of(self._lane, seq))) and found[0][:1] == self._lane:
+        while (found := self.store.seek(key_of(self._prefix, seq))) and found[0][
+            :1
+        ] == self._prefix:
             number, seq = number + 1, seq_of(found[0]) + 1
         return number
 
@@ -273,15 +263,16 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         key: bytes | str | None = None,
         delay: float | None = None,
     ) -> int | None:
-        """Put one item; returns its seq. delay: seconds before which nobody gets it. key: with a
-        key_window, an item whose key was accepted before is not put again. See `mpqueue.Queue.put`.
+        """Put one item. Unless the policy is "none", the item is durable on return.
 
-        Raises Full, Sealed, TooLarge, Closed, NoSpace, LockTimeout, FlushFailed, Poisoned,
-        OptionsMismatch.
+        See `mpqueue.Queue.put` for the arguments and exceptions.
+
+        Returns:
+            The sequence number, or None if ``on_full="drop"`` discarded the item.
         """
         check_timeout(timeout)
         if on_full not in ("raise", "drop"):
-            raise ValueError("on_full is 'raise' or 'drop'")
+            raise ValueError(f"on_full must be 'raise' or 'drop', got {on_full!r}")
         drop = on_full == "drop"
         wait = timeout if block and not (drop and timeout is None) else 0
         body = _native.body_of(item if self._encode is None else self._encode(item))
@@ -306,7 +297,7 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         key: bytes | str | None = None,
         delay: float | None = None,
     ) -> int | None:
-        """put() that does not wait for room."""
+        """Put one item without waiting for free space. See `put`."""
         return self.put(item, False, on_full=on_full, headers=headers, key=key, delay=delay)
 
     def put_many(
@@ -319,9 +310,15 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         keys: Iterable[bytes | str | None] | None = None,
         delay: float | None = None,
     ) -> range | list[range] | list[int]:
-        """All or nothing, with one commit; returns the seqs. atomic=False: in parts that fit, a
-        list of ranges; what is raised has `accepted`. keys: one an item or None, and a list of
-        seqs. See `mpqueue.Queue.put_many`."""
+        """Put several items, by default atomically in one commit. See `mpqueue.Queue.put_many`.
+
+        With ``atomic=False``, the items are put in several commits if necessary. If one fails, the
+        exception's ``accepted`` attribute is the number of items already put.
+
+        Returns:
+            The sequence numbers as a range, as a list of ranges if `atomic` is false, or as a list
+            of integers if `keys` is given.
+        """
         if isinstance(items, (bytes, str)):
             raise TypeError("put_many() takes an iterable of items, not one item")
         encode = self._encode
@@ -349,7 +346,9 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         ]
         names = None if keys is None else [None if key is None else checked(key) for key in keys]
         if names is not None and len(names) != len(bodies):
-            raise ValueError(f"{len(names)} keys for {len(bodies)}: one key an item, or None")
+            raise ValueError(
+                f"got {len(names)} keys for {len(bodies)} items; pass one key or None per item"
+            )
         if not bodies:
             return range(0) if names is None else []
         if atomic:
@@ -373,12 +372,12 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         return ranges if names is None else seqs
 
     def batch(self, timeout: float | None = None) -> Batch[T]:
-        """Collect items and put them as one, on leaving `with`. See `mpqueue.Queue.batch`."""
+        """Return a context manager that collects items and puts them atomically on exit."""
         check_timeout(timeout)
         return Batch(self, timeout)  # type: ignore[arg-type]
 
     def _check_key(self, key: object) -> None:
-        self._remembered.hashes([checked(key)], self.path)
+        self._dedup.hashes([checked(key)], self.path)
 
     def _append_keyed(
         self,
@@ -386,26 +385,26 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         keys: Sequence[bytes | None],
         timeout: float | None,
     ) -> list[int]:
-        """Puts those whose key is new; returns the seq of each, durable as a put leaves it."""
+        """Put the items that are not duplicates, and return a sequence number for every item."""
         cipher = self._cipher
         stored = keys if cipher is None else [key and cipher.encrypt_key(key) for key in keys]
-        hashes = self._remembered.hashes(stored, self.path)
+        hashes = self._dedup.hashes(stored, self.path)
         whole = [
             (body, ext if key is None else ext + extension.pack({layout.EXT_KEY: key}))
             for (body, ext), key in zip(bodies, stored, strict=True)
         ]
         deadline = _deadline(timeout)
         put = self._put(whole, timeout, hashes=hashes)
-        again = []
+        retry = []
         for at, other in put.before.items():
             self._finish(other)
-            if isinstance(other.error, _NOT_DONE):
-                again.append(at)  # it was not accepted then
+            if isinstance(other.error, _NOT_WRITTEN):
+                retry.append(at)  # The original put failed, so this item is not a duplicate.
             elif other.error is not None:
                 raise other.error
-        if again:
-            some = [bodies[at] for at in again], [keys[at] for at in again]
-            for at, seq in zip(again, self._append_keyed(*some, _left(deadline)), strict=True):
+        if retry:
+            some = [bodies[at] for at in retry], [keys[at] for at in retry]
+            for at, seq in zip(retry, self._append_keyed(*some, _left(deadline)), strict=True):
                 put.seqs[at] = seq
         return put.seqs
 
@@ -416,8 +415,10 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         also: Sequence[Op] = (),
         moved: Entry | None = None,
     ) -> range:
-        """Puts bodies with their extensions, and does `also` in the same commit. moved: the item
-        of this lane that it replaces; it keeps its time, and no bound holds it back."""
+        """Put (body, extension) pairs and apply the operations `also` in the same commit.
+
+        `moved` is an entry being requeued, which keeps its time and ignores capacity and sealing.
+        """
         put = self._put(bodies, timeout, also, moved)
         return range(put.first, put.first + put.count)
 
@@ -430,7 +431,7 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         hashes: Sequence[bytes | None] = (),
     ) -> _Put:
         if len(bodies) > min(self.capacity or layout.BATCH_MAX, layout.BATCH_MAX):
-            raise TooLarge(f"{self.path}: a batch of {len(bodies)} can never fit; nothing was put")
+            raise TooLarge(f"{self.path}: a batch of {len(bodies)} items can never fit; split it")
         for body, _ in bodies:
             if len(body) > self.max_item:
                 raise TooLarge(
@@ -442,7 +443,7 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         put = self._claim(values, also, _deadline(timeout), hashes, moved is None)
         try:
             self._finish(put)
-        except BaseException as interrupt:  # of a signal handler: what is claimed is put
+        except BaseException as interrupt:  # A signal handler raised. Finish the claimed put first.
             self._finish(put)
             if put.error is None:
                 interrupt.accepted = put.count  # type: ignore[attr-defined]
@@ -463,7 +464,7 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         with self._lock_state:
             while True:
                 if hashes:
-                    fresh = self._remembered.fresh(hashes)
+                    fresh = self._dedup.fresh(hashes)
                     values = [given[at] for at in fresh]
                 self._check(writes=True)
                 if not bounded:
@@ -479,10 +480,10 @@ class StoreQueue(StdlibNames[T], Generic[T]):
                 left = _left(deadline)
                 if left is not None and left <= 0:
                     raise Full(
-                        f"{self.path}: full, {self._depth} of {self.capacity}: no room in time"
+                        f"{self.path}: the queue is full ({self._depth} of {self.capacity} items)"
                     )
                 self._wants_space = True
-                woken = self._space.wait(SLICE_S if left is None else min(left, SLICE_S))
+                woken = self._space.wait(POLL_S if left is None else min(left, POLL_S))
                 if left is None and not woken:
                     self._lock_state.release()  # The check reads the statistics.
                     try:
@@ -490,7 +491,7 @@ class StoreQueue(StdlibNames[T], Generic[T]):
                     finally:
                         self._lock_state.acquire()
             put = _Put(self._next, len(values))
-            keys = (key_of(self._lane, put.first + at) for at in range(put.count))
+            keys = (key_of(self._prefix, put.first + at) for at in range(put.count))
             put.ops = [*zip(keys, values, strict=True), *also]
             if hashes:
                 self._note_keys(put, hashes, fresh)
@@ -501,11 +502,11 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         return put
 
     def _note_keys(self, put: _Put, hashes: Sequence[bytes | None], fresh: Sequence[int]) -> None:
-        """Lock held: whose seq is whose."""
-        keys = self._remembered
+        """Record the new keys and resolve duplicates to their originals. The lock is held."""
+        keys = self._dedup
         seqs = {at: put.first + number for number, at in enumerate(fresh)}
         mine = {hashes[at]: seq for at, seq in seqs.items()}
-        for at, name in enumerate(hashes):  # before the window moves on
+        for at, name in enumerate(hashes):  # Look up duplicates before new keys evict old ones.
             if at not in seqs and name is not None:
                 seqs[at], other = (mine[name], None) if name in mine else keys.find(name)
                 if other is not None:
@@ -524,36 +525,38 @@ class StoreQueue(StdlibNames[T], Generic[T]):
                     self._write_waiting()
 
     def _write_waiting(self) -> None:
-        """Commits what waits, oldest first: all of it, or one put under sync."""
+        """Commit all waiting puts, or only the oldest one under the "sync" policy."""
         with self._lock_state:
             number = 1 if self.durability == "sync" else len(self._waiting)
             puts, self._waiting = self._waiting[:number], self._waiting[number:]
 
-        def tell(error: Exception | None) -> None:
+        def on_done(error: Exception | None) -> None:
             with self._lock_state:
                 for put in puts:
                     put.error = error
                     put.done = True
                     self._written = put.first + put.count
                     if put.names:
-                        self._remembered.written(put.names, not isinstance(error, _NOT_DONE))
-                    if isinstance(error, _NOT_DONE):
+                        self._dedup.written(put.names, not isinstance(error, _NOT_WRITTEN))
+                    if isinstance(error, _NOT_WRITTEN):
                         self._depth -= put.count
                         self._space.notify_all()
                     else:
                         self._tally["enqueued_items"] += put.count
                 self._items.notify_all()
 
-        self._commit([op for put in puts for op in put.ops], tell)
+        self._commit([op for put in puts for op in put.ops], on_done)
 
     def _commit(
         self,
         ops: Sequence[Op],
-        tell: Callable[[Exception | None], None],
+        on_done: Callable[[Exception | None], None],
         durable: bool | None = None,
     ) -> None:
-        """Writes, and tells what came of it before anything is raised: what a signal handler raises
-        meanwhile waits for that."""
+        """Commit `ops` and call `on_done` with the error, or with None on success.
+
+        An interrupt such as KeyboardInterrupt is raised only after `on_done` has run.
+        """
         if durable is None:
             durable = self.durability != "none"
         interrupt: BaseException | None = None
@@ -566,19 +569,19 @@ class StoreQueue(StdlibNames[T], Generic[T]):
                     with self._lock_state:
                         self._tally.flushed(time.monotonic() - began)
                 break
-            except _NOT_DONE as error:
+            except _NOT_WRITTEN as error:
                 failure = error
                 break
             except Exception as error:
                 text = f"{self.path}: a commit failed: {error}"
-                self._poison = f"{text}; open the queue anew, which sees what there is"
+                self._poison = f"{text}; close and reopen the queue to recover"
                 self._poison_errno = errno_of(error)
-                failure = FlushFailed(self._poison_errno, f"{text}; whether it was done is unknown")
+                failure = FlushFailed(self._poison_errno, f"{text}; its outcome is unknown")
                 failure.__cause__ = error
                 break
-            except BaseException as error:  # once more: to do it twice is to do it
+            except BaseException as error:  # Retry after an interrupt. Commits are idempotent.
                 interrupt = error
-        tell(failure)
+        on_done(failure)
         if interrupt is not None:
             raise interrupt
 
@@ -588,12 +591,16 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         if failures:
             raise failures[0]
 
-    # ---- the consumer's side
+    # ---- consuming
 
     def consumer(self, wait: float | None = None) -> StoreConsumer[T]:
-        """Take the consumer role: one at a time. wait: seconds to stand by for another to end.
+        """Open and return the queue's consumer. Only one can be open at a time.
 
-        Raises ConsumerBusy.
+        Args:
+            wait: Seconds to wait for another consumer to close. None does not wait.
+
+        Raises:
+            ConsumerBusy: Another consumer is still open.
         """
         check_timeout(wait)
         deadline = _deadline(wait or 0)
@@ -602,8 +609,8 @@ class StoreQueue(StdlibNames[T], Generic[T]):
             while self._consumer is not None:
                 left = _left(deadline)
                 if left is None or left <= 0:
-                    raise ConsumerBusy(errno.EAGAIN, f"{self.path}: another consumer is at work")
-                self._items.wait(min(left, SLICE_S))
+                    raise ConsumerBusy(errno.EAGAIN, f"{self.path}: another consumer is open")
+                self._items.wait(min(left, POLL_S))
                 self._check()
             consumer = StoreConsumer(self)
             self._consumer_ref = ref(consumer)
@@ -626,19 +633,17 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         return self._wants_space
 
     def qsize(self) -> int:
-        """Items that are ready now; `len(q)` counts those in hand too. One that is due later counts
-        as ready until the consumer has met it."""
+        """Return the number of ready items, including delayed ones not yet read by a consumer."""
         with self._lock_state:
             taken = self._consumer
-            return self._depth - (len(taken._held) + len(taken._later) if taken else 0)
+            return self._depth - (len(taken._in_flight) + len(taken._delayed) if taken else 0)
 
     def stats(self) -> Stats:
-        """What `mpqueue.Queue.stats()` tells, as far as there is such a thing here. Counters are of
-        this opening."""
+        """Return the statistics since the queue was opened. Fields that do not apply are zero."""
         return stats_of(self)
 
     def full(self) -> bool:
-        """`capacity` is reached now."""
+        """Return whether the queue has reached its `capacity`."""
         return self.capacity is not None and self._depth >= self.capacity
 
     def __len__(self) -> int:
@@ -649,30 +654,26 @@ class StoreQueue(StdlibNames[T], Generic[T]):
 
     @property
     def dead(self) -> StoreDeadLetters[T]:
-        """The dead letters, which lie in the same store. See `mpqueue.Queue.dead`."""
-        from mpqueue.stores.dead import StoreDeadLetters
+        """The dead-letter queue, which is kept in the same store. See `mpqueue.Queue.dead`."""
+        return StoreDeadLetters(self, self._dead_queue)
 
-        return StoreDeadLetters(self, self._letters)
-
-    # ---- the handle
+    # ---- flushing, sealing and closing
 
     @property
     def path(self) -> str:
-        """The store in words: messages begin with it."""
+        """The path of the store, or its repr if it has no path."""
         return str(getattr(self.store, "path", None) or repr(self.store))
 
     @property
     def closed(self) -> bool:
-        """close() was called."""
+        """Whether the queue has been closed."""
         return self._closed
 
     def _check(self, writes: bool = False) -> None:
         if self._closed:
             raise Closed(f"{self.path}: this queue was closed")
         if self._pid != os.getpid():
-            raise Closed(
-                f"{self.path}: this queue belongs to the parent process, and its store too"
-            )
+            raise Closed(f"{self.path}: this queue belongs to the parent process")
         if writes and self._poison is not None:
             raise Poisoned(self._poison_errno, self._poison)
 
@@ -680,18 +681,23 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         self._check()
 
     def flush(self) -> None:
-        """Everything put and acked before is durable. Raises FlushFailed, Poisoned, Closed."""
+        """Make all earlier puts and acks durable.
+
+        Raises:
+            FlushFailed: The commit failed.
+            Poisoned: An earlier commit failed.
+        """
         with self._lock_state:
             self._check(writes=True)
         with self._committing:
             if self._waiting:
                 self._write_waiting()
-            self._commit_or_raise([(FLUSHED, os.urandom(8))], durable=True)
+            self._commit_or_raise([(entries.FLUSHED, os.urandom(8))], durable=True)
 
     def checkpoint(self) -> None:
-        """flush(); with dead_retain, old dead letters are dropped, whose failure is a WARNING."""
+        """Flush, then delete dead letters older than `dead_retain`. A failed delete is logged."""
         self.flush()
-        if self._lane == ITEMS:
+        if self._prefix == ITEMS:
             self.dead._sweep_quietly()
 
     def _write_meta(self) -> None:
@@ -700,7 +706,7 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         self._commit_or_raise([(META, value)], durable=True)
 
     def seal(self) -> None:
-        """No more puts, also after it is opened anew; the consumer drains, then gets Sealed."""
+        """Durably reject further puts. The consumer gets `Sealed` once the queue is drained."""
         self._set_sealed(True)
 
     def unseal(self) -> None:
@@ -716,19 +722,23 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         with self._committing:
             try:
                 self._write_meta()
-            except _NOT_DONE:
+            except _NOT_WRITTEN:
                 self._sealed = before
                 raise
 
     def shutdown(self, immediate: bool = False) -> None:
-        """From now on put() raises Sealed, and get() once nothing is left or, with `immediate`, at
-        once. Nothing is dropped, and the next opening is not concerned. A signal handler may call
-        it. See `mpqueue.Queue.shutdown`. Raises Closed."""
+        """Make puts on this handle raise `Sealed`, and gets too once the queue is drained.
+
+        No item is discarded, and reopening the queue undoes it. A signal handler may call this.
+
+        Args:
+            immediate: Make gets raise `Sealed` even if items remain.
+        """
         self._check()
         self._is_shutdown = True
         if immediate:
             self._shut_at_once = True
-        if self._lock_state.acquire(timeout=0.05):  # a signal handler's own thread may hold it
+        if self._lock_state.acquire(timeout=0.05):  # In a signal handler, this thread may hold it.
             try:
                 self._items.notify_all()
                 self._space.notify_all()
@@ -736,13 +746,15 @@ class StoreQueue(StdlibNames[T], Generic[T]):
                 self._lock_state.release()
 
     def close(self) -> None:
-        """Flush, and leave the store, which stays open. Ends blocked calls with Closed; items in
-        hand are ready for the next queue over it. Idempotent."""
+        """Flush and close the queue, but not its store. This method is idempotent.
+
+        Blocked calls raise `Closed`. Items in flight are redelivered after the queue is reopened.
+        """
         with self._lock_state:
             if self._closed:
                 return
             poisoned = self._poison is not None or self._pid != os.getpid()
-            consumers = [each for each in (self._consumer, self._letters._consumer) if each]
+            consumers = [each for each in (self._consumer, self._dead_queue._consumer) if each]
         for consumer in consumers:
             consumer.close()
         self._tasks.clear()
@@ -750,7 +762,7 @@ class StoreQueue(StdlibNames[T], Generic[T]):
             if not poisoned:
                 self.flush()
         finally:
-            for queue in (self, self._letters):
+            for queue in (self, self._dead_queue):
                 with queue._lock_state:
                     queue._closed = True
                     queue._space.notify_all()
@@ -768,18 +780,18 @@ class StoreQueue(StdlibNames[T], Generic[T]):
 
 
 def _begin(store: Store) -> tuple[str, int, bool]:
-    """uuid, a new epoch, and whether it is sealed; written to the store."""
+    """Start a new epoch in the store. Return the UUID, the epoch and the sealed flag."""
     value = store.get(META)
     identity, before, sealed = uuid.uuid4().bytes, 0, 0
     if value is not None:
         if len(value) != _META.size or value[:4] != FORMAT.to_bytes(4, "little"):
             raise FormatError(
-                f"{store!r}: holds something else, or the queue of a newer mpqueue; nothing was "
-                "touched"
+                f"{store!r}: contains other data or a queue from a newer mpqueue; nothing was "
+                "changed"
             )
         _, sealed, before, identity = _META.unpack(value)
     elif store.seek(b"") is not None:
-        raise FormatError(f"{store!r}: holds something else than a queue; nothing was touched")
+        raise FormatError(f"{store!r}: contains data that is not a queue; use an empty store")
     epoch = max(before + 1, time.time_ns() // 1000)
     store.commit([(META, _META.pack(FORMAT, sealed, epoch, identity))], value is None)
     return identity.hex(), epoch, bool(sealed)

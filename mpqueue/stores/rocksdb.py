@@ -1,4 +1,4 @@
-"""A store in a database of RocksDB."""
+"""A store backed by RocksDB."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 
 from mpqueue._util.extras import library
 from mpqueue.exceptions import NotAQueue
-from mpqueue.stores.base import Op, abandon_if_lost, hold
+from mpqueue.stores.base import Op, abandon_if_lost, lock_file
 
 __all__ = ["RocksdbStore"]
 
@@ -33,44 +33,53 @@ def _refuse_foreign_files(path: str) -> None:
 
 
 class RocksdbStore:
-    """The default column family of a directory. A durable commit syncs the log, and with it all
-    commits before; others leave that to the kernel."""
+    """A `Store` in the default column family of a RocksDB database.
+
+    A durable commit syncs the write-ahead log, which also makes all earlier commits durable.
+
+    Args:
+        path: The database directory. It is created if necessary.
+
+    Raises:
+        ImportError: The ``rocksdb`` extra is not installed.
+        NotAQueue: The directory contains other files and no database.
+        QueueInUse: The store is already open.
+    """
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
-        """Opens or makes the database. Raises ImportError, QueueInUse, OSError, Exception."""
         self._rocks: Any = library("rocksdict", "rocksdb", "RocksdbStore")
-        self.path = os.path.realpath(path)  # one lock, by whatever link it is reached
+        self.path = os.path.realpath(path)  # All symbolic links must lead to the same lock file.
         _refuse_foreign_files(self.path)
-        self._held = hold(f"{self.path}-lock")
+        self._file_lock = lock_file(f"{self.path}-lock")
         try:
             self._db = self._rocks.Rdict(self.path, self._rocks.Options(raw_mode=True))
         except BaseException:
-            self._held.close()
+            self._file_lock.close()
             raise
-        weakref.finalize(self, abandon_if_lost, self._held, self._db)
+        weakref.finalize(self, abandon_if_lost, self._file_lock, self._db)
         self._options = {durable: self._rocks.WriteOptions() for durable in (False, True)}
         self._options[True].sync = True
 
     def get(self, key: bytes) -> bytes | None:
-        """See Store."""
+        """Return the value of `key`, or None if the key does not exist."""
         value: bytes | None = self._db.get(key)
         return value
 
     def seek(self, key: bytes) -> tuple[bytes, bytes] | None:
-        """See Store."""
+        """Return the first (key, value) pair at or after `key`, or None."""
         cursor = self._db.iter()
         cursor.seek(key)
         return (cursor.key(), cursor.value()) if cursor.valid() else None
 
     def seek_back(self, key: bytes) -> tuple[bytes, bytes] | None:
-        """See Store."""
+        """Return the last (key, value) pair at or before `key`, or None."""
         cursor = self._db.iter()
         cursor.seek_for_prev(key)
         return (cursor.key(), cursor.value()) if cursor.valid() else None
 
     def commit(self, ops: Sequence[Op], durable: bool) -> None:
-        """See Store."""
-        self._held.fileno()  # Raises if other code closed the store's descriptors.
+        """Apply `ops` atomically. See `Store.commit`."""
+        self._file_lock.fileno()  # Raises if other code closed the store's descriptors.
         batch = self._rocks.WriteBatch(raw_mode=True)
         for key, value in ops:
             if value is None:
@@ -80,10 +89,10 @@ class RocksdbStore:
         self._db.write(batch, self._options[durable])
 
     def close(self) -> None:
-        """See Store."""
-        if not self._held.closed and not abandon_if_lost(self._held, self._db):
+        """Close the database and release its lock. This method is idempotent."""
+        if not self._file_lock.closed and not abandon_if_lost(self._file_lock, self._db):
             self._db.close()
-            self._held.close()
+            self._file_lock.close()
 
     def __repr__(self) -> str:
         return f"<RocksdbStore {self.path!r}>"

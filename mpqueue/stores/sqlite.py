@@ -1,4 +1,4 @@
-"""A store in a file of SQLite."""
+"""A store backed by SQLite."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import weakref
 from collections.abc import Sequence
 
 from mpqueue.exceptions import LockTimeout, NoSpace
-from mpqueue.stores.base import Op, abandon_if_lost, hold
+from mpqueue.stores.base import Op, abandon_if_lost, lock_file
 
 __all__ = ["SqliteStore"]
 
@@ -18,15 +18,21 @@ _SELECT = "SELECT key, value FROM pairs WHERE key"
 
 
 class SqliteStore:
-    """A table of pairs in WAL mode: one connection writes, another one reads beside it.
+    """A `Store` in an SQLite database in WAL mode, with separate read and write connections.
 
-    A durable commit syncs the log, and with it all commits before; others leave that to the kernel.
+    A durable commit syncs the write-ahead log, which also makes all earlier commits durable.
+
+    Args:
+        path: The database file. It is created if necessary.
+
+    Raises:
+        QueueInUse: The store is already open.
+        sqlite3.Error: SQLite cannot open the database.
     """
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
-        """Opens or makes the database. Raises QueueInUse, OSError, sqlite3.Error."""
-        self.path = os.path.realpath(path)  # one lock, by whatever link it is reached
-        self._held = hold(f"{self.path}-lock")
+        self.path = os.path.realpath(path)  # All symbolic links must lead to the same lock file.
+        self._file_lock = lock_file(f"{self.path}-lock")
         try:
             self._writer = self._connect()
             self._writer.execute("PRAGMA journal_mode = WAL")
@@ -35,9 +41,9 @@ class SqliteStore:
             )
             self._reader = self._connect()
         except BaseException:
-            self._held.close()
+            self._file_lock.close()
             raise
-        weakref.finalize(self, abandon_if_lost, self._held, self._reader, self._writer)
+        weakref.finalize(self, abandon_if_lost, self._file_lock, self._reader, self._writer)
         self._writing, self._reading = threading.Lock(), threading.Lock()
         self._durable: bool | None = None
 
@@ -45,16 +51,16 @@ class SqliteStore:
         return sqlite3.connect(self.path, isolation_level=None, check_same_thread=False)
 
     def get(self, key: bytes) -> bytes | None:
-        """See Store."""
+        """Return the value of `key`, or None if the key does not exist."""
         row = self._read(f"{_SELECT} = ?", key)
         return None if row is None else row[1]
 
     def seek(self, key: bytes) -> tuple[bytes, bytes] | None:
-        """See Store."""
+        """Return the first (key, value) pair at or after `key`, or None."""
         return self._read(f"{_SELECT} >= ? ORDER BY key LIMIT 1", key)
 
     def seek_back(self, key: bytes) -> tuple[bytes, bytes] | None:
-        """See Store."""
+        """Return the last (key, value) pair at or before `key`, or None."""
         return self._read(f"{_SELECT} <= ? ORDER BY key DESC LIMIT 1", key)
 
     def _read(self, query: str, key: bytes) -> tuple[bytes, bytes] | None:
@@ -63,8 +69,8 @@ class SqliteStore:
         return rows[0] if rows else None
 
     def commit(self, ops: Sequence[Op], durable: bool) -> None:
-        """See Store."""
-        self._held.fileno()  # Raises if other code closed the store's descriptors.
+        """Apply `ops` atomically. See `Store.commit`."""
+        self._file_lock.fileno()  # Raises if other code closed the store's descriptors.
         with self._writing:
             writer = self._writer
             if durable != self._durable:
@@ -81,24 +87,27 @@ class SqliteStore:
             except BaseException as error:
                 if writer.in_transaction:
                     writer.execute("ROLLBACK")
-                code = getattr(error, "sqlite_errorcode", 0) & 0xFF  # without its extension
+                code = getattr(error, "sqlite_errorcode", 0) & 0xFF  # The primary result code.
                 if code == sqlite3.SQLITE_BUSY:
-                    text = f"{self.path}: another connection keeps it locked: nothing was written"
+                    text = (
+                        f"{self.path}: another connection has locked the database; nothing was "
+                        "written"
+                    )
                     raise LockTimeout(errno.ETIMEDOUT, text) from error
                 if code == sqlite3.SQLITE_FULL:
-                    text = f"{self.path}: the disk is full: nothing was written"
+                    text = f"{self.path}: the disk is full; nothing was written"
                     raise NoSpace(errno.ENOSPC, text) from error
                 raise
 
     def close(self) -> None:
-        """See Store."""
+        """Close the database and release its lock. This method is idempotent."""
         with self._writing, self._reading:
-            if not self._held.closed and not abandon_if_lost(
-                self._held, self._reader, self._writer
+            if not self._file_lock.closed and not abandon_if_lost(
+                self._file_lock, self._reader, self._writer
             ):
                 self._reader.close()
                 self._writer.close()
-                self._held.close()
+                self._file_lock.close()
 
     def __repr__(self) -> str:
         return f"<SqliteStore {self.path!r}>"

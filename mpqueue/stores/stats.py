@@ -1,7 +1,7 @@
-"""`StoreQueue.stats()`: the same record as that of `mpqueue.Queue`.
+"""Build the `Stats` of a StoreQueue.
 
-Counters are of this opening, since nothing but items is stored. What only a queue of files has,
-segments and members for example, is 0.
+Counters are not stored, so they start at zero each time the queue is opened. Fields that apply only
+to `mpqueue.Queue`, such as the segment and member counts, are zero.
 """
 
 from __future__ import annotations
@@ -23,26 +23,26 @@ __all__ = ["Tally", "stats_of"]
 
 
 class Tally(defaultdict[str, int]):
-    """Counters under the names that the native half has. The queue's lock is held."""
+    """Counters with the same names as in the C extension. Callers hold the queue's lock."""
 
     def __init__(self) -> None:
         super().__init__(int)
         self._flushes = [0] * len(SYNC_BOUNDS)
 
     def flushed(self, seconds: float) -> None:
-        """A durable commit took so long."""
+        """Record the duration of a durable commit."""
         self._flushes[bisect_left(SYNC_BOUNDS, seconds)] += 1
         self["flushes"] += 1
         self["flush_ns"] += int(seconds * 1e9)
 
     def values_now(self) -> dict[str, Any]:
-        """A copy, in which what was never counted is 0."""
+        """Return a copy of the counters, in which missing names default to zero."""
         return defaultdict(int, self, flush_histogram=tuple(self._flushes))
 
 
 def stats_of(queue: StoreQueue[Any]) -> Stats:
-    """A snapshot; reads the oldest item from the store."""
-    oldest = queue.store.seek(key_of(queue._lane, 0))
+    """Return a snapshot of the statistics. This reads the oldest item from the store."""
+    oldest = queue.store.seek(key_of(queue._prefix, 0))
     with queue._lock_state:
         now = queue._tally.values_now()
         consumer = queue._consumer
@@ -52,16 +52,16 @@ def stats_of(queue: StoreQueue[Any]) -> Stats:
             next_seq=queue._next,
             floor=queue._next,
             depth=queue._depth,
-            keys_remembered=len(queue._remembered),
+            keys_remembered=len(queue._dedup),
             sealed=queue._sealed,
             poison_errno=queue._poison_errno,
             consumer_attached=consumer is not None,
             consumer_pid=0 if consumer is None else queue._pid,
-            reserved_items=0 if consumer is None else len(consumer._held),
-            scheduled_items=0 if consumer is None else len(consumer._later),
+            reserved_items=0 if consumer is None else len(consumer._in_flight),
+            scheduled_items=0 if consumer is None else len(consumer._delayed),
             read_seq=queue._oldest if consumer is None else consumer._cursor,
         )
-    if oldest is not None and oldest[0][:1] == queue._lane:
+    if oldest is not None and oldest[0][:1] == queue._prefix:
         entry = entries.unpack(oldest[1])
         now["floor"] = seq_of(oldest[0])
         if entries.delay_of(entry) <= 0:

@@ -134,7 +134,7 @@ def reader(view: Inspection, key_file: str | None) -> Decryptor | None:
     check(path, name, key_file)
     aes = codec(name, key_file)
     look = (meta.files_uuid, name, meta.keys, meta.dedup_mask)
-    aes.ring.judge(look, path)
+    aes.ring.verify(look, path)
     return Decryptor(aes.bind(meta.files_uuid), FieldCipher(aes.ring, look))
 
 

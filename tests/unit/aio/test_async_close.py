@@ -75,7 +75,7 @@ def test_a_closed_loop_of_somebody_who_waits_does_not_keep_the_role(open_queue: 
         c = await q.consumer().__aenter__()
         tasks.extend(asyncio.create_task(c.reserve()) for _ in range(3))
         await asyncio.sleep(0)
-        assert len(c._line) == 3
+        assert len(c._waiters) == 3
         return c
 
     async def close(c: AsyncConsumer) -> None:
@@ -129,7 +129,7 @@ def test_the_error_of_a_close_is_raised_once_to_who_is_there(open_queue: OpenQue
     async def main() -> None:
         async with AsyncQueue(open_queue()) as q:
             failing, let_go = Failing(), busy(q)
-            ending = executor.Ending(q._threads, failing.close)
+            ending = executor.CloseJob(q._threads, failing.close)
             await cancelled(ending.wait())
             let_go()
             with pytest.raises(mpqueue.FlushFailed):

@@ -32,9 +32,9 @@ _CHILDREN = {
     "close twice": "await c.close(); await c.close(); await q.close(); await q.close()",
     "queue": "await q.close()",
     "with": "await c.__aexit__(None, None, None); await q.__aexit__(None, None, None)",
-    "callback": "c._line.clear(); c._hand_out()",
+    "callback": "c._waiters.clear(); c._dispatch()",
     "reserve": "await refused(c.reserve()); await refused(c.reserve_many(3, timeout=0))",
-    "reserve, nobody in line": "c._line.clear(); await refused(c.reserve())",
+    "reserve, nobody in line": "c._waiters.clear(); await refused(c.reserve())",
     "watch": "await refused(c._stand_in_line(lambda: None, None))",
     "iterate": "await refused(anext(aiter(c)))",
     "drop": "c = None; gc.collect()",
@@ -123,11 +123,11 @@ def test_what_was_handed_to_a_task_stays_with_the_parent(
 async def main():
     async with AsyncQueue(mpqueue.Queue(sys.argv[1])) as q, q.consumer() as c:
         task = asyncio.create_task(c.reserve())
-        while not c._line:
+        while not c._waiters:
             await asyncio.sleep(0)
-        future = next(iter(c._line))
+        future = next(iter(c._waiters))
         q.queue.put(b"x")
-        c._hand_out()
+        c._dispatch()
         pid = os.fork()
         if pid == 0:
             c._take_back(future)

@@ -62,7 +62,7 @@ def test_timeouts(open_queue: OpenQueue) -> None:
             await q.put_many([b"a", b"b", b"c"])
             assert (await first).body == b"a"
             assert [item.body for item in await second] == [b"b", b"c"]
-            assert not c._line
+            assert not c._waiters
 
     asyncio.run(main())
 
@@ -75,7 +75,7 @@ def test_what_was_taken_for_a_cancelled_task_was_never_handed_out(open_queue: Op
             last = asyncio.create_task(c.reserve())
             await asyncio.sleep(0)
             q.queue.put_many([b"a", b"b", b"c"])
-            c._hand_out()  # as the loop does: all have theirs, and none has run yet
+            c._dispatch()  # as the loop does: all have theirs, and none has run yet
             assert q.queue.stats().reserved_items == 3
             q.put_nowait(b"d")
             one.cancel()
@@ -112,11 +112,11 @@ def test_a_loss_that_a_cancelled_task_was_to_hear_of_is_told_to_another(
                 tasks = []
                 for _ in range(1 + others):
                     future = asyncio.get_running_loop().create_future()
-                    c._line[future] = lambda: None
+                    c._waiters[future] = lambda: None
                     tasks.append(future)
                 tasks[0].set_exception(mpqueue.Corrupt("one loss"))
                 c._take_back(tasks[0])
-                c._line.clear()
+                c._waiters.clear()
                 if others:
                     assert isinstance(tasks[1].exception(), mpqueue.Corrupt)
                 else:
@@ -156,7 +156,7 @@ def test_a_storm_of_cancellations_loses_and_charges_nothing(open_queue: OpenQueu
                     q.put_nowait(b"%d" % put)
                     put += 1
                 if rng.random() < 0.3:
-                    c._hand_out()
+                    c._dispatch()
                 for index in rng.sample(range(40), rng.randrange(4)):
                     cancelled += workers[index].cancel()
                     workers[index] = asyncio.create_task(worker())
@@ -169,7 +169,7 @@ def test_a_storm_of_cancellations_loses_and_charges_nothing(open_queue: OpenQueu
             assert set(got.values()) == {1}
             assert cancelled > 100
             assert (len(q.queue), q.queue.stats().reserved_items) == (0, 0)
-            assert not c._line
+            assert not c._waiters
 
     asyncio.run(main())
 

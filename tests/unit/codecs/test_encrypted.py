@@ -245,7 +245,7 @@ def test_a_session_ends_before_nonces_can_be_expected_to_meet(
     open_queue: OpenQueue, spool: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("mpqueue.codecs.encrypted.SESSION", 10)
-    monkeypatch.setattr("mpqueue.codecs.encrypted._KEPT", 2)
+    monkeypatch.setattr("mpqueue.codecs.encrypted._CACHE_SIZE", 2)
     q = open_queue(codec=aes(1))
     q.put_many(list(range(35)))
     assert len({salt for salt, _ in _nonces(spool)}) == 4
