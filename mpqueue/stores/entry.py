@@ -9,11 +9,16 @@ from __future__ import annotations
 
 import struct
 import time
+import uuid
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from mpqueue._core.stdlib_compat import check_delay
 from mpqueue._model import extension, layout
+from mpqueue.exceptions import FormatError
+from mpqueue.stores.base import Store
+
+FORMAT = 1
 
 META = b"\0"
 ITEMS = b"\1"
@@ -38,6 +43,7 @@ _RETRY_METADATA = (
     layout.EXT_ENQUEUED,
     layout.EXT_NOT_BEFORE,
 )
+_META = struct.Struct("<IIQ16s")  # format, sealed, epoch, uuid
 _HEAD = struct.Struct("<QQI")
 
 
@@ -116,3 +122,26 @@ def moved(entry: Entry, origin: bytes, **more: Any) -> Entry:
     kept.update({getattr(layout, f"EXT_{name.upper()}"): value for name, value in more.items()})
     packed = extension.pack(kept)
     return entry._replace(extension=packed)
+
+
+def begin_epoch(store: Store) -> tuple[str, int, bool]:
+    """Start a new epoch in the store. Return the UUID, the epoch and the sealed flag."""
+    value = store.get(META)
+    identity, before, sealed = uuid.uuid4().bytes, 0, 0
+    if value is not None:
+        if len(value) != _META.size or value[:4] != FORMAT.to_bytes(4, "little"):
+            raise FormatError(
+                f"{store!r}: contains other data or a queue from a newer mpqueue; nothing was "
+                "changed"
+            )
+        _, sealed, before, identity = _META.unpack(value)
+    elif store.seek(b"") is not None:
+        raise FormatError(f"{store!r}: contains data that is not a queue; use an empty store")
+    epoch = max(before + 1, time.time_ns() // 1000)
+    store.commit([(META, _META.pack(FORMAT, sealed, epoch, identity))], value is None)
+    return identity.hex(), epoch, bool(sealed)
+
+
+def pack_meta(identity: str, epoch: int, sealed: bool) -> bytes:
+    """Return the value of the META key for the queue with the UUID `identity`."""
+    return _META.pack(FORMAT, sealed, epoch, bytes.fromhex(identity))

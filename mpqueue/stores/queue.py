@@ -16,7 +16,6 @@ import os
 import struct
 import threading
 import time
-import uuid
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import copy
 from itertools import repeat
@@ -37,7 +36,6 @@ from mpqueue.exceptions import (
     Closed,
     ConsumerBusy,
     FlushFailed,
-    FormatError,
     Full,
     LockTimeout,
     NoSpace,
@@ -61,10 +59,8 @@ __all__ = ["StoreQueue"]
 
 Durability = Literal["sync", "group", "none"]
 
-FORMAT = 1
 _UNACKED_MAX = 32768  # Bounds the memory of get(), as the default ack_window does for Queue.
 _NOT_WRITTEN = (NoSpace, LockTimeout)
-_META = struct.Struct("<IIQ16s")  # format, sealed, epoch, uuid
 _CIPHER = struct.Struct("<I16s")  # id, check value
 _OPEN: WeakValueDictionary[int, StoreQueue[Any]] = WeakValueDictionary()  # Keyed by id(store).
 
@@ -143,7 +139,7 @@ class StoreQueue(StdlibNames[T], Generic[T]):
             raise QueueInUse(
                 errno.EAGAIN, f"{self.path}: another queue has this store open; share or close it"
             )
-        self.uuid, self.epoch, self._sealed = _begin(store)
+        self.uuid, self.epoch, self._sealed = entries.begin_epoch(store)
         self._start(ITEMS, auto_ack)
         self._dedup = DedupWindow(store, key_window)
         self._set_codec(codec)
@@ -701,8 +697,7 @@ class StoreQueue(StdlibNames[T], Generic[T]):
             self.dead._sweep_quietly()
 
     def _write_meta(self) -> None:
-        identity = uuid.UUID(self.uuid).bytes
-        value = _META.pack(FORMAT, self._sealed, self.epoch, identity)
+        value = entries.pack_meta(self.uuid, self.epoch, self._sealed)
         self._commit_or_raise([(META, value)], durable=True)
 
     def seal(self) -> None:
@@ -777,24 +772,6 @@ class StoreQueue(StdlibNames[T], Generic[T]):
     def __repr__(self) -> str:
         state = "closed" if self._closed else f"depth={self._depth}"
         return f"<mpqueue.stores.StoreQueue {self.path!r} {state}>"
-
-
-def _begin(store: Store) -> tuple[str, int, bool]:
-    """Start a new epoch in the store. Return the UUID, the epoch and the sealed flag."""
-    value = store.get(META)
-    identity, before, sealed = uuid.uuid4().bytes, 0, 0
-    if value is not None:
-        if len(value) != _META.size or value[:4] != FORMAT.to_bytes(4, "little"):
-            raise FormatError(
-                f"{store!r}: contains other data or a queue from a newer mpqueue; nothing was "
-                "changed"
-            )
-        _, sealed, before, identity = _META.unpack(value)
-    elif store.seek(b"") is not None:
-        raise FormatError(f"{store!r}: contains data that is not a queue; use an empty store")
-    epoch = max(before + 1, time.time_ns() // 1000)
-    store.commit([(META, _META.pack(FORMAT, sealed, epoch, identity))], value is None)
-    return identity.hex(), epoch, bool(sealed)
 
 
 def _deadline(timeout: float | None) -> float | None:

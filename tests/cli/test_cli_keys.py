@@ -105,7 +105,7 @@ def test_without_the_key_nothing_is_put_beside_or_taken(
         file.write(f"1 {OTHER.hex()}\n")
     for subcommand in ("put", "get", "peek", "export"):
         done = run(subcommand, path, "--key-file", keys, stdin=b"plain\n", code=7)
-        assert b"not the key 1" in done.stderr
+        assert b"does not match the queue's key 1" in done.stderr
         assert OTHER.hex().encode() not in done.stderr
     assert len(bodies(path)) == 1
 

@@ -105,7 +105,7 @@ def _warned(path: Path, name: str) -> None:
     """`verify` names the file in a warning, and in nothing worse."""
     findings = [finding for finding in verify(path).findings if finding.file == name]
     assert {finding.severity for finding in findings} == {"warning"}
-    assert "nothing in it is owed" in findings[0].message
+    assert "contains no items" in findings[0].message
     command = [sys.executable, "-P", "-m", "mpqueue", "verify", str(path)]
     shown = subprocess.run(command, capture_output=True, text=True, check=True)
     assert f"warning: {name}: " in shown.stdout

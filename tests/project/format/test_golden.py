@@ -109,7 +109,7 @@ def test_the_keys_of_old_read_what_was_encrypted(
     path, _ = unpacked
     keys = {1: bytes(range(32)), 2: bytes(range(32, 64))}
     before = contents(path)
-    with pytest.raises(mpqueue.KeyMismatch, match="not the key 2"):
+    with pytest.raises(mpqueue.KeyMismatch, match="does not match the queue's key 2"):
         mpqueue.Queue(path, codec=codecs.Aes("json", keys={2: bytes(32)}))
     assert contents(path) == before
     with (

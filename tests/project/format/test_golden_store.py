@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from mpqueue.stores import MemoryStore, StoreQueue
-from mpqueue.stores.queue import FORMAT
+from mpqueue.stores.entry import FORMAT
 
 
 @pytest.mark.parametrize("version", range(1, FORMAT + 1))

@@ -141,7 +141,7 @@ def test_an_array_item_is_a_npy_file_and_its_value_a_view_of_it() -> None:
     ids=lambda value: f"{type(value).__name__}-{getattr(value, 'dtype', '')}",
 )
 def test_what_is_no_plain_array_is_refused(value: Any) -> None:
-    with pytest.raises(TypeError, match=r"plain array|objects|no bytes"):
+    with pytest.raises(TypeError, match=r"plain array|objects|item size of zero"):
         codecs.Numpy().encode(value)
 
 

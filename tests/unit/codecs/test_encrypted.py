@@ -122,7 +122,7 @@ def test_equal_items_and_equal_keys_look_different_everywhere(tmp_path: Path) ->
             q.put_many([SECRET] * 10)
             bodies |= {body[8:] for body in _bodies(tmp_path / name)}
             uuid = q.uuid
-            with pytest.raises(ValueError, match="not encrypted with this key 1 for this queue"):
+            with pytest.raises(ValueError, match="not encrypted with key 1 for this queue"):
                 aes(1).bind("0" * 32).decode(_bodies(tmp_path / name)[0])
         assert aes(1).bind(uuid).decode(_bodies(tmp_path / name)[0]) == SECRET
         mpqueue.destroy(tmp_path / name)
@@ -274,11 +274,11 @@ def _wrong(id: int) -> codecs.Aes[Any]:
 @pytest.mark.parametrize(
     ("codec", "kind", "word"),
     [
-        (_wrong(2), mpqueue.KeyMismatch, "the key given as 2 is not the key 2"),
-        (aes(1), mpqueue.KeyMismatch, "its newest key is 2, and the keys given are 1"),
-        (aes(1, 3), mpqueue.KeyMismatch, "its newest key is 2"),
+        (_wrong(2), mpqueue.KeyMismatch, "the key given as 2 does not match the queue's key 2"),
+        (aes(1), mpqueue.KeyMismatch, "newest key is 2, but the keys given are 1"),
+        (aes(1, 3), mpqueue.KeyMismatch, "newest key is 2"),
         (None, mpqueue.KeyMismatch, "items are encrypted"),
-        ("json+aes", mpqueue.KeyMismatch, "needs its keys"),
+        ("json+aes", mpqueue.KeyMismatch, "needs encryption keys"),
         ("json", mpqueue.OptionsMismatch, "json\\+aes"),
         (aes(2, inner="bytes"), mpqueue.OptionsMismatch, "json\\+aes"),
     ],
@@ -312,7 +312,10 @@ def test_either_copy_of_meta_tells_the_keys(encrypted: Path, slot: int) -> None:
     data = bytearray((encrypted / "meta").read_bytes())
     data[slot : slot + layout.PAGE] = bytes(layout.PAGE)
     (encrypted / "meta").write_bytes(data)
-    with _untouched(encrypted), pytest.raises(mpqueue.KeyMismatch, match="not the key 2"):
+    with (
+        _untouched(encrypted),
+        pytest.raises(mpqueue.KeyMismatch, match="does not match the queue's key 2"),
+    ):
         mpqueue.Queue(encrypted, codec=_wrong(2))
 
 
@@ -509,13 +512,13 @@ def test_a_queue_with_a_key_file_pickles_its_path(
 @pytest.mark.parametrize(
     ("text", "word"),
     [
-        ("", "no key in this file"),
-        ("# 1 00\n", "no key in this file"),
-        (f"1 {KEYS[1].hex()}\n1 {KEYS[2].hex()}\n", "line 2 has key 1 for the second time"),
-        (f"1 {KEYS[1].hex()[2:]}\n", "line 1 is no id"),
-        (f"{KEYS[1].hex()}\n", "line 1 is no id"),
+        ("", "contains no keys"),
+        ("# 1 00\n", "contains no keys"),
+        (f"1 {KEYS[1].hex()}\n1 {KEYS[2].hex()}\n", "line 2 repeats key id 1"),
+        (f"1 {KEYS[1].hex()[2:]}\n", "line 1 must contain a key id"),
+        (f"{KEYS[1].hex()}\n", "line 1 must contain a key id"),
         (f"4294967296 {KEYS[1].hex()}\n", "0 to 4294967295"),
-        ("\u00fc\n", "line 1 is no id"),
+        ("\u00fc\n", "line 1 must contain a key id"),
     ],
 )
 def test_a_key_file_that_cannot_be_is_refused_without_showing_it(

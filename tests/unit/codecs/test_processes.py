@@ -153,7 +153,7 @@ def test_codecs_of_other_packages_are_found_by_their_entry_points(
         try:
             mpqueue.Queue(path)  # what the files say imports nothing
         except mpqueue.OptionsMismatch as error:
-            assert "only when it is named" in str(error)
+            assert "must be requested explicitly" in str(error)
         else:
             raise AssertionError
         """,

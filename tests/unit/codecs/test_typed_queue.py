@@ -440,7 +440,7 @@ def test_a_schema_in_the_name_has_to_agree(
     open_queue(codec=made)
     with pytest.raises(mpqueue.OptionsMismatch, match=made.name):
         mpqueue.Queue(spool, codec=other)
-    with pytest.raises(mpqueue.OptionsMismatch, match="only when it is named"):
+    with pytest.raises(mpqueue.OptionsMismatch, match="must be requested explicitly"):
         mpqueue.Queue(spool)
 
 
@@ -575,5 +575,5 @@ def test_what_the_files_say_chooses_safe_codecs_only(
     open_queue: OpenQueue, spool: Path, name: str
 ) -> None:
     open_queue(codec=name, raw=True)
-    with pytest.raises(mpqueue.OptionsMismatch, match="only when it is named"):
+    with pytest.raises(mpqueue.OptionsMismatch, match="must be requested explicitly"):
         mpqueue.Queue(spool)

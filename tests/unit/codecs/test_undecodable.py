@@ -64,7 +64,7 @@ def test_it_stays_is_named_and_can_be_skipped(
     planted: mpqueue.Queue[Any], way: Callable[[mpqueue.Consumer[Any]], None], in_hand: bool
 ) -> None:
     with planted.consumer() as consumer:
-        with pytest.raises(mpqueue.CodecError, match=r"ack\(\) drops it") as info:
+        with pytest.raises(mpqueue.CodecError, match=r"ack\(\) to discard it") as info:
             way(consumer)
         item = info.value.item
         assert item is not None
@@ -102,7 +102,7 @@ def test_peek_shows_it_and_says_that_it_is_not_in_hand(planted: mpqueue.Queue[An
         assert taken is not None
         peeked = consumer.peek()
         assert peeked is not None
-        with pytest.raises(mpqueue.CodecError, match=r"not in hand: skip\(\)"):
+        with pytest.raises(mpqueue.CodecError, match=r"not in flight; .* skip\(\)"):
             _ = peeked.value
         assert consumer.skip() == peeked.seq
         assert [item.value for item in consumer.drain(ack="on_read")] == [3]

@@ -254,7 +254,7 @@ def test_missing_segments_are_named_with_what_they_held(
     assert f"items {first} to {last} are gone" in finding.message
     assert f"{len(lost)} lost" in finding.message
     if len(gone) > 1:
-        assert f"{len(gone)} from this one on are missing" in finding.message
+        assert f"{len(gone)} files are missing, starting with this one" in finding.message
     with inspect(image.path) as view:
         assert [record.seq for record in view.items()] == [s for s in owed if s not in lost]
         assert view.unreadable == len(lost)
@@ -304,7 +304,7 @@ def test_padding_at_the_floor_owes_nothing_whatever_lies_ahead_of_it(
     (image.path / name()).write_bytes(data)
     report = verify(image.path)
     assert (report.counts.lost, report.counts.ready, report.damage) == (0, 1, False)
-    settled = [finding.seq for finding in report.findings if "were settled" in finding.message]
+    settled = [finding.seq for finding in report.findings if "only settled" in finding.message]
     assert settled == ([1] if rolled else [])  # nothing tells what had been there without a roll
     assert seqs(image.path) == [6]
 
@@ -343,7 +343,7 @@ def test_items_that_control_owes_and_no_file_holds_are_damage(image: Image) -> N
     image.write()
     report = verify(image.path)
     (finding,) = [f for f in report.findings if f.severity == "error"]
-    assert "1 item is owed and in no file" in finding.message
+    assert "1 unsettled item is missing" in finding.message
 
 
 def test_leftovers_of_a_killed_claim_behind_the_tail_are_no_items(image: Image) -> None:
