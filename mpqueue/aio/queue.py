@@ -15,6 +15,7 @@ from typing import Any, Generic, Self, overload
 
 from typing_extensions import Buffer, TypeVar
 
+from mpqueue import _native
 from mpqueue._core.queue import Queue
 from mpqueue._util.init_once import refuse_again
 from mpqueue.aio.consumer import AsyncConsumer
@@ -122,6 +123,8 @@ class AsyncQueue(Generic[T]):
         if not coordinator.waiting:  # Do not overtake puts that are already waiting.
             claimed = try_now()
         if claimed is None:
+            # The thread can outlive a cancelled put, after which the caller may reuse its buffer.
+            body = _native.body_of(body)
 
             def claim(left: float) -> tuple[int, int | None]:
                 return self.queue._claim(body, headers, left, key, delay)
@@ -232,7 +235,8 @@ class AsyncQueue(Generic[T]):
         self._threads.check_process()
         deadline = deadline_of(timeout)
         encode = self.queue._encode
-        bodies = [item if encode is None else encode(item) for item in items]
+        # Copy each body immediately, because a generator may reuse its buffer.
+        bodies = [_native.body_of(item if encode is None else encode(item)) for item in items]
         named = None if keys is None else list(keys)
 
         def put(left: float) -> range | list[int]:

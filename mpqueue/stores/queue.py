@@ -318,7 +318,7 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         if isinstance(items, (bytes, str)):
             raise TypeError("put_many() takes an iterable of items, not one item")
         encode = self._encode
-        bodies = [item if encode is None else encode(item) for item in items]
+        bodies = [_native.body_of(item if encode is None else encode(item)) for item in items]
         wait = timeout if block else 0
         seqs: range | list[range] | list[int] = self._put_encoded(
             bodies, atomic=atomic, timeout=wait, keys=keys, delay=delay
