@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Generic, Literal, TypeVar
 
 from mpqueue._util.extras import library
@@ -35,7 +37,9 @@ class Msgpack(Base):
             OverflowError: An integer does not fit in 64 bits.
             ValueError: The value could not be decoded again, for example a dict with tuple keys.
         """
-        return self._pack(value)
+        body = self._pack(value)
+        _check_decodable(self.decode, body)
+        return body
 
     def decode(self, body: bytes, /) -> Any:
         """Decode exactly one MessagePack value. Trailing bytes are an error."""
@@ -83,8 +87,25 @@ class Msgspec(Base, Generic[T]):
             label = "" if schema is None or schema is False else f":{schema}"
         self.name = format + label
         self._arguments = type, format, schema
-        self.encode: Callable[[T], bytes] = part.Encoder().encode
+        self._is_json = format == "json"
+        self._to_builtins = partial(msgspec.to_builtins, builtin_types=(bytes, msgspec.Raw))
+        self._encode: Callable[[T], bytes] = part.Encoder().encode
         self.decode: Callable[[bytes], T] = part.Decoder(type).decode
+
+    def encode(self, value: T, /) -> bytes:
+        """Return the encoded value, after checking that a consumer can decode it.
+
+        Raises:
+            TypeError: The value contains a type that msgspec does not support.
+            ValueError: The value does not match the codec's type, or the format is JSON and the
+                value contains NaN or infinity.
+        """
+        body = self._encode(value)
+        # msgspec silently writes NaN and infinity as null in JSON.
+        if self._is_json and b"null" in body:
+            _check_finite(self._to_builtins(value))
+        _check_decodable(self.decode, body)
+        return body
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _msgspec, self._arguments
@@ -93,6 +114,27 @@ class Msgspec(Base, Generic[T]):
         type, format, schema = self._arguments
         label = "" if schema is None else f", schema={schema!r}"
         return f"Msgspec({type!r}, {format!r}{label})"
+
+
+def _check_decodable(decode: Callable[[bytes], object], body: bytes) -> None:
+    """Raise ValueError if `body` cannot be decoded. Both libraries encode more than they decode."""
+    try:
+        decode(body)
+    except MemoryError:
+        raise
+    except Exception as error:
+        raise ValueError(
+            f"the consumer would be unable to decode this value ({type(error).__name__}: {error}); "
+            "convert the value or use another codec"
+        ) from error
+
+
+def _check_finite(value: object) -> None:
+    if isinstance(value, float) and not math.isfinite(value):
+        raise ValueError(f"JSON cannot represent {value}; use format='msgpack'")
+    if isinstance(value, (dict, list, tuple)):
+        for element in value.values() if isinstance(value, dict) else value:
+            _check_finite(element)
 
 
 def _msgspec(
