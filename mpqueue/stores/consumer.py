@@ -489,6 +489,7 @@ class StoreConsumer(Loops[T], Generic[T]):
         return step * (1 - queue.backoff_jitter * random.random())
 
     def _nack(self, item: StoreItem[T], delay: float | None, reason: str | None) -> None:
+        item._rejected = True
         queue = self.queue
         if delay is None:
             delay = self._backoff(item)
@@ -515,6 +516,7 @@ class StoreConsumer(Loops[T], Generic[T]):
             self._raise_stale(item)
 
     def _release(self, item: StoreItem[T], delay: float) -> None:
+        item._rejected = True
         check_delay(delay)
         queue = self.queue
         with self._lock:
@@ -583,7 +585,7 @@ class StoreConsumer(Loops[T], Generic[T]):
                     self._return(seq)
 
     def _abandon(self, item: StoreItem[T]) -> None:
-        """Schedule the redelivery of an item that was garbage collected while in flight.
+        """Schedule the redelivery of an item that the application left in flight.
 
         A finalizer can run while the lock is held. In that case the next `_check` does the work.
         """
@@ -644,7 +646,8 @@ class StoreConsumer(Loops[T], Generic[T]):
             NoSpace: The store is full. The item stays in flight.
             FlushFailed: The commit failed, and its outcome is unknown.
         """
-        self._move(_checked(item), self.queue, 0, attempts=item.attempts.to_bytes(4, "little"))
+        _checked(item)._rejected = True
+        self._move(item, self.queue, 0, attempts=item.attempts.to_bytes(4, "little"))
         with self._lock:
             self.queue._tally["moved_items"] += item._moved
 
@@ -671,6 +674,7 @@ class StoreConsumer(Loops[T], Generic[T]):
 
     def _dead_letter(self, item: StoreItem[T], reason: str) -> None:
         """Move an item to the dead-letter queue. On failure, the item stays in flight."""
+        item._rejected = True
         more = {
             "attempts": item.attempts.to_bytes(4, "little"),
             "reason": _truncate(self._stored_reason(reason)),

@@ -32,7 +32,8 @@ class Delivery:
 class StoreItem(Generic[T]):
     """One delivery of an item from a `StoreQueue`. It behaves like `mpqueue.Item`.
 
-    ``with item:`` acks the item when the block succeeds and nacks it when the block raises.
+    ``with item:`` acks the item when the block succeeds and nacks it when the block raises. It never
+    acks after an attempt to nack, release, requeue or dead-letter the item, even a failed one.
     """
 
     def __init__(
@@ -44,6 +45,7 @@ class StoreItem(Generic[T]):
         self._settled = token == 0  # Token 0 marks a peeked item, which needs no ack or nack.
         self._delivery: Delivery | None = None
         self._on_drop: Callable[[int], bool] | None = None
+        self._rejected = False  # The caller tried to nack, release, requeue or dead-letter it.
         self._moved = False  # Whether the item was requeued, dead-lettered or redriven.
         self._value: tuple[T] | None = None
         self.seq = seq
@@ -173,8 +175,15 @@ class StoreItem(Generic[T]):
     def __exit__(self, kind: type[BaseException] | None, error: object, _: object) -> None:
         if self._settled:
             return
-        if kind is None:
+        if kind is None and not self._rejected:
             self.ack()
+        elif kind is None:  # The rejection failed, so redeliver without writing to the store.
+            committing = self._delivery is not None and self._delivery.committing
+            if committing:  # Another thread is still rejecting the item.
+                return
+            if self._consumer._holds(self):
+                self._consumer._abandon(self)
+            self._settled = True
         elif self._consumer._holds(self):
             exiting = issubclass(kind, KeyboardInterrupt | SystemExit)
             self.nack(0 if exiting else None, reason=f"{kind.__name__}: {error}")
