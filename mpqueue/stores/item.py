@@ -32,8 +32,8 @@ class Delivery:
 class StoreItem(Generic[T]):
     """One delivery of an item from a `StoreQueue`. It behaves like `mpqueue.Item`.
 
-    ``with item:`` acks the item when the block succeeds and nacks it when the block raises. It never
-    acks after an attempt to nack, release, requeue or dead-letter the item, even a failed one.
+    ``with item:`` acks the item when the block succeeds and nacks it when the block raises. It
+    never acks after an attempt to nack, release, requeue or dead-letter it, even a failed one.
     """
 
     def __init__(

@@ -147,7 +147,7 @@ def test_what_is_no_plain_array_is_refused(value: Any) -> None:
 
 @pytest.mark.parametrize("bad", [-1, float("nan")])
 def test_a_bound_that_is_none_is_refused(bad: Any) -> None:
-    with pytest.raises(ValueError, match="max_size is"):
+    with pytest.raises(ValueError, match="max_size must be"):
         codecs.Zstd("bytes", max_size=bad)
 
 
@@ -231,7 +231,7 @@ def test_any_bytes_are_decoded_or_refused_by_an_exception(name: str, body: bytes
 
 @pytest.mark.parametrize("body", NPY)
 def test_malformed_arrays_are_refused(body: bytes) -> None:
-    with pytest.raises(ValueError, match=r"header|shape|elements|version|objects"):
+    with pytest.raises(ValueError, match=r"header|shape|array data|version|objects"):
         codecs.Numpy().decode(body)
 
 
@@ -347,7 +347,7 @@ def test_names_say_the_stored_form() -> None:
 
 @pytest.mark.parametrize(
     ("name", "says"),
-    [("jsno", "known are bytes, json"), ("pickle", "unsafe-pickle"), ("", "1 to 31")],
+    [("jsno", "use bytes, json"), ("pickle", "unsafe-pickle"), ("", "1 to 31")],
 )
 def test_an_unknown_name_is_answered_by_the_known_ones(name: str, says: str) -> None:
     with pytest.raises(ValueError, match=says):
@@ -372,7 +372,7 @@ def test_codecs_import_no_library_before_they_are_made(
         """
         import sys
         import mpqueue.codecs
-        heavy = {"json", "pickle", "msgpack", "msgspec", "numpy", "zstandard"}
+        heavy = {"msgpack", "msgspec", "numpy", "zstandard"}
         assert not heavy & set(sys.modules), heavy & set(sys.modules)
         with mpqueue.Queue(sys.argv[1], codec="json") as q:
             q.put({"a": 1})

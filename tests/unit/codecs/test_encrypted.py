@@ -330,7 +330,7 @@ def test_an_outbox_puts_no_plaintext_into_an_encrypted_queue(encrypted: Path) ->
     for how in ({"raw": True}, {"codec": aes(1, 2)}):
         with (
             mpqueue.Queue(encrypted, **how) as q,
-            pytest.raises(ValueError, match="rows are already encoded|plaintext rows"),
+            pytest.raises(ValueError, match=r"rows are already encoded|plaintext rows"),
         ):
             Relay(connection, q)
     connection.close()
@@ -349,7 +349,7 @@ def test_old_items_are_read_with_old_keys_until_those_are_taken_away(
     assert [struct.unpack_from("<I", body, 4)[0] for body in _bodies(spool)] == [1, 2, 1]
     with q.consumer() as consumer:
         first, second, _ = consumer.reserve_many(3)
-        with pytest.raises(mpqueue.CodecError, match=f"item {first.id} .* key 1: .* are 2") as info:
+        with pytest.raises(mpqueue.CodecError, match=f"item {first.id} .* key 1, .* are 2") as info:
             _ = first.value
         assert isinstance(info.value.__cause__, mpqueue.KeyMismatch)
         assert second.value == "two"

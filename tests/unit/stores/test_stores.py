@@ -121,7 +121,7 @@ def test_memory_and_sqlite_need_nothing_installed(run_python: RunPython, tmp_pat
 def test_a_store_of_something_else_is_refused(tmp_path: Path) -> None:
     store: Any = SqliteStore(tmp_path / "store")
     store.commit([(b"a", b"b")], True)
-    with pytest.raises(mpqueue.FormatError, match="contains (other data|data that is not a queue)"):
+    with pytest.raises(mpqueue.FormatError, match="not a queue"):
         StoreQueue(store)
     store.commit([(b"a", None), (b"\0", b"\2" + bytes(31))], True)
     with pytest.raises(mpqueue.FormatError, match="newer"):
