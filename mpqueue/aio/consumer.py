@@ -341,9 +341,12 @@ class AsyncConsumer(Generic[T]):
         else:
             self.consumer.ack_many(items)
 
-    async def nack(
+    # The next three methods mark the item before they return a coroutine, because a task can be
+    # cancelled before its first step. `with item:` never acks a marked item.
+
+    def nack(
         self, item: Item[T], delay: float | None = None, *, reason: str | None = None
-    ) -> None:
+    ) -> Coroutine[Any, Any, None]:
         """Return an item to the queue for redelivery. A delay is written to disk in a thread.
 
         If the call is cancelled, the item may or may not be nacked, but leaving ``with item:`` will
@@ -357,22 +360,30 @@ class AsyncConsumer(Generic[T]):
         Raises:
             StaleItem: The reservation has ended, for example because its lease expired.
         """
+        item._rejected = True
+        return self._nack(item, delay, reason)
+
+    async def _nack(self, item: Item[T], delay: float | None, reason: str | None) -> None:
         self._threads.check_process()
         if delay == 0 or (delay is None and not self._queue.options.backoff):
             item.nack(delay, reason=reason)
         else:
             await self._threads.start(lambda: item.nack(delay, reason=reason))
 
-    async def requeue(self, item: Item[T]) -> None:
+    def requeue(self, item: Item[T]) -> Coroutine[Any, Any, None]:
         """Move an item to the end of the queue by running `Consumer.requeue` in a thread.
 
         If the call is cancelled, the item may or may not be moved, but leaving ``with item:`` will
         not ack it.
         """
+        item._rejected = True
+        return self._requeue(item)
+
+    async def _requeue(self, item: Item[T]) -> None:
         self._threads.check_process()
         await self._threads.start(self.consumer.requeue, item)
 
-    async def dead_letter(self, item: Item[T], reason: str = "rejected") -> None:
+    def dead_letter(self, item: Item[T], reason: str = "rejected") -> Coroutine[Any, Any, None]:
         """Move an item to the dead-letter queue by running `Item.dead_letter` in a thread.
 
         If the call is cancelled, the item may or may not be moved, but leaving ``with item:`` will
@@ -382,6 +393,10 @@ class AsyncConsumer(Generic[T]):
             item: An item in flight.
             reason: A description of the failure, stored with the dead letter.
         """
+        item._rejected = True
+        return self._dead_letter(item, reason)
+
+    async def _dead_letter(self, item: Item[T], reason: str) -> None:
         self._threads.check_process()
         await self._threads.start(item.dead_letter, reason)
 

@@ -492,6 +492,13 @@ static PyObject *item_get_rejected(PyObject *object, void *closure)
     return PyBool_FromLong(self->rejected && !self->acked);
 }
 
+static int item_set_rejected(PyObject *object, PyObject *value, void *closure)
+{
+    (void)closure;
+    ((struct item_object *)object)->rejected = value == Py_True;
+    return 0;
+}
+
 static PyObject *item_get_extension(PyObject *object, void *closure)
 {
     (void)closure;
@@ -689,7 +696,7 @@ static PyGetSetDef item_attributes[] = {
      NULL},
     {"headers", item_get_headers, NULL,
      "A new dict containing the item's headers, which is empty if there are none.", NULL},
-    {"_rejected", item_get_rejected, NULL,
+    {"_rejected", item_get_rejected, item_set_rejected,
      "Whether the caller tried to nack, release, requeue or dead-letter the item.", NULL},
     {"_extension", item_get_extension, NULL, "The encoded extension entries of the item's frame.",
      NULL},
