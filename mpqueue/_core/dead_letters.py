@@ -366,7 +366,7 @@ class _Pass:
                     return
                 continue
             if item.seq >= end:
-                self._consumer._stays(item)
+                self._consumer._redrive_skip(item)
                 break
             while wanted is not None and processed < maximum and wanted[processed] < item.seq:
                 processed += 1  # This dead letter became corrupt after it was selected.
@@ -376,7 +376,7 @@ class _Pass:
             elif item.seq < relocate_below:
                 self._to_relocate.append(item)
             else:
-                self._consumer._stays(item)
+                self._consumer._redrive_skip(item)
             if len(self._selected) + len(self._to_relocate) >= _BATCH_SIZE:
                 self._settle()
         self._settle()
@@ -414,7 +414,7 @@ class _Pass:
     def leave(self) -> None:
         """Leave the unprocessed items queued without counting a delivery attempt."""
         for item in (*self._selected, *self._duplicates, *self._to_relocate):
-            self._consumer._stays(item)
+            self._consumer._redrive_skip(item)
 
 
 def _check(**given: float | None) -> None:

@@ -258,17 +258,17 @@ class Queue(_native.Queue[T], StdlibNames[T]):
         name = self._semaphore_name
         # destroy() removes only the main queue's semaphore, so a dead-letter queue has none.
         if _is_dead_letter_queue(self.path):
-            self._open_gate(None, 0, 0)
+            self._open_semaphore(None, 0, 0)
             return
         self._has_semaphore = semaphore.ensure(name, stored["file_mode"], self.path)
-        self._open_gate(name if self._has_semaphore else None, *semaphore.identity(name))
+        self._open_semaphore(name if self._has_semaphore else None, *semaphore.identity(name))
 
     def _check_stored_codec(self, path: bytes) -> None:
         """Reject a wrong codec or encryption key before opening can recover or change the queue."""
         if self._codec is None and self._named is not None:
             return
         try:
-            meta = _native.look(path)
+            meta = _native.read_meta(path)
         except (MpqueueError, OSError):
             return  # The queue does not exist yet, or opening it will report the error.
         if meta[1]:
@@ -510,7 +510,7 @@ class Queue(_native.Queue[T], StdlibNames[T]):
         try:
             try:
                 if held is not None:
-                    held._tell_losses()
+                    held._report_losses()
             finally:
                 super().close()
         finally:
@@ -589,7 +589,7 @@ class Queue(_native.Queue[T], StdlibNames[T]):
                 path,
             )
         # A failure to create the semaphore has already been logged.
-        if events & _native.EVENT_GATE and self._has_semaphore:
+        if events & _native.EVENT_NO_SEMAPHORE and self._has_semaphore:
             log.warn(
                 "%s: the semaphore is missing or differs from the one that other processes use. "
                 "No data is at risk, but this process waits for the header lock on a futex, and "

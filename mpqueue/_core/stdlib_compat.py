@@ -30,7 +30,7 @@ def check_timeout(timeout: float | None) -> None:
 def check_delay(delay: float | None) -> None:
     """Raise ValueError if `delay` is out of range."""
     if delay is not None and not 0 <= delay <= 1e9:
-        raise ValueError(f"delay is {delay}: it must be from 0 to 1e9 seconds")
+        raise ValueError(f"delay must be a number of seconds from 0 to 1e9, not {delay}")
 
 
 class StdlibNames(Generic[T]):

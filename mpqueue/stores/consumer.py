@@ -696,7 +696,7 @@ class StoreConsumer(Loops[T], Generic[T]):
         self._move(items[0], queue, timeout, **kept)
         return 1
 
-    def _stays(self, item: StoreItem[T]) -> None:
+    def _redrive_skip(self, item: StoreItem[T]) -> None:
         """Leave an item in flight until the consumer closes, without counting the delivery."""
         with self._lock:
             self.queue._counts[item.seq] -= 1

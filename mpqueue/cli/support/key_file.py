@@ -82,7 +82,7 @@ def codec(name: str, key_file: str) -> Aes[Any]:
 
 def stored_codec(path: str) -> str:
     """Return the codec name that is stored in the queue at `path`."""
-    return _native.look(os.path.abspath(os.fsencode(path)))[1] or "bytes"
+    return _native.read_meta(os.path.abspath(os.fsencode(path)))[1] or "bytes"
 
 
 def open_queue(path: str, key_file: str | None) -> mpqueue.Queue[bytes]:

@@ -593,9 +593,9 @@ static PyMethodDef consumer_methods[] = {
     {"_redrive", consumer_redrive, METH_VARARGS,
      "Move a prefix of the given dead letters to a queue and return its length. The result\n"
      "is 0 if the first dead letter was corrupt."},
-    {"_stays", consumer_redrive_skip, METH_O,
+    {"_redrive_skip", consumer_redrive_skip, METH_O,
      "Keep a dead letter reserved until the consumer closes, without counting an attempt."},
-    {"_tell_losses", consumer_report_losses, METH_NOARGS,
+    {"_report_losses", consumer_report_losses, METH_NOARGS,
      "Pass any losses that have not been reported yet to on_loss."},
     {"nack", (PyCFunction)(void (*)(void))consumer_nack, METH_FASTCALL | METH_KEYWORDS,
      "nack($self, /, item, delay=None, *, reason=None)\n--\n\n"

@@ -382,7 +382,7 @@ static PyMethodDef functions[] = {
     {"repair", module_repair, METH_VARARGS,
      "Repair the queue at a path. Returns (items, gaps, lost_items, lost_bytes, torn_items,\n"
      "quarantined, cleared_poison, rebuilt)."},
-    {"look", module_read_meta, METH_O,
+    {"read_meta", module_read_meta, METH_O,
      "Return (uuid, codec, encryption key records, dedup mask) without opening the queue."},
     {"body_of", module_body_of, METH_O,
      "Validate a bytes-like item and return an immutable snapshot of it."},
@@ -451,7 +451,7 @@ static int module_exec(PyObject *module)
         PyModule_AddIntConstant(module, "EVENT_WEAK", MPQ_EVENT_WEAK_LOCK) < 0 ||
         PyModule_AddIntConstant(module, "EVENT_LOCK_WAIT", MPQ_EVENT_LOCK_WAIT) < 0 ||
         PyModule_AddIntConstant(module, "EVENT_RECOVERED", MPQ_EVENT_RECOVERED) < 0 ||
-        PyModule_AddIntConstant(module, "EVENT_GATE", MPQ_EVENT_NO_SEMAPHORE) < 0 ||
+        PyModule_AddIntConstant(module, "EVENT_NO_SEMAPHORE", MPQ_EVENT_NO_SEMAPHORE) < 0 ||
         PyModule_AddIntConstant(module, "EVENT_DEAD", MPQ_EVENT_DEAD_LETTER_FAILED) < 0 ||
         PyModule_AddIntConstant(module, "ROLE_CONSUMER", MPQ_ROLE_CONSUMER) < 0)
         return -1;

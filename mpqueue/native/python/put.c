@@ -43,7 +43,7 @@ static int body_get_buffer(PyObject *object, Py_buffer *view, int flags)
         PyErr_Format(PyExc_TypeError,
                      "an item must be a bytes-like object, not %U%s; encode it first, or give the "
                      "queue a codec",
-                     name, buffer ? " that holds objects" : "");
+                     name, buffer ? " that contains Python objects" : "");
     Py_XDECREF(name);
     return -1;
 }

@@ -271,7 +271,7 @@ static PyObject *queue_open_semaphore(PyObject *object, PyObject *args)
     struct handle *handle = handle_if_open(self);
     const char *name;
     unsigned long long device, inode;
-    if (!handle || !PyArg_ParseTuple(args, "zKK:_open_gate", &name, &device, &inode))
+    if (!handle || !PyArg_ParseTuple(args, "zKK:_open_semaphore", &name, &device, &inode))
         return NULL;
     mpq_semaphore_open(handle->queue, name);
     mpq_semaphore_set_identity(handle->queue, device, inode);
@@ -594,7 +594,7 @@ static PyMethodDef queue_methods[] = {
      "Raise QueueRemoved if the queue's files were deleted or replaced."},
     {"_flush_at_exit", queue_flush_at_exit, METH_NOARGS,
      "_flush_at_exit($self, /)\n--\n\nFlush the items that wait for the interval timer."},
-    {"_open_gate", queue_open_semaphore, METH_VARARGS,
+    {"_open_semaphore", queue_open_semaphore, METH_VARARGS,
      "Open the semaphore with the given name, st_dev and st_ino (0 if unknown). If the name\n"
      "is None, use a futex instead."},
     {"_report_events", queue_report_events, METH_VARARGS,

@@ -84,7 +84,7 @@ def test_bytes_like_payloads_round_trip(open_queue: OpenQueue, item: bytes) -> N
 @pytest.mark.parametrize("item", ["text", None, 7, ["a"]], ids=repr)
 def test_other_payloads_are_refused_and_nothing_is_put(open_queue: OpenQueue, item: object) -> None:
     q = open_queue()
-    text = f"an item is bytes or another bytes-like object, not {type(item).__name__}: encode it"
+    text = f"an item must be a bytes-like object, not {type(item).__name__}; encode it"
     with pytest.raises(TypeError, match=text):
         q.put(item)
     with pytest.raises(TypeError, match=text):
