@@ -26,7 +26,7 @@ from mpqueue._core.consumer import Consumer, Item
 from mpqueue._sinks import database
 from mpqueue._sinks.database import Connection, TransactionError, WeakDurability
 from mpqueue._util import log
-from mpqueue._util.init_once import refuse_again
+from mpqueue._util.init_once import require_uninitialized
 from mpqueue.exceptions import Closed, Poisoned, StaleItem
 from mpqueue.pipeline import identity
 
@@ -83,7 +83,7 @@ class Inbox:
         keep: float = _KEEP_S,
         allow_weak: bool = False,
     ) -> None:
-        refuse_again(self, "_table")
+        require_uninitialized(self, "_table")
         if not keep > 0:
             raise ValueError(f"keep must be greater than 0 seconds, not {keep}")
         self._database = database.wrap(connection)

@@ -25,7 +25,7 @@ from mpqueue._core.queue import Queue
 from mpqueue._sinks import database as _database
 from mpqueue._sinks.database import Connection, Database, TransactionError, WeakDurability
 from mpqueue._util import log
-from mpqueue._util.init_once import refuse_again
+from mpqueue._util.init_once import require_uninitialized
 from mpqueue.exceptions import Full, LockTimeout, MpqueueError, TooLarge
 from mpqueue.pipeline import _identity_headers
 
@@ -231,7 +231,7 @@ class Relay:
         batch: int = 100,
         wait: float = 0.0,
     ) -> None:
-        refuse_again(self, "_release")
+        require_uninitialized(self, "_release")
         if not batch >= 1:
             raise ValueError(f"batch must be at least 1, not {batch}")
         _check("wait", wait)

@@ -73,7 +73,7 @@ def of_item(item: _native.Item[Any], dtype: DTypeLike | None) -> NDArray[Any]:
             view.flags.writeable = False
             return view
         value = value.tobytes()
-    body = value if isinstance(value, (bytes, bytearray, memoryview)) else item.body
+    body: Any = value if isinstance(value, (bytes, bytearray, memoryview)) else item.body
     if dtype is None:
         try:
             return _npy().decode(body)

@@ -12,7 +12,7 @@ from typing_extensions import Buffer, TypeVar
 import mpqueue
 from mpqueue import _native
 from mpqueue._core.stdlib_compat import check_delay
-from mpqueue._util.init_once import refuse_again
+from mpqueue._util.init_once import require_uninitialized
 from mpqueue.exceptions import Closed, Full, LockTimeout, NoSpace, Sealed, TooLarge
 
 T = TypeVar("T", default=bytes)
@@ -34,7 +34,7 @@ class Batch(Generic[T]):
     __module__ = "mpqueue"
 
     def __init__(self, queue: mpqueue.Queue[T], timeout: float | None) -> None:
-        refuse_again(self, "seqs")
+        require_uninitialized(self, "seqs")
         self._queue = queue
         self._timeout = timeout
         self._entries: list[_Entry] = []

@@ -13,7 +13,7 @@ from typing_extensions import TypeVar
 import mpqueue
 from mpqueue import _native
 from mpqueue._core.dead_letters import PARKED, Select, parked
-from mpqueue._core.iteration import Loops
+from mpqueue._core.iteration import IterationMixin
 from mpqueue._core.reserved import ReservedArray, ReservedBatch
 from mpqueue._native import Item
 from mpqueue._util.numpy_types import DTypeLike
@@ -24,7 +24,7 @@ T = TypeVar("T", default=bytes)
 __all__ = ["Consumer", "Item"]
 
 
-class Consumer(_native.Consumer[T], Loops[T]):
+class Consumer(_native.Consumer[T], IterationMixin[T]):
     """Receives and settles the items of a queue. Create one with `Queue.consumer()`.
 
     A queue has one consumer at a time, which any number of threads may use. It holds the consumer

@@ -27,7 +27,7 @@ import mpqueue
 from mpqueue._model import extension, layout
 from mpqueue._native import Item
 from mpqueue._util import log
-from mpqueue._util.init_once import refuse_again
+from mpqueue._util.init_once import require_uninitialized
 
 if TYPE_CHECKING:
     from mpqueue.codecs.fields import FieldCipher
@@ -106,7 +106,7 @@ class DeadLetters(Generic[T]):
     __module__ = "mpqueue"
 
     def __init__(self, queue: mpqueue.Queue[T]) -> None:
-        refuse_again(self, "path")
+        require_uninitialized(self, "path")
         self._queue = queue
         self.path: str = os.path.join(queue.path, DIRECTORY)
 

@@ -99,7 +99,7 @@ def _read(directory: str | os.PathLike[str]) -> State | None:
         return None
 
 
-class Confirmed:
+class StateFile:
     """The open `forward` file. The consumer role ensures that it has only one writer."""
 
     def __init__(self, queue: Queue[Any]) -> None:

@@ -19,10 +19,10 @@ from mpqueue._native import Item
 from mpqueue._util.loop_variable import is_loop_variable
 from mpqueue.exceptions import Sealed, UnsettledItem
 
-AckWhen = Literal["manual", "on_read"]
+AckMode = Literal["manual", "on_read"]
 T = TypeVar("T", default=bytes)
 
-__all__ = ["LoopState", "Loops", "ack_on_read"]
+__all__ = ["IterationMixin", "LoopState", "ack_on_read"]
 
 _CHECK_INTERVAL_S = 0.1  # How often a waiting loop checks the items that the caller has kept.
 _DRAIN_TIMEOUT_S = 1.0  # How long drain() waits for an unfinished put or a full ack window.
@@ -100,7 +100,7 @@ class _DropRecorder:
 
 
 class _Follow(LoopState[T]):
-    def __init__(self, consumer: Loops[T], ack: AckWhen) -> None:
+    def __init__(self, consumer: IterationMixin[T], ack: AckMode) -> None:
         if ack not in ("manual", "on_read"):
             raise ValueError(f"ack must be 'manual' or 'on_read', not {ack!r}")
         super().__init__(consumer.queue.path)
@@ -134,7 +134,7 @@ class _Follow(LoopState[T]):
 class _Drain(_Follow[T]):
     """One pass in seq order. Retried and relocated copies get seqs beyond the end of the pass."""
 
-    def __init__(self, consumer: Loops[T], ack: AckWhen) -> None:
+    def __init__(self, consumer: IterationMixin[T], ack: AckMode) -> None:
         super().__init__(consumer, ack)
         self._first = 0
         self._end = consumer._end_seq()
@@ -173,7 +173,7 @@ def ack_on_read(item: Item[T]) -> Item[T]:
         raise
 
 
-class Loops(Generic[T]):
+class IterationMixin(Generic[T]):
     """Mixin that makes a consumer iterable and a context manager."""
 
     if TYPE_CHECKING:
@@ -188,7 +188,7 @@ class Loops(Generic[T]):
     def __iter__(self) -> Iterator[Item[T]]:
         return self.follow()
 
-    def follow(self, ack: AckWhen = "manual") -> Iterator[Item[T]]:
+    def follow(self, ack: AckMode = "manual") -> Iterator[Item[T]]:
         """Iterate over items as they arrive, until the queue is sealed and drained.
 
         The end of the loop does not wait for items that the caller has kept to settle later.
@@ -207,7 +207,7 @@ class Loops(Generic[T]):
         """
         return _Follow(self, ack)
 
-    def drain(self, ack: AckWhen = "manual") -> Iterator[Item[T]]:
+    def drain(self, ack: AckMode = "manual") -> Iterator[Item[T]]:
         """Iterate once over the items that are in the queue now.
 
         Each item is delivered at most once, even if it is nacked. Items put after this call are

@@ -21,7 +21,7 @@ from mpqueue._core import exit_flush, semaphore
 from mpqueue._core.batch import Batch
 from mpqueue._core.consumer import Consumer
 from mpqueue._core.dead_letters import DeadLetters
-from mpqueue._core.stdlib_compat import StdlibNames, check_timeout
+from mpqueue._core.stdlib_compat import StdlibMixin, check_timeout
 from mpqueue._core.tasks import Tasks
 from mpqueue._model.options import (
     NO_CODEC,
@@ -35,7 +35,7 @@ from mpqueue._model.options import (
 from mpqueue._model.stats import Member, Stats, member
 from mpqueue._model.stats import from_native as stats_from_native
 from mpqueue._util import log
-from mpqueue._util.init_once import refuse_again
+from mpqueue._util.init_once import require_uninitialized
 from mpqueue._util.numpy_types import Array
 from mpqueue._util.plural import count
 from mpqueue.exceptions import (
@@ -96,7 +96,7 @@ def _is_dead_letter_queue(path: str) -> bool:
     return name == "dead" and os.path.exists(os.path.join(parent, "meta"))
 
 
-class Queue(_native.Queue[T], StdlibNames[T]):
+class Queue(_native.Queue[T], StdlibMixin[T]):
     """A durable queue in a directory, with any number of producers and one consumer.
 
     No server is needed. Each process opens the path itself, inherits a handle through fork, or
@@ -217,7 +217,7 @@ class Queue(_native.Queue[T], StdlibNames[T]):
         mode: int | None = None,
         on_loss: Callable[[Corrupt], object] | None = None,
     ) -> None:
-        refuse_again(self, "_dead")
+        require_uninitialized(self, "_dead")
         self._given = requested(locals())
         if on_loss is not None and not callable(on_loss):
             raise TypeError("on_loss must be None or a callable that accepts a Corrupt error")
@@ -360,7 +360,7 @@ class Queue(_native.Queue[T], StdlibNames[T]):
         """
         self._shut(immediate)
         if immediate:
-            self._shut_at_once = True
+            self._immediate_shutdown = True
 
     def full(self) -> bool:
         """Return whether `capacity` or `max_bytes` is reached. The result is only advisory."""

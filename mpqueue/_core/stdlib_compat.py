@@ -16,7 +16,7 @@ from mpqueue.exceptions import Closed, ConsumerBusy
 
 T = TypeVar("T", default=bytes)
 
-__all__ = ["StdlibNames"]
+__all__ = ["StdlibMixin"]
 
 _JOIN_POLL_SECONDS = 0.05
 
@@ -24,7 +24,9 @@ _JOIN_POLL_SECONDS = 0.05
 def check_timeout(timeout: float | None) -> None:
     """Raise ValueError if `timeout` is negative or NaN."""
     if timeout is not None and not timeout >= 0:
-        raise ValueError(f"timeout must be None or a number of seconds >= 0, not {timeout}")
+        raise ValueError(
+            f"timeout must be a number of seconds >= 0, or None to wait forever, not {timeout}"
+        )
 
 
 def check_delay(delay: float | None) -> None:
@@ -33,12 +35,12 @@ def check_delay(delay: float | None) -> None:
         raise ValueError(f"delay must be a number of seconds from 0 to 1e9, not {delay}")
 
 
-class StdlibNames(Generic[T]):
+class StdlibMixin(Generic[T]):
     """Mixin that provides the consuming methods of `queue.Queue`."""
 
     _is_shutdown: bool
     # After shutdown(immediate=True), join() does not wait for undelivered items.
-    _shut_at_once = False
+    _immediate_shutdown = False
 
     if TYPE_CHECKING:
 
@@ -90,6 +92,9 @@ class StdlibNames(Generic[T]):
         Args:
             block: Whether to wait for an item.
             timeout: Maximum number of seconds to wait, or None for no limit.
+
+        Returns:
+            The body, or the decoded value if the queue has a codec.
 
         Raises:
             Empty: No item was ready in time.
@@ -151,16 +156,16 @@ class StdlibNames(Generic[T]):
         After `shutdown(immediate=True)`, only items that get() has returned are counted.
         """
         tasks = self._tasks.get(os.getpid())
-        deferred = tasks.deferred if tasks and not self._shut_at_once else 0
+        deferred = tasks.deferred if tasks and not self._immediate_shutdown else 0
         return max(0, self._pending() - deferred)
 
     def _pending(self) -> int:
         """Return the number of items that join() has to wait for."""
-        queued = 0 if self._shut_at_once else len(self)
+        queued = 0 if self._immediate_shutdown else len(self)
         tasks = self._tasks.get(os.getpid())
         if tasks is None or (self._auto_ack and not tasks.finished):
             return queued
-        if self._auto_ack or self._shut_at_once:
+        if self._auto_ack or self._immediate_shutdown:
             return queued + tasks.delivered - tasks.finished
         return max(0, queued - tasks.interrupted)
 

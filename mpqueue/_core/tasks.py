@@ -31,7 +31,7 @@ from mpqueue._util.plural import count
 from mpqueue.exceptions import Empty, Sealed, StaleItem, UnfinishedTasks
 
 if TYPE_CHECKING:
-    from mpqueue._core.stdlib_compat import StdlibNames
+    from mpqueue._core.stdlib_compat import StdlibMixin
 
 POLL_SECONDS = 0.1
 WARN_ITEMS = 1000
@@ -86,7 +86,7 @@ def _choose(same: list[_Delivery]) -> _Delivery:
     return chosen
 
 
-def _out_of_space(queue: StdlibNames[Any]) -> bool:
+def _out_of_space(queue: StdlibMixin[Any]) -> bool:
     return queue.full() or queue._producer_blocked()
 
 
@@ -145,7 +145,7 @@ class Tasks:
         """The number of items that are in flight only because their work was interrupted."""
         return sum(not item.settled for item in self._interrupted.copy().values())
 
-    def get(self, queue: StdlibNames[Any], timeout: float | None) -> Any:
+    def get(self, queue: StdlibMixin[Any], timeout: float | None) -> Any:
         """Reserve an item and return its value."""
         thread = get_ident()
         self._workers.discard(thread)
@@ -195,7 +195,7 @@ class Tasks:
     def done(self, value: object) -> None:
         """Record that `value` (any item if it is `...`) is finished, and ack where that is safe."""
         interrupted = (error := sys.exception()) is not None and _is_interruption(error, -1)
-        items = []
+        items: list[Any] = []
         with self._lock:
             if not self._count:
                 raise ValueError(TOO_MANY)
@@ -253,15 +253,15 @@ class Tasks:
         # Items that share one object, such as None, are interchangeable unless a lease expired.
         delivery = _choose(same) if len(same) > 1 and same[0].item.settled else same[0]
         same.remove(delivery)
-        item = delivery.item
-        if self._latest.get(item.seq) is item:
-            del self._latest[item.seq]
+        item, seq = delivery.item, delivery.item.seq
+        if self._latest.get(seq) is item:
+            del self._latest[seq]
         if not same:
             del self._by_value[id(value)]
         self._count -= 1
         return item
 
-    def _pause_to_balance(self, queue: StdlibNames[Any], deadline: float) -> None:
+    def _pause_to_balance(self, queue: StdlibMixin[Any], deadline: float) -> None:
         """Briefly withhold new items, because the counts of a busy pool never balance by chance.
 
         Each pause that fails doubles the thresholds, so one slow item costs little throughput.
@@ -278,7 +278,7 @@ class Tasks:
                     self._pause_until += min(PAUSE_SECONDS * scale, PAUSE_MAX_SECONDS)
             until = self._pause_until
             while self._pause_until == until and (now := time.monotonic()) < until:
-                if now >= deadline or queue._shut_at_once or queue.closed:
+                if now >= deadline or queue._immediate_shutdown or queue.closed:
                     return
                 self._balanced.wait(min(until - now, deadline - now, POLL_SECONDS))
             if self._pause_until != until:
@@ -288,7 +288,7 @@ class Tasks:
         if scale >= 4:
             self._warn("the get() and task_done() calls do not balance")
 
-    def _wait(self, queue: StdlibNames[Any], deadline: float) -> Any:
+    def _wait(self, queue: StdlibMixin[Any], deadline: float) -> Any:
         """Wait for an item, watching for the end of the input and for a stall."""
         while True:
             left = deadline - time.monotonic()
@@ -297,7 +297,7 @@ class Tasks:
                 if queue.is_shutdown or stats.sealed:
                     stats = queue.stats()  # The first snapshot may predate the last put.
                     # Unlike reserve(), get() does not wait for the items that are in flight.
-                    if queue._shut_at_once or stats.depth <= stats.reserved_items:
+                    if queue._immediate_shutdown or stats.depth <= stats.reserved_items:
                         cause = "it is sealed" if stats.sealed else "this handle was shut down"
                         raise Sealed(f"{queue.path}: the queue has no more items because {cause}")
                 if self._interrupted and (stats.blocked_on_window or _out_of_space(queue)):
@@ -312,12 +312,12 @@ class Tasks:
             elif (item := self.consumer.reserve(min(left, POLL_SECONDS))) is not None:
                 return item
 
-    def put_blocked(self, queue: StdlibNames[Any]) -> None:
+    def put_blocked(self, queue: StdlibMixin[Any]) -> None:
         """Check whether a put without a timeout waits for space that its own thread occupies."""
         if self._count and get_ident() in self._workers:
             self._check_stall(queue, queue.stats(), math.inf)
 
-    def _check_stall(self, queue: StdlibNames[Any], stats: Stats, left: float) -> None:
+    def _check_stall(self, queue: StdlibMixin[Any], stats: Stats, left: float) -> None:
         """Warn if only an ack can unblock the caller, and raise if no thread can provide one."""
         withheld = stats.ready_items and (stats.blocked_on_window or self._at_limit())
         full = not stats.scheduled_items and _out_of_space(queue)

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-__all__ = ["refuse_again"]
+__all__ = ["require_uninitialized"]
 
 
-def refuse_again(instance: object, attribute: str) -> None:
+def require_uninitialized(instance: object, attribute: str) -> None:
     """Raise TypeError if `instance` already has `attribute`, which its `__init__()` sets."""
     if attribute in vars(instance):
         name = type(instance).__name__

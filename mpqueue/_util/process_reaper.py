@@ -12,7 +12,7 @@ import subprocess
 import sys
 from types import TracebackType
 
-MARK = b"MPQUEUE_EXEC"
+TOKEN_VARIABLE = b"MPQUEUE_EXEC"
 
 # Each input line toggles the registration of a process group, and 0 requests a clean exit. A
 # subprocess that started just before the consumer died may be unregistered, so the reaper also
@@ -46,15 +46,15 @@ for pause in (0, 0.1):
 """
 
 
-class Guard:
+class ProcessReaper:
     """Controls a helper process that kills the registered process groups if this process dies."""
 
     def __init__(self) -> None:
         """Start the reaper in its own session, out of reach of signals to the consumer's group."""
-        self.mark = secrets.token_hex(16).encode()
-        """The value that every subprocess must have in the environment variable `MARK`."""
+        self.token = secrets.token_hex(16).encode()
+        """The value of TOKEN_VARIABLE that every subprocess must have in its environment."""
         self._process = subprocess.Popen(
-            [sys.executable, "-I", "-S", "-c", _SCRIPT, MARK + b"=" + self.mark],
+            [sys.executable, "-I", "-S", "-c", _SCRIPT, TOKEN_VARIABLE + b"=" + self.token],
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
@@ -63,7 +63,7 @@ class Guard:
             start_new_session=True,
         )
 
-    def __enter__(self) -> Guard:
+    def __enter__(self) -> ProcessReaper:
         return self
 
     def __exit__(
@@ -76,12 +76,12 @@ class Guard:
 
     def close(self) -> None:
         """Stop the reaper without killing any subprocess."""
-        self.tell(0)
+        self.toggle(0)
         assert self._process.stdin is not None
         self._process.stdin.close()
         self._process.wait()
 
-    def tell(self, group: int) -> None:
+    def toggle(self, group: int) -> None:
         """Register a process group, or unregister it if it is already registered."""
         assert self._process.stdin is not None
         with contextlib.suppress(BrokenPipeError):  # Subprocesses still run if the reaper died.

@@ -20,7 +20,7 @@ from typing_extensions import TypeVar
 from mpqueue._core.consumer import Consumer, Item
 from mpqueue._core.iteration import LoopState
 from mpqueue._core.queue import Queue
-from mpqueue._util.init_once import refuse_again
+from mpqueue._util.init_once import require_uninitialized
 from mpqueue.aio.executor import CloseJob, ThreadPool, deadline_of, next_wait
 from mpqueue.exceptions import Closed, ConsumerBusy, Corrupt, Sealed
 
@@ -64,7 +64,7 @@ class AsyncConsumer(Generic[T]):
         options: dict[str, Any],
     ) -> None:
         """Do not call this directly. Use `AsyncQueue.consumer()`."""
-        refuse_again(self, "_acks_wait")
+        require_uninitialized(self, "_acks_wait")
         self._queue = queue
         self._threads = threads
         self._standby = wait

@@ -17,7 +17,7 @@ from typing_extensions import Buffer, TypeVar
 
 from mpqueue import _native
 from mpqueue._core.queue import Queue
-from mpqueue._util.init_once import refuse_again
+from mpqueue._util.init_once import require_uninitialized
 from mpqueue.aio.consumer import AsyncConsumer
 from mpqueue.aio.executor import CloseJob, ThreadPool, deadline_of, next_wait
 from mpqueue.aio.put_coordinator import PutCoordinator
@@ -50,7 +50,7 @@ class AsyncQueue(Generic[T]):
 
     def __init__(self, queue: Queue[T]) -> None:
         """Wrap an open queue and take ownership of it."""
-        refuse_again(self, "_consumer")
+        require_uninitialized(self, "_consumer")
         self.queue: Queue[T] = queue
         self._threads = ThreadPool(queue.path)
         self._close_job = CloseJob(self._threads, queue.close)

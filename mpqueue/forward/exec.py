@@ -20,7 +20,7 @@ import subprocess
 from collections.abc import Sequence
 
 from mpqueue._model.mark import Mark
-from mpqueue._util.process_reaper import MARK, Guard
+from mpqueue._util.process_reaper import TOKEN_VARIABLE, ProcessReaper
 from mpqueue.forward.jsonl import line
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import RecordRefused, SinkRefused, SinkUnavailable, Terms
@@ -41,7 +41,7 @@ class Command:
         self._timeout_s = terms.timeout_s
         self._queue = ""
         self._confirmed: Mark | None = None
-        self._guard: Guard | None = None
+        self._reaper: ProcessReaper | None = None
 
     def open(self, source: Source) -> None:
         """Implement `Sink.open`."""
@@ -71,21 +71,21 @@ class Command:
 
     def close(self) -> None:
         """Implement `Sink.close`."""
-        guard, self._guard = self._guard, None
-        if guard is not None:
-            guard.close()
+        reaper, self._reaper = self._reaper, None
+        if reaper is not None:
+            reaper.close()
 
     def _run(self, data: bytes) -> int:
-        guard = self._guard = self._guard or Guard()
+        reaper = self._reaper = self._reaper or ProcessReaper()
         process = subprocess.Popen(
             ["/bin/sh", "-c", self._command],
             stdin=subprocess.PIPE,
-            env={**os.environb, MARK: guard.mark},
+            env={**os.environb, TOKEN_VARIABLE: reaper.token},
             process_group=0,
             close_fds=False,  # The reaper's pipe must stay open until the exec closes it.
         )
         try:
-            guard.tell(process.pid)
+            reaper.toggle(process.pid)
             process.communicate(data, timeout=self._timeout_s)
         except subprocess.TimeoutExpired:
             raise SinkUnavailable("the command took longer than --timeout") from None
@@ -93,7 +93,7 @@ class Command:
             if process.poll() is None:
                 os.killpg(process.pid, signal.SIGKILL)
                 process.wait()
-            guard.tell(process.pid)
+            reaper.toggle(process.pid)
         return process.returncode
 
 

@@ -24,7 +24,7 @@ from typing import Any
 
 from mpqueue import _native
 from mpqueue._core.consumer import Consumer
-from mpqueue._core.forward_state import Confirmed, State, name_of
+from mpqueue._core.forward_state import State, StateFile, name_of
 from mpqueue._core.queue import Queue
 from mpqueue._model.mark import Mark
 from mpqueue._sinks.offsets import Marks
@@ -150,7 +150,7 @@ class Forwarder:
             feed = Feed(consumer, self._records, self._batch, self._batch_bytes)
             if hasattr(self._sink, "meanwhile"):
                 self._sink.meanwhile = feed.prefetch
-            confirmed = Confirmed(self._queue)
+            confirmed = StateFile(self._queue)
             dead_before = self._queue.stats().dead_items - self.dead
             try:
                 while True:
@@ -185,7 +185,7 @@ class Forwarder:
             SinkRefused: The sink is misconfigured or does not match this queue.
         """
         with self._queue.consumer(wait=self._wait):
-            confirmed = Confirmed(self._queue)
+            confirmed = StateFile(self._queue)
             try:
                 return self._handshake(confirmed.state)[1]
             finally:
@@ -195,7 +195,7 @@ class Forwarder:
     def _pump(
         self,
         feed: Feed,
-        confirmed: Confirmed,
+        confirmed: StateFile,
         once: bool,
         alive: Callable[[], object],
         interval: float,
@@ -249,7 +249,7 @@ class Forwarder:
 
     # ---- Sending a batch
 
-    def _deliver(self, consumer: Consumer[Any], confirmed: Confirmed, batch: Batch) -> None:
+    def _deliver(self, consumer: Consumer[Any], confirmed: StateFile, batch: Batch) -> None:
         items, records = batch
         done = bisect_right(records, self._last, key=itemgetter(0))
         if done:
@@ -292,13 +292,13 @@ class Forwarder:
         self._note_success()
         return taken
 
-    def _offer(self, confirmed: Confirmed, records: Sequence[Record]) -> None:
+    def _offer(self, confirmed: StateFile, records: Sequence[Record]) -> None:
         state = confirmed.state
         epoch, seq = max(state.offered, records[-1].mark)
         latest = max(state.offered_time, *map(attrgetter("enqueued_at"), records))
         confirmed.save(state._replace(offered_epoch=epoch, offered_seq=seq, offered_time=latest))
 
-    def _confirm(self, confirmed: Confirmed, records: Sequence[Record]) -> None:
+    def _confirm(self, confirmed: StateFile, records: Sequence[Record]) -> None:
         state = confirmed.state
         epoch, seq = records[-1].mark
         since = state.since if state.seq else records[0].mark[1] - 1
@@ -309,7 +309,7 @@ class Forwarder:
 
     # ---- Connecting
 
-    def _connect(self, confirmed: Confirmed) -> None:
+    def _connect(self, confirmed: StateFile) -> None:
         state, last = self._handshake(confirmed.state)
         if state.mark is not None:
             # Record a loss immediately, because writes by other clients could hide it later.
@@ -383,7 +383,7 @@ class Forwarder:
                 return min(last, (epoch, self._marks.first_own() - 1)), receipt
         return _NO_MARK, 0
 
-    def _resend_lost(self, confirmed: Confirmed, expected: Mark) -> None:
+    def _resend_lost(self, confirmed: StateFile, expected: Mark) -> None:
         """Resend the confirmed records that the sink has lost, if the queue still has them."""
         state = confirmed.state
         from_seq = max(self._last[1], state.since)
@@ -406,7 +406,7 @@ class Forwarder:
         epoch, seq = self._last
         confirmed.save(confirmed.state._replace(epoch=epoch, seq=seq, receipt=self._receipt))
 
-    def _report_loss(self, confirmed: Confirmed, lost: int, since: int) -> None:
+    def _report_loss(self, confirmed: StateFile, lost: int, since: int) -> None:
         if lost <= 0:
             return
         text = (

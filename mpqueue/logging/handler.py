@@ -16,7 +16,7 @@ from typing import Any
 
 import mpqueue
 from mpqueue._core.queue import Path
-from mpqueue._util.init_once import refuse_again
+from mpqueue._util.init_once import require_uninitialized
 from mpqueue._util.plural import count
 from mpqueue.logging import record as records
 
@@ -56,7 +56,7 @@ class QueueHandler(logging.handlers.QueueHandler):
     def __init__(
         self, queue: mpqueue.Queue | Path, *, timeout: float | None = 0.0, **options: Any
     ) -> None:
-        refuse_again(self, "_unreported_drops")
+        require_uninitialized(self, "_unreported_drops")
         if timeout is not None and not timeout >= 0:
             raise ValueError(f"timeout must be at least 0 seconds or None, not {timeout}")
         self._path: Path | None = None

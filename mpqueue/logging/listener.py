@@ -23,7 +23,7 @@ from typing import Any, Self
 import mpqueue
 from mpqueue._core.queue import Path
 from mpqueue._util.backoff import Backoff
-from mpqueue._util.init_once import refuse_again
+from mpqueue._util.init_once import require_uninitialized
 from mpqueue.logging import record as records
 
 __all__ = ["QueueListener"]
@@ -73,7 +73,7 @@ class QueueListener(logging.handlers.QueueListener):
         respect_handler_level: bool = False,
         max_attempts: int = 5,
     ) -> None:
-        refuse_again(self, "given_up")
+        require_uninitialized(self, "given_up")
         if max_attempts < 1:
             raise ValueError(f"max_attempts must be at least 1, not {max_attempts}")
         given: Any = queue

@@ -10,7 +10,7 @@ from types import TracebackType
 from typing import Any, NamedTuple, Self
 
 from mpqueue._model import layout
-from mpqueue._util.init_once import refuse_again
+from mpqueue._util.init_once import require_uninitialized
 from mpqueue.reader.acks import Acks
 from mpqueue.reader.control import Control, Liveness, Member, members, read_control
 from mpqueue.reader.files import Cursor, Finding, Meta, read_cursor, read_meta, xxh64
@@ -98,7 +98,7 @@ class Inspection:
 
     def __init__(self, path: str | bytes | os.PathLike[str] | os.PathLike[bytes]) -> None:
         """Take a snapshot of the queue at `path`. See `inspect` for the exceptions."""
-        refuse_again(self, "source")
+        require_uninitialized(self, "source")
         name = os.fsdecode(path)
         if not name:
             raise ValueError("path must not be empty; use '.' for the current directory")

@@ -21,7 +21,7 @@ from typing_extensions import TypeVar
 
 from mpqueue import stores
 from mpqueue._core.dead_letters import PARKED, Select, parked
-from mpqueue._core.iteration import Loops, ack_on_read
+from mpqueue._core.iteration import IterationMixin, ack_on_read
 from mpqueue._core.stdlib_compat import check_delay, check_timeout
 from mpqueue._model import extension, layout
 from mpqueue.exceptions import Closed, OutOfRange, Poisoned, Sealed, StaleItem
@@ -39,7 +39,7 @@ TEXT_MAX = 1000  # The maximum stored size of a failure reason, in bytes.
 POLL_S = 1.0
 
 
-class StoreConsumer(Loops[T], Generic[T]):
+class StoreConsumer(IterationMixin[T], Generic[T]):
     """The consumer of a `StoreQueue`. It is thread-safe and behaves like `mpqueue.Consumer`."""
 
     def __init__(self, queue: stores.StoreQueue[T]) -> None:
@@ -133,7 +133,7 @@ class StoreConsumer(Loops[T], Generic[T]):
         with self._lock:
             while True:
                 self._check()
-                if queue._shut_at_once or (queue._is_shutdown and queue._depth == 0):
+                if queue._immediate_shutdown or (queue._is_shutdown and queue._depth == 0):
                     raise Sealed(f"{queue.path}: this handle was shut down")
                 if self._returned or self._cursor < queue._written:
                     return True
@@ -169,7 +169,7 @@ class StoreConsumer(Loops[T], Generic[T]):
             while True:
                 with self._lock:
                     self._check()
-                    if self.queue._shut_at_once:
+                    if self.queue._immediate_shutdown:
                         return None
                     if (seq := self._pop_ready(seqs)) is None:
                         return None

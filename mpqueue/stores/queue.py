@@ -26,7 +26,7 @@ from typing_extensions import TypeVar
 
 from mpqueue import _native
 from mpqueue._core.batch import Batch
-from mpqueue._core.stdlib_compat import StdlibNames, check_timeout
+from mpqueue._core.stdlib_compat import StdlibMixin, check_timeout
 from mpqueue._core.tasks import Tasks
 from mpqueue._model import extension, layout
 from mpqueue._model.options import to_native
@@ -78,7 +78,7 @@ class _Put:
         self.before: dict[int, _Put] = {}  # For duplicates, the uncommitted original put by index.
 
 
-class StoreQueue(StdlibNames[T], Generic[T]):
+class StoreQueue(StdlibMixin[T], Generic[T]):
     """A queue with the API of `mpqueue.Queue`, kept in a `Store` and used by one process.
 
     The options have the same meaning as for `mpqueue.Queue`, but they are not stored, so pass them
@@ -732,7 +732,7 @@ class StoreQueue(StdlibNames[T], Generic[T]):
         self._check()
         self._is_shutdown = True
         if immediate:
-            self._shut_at_once = True
+            self._immediate_shutdown = True
         if self._lock_state.acquire(timeout=0.05):  # In a signal handler, this thread may hold it.
             try:
                 self._items.notify_all()

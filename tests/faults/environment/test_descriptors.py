@@ -109,8 +109,8 @@ HANDLES = {
         "handle.write([((1, 1), b'line')])",
     ),
     "forward": (
-        "from mpqueue._core.forward_state import Confirmed\n"
-        "with mpqueue.Queue(path) as q: handle = Confirmed(q)",
+        "from mpqueue._core.forward_state import StateFile\n"
+        "with mpqueue.Queue(path) as q: handle = StateFile(q)",
         "handle.save(handle.state)",
     ),
     "sqlite": ("from mpqueue.stores import SqliteStore\nhandle = SqliteStore(path)", COMMIT),

@@ -215,7 +215,7 @@ os.setgid(int(args[1]))
 os.setuid(int(args[1]))
 with mpqueue.Queue(args[0], segment_size=65536, key_window=8, mode=int(args[2])) as q:
     if args[3] == b"works":
-        mpqueue._core.forward_state.Confirmed(q).close()
+        mpqueue._core.forward_state.StateFile(q).close()
         with q.consumer(on_loss=lambda loss: None) as c:
             for n in range(20):
                 q.put(bytes(9000), key=os.urandom(8))

@@ -389,7 +389,7 @@ def test_addresses_of_objects_are_no_item(q: mpqueue.Queue, dtype: Any) -> None:
             batch.append(array)
 
     for put in (q.put, lambda array: q.put_many([array]), in_a_batch):
-        with pytest.raises(TypeError, match="contains Python objects"):
+        with pytest.raises(TypeError, match="holds objects"):
             put(np.zeros(2, dtype))
     assert len(q) == 0
     q.put_many([np.zeros(2, [("Order", "i8")]), np.zeros(2, "M8[s]")])

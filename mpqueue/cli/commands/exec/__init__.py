@@ -6,7 +6,7 @@ import argparse
 import selectors
 import shutil
 
-from mpqueue._util.process_reaper import Guard
+from mpqueue._util.process_reaper import ProcessReaper
 from mpqueue.cli.commands.exec.signals import Signals
 from mpqueue.cli.commands.exec.worker import ATTEMPTS, BATCH_MAX, Worker
 from mpqueue.cli.formats import framing
@@ -115,9 +115,9 @@ def run(args: argparse.Namespace) -> int:
         queue.consumer(wait=args.wait, views=True) as consumer,
         Signals() as signals,
         selectors.PollSelector() as selector,
-        Guard() as guard,
+        ProcessReaper() as reaper,
     ):
-        worker = Worker(args, queue, consumer, signals, selector, guard, manager)
+        worker = Worker(args, queue, consumer, signals, selector, reaper, manager)
         try:
             worker.run()
         finally:

@@ -11,7 +11,7 @@ import subprocess
 from collections.abc import Mapping, Sequence
 
 import mpqueue
-from mpqueue._util.process_reaper import MARK, Guard
+from mpqueue._util.process_reaper import TOKEN_VARIABLE, ProcessReaper
 from mpqueue.cli.commands.exec.stderr_relay import StderrRelay
 
 PREFIX = b"MPQUEUE_H_"
@@ -63,7 +63,7 @@ class Command:
     def __init__(
         self,
         argv: list[str],
-        guard: Guard,
+        reaper: ProcessReaper,
         items: Sequence[mpqueue.Item],
         body: bytes | memoryview,
         environ: Mapping[bytes, bytes],
@@ -71,7 +71,7 @@ class Command:
     ) -> None:
         """Start the process, or raise OSError."""
         self.items = items
-        self._guard = guard
+        self._reaper = reaper
         self.timed_out = False
         """Whether the command is being terminated because it exceeded --timeout."""
         self.cancelled = False
@@ -86,7 +86,7 @@ class Command:
                 argv,
                 stdin=stdin,
                 stderr=self.pipe.writing,
-                env={**environ, MARK: guard.mark},
+                env={**environ, TOKEN_VARIABLE: reaper.token},
                 process_group=0,
                 # The reaper's pipe must stay open until exec(), when O_CLOEXEC closes it.
                 close_fds=False,
@@ -100,7 +100,7 @@ class Command:
                 os.close(stdin)
         self.pid = self._process.pid
         """The process id, which is also the process group id."""
-        guard.tell(self.pid)
+        reaper.toggle(self.pid)
 
     def has_exited(self) -> bool:
         """Return whether the process has exited. It is not reaped, so its pid cannot be reused."""
@@ -121,7 +121,7 @@ class Command:
         if self.timed_out or self.cancelled:
             self.signal(signal.SIGKILL)
         self.pipe.read()
-        self._guard.tell(self.pid)
+        self._reaper.toggle(self.pid)
         return self._process.wait()
 
 

@@ -26,7 +26,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 import mpqueue
 from mpqueue._util.plural import count as count_of
-from mpqueue._util.process_reaper import Guard
+from mpqueue._util.process_reaper import ProcessReaper
 from mpqueue.cli.commands.exec.process import Command, base_environment, item_environment
 from mpqueue.cli.commands.exec.signals import Signals
 from mpqueue.cli.commands.exec.stderr_relay import StderrRelay
@@ -58,7 +58,7 @@ class Worker:
         consumer: mpqueue.Consumer,
         signals: Signals,
         selector: selectors.BaseSelector,
-        guard: Guard,
+        reaper: ProcessReaper,
         manager: Manager,
     ) -> None:
         self._args = args
@@ -66,7 +66,7 @@ class Worker:
         self._consumer = consumer
         self._signals = signals
         self._selector = selector
-        self._guard = guard
+        self._reaper = reaper
         self._manager = manager
         self._relay = StderrRelay(selector)
         self._environ = base_environment(os.environb, queue.path)
@@ -286,7 +286,7 @@ class Worker:
         stdin = self._input(bodies)
         environ = {**self._environ, **variables}
         try:
-            command = Command(self._args.command, self._guard, items, stdin, environ, self._relay)
+            command = Command(self._args.command, self._reaper, items, stdin, environ, self._relay)
         except OSError as error:
             self._could_not_start(items, error)
             return
