@@ -274,7 +274,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         if meta[1]:
             from mpqueue.codecs import registry
 
-            registry.judge(self._codec, meta, os.fsdecode(path))
+            registry.verify(self._codec, meta, os.fsdecode(path))
 
     def _use_codec(self, name: str) -> None:
         """Install the codec. Its keys are checked again, in case the queue was just replaced."""

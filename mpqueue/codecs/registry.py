@@ -21,7 +21,7 @@ from mpqueue.codecs.packed import Msgpack
 from mpqueue.codecs.plain import Bytes, Json, UnsafePickle
 from mpqueue.exceptions import CodecError, KeyMismatch, OptionsMismatch
 
-__all__ = ["bind", "check", "decoder", "judge", "lookup", "name_of", "recorded"]
+__all__ = ["bind", "check", "decoder", "lookup", "name_of", "recorded", "verify"]
 
 _GROUP = "mpqueue.codecs"
 _NAME_MAX = 31
@@ -133,7 +133,7 @@ def recorded(name: str, path: str) -> Codec[Any]:
     return lookup(name)
 
 
-def judge(codec: Codec[Any] | None, record: KeyRecord, path: str) -> None:
+def verify(codec: Codec[Any] | None, record: KeyRecord, path: str) -> None:
     """Check the caller's codec and keys against the queue's record before a handle is opened.
 
     Raises the same exceptions as `recorded`, or KeyMismatch for a wrong or missing key.

@@ -130,7 +130,7 @@ async def main():
         c._dispatch()
         pid = os.fork()
         if pid == 0:
-            c._take_back(future)
+            c._undo_delivery(future)
             os._exit(future.result().settled)
         assert os.waitpid(pid, 0)[1] == 0
         (await task).ack()

@@ -115,7 +115,7 @@ def test_a_loss_that_a_cancelled_task_was_to_hear_of_is_told_to_another(
                     c._waiters[future] = lambda: None
                     tasks.append(future)
                 tasks[0].set_exception(mpqueue.Corrupt("one loss"))
-                c._take_back(tasks[0])
+                c._undo_delivery(tasks[0])
                 c._waiters.clear()
                 if others:
                     assert isinstance(tasks[1].exception(), mpqueue.Corrupt)

@@ -376,7 +376,7 @@ def test_codecs_import_no_library_before_they_are_made(
         assert not heavy & set(sys.modules), heavy & set(sys.modules)
         with mpqueue.Queue(sys.argv[1], codec="json") as q:
             q.put({"a": 1})
-        assert heavy & set(sys.modules) == {"json"}, heavy & set(sys.modules)
+        assert not heavy & set(sys.modules), heavy & set(sys.modules)
         mpqueue.destroy(sys.argv[1])
         """,
         tmp_path / "spool",
