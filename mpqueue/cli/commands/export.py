@@ -53,6 +53,7 @@ def run(args: argparse.Namespace) -> int:
         # Ciphertext is bound to its queue, so an export of it could never be imported.
         key_file.check(args.path, codec, args.key_file)
         decryptor = key_file.reader(view, args.key_file)
+        source = framing.Source(view.meta.uuid, codec)
         for stored in view.items(args.start, unacked_only=not args.settled):
             try:
                 record = key_file.decrypted(stored, decryptor)
@@ -60,7 +61,7 @@ def run(args: argparse.Namespace) -> int:
                 output.report(f"{error}; it was left out")
                 code = exit_codes.UNDECODABLE
                 continue
-            export_format.write(out, record, codec, args.format)
+            export_format.write(out, record, source, args.format)
         out.flush()
         if _has_dead_letters(view.path):
             output.report(

@@ -75,7 +75,8 @@ def run(args: argparse.Namespace) -> int:
         key_file.open_queue(args.path, args.key_file) as queue,
         queue.consumer(wait=args.wait) as consumer,
     ):
-        writer = _ItemWriter(consumer, args.format, args.undecodable, single=limit == 1)
+        source = framing.Source(queue.uuid, queue.options.codec)
+        writer = _ItemWriter(consumer, source, args.format, args.undecodable, single=limit == 1)
         while not limit or writer.done < limit:
             wanted = min(limit - writer.done, BATCH) if limit else BATCH
             try:
@@ -97,9 +98,17 @@ def run(args: argparse.Namespace) -> int:
 class _ItemWriter:
     """Writes and acks items, and records the errors that determine the exit code."""
 
-    def __init__(self, consumer: mpqueue.Consumer, form: str, policy: str, single: bool) -> None:
+    def __init__(
+        self,
+        consumer: mpqueue.Consumer,
+        source: framing.Source,
+        form: str,
+        policy: str,
+        single: bool,
+    ) -> None:
         self._separator = None if single else framing.SEPARATORS.get(form)
         self._consumer = consumer
+        self._source = source
         self._form = form
         self._policy = policy
         self._kept: list[mpqueue.Item] = []  # Held in flight until exit to prevent redelivery.
@@ -134,7 +143,7 @@ class _ItemWriter:
                     "be read as several items; it stays queued. Use --jsonl or --frame u32"
                 )
                 break
-            framing.write_item(out, item, body, self._form)
+            framing.write_item(out, item, body, self._form, self._source)
             written.append(item)
         out.flush()
         self._consumer.ack_many(written)

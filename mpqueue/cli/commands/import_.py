@@ -102,7 +102,8 @@ def _max_item(path: str) -> int:
 class _Importer:
     """Puts batches of imported items with one flush each, skipping items imported earlier.
 
-    An item is identified by its id, not by its dedup key: unrelated items may share a key.
+    A repeat has the same id and was exported from the same location. The deduplication key does not
+    identify an item, because unrelated items may share a key.
     """
 
     def __init__(self, queue: mpqueue.Queue[Any], skip: int, allow_plaintext: bool) -> None:
@@ -161,24 +162,32 @@ class _Importer:
             self._claim(entry, key)
             return key
         identity = export_format.id_as_key(entry.metadata.origin)
-        if entry.key is not None:
-            return self._put_keyed(entry, entry.key, identity)
-        return self._claim_first(entry, [identity] if self._window else [])
+        if entry.location:
+            identity += b"@" + entry.location
+        if entry.key is None:
+            return self._claim_first(entry, [identity] if self._window else [])
+        if entry.location or entry.metadata.origin.startswith(self._uuid):
+            # The item may have been in this queue before, so a known key does not prove a repeat.
+            return self._put_qualified(entry, entry.key, identity)
+        return self._put_keyed(entry, entry.key, identity)
+
+    def _put_qualified(self, entry: framing.Entry, key: bytes, identity: bytes) -> bytes | None:
+        """Put the item with its identity as a prefix of its key. Readers strip the prefix."""
+        qualified = identity + b"\0" + key
+        used = self._claim_first(entry, [qualified, identity])
+        if used != qualified:
+            self._warn(f"item {identity.decode()} was imported without its key, which is too long")
+        return used
 
     def _put_keyed(self, entry: framing.Entry, key: bytes, identity: bytes) -> bytes | None:
-        """Raises OptionsMismatch if the queue cannot store dedup keys."""
+        """Put the item with its own key, or with a qualified key if another item has that one."""
         used: bytes | None = key
         if not self._claim(entry, key) and identity not in self._stored_ids():
             self._warn(
                 "some dedup keys are already in use, by other items or by items that are no longer "
                 "stored; the new items are imported anyway"
             )
-            qualified = identity + b"\0" + key  # Readers strip the prefix.
-            used = self._claim_first(entry, [qualified, identity])
-            if used != qualified:
-                self._warn(
-                    f"item {identity.decode()} lost its dedup key, which is too long to share"
-                )
+            used = self._put_qualified(entry, key, identity)
         if self._ids is not None:
             self._ids.add(identity)
         return used

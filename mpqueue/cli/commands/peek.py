@@ -53,6 +53,7 @@ def run(args: argparse.Namespace) -> int:
         decryptor = key_file.reader(view, args.key_file)
         opaque = decryptor is None and key_file.is_encrypted(view.meta.options["codec"])
         marker = {"ciphertext": True} if opaque else {}
+        source = framing.Source(view.meta.uuid, view.meta.options["codec"])
         for stored in islice(view.items(args.start), args.count):
             shown += 1
             try:
@@ -62,7 +63,11 @@ def run(args: argparse.Namespace) -> int:
                 code = exit_codes.UNDECODABLE
                 continue
             if args.json:
-                print(json.dumps(framing.as_json(record, record.body) | marker))
+                print(
+                    json.dumps(
+                        framing.as_json(record, record.body) | source.fields(record) | marker
+                    )
+                )
             else:
                 print(_line(record, record.body))
     return code if shown else exit_codes.EMPTY

@@ -23,21 +23,25 @@ KEY_WINDOW = 100_000
 
 EXTENSION_MAX = 1 << 16
 _ID = re.compile(r"([0-9a-f]{32}):(\d{1,19}):(\d{1,19})")
+_LOCATION = re.compile(r"([0-9a-f]{32}:\d{1,20})?", re.ASCII)
+_EXT_LOCATION = 0x7FFF  # This extension type occurs only in exports.
 _NS_MAX = 1 << 63
 _COPIED = (layout.EXT_HEADERS, layout.EXT_NOT_BEFORE, layout.EXT_HISTORY)
 
 
-def write(out: BinaryIO, record: Record, codec: str, form: str) -> None:
-    """Write one decrypted record of a queue with the given codec, without flushing."""
+def write(out: BinaryIO, record: Record, source: framing.Source, form: str) -> None:
+    """Write one decrypted record without flushing."""
     body = record.body
     if form != "full":
-        framing.write_item(out, record, body, form, codec=codec)
+        framing.write_item(out, record, body, form, source, codec=source.codec)
         return
     entries = {
         layout.EXT_ORIGIN: extension.pack_origin(record.id),
-        layout.EXT_CONTENT_TYPE: codec.encode(),
+        layout.EXT_CONTENT_TYPE: source.codec.encode(),
     }
     entries[layout.EXT_ENQUEUED] = struct.pack("<Q", _ns(record.enqueued_at))
+    if location := source.fields(record).get("location"):
+        entries[_EXT_LOCATION] = location.encode()
     if record.attempts:
         entries[layout.EXT_ATTEMPTS] = struct.pack("<I", record.attempts)
     if record.key is not None:
@@ -85,7 +89,8 @@ def _from_line(line: bytes, number: int) -> framing.Entry:
         _attempts(value, number),
         _history(value, number),
     )
-    return _entry(entry.body, entry.headers, _key(value, number), metadata, entry.codec)
+    location = _location(value.get("location", ""), number)
+    return _entry(entry.body, entry.headers, _key(value, number), metadata, entry.codec, location)
 
 
 def _from_frame(frame: bytes, number: int) -> framing.Entry:
@@ -103,7 +108,10 @@ def _from_frame(frame: bytes, number: int) -> framing.Entry:
     )
     found = extension.unpack_headers(entries.get(layout.EXT_HEADERS, b""))
     codec = entries.get(layout.EXT_CONTENT_TYPE, b"").decode("ascii", "replace") or None
-    return _entry(frame[4 + length :], found or None, entries.get(layout.EXT_KEY), metadata, codec)
+    location = _location(entries.get(_EXT_LOCATION, b"").decode("latin-1"), number)
+    return _entry(
+        frame[4 + length :], found or None, entries.get(layout.EXT_KEY), metadata, codec, location
+    )
 
 
 def _entry(
@@ -112,10 +120,17 @@ def _entry(
     key: bytes | None,
     metadata: framing.Metadata,
     codec: str | None,
+    location: bytes,
 ) -> framing.Entry:
     if metadata.not_before <= time.time_ns():
         metadata = metadata._replace(not_before=0)
-    return framing.Entry(body, found, key, metadata=metadata, codec=codec)
+    return framing.Entry(body, found, key, metadata=metadata, codec=codec, location=location)
+
+
+def _location(text: object, number: int) -> bytes:
+    if not isinstance(text, str) or not _LOCATION.fullmatch(text):
+        raise framing.input_error(number, "has a location that is not UUID:SEQ")
+    return text.encode()
 
 
 # ---- fields of a line ---------------------------------------------------------------------------

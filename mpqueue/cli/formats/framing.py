@@ -50,11 +50,32 @@ class Entry(NamedTuple):
     metadata: Metadata | None = None
     codec: str | None = None
     """The codec of the queue that it was exported from, if known. The body is decrypted."""
+    location: bytes = b""
+    """Where the item was exported from, if it had moved since its first put. See `Source`."""
 
     def delay(self, minimum: float | None = None) -> float | None:
         """Return the seconds until the item is due, but at least `minimum`. None means no delay."""
         left = 0.0 if self.due_at is None else self.due_at - time.time()
         return max(left, minimum or 0.0) if left > 0 else minimum
+
+
+class Source(NamedTuple):
+    """The queue from which items are being read."""
+
+    uuid: str
+    codec: str
+
+    def fields(self, item: Any) -> dict[str, str]:
+        """Return the extra JSON fields that `import` needs to handle the item safely.
+
+        An item keeps its id when it moves between queues. Its current "location" lets `import`
+        distinguish an item that has come back from a repeat of the same input.
+        """
+        fields = {}
+        uuid, _, seq = item.id.split(":")
+        if (uuid, int(seq)) != (self.uuid, item.seq):
+            fields["location"] = f"{self.uuid}:{item.seq}"
+        return fields
 
 
 def add_format(
@@ -324,10 +345,12 @@ def as_json(item: Any, body: bytes) -> dict[str, Any]:
     return value
 
 
-def write_item(out: BinaryIO, item: Any, body: bytes, form: str, **fields: str) -> None:
+def write_item(
+    out: BinaryIO, item: Any, body: bytes, form: str, source: Source, **fields: str
+) -> None:
     """Write one item without flushing. `fields` are added to a JSON line."""
     if form == "jsonl":
-        text = json.dumps(as_json(item, body) | fields, ensure_ascii=False)
+        text = json.dumps(as_json(item, body) | source.fields(item) | fields, ensure_ascii=False)
         out.write(text.encode("utf-8", "surrogatepass") + b"\n")
         return
     if form == "u32":

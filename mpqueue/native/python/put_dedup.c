@@ -143,10 +143,11 @@ static PyObject *without_id(PyObject *item, PyObject *stored)
         return Py_NewRef(stored);
     PyObject *id = item_get_id(item, NULL), *result = NULL;
     const char *text = id ? PyUnicode_AsUTF8AndSize(id, &size) : NULL;
-    if (text && strcmp(text, key) != 0)
+    const Py_ssize_t prefix = (Py_ssize_t)strlen(key); /* The ID may end with "@LOCATION". */
+    if (text && (strcspn(key, "@") != (size_t)size || memcmp(text, key, (size_t)size) != 0))
         result = Py_NewRef(stored);
-    else if (text && length > size + 1)
-        result = PyBytes_FromStringAndSize(key + size + 1, length - size - 1);
+    else if (text && length > prefix + 1)
+        result = PyBytes_FromStringAndSize(key + prefix + 1, length - prefix - 1);
     else if (text)
         result = Py_NewRef(Py_None);
     Py_XDECREF(id);

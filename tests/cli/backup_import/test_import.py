@@ -498,3 +498,26 @@ def test_put_prints_the_seq_of_every_accepted_item(run: Run, spool: Path) -> Non
     with mpqueue.Queue(spool, capacity=3):
         done = run("put", spool, "--print-seq", "--on-full", "fail", stdin=b"x\n" * 9)
     assert done[:2] == (6, b"1\n2\n3\n")
+
+
+@pytest.mark.parametrize("key", [None, b"a@b"])
+def test_an_item_can_return_to_a_queue(run: Run, tmp_path: Path, key: bytes | None) -> None:
+    with mpqueue.Queue(tmp_path / "a", key_window=64, segment_size=1 << 16) as queue:
+        queue.put(b"job", key=key)
+    for source, target in ("aa", "ab", "ba", "ab", "bb"):
+        data = run("get", tmp_path / source, "--jsonl")[1]
+        assert "1 item was put" in run("import", tmp_path / target, stdin=data)[2]
+        assert "0 items were put" in run("import", tmp_path / target, stdin=data)[2]
+    with mpqueue.inspect(tmp_path / "b") as view:
+        assert [record.key for record in view.items()] == [key]
+    assert drained(tmp_path / "b") == [(b"job", {}, key)]
+
+
+@FORMS
+def test_dead_letters_can_be_imported_again(run: Run, spool: Path, form: list[str]) -> None:
+    with mpqueue.Queue(spool, key_window=64) as queue, queue.consumer() as consumer:
+        queue.put(b"job")
+        for _ in range(2):
+            consumer.reserve(timeout=0).dead_letter()
+            data = run("export", spool / "dead", *form)[1]
+            assert "1 item was put" in run("import", spool, *form, stdin=data)[2]

@@ -63,6 +63,7 @@ class Worker:
     ) -> None:
         self._args = args
         self._queue = queue
+        self._source = framing.Source(queue.uuid, queue.options.codec)
         self._consumer = consumer
         self._signals = signals
         self._selector = selector
@@ -311,7 +312,7 @@ class Worker:
             return next(iter(bodies.values()))
         written = io.BytesIO()
         for item, body in bodies.items():
-            framing.write_item(written, item, bytes(body), form or "lines")
+            framing.write_item(written, item, bytes(body), form or "lines", self._source)
         return written.getbuffer()
 
     def _could_not_start(self, items: Sequence[mpqueue.Item], error: OSError) -> None:
