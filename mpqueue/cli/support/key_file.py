@@ -85,12 +85,23 @@ def stored_codec(path: str) -> str:
     return _native.read_meta(os.path.abspath(os.fsencode(path)))[1] or "bytes"
 
 
+def _parent_queue(path: str) -> str | None:
+    """If `path` is a dead-letter queue, return the path of the queue that it belongs to."""
+    parent, name = os.path.split(os.path.realpath(path))
+    return parent if name == "dead" and os.path.exists(os.path.join(parent, "meta")) else None
+
+
 def open_queue(path: str, key_file: str | None) -> mpqueue.Queue[bytes]:
     """Open an existing queue whose items are read and written as plaintext bytes."""
     name = stored_codec(path)
     check(path, name, key_file)
     if key_file is None:
         return arguments.open_queue(path)
+    if parent := _parent_queue(path):
+        raise exit_codes.UsageError(
+            f"{path}: encrypted dead letters cannot be consumed directly; read them with "
+            f"`mpqueue export`, or move them back with `mpqueue dead retry {parent}`"
+        )
     return mpqueue.Queue(path, create=False, codec=codec(name, key_file))
 
 
@@ -132,6 +143,9 @@ def reader(view: Inspection, key_file: str | None) -> Decryptor | None:
     from mpqueue.codecs.fields import FieldCipher
 
     check(path, name, key_file)
+    if parent := _parent_queue(path):  # Dead letters keep the ciphertext of their parent queue.
+        with mpqueue.inspect(parent) as parent_view:
+            return reader(parent_view, key_file)
     aes = codec(name, key_file)
     look = (meta.files_uuid, name, meta.keys, meta.dedup_mask)
     aes.ring.verify(look, path)

@@ -521,3 +521,22 @@ def test_dead_letters_can_be_imported_again(run: Run, spool: Path, form: list[st
             consumer.reserve(timeout=0).dead_letter()
             data = run("export", spool / "dead", *form)[1]
             assert "1 item was put" in run("import", spool, *form, stdin=data)[2]
+
+
+@pytest.fixture
+def key(run: Run, spool: Path, tmp_path: Path) -> tuple[str, Path]:
+    """Create an encrypted queue with one item, and return its --key-file option."""
+    pytest.importorskip("cryptography")
+    option = ("--key-file", tmp_path / "keys")
+    option[1].write_text("1 " + "ab" * 32)
+    assert run("put", spool, *option, stdin=b"secret")[0] == 0
+    return option
+
+
+def test_encrypted_dead_letters_can_be_read(run: Run, spool: Path, key: tuple[str, Path]) -> None:
+    with mpqueue.Queue(spool, raw=True) as queue, queue.consumer() as consumer:
+        consumer.reserve().dead_letter()
+    assert run("get", spool / "dead", *key, "--undecodable", "skip")[0] == 2
+    for subcommand in ("export", "peek"):
+        code, out, _ = run(subcommand, spool / "dead", "--jsonl", *key)
+        assert (code, json.loads(out)["body"]) == (0, "secret")
