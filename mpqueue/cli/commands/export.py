@@ -33,6 +33,9 @@ def configure(parser: argparse.ArgumentParser) -> None:
         "--settled", action="store_true", help="include acked items that are still on disk"
     )
     framing.add_format(parser, "jsonl", ("jsonl", "frame"), ("u32", "full"))
+    parser.add_argument(
+        "--allow-plaintext", action="store_true", help="allow --frame u32 for an encrypted queue"
+    )
     key_file.add_key_file(parser)
 
 
@@ -52,6 +55,11 @@ def run(args: argparse.Namespace) -> int:
         codec = view.meta.options["codec"]
         # Ciphertext is bound to its queue, so an export of it could never be imported.
         key_file.check(args.path, codec, args.key_file)
+        if args.format == "u32" and args.key_file is not None and not args.allow_plaintext:
+            raise exit_codes.UsageError(
+                "--frame u32 cannot record that the queue is encrypted, so `import` could store "
+                "the items as plaintext; use --frame full, or pass --allow-plaintext"
+            )
         decryptor = key_file.reader(view, args.key_file)
         source = framing.Source(view.meta.uuid, codec)
         for stored in view.items(args.start, unacked_only=not args.settled):

@@ -52,8 +52,10 @@ def run(args: argparse.Namespace) -> int:
     with inspect(args.path) as view:
         decryptor = key_file.reader(view, args.key_file)
         opaque = decryptor is None and key_file.is_encrypted(view.meta.options["codec"])
-        marker = {"ciphertext": True} if opaque else {}
+        marker: dict[str, object] = {"ciphertext": True} if opaque else {}
         source = framing.Source(view.meta.uuid, view.meta.options["codec"])
+        if decryptor is not None:  # Keeps `import` from storing the output as plaintext.
+            marker["codec"] = source.codec
         for stored in islice(view.items(args.start), args.count):
             shown += 1
             try:

@@ -540,3 +540,13 @@ def test_encrypted_dead_letters_can_be_read(run: Run, spool: Path, key: tuple[st
     for subcommand in ("export", "peek"):
         code, out, _ = run(subcommand, spool / "dead", "--jsonl", *key)
         assert (code, json.loads(out)["body"]) == (0, "secret")
+
+
+def test_encryption_is_not_dropped_by_accident(
+    run: Run, spool: Path, tmp_path: Path, key: tuple[str, Path]
+) -> None:
+    export = ("export", spool, "--frame", "u32", *key)
+    assert run(*export)[:2] == (2, b"")
+    assert run(*export, "--allow-plaintext")[:2] == (0, b"\x06\0\0\0secret")
+    data = run("peek", spool, "--jsonl", *key)[1]
+    assert run("import", tmp_path / "plain", stdin=data)[0] == 2
