@@ -115,3 +115,12 @@ def test_after_their_grace_commands_are_ended_without_blame(rig: Rig, gate: Gate
     with rig.q.consumer() as consumer:
         items = consumer.reserve_many(9, timeout=0)
         assert [(item.body, item.attempts) for item in items] == [(b"1", 1), (b"2", 1)]
+
+
+@pytest.mark.parametrize(("form", "body"), [([], b"b\nc"), (["--null"], b"b\0c")])
+def test_a_body_with_the_separator_is_not_split(rig: Rig, form: list[str], body: bytes) -> None:
+    rig.q.put_many([b"a", body, b"d"])
+    stderr = rig.run("--batch", 3, *form, "--", "sh", "-c", r"tr '\0' '\n' >>ran", code=9)
+    assert rig.lines("ran") == ["a", "d"]
+    assert [letter[0] for letter in rig.letters()] == [body]
+    assert "contains the batch separator" in stderr

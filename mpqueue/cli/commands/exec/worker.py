@@ -298,12 +298,22 @@ class Worker:
     def _body(self, item: mpqueue.Item) -> bytes | memoryview | None:
         """Return the item's body, or dead-letter the item and return None if it is unusable."""
         try:
-            return item.value
+            body = item.value
         except CodecError as error:
             self._undecodable = True
             self._relay.report(str(error))
             self._dead_letter(item, "cannot be decoded")
             return None
+        separator = framing.SEPARATORS.get(self._args.format or "lines")
+        if self._args.batch is not None and separator is not None and separator in bytes(body):
+            # The command would read the body as several items.
+            reason = f"contains the batch separator {separator.decode()!r}"
+            self._relay.report(
+                f"{_describe([item])} {reason}; dead-lettered (use --jsonl or --frame u32)"
+            )
+            self._dead_letter(item, reason)
+            return None
+        return body
 
     def _input(self, bodies: Mapping[mpqueue.Item, bytes | memoryview]) -> bytes | memoryview:
         """Return the command's stdin: a single raw body, or the items in the requested format."""
