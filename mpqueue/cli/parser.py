@@ -160,7 +160,7 @@ def build_parser(configured: Sequence[str] | None = None) -> Parser:
             module = "import_" if name == "import" else name
             subcommand = cast(Subcommand, importlib.import_module(f"mpqueue.cli.commands.{module}"))
             subcommand.configure(child)
-            child.examples = textwrap.dedent(getattr(subcommand, "EXAMPLES", "")).strip()
+            child.examples = textwrap.dedent(subcommand.EXAMPLES).strip()
             child.set_defaults(run=subcommand.run, usage_error=child.error)
     return parser
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from mpqueue._util.plural import count
 from mpqueue.cli.support import arguments, exit_codes, key_file, output
-from mpqueue.cli.support.sd_notify import Manager
+from mpqueue.cli.support.sd_notify import Notifier
 
 if TYPE_CHECKING:
     from mpqueue.forward import Forwarder, Sink
@@ -47,21 +47,21 @@ def configure(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--linger",
-        metavar="S",
+        metavar="TIME",
         type=arguments.duration,
         default=0.02,
         help="how long to wait for a batch to fill (default: 20ms)",
     )
     parser.add_argument(
         "--timeout",
-        metavar="S",
+        metavar="TIME",
         type=arguments.duration,
         default=10.0,
         help="how long to wait for a response before reconnecting (default: 10s)",
     )
     parser.add_argument(
         "--patience",
-        metavar="S",
+        metavar="TIME",
         type=arguments.duration,
         help="how long to retry an unavailable sink (default: forever, unless the first "
         "connection fails)",
@@ -129,19 +129,19 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _forward(forwarder: Forwarder, once: bool) -> int:
-    manager = Manager()
+    notifier = Notifier()
     ready = False
 
     def alive() -> None:
         nonlocal ready
         if not ready:
-            manager.tell("READY=1")
+            notifier.notify("READY=1")
             ready = True
-        manager.live(f"{forwarder.sent} sent")
+        notifier.heartbeat(f"{forwarder.sent} sent")
 
     failed, stopped = True, False
     try:
-        forwarder.run(once=once, alive=alive, interval=manager.interval)
+        forwarder.run(once=once, alive=alive, interval=notifier.interval)
         failed = False
     except exit_codes.Terminated:
         if once:  # With --once, status 0 must mean that every item was sent.

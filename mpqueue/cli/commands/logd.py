@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from mpqueue.cli.support import arguments, exit_codes, output
 from mpqueue.cli.support import key_file as keys
-from mpqueue.cli.support.sd_notify import Manager
+from mpqueue.cli.support.sd_notify import Notifier
 
 if TYPE_CHECKING:
     import mpqueue
@@ -38,7 +38,7 @@ mpqueue logd spool --file app.jsonl --jsonl --until-empty
 def configure(parser: argparse.ArgumentParser) -> None:
     """Add the subcommand's arguments."""
     arguments.add_path(parser)
-    parser.add_argument("--file", metavar="F", required=True, help="the file to append to")
+    parser.add_argument("--file", metavar="FILE", required=True, help="the file to append to")
     parser.add_argument(
         "--max-bytes",
         metavar="N",
@@ -85,7 +85,7 @@ def run(args: argparse.Namespace) -> int:
     if os.path.exists(args.file) and not os.path.isfile(args.file):
         raise exit_codes.UsageError(f"--file {args.file} is not a regular file")
     line = _line_formatter(args)
-    manager = Manager()
+    notifier = Notifier()
     code = exit_codes.OK
     with (
         _ignore_sighup(),
@@ -108,10 +108,10 @@ def run(args: argparse.Namespace) -> int:
         with file:
             if not _last_written_is_unacked(queue, file):
                 file.forget_position()
-            manager.tell("READY=1")
-            timeout = 0.0 if args.until_empty else manager.interval
+            notifier.notify("READY=1")
+            timeout = 0.0 if args.until_empty else notifier.interval
             while True:
-                manager.live()
+                notifier.heartbeat()
                 try:
                     items = consumer.reserve_many(BATCH, max_bytes=BATCH_BYTES, timeout=timeout)
                 except Sealed:

@@ -26,7 +26,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     """Add the subcommand's arguments."""
     arguments.add_path(parser)
     where = parser.add_mutually_exclusive_group(required=True)
-    where.add_argument("--sqlite", metavar="F", help="the database file that holds the outbox")
+    where.add_argument("--sqlite", metavar="FILE", help="the database file that holds the outbox")
     where.add_argument(
         "--postgres",
         metavar="CONNINFO",
@@ -35,7 +35,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--table",
-        metavar="T",
+        metavar="NAME",
         default="mpqueue_outbox",
         help="the outbox table, created if necessary (default: mpqueue_outbox)",
     )
@@ -48,7 +48,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--interval",
-        metavar="S",
+        metavar="TIME",
         type=arguments.duration,
         default=0.1,
         help="polling interval while the table is empty (default: 100ms)",

@@ -26,7 +26,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--json", action="store_true", help="print each report as a line of JSON")
     parser.add_argument(
         "--interval",
-        metavar="S",
+        metavar="TIME",
         type=_interval,
         default=1.0,
         help="time between updates, over which rates are averaged (default: 1s)",

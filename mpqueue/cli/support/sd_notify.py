@@ -14,7 +14,7 @@ import time
 _STATUS_S = 1.0
 
 
-class Manager:
+class Notifier:
     """Sends notifications for a unit with Type=notify and, optionally, WatchdogSec.
 
     The protocol's environment variables are removed so that child processes cannot use them.
@@ -33,7 +33,7 @@ class Manager:
         """The monotonic time at which heartbeat() must next be called."""
         self._status, self._status_due = "", -math.inf
 
-    def tell(self, *assignments: str) -> None:
+    def notify(self, *assignments: str) -> None:
         """Send assignments such as `READY=1` or `STOPPING=1`, ignoring delivery errors."""
         if not self._address:
             return
@@ -44,7 +44,7 @@ class Manager:
             sender.settimeout(1.0)
             sender.sendto("\n".join(assignments).encode(), self._address)
 
-    def live(self, status: str = "") -> None:
+    def heartbeat(self, status: str = "") -> None:
         """Ping the watchdog if a ping is due, and send a changed status at most once per second."""
         if not self._address:
             return
@@ -57,7 +57,7 @@ class Manager:
             self._status, self._status_due = status, now + _STATUS_S
             assignments.append(f"STATUS={status}")
         if assignments:
-            self.tell(*assignments)
+            self.notify(*assignments)
         self.due = self._ping_due
         if status != self._status:
             self.due = min(self.due, self._status_due)

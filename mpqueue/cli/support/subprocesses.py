@@ -27,7 +27,7 @@ def start(target: Callable[..., None], *args: Any) -> BaseProcess:
     return process
 
 
-def end_all() -> None:
+def kill_all() -> None:
     """Kill and reap all remaining child processes."""
     for process in multiprocessing.active_children():
         process.kill()
@@ -41,7 +41,7 @@ def check(processes: list[BaseProcess], role: str) -> None:
             raise exit_codes.WorkerFailed(f"{role} {process.pid} failed ({process.exitcode})")
 
 
-class StartLine:
+class StartBarrier:
     """A barrier at which child processes wait until the parent releases them together.
 
     It uses pipes because an exception from a signal handler can leave the lock of a
@@ -52,7 +52,7 @@ class StartLine:
         self._arrivals, self._arrive = os.pipe()
         self._start, self._go = os.pipe()
 
-    def __enter__(self) -> StartLine:
+    def __enter__(self) -> StartBarrier:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -65,7 +65,7 @@ class StartLine:
         os.write(self._arrive, b".")
         os.read(self._start, 1)
 
-    def let_go(self, processes: list[BaseProcess], timeout: float) -> None:
+    def release(self, processes: list[BaseProcess], timeout: float) -> None:
         """Wait for all `processes` to reach the barrier, then release them.
 
         Raises WorkerFailed if one exits early or if none arrives for `timeout` seconds.

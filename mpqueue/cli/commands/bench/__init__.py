@@ -49,7 +49,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         "--size",
         type=arguments.size,
         default=256,
-        metavar="B",
+        metavar="SIZE",
         help="item size in bytes (default: 256)",
     )
     parser.add_argument(
@@ -70,7 +70,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         "--seconds",
         type=_positive_duration,
         default=3.0,
-        metavar="S",
+        metavar="TIME",
         help="duration of the benchmark (default: 3s)",
     )
     parser.add_argument("--json", action="store_true", help="print the results as JSON")
@@ -105,7 +105,7 @@ def run(args: argparse.Namespace) -> int:
             result["flush_us"] = round(report.flush_us(path), 1)
             verdict = [*report.sentences(result)]
         finally:
-            subprocesses.end_all()
+            subprocesses.kill_all()
             mpqueue.destroy(path)
     if args.json:
         output.print_json({**result, "verdict": verdict})
@@ -121,13 +121,13 @@ def _readable(value: Any) -> str:
 
 def _measure(path: str, work: Path, args: argparse.Namespace) -> dict[str, Any]:
     consumer = subprocesses.start(_consume, path, work / "consumer")
-    with subprocesses.StartLine() as line:
-        load = (line, args.size, args.batch, args.seconds)
+    with subprocesses.StartBarrier() as barrier:
+        load = (barrier, args.size, args.batch, args.seconds)
         producers = [
             subprocesses.start(_produce, path, work / f"producer-{index}", *load)
             for index in range(args.producers)
         ]
-        line.let_go(producers, START_TIMEOUT)
+        barrier.release(producers, START_TIMEOUT)
     started = time.monotonic()
     _wait_for(producers, [consumer])
     put_seconds = time.monotonic() - started
@@ -175,7 +175,7 @@ def _wait_for(processes: list[BaseProcess], others: list[BaseProcess]) -> None:
 
 
 def _produce(
-    path: str, out: Path, line: subprocesses.StartLine, size: int, batch: int, seconds: float
+    path: str, out: Path, barrier: subprocesses.StartBarrier, size: int, batch: int, seconds: float
 ) -> None:
     """Put items for `seconds`, then write the item count and a sample of latencies to `out`."""
     body = os.urandom(size)
@@ -185,7 +185,7 @@ def _produce(
     clock = time.perf_counter_ns
     parent = os.getppid()
     with mpqueue.Queue(path, create=False) as queue:
-        line.wait()
+        barrier.wait()
         end = clock() + int(seconds * 1e9)
         while (now := clock()) < end and os.getppid() == parent:
             if batch == 1:

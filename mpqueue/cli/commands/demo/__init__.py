@@ -85,7 +85,7 @@ def run(args: argparse.Namespace) -> int:
             result = Demo(job, digests, sum(size for _, size in oracle)).run()
             result["durability"] = args.durability[0]
         finally:
-            subprocesses.end_all()
+            subprocesses.kill_all()
             if args.path is None:
                 mpqueue.destroy(path)
     intact = not result["lost"] and not result["altered"]

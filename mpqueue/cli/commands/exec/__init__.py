@@ -11,7 +11,7 @@ from mpqueue.cli.commands.exec.signals import Signals
 from mpqueue.cli.commands.exec.worker import ATTEMPTS, BATCH_MAX, Worker
 from mpqueue.cli.formats import framing
 from mpqueue.cli.support import arguments, exit_codes, key_file
-from mpqueue.cli.support.sd_notify import Manager
+from mpqueue.cli.support.sd_notify import Notifier
 
 EXAMPLES = """
 # Run four commands at a time, and retry failures after a delay.
@@ -109,7 +109,7 @@ def run(args: argparse.Namespace) -> int:
         raise exit_codes.UsageError("exec: no command given; use `mpqueue exec PATH -- CMD`")
     if shutil.which(args.command[0]) is None:
         raise exit_codes.UsageError(f"exec: {args.command[0]}: command not found or not executable")
-    manager = Manager()
+    notifier = Notifier()
     with (
         key_file.open_queue(args.path, args.key_file) as queue,
         queue.consumer(wait=args.wait, views=True) as consumer,
@@ -117,7 +117,7 @@ def run(args: argparse.Namespace) -> int:
         selectors.PollSelector() as selector,
         ProcessReaper() as reaper,
     ):
-        worker = Worker(args, queue, consumer, signals, selector, reaper, manager)
+        worker = Worker(args, queue, consumer, signals, selector, reaper, notifier)
         try:
             worker.run()
         finally:

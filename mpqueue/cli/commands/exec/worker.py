@@ -32,7 +32,7 @@ from mpqueue.cli.commands.exec.signals import Signals
 from mpqueue.cli.commands.exec.stderr_relay import StderrRelay
 from mpqueue.cli.formats import framing
 from mpqueue.cli.support import exit_codes, output
-from mpqueue.cli.support.sd_notify import Manager
+from mpqueue.cli.support.sd_notify import Notifier
 from mpqueue.cli.support.watchdog import watchdog
 from mpqueue.exceptions import CodecError, Corrupt, MpqueueError, Sealed, StaleItem
 
@@ -59,7 +59,7 @@ class Worker:
         signals: Signals,
         selector: selectors.BaseSelector,
         reaper: ProcessReaper,
-        manager: Manager,
+        notifier: Notifier,
     ) -> None:
         self._args = args
         self._queue = queue
@@ -68,7 +68,7 @@ class Worker:
         self._signals = signals
         self._selector = selector
         self._reaper = reaper
-        self._manager = manager
+        self._notifier = notifier
         self._relay = StderrRelay(selector)
         self._environ = base_environment(os.environb, queue.path)
         self._running: dict[int, Command] = {}
@@ -86,14 +86,14 @@ class Worker:
 
     def run(self) -> None:
         """Process items until the queue is finished, a signal arrives, or an error occurs."""
-        self._manager.tell("READY=1")
+        self._notifier.notify("READY=1")
         while True:
             self._collect()
             self._handle_signals()
             now = time.monotonic()
             self._enforce_deadlines(now)
             self._extend_leases(now)
-            self._manager.live(self._summary())
+            self._notifier.heartbeat(self._summary())
             exhausted = self._start_commands()
             if not self._running and (
                 self._stopping or (exhausted and self._args.until_empty and self._is_empty())
@@ -149,7 +149,7 @@ class Worker:
 
     def _next_deadline(self) -> float:
         """Return the monotonic time of the earliest pending deadline."""
-        times = [self._extend_at, self._grace_ends, self._manager.due]
+        times = [self._extend_at, self._grace_ends, self._notifier.due]
         times += (each.deadline for each in self._running.values() if each.deadline is not None)
         return min(times)
 
@@ -180,7 +180,7 @@ class Worker:
         self._error = self._error or error
         if not self._stopping:
             self._stopping = True
-            self._manager.tell("STOPPING=1")
+            self._notifier.notify("STOPPING=1")
             while self._batches:
                 self._release(self._batches.popleft())
             if self._running and (error is not None or self._signals.number):
