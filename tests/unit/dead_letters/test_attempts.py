@@ -139,7 +139,7 @@ def test_an_item_is_given_up_by_hand(open_queue: OpenQueue) -> None:
         with c.reserve() as item:
             item.dead_letter()
         a.ack()
-        for late in (a.dead, lambda: a.dead_letter("again")):
+        for late in (a.dead_letter, lambda: a.dead_letter("again")):
             with pytest.raises(mpqueue.StaleItem, match="acked"):
                 late()
         with pytest.raises(TypeError, match="reason must be a str"):
