@@ -89,7 +89,7 @@ int workers_run(int (*work)(unsigned worker, struct figures *figures), struct fi
             total->most = mine.most;
     }
     close(pipes[0]);
-    if (rc == 0 && total->sum[0] == 0) {
+    if (rc == 0 && total->sum[0] == 0 && total->sum[1] == 0) {
         fprintf(stderr, "nothing was tried: is there a part of that name?\n");
         return 2;
     }

@@ -307,13 +307,32 @@ static int remove_entry(const char *path, const struct stat *info, int kind, str
     return remove(path);
 }
 
-/* Opened by itself after a new boot, nothing of it comes back. */
+/* A producer that was killed while claiming a batch can leave frame headers beyond the tail.
+ * Recovery turns them into gaps, which count toward the depth until a consumer skips them. */
+static void skip_gaps(struct referee *referee, struct mpq_stats *stats)
+{
+    struct mpq_error error;
+    struct mpq_consumer *consumer;
+    struct mpq_item item;
+    const uint64_t expected = stats->gap_items + stats->depth;
+    must(mpq_consumer_open(referee->home, &forever, &consumer, &error), "consumer", &error);
+    const mpq_status status = mpq_reserve_try(consumer, &item, &error);
+    mpq_stats_get(referee->home, stats);
+    if (status != MPQ_EMPTY || stats->gap_items != expected)
+        failed("a drained queue holds more than gaps after a reboot: %s", mpq_status_name(status));
+    must(mpq_consumer_close(consumer, &error), "consumer", &error);
+    mpq_consumer_free(consumer);
+}
+
+/* Checks that a drained queue is still empty after a reboot. */
 static void judge_rebuilt(struct referee *referee)
 {
     boot(referee);
     referee_open(referee);
     struct mpq_stats stats;
     mpq_stats_get(referee->home, &stats);
+    if (stats.depth != 0)
+        skip_gaps(referee, &stats);
     if (stats.depth != 0 || stats.lost_items != 0 || stats.torn_items != 0)
         failed("after a boot: depth %llu, lost %llu, torn %llu", (unsigned long long)stats.depth,
                (unsigned long long)stats.lost_items, (unsigned long long)stats.torn_items);

@@ -383,7 +383,11 @@ static void test_failures_beside_many_reminders_hold_up_nobody(void)
                      MPQ_OK, error);
     }
     CHECK_EQ(scheduled(queue), WINDOW * 7 / 8);
+    const struct mpq_call no_timeout = {UINT64_MAX, NULL, NULL};
     for (; id < 20 * WINDOW; id++) {
+        /* These puts do not block, so they must not race with the thread that frees segments. */
+        if (id % 16 == 0)
+            CHECK_STATUS(mpq_checkpoint(consumer, &no_timeout, &error), MPQ_OK, error);
         CHECK_STATUS(put_later(queue, id, 8, 0, &error), MPQ_OK, error);
         CHECK_STATUS(next(consumer, &item, &error), MPQ_OK, error);
         ack_ok(consumer, &item);
