@@ -35,7 +35,7 @@ _CHILDREN = {
     "callback": "c._waiters.clear(); c._dispatch()",
     "reserve": "await refused(c.reserve()); await refused(c.reserve_many(3, timeout=0))",
     "reserve, nobody in line": "c._waiters.clear(); await refused(c.reserve())",
-    "watch": "await refused(c._stand_in_line(lambda: None, None))",
+    "watch": "await refused(c._wait_in_order(lambda: None, None))",
     "iterate": "await refused(anext(aiter(c)))",
     "drop": "c = None; gc.collect()",
 }
