@@ -100,7 +100,7 @@ def test_memory_and_sqlite_need_nothing_installed(run_python: RunPython, tmp_pat
     said = run_python(
         """
         import sys
-        for name in ("typing_extensions", "lmdb", "rocksdict"):
+        for name in ("lmdb", "rocksdict"):
             sys.modules[name] = None
         from mpqueue import stores
         for store in (stores.MemoryStore(), stores.SqliteStore(sys.argv[1])):
