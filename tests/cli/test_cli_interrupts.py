@@ -60,6 +60,7 @@ def _run(words: list[str], **options: object) -> subprocess.CompletedProcess[byt
     return subprocess.run([*MPQUEUE, *words], stderr=subprocess.PIPE, **options)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("subcommand", ["stats", "doctor", "peek", "put"])
 def test_a_signal_at_any_import_is_silent(path: str, subcommand: str) -> None:
     """Ctrl-C while a subcommand was still being imported used to print where."""
@@ -104,6 +105,7 @@ def _guarded(pid: int) -> bool:
     return bool(int(caught.split()[1], 16) >> (signal.SIGTERM - 1) & 1)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("again", [False, True])
 @pytest.mark.parametrize("number", SIGNALS)
 @pytest.mark.parametrize(

@@ -97,6 +97,7 @@ def _converter(action: argparse.Action) -> Callable[[str], object]:
     return convert
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("subcommand", "action"),
     OPTIONS,

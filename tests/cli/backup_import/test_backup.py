@@ -290,6 +290,7 @@ def killed_at(step: int, spool: Path, copy: Path) -> bool:
     return os.waitpid(child, 0)[1] == signal.SIGKILL
 
 
+@pytest.mark.exhaustive
 @pytest.mark.crash
 def test_killed_anywhere_it_leaves_no_half_queue_and_the_next_one_works(
     spool: Path, tmp_path: Path

@@ -90,7 +90,7 @@ def test_there_are_units() -> None:
     assert [unit.name for unit in UNITS] == [
         f"mpqueue-{subcommand}@.service" for subcommand in ("exec", "forward", "logd")
     ]
-    assert [unit.name for unit in UNITS if f"(examples/{unit.name})" not in PAGE] == []
+    assert [unit.name for unit in UNITS if f"(../examples/{unit.name})" not in PAGE] == []
 
 
 @pytest.mark.parametrize("unit", UNITS, ids=lambda unit: unit.name)

@@ -20,6 +20,7 @@ while True:
 """
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("durability", ["group", "sync"])
 def test_drain_does_not_stop_at_the_claims_of_the_dead(tmp_path: Path, durability: str) -> None:
     """Broken once: a claim without a claimant, or an item without a flusher, hid all behind it."""

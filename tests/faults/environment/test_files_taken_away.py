@@ -335,6 +335,7 @@ def _victims(path: Path, kind: str) -> list[Path]:
     return sorted(path.glob("segment-*")) if kind == "segments" else [path / kind]
 
 
+@pytest.mark.exhaustive
 @policy
 @pytest.mark.parametrize("size", [0, 4096, 20_000, -4096])
 @pytest.mark.parametrize("kind", ["segments", "control", "cursor", "meta"])

@@ -20,7 +20,7 @@ def test_a_dead_preparers_file_goes_with_the_next_segment(
     with mpqueue.inspect(spool) as view:
         (member,) = view.members
     dead = spool / f"preparing-{NEVER_GIVEN}-0"
-    living = spool / f"preparing-{member._incarnation}-1000"
+    living = spool / f"preparing-{member.incarnation}-1000"
     dead.write_bytes(bytes(64 * 1024))
     living.write_bytes(b"in preparation")
     for _ in range(5):

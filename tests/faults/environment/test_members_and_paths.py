@@ -152,6 +152,7 @@ def test_any_path_works(tmp_path: Path, name: bytes) -> None:
     assert os.listdir(tmp_path) == []
 
 
+@pytest.mark.exhaustive
 @name
 def test_any_path_works_on_the_command_line(tmp_path: Path, name: bytes) -> None:
     path = os.fsencode(tmp_path) + b"/" + name

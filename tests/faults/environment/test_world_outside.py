@@ -100,6 +100,7 @@ listen()
 """
 
 
+@pytest.mark.exhaustive
 def test_a_thousand_members_and_more(tmp_path: Path) -> None:
     path, crowd = tmp_path / "spool", 1100
     with mpqueue.Queue(path, durability="none") as q, Child(CROWD, path, crowd) as child:

@@ -66,6 +66,7 @@ def await_progress(q: mpqueue.Queue, items: int, forwarder: int) -> None:
         time.sleep(0.002)
 
 
+@pytest.mark.exhaustive
 def test_a_storm_of_kills(engine: Engine, open_queue: OpenQueue, spool: Path) -> None:
     kills = int(os.environ.get("MPQ_FORWARD_KILLS", 5))
     seed = int(os.environ.get("MPQ_FORWARD_SEED", random.randrange(1 << 32)))

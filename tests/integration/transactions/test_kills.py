@@ -58,6 +58,7 @@ def test_sqlite(scenario: str, memory: str) -> None:
     _each_effect_once(scenario, memory, f"{memory}/database")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("scenario", ["inbox", "outbox"])
 def test_postgres(scenario: str, memory: str, postgres: Backend) -> None:

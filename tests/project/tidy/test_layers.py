@@ -6,6 +6,8 @@ import re
 import subprocess
 from pathlib import Path
 
+import pytest
+
 from instruments import TESTS, need
 
 NATIVE = TESTS.parent / "mpqueue" / "native"
@@ -64,6 +66,7 @@ def test_includes_use_full_paths_and_never_point_upward() -> None:
     ]
 
 
+@pytest.mark.exhaustive
 def test_symbol_references_never_point_upward(tmp_path: Path) -> None:
     """Includes alone cannot show this, because mpq.h declares functions of every layer."""
     need("cc", "nm")

@@ -26,6 +26,7 @@ def wanted() -> dict[int, str]:
     return found
 
 
+@pytest.mark.exhaustive
 def test_mypy_reveals_what_the_comments_say(
     wanted: dict[int, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -42,6 +42,7 @@ def test_children_put_what_their_parent_gets(
     run_python(CALL, "processes", method, name, spool)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ["msgspec", "unsafe-pickle"])
 @pytest.mark.parametrize("method", METHODS)
 def test_pools_put_what_their_parent_gets(

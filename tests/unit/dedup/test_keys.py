@@ -10,6 +10,7 @@ import pytest
 
 import mpqueue
 from conftest import OpenQueue, RunPython
+from mpqueue._model import layout
 from mpqueue.aio import AsyncQueue
 from mpqueue.reader import verify
 from mpqueue.reader.stats import read_stats
@@ -244,13 +245,15 @@ def test_a_moved_item_keeps_its_key_when_a_power_cut_tears_the_original(
     first = q.put(b"original", key="k")
     with q.consumer() as consumer:
         cursor = (spool / "cursor").read_bytes()
+        segment = min(spool.glob("segment-*"))
+        header = segment.read_bytes()[: layout.SEGMENT_FIRST]  # It records no flush yet.
         before, moved = consumer.reserve_many(2)
         consumer.requeue(moved)
         before.nack()
     q.close()
     (spool / "cursor").write_bytes(cursor)
-    segment = min(spool.glob("segment-*"))
-    segment.write_bytes(segment.read_bytes().replace(b"original", bytes(8), 1))
+    frames = segment.read_bytes()[len(header) :]
+    segment.write_bytes(header + frames.replace(b"original", bytes(8), 1))
     reboot(monkeypatch, "second")
     q = open_queue()
     assert drain(q) == [b"before", b"original"]

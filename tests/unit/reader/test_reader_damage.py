@@ -120,6 +120,7 @@ def drain(path: Path) -> tuple[list[tuple[int, bytes]], int]:
     return found, stats.lost_items
 
 
+@pytest.mark.exhaustive
 @settings(
     max_examples=100,
     print_blob=True,

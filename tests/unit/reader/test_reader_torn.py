@@ -17,6 +17,7 @@ import tempfile
 from pathlib import Path
 from typing import NamedTuple
 
+import pytest
 from hypothesis import HealthCheck, Phase, example, given, settings
 from hypothesis import strategies as st
 
@@ -184,6 +185,7 @@ def check(
         assert not [f for f in after.findings if f.severity == "error" and f.seq >= 0]
 
 
+@pytest.mark.exhaustive
 @settings(
     max_examples=100,
     print_blob=True,
