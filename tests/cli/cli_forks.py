@@ -1,6 +1,6 @@
 """The command line by the thousand: each run is a fork of a process that has imported it.
 
-Starting an interpreter costs far more than a subcommand that refuses an option. A run is still a process
+Starting an interpreter costs far more than rejecting an option. A run is still a process
 of its own, which goes through `python -m mpqueue`.
 """
 

@@ -1,4 +1,4 @@
-"""The subcommands as a shell meets them: what goes to stdout, which exit code, what stays in the queue.
+"""Each subcommand's output, exit code and effect on the queue, as seen from a shell.
 
 Method: real processes with pipes. Each test has its own queue directory.
 """

@@ -1,4 +1,4 @@
-"""Goal: signals, closed pipes and closed streams end a subcommand with its exit code and no traceback.
+"""Signals, closed pipes and closed streams end a subcommand with an exit code and no traceback.
 
 Method: real processes. A signal is sent by the process to itself at a chosen import, so that every
 moment of starting up has its run; at a moment that the queue's files show; or when it waits.

@@ -1,7 +1,7 @@
 """Goal: whatever is written behind an option, the answer is an exit code and at most one line each.
 
 Method: every option of every subcommand, taken from the argument tree, meets values that are zero,
-negative, far too large, of another kind or empty. Never a traceback; what argparse or the subcommand
+negative, far too large, mistyped or empty. Never a traceback; what argparse or the subcommand
 refuses ends with 2 and leaves nothing behind.
 """
 
@@ -80,7 +80,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
 
 
 def _values(convert: Callable[[str], object]) -> list[str]:
-    """Those that the option's own converter takes, one for each meaning; the subcommand sees the rest."""
+    """Return the distinct values that the option's converter accepts."""
     meanings: dict[str, str] = {}
     for value in VALUES:
         with contextlib.suppress(argparse.ArgumentTypeError):

@@ -43,7 +43,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         "--max-bytes",
         metavar="N",
         type=arguments.size,
-        help="rotate F to F.1, F.1 to F.2 and so on before F exceeds this size (default: never)",
+        help="rotate FILE to FILE.1, FILE.2 and so on before it exceeds this size (default: never)",
     )
     parser.add_argument(
         "--backups",

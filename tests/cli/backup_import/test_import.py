@@ -1,6 +1,6 @@
 """`export` and `import`, and the way over from other queues.
 
-Method: the subcommands as a user calls them, in this process; the other packages make their own files.
+The subcommands run in this process. The other packages create their own files.
 """
 
 from __future__ import annotations
