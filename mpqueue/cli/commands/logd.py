@@ -133,7 +133,7 @@ def _open(path: str, key_file: str | None) -> mpqueue.Queue:
     """Open the queue with its codec if the stored bodies are not text."""
     import mpqueue
 
-    codec = keys.recorded(path)
+    codec = keys.stored_codec(path)
     if key_file is not None or codec in ("bytes", "json") or keys.is_encrypted(codec):
         return keys.open_queue(path, key_file)
     return mpqueue.Queue(path, create=False)
