@@ -1,9 +1,17 @@
-/* ack.c - settling: acks in any order, gaps, losses, skips; nack and rewind.
+/* ack.c - Settle items in any order, advance the ack floor, and nack items.
  *
- * I1 the one commit of a settle is the flip of the consumer record, which carries floor, totals
- * and the last window word; the word's own store follows and a new consumer repeats it. I2 a
- * word counts only with its seq's tag and an agreeing complement: anything else means "not acked",
- * which redelivers. I3 claimed - settled is exact at every flip. Model: sync_consumer.pml. */
+ * An item is settled when it is acked, skipped, lost, or found to be a gap. Settlements accumulate
+ * in consumer->record. A commit writes that record to the inactive of two copies in the control
+ * file and then makes that copy the active one. ack/inflight.h defines the other terms.
+ *
+ * I1. Switching the active copy is the only commit point. The record contains the floor, the totals
+ *     and the last modified window word. The word is stored in the window afterwards, and a new
+ *     consumer repeats that store.
+ * I2. A window word is valid only if its tag matches the sequence number and its complement agrees.
+ *     An invalid word means "not acked", so its items are redelivered.
+ * I3. The queue depth (claimed items minus settled items) is exact after every commit.
+ *
+ * The Spin model is tests/models/spin/cursor.pml. */
 #include "ack/ack.h"
 
 #include "base/error.h"
@@ -20,8 +28,8 @@ void mpq_entry_link(struct mpq_consumer *consumer, uint64_t seq, uint64_t positi
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     if (consumer->record.floor == consumer->read_seq) {
-        /* Nothing is outstanding: the floor stands at this frame, whatever was missing before it.
-         */
+        /* All scanned items are settled, so the floor moves to this frame, even if that skips some
+         * sequence numbers. */
         consumer->record.floor = seq;
         consumer->record.floor_position = position;
         consumer->record_changed = true;
@@ -48,8 +56,8 @@ void mpq_entry_append(struct mpq_consumer *consumer, uint64_t seq, uint64_t posi
     consumer->read_position = position + (extent >> 5);
 }
 
-/* The floor moves to the lowest seq that is walked and not settled, else to where the walk is. */
-static void follow(struct mpq_consumer *consumer)
+/* Moves the floor to the first unsettled entry, or to the read position if there is none. */
+static void advance_floor(struct mpq_consumer *consumer)
 {
     struct mpq_consumer_snapshot *record = &consumer->record;
     while (record->floor < consumer->read_seq) {
@@ -72,7 +80,7 @@ void mpq_settle_commit(struct mpq_consumer *consumer)
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
     struct mpq_control *control = queue->control;
-    follow(consumer);
+    advance_floor(consumer);
     if (!consumer->record_open && !consumer->record_changed)
         return;
     mpq_consumer_record_write(control, &consumer->record);
@@ -82,11 +90,12 @@ void mpq_settle_commit(struct mpq_consumer *consumer)
         mpq_store(word->complement, ~consumer->record.word_value);
         consumer->cursor_dirty = true;
     }
-    const bool later = consumer->record_delayed_changed;
+    const bool delayed_changed = consumer->record_delayed_changed;
     consumer->record_open = false;
     consumer->record_changed = consumer->record_delayed_changed = false;
-    if (mpq_load(control->capacity) != 0 || mpq_load(control->max_bytes) != 0 || later) {
-        atomic_thread_fence(memory_order_seq_cst); /* the flip before the look at the flag */
+    if (mpq_load(control->capacity) != 0 || mpq_load(control->max_bytes) != 0 || delayed_changed) {
+        /* Order the commit before the load of the waiting flag. */
+        atomic_thread_fence(memory_order_seq_cst);
         mpq_wake(queue, &control->space_event, &control->space_waiting);
     }
     if (consumer->blocked_on_window || mpq_drained(consumer))
@@ -94,8 +103,8 @@ void mpq_settle_commit(struct mpq_consumer *consumer)
     mpq_cursor_writer_notify(consumer);
 }
 
-/* What only queues with leases, delays or failures have: apart, so that others pay one look. */
-static void settle_more(struct mpq_consumer *consumer, struct mpq_entry *entry)
+/* Cancels the lease or delay of an entry. Kept separate so that a plain ack costs one branch. */
+static void clear_deadline(struct mpq_consumer *consumer, struct mpq_entry *entry)
 {
     if (entry->state == MPQ_ENTRY_DELAYED)
         mpq_delay_end(consumer, entry);
@@ -110,7 +119,7 @@ static void settle_more(struct mpq_consumer *consumer, struct mpq_entry *entry)
 }
 
 void mpq_settle(struct mpq_consumer *consumer, uint64_t seq, uint64_t bytes,
-                enum mpq_settle_kind how)
+                enum mpq_settle_kind kind)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
@@ -131,7 +140,7 @@ void mpq_settle(struct mpq_consumer *consumer, uint64_t seq, uint64_t bytes,
     struct mpq_totals *totals = &record->totals;
     totals->settled_items++;
     totals->settled_bytes += bytes;
-    switch (how) {
+    switch (kind) {
     case MPQ_SETTLE_ACK: totals->acked_items++; break;
     case MPQ_SETTLE_GAP: totals->gap_items++; break;
     case MPQ_SETTLE_SKIP: totals->skipped_items++; break;
@@ -147,32 +156,32 @@ void mpq_settle(struct mpq_consumer *consumer, uint64_t seq, uint64_t bytes,
         else if (entry->state == MPQ_ENTRY_MOVING)
             consumer->moving--;
         if (MPQ_UNLIKELY((entry->timer | entry->due) != 0))
-            settle_more(consumer, entry);
+            clear_deadline(consumer, entry);
         entry->state = MPQ_ENTRY_SETTLED;
     }
     if (MPQ_UNLIKELY(consumer->failures != NULL))
         mpq_failure_remove(consumer, seq);
 }
 
-/* ---- the calls */
+/* ---- public operations */
 
 mpq_status mpq_fail_stale(struct mpq_consumer *consumer, uint64_t seq, bool acked,
                           struct mpq_error *error)
 {
     if (acked)
-        return mpq_fail(
-            error, MPQ_STALE,
-            "%s: seq %llu was acked: it cannot be given back or extended; nothing was changed",
-            consumer->queue->path, (unsigned long long)seq);
+        return mpq_fail(error, MPQ_STALE,
+                        "%s: item %llu was already acked, so it cannot be nacked or have its lease "
+                        "extended; nothing was changed",
+                        consumer->queue->path, (unsigned long long)seq);
     return mpq_fail(
         error, MPQ_STALE,
-        "%s: seq %llu was handed out again or returned since this hand-out, or its lease ran out; "
-        "nothing was changed: act on the newer hand-out",
+        "%s: this delivery of item %llu is stale because the item was nacked or redelivered, or "
+        "its lease expired; nothing was changed. Use the newer delivery",
         consumer->queue->path, (unsigned long long)seq);
 }
 
-/* Settles one hand-out; the caller commits. Of what left the window nobody knows whose ack it was.
- * Who asks does: it was not this hand-out's, unless all below a seq were acked. */
+/* Acks one delivery. The caller commits. If the entry has been reused, the token can no longer be
+ * checked, and the delivery is stale unless mpq_ack_up_to() covered it. */
 static mpq_status settle_one(struct mpq_consumer *consumer, uint64_t seq, uint64_t token)
 {
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
@@ -180,17 +189,18 @@ static mpq_status settle_one(struct mpq_consumer *consumer, uint64_t seq, uint64
         return seq < consumer->acked_up_to ? MPQ_OK : MPQ_STALE;
     if (entry->token != (uint32_t)token)
         return MPQ_STALE;
+    /* Acks are idempotent. */
     if (entry->state == MPQ_ENTRY_SETTLED)
-        return MPQ_OK; /* a repeat */
+        return MPQ_OK;
     if (entry->state != MPQ_ENTRY_IN_FLIGHT || mpq_lease_is_expired(consumer, entry))
         return MPQ_STALE;
     mpq_settle(consumer, seq, entry->extent, MPQ_SETTLE_ACK);
     return MPQ_OK;
 }
 
-/* Acks the first ones that only add a bit to the window word which is open; returns how many. */
-static uint32_t settle_alike(struct mpq_consumer *consumer, const uint64_t *seqs,
-                             const uint64_t *tokens, uint32_t count)
+/* Acks the leading items that only need a bit set in the open window word. Returns their count. */
+static uint32_t ack_same_word(struct mpq_consumer *consumer, const uint64_t *seqs,
+                              const uint64_t *tokens, uint32_t count)
 {
     struct mpq_consumer_snapshot *record = &consumer->record;
     if (!consumer->record_open || consumer->failures != NULL)
@@ -214,7 +224,7 @@ static uint32_t settle_alike(struct mpq_consumer *consumer, const uint64_t *seqs
     return done;
 }
 
-/* Returns the first of the *bad seqs that were stale. */
+/* Acks the deliveries, counts the stale ones in *bad, and returns the first stale seq. */
 static MPQ_NOINLINE uint64_t settle_many(struct mpq_consumer *consumer, const uint64_t *seqs,
                                          const uint64_t *tokens, uint32_t count, uint32_t *bad)
 {
@@ -222,7 +232,7 @@ static MPQ_NOINLINE uint64_t settle_many(struct mpq_consumer *consumer, const ui
     for (uint32_t i = 0; i < count; i++) {
         if (settle_one(consumer, seqs[i], tokens[i]) != MPQ_OK && (*bad)++ == 0)
             first_bad = seqs[i];
-        i += settle_alike(consumer, seqs + i + 1, tokens + i + 1, count - i - 1);
+        i += ack_same_word(consumer, seqs + i + 1, tokens + i + 1, count - i - 1);
     }
     return first_bad;
 }
@@ -257,7 +267,7 @@ mpq_status mpq_ack_up_to(struct mpq_consumer *consumer, uint64_t seq, uint64_t *
         uint64_t next = consumer->read_seq;
         MPQ_CONSUMER_UNLOCK(consumer, guard);
         return mpq_fail(error, MPQ_OUT_OF_RANGE,
-                        "%s: cannot ack up to seq %llu: items were handed out below %llu only",
+                        "%s: cannot ack up to seq %llu: only items below %llu have been delivered",
                         consumer->queue->path, (unsigned long long)seq, (unsigned long long)next);
     }
     if (seq > consumer->acked_up_to)
@@ -307,15 +317,15 @@ mpq_status mpq_entry_release(struct mpq_consumer *consumer, struct mpq_entry *en
     if (!mpq_ready_push(consumer, entry->seq))
         return mpq_fail(error, MPQ_MEMORY, "%s: out of memory", consumer->queue->path);
     entry->state = MPQ_ENTRY_READY;
-    entry->token = 0; /* no hand-out's, also when it is skipped */
+    entry->token = 0; /* Invalidate the delivery, even if the item is later skipped. */
     mpq_count_in_flight(consumer, -1, -(int64_t)entry->extent);
     if (MPQ_UNLIKELY(entry->timer != 0))
         mpq_timer_stop(consumer, entry);
     return MPQ_OK;
 }
 
-static mpq_status give_back(struct mpq_consumer *consumer, struct mpq_entry *entry,
-                            struct mpq_error *error)
+static mpq_status nack_entry(struct mpq_consumer *consumer, struct mpq_entry *entry,
+                             struct mpq_error *error)
 {
     mpq_status status = mpq_entry_release(consumer, entry, error);
     if (status == MPQ_OK)
@@ -323,22 +333,22 @@ static mpq_status give_back(struct mpq_consumer *consumer, struct mpq_entry *ent
     return status;
 }
 
-/* For reserves that wait in other threads of this process, and the bell. */
+/* Wakes the notification thread and any threads that are blocked in a reserve. */
 static void wake_reserves(struct mpq_consumer *consumer)
 {
     struct mpq_control *control = consumer->queue->control;
     mpq_wake(consumer->queue, &control->items_event, &control->items_waiting);
 }
 
-static mpq_status return_one(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
-                             bool unseen, struct mpq_error *error)
+static mpq_status nack_one(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
+                           bool undo_attempt, struct mpq_error *error)
 {
     volatile bool acked = false;
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
     if (mpq_entry_is_in_flight(consumer, entry, seq, token)) {
-        status = give_back(consumer, entry, error);
-        if (status == MPQ_OK && unseen)
+        status = nack_entry(consumer, entry, error);
+        if (status == MPQ_OK && undo_attempt)
             mpq_attempts_decrement(consumer, seq);
         wake_reserves(consumer);
     } else {
@@ -352,31 +362,32 @@ static mpq_status return_one(struct mpq_consumer *consumer, uint64_t seq, uint64
 mpq_status mpq_nack(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                     struct mpq_error *error)
 {
-    return return_one(consumer, seq, token, false, error);
+    return nack_one(consumer, seq, token, false, error);
 }
 
 mpq_status mpq_unreserve(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                          struct mpq_error *error)
 {
-    return return_one(consumer, seq, token, true, error);
+    return nack_one(consumer, seq, token, true, error);
 }
 
 bool mpq_is_in_flight(struct mpq_consumer *consumer, uint64_t seq, uint64_t token)
 {
-    const bool ours = mpq_consumer_lock_if_local(consumer);
-    const bool out = mpq_entry_is_in_flight(consumer, mpq_entry_of(consumer, seq), seq, token);
-    mpq_consumer_unlock_if_local(consumer, ours);
-    return out;
+    const bool locked = mpq_consumer_lock_if_local(consumer);
+    const bool in_flight =
+        mpq_entry_is_in_flight(consumer, mpq_entry_of(consumer, seq), seq, token);
+    mpq_consumer_unlock_if_local(consumer, locked);
+    return in_flight;
 }
 
 void mpq_set_prefetched(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                         bool prefetched)
 {
-    const bool ours = mpq_consumer_lock_if_local(consumer);
+    const bool locked = mpq_consumer_lock_if_local(consumer);
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
     if (mpq_entry_is_in_flight(consumer, entry, seq, token))
         entry->prefetched = prefetched;
-    mpq_consumer_unlock_if_local(consumer, ours);
+    mpq_consumer_unlock_if_local(consumer, locked);
 }
 
 mpq_status mpq_rewind(struct mpq_consumer *consumer, uint64_t *items, uint64_t *bytes,
@@ -388,7 +399,7 @@ mpq_status mpq_rewind(struct mpq_consumer *consumer, uint64_t *items, uint64_t *
     while (status == MPQ_OK && at < consumer->read_seq) {
         struct mpq_entry *entry = mpq_entry_of(consumer, at);
         if (entry->state == MPQ_ENTRY_IN_FLIGHT) {
-            status = give_back(consumer, entry, error);
+            status = nack_entry(consumer, entry, error);
             if (status == MPQ_OK) {
                 ++*items;
                 *bytes += entry->extent;
@@ -409,7 +420,7 @@ bool mpq_window_blocks(struct mpq_consumer *consumer, uint64_t seq)
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     if (MPQ_LIKELY(consumer->record.floor == consumer->read_seq || mpq_in_window(consumer, seq)))
         return false;
-    mpq_settle_commit(consumer); /* the floor may be behind what is settled */
+    mpq_settle_commit(consumer); /* Pending settlements may advance the floor. */
     consumer->blocked_on_window =
         consumer->record.floor < consumer->read_seq && !mpq_in_window(consumer, seq);
     return consumer->blocked_on_window;

@@ -1,7 +1,9 @@
-/* attempts.c - how often an item was handed out: counted in control, before anybody sees it.
+/* attempts.c - Count delivery attempts.
  *
- * So what kills its consumer is counted too. Counts above 1 go into the cursor as well, and outlive
- * the machine; which seqs those are is remembered here. */
+ * I1. An attempt is counted in the control file before the application receives the item, so it is
+ *     counted even if the item crashes the consumer.
+ * I2. consumer->retried lists the items with more than one attempt. Up to MPQ_CURSOR_ATTEMPTS of
+ *     their counts are saved in the cursor file, where they survive a reboot. */
 #include "ack/attempts.h"
 
 #include <string.h>
@@ -16,7 +18,7 @@ bool mpq_retried_add(struct mpq_consumer *consumer, uint64_t seq)
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     mpq_io *io = consumer->queue->io;
     if (consumer->retried_count == consumer->retried_capacity) {
-        uint32_t kept = 0; /* settled ones go first */
+        uint32_t kept = 0; /* Drop settled items before growing the list. */
         for (uint32_t i = 0; i < consumer->retried_count; i++) {
             uint64_t old = consumer->retried[i];
             if (old >= consumer->record.floor && !mpq_is_acked(consumer->queue, old))
@@ -33,23 +35,23 @@ bool mpq_retried_add(struct mpq_consumer *consumer, uint64_t seq)
 
 uint32_t mpq_attempts_of(const struct mpq_queue *queue, uint64_t seq)
 {
-    const uint64_t now = mpq_load(queue->attempts[mpq_window_index(queue, seq)]);
-    return (now & ~(MPQ_ATTEMPTS_DELAYED | 0xFFFF)) == MPQ_ATTEMPTS_TAG(seq)
-               ? (uint32_t)(now & 0xFFFF)
+    const uint64_t word = mpq_load(queue->attempts[mpq_window_index(queue, seq)]);
+    return (word & ~(MPQ_ATTEMPTS_DELAYED | 0xFFFF)) == MPQ_ATTEMPTS_TAG(seq)
+               ? (uint32_t)(word & 0xFFFF)
                : 0;
 }
 
 bool mpq_is_delayed_in_place(const struct mpq_queue *queue, uint64_t seq)
 {
-    const uint64_t now = mpq_load(queue->attempts[mpq_window_index(queue, seq)]);
-    return (now & ~0xFFFFULL) == (MPQ_ATTEMPTS_DELAYED | MPQ_ATTEMPTS_TAG(seq));
+    const uint64_t word = mpq_load(queue->attempts[mpq_window_index(queue, seq)]);
+    return (word & ~0xFFFFULL) == (MPQ_ATTEMPTS_DELAYED | MPQ_ATTEMPTS_TAG(seq));
 }
 
-void mpq_set_delayed_in_place(struct mpq_queue *queue, uint64_t seq, bool waits)
+void mpq_set_delayed_in_place(struct mpq_queue *queue, uint64_t seq, bool delayed)
 {
     mpq_store(queue->attempts[mpq_window_index(queue, seq)],
               MPQ_ATTEMPTS_TAG(seq) | mpq_attempts_of(queue, seq) |
-                  (waits ? MPQ_ATTEMPTS_DELAYED : 0));
+                  (delayed ? MPQ_ATTEMPTS_DELAYED : 0));
 }
 
 bool mpq_retried_load(struct mpq_consumer *consumer)
@@ -57,7 +59,8 @@ bool mpq_retried_load(struct mpq_consumer *consumer)
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const uint64_t floor = consumer->record.floor;
     for (uint64_t seq = floor; seq - floor < (uint64_t)consumer->queue->window_words * 32; seq++) {
-        if (mpq_is_delayed_in_place(consumer->queue, seq)) /* for the consumer before */
+        /* The previous consumer's in-place delays ended with that consumer. */
+        if (mpq_is_delayed_in_place(consumer->queue, seq))
             mpq_set_delayed_in_place(consumer->queue, seq, false);
         if (mpq_attempts_of(consumer->queue, seq) > 1 && !mpq_is_acked(consumer->queue, seq) &&
             !mpq_retried_add(consumer, seq))
@@ -83,7 +86,7 @@ void mpq_attempts_decrement(struct mpq_consumer *consumer, uint64_t seq)
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
     const uint32_t attempts = mpq_attempts_of(queue, seq);
-    if (attempts == 0 || attempts == 0xFFFF) /* at its bound it no longer counts */
+    if (attempts == 0 || attempts == 0xFFFF) /* A saturated counter stays saturated. */
         return;
     mpq_store(queue->attempts[mpq_window_index(queue, seq)],
               MPQ_ATTEMPTS_TAG(seq) | (attempts - 1));
@@ -99,7 +102,7 @@ uint32_t mpq_attempts_total(const struct mpq_consumer *consumer, const struct mp
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const uint8_t *ext = segment->base + offset + MPQ_FRAME_HEADER;
-    uint32_t attempts = mpq_attempts_of(consumer->queue, header->seq), before = 0;
+    uint32_t attempts = mpq_attempts_of(consumer->queue, header->seq), inherited = 0;
     for (uint32_t at = 0; at + 4 <= header->ext_length;) {
         uint16_t type, length;
         memcpy(&type, ext + at, 2);
@@ -107,8 +110,8 @@ uint32_t mpq_attempts_total(const struct mpq_consumer *consumer, const struct mp
         if (type == 0 || at + 4u + length > header->ext_length)
             break;
         if (type == MPQ_EXT_ATTEMPTS && length == 4)
-            memcpy(&before, ext + at + 4, 4);
+            memcpy(&inherited, ext + at + 4, 4);
         at = (at + 4u + length + 7u) & ~7u;
     }
-    return attempts + before;
+    return attempts + inherited;
 }

@@ -4,27 +4,28 @@
 
 #include "include/mpq.h"
 
-/* Hand-outs so far, as control counts them. */
+/* Returns the number of deliveries of `seq` that the control file records. */
 uint32_t mpq_attempts_of(const struct mpq_queue *queue, uint64_t seq);
 
-/* Its consumer, where that lives, lets it wait for a time that is in no frame. */
+/* An item is delayed in place if its deadline exists only in the consumer's memory and not in its
+ * frame. The flag is meaningful only while that consumer is alive. */
 bool mpq_is_delayed_in_place(const struct mpq_queue *queue, uint64_t seq);
-void mpq_set_delayed_in_place(struct mpq_queue *queue, uint64_t seq, bool waits);
+void mpq_set_delayed_in_place(struct mpq_queue *queue, uint64_t seq, bool delayed);
 
-/* ... and as what it is a copy of. */
+/* Returns mpq_attempts_of() plus the attempts that a copied item inherited from its original. */
 uint32_t mpq_attempts_total(const struct mpq_consumer *consumer, const struct mpq_segment *segment,
                             uint64_t offset, const struct mpq_frame *header);
 
-/* One more; the new count. */
+/* Counts one delivery and returns the new count. */
 uint32_t mpq_attempts_increment(struct mpq_consumer *consumer, uint64_t seq);
 
-/* It was counted for the second time. False: out of memory. */
+/* Records that `seq` was delivered a second time. Returns false if out of memory. */
 bool mpq_retried_add(struct mpq_consumer *consumer, uint64_t seq);
 
-/* The newest hand-out of seq does not count: nobody has seen it. */
+/* Undoes the last mpq_attempts_increment() for `seq`. */
 void mpq_attempts_decrement(struct mpq_consumer *consumer, uint64_t seq);
 
-/* A new consumer's list of what was handed out more than once before it. False: out of memory. */
+/* Fills a new consumer's `retried` list from the control file. Returns false if out of memory. */
 bool mpq_retried_load(struct mpq_consumer *consumer);
 
 #endif

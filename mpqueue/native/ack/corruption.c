@@ -1,9 +1,9 @@
-/* corruption.c - bytes that the consumer cannot read: how many seqs they held, booked and told
- * once.
+/* corruption.c - Skip corrupt data, count the items that it contained, and report the loss once.
  *
- * I1 a loss is counted exactly, by seq: what was settled before, or never issued, is none. I2 its
- * first seq keeps the floor until all of it is counted. I3 the bytes are saved before they are
- * passed. */
+ * I1. Losses are counted exactly, by sequence number. Numbers that were already settled or never
+ *     issued do not count.
+ * I2. The ack floor does not pass the start of a lost range until the whole range is counted.
+ * I3. Corrupt bytes are quarantined (copied to corrupt/) before the consumer skips them. */
 #include "ack/corruption.h"
 
 #include "base/error.h"
@@ -17,13 +17,13 @@
 #include "ack/inflight.h"
 #include "ack/recount.h"
 
-static void tell_of(struct mpq_queue *queue, uint64_t generation, uint64_t offset, uint64_t items,
-                    uint64_t bytes, struct mpq_error *error)
+static void format_loss(struct mpq_queue *queue, uint64_t generation, uint64_t offset,
+                        uint64_t items, uint64_t bytes, struct mpq_error *error)
 {
     mpq_fail(
         error, MPQ_CORRUPT,
-        "%s: damage in segment %llu at offset %llu: %llu item(s) lost, counted and passed; the "
-        "bytes are in corrupt/ when there was room. Reading goes on with the next item",
+        "%s: corruption in segment %llu at offset %llu: %llu item(s) lost. The corrupt bytes were "
+        "saved in corrupt/ if space allowed. The next read continues with the following item",
         queue->path, (unsigned long long)generation, (unsigned long long)offset,
         (unsigned long long)items);
     if (error != NULL) {
@@ -44,14 +44,15 @@ mpq_status mpq_report_corruption(struct mpq_consumer *consumer, uint64_t generat
     queue->event_info.lost_items += items;
     queue->event_info.lost_bytes += bytes;
     mpq_event_post(queue, MPQ_EVENT_LOSS);
-    tell_of(queue, generation, offset, items, bytes, error);
+    format_loss(queue, generation, offset, items, bytes, error);
     return MPQ_CORRUPT;
 }
 
 mpq_status mpq_fail_peek_corrupt(struct mpq_queue *queue, struct mpq_error *error)
 {
     return mpq_fail(error, MPQ_CORRUPT,
-                    "%s: the next bytes are damaged; reserve books and passes them", queue->path);
+                    "%s: the next item is corrupt; call reserve() to record the loss and skip it",
+                    queue->path);
 }
 
 void mpq_segment_mark_corrupt(struct mpq_queue *queue, uint64_t generation)
@@ -61,16 +62,16 @@ void mpq_segment_mark_corrupt(struct mpq_queue *queue, uint64_t generation)
         atomic_fetch_or(&entry->bytes, MPQ_RING_CORRUPT);
 }
 
-/* How many of the seqs first..upto - 1 the current epoch skipped: nobody ever had them. */
-static uint64_t skipped(const struct mpq_queue *queue, uint64_t first, uint64_t upto)
+/* Counts the sequence numbers in [first, upto) that were skipped when the current epoch began. */
+static uint64_t count_unissued(const struct mpq_queue *queue, uint64_t first, uint64_t upto)
 {
     const uint64_t from = mpq_max64(first, mpq_load(queue->control->epoch_previous_seq));
     const uint64_t to = mpq_min64(upto, mpq_load(queue->control->epoch_first_seq));
     return to > from ? to - from : 0;
 }
 
-/* The first seq that can have lain at `from`: where an epoch begins, the walk before ended below
- * it. What the segments before held was booked before this one was entered. */
+/* Returns the first sequence number that could have been stored at `from`. It exceeds read_seq at
+ * the start of an epoch. Losses in earlier segments have already been recorded. */
 static uint64_t first_seq_at(struct mpq_consumer *consumer, uint64_t from)
 {
     struct mpq_queue *queue = consumer->queue;
@@ -81,16 +82,16 @@ static uint64_t first_seq_at(struct mpq_consumer *consumer, uint64_t from)
         segment->generation == MPQ_POSITION_GEN(from) && mpq_roll_read(queue, segment, &roll) &&
         roll.base_seq > first)
         return roll.base_seq;
-    if (skipped(queue, first, first + 1) != 0)
+    if (count_unissued(queue, first, first + 1) != 0)
         return mpq_load(queue->control->epoch_first_seq);
     return first;
 }
 
-/* Books the seqs first..next_seq - 1, which lay in from..to, as lost unless they were settled
- * before or never issued. The walk goes on at `to`. The first of them is settled last and keeps the
- * floor until then: who dies between two flips leaves the rest to be counted. */
+/* `first` is settled last and holds the floor until then (I2). If this process dies between two
+ * commits, the next consumer counts the remaining items. */
 mpq_status mpq_record_loss(struct mpq_consumer *consumer, uint64_t first, uint64_t from,
-                           uint64_t to, uint64_t next_seq, bool headed, struct mpq_error *error)
+                           uint64_t to, uint64_t next_seq, bool extent_known,
+                           struct mpq_error *error)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
@@ -105,7 +106,7 @@ mpq_status mpq_record_loss(struct mpq_consumer *consumer, uint64_t first, uint64
         mpq_entry_append(consumer, first, from, 0, 0, MPQ_ENTRY_LOST);
         uint64_t seq = first + 1;
         for (; seq < next_seq && mpq_in_window(consumer, seq); seq++) {
-            if (mpq_is_acked(queue, seq) || skipped(queue, seq, seq + 1) != 0)
+            if (mpq_is_acked(queue, seq) || count_unissued(queue, seq, seq + 1) != 0)
                 continue;
             lost++;
             mpq_settle(consumer, seq, !first_lost && lost == 1 ? extent : 0, MPQ_SETTLE_LOST);
@@ -114,8 +115,8 @@ mpq_status mpq_record_loss(struct mpq_consumer *consumer, uint64_t first, uint64
             lost++;
             mpq_settle(consumer, first, extent, MPQ_SETTLE_LOST);
         }
-        /* No bit of the window is theirs: they go with the last flip. */
-        const uint64_t beyond = next_seq - seq - skipped(queue, seq, next_seq);
+        /* Items beyond the window have no ack bit, so the final commit counts them together. */
+        const uint64_t beyond = next_seq - seq - count_unissued(queue, seq, next_seq);
         lost += beyond;
         consumer->record.totals.settled_items += beyond;
         consumer->record.totals.lost_items += beyond;
@@ -127,13 +128,13 @@ mpq_status mpq_record_loss(struct mpq_consumer *consumer, uint64_t first, uint64
     if (lost == 0)
         return MPQ_OK;
     mpq_segment_mark_corrupt(queue, MPQ_POSITION_GEN(from));
-    if (!headed) /* else its bytes are known: a walk over the backlog would find the same */
+    if (!extent_known) /* The byte and delay totals of the lost items are unknown. */
         mpq_recount(consumer);
     return mpq_report_corruption(consumer, MPQ_POSITION_GEN(from), MPQ_POSITION_OFF(from), lost,
                                  extent, error);
 }
 
-/* Where the seqs of a segment end: what its successor recorded, or the tail. */
+/* Returns the sequence number after a segment's last item, based on later segments or the tail. */
 static uint64_t seq_at_end(struct mpq_consumer *consumer, uint64_t generation,
                            const struct mpq_tail_snapshot *tail)
 {
@@ -143,11 +144,11 @@ static uint64_t seq_at_end(struct mpq_consumer *consumer, uint64_t generation,
         mpq_guarded_lock(queue);
         struct mpq_segment *segment = mpq_segment_map(queue, next, NULL);
         bool found = segment != NULL && mpq_roll_read(queue, segment, &roll);
-        struct mpq_frame_info seen;
+        struct mpq_frame_info info;
         if (!found && segment != NULL &&
-            mpq_frame_read(queue, segment, MPQ_SEGMENT_FIRST, consumer->read_seq, &seen) ==
+            mpq_frame_read(queue, segment, MPQ_SEGMENT_FIRST, consumer->read_seq, &info) ==
                 MPQ_FRAME_VALID) {
-            roll.previous_seq = seen.header.seq;
+            roll.previous_seq = info.header.seq;
             found = true;
         }
         mpq_guarded_unlock(queue);
@@ -167,8 +168,9 @@ bool mpq_segment_is_truncated(struct mpq_consumer *consumer, const struct mpq_se
            seq_at_end(consumer, segment->generation, &tail) > consumer->read_seq;
 }
 
-/* How many files are missing, or are not ours, from this one on: their items are booked at once. */
-static uint64_t missing_from(struct mpq_queue *queue, uint64_t generation, uint64_t tail_position)
+/* Counts the consecutive missing or unusable segment files that start at `generation`. */
+static uint64_t count_missing_segments(struct mpq_queue *queue, uint64_t generation,
+                                       uint64_t tail_position)
 {
     uint64_t count = 0;
     bool missing = true;
@@ -187,7 +189,7 @@ mpq_status mpq_skip_corruption(struct mpq_consumer *consumer, struct mpq_segment
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
-    struct mpq_tail_snapshot tail; /* it may say where the damage ends */
+    struct mpq_tail_snapshot tail; /* The corrupt range may extend to the tail. */
     mpq_status status = mpq_check_control_identity(queue, error);
     if (status == MPQ_OK && !mpq_tail_read_verified(queue->control, &tail))
         status = mpq_fail_overwritten(queue, error);
@@ -198,13 +200,13 @@ mpq_status mpq_skip_corruption(struct mpq_consumer *consumer, struct mpq_segment
     const bool last = MPQ_POSITION_GEN(tail.position) == generation;
     const uint64_t limit = last ? MPQ_POSITION_OFF(tail.position) : UINT64_MAX;
     uint64_t to, next_seq;
-    struct mpq_frame_info seen;
+    struct mpq_frame_info info;
     uint64_t found = 0;
     if (segment != NULL)
         found = mpq_frame_scan(queue, segment, offset + MPQ_FRAME_ALIGN, limit, consumer->read_seq,
-                               true, &seen);
+                               true, &info);
     if (found != 0) {
-        next_seq = seen.header.seq;
+        next_seq = info.header.seq;
         const uint64_t pads = mpq_frame_pads_before(queue, segment, offset + MPQ_FRAME_ALIGN, found,
                                                     consumer->read_seq, &next_seq);
         found = pads != 0 ? pads : found;
@@ -220,21 +222,22 @@ mpq_status mpq_skip_corruption(struct mpq_consumer *consumer, struct mpq_segment
         mpq_record_loss(consumer, first_seq_at(consumer, from), from, to, next_seq, false, error);
     if (status == MPQ_CORRUPT && segment == NULL && !consumer->peeking)
         mpq_counter_add(queue->control->lost_segments,
-                        missing_from(queue, generation, tail.position));
+                        count_missing_segments(queue, generation, tail.position));
     return status;
 }
 
 void mpq_defer_error_locked(struct mpq_consumer *consumer, const struct mpq_error *error)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    struct mpq_error *kept = &consumer->pending_error;
-    if (consumer->has_pending_error && kept->status == MPQ_CORRUPT) { /* one telling for both */
-        const uint64_t items = kept->lost_items + error->lost_items;
-        const uint64_t bytes = kept->lost_bytes + error->lost_bytes;
-        *kept = *error;
-        tell_of(consumer->queue, error->generation, error->offset, items, bytes, kept);
+    struct mpq_error *pending = &consumer->pending_error;
+    /* Combine both losses into one report. */
+    if (consumer->has_pending_error && pending->status == MPQ_CORRUPT) {
+        const uint64_t items = pending->lost_items + error->lost_items;
+        const uint64_t bytes = pending->lost_bytes + error->lost_bytes;
+        *pending = *error;
+        format_loss(consumer->queue, error->generation, error->offset, items, bytes, pending);
     } else if (!consumer->has_pending_error) {
-        *kept = *error;
+        *pending = *error;
     }
     consumer->has_pending_error = true;
 }

@@ -4,32 +4,35 @@
 
 #include "include/mpq.h"
 
-/* consumer->mutex held. Books nothing while the consumer peeks. MPQ_CORRUPT, MPQ_EMPTY
- * when the window blocks it, MPQ_OK when nothing was lost after all. headed: it is one frame, whose
- * header holds. */
+/* Settles the items [first, next_seq), stored at positions [from, to), as lost, and resumes the
+ * scan at `to`. Records nothing during a peek. The totals are recounted unless `extent_known` says
+ * that the range is one undelayed frame with a valid header.
+ *
+ * Returns MPQ_CORRUPT, MPQ_EMPTY if the range is beyond the ack window, or MPQ_OK if no unsettled
+ * item was lost. */
 mpq_status mpq_record_loss(struct mpq_consumer *consumer, uint64_t first, uint64_t from,
-                           uint64_t to, uint64_t next_seq, bool headed, struct mpq_error *error);
+                           uint64_t to, uint64_t next_seq, bool extent_known,
+                           struct mpq_error *error);
 
-/* No header holds at the read position: finds where frames go on, and books what is between. */
+/* Skips from an invalid header to the next valid frame and records the items between as lost. */
 mpq_status mpq_skip_corruption(struct mpq_consumer *consumer, struct mpq_segment *segment,
                                struct mpq_error *error);
 
-/* The file lost its end, and with it seqs that its successor, or the tail, says it held. */
+/* Returns true if the segment file was truncated and the missing part contained items. */
 bool mpq_segment_is_truncated(struct mpq_consumer *consumer, const struct mpq_segment *segment);
 
-/* Counts the event and says it. */
+/* Counts and posts a loss event, fills in `error`, and returns MPQ_CORRUPT. */
 mpq_status mpq_report_corruption(struct mpq_consumer *consumer, uint64_t generation,
                                  uint64_t offset, uint64_t items, uint64_t bytes,
                                  struct mpq_error *error);
 
-/* What a peek says of damage, which it leaves to be booked. */
+/* Reports corruption that a peek found. The next reserve records the loss. */
 mpq_status mpq_fail_peek_corrupt(struct mpq_queue *queue, struct mpq_error *error);
 
-/* Its segment is never reused. */
+/* Prevents the segment file from being reused. */
 void mpq_segment_mark_corrupt(struct mpq_queue *queue, uint64_t generation);
 
-/* A loss that no call tells of: the next reserve does. Nothing held; or, the other one,
- * consumer->mutex. */
+/* Saves a loss for the next reserve to report. The _locked variant requires consumer->mutex. */
 void mpq_defer_error(struct mpq_consumer *consumer, const struct mpq_error *error);
 void mpq_defer_error_locked(struct mpq_consumer *consumer, const struct mpq_error *error);
 

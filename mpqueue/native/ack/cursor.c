@@ -1,10 +1,12 @@
-/* cursor.c - the durable consumer state, and the helper thread that writes it in time.
+/* cursor.c - Make acks durable in the cursor file, on demand or from a background thread.
  *
- * One write of one slot persists floor, acked window, attempts above 1 and totals; slots alternate.
- * I1 a torn or damaged slot means redelivery, never loss: the other one is older and whole. I2 the
- * snapshot is taken under the mutex that acks hold. I3 a new consumer syncs the file before it
- * writes a slot, and goes on with the slot after the newest valid one. I4 what only one slot has
- * passed is not reclaimed. */
+ * The file has two slots, which are written alternately. Each slot contains the ack floor, the ack
+ * window, the attempt counts above 1, and the totals.
+ *
+ * I1. A torn or corrupt slot causes redelivery but never loss, because the older slot is intact.
+ * I2. The snapshot is taken under consumer->mutex, which also protects acks.
+ * I3. A new consumer syncs the file before writing, and does not overwrite the newest valid slot.
+ * I4. A segment is reclaimed only after the floors in both slots have passed it. */
 #include "ack/cursor.h"
 
 #include <errno.h>
@@ -94,7 +96,8 @@ mpq_status mpq_cursor_open(struct mpq_queue *queue, int *out, struct mpq_error *
     mpq_io *io = queue->io;
     const uint64_t bytes = 2 * slot_bytes(queue);
     int fd = io->open(io, mpq_dir_fd(queue), "cursor", O_RDWR, 0);
-    if (fd < 0 && errno == ENOENT) /* only who has the role, or is alone, makes it */
+    /* The caller is the consumer or has exclusive access, so creation cannot race. */
+    if (fd < 0 && errno == ENOENT)
         fd = create_cursor(queue);
     if (fd < 0)
         return mpq_fail_errno(error, "%s: cannot open the cursor file", queue->path);
@@ -141,7 +144,7 @@ mpq_status mpq_cursor_attach(struct mpq_consumer *consumer, struct mpq_error *er
         }
     }
     consumer->cursor_next = 1 - newest;
-    /* What was acked before us may be newer than both slots. */
+    /* The previous consumer may have acked items that neither slot contains. */
     consumer->cursor_dirty = true;
     return MPQ_OK;
 }
@@ -154,9 +157,9 @@ static void fill_bitmap(const struct mpq_queue *queue, uint64_t floor, uint32_t 
     for (uint32_t i = 0; i < queue->window_words; i++) {
         const struct mpq_window_word *word = mpq_window_word_at(queue, (first + i) << 5);
         uint64_t value = mpq_load(word->value);
-        bool counts =
+        bool valid =
             value == ~mpq_load(word->complement) && value >> 32 == ((first + i) & 0xFFFFFFFFu);
-        bitmap[i] = counts ? (uint32_t)value : 0;
+        bitmap[i] = valid ? (uint32_t)value : 0;
     }
 }
 
@@ -175,8 +178,9 @@ static void fill_attempts(struct mpq_consumer *consumer, struct mpq_cursor_slot 
     head->attempts_count = count;
 }
 
-/* Moves with every hand-out and return; they change no ack but a counter and attempts. */
-static uint64_t moves(const struct mpq_control *control)
+/* Returns a number that changes with every delivery, nack and lease expiry. These events ack
+ * nothing, but they change counters that the cursor stores. */
+static uint64_t activity_count(const struct mpq_control *control)
 {
     return mpq_load(control->delivered_items) + mpq_load(control->nacked_items) +
            mpq_load(control->expired_leases);
@@ -196,7 +200,7 @@ static void snapshot(struct mpq_consumer *consumer)
     head->next_seq = tail.next_seq;
     head->claimed_items = tail.items;
     head->claimed_bytes = tail.bytes;
-    /* Unlike the tail it has no check of its own, and what lasts must not promise too much. */
+    /* durable_items has no checksum, so clamp it to avoid persisting an impossible value. */
     head->durable_items = mpq_min64(mpq_load(control->durable_items), tail.items);
     head->recoveries = mpq_load(control->recoveries);
     head->durable_position = mpq_load(control->durable_position);
@@ -213,7 +217,7 @@ static void snapshot(struct mpq_consumer *consumer)
     head->expired_leases = mpq_load(control->expired_leases);
     head->dead_items = mpq_load(control->dead_items);
     head->moved_items = mpq_load(control->moved_items);
-    consumer->cursor_activity = moves(control);
+    consumer->cursor_activity = activity_count(control);
     uint8_t *at = consumer->cursor_buffer + MPQ_CURSOR_HEADER;
     fill_bitmap(queue, record->floor, (uint32_t *)(void *)at);
     fill_attempts(consumer, head, (void *)(at + queue->initial_options.ack_window / 8));
@@ -230,17 +234,17 @@ static mpq_status snapshot_guarded(struct mpq_consumer *consumer, struct mpq_err
     return status;
 }
 
-/* cursor_mutex held */
+/* The caller holds cursor_mutex. */
 static mpq_status write_slot(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     struct mpq_queue *queue = consumer->queue;
     mpq_io *io = queue->io;
-    if (consumer->cursor_file.number < 0) /* the role was given back by another thread */
+    if (consumer->cursor_file.number < 0) /* Another thread closed the consumer. */
         return mpq_fail(error, MPQ_CLOSED, "%s: this consumer was closed", queue->path);
     if (mpq_load(queue->control->poison_errno) != 0)
         return mpq_fail_poisoned(queue, error);
     mpq_status status = snapshot_guarded(consumer, error);
-    if (status == MPQ_OK) /* what was taken from a control that is not ours must not last */
+    if (status == MPQ_OK) /* Never persist a snapshot of a control file that was overwritten. */
         status = mpq_check_control(queue, error);
     if (status != MPQ_OK)
         return status;
@@ -257,34 +261,33 @@ static mpq_status write_slot(struct mpq_consumer *consumer, struct mpq_error *er
     if (fd < 0) {
         consumer->cursor_dirty = true;
         errno = EBADF;
-        return mpq_fail_errno(error,
-                              "%s: cannot write the cursor (acks hold while this machine is up)",
-                              queue->path);
+        return mpq_fail_errno(
+            error, "%s: cannot write the cursor file (recent acks will not survive a reboot)",
+            queue->path);
     }
     if (mpq_io_write(io, fd, consumer->cursor_buffer, consumer->cursor_bytes,
                      (uint64_t)slot * consumer->cursor_bytes) != 0) {
-        /* The other slot stands, and the next write takes this one again: nothing is in doubt. */
+        /* The other slot is intact and the next write retries this one, so the queue is not
+         * poisoned. */
         consumer->cursor_dirty = true;
         return mpq_fail_errno(error,
-                              "%s: writing the cursor failed; acks hold while this machine is up, "
-                              "and the next write tries again",
+                              "%s: writing the cursor failed (recent acks will not survive a "
+                              "reboot until a later write succeeds)",
                               queue->path);
     }
     if (io->datasync(io, fd) != 0) {
         int failed = errno;
         consumer->cursor_dirty = true;
         mpq_poison(queue, failed, MPQ_STAGE_CURSOR);
-        mpq_fail(
-            error, MPQ_FLUSH_FAILED,
-            "%s: flushing the cursor failed: %s; acks hold while this machine is up, after a power "
-            "cut some items may be delivered again. Close every process that has the queue "
-            "open and open it again",
-            queue->path, strerror(failed));
+        mpq_fail(error, MPQ_FLUSH_FAILED,
+                 "%s: flushing the cursor failed: %s. Recently acked items may be delivered again "
+                 "after a power failure. Close the queue in every process, then open it again",
+                 queue->path, strerror(failed));
         if (error != NULL)
             error->os_errno = failed;
         return MPQ_FLUSH_FAILED;
     }
-    /* A cursor that no opener will find makes no ack durable. */
+    /* The acks are not durable if the queue's files have been deleted. */
     if (mpq_check_files_exist(queue, error) == MPQ_REMOVED)
         return MPQ_REMOVED;
     consumer->cursor_number = head->number;
@@ -307,14 +310,14 @@ mpq_status mpq_cursor_write(struct mpq_consumer *consumer, struct mpq_error *err
     return status;
 }
 
-static mpq_status sync_inside(struct mpq_consumer *consumer, struct mpq_error *error)
+static mpq_status sync_if_dirty(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     mpq_status status = MPQ_OK;
     pthread_mutex_lock(&consumer->cursor_mutex);
-    /* A write that began after our acks has covered them. */
+    /* Skip the write if another thread has already persisted these acks. */
     mpq_mutex_lock(&consumer->mutex);
     bool dirty = consumer->cursor_dirty || consumer->record_open || consumer->record_changed ||
-                 consumer->cursor_activity != moves(consumer->queue->control);
+                 consumer->cursor_activity != activity_count(consumer->queue->control);
     mpq_mutex_unlock(&consumer->mutex);
     if (dirty)
         status = write_slot(consumer, error);
@@ -327,7 +330,7 @@ mpq_status mpq_consumer_sync(struct mpq_consumer *consumer, struct mpq_error *er
     mpq_status status = mpq_consumer_enter(consumer, error);
     if (status != MPQ_OK)
         return status;
-    status = sync_inside(consumer, error);
+    status = sync_if_dirty(consumer, error);
     mpq_exit(consumer->queue);
     return status;
 }
@@ -335,62 +338,63 @@ mpq_status mpq_consumer_sync(struct mpq_consumer *consumer, struct mpq_error *er
 mpq_status mpq_cursor_sync_on_close(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     mpq_status status = mpq_consumer_sync(consumer, error);
-    const uint64_t behind =
+    const uint64_t older_floor =
         mpq_min64(consumer->slot_floor_position[0], consumer->slot_floor_position[1]);
     if (status == MPQ_OK &&
-        MPQ_POSITION_GEN(consumer->record.floor_position) > MPQ_POSITION_GEN(behind))
-        status = mpq_cursor_write(consumer, error); /* the slot that alone blocks reclaim */
+        MPQ_POSITION_GEN(consumer->record.floor_position) > MPQ_POSITION_GEN(older_floor))
+        /* Update the older slot too, so that its segments can be reclaimed (I4). */
+        status = mpq_cursor_write(consumer, error);
     return status;
 }
 
-/* ---- the helper thread: exists only while there are acks to persist or segments to free */
+/* ---- the cursor writer thread, started when there are first acks to sync or segments to free */
 
 static uint64_t floor_generation(const struct mpq_consumer *consumer)
 {
     return MPQ_POSITION_GEN(consumer->record.floor_position);
 }
 
-#define LEFT_BEHIND_NS (250 * MPQ_MS)
+#define RECLAIM_RETRY_NS (250 * MPQ_MS)
 #define FOREVER_NS (3600000 * MPQ_MS)
 
-/* Retained segments, or files that could not be removed, are looked at again. */
-static bool left_behind(const struct mpq_consumer *consumer)
+/* Returns true if settled segments remain because they are retained or could not be removed. */
+static bool has_unreclaimed(const struct mpq_consumer *consumer)
 {
     return mpq_load(consumer->queue->control->oldest_generation) < consumer->reclaimed;
 }
 
-/* Waits under consumer->mutex; false when the time passed without an event. */
-static bool linger(struct mpq_consumer *consumer, uint64_t ns)
+/* Releases consumer->mutex and waits for a request. Returns false on timeout. */
+static bool writer_wait(struct mpq_consumer *consumer, uint64_t ns)
 {
     mpq_io *io = consumer->queue->io;
     const uint32_t seen = mpq_load(consumer->writer_event);
     consumer->writer_asleep = true;
     mpq_mutex_unlock(&consumer->mutex);
-    const bool in_time = io->futex_wait(io, &consumer->writer_event, seen, ns) == 0;
+    const bool woken = io->futex_wait(io, &consumer->writer_event, seen, ns) == 0;
     mpq_mutex_lock(&consumer->mutex);
     consumer->writer_asleep = false;
-    return in_time || mpq_load(consumer->writer_event) != seen;
+    return woken || mpq_load(consumer->writer_event) != seen;
 }
 
-static void wake_helper(struct mpq_consumer *consumer)
+static void wake_writer(struct mpq_consumer *consumer)
 {
     mpq_counter_add(consumer->writer_event, 1);
     if (consumer->writer_asleep)
         (void)consumer->queue->io->futex_wake(consumer->queue->io, &consumer->writer_event, 1);
 }
 
-static void *helper_main(void *argument)
+static void *writer_main(void *argument)
 {
     struct mpq_consumer *consumer = argument;
     struct mpq_queue *queue = consumer->queue;
     mpq_mutex_lock(&consumer->mutex);
     while (!consumer->writer_stop) {
         if (!consumer->writer_sync_requested && !consumer->writer_reclaim_requested) {
-            if (!left_behind(consumer)) {
-                (void)linger(consumer, FOREVER_NS);
+            if (!has_unreclaimed(consumer)) {
+                (void)writer_wait(consumer, FOREVER_NS);
                 continue;
             }
-            if (!linger(consumer, LEFT_BEHIND_NS)) {
+            if (!writer_wait(consumer, RECLAIM_RETRY_NS)) {
                 mpq_mutex_unlock(&consumer->mutex);
                 mpq_reclaim(consumer, false);
                 mpq_mutex_lock(&consumer->mutex);
@@ -403,7 +407,7 @@ static void *helper_main(void *argument)
             for (uint64_t now = end;
                  !consumer->writer_stop && !consumer->writer_reclaim_requested;) {
                 now = queue->io->monotonic_ns(queue->io);
-                if (now >= end || !linger(consumer, end - now))
+                if (now >= end || !writer_wait(consumer, end - now))
                     break;
             }
         }
@@ -412,8 +416,8 @@ static void *helper_main(void *argument)
         bool reclaim = consumer->writer_reclaim_requested;
         consumer->writer_sync_requested = consumer->writer_reclaim_requested = false;
         mpq_mutex_unlock(&consumer->mutex);
-        /* A failed flush is latched as poison, and a failed write leaves the cursor dirty: whoever
-         * needs durability next is told. */
+        /* Errors can be ignored here. A failed flush poisons the queue and a failed write leaves
+         * the cursor dirty, so the next call that needs durability fails or retries. */
         mpq_flush_if_due(queue);
         mpq_status status = mpq_cursor_write(consumer, NULL);
         if (status == MPQ_OK && reclaim)
@@ -421,15 +425,15 @@ static void *helper_main(void *argument)
         if (status == MPQ_OK && reclaim)
             mpq_reclaim(consumer, false);
         mpq_mutex_lock(&consumer->mutex);
+        /* Drop a request that arrived during the write and is already satisfied. */
         if (floor_generation(consumer) <= consumer->reclaimed)
-            consumer->writer_reclaim_requested =
-                false; /* acks meanwhile asked for what is done now */
+            consumer->writer_reclaim_requested = false;
     }
     mpq_mutex_unlock(&consumer->mutex);
     return NULL;
 }
 
-static void poke(struct mpq_consumer *consumer, bool reclaim, bool persist)
+static void request_write(struct mpq_consumer *consumer, bool reclaim, bool persist)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     if ((!reclaim || consumer->writer_reclaim_requested) &&
@@ -442,25 +446,25 @@ static void poke(struct mpq_consumer *consumer, bool reclaim, bool persist)
     if (!consumer->writer_started) {
         mpq_io *queue_io = consumer->queue->io;
         consumer->writer_started =
-            queue_io->spawn(queue_io, &consumer->writer_thread, helper_main, consumer) == 0;
+            queue_io->spawn(queue_io, &consumer->writer_thread, writer_main, consumer) == 0;
         return;
     }
-    wake_helper(consumer);
+    wake_writer(consumer);
 }
 
 void mpq_cursor_writer_notify(struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const uint32_t durability = mpq_load(consumer->queue->control->durability);
-    poke(consumer, floor_generation(consumer) > consumer->reclaimed,
-         consumer->cursor_dirty &&
-             (durability == MPQ_DURABILITY_GROUP || durability == MPQ_DURABILITY_INTERVAL));
+    request_write(consumer, floor_generation(consumer) > consumer->reclaimed,
+                  consumer->cursor_dirty && (durability == MPQ_DURABILITY_GROUP ||
+                                             durability == MPQ_DURABILITY_INTERVAL));
 }
 
 void mpq_cursor_writer_start(struct mpq_consumer *consumer)
 {
     mpq_mutex_lock(&consumer->mutex);
-    poke(consumer, floor_generation(consumer) > consumer->reclaimed, false);
+    request_write(consumer, floor_generation(consumer) > consumer->reclaimed, false);
     mpq_mutex_unlock(&consumer->mutex);
 }
 
@@ -468,7 +472,7 @@ void mpq_cursor_writer_stop(struct mpq_consumer *consumer)
 {
     mpq_mutex_lock(&consumer->mutex);
     consumer->writer_stop = true;
-    wake_helper(consumer);
+    wake_writer(consumer);
     bool started = consumer->writer_started;
     consumer->writer_started = false;
     mpq_mutex_unlock(&consumer->mutex);

@@ -6,20 +6,22 @@
 
 mpq_status mpq_cursor_write(struct mpq_consumer *consumer, struct mpq_error *error);
 
-/* Reads and checks one slot into `slot` (MPQ_CURSOR_SLOT_BYTES); 0 valid, 1 not, -1 errno. */
+/* Reads one slot into a buffer of MPQ_CURSOR_SLOT_BYTES. Returns 0 if the slot is valid, 1 if it is
+ * invalid, or -1 with errno set. */
 int mpq_cursor_read(struct mpq_queue *queue, int fd, int index, uint8_t *slot);
 void mpq_cursor_finalize(struct mpq_queue *queue, uint8_t *slot);
 
-/* Opens, makes if missing, and syncs the cursor file. */
+/* Opens and syncs the cursor file, creating it if it is missing. */
 mpq_status mpq_cursor_open(struct mpq_queue *queue, int *fd, struct mpq_error *error);
 mpq_status mpq_cursor_attach(struct mpq_consumer *consumer, struct mpq_error *error);
 
-/* Under consumer->mutex: tells the helper that acks wait for the disk. */
+/* Wakes the writer thread if there are acks to sync or segments to free. */
 void mpq_cursor_writer_notify(struct mpq_consumer *consumer);
 void mpq_cursor_writer_stop(struct mpq_consumer *consumer);
 
-/* A new consumer frees what those before it left; a last one writes what blocks its segments. */
+/* Starts reclaiming any settled segments that previous consumers left. */
 void mpq_cursor_writer_start(struct mpq_consumer *consumer);
+/* Makes all acks durable, and writes both slots if that allows segments to be reclaimed. */
 mpq_status mpq_cursor_sync_on_close(struct mpq_consumer *consumer, struct mpq_error *error);
 
 #endif

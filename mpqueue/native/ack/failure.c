@@ -1,7 +1,7 @@
-/* failure.c - what is known of why items in this consumer's hands failed: for their dead letters.
+/* failure.c - Record the first and last failure of each item, for inclusion in its dead letter.
  *
- * In memory only, and bounded: it is told where it is known. Kept while the queue has max_attempts,
- * for an item until it is settled; a consumer that dies takes it with it. */
+ * The history is a bounded hash table in the consumer's memory, so it is lost if the consumer dies.
+ * Failures are recorded only if max_attempts is set, and are dropped when the item is settled. */
 #include "ack/failure.h"
 
 #include <string.h>
@@ -11,34 +11,34 @@
 #include "ack/timer.h"
 
 #define BUCKETS 1024u
-#define NOTES_MAX 4096u /* items; of further ones nothing is known */
+#define NODES_MAX 4096u /* Failures of additional items are not recorded. */
 
-struct note {
-    struct note *next;
+struct node {
+    struct node *next;
     struct mpq_failure failure;
     uint64_t seq;
 };
 
 struct mpq_failures {
     uint32_t count;
-    struct note *buckets[BUCKETS];
+    struct node *buckets[BUCKETS];
 };
 
-static struct note **place_of(const struct mpq_consumer *consumer, uint64_t seq)
+static struct node **find_link(const struct mpq_consumer *consumer, uint64_t seq)
 {
-    struct note **at = &consumer->failures->buckets[seq % BUCKETS];
+    struct node **at = &consumer->failures->buckets[seq % BUCKETS];
     while (*at != NULL && (*at)->seq != seq)
         at = &(*at)->next;
     return at;
 }
 
-uint32_t mpq_utf8_truncate(const char *text, size_t length, uint32_t most)
+uint32_t mpq_utf8_truncate(const char *text, size_t length, uint32_t limit)
 {
-    if (length <= most)
+    if (length <= limit)
         return (uint32_t)length;
-    while (most > 0 && ((uint8_t)text[most] & 0xC0) == 0x80) /* not inside a character */
-        most--;
-    return most;
+    while (limit > 0 && ((uint8_t)text[limit] & 0xC0) == 0x80) /* Skip continuation bytes. */
+        limit--;
+    return limit;
 }
 
 void mpq_failure_add(struct mpq_consumer *consumer, uint64_t seq, const char *text, size_t length)
@@ -51,51 +51,51 @@ void mpq_failure_add(struct mpq_consumer *consumer, uint64_t seq, const char *te
         consumer->failures = io->alloc(io, sizeof *consumer->failures);
     if (consumer->failures == NULL)
         return;
-    struct note **at = place_of(consumer, seq), *note = *at;
+    struct node **at = find_link(consumer, seq), *node = *at;
     const uint32_t bytes = mpq_utf8_truncate(text, length, MPQ_FAILURE_TEXT_MAX);
-    if (note == NULL) {
-        if (consumer->failures->count == NOTES_MAX || (note = io->alloc(io, sizeof *note)) == NULL)
+    if (node == NULL) {
+        if (consumer->failures->count == NODES_MAX || (node = io->alloc(io, sizeof *node)) == NULL)
             return;
-        *at = note;
+        *at = node;
         consumer->failures->count++;
-        note->seq = seq;
-        note->failure.first_ns = io->wall_ns(io);
-        note->failure.first_length = bytes;
-        memcpy(note->failure.first, text, bytes);
+        node->seq = seq;
+        node->failure.first_ns = io->wall_ns(io);
+        node->failure.first_length = bytes;
+        memcpy(node->failure.first, text, bytes);
     }
-    note->failure.last_ns = io->wall_ns(io);
-    note->failure.last_length = bytes;
-    memcpy(note->failure.last, text, bytes);
+    node->failure.last_ns = io->wall_ns(io);
+    node->failure.last_length = bytes;
+    memcpy(node->failure.last, text, bytes);
 }
 
 bool mpq_failure_find(const struct mpq_consumer *consumer, uint64_t seq,
                       struct mpq_failure *failure)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    const struct note *note = consumer->failures == NULL ? NULL : *place_of(consumer, seq);
-    if (note != NULL)
-        *failure = note->failure;
-    return note != NULL;
+    const struct node *node = consumer->failures == NULL ? NULL : *find_link(consumer, seq);
+    if (node != NULL)
+        *failure = node->failure;
+    return node != NULL;
 }
 
 void mpq_failure_remove(struct mpq_consumer *consumer, uint64_t seq)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    struct note **at = place_of(consumer, seq), *note = *at;
-    if (note == NULL)
+    struct node **at = find_link(consumer, seq), *node = *at;
+    if (node == NULL)
         return;
-    *at = note->next;
+    *at = node->next;
     consumer->failures->count--;
-    consumer->queue->io->free(consumer->queue->io, note);
+    consumer->queue->io->free(consumer->queue->io, node);
 }
 
 void mpq_failures_free(struct mpq_consumer *consumer)
 {
     mpq_io *io = consumer->queue->io;
     for (uint32_t i = 0; consumer->failures != NULL && i < BUCKETS; i++)
-        for (struct note *note = consumer->failures->buckets[i], *next; note != NULL; note = next) {
-            next = note->next;
-            io->free(io, note);
+        for (struct node *node = consumer->failures->buckets[i], *next; node != NULL; node = next) {
+            next = node->next;
+            io->free(io, node);
         }
     io->free(io, consumer->failures);
     consumer->failures = NULL;

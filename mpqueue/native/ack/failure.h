@@ -4,7 +4,7 @@
 
 #include "include/mpq.h"
 
-#define MPQ_FAILURE_TEXT_MAX 1000u /* bytes; what is longer is cut */
+#define MPQ_FAILURE_TEXT_MAX 1000u /* in bytes; longer text is truncated */
 
 struct mpq_failure {
     uint64_t first_ns, last_ns; /* wall clock */
@@ -12,15 +12,15 @@ struct mpq_failure {
     char first[MPQ_FAILURE_TEXT_MAX], last[MPQ_FAILURE_TEXT_MAX]; /* UTF-8 */
 };
 
-/* At most `most` bytes of UTF-8, whole characters. */
-uint32_t mpq_utf8_truncate(const char *text, size_t length, uint32_t most);
+/* Returns the length of the longest prefix of whole characters that fits in `limit` bytes. */
+uint32_t mpq_utf8_truncate(const char *text, size_t length, uint32_t limit);
 
-/* Nothing without max_attempts, or without memory. */
+/* Records a failure. Does nothing if max_attempts is unset or memory is unavailable. */
 void mpq_failure_add(struct mpq_consumer *consumer, uint64_t seq, const char *text, size_t length);
 bool mpq_failure_find(const struct mpq_consumer *consumer, uint64_t seq,
                       struct mpq_failure *failure);
 
-/* There are some. */
+/* Drops the history of `seq`. consumer->failures must not be NULL. */
 void mpq_failure_remove(struct mpq_consumer *consumer, uint64_t seq);
 void mpq_failures_free(struct mpq_consumer *consumer);
 

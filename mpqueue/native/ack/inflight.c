@@ -78,15 +78,15 @@ bool mpq_consumer_is_local(const struct mpq_consumer *consumer)
 
 bool mpq_consumer_lock_if_local(struct mpq_consumer *consumer)
 {
-    const bool ours = mpq_consumer_is_local(consumer);
-    if (MPQ_LIKELY(ours))
+    const bool local = mpq_consumer_is_local(consumer);
+    if (MPQ_LIKELY(local))
         mpq_mutex_lock(&consumer->mutex);
-    return ours;
+    return local;
 }
 
-void mpq_consumer_unlock_if_local(struct mpq_consumer *consumer, bool ours)
+void mpq_consumer_unlock_if_local(struct mpq_consumer *consumer, bool local)
 {
-    if (MPQ_LIKELY(ours))
+    if (MPQ_LIKELY(local))
         mpq_mutex_unlock(&consumer->mutex);
 }
 

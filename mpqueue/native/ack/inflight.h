@@ -1,4 +1,13 @@
-/* inflight.h - The consumer's state, with one entry for each scanned item in the ack window. */
+/* inflight.h - The consumer's state, with one entry for each scanned item in the ack window.
+ *
+ * Terms used in ack/, retry/ and consumer/:
+ * - seq: an item's sequence number.
+ * - ack floor: the lowest seq that is not settled.
+ * - ack window: a bitmap of the settled items from the floor on, with 32 items in each word.
+ * - scan: the consumer's single pass through the frames, in seq order.
+ * - token: a number that identifies one delivery of an item.
+ * - in flight: delivered, and not yet settled or nacked.
+ * - move: copying an item to the tail or to the dead-letter queue, then acking the original. */
 #ifndef MPQ_ACK_INFLIGHT_H
 #define MPQ_ACK_INFLIGHT_H
 
@@ -15,78 +24,76 @@ enum mpq_entry_state {
     MPQ_ENTRY_NONE,
     MPQ_ENTRY_IN_FLIGHT,
     MPQ_ENTRY_READY,
-    MPQ_ENTRY_LOST, /* while a loss that begins here is booked */
+    MPQ_ENTRY_LOST, /* first item of a lost range that is still being counted */
     MPQ_ENTRY_SETTLED,
-    MPQ_ENTRY_DELAYED, /* its timer says when it is ready */
-    MPQ_ENTRY_MOVING /* nobody's: it is copied to dead/ or to the tail, or waits for that */
+    MPQ_ENTRY_DELAYED, /* becomes ready when its timer expires */
+    MPQ_ENTRY_MOVING /* being moved, or waiting to be moved */
 };
 
-enum mpq_due { /* of a frame with MPQ_FLAG_DELAYED, for the totals */
-               MPQ_DUE_NONE, /* it has none */
+enum mpq_due { /* how the totals count a frame that has MPQ_FLAG_DELAYED */
+               MPQ_DUE_NONE, /* The frame has no due time. */
                MPQ_DUE_PENDING,
-               MPQ_DUE_NOW /* its time has come */
+               MPQ_DUE_NOW /* The due time has passed. */
 };
 
-struct mpq_entry { /* one per seq in the window, by seq modulo the table */
+struct mpq_entry { /* The table of entries is indexed by seq modulo its size. */
     uint64_t seq;
     uint64_t position;
-    uint64_t next; /* seq of the frame met after it; 0 = none yet */
+    uint64_t next; /* seq of the next scanned frame, or 0 */
     uint32_t extent;
     uint32_t token;
     uint16_t state; /* enum mpq_entry_state */
     uint8_t due; /* enum mpq_due */
     bool prefetched; /* in flight, but the application has not received it yet */
-    uint32_t timer; /* timer.c; 0 = none */
+    uint32_t timer; /* index in the timer heap, or 0 */
 };
 
 struct mpq_consumer {
     struct mpq_queue *queue;
-    uint64_t incarnation; /* of the process that took the role */
+    uint64_t incarnation; /* identifies the member that opened this consumer */
     struct mpq_mutex mutex;
     struct mpq_file_lock role_lock;
     _Atomic bool closed;
-    _Atomic uint32_t closing; /* somebody is closing it, or has */
-    _Atomic uint32_t
-        active_moves; /* under way: the role is kept until they have acked their originals */
-    _Atomic uint32_t close_finished; /* ... has: the role is given back */
-    _Atomic uint32_t references; /* its opener, and calls on the queue that look at it */
+    _Atomic uint32_t closing; /* set when a close begins */
+    /* Number of moves in progress. Closing waits until they have acked their originals. */
+    _Atomic uint32_t active_moves;
+    _Atomic uint32_t close_finished; /* set after the consumer role is released */
+    _Atomic uint32_t references; /* held by the opener and by mpq_consumer_retain() callers */
 
     struct mpq_entry *entries;
     uint64_t entry_mask;
     struct mpq_timers *timers; /* NULL until there is a lease or a delay */
     struct mpq_dead_letters *dead_letters; /* NULL until the first dead letter */
-    struct mpq_failures *failures; /* NULL until the first one is noted */
-    uint64_t *ready; /* binary heap of seqs that are ready again */
+    struct mpq_failures *failures; /* NULL until the first failure is recorded */
+    uint64_t *ready; /* min-heap of the seqs in state MPQ_ENTRY_READY */
     uint32_t ready_count, ready_capacity;
     uint64_t *retried; /* seqs with attempts above 1 */
     uint32_t retried_count, retried_capacity;
     uint32_t next_token;
     uint32_t delayed; /* entries in state MPQ_ENTRY_DELAYED */
-    uint64_t
-        wall_clock_offset; /* delay.c: of the monotonic clock, when their moments were reckoned */
+    /* Wall clock minus monotonic clock when the delay deadlines were last computed. */
+    uint64_t wall_clock_offset;
     uint32_t moving; /* entries in state MPQ_ENTRY_MOVING */
-    uint64_t relocate_after_ns; /* it failed: not again before this */
-    bool relocating; /* a thread does it */
-    uint64_t in_flight; /* handed out and not settled */
+    uint64_t relocate_after_ns; /* earliest time to retry a failed relocation */
+    bool relocating; /* A thread is relocating delayed items. */
+    uint64_t in_flight; /* entries in state MPQ_ENTRY_IN_FLIGHT */
     uint64_t acked_up_to; /* highest seq that mpq_ack_up_to was given */
-    uint64_t in_flight_bytes; /* their frames */
+    uint64_t in_flight_bytes; /* total frame size of the items in flight */
 
-    uint64_t read_position, read_seq; /* of the walk */
-    uint64_t limit; /* walk no further, as last looked up */
-    uint64_t last_scanned; /* seq of the newest entry; valid while walked */
-    bool has_scanned;
-    struct mpq_segment *segment; /* of read_position, referenced */
-    struct mpq_segment *view; /* newest mapping for views, referenced */
+    uint64_t read_position, read_seq; /* where the scan continues */
+    uint64_t limit; /* cached result of mpq_visible_limit() */
+    uint64_t last_scanned; /* seq of the newest entry */
+    struct mpq_segment *segment; /* reference to the most recently read segment */
+    struct mpq_segment *view; /* reference to the newest mapping for zero-copy views */
     struct mpq_consumer_snapshot record;
-    bool record_open; /* settles gathered, not flipped yet */
-    bool record_changed; /* the floor or what is due moved, not flipped yet */
-    bool record_delayed_changed; /* ... and there may be room for delayed items */
-    bool blocked_on_claim, blocked_on_window; /* why the walk stands still */
-    uint64_t claimed_at; /* read position above which the watch saw a live claim */
-    uint32_t idle_waits; /* of reserve_wait without progress */
-    bool peeking; /* look, book nothing */
-    bool has_pending_error; /* `untold` happened, and is booked if it is a loss; it is still to be
-                               told */
+    bool record_open; /* `record` contains uncommitted settlements. */
+    bool record_changed; /* The floor or the totals changed since the last commit. */
+    bool record_delayed_changed; /* That change may have freed capacity for delayed items. */
+    bool blocked_on_claim, blocked_on_window; /* why the scan stopped */
+    uint64_t claimed_at; /* read position at which a waiting reserve found a live claim */
+    uint32_t idle_waits; /* consecutive waits that made no progress */
+    bool peeking; /* Losses must not be recorded during this call. */
+    bool has_pending_error; /* The next reserve must report pending_error. */
     struct mpq_error pending_error;
 
     /* cursor */
@@ -97,23 +104,23 @@ struct mpq_consumer {
     int cursor_next; /* slot written next */
     uint64_t slot_floor_position[2];
     uint64_t slot_floor[2];
-    bool cursor_dirty; /* acks since the last write began */
+    bool cursor_dirty; /* There are acks that no cursor write covers. */
     uint64_t moves_flushed; /* moved_items in the newest slot: those copies are durable */
-    uint64_t cursor_activity; /* hand-outs and returns that it covered */
-    pthread_mutex_t cursor_mutex; /* one writer at a time; taken before mutex */
+    uint64_t cursor_activity; /* activity_count() at the last snapshot */
+    pthread_mutex_t cursor_mutex; /* serializes cursor writes; acquired before `mutex` */
 
-    /* helper thread */
+    /* cursor writer thread */
     pthread_t writer_thread;
     bool writer_started, writer_stop, writer_sync_requested, writer_reclaim_requested;
     bool writer_asleep;
-    _Atomic uint32_t writer_event; /* moves when there is work; what the helper sleeps on */
-    uint64_t reclaimed; /* generations below it were freed by this consumer */
+    _Atomic uint32_t writer_event; /* futex word, incremented to wake the writer */
+    uint64_t reclaimed; /* Reclamation has been attempted for all lower generations. */
 
     /* notify_fd.c */
     pthread_t notify_thread;
     struct mpq_descriptor notify_file; /* opened on demand, closed when the consumer is freed */
     bool notify_started, notify_armed;
-    _Atomic uint32_t notify_event; /* moves when it is armed or stopped; the idle thread's word */
+    _Atomic uint32_t notify_event; /* futex word, incremented to arm or stop the thread */
 };
 
 bool mpq_is_acked(const struct mpq_queue *queue, uint64_t seq);
@@ -128,7 +135,7 @@ static inline struct mpq_entry *mpq_entry_of(struct mpq_consumer *consumer, uint
     return &consumer->entries[seq & consumer->entry_mask];
 }
 
-/* So many more, or fewer, are in hands, with frames of so many bytes. */
+/* Adjusts the in-flight item and byte counts and publishes them in the control file. */
 void mpq_count_in_flight(struct mpq_consumer *consumer, int64_t items, int64_t bytes);
 
 static inline bool mpq_entry_is_acked(const struct mpq_entry *entry, uint64_t seq, uint64_t token)
@@ -141,22 +148,23 @@ bool mpq_ready_push(struct mpq_consumer *consumer, uint64_t seq);
 uint64_t mpq_ready_pop(struct mpq_consumer *consumer);
 void mpq_ready_remove(struct mpq_consumer *consumer, uint64_t seq);
 
-/* Sealed, and nothing is left or out. */
+/* Returns true after an immediate shutdown, or if input is closed and every item is settled. */
 bool mpq_drained(const struct mpq_consumer *consumer);
 
-/* Entry of the consumer's calls: refuses a closed one and one of the parent's. */
+/* Fails if the consumer is closed or was inherited through fork(). */
 mpq_status mpq_consumer_check(struct mpq_consumer *consumer, struct mpq_error *error);
 
-/* ... and counts the call in, so that closing the handle waits for it; mpq_exit counts it out. */
+/* Like mpq_consumer_check(), but also keeps the handle open until the caller calls mpq_exit(). */
 mpq_status mpq_consumer_enter(struct mpq_consumer *consumer, struct mpq_error *error);
 
-/* Around a look at what the consumer has in hand. A forked child looks, too: it alone uses
- * what it has inherited, and a thread that does not exist there may hold the mutex. */
-bool mpq_consumer_lock_if_local(
-    struct mpq_consumer *consumer); /* for its mpq_consumer_unlock_if_local: a close may come */
-void mpq_consumer_unlock_if_local(struct mpq_consumer *consumer, bool ours);
+/* Locks consumer->mutex if the consumer is local. A forked child reads its private copy without
+ * locking, because a parent thread may have held the mutex at the fork. Pass the result to the
+ * unlock function, since a concurrent close can change whether the consumer is local. */
+bool mpq_consumer_lock_if_local(struct mpq_consumer *consumer);
+void mpq_consumer_unlock_if_local(struct mpq_consumer *consumer, bool local);
 
-/* Locks the consumer and arms a guard: the calls touch control. */
+/* Declares `status`, locks the consumer and arms a SIGBUS guard for access to mapped files. Returns
+ * from the calling function if the consumer is unusable or a SIGBUS occurs. */
 #define MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error)                                        \
     mpq_status status = mpq_consumer_check(consumer, error);                                       \
     if (status == MPQ_OK && MPQ_UNLIKELY(mpq_load((consumer)->queue->control_truncated) != 0))     \
@@ -183,14 +191,13 @@ void mpq_consumer_unlock_if_local(struct mpq_consumer *consumer, bool ours);
 /* False for a consumer that was inherited through fork(), or whose queue is closed. */
 bool mpq_consumer_is_local(const struct mpq_consumer *consumer);
 
-/* But what is in somebody's hands. */
+/* Returns true if no unsettled items remain other than those in flight. */
 bool mpq_nothing_pending(const struct mpq_consumer *consumer);
 
 /* Adds `by` to the number of delayed entries (invariant I4 of retry/delay.c). */
 void mpq_count_delayed(struct mpq_consumer *consumer, const struct mpq_entry *entry, int by);
 
-/* Asserts that the caller holds consumer->mutex. A forked child reads its copy without the mutex.
- */
+/* Asserts that the caller holds consumer->mutex, unless it is a forked child. */
 #define MPQ_ASSERT_CONSUMER_LOCKED(consumer)                                                       \
     assert(MPQ_MUTEX_OWNED(&(consumer)->mutex) || !mpq_consumer_is_local(consumer))
 

@@ -1,8 +1,8 @@
-/* reclaim.c - giving whole segments back, and recounting.
+/* reclaim.c - Free settled segments by deleting their files or keeping them for reuse.
  *
- * I1 a segment is freed only below the floor of both cursor slots. I2 below the floor there is no
- * claim and no hand-out: every frame is settled. I3 nothing is freed while the queue is poisoned.
- */
+ * I1. A segment is freed only if it is below the ack floor of both cursor slots.
+ * I2. Every frame below the floor is settled, so none is claimed or in flight.
+ * I3. Nothing is freed while the queue is poisoned by a failed flush. */
 #include "ack/reclaim.h"
 
 #include <errno.h>
@@ -17,7 +17,7 @@
 #include "producer/dedup_file.h"
 #include "ack/inflight.h"
 
-static uint32_t kept_now(const struct mpq_queue *queue, uint64_t oldest)
+static uint32_t count_kept(const struct mpq_queue *queue, uint64_t oldest)
 {
     uint32_t kept = 0;
     for (uint64_t back = 1; back <= 64 && back <= oldest; back++) {
@@ -29,12 +29,12 @@ static uint32_t kept_now(const struct mpq_queue *queue, uint64_t oldest)
     return kept;
 }
 
-/* Files that may exist at once: the ring's bound holds for kept ones too. The one in question is
- * among the live, as is one that is prepared ahead. */
+/* Returns true if another file may be kept for reuse. Kept files count toward max_segments. `live`
+ * includes the candidate itself and one preallocated segment. */
 static bool may_keep(const struct mpq_queue *queue, uint64_t oldest)
 {
     const struct mpq_control *control = queue->control;
-    uint32_t kept = kept_now(queue, oldest);
+    uint32_t kept = count_kept(queue, oldest);
     uint64_t live = MPQ_POSITION_GEN(mpq_tail_read(control).position) + 2 - oldest;
     return kept < mpq_load(control->keep_segments) && kept < 64 &&
            live + kept <= mpq_load(control->max_segments) && !queue->weak_lock;
@@ -64,21 +64,22 @@ static bool free_segment(struct mpq_queue *queue, uint64_t generation, bool *kep
     return true;
 }
 
-/* A preparer that stood still before its link may have given the name again after it was freed and
- * before the look that name_file of segment.c takes: either sees what the other did. */
-static void free_name_again(struct mpq_queue *queue, uint64_t generation)
+/* A stalled producer may link a file under this name after the first unlink but before
+ * oldest_generation advances. Either the producer sees the new value and removes the file
+ * (log/segment.c), or this second unlink removes it. */
+static void unlink_again(struct mpq_queue *queue, uint64_t generation)
 {
     char name[MPQ_NAME_MAX];
     mpq_segment_name(generation, name);
     (void)queue->io->unlink(queue->io, mpq_dir_fd(queue), name);
 }
 
-/* retain: acked segments stay for a while, but never make a producer wait. */
-static bool retained(struct mpq_queue *queue, uint64_t generation, bool pressed)
+/* Applies the `retain` option, which keeps settled segments unless producers need the space. */
+static bool retained(struct mpq_queue *queue, uint64_t generation, bool ignore_retain)
 {
     struct mpq_control *control = queue->control;
     const uint64_t retain = mpq_load(control->retain_ns);
-    if (retain == 0 || pressed || mpq_load(control->space_waiting) != 0)
+    if (retain == 0 || ignore_retain || mpq_load(control->space_waiting) != 0)
         return false;
     const uint64_t tail = MPQ_POSITION_GEN(mpq_tail_read(control).position);
     if (tail + 3 - generation >= mpq_load(control->max_segments))
@@ -90,21 +91,22 @@ static bool retained(struct mpq_queue *queue, uint64_t generation, bool pressed)
     return now - mpq_load(entry->freed_at) < retain;
 }
 
-static void reclaim_inside(struct mpq_consumer *consumer, bool pressed)
+static void reclaim_segments(struct mpq_consumer *consumer, bool ignore_retain)
 {
     struct mpq_queue *queue = consumer->queue;
     struct mpq_control *control = queue->control;
+    /* The consumer was closed, and another process may have the role now. */
     if (consumer->cursor_file.number < 0)
-        return; /* another thread gave the role back: it may be another process's by now */
+        return;
     uint64_t durable =
         mpq_min64(consumer->slot_floor_position[0], consumer->slot_floor_position[1]);
     uint64_t oldest = mpq_load(control->oldest_generation);
-    bool moved = false;
+    bool freed_any = false;
     struct mpq_error error;
-    while (oldest < MPQ_POSITION_GEN(durable) && !retained(queue, oldest, pressed)) {
+    while (oldest < MPQ_POSITION_GEN(durable) && !retained(queue, oldest, ignore_retain)) {
         bool kept;
-        /* With the frames go their keys: those that are remembered are in a file by then. */
-        if (!(moved || mpq_dedup_save(queue, &error) == MPQ_OK) ||
+        /* Save the deduplication keys before deleting the frames that contain them. */
+        if (!(freed_any || mpq_dedup_save(queue, &error) == MPQ_OK) ||
             !free_segment(queue, oldest, &kept)) {
             mpq_store(control->unreclaimed, MPQ_POSITION_GEN(durable) - oldest);
             break;
@@ -112,9 +114,9 @@ static void reclaim_inside(struct mpq_consumer *consumer, bool pressed)
         oldest++;
         atomic_store(&control->oldest_generation, oldest);
         if (!kept)
-            free_name_again(queue, oldest - 1);
+            unlink_again(queue, oldest - 1);
         mpq_store(control->unreclaimed, 0);
-        moved = true;
+        freed_any = true;
     }
     mpq_guarded_lock(queue);
     mpq_segments_evict_freed(queue);
@@ -122,11 +124,11 @@ static void reclaim_inside(struct mpq_consumer *consumer, bool pressed)
     mpq_mutex_lock(&consumer->mutex);
     consumer->reclaimed = mpq_max64(consumer->reclaimed, MPQ_POSITION_GEN(durable));
     mpq_mutex_unlock(&consumer->mutex);
-    if (moved)
+    if (freed_any)
         mpq_wake(queue, &control->space_event, &control->space_waiting);
 }
 
-void mpq_reclaim(struct mpq_consumer *consumer, bool pressed)
+void mpq_reclaim(struct mpq_consumer *consumer, bool ignore_retain)
 {
     MPQ_ASSERT_UNLOCKED(&consumer->mutex);
     struct mpq_queue *queue = consumer->queue;
@@ -139,7 +141,7 @@ void mpq_reclaim(struct mpq_consumer *consumer, bool pressed)
         (void)mpq_guard_recover(&guard, queue, NULL);
     } else {
         MPQ_GUARD_ARM(&guard);
-        reclaim_inside(consumer, pressed);
+        reclaim_segments(consumer, ignore_retain);
         MPQ_GUARD_DISARM(&guard);
     }
     pthread_mutex_unlock(&consumer->cursor_mutex);

@@ -4,7 +4,7 @@
 
 #include "include/mpq.h"
 
-/* Nothing held; frees what both cursor slots have passed. */
-void mpq_reclaim(struct mpq_consumer *consumer, bool pressed);
+/* Frees the segments below the floors of both cursor slots. The caller holds no lock. */
+void mpq_reclaim(struct mpq_consumer *consumer, bool ignore_retain);
 
 #endif

@@ -1,4 +1,4 @@
-/* recount.c - Recompute the settled totals from the frames when the ack window is corrupt. */
+/* recount.c - Recompute the settled totals after corruption of the ack window or the log. */
 #include "ack/recount.h"
 
 #include "shm/control.h"
@@ -17,22 +17,22 @@ static void count_segment(struct mpq_queue *queue, struct mpq_segment *segment, 
                           uint64_t limit, uint64_t *min_seq, struct unsettled *found)
 {
     while (offset + MPQ_FRAME_HEADER <= limit) {
-        struct mpq_frame_info seen;
-        if (mpq_frame_read(queue, segment, offset, *min_seq, &seen) != MPQ_FRAME_VALID) {
+        struct mpq_frame_info info;
+        if (mpq_frame_read(queue, segment, offset, *min_seq, &info) != MPQ_FRAME_VALID) {
             offset = mpq_frame_scan(queue, segment, offset + MPQ_FRAME_ALIGN, limit, *min_seq, true,
-                                    &seen);
+                                    &info);
             if (offset == 0)
                 return;
         }
-        if (seen.code != MPQ_PAD) {
-            *min_seq = seen.header.seq + 1;
-            if (!mpq_is_acked(queue, seen.header.seq)) {
+        if (info.code != MPQ_PAD) {
+            *min_seq = info.header.seq + 1;
+            if (!mpq_is_acked(queue, info.header.seq)) {
                 found->items++;
-                found->bytes += seen.extent;
-                found->scheduled += (seen.header.flags & MPQ_FLAG_DELAYED) != 0;
+                found->bytes += info.extent;
+                found->scheduled += (info.header.flags & MPQ_FLAG_DELAYED) != 0;
             }
         }
-        offset += seen.extent;
+        offset += info.extent;
     }
 }
 

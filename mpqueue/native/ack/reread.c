@@ -1,5 +1,4 @@
-/* reread.c - Read an item from its frame, and verify the frame again when it was scanned earlier.
- */
+/* reread.c - Read an item from its frame, verifying a previously scanned frame again. */
 #include "ack/reread.h"
 
 #include <string.h>
@@ -47,14 +46,14 @@ void mpq_item_read_origin(struct mpq_item *item)
         } else if (type == MPQ_EXT_ATTEMPTS && length == 4) {
             memcpy(&item->attempts, item->ext + at + 4, 4);
         } else if (type == MPQ_EXT_REASON) {
-            item->attempts = 0; /* a dead letter's own hand-outs are none of the item's */
+            item->attempts = 0; /* A dead letter does not inherit the original's attempts. */
         }
         at = (at + 4u + length + 7u) & ~7u;
     }
 }
 
 void mpq_item_from_frame(struct mpq_consumer *consumer, const struct mpq_scan_result *out,
-                         struct mpq_buffer *room, struct mpq_item *item)
+                         struct mpq_buffer *buffer, struct mpq_item *item)
 {
     const struct mpq_frame *header = &out->frame.header;
     item->seq = header->seq;
@@ -64,15 +63,15 @@ void mpq_item_from_frame(struct mpq_consumer *consumer, const struct mpq_scan_re
     item->ext = out->segment->base + out->offset + MPQ_FRAME_HEADER;
     item->segment = NULL;
     const size_t bytes = (size_t)header->ext_length + header->length;
-    if (room != NULL && bytes <= room->bytes) {
-        item->ext = memcpy(room->data, item->ext, bytes);
-        room->data += bytes;
-        room->bytes -= bytes;
+    if (buffer != NULL && bytes <= buffer->bytes) {
+        item->ext = memcpy(buffer->data, item->ext, bytes);
+        buffer->data += bytes;
+        buffer->bytes -= bytes;
     } else {
         item->segment = out->segment;
         mpq_segment_retain(out->segment);
-        if (room != NULL) /* what lies in the room is the beginning of what was asked for */
-            room->bytes = 0;
+        if (buffer != NULL) /* Buffered items must form a prefix of the batch, so copy no more. */
+            buffer->bytes = 0;
     }
     item->body = item->ext + header->ext_length;
     item->origin_seq = item->seq;

@@ -10,33 +10,34 @@ struct mpq_scan_result {
     struct mpq_segment *segment;
     uint64_t offset;
     struct mpq_frame_info frame;
-    mpq_status status; /* why the walk stopped */
+    mpq_status status; /* why the scan stopped */
 };
 
 struct mpq_segment *mpq_consumer_segment(struct mpq_consumer *consumer, uint64_t generation,
                                          struct mpq_error *error);
 
-/* consumer->mutex held. The item of an entry, its frame looked at again; the caller gets
- * a reference to its segment, and attempts so far. MPQ_CORRUPT: damaged since, nothing booked. */
+/* Verifies the entry's frame and fills in `item`, including its attempt count. The caller must
+ * release item->segment. Returns MPQ_CORRUPT, without recording a loss, if verification fails. */
 mpq_status mpq_entry_read_item(struct mpq_consumer *consumer, struct mpq_entry *entry,
                                struct mpq_item *item, struct mpq_error *error);
 
-/* Books that. MPQ_CORRUPT. */
+/* Settles the entry as lost and returns MPQ_CORRUPT. */
 mpq_status mpq_entry_record_loss(struct mpq_consumer *consumer, struct mpq_entry *entry,
                                  struct mpq_error *error);
 
-/* Nothing held: the item of a hand-out. MPQ_STALE. */
+/* Reads an in-flight item again, or returns MPQ_STALE. The caller holds no lock. */
 mpq_status mpq_item_reread(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                            struct mpq_item *item, struct mpq_error *error);
 
-/* What a copy has from before: who it is, and how often it was handed out. */
+/* Loads a copied item's original identity and attempt count from its extension. */
 void mpq_item_read_origin(struct mpq_item *item);
 
-/* Before anything is booked: the copy may fault. */
+/* Fills in `item`, copying the data to `buffer` if it fits and retaining the segment otherwise.
+ * Copying can raise SIGBUS, so call this function before updating consumer state. */
 void mpq_item_from_frame(struct mpq_consumer *consumer, const struct mpq_scan_result *out,
-                         struct mpq_buffer *room, struct mpq_item *item);
+                         struct mpq_buffer *buffer, struct mpq_item *item);
 
-/* An item that was walked before: its frame is looked at again. MPQ_CORRUPT: damaged since. */
+/* Reads and verifies a previously scanned frame. Returns MPQ_CORRUPT if it is no longer valid. */
 mpq_status mpq_entry_read_frame(struct mpq_consumer *consumer, const struct mpq_entry *entry,
                                 struct mpq_scan_result *out, struct mpq_error *error);
 

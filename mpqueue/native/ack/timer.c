@@ -1,27 +1,29 @@
-/* timer.c - at most one moment for each entry of the consumer's table, the next one at hand.
+/* timer.c - A min-heap of deadlines, with at most one for each entry.
  *
- * A hand-out has the end of its lease, an item that is put off the time when it is due. Both live
- * in the memory of the consumer, in a binary heap. Nobody watches it: whoever reserves, peeks or
- * skips looks at the moment that comes first, and a wait for items ends when it has come. A queue
- * that knows neither leases nor delays has none of this.
+ * A deadline is the lease expiry of an in-flight item or the due time of a delayed item. There is
+ * no timer thread. Reserve, peek and skip check the earliest deadline, and a wait for items ends at
+ * that time. The heap is allocated only if leases or delays are used.
  *
- * I1 entry->timer is the place of its moment in the heap, from 1, or 0. I2 a moment is one word, so
- * that comparing words orders them: when, above which entry of the table. I3 it passes by the
- * monotonic clock, and never early. I4 other processes see what waits by no time in its frame. */
+ * I1. entry->timer is the 1-based heap index of the entry's deadline, or 0 if it has none.
+ * I2. A deadline is one word, with the time in the high bits and the entry index in the low bits,
+ *     so deadlines compare as integers.
+ * I3. Deadlines use the monotonic clock and never expire early.
+ * I4. A delay that is not stored in the frame is flagged in the control file for other
+ *     processes. */
 #include "ack/timer.h"
 
 #include "shm/handle.h"
 #include "ack/attempts.h"
 #include "ack/inflight.h"
 
-#define ENTRY_BITS 22 /* of a place in the table: ack_window is at most 2^22 */
-#define UNIT_BITS 18 /* moments count 0.26 ms: 36 years fit */
+#define ENTRY_BITS 22 /* width of an entry index; ack_window is at most 2^22 */
+#define UNIT_BITS 18 /* The time unit is 0.26 ms, which gives a range of 36 years. */
 #define ENTRY_MASK ((1ULL << ENTRY_BITS) - 1)
 #define DUE_MAX ((1ULL << (64 - ENTRY_BITS)) - 1)
 
 struct mpq_timers {
     uint64_t count;
-    uint64_t heap[]; /* heap[1..count], and room for the whole table */
+    uint64_t heap[]; /* heap[1..count] is in use. */
 };
 
 static uint64_t now_ns(const struct mpq_consumer *consumer)
@@ -29,9 +31,9 @@ static uint64_t now_ns(const struct mpq_consumer *consumer)
     return consumer->queue->io->monotonic_ns(consumer->queue->io);
 }
 
-static uint64_t due_ns(uint64_t moment)
+static uint64_t due_ns(uint64_t deadline)
 {
-    const uint64_t due = moment >> ENTRY_BITS;
+    const uint64_t due = deadline >> ENTRY_BITS;
     return due == DUE_MAX ? UINT64_MAX : due << UNIT_BITS;
 }
 
@@ -43,49 +45,48 @@ static uint64_t due_after(uint64_t now, uint64_t ns)
     return mpq_min64((now + ns + unit - 1) >> UNIT_BITS, DUE_MAX);
 }
 
-static struct mpq_entry *entry_of(struct mpq_consumer *consumer, uint64_t moment)
+static struct mpq_entry *entry_of(struct mpq_consumer *consumer, uint64_t deadline)
 {
-    return &consumer->entries[moment & ENTRY_MASK];
+    return &consumer->entries[deadline & ENTRY_MASK];
 }
 
-static void put_at(struct mpq_consumer *consumer, uint64_t place, uint64_t moment)
+static void heap_store(struct mpq_consumer *consumer, uint64_t index, uint64_t deadline)
 {
-    consumer->timers->heap[place] = moment;
-    entry_of(consumer, moment)->timer = (uint32_t)place;
+    consumer->timers->heap[index] = deadline;
+    entry_of(consumer, deadline)->timer = (uint32_t)index;
 }
 
-/* Finds the place of a moment, beginning at a free one. */
-static void settle_in(struct mpq_consumer *consumer, uint64_t place, uint64_t moment)
+/* Inserts a deadline, starting at the vacant `index` and sifting up or down. */
+static void sift(struct mpq_consumer *consumer, uint64_t index, uint64_t deadline)
 {
     const struct mpq_timers *timers = consumer->timers;
-    while (place > 1 && timers->heap[place / 2] > moment) {
-        put_at(consumer, place, timers->heap[place / 2]);
-        place /= 2;
+    while (index > 1 && timers->heap[index / 2] > deadline) {
+        heap_store(consumer, index, timers->heap[index / 2]);
+        index /= 2;
     }
-    for (uint64_t child; (child = 2 * place) <= timers->count; place = child) {
+    for (uint64_t child; (child = 2 * index) <= timers->count; index = child) {
         if (child < timers->count && timers->heap[child + 1] < timers->heap[child])
             child++;
-        if (timers->heap[child] >= moment)
+        if (timers->heap[child] >= deadline)
             break;
-        put_at(consumer, place, timers->heap[child]);
+        heap_store(consumer, index, timers->heap[child]);
     }
-    put_at(consumer, place, moment);
+    heap_store(consumer, index, deadline);
 }
 
 bool mpq_timers_init(struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     mpq_io *io = consumer->queue->io;
-    /* Who has a moment lies within the window, and the table is no smaller: there is room for all.
-     * Pages of it that were never used take no memory. */
+    /* The heap has a slot for every entry, so it never grows. Untouched pages use no memory. */
     if (consumer->timers == NULL)
         consumer->timers =
             io->alloc(io, sizeof *consumer->timers + (consumer->entry_mask + 2) * sizeof(uint64_t));
     return consumer->timers != NULL;
 }
 
-/* I4 */
-static bool is_hidden(const struct mpq_entry *entry)
+/* See I4. */
+static bool is_delayed_in_place(const struct mpq_entry *entry)
 {
     return entry->state == MPQ_ENTRY_DELAYED && entry->due != MPQ_DUE_PENDING;
 }
@@ -93,24 +94,24 @@ static bool is_hidden(const struct mpq_entry *entry)
 void mpq_timer_set(struct mpq_consumer *consumer, struct mpq_entry *entry, uint64_t ns)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    if (is_hidden(entry))
+    if (is_delayed_in_place(entry))
         mpq_set_delayed_in_place(consumer->queue, entry->seq, true);
-    const uint64_t table_place = (uint64_t)(entry - consumer->entries);
-    const uint64_t place = entry->timer != 0 ? entry->timer : ++consumer->timers->count;
-    settle_in(consumer, place, due_after(now_ns(consumer), ns) << ENTRY_BITS | table_place);
+    const uint64_t entry_index = (uint64_t)(entry - consumer->entries);
+    const uint64_t index = entry->timer != 0 ? entry->timer : ++consumer->timers->count;
+    sift(consumer, index, due_after(now_ns(consumer), ns) << ENTRY_BITS | entry_index);
 }
 
 void mpq_timer_stop(struct mpq_consumer *consumer, struct mpq_entry *entry)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_timers *timers = consumer->timers;
-    const uint64_t place = entry->timer;
+    const uint64_t index = entry->timer;
     const uint64_t last = timers->heap[timers->count--];
-    if (is_hidden(entry))
+    if (is_delayed_in_place(entry))
         mpq_set_delayed_in_place(consumer->queue, entry->seq, false);
     entry->timer = 0;
-    if (place <= timers->count)
-        settle_in(consumer, place, last);
+    if (index <= timers->count)
+        sift(consumer, index, last);
 }
 
 uint64_t mpq_timer_remaining(const struct mpq_consumer *consumer, const struct mpq_entry *entry)

@@ -7,26 +7,27 @@
 #include "base/util.h"
 #include "ack/inflight.h"
 
-/* The hand-out with this token still has it. */
+/* Returns true if `token` identifies the current delivery and its lease has not expired. */
 bool mpq_entry_is_in_flight(const struct mpq_consumer *consumer, const struct mpq_entry *entry,
                             uint64_t seq, uint64_t token);
 
-/* Before the first one is set. False: out of memory. */
+/* Allocates the heap if necessary. Call before mpq_timer_set(). Returns false if out of memory. */
 bool mpq_timers_init(struct mpq_consumer *consumer);
 
-/* `ns` from now, whether it has one or not. */
+/* Sets or replaces the entry's deadline, `ns` nanoseconds from now. */
 void mpq_timer_set(struct mpq_consumer *consumer, struct mpq_entry *entry, uint64_t ns);
 
-/* It has one: there is none any more. */
+/* Removes the entry's deadline, which must exist. */
 void mpq_timer_stop(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
-/* It has one: time until then, 0 when it has come. */
+/* Returns the nanoseconds until the entry's deadline, which must exist, or 0 if it has passed. */
 uint64_t mpq_timer_remaining(const struct mpq_consumer *consumer, const struct mpq_entry *entry);
 
-/* Time until the first one; UINT64_MAX when there is none. */
+/* Returns the nanoseconds until the earliest deadline, or UINT64_MAX if there is none. */
 uint64_t mpq_timers_next_timeout(const struct mpq_consumer *consumer);
 
-/* An entry whose moment has come, or NULL. *now: 0, or what the last of these calls left there. */
+/* Returns an entry whose deadline has passed, or NULL. *now caches the time between calls and must
+ * initially be 0. */
 struct mpq_entry *mpq_timers_next_expired(struct mpq_consumer *consumer, uint64_t *now);
 
 static inline bool mpq_lease_is_expired(const struct mpq_consumer *consumer,
@@ -35,7 +36,7 @@ static inline bool mpq_lease_is_expired(const struct mpq_consumer *consumer,
     return MPQ_UNLIKELY(entry->timer != 0) && mpq_timer_remaining(consumer, entry) == 0;
 }
 
-/* It is in that state, and the caller sets another one. */
+/* Ends the delay of an entry in state MPQ_ENTRY_DELAYED. The caller sets the new state. */
 void mpq_delay_end(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
 #endif

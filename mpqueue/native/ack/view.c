@@ -1,9 +1,11 @@
-/* view.c - zero-copy views of items.
+/* view.c - Zero-copy views of items.
  *
- * A view keeps a second mapping of its segment, made through a description that holds a shared
- * lock on MPQ_BYTE_VIEWS. The mapping, and with it the lock, lives as long as a view does, in this
- * process or a forked child; reuse of the file needs the exclusive lock, so it is unlinked instead.
- */
+ * A view uses a second mapping of its segment, created from an open file description that holds a
+ * shared lock on MPQ_BYTE_VIEWS. The mapping keeps the lock for as long as a view exists in this
+ * process or a forked child.
+ *
+ * I1. A segment file is never reused while it has views. Reuse requires the exclusive lock, and the
+ *     file is unlinked if that lock is unavailable. */
 #include <fcntl.h>
 
 #include "shm/control.h"
@@ -17,12 +19,13 @@ struct mpq_segment *mpq_item_view(struct mpq_consumer *consumer, const struct mp
     struct mpq_queue *queue = consumer->queue;
     mpq_io *io = queue->io;
     struct mpq_segment *view = NULL;
-    bool ours = mpq_consumer_lock_if_local(consumer);
-    if (ours && consumer->view != NULL && consumer->view->generation == item->segment->generation) {
+    bool local = mpq_consumer_lock_if_local(consumer);
+    if (local && consumer->view != NULL &&
+        consumer->view->generation == item->segment->generation) {
         view = consumer->view;
         mpq_segment_retain(view);
     }
-    mpq_consumer_unlock_if_local(consumer, ours);
+    mpq_consumer_unlock_if_local(consumer, local);
     if (view == NULL) {
         char name[MPQ_NAME_MAX];
         mpq_segment_name(item->segment->generation, name);
@@ -39,15 +42,16 @@ struct mpq_segment *mpq_item_view(struct mpq_consumer *consumer, const struct mp
         view->io = io;
         view->generation = item->segment->generation;
         view->bytes = item->segment->bytes;
-        struct mpq_segment *before = NULL;
-        ours = mpq_consumer_lock_if_local(consumer);
-        mpq_store(view->references, ours ? 2 : 1); /* the caller's, and the consumer's */
-        if (ours) {
-            before = consumer->view;
+        struct mpq_segment *previous = NULL;
+        local = mpq_consumer_lock_if_local(consumer);
+        /* The caller gets one reference, and a local consumer caches another. */
+        mpq_store(view->references, local ? 2 : 1);
+        if (local) {
+            previous = consumer->view;
             consumer->view = view;
         }
-        mpq_consumer_unlock_if_local(consumer, ours);
-        mpq_segment_release(before);
+        mpq_consumer_unlock_if_local(consumer, local);
+        mpq_segment_release(previous);
     }
     *body = view->base + (item->body - item->segment->base);
     return view;
@@ -55,8 +59,8 @@ struct mpq_segment *mpq_item_view(struct mpq_consumer *consumer, const struct mp
 
 bool mpq_item_intact(const struct mpq_consumer *consumer, const struct mpq_item *item)
 {
-    /* SYNC reuse: acquire here, partner is the store of oldest_generation in reclaim_inside, which
-     * whoever takes the file looks at before it writes. */
+    /* SYNC reuse: this acquire pairs with the store of oldest_generation in reclaim_segments(). A
+     * producer checks that value before it overwrites the file. */
     atomic_thread_fence(memory_order_acquire);
     return mpq_load(consumer->queue->control->oldest_generation) <= item->segment->generation;
 }
@@ -65,10 +69,11 @@ mpq_status mpq_check_item_settled(struct mpq_consumer *consumer, struct mpq_erro
 {
     struct mpq_queue *queue = consumer->queue;
     mpq_status status = mpq_check_control(queue, error);
-    /* Segments are freed below the floor alone, and its keeper is this process. */
-    const bool ours = mpq_consumer_lock_if_local(consumer);
+    /* Only segments below the floor are freed, so a higher oldest_generation proves that the
+     * control file was overwritten. */
+    const bool local = mpq_consumer_lock_if_local(consumer);
     const uint64_t floor = MPQ_POSITION_GEN(consumer->record.floor_position);
-    mpq_consumer_unlock_if_local(consumer, ours);
+    mpq_consumer_unlock_if_local(consumer, local);
     if (status == MPQ_OK && mpq_load(queue->control->oldest_generation) > floor)
         status = mpq_fail_overwritten(queue, error);
     return status;

@@ -1,8 +1,10 @@
-/* consumer.c - the consumer role: taking it, giving it back.
+/* consumer.c - Acquire and release the consumer role.
  *
- * One process has it, by a pinned lock byte that the kernel frees at its death. What is handed out
- * lives in memory only; what was acked lives in control (survives the death of processes) and in
- * the cursor file (survives the machine's). */
+ * I1. At most one handle has the role. It holds a file lock that the kernel releases if the process
+ *     dies.
+ * I2. Deliveries are tracked only in memory, so a new consumer redelivers all unsettled items.
+ * I3. Acks are stored in the control file, which survives a process crash, and in the cursor file,
+ *     which survives a reboot. */
 #include "consumer/consumer.h"
 
 #include <pthread.h>
@@ -25,7 +27,7 @@
 #include "retry/dead_letter.h"
 #include "consumer/notify_fd.h"
 
-static bool window_disagrees(const struct mpq_queue *queue)
+static bool window_is_corrupt(const struct mpq_queue *queue)
 {
     for (uint32_t i = 0; i < queue->window_words; i++) {
         uint64_t value = mpq_load(queue->window[i].value);
@@ -36,7 +38,7 @@ static bool window_disagrees(const struct mpq_queue *queue)
     return false;
 }
 
-static mpq_status take_over(struct mpq_consumer *consumer, struct mpq_error *error)
+static mpq_status load_state(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     struct mpq_queue *queue = consumer->queue;
     struct mpq_control *control = queue->control;
@@ -47,8 +49,9 @@ static mpq_status take_over(struct mpq_consumer *consumer, struct mpq_error *err
         return status;
     consumer->record = mpq_consumer_record_read(control);
     struct mpq_consumer_snapshot *record = &consumer->record;
-    record->due = 0; /* as far as this consumer knows */
-    /* The last flip may have been made without its window word. */
+    record->due = 0; /* The scan counts the due items again. */
+    /* The previous consumer may have died between committing the record and storing the window
+     * word. */
     bool recount = false;
     if (record->word_index < queue->window_words) {
         struct mpq_window_word *word = &queue->window[record->word_index];
@@ -56,7 +59,7 @@ static mpq_status take_over(struct mpq_consumer *consumer, struct mpq_error *err
             mpq_store(word->value, record->word_value);
             mpq_store(word->complement, ~record->word_value);
         }
-        recount = window_disagrees(queue);
+        recount = window_is_corrupt(queue);
     }
     consumer->read_position = record->floor_position;
     consumer->read_seq = record->floor;
@@ -76,33 +79,33 @@ static mpq_status take_over(struct mpq_consumer *consumer, struct mpq_error *err
     return status;
 }
 
-/* The guard holds nothing but what the caller gives back: the role's byte is not lost in a jump. */
-static mpq_status take_over_guarded(struct mpq_consumer *consumer, struct mpq_error *error)
+/* Catches SIGBUS at this level so that the caller can still release the role lock. */
+static mpq_status load_state_guarded(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     struct mpq_guard guard;
     mpq_guard_init(&guard);
     if (sigsetjmp(guard.jump, 0) != 0)
         return mpq_guard_recover(&guard, consumer->queue, error);
     MPQ_GUARD_ARM(&guard);
-    mpq_status status = take_over(consumer, error);
+    mpq_status status = load_state(consumer, error);
     MPQ_GUARD_DISARM(&guard);
     return status;
 }
 
-/* mutex held, or nobody else there */
-static void let_go(struct mpq_consumer *consumer)
+/* The caller holds consumer->mutex or the last reference. */
+static void release_segments(struct mpq_consumer *consumer)
 {
     mpq_segment_release(consumer->segment);
     mpq_segment_release(consumer->view);
     consumer->segment = consumer->view = NULL;
 }
 
-static void discard(struct mpq_consumer *consumer)
+static void free_resources(struct mpq_consumer *consumer)
 {
     mpq_io *io = consumer->queue->io;
     mpq_descriptor_close(io, &consumer->cursor_file);
     mpq_descriptor_close(io, &consumer->notify_file);
-    let_go(consumer);
+    release_segments(consumer);
     io->free(io, consumer->entries);
     io->free(io, consumer->timers);
     mpq_failures_free(consumer);
@@ -116,37 +119,38 @@ static void discard(struct mpq_consumer *consumer)
     consumer->cursor_buffer = NULL;
 }
 
-static mpq_status busy(struct mpq_queue *queue, struct mpq_error *error)
+static mpq_status fail_busy(struct mpq_queue *queue, struct mpq_error *error)
 {
     uint64_t holder = mpq_load(queue->control->consumer);
     int64_t pid = holder == 0 ? -1 : mpq_member_pid(queue, holder);
-    char who[64] = "another process"; /* that begins or ends just now, or has no entry here */
+    /* The PID is unknown if the consumer is opening or closing, or has no member entry. */
+    char owner[64] = "another process";
     if (pid > 0)
-        snprintf(who, sizeof who, "process %lld", (long long)pid);
+        snprintf(owner, sizeof owner, "process %lld", (long long)pid);
     if (holder == queue->incarnation)
         mpq_fail(error, MPQ_CONSUMER_BUSY,
-                 "%s: this handle has its consumer already, by consumer() or get(); there is one "
-                 "consumer: use that one, or close it first",
+                 "%s: this handle already has a consumer, opened by consumer() or get(); a queue "
+                 "allows only one consumer, so use that one or close it first",
                  queue->path);
     else
         mpq_fail(error, MPQ_CONSUMER_BUSY,
-                 "%s: %s consumes it already; there is one consumer: stop that one, or wait for it "
-                 "(consumer(wait=seconds), `mpqueue get --wait`)",
-                 queue->path, who);
+                 "%s: %s is already consuming this queue; a queue allows only one consumer, so "
+                 "stop that one or wait for it (consumer(wait=seconds), `mpqueue get --wait`)",
+                 queue->path, owner);
     if (error != NULL)
         error->pid = pid;
     return MPQ_CONSUMER_BUSY;
 }
 
-static mpq_status open_inside(struct mpq_queue *queue, const struct mpq_call *call,
-                              struct mpq_consumer **out, struct mpq_error *error)
+static mpq_status acquire_role(struct mpq_queue *queue, const struct mpq_call *call,
+                               struct mpq_consumer **out, struct mpq_error *error)
 {
     mpq_io *io = queue->io;
-    struct mpq_file_lock pin = MPQ_NO_FILE_LOCK;
+    struct mpq_file_lock lock = MPQ_NO_FILE_LOCK;
     mpq_status status =
-        mpq_file_lock_acquire(queue, MPQ_BYTE_CONSUMER, call, &pin, "the consumer role", error);
+        mpq_file_lock_acquire(queue, MPQ_BYTE_CONSUMER, call, &lock, "the consumer role", error);
     if (status == MPQ_TIMEOUT)
-        return busy(queue, error);
+        return fail_busy(queue, error);
     if (status != MPQ_OK)
         return status;
     struct mpq_consumer *consumer = io->alloc(io, sizeof *consumer);
@@ -167,10 +171,10 @@ static mpq_status open_inside(struct mpq_queue *queue, const struct mpq_call *ca
     } else {
         mpq_mutex_init(&consumer->mutex);
         pthread_mutex_init(&consumer->cursor_mutex, NULL);
-        consumer->role_lock = pin;
+        consumer->role_lock = lock;
         consumer->incarnation = queue->incarnation;
         mpq_mutex_lock(&consumer->mutex); /* a recount can start the cursor writer thread */
-        status = take_over_guarded(consumer, error);
+        status = load_state_guarded(consumer, error);
         mpq_mutex_unlock(&consumer->mutex);
     }
     if (status == MPQ_OK) {
@@ -179,20 +183,21 @@ static mpq_status open_inside(struct mpq_queue *queue, const struct mpq_call *ca
             mpq_store(queue->control->consumer, queue->incarnation);
             if (!queue->member_is_shared)
                 mpq_store(queue->member->role, MPQ_ROLE_PRODUCER | MPQ_ROLE_CONSUMER);
-            queue->consumer = consumer; /* from here on closing the handle closes it too */
+            queue->consumer = consumer; /* Closing the handle now also closes the consumer. */
         } else {
             status = mpq_fail(error, MPQ_CLOSED, "%s: this handle was closed", queue->path);
         }
         mpq_mutex_unlock(&queue->mutex);
         if (status == MPQ_OK)
             mpq_cursor_writer_start(consumer);
+        /* A recount may have started the thread. */
         else
-            mpq_cursor_writer_stop(consumer); /* a recount may have woken it */
+            mpq_cursor_writer_stop(consumer);
     }
     if (status != MPQ_OK) {
-        mpq_file_lock_release(queue, &pin);
+        mpq_file_lock_release(queue, &lock);
         if (consumer != NULL) {
-            discard(consumer);
+            free_resources(consumer);
             io->free(io, consumer);
         }
         return status;
@@ -201,19 +206,19 @@ static mpq_status open_inside(struct mpq_queue *queue, const struct mpq_call *ca
     return MPQ_OK;
 }
 
-/* The consumer of this handle has ended, in another thread. */
-static mpq_status wait_for_own(struct mpq_queue *queue, const struct mpq_call *call,
-                               struct mpq_error *error)
+/* Waits until another thread closes this handle's current consumer, if there is one. */
+static mpq_status wait_for_local_consumer(struct mpq_queue *queue, const struct mpq_call *call,
+                                          struct mpq_error *error)
 {
     for (;;) {
         mpq_mutex_lock(&queue->mutex);
-        const bool there = queue->consumer != NULL;
+        const bool exists = queue->consumer != NULL;
         mpq_mutex_unlock(&queue->mutex);
-        if (!there)
+        if (!exists)
             return MPQ_OK;
         mpq_status status = mpq_pause(queue, call, MPQ_MS, error);
         if (status == MPQ_TIMEOUT)
-            return busy(queue, error);
+            return fail_busy(queue, error);
         if (status != MPQ_OK)
             return status;
         if (atomic_load(&queue->close_started) != 0)
@@ -227,14 +232,14 @@ mpq_status mpq_consumer_open(struct mpq_queue *queue, const struct mpq_call *cal
     mpq_status status = mpq_enter(queue, call, error);
     if (status != MPQ_OK)
         return status;
-    status = wait_for_own(queue, call, error);
+    status = wait_for_local_consumer(queue, call, error);
     if (status == MPQ_OK)
-        status = open_inside(queue, call, consumer, error);
+        status = acquire_role(queue, call, consumer, error);
     mpq_exit(queue);
     return status;
 }
 
-static mpq_status give_up_role(struct mpq_consumer *consumer, struct mpq_error *error)
+static mpq_status release_role(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     struct mpq_queue *queue = consumer->queue;
     mpq_notify_stop(consumer);
@@ -243,17 +248,17 @@ static mpq_status give_up_role(struct mpq_consumer *consumer, struct mpq_error *
     mpq_status status = MPQ_OK;
     if (mpq_load(queue->control->poison_errno) == 0)
         status = mpq_cursor_sync_on_close(consumer, error);
-    if (status == MPQ_REMOVED) /* nothing is left that acks could be kept in */
+    if (status == MPQ_REMOVED) /* The queue was deleted, so the acks no longer matter. */
         status = MPQ_OK;
     else if (status == MPQ_OK)
         mpq_reclaim(consumer, false);
     mpq_mutex_lock(&consumer->mutex);
-    consumer->closed = true; /* whoever takes the mutex after this touches nothing */
+    consumer->closed = true; /* Calls that lock the mutex after this point fail. */
     consumer->in_flight = consumer->in_flight_bytes = 0;
     mpq_store(queue->control->reserved_items, 0);
     mpq_store(queue->control->reserved_bytes, 0);
     mpq_store(queue->control->delayed_in_place, 0);
-    let_go(consumer);
+    release_segments(consumer);
     mpq_mutex_unlock(&consumer->mutex);
     pthread_mutex_lock(&consumer->cursor_mutex);
     mpq_descriptor_close(queue->io, &consumer->cursor_file);
@@ -274,11 +279,11 @@ mpq_status mpq_consumer_close(struct mpq_consumer *consumer, struct mpq_error *e
     struct mpq_queue *queue = consumer->queue;
     static const struct mpq_call unbounded = {UINT64_MAX, NULL, NULL};
     if (mpq_forked(queue) || queue->incarnation != consumer->incarnation) {
-        consumer->closed = true; /* of the parent: nothing is ours to touch */
+        consumer->closed = true; /* The role belongs to the parent process, so do not release it. */
         return MPQ_OK;
     }
     if (atomic_exchange(&consumer->closing, 1) != 0) {
-        /* Another thread does it: acks are durable when this returns, too. */
+        /* Another thread is closing the consumer. Wait until it has made the acks durable. */
         while (atomic_load(&consumer->close_finished) == 0)
             queue->io->pause(queue->io, MPQ_MS);
         return MPQ_OK;
@@ -287,9 +292,9 @@ mpq_status mpq_consumer_close(struct mpq_consumer *consumer, struct mpq_error *e
         queue->io->pause(queue->io, MPQ_MS);
     mpq_status status = mpq_enter_for_close(queue, &unbounded, NULL);
     if (status == MPQ_OK) {
-        status = give_up_role(consumer, error);
+        status = release_role(consumer, error);
         mpq_exit(queue);
-    } else { /* the handle was closed, and gave it back */
+    } else { /* Closing the handle has already released the role. */
         consumer->closed = true;
         status = MPQ_OK;
     }
@@ -300,7 +305,7 @@ mpq_status mpq_consumer_close(struct mpq_consumer *consumer, struct mpq_error *e
 struct mpq_consumer *mpq_consumer_retain(struct mpq_queue *queue)
 {
     mpq_mutex_lock(&queue->mutex);
-    struct mpq_consumer *consumer = queue->consumer; /* until it is closed, so not freed yet */
+    struct mpq_consumer *consumer = queue->consumer; /* cleared before the consumer is freed */
     if (consumer != NULL)
         atomic_fetch_add(&consumer->references, 1);
     mpq_mutex_unlock(&queue->mutex);
@@ -312,6 +317,6 @@ void mpq_consumer_free(struct mpq_consumer *consumer)
     mpq_io *io = consumer->queue->io;
     if (atomic_fetch_sub(&consumer->references, 1) != 1)
         return;
-    discard(consumer);
+    free_resources(consumer);
     io->free(io, consumer);
 }

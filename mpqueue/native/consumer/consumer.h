@@ -4,7 +4,8 @@
 
 #include "include/mpq.h"
 
-/* The consumer of this handle, or NULL: it is not freed before mpq_consumer_free. */
+/* Returns a new reference to the handle's consumer, or NULL. Release it with
+ * mpq_consumer_free(). */
 struct mpq_consumer *mpq_consumer_retain(struct mpq_queue *queue);
 
 #endif

@@ -1,16 +1,18 @@
-/* notify_fd.c - a descriptor for event loops: readable whenever a reserve might have something to
- * say.
+/* notify_fd.c - An eventfd that is readable whenever a reserve might return an item or an error.
  *
- * Producers know nothing of it. A thread of the consumer's process, started with the descriptor,
- * sleeps where a blocking reserve sleeps, and rings: it makes the descriptor readable. A look that
- * finds nothing clears it and arms the bell anew.
+ * Producers do not use the descriptor. A thread in the consumer's process waits as a blocking
+ * reserve would, then signals the descriptor. A reserve that finds nothing clears the descriptor
+ * and arms the thread, which then waits for items again.
  *
- * I1 armed, and whether the descriptor is readable, change under consumer->mutex, together. I2 the
- * thread looks after the bell was armed, and that was after the descriptor was cleared: what comes
- * in between is met by its look. I3 while the bell is not armed the descriptor is readable and the
- * thread sleeps on a word of its own, at no cost to anybody. I4 it holds neither item nor lock
- * across a sleep. A forked child has the descriptor but not the thread; it must not touch it, since
- * both processes share one counter: mpq_consumer_check refuses it before anything is reached. */
+ * I1. notify_armed and the descriptor's readability change together, under consumer->mutex.
+ * I2. The descriptor is cleared before the thread is armed, and the thread checks for items after
+ *     that, so no notification is lost.
+ * I3. While the thread is disarmed, the descriptor is readable and the thread sleeps on its own
+ *     futex, so producers do not have to wake it.
+ * I4. The thread holds no item and no lock while it sleeps.
+ *
+ * A forked child shares the eventfd counter but has no thread. mpq_consumer_check() rejects the
+ * child's calls before they reach the descriptor. */
 #include "consumer/notify_fd.h"
 
 #include <errno.h>
@@ -28,9 +30,9 @@
 
 #define FOREVER_NS (3600000 * MPQ_MS)
 
-/* consumer->mutex held. Also when a claim or the window blocked the walk: a slice has passed since,
- * so it is worth another look, as it is to a reserve that blocks. */
-static bool due(const struct mpq_consumer *consumer)
+/* Also returns true if a claim or the ack window blocked the last scan. A wait interval has passed
+ * since then, so the reserve should be retried. */
+static bool should_signal(const struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
@@ -40,7 +42,7 @@ static bool due(const struct mpq_consumer *consumer)
            mpq_drained(consumer) || mpq_check_control(queue, NULL) != MPQ_OK;
 }
 
-static void ring(struct mpq_consumer *consumer)
+static void signal_fd(struct mpq_consumer *consumer)
 {
     mpq_io *io = consumer->queue->io;
     consumer->notify_armed = false;
@@ -59,8 +61,8 @@ void mpq_notify_arm(struct mpq_consumer *consumer)
     (void)io->futex_wake(io, &consumer->notify_event, 1);
 }
 
-/* One sleep of an armed bell; consumer->mutex held. */
-static void listen(struct mpq_consumer *consumer)
+/* Waits once, with consumer->mutex released, and signals the descriptor if necessary. */
+static void wait_for_items(struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     static const struct mpq_call unbounded = {UINT64_MAX, NULL, NULL};
@@ -69,21 +71,21 @@ static void listen(struct mpq_consumer *consumer)
     const mpq_status status = mpq_reserve_wait(consumer, &unbounded, &error);
     mpq_mutex_lock(&consumer->mutex);
     if (status != MPQ_OK && status != MPQ_CLOSED && !consumer->has_pending_error) {
-        consumer->pending_error = error; /* as a reserve that blocks would have raised it */
+        consumer->pending_error = error; /* The next reserve reports the error. */
         consumer->has_pending_error = true;
     }
-    if (consumer->notify_armed && due(consumer))
-        ring(consumer);
+    if (consumer->notify_armed && should_signal(consumer))
+        signal_fd(consumer);
 }
 
-static void *bell_main(void *argument)
+static void *notify_main(void *argument)
 {
     struct mpq_consumer *consumer = argument;
     mpq_io *io = consumer->queue->io;
     mpq_mutex_lock(&consumer->mutex);
     while (atomic_load(&consumer->closing) == 0) {
         if (consumer->notify_armed) {
-            listen(consumer);
+            wait_for_items(consumer);
             continue;
         }
         const uint32_t seen = mpq_load(consumer->notify_event);
@@ -95,33 +97,33 @@ static void *bell_main(void *argument)
     return NULL;
 }
 
-/* consumer->mutex held: nobody else makes one meanwhile. */
-static mpq_status make(struct mpq_consumer *consumer, struct mpq_error *error)
+/* Creates the eventfd, and starts the thread if it is not running. */
+static mpq_status create_fd(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
     mpq_io *io = queue->io;
-    const bool now = due(consumer);
+    const bool ready = should_signal(consumer);
     const int fd = io->event_create(io);
     if (fd < 0)
-        return mpq_fail_errno(error, "%s: cannot make an eventfd for fileno()", queue->path);
+        return mpq_fail_errno(error, "%s: cannot create an eventfd for fileno()", queue->path);
     mpq_descriptor_adopt(io, &consumer->notify_file, fd);
-    if (consumer->notify_started) { /* other code closed the previous descriptor; the thread still
-                                       runs */
-        ring(consumer);
+    if (consumer->notify_started) { /* Other code closed the previous descriptor. */
+        signal_fd(consumer);
         return MPQ_OK;
     }
     consumer->notify_armed = true;
-    if (now)
-        ring(consumer);
-    const int failed = io->spawn(io, &consumer->notify_thread, bell_main, consumer);
+    if (ready)
+        signal_fd(consumer);
+    const int failed = io->spawn(io, &consumer->notify_thread, notify_main, consumer);
     if (failed == 0) {
         consumer->notify_started = true;
         return MPQ_OK;
     }
     mpq_descriptor_close(io, &consumer->notify_file);
     errno = failed;
-    return mpq_fail_errno(error, "%s: cannot start the thread behind fileno()", queue->path);
+    return mpq_fail_errno(error, "%s: cannot start the notification thread for fileno()",
+                          queue->path);
 }
 
 mpq_status mpq_consumer_fd(struct mpq_consumer *consumer, int *fd, struct mpq_error *error)
@@ -130,27 +132,27 @@ mpq_status mpq_consumer_fd(struct mpq_consumer *consumer, int *fd, struct mpq_er
     if (atomic_load(&consumer->closing) != 0)
         status = mpq_fail(error, MPQ_CLOSED, "%s: this consumer was closed", consumer->queue->path);
     else if (mpq_descriptor_get(consumer->queue->io, &consumer->notify_file) < 0)
-        status = make(consumer, error);
+        status = create_fd(consumer, error);
     *fd = consumer->notify_file.number;
     MPQ_CONSUMER_UNLOCK(consumer, guard);
     return status;
 }
 
-/* The consumer is closing, so that nobody arms it any more. */
+/* `closing` is already set, so the thread cannot be armed again. */
 void mpq_notify_stop(struct mpq_consumer *consumer)
 {
     struct mpq_queue *queue = consumer->queue;
     mpq_mutex_lock(&consumer->mutex);
-    const bool made = consumer->notify_started;
-    if (made) {
-        ring(consumer); /* for good: whoever polls it must learn of the end */
+    const bool started = consumer->notify_started;
+    if (started) {
+        signal_fd(consumer); /* Stay readable so that pollers notice the close. */
         mpq_counter_add(consumer->notify_event, 1);
         (void)queue->io->futex_wake(queue->io, &consumer->notify_event, 1);
     }
     mpq_mutex_unlock(&consumer->mutex);
-    if (!made)
+    if (!started)
         return;
-    /* SYNC wait: its look, after it armed the flag, loads `closing` */
+    /* SYNC wait: the thread loads `closing` after it sets the waiting flag. */
     mpq_wake(queue, &queue->control->items_event, &queue->control->items_waiting);
     pthread_join(consumer->notify_thread, NULL);
 }

@@ -4,10 +4,10 @@
 
 #include "include/mpq.h"
 
-/* A look found nothing; consumer->mutex held. */
+/* Clears the descriptor and resumes watching for items after a reserve found none. */
 void mpq_notify_arm(struct mpq_consumer *consumer);
 
-/* nothing held */
+/* Stops and joins the notification thread. The caller holds no lock. */
 void mpq_notify_stop(struct mpq_consumer *consumer);
 
 #endif

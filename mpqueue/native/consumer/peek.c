@@ -1,6 +1,6 @@
-/* peek.c - 5 what lies ahead, without taking it: looking at several items, and dropping them.
+/* peek.c - Inspect or discard upcoming items without delivering them.
  *
- * The walk goes on as for a reserve, but what it meets joins the ready ones instead of a hand. */
+ * These operations advance the scan as a reserve does, but add the items to the ready heap. */
 #include <stdlib.h>
 #include <string.h>
 
@@ -20,8 +20,8 @@ static int ascending(const void *left, const void *right)
     return a < b ? -1 : a > b;
 }
 
-/* The lowest `count` of the ready ones; the caller frees them. */
-static uint64_t *lowest_ready(const struct mpq_consumer *consumer, struct mpq_error *error)
+/* Returns the ready seqs in ascending order. The caller frees the array. */
+static uint64_t *sorted_ready(const struct mpq_consumer *consumer, struct mpq_error *error)
 {
     mpq_io *io = consumer->queue->io;
     const size_t bytes = consumer->ready_count * sizeof(uint64_t);
@@ -36,19 +36,19 @@ static uint64_t *lowest_ready(const struct mpq_consumer *consumer, struct mpq_er
     return seqs;
 }
 
-static mpq_status look(struct mpq_consumer *consumer, struct mpq_item *items, uint32_t count,
-                       uint32_t *found, struct mpq_error *error)
+static mpq_status read_ready(struct mpq_consumer *consumer, struct mpq_item *items, uint32_t count,
+                             uint32_t *found, struct mpq_error *error)
 {
-    const uint32_t most = mpq_load(consumer->queue->control->max_attempts);
-    uint64_t *seqs = lowest_ready(consumer, error);
+    const uint32_t limit = mpq_load(consumer->queue->control->max_attempts);
+    uint64_t *seqs = sorted_ready(consumer, error);
     if (seqs == NULL)
         return MPQ_MEMORY;
     for (uint32_t i = 0; i < consumer->ready_count && *found < count; i++) {
         struct mpq_item *item = &items[*found];
-        /* Damage is left to the reserve that meets it, and what was tried too often to dead/. */
+        /* Omit items that are corrupt or have reached max_attempts. A reserve handles those. */
         if (mpq_entry_read_item(consumer, mpq_entry_of(consumer, seqs[i]), item, error) != MPQ_OK)
             continue;
-        if (most == 0 || item->attempts < most)
+        if (limit == 0 || item->attempts < limit)
             ++*found;
         else
             mpq_segment_release(item->segment);
@@ -69,31 +69,31 @@ mpq_status mpq_peek_many(struct mpq_consumer *consumer, struct mpq_item *items, 
         status = mpq_scan_ahead(consumer, error);
     consumer->peeking = false;
     if (status == MPQ_OK || status == MPQ_EMPTY || status == MPQ_CORRUPT)
-        status = look(consumer, items, count, found, error);
+        status = read_ready(consumer, items, count, found, error);
     MPQ_CONSUMER_UNLOCK(consumer, guard);
     return status;
 }
 
-/* Those that are walked, up to seq, and in nobody's hands. */
-static uint64_t drop_walked(struct mpq_consumer *consumer, uint64_t seq)
+/* Skips the ready and delayed entries below `seq`, and returns their count. */
+static uint64_t discard_scanned(struct mpq_consumer *consumer, uint64_t seq)
 {
     uint64_t dropped = 0;
     while (consumer->ready_count != 0 && consumer->ready[0] < seq) {
-        const uint64_t one = mpq_ready_pop(consumer);
-        mpq_settle(consumer, one, mpq_entry_of(consumer, one)->extent, MPQ_SETTLE_SKIP);
+        const uint64_t ready_seq = mpq_ready_pop(consumer);
+        mpq_settle(consumer, ready_seq, mpq_entry_of(consumer, ready_seq)->extent, MPQ_SETTLE_SKIP);
         dropped++;
     }
     uint64_t at = consumer->record.floor;
     while (consumer->delayed != 0 && at < seq && at < consumer->read_seq) {
         const struct mpq_entry *entry = mpq_entry_of(consumer, at);
-        const uint64_t behind = entry->next;
+        const uint64_t next_seq = entry->next;
         if (entry->state == MPQ_ENTRY_DELAYED) {
             mpq_settle(consumer, at, entry->extent, MPQ_SETTLE_SKIP);
             dropped++;
         }
-        if (behind == 0)
+        if (next_seq == 0)
             break;
-        at = behind;
+        at = next_seq;
     }
     mpq_settle_commit(consumer);
     return dropped;
@@ -114,11 +114,11 @@ mpq_status mpq_discard_until(struct mpq_consumer *consumer, uint64_t seq, uint64
             mpq_defer_error_locked(consumer, error);
             status = MPQ_OK;
         }
-        const uint64_t now = drop_walked(consumer, seq);
-        *dropped += now;
-        if (now == 0 || consumer->read_seq >= seq)
+        const uint64_t discarded = discard_scanned(consumer, seq);
+        *dropped += discarded;
+        if (discarded == 0 || consumer->read_seq >= seq)
             break;
-        if (status == MPQ_EMPTY) /* the window has moved, or it was the end */
+        if (status == MPQ_EMPTY) /* Discarding may have advanced the ack window, so scan again. */
             status = MPQ_OK;
     }
     if (status == MPQ_EMPTY)
@@ -134,12 +134,12 @@ mpq_status mpq_next_delay(struct mpq_consumer *consumer, uint64_t *ns, struct mp
     *ns = 0;
     if (status == MPQ_OK)
         mpq_segment_release(item.segment);
-    if (status == MPQ_CORRUPT || status == MPQ_AGAIN) /* there is something for a reserve to do */
+    if (status == MPQ_CORRUPT || status == MPQ_AGAIN) /* A reserve has work to do now. */
         return MPQ_OK;
     if (status != MPQ_EMPTY)
         return status;
-    const bool ours = mpq_consumer_lock_if_local(consumer);
+    const bool locked = mpq_consumer_lock_if_local(consumer);
     *ns = mpq_timers_next_timeout(consumer);
-    mpq_consumer_unlock_if_local(consumer, ours);
+    mpq_consumer_unlock_if_local(consumer, locked);
     return MPQ_OK;
 }

@@ -1,7 +1,10 @@
-/* reserve.c - 4 hand-out: the lowest ready item, one that was returned or the next of the walk.
+/* reserve.c - Deliver the ready item with the lowest sequence number.
  *
- * I1 both hashes hold before a byte is handed out. I2 the attempt is counted in control before the
- * hand-out. */
+ * The item comes from the ready heap or, if that is empty, from the scan. A run is a series of
+ * equally sized items that are adjacent in one segment.
+ *
+ * I1. The header and body checksums are verified before an item is delivered.
+ * I2. The attempt is counted in the control file before the item is delivered. */
 #include "consumer/reserve.h"
 
 #include <string.h>
@@ -23,7 +26,7 @@
 #include "consumer/reserve_wait.h"
 #include "consumer/scan.h"
 
-static void hand_out(struct mpq_consumer *consumer, struct mpq_entry *entry, struct mpq_item *item)
+static void deliver(struct mpq_consumer *consumer, struct mpq_entry *entry, struct mpq_item *item)
 {
     struct mpq_control *control = consumer->queue->control;
     entry->token = ++consumer->next_token;
@@ -36,7 +39,7 @@ static void hand_out(struct mpq_consumer *consumer, struct mpq_entry *entry, str
     mpq_counter_add(control->delivered_items, 1);
     if (MPQ_UNLIKELY(item->attempts > 1)) {
         mpq_counter_add(control->redelivered_items, 1);
-        if (attempts == 2) /* once: recalled ones are in the list */
+        if (attempts == 2) /* Items with more attempts are already in the list. */
             (void)mpq_retried_add(consumer, item->seq);
     }
     if (MPQ_UNLIKELY(consumer->timers != NULL))
@@ -51,7 +54,7 @@ static void hand_out(struct mpq_consumer *consumer, struct mpq_entry *entry, str
 }
 
 /* Reads an item that is ready for redelivery. */
-static mpq_status next_again(struct mpq_consumer *consumer, uint64_t seq,
+static mpq_status read_ready(struct mpq_consumer *consumer, uint64_t seq,
                              struct mpq_scan_result *out, struct mpq_error *error)
 {
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
@@ -75,20 +78,21 @@ static mpq_status next_in_range(struct mpq_consumer *consumer, const struct mpq_
         for (uint64_t seq = mpq_max64(range->first, lowest); seq < end; seq++) {
             const struct mpq_entry *entry = mpq_entry_of(consumer, seq);
             if (entry->seq == seq && entry->state == MPQ_ENTRY_READY)
-                return next_again(consumer, seq, out, error);
+                return read_ready(consumer, seq, out, error);
         }
     }
     const mpq_status status = mpq_scan_next(consumer, out, error);
     return status == MPQ_OK && out->frame.header.seq >= range->end ? MPQ_EMPTY : status;
 }
 
-static inline mpq_status next_met(struct mpq_consumer *consumer, const struct mpq_range *range,
-                                  struct mpq_scan_result *out, struct mpq_error *error)
+static inline mpq_status next_candidate(struct mpq_consumer *consumer,
+                                        const struct mpq_range *range, struct mpq_scan_result *out,
+                                        struct mpq_error *error)
 {
     if (range != NULL)
         return next_in_range(consumer, range, out, error);
     return MPQ_UNLIKELY(consumer->ready_count != 0)
-               ? next_again(consumer, consumer->ready[0], out, error)
+               ? read_ready(consumer, consumer->ready[0], out, error)
                : mpq_scan_next(consumer, out, error);
 }
 
@@ -107,12 +111,14 @@ mpq_status mpq_scan_ahead(struct mpq_consumer *consumer, struct mpq_error *error
     return MPQ_OK;
 }
 
-/* The first one, from *out on, that may be handed out once more; the others are doomed. */
-static mpq_status next_bearable(struct mpq_consumer *consumer, const struct mpq_range *range,
-                                struct mpq_scan_result *out, struct mpq_error *error)
+/* Finds the first item, starting at *out, that is below max_attempts. Schedules the items before it
+ * for the dead-letter queue. */
+static mpq_status next_with_attempts_left(struct mpq_consumer *consumer,
+                                          const struct mpq_range *range,
+                                          struct mpq_scan_result *out, struct mpq_error *error)
 {
-    const uint32_t most = mpq_load(consumer->queue->control->max_attempts);
-    while (mpq_attempts_total(consumer, out->segment, out->offset, &out->frame.header) >= most) {
+    const uint32_t maximum = mpq_load(consumer->queue->control->max_attempts);
+    while (mpq_attempts_total(consumer, out->segment, out->offset, &out->frame.header) >= maximum) {
         const uint64_t seq = out->frame.header.seq;
         if (seq < consumer->read_seq)
             mpq_ready_remove(consumer, seq);
@@ -125,14 +131,14 @@ static mpq_status next_bearable(struct mpq_consumer *consumer, const struct mpq_
         }
         if (mpq_dead_letter_due(consumer))
             return MPQ_AGAIN;
-        mpq_status status = next_met(consumer, range, out, error);
+        mpq_status status = next_candidate(consumer, range, out, error);
         if (status != MPQ_OK)
             return status;
     }
     return MPQ_OK;
 }
 
-/* What reserve would hand out: what is past max_attempts is set aside for dead/. */
+/* Finds the next item to deliver. Returns MPQ_AGAIN if mpq_reserve_wait() must move items first. */
 static inline mpq_status next_ready(struct mpq_consumer *consumer, const struct mpq_range *range,
                                     struct mpq_scan_result *out, struct mpq_error *error)
 {
@@ -140,15 +146,15 @@ static inline mpq_status next_ready(struct mpq_consumer *consumer, const struct 
         return MPQ_EMPTY;
     if (mpq_dead_letter_due(consumer) || mpq_relocate_due(consumer))
         return MPQ_AGAIN;
-    mpq_status status = next_met(consumer, range, out, error);
+    mpq_status status = next_candidate(consumer, range, out, error);
     if (MPQ_LIKELY(mpq_load(consumer->queue->control->max_attempts) == 0) || status != MPQ_OK)
         return status;
-    return next_bearable(consumer, range, out, error);
+    return next_with_attempts_left(consumer, range, out, error);
 }
 
-/* What stands before any look at what is ready. True, with *error: what is overdue or due could not
- * be made ready, or something happened that nobody was told of yet. */
-static bool untold_now(struct mpq_consumer *consumer, struct mpq_error *error)
+/* Processes expired deadlines. Returns true and sets *error if that fails or if a deferred error is
+ * waiting to be reported. */
+static bool check_pending_slow(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     if (mpq_has_deadlines(consumer) && mpq_process_deadlines(consumer, error) != MPQ_OK)
         return true;
@@ -159,10 +165,10 @@ static bool untold_now(struct mpq_consumer *consumer, struct mpq_error *error)
     return true;
 }
 
-static inline bool untold(struct mpq_consumer *consumer, struct mpq_error *error)
+static inline bool check_pending(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     return MPQ_UNLIKELY(mpq_has_deadlines(consumer) || consumer->has_pending_error) &&
-           untold_now(consumer, error);
+           check_pending_slow(consumer, error);
 }
 
 static inline void take(struct mpq_consumer *consumer, const struct mpq_scan_result *out,
@@ -174,23 +180,23 @@ static inline void take(struct mpq_consumer *consumer, const struct mpq_scan_res
     else
         mpq_entry_append(consumer, seq, consumer->read_position, out->frame.extent,
                          out->frame.header.flags, MPQ_ENTRY_IN_FLIGHT);
-    hand_out(consumer, mpq_entry_of(consumer, seq), item);
+    deliver(consumer, mpq_entry_of(consumer, seq), item);
 }
 
-/* MPQ_EMPTY also when the next item is larger than `most` payload bytes. */
+/* Also returns MPQ_EMPTY if the next item's body is larger than `maximum` bytes. */
 static mpq_status reserve_one(struct mpq_consumer *consumer, const struct mpq_range *range,
-                              struct mpq_item *item, uint64_t most, struct mpq_buffer *room,
+                              struct mpq_item *item, uint64_t maximum, struct mpq_buffer *buffer,
                               struct mpq_error *error)
 {
     struct mpq_scan_result out;
-    if (untold(consumer, error))
+    if (check_pending(consumer, error))
         return error->status;
     mpq_status status = next_ready(consumer, range, &out, error);
     if (status != MPQ_OK)
         return status;
-    if (out.frame.header.length > most)
+    if (out.frame.header.length > maximum)
         return MPQ_EMPTY;
-    mpq_item_from_frame(consumer, &out, room, item);
+    mpq_item_from_frame(consumer, &out, buffer, item);
     take(consumer, &out, item);
     return MPQ_OK;
 }
@@ -207,7 +213,7 @@ static mpq_status empty_or_sealed(struct mpq_consumer *consumer, struct mpq_erro
         return mpq_relocate_due(consumer) || mpq_head_orphaned(consumer, false) ? MPQ_AGAIN
                                                                                 : MPQ_EMPTY;
     }
-    return mpq_fail(error, MPQ_SEALED, "%s: %s: no item will come any more", queue->path,
+    return mpq_fail(error, MPQ_SEALED, "%s: %s; no more items will arrive", queue->path,
                     mpq_load(queue->shutdown) == MPQ_SHUTDOWN_NONE ? "sealed and drained"
                                                                    : "this handle was shut down");
 }
@@ -227,16 +233,17 @@ static void find_obstacle(const struct mpq_consumer *consumer, struct mpq_range 
         range->obstacle = MPQ_OBSTACLE_PUT;
 }
 
-static mpq_status reserve_inside(struct mpq_consumer *consumer, struct mpq_range *range,
-                                 struct mpq_buffer *room, struct mpq_item *item,
-                                 struct mpq_error *error)
+static mpq_status reserve_guarded(struct mpq_consumer *consumer, struct mpq_range *range,
+                                  struct mpq_buffer *buffer, struct mpq_item *item,
+                                  struct mpq_error *error)
 {
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     const bool past_end = range != NULL && consumer->read_seq >= range->end;
-    if (MPQ_UNLIKELY(past_end || !mpq_reserve_fast_one(consumer, room, item)))
-        status = room != NULL && room->needed_bytes != 0 && room->needed_bytes <= room->max_bytes
-                     ? MPQ_TOO_LARGE
-                     : reserve_one(consumer, range, item, UINT64_MAX, room, error);
+    if (MPQ_UNLIKELY(past_end || !mpq_reserve_fast_one(consumer, buffer, item)))
+        status =
+            buffer != NULL && buffer->needed_bytes != 0 && buffer->needed_bytes <= buffer->max_bytes
+                ? MPQ_TOO_LARGE
+                : reserve_one(consumer, range, item, UINT64_MAX, buffer, error);
     if (status == MPQ_EMPTY && range != NULL)
         find_obstacle(consumer, range);
     if (status == MPQ_EMPTY)
@@ -246,37 +253,38 @@ static mpq_status reserve_inside(struct mpq_consumer *consumer, struct mpq_range
 }
 
 mpq_status mpq_reserve_into(struct mpq_consumer *consumer, struct mpq_range *range,
-                            struct mpq_buffer *room, struct mpq_item *item, struct mpq_error *told)
+                            struct mpq_buffer *buffer, struct mpq_item *item,
+                            struct mpq_error *error)
 {
     struct mpq_error local;
-    return reserve_inside(consumer, range, room, item, told != NULL ? told : &local);
+    return reserve_guarded(consumer, range, buffer, item, error != NULL ? error : &local);
 }
 
 mpq_status mpq_reserve_try(struct mpq_consumer *consumer, struct mpq_item *item,
-                           struct mpq_error *told)
+                           struct mpq_error *error)
 {
-    return mpq_reserve_into(consumer, NULL, NULL, item, told);
+    return mpq_reserve_into(consumer, NULL, NULL, item, error);
 }
 
-static mpq_status many_inside(struct mpq_consumer *consumer, struct mpq_buffer *room,
-                              struct mpq_item *items, uint32_t count, uint64_t max_bytes,
-                              uint32_t *taken, struct mpq_error *error)
+static mpq_status reserve_many_guarded(struct mpq_consumer *consumer, struct mpq_buffer *buffer,
+                                       struct mpq_item *items, uint32_t count, uint64_t max_bytes,
+                                       uint32_t *taken, struct mpq_error *error)
 {
     *taken = 0;
     volatile uint64_t bytes = 0;
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     while (*taken < count) {
-        uint64_t most = UINT64_MAX;
+        uint64_t maximum = UINT64_MAX;
         if (max_bytes != 0 && *taken != 0) {
-            if (bytes >= max_bytes) /* an item without a byte is one too many as well */
+            if (bytes >= max_bytes) /* At the limit, do not take even an empty item. */
                 break;
-            most = max_bytes - bytes;
+            maximum = max_bytes - bytes;
         }
         struct mpq_item *next = &items[*taken];
-        uint32_t more = mpq_reserve_fast_many(consumer, room, next, count - *taken,
+        uint32_t more = mpq_reserve_fast_many(consumer, buffer, next, count - *taken,
                                               max_bytes != 0 ? max_bytes - bytes : UINT64_MAX);
         if (more == 0) {
-            status = reserve_one(consumer, NULL, next, most, room, error);
+            status = reserve_one(consumer, NULL, next, maximum, buffer, error);
             if (status != MPQ_OK)
                 break;
             more = 1;
@@ -285,7 +293,8 @@ static mpq_status many_inside(struct mpq_consumer *consumer, struct mpq_buffer *
             bytes = bytes + next[i].length;
         *taken += more;
     }
-    if (*taken != 0 && status == MPQ_CORRUPT) /* booked, so it must be told: by the next call */
+    /* Return the items now and report the loss on the next call. */
+    if (*taken != 0 && status == MPQ_CORRUPT)
         mpq_defer_error_locked(consumer, error);
     if (*taken == 0 && status == MPQ_EMPTY)
         status = empty_or_sealed(consumer, error);
@@ -293,29 +302,29 @@ static mpq_status many_inside(struct mpq_consumer *consumer, struct mpq_buffer *
     return *taken != 0 ? MPQ_OK : status;
 }
 
-mpq_status mpq_reserve_many_into(struct mpq_consumer *consumer, struct mpq_buffer *room,
+mpq_status mpq_reserve_many_into(struct mpq_consumer *consumer, struct mpq_buffer *buffer,
                                  struct mpq_item *items, uint32_t count, uint64_t max_bytes,
-                                 uint32_t *taken, struct mpq_error *told)
+                                 uint32_t *taken, struct mpq_error *error)
 {
     struct mpq_error local;
-    return many_inside(consumer, room, items, count, max_bytes, taken,
-                       told != NULL ? told : &local);
+    return reserve_many_guarded(consumer, buffer, items, count, max_bytes, taken,
+                                error != NULL ? error : &local);
 }
 
 mpq_status mpq_reserve_many_try(struct mpq_consumer *consumer, struct mpq_item *items,
                                 uint32_t count, uint64_t max_bytes, uint32_t *taken,
-                                struct mpq_error *told)
+                                struct mpq_error *error)
 {
-    return mpq_reserve_many_into(consumer, NULL, items, count, max_bytes, taken, told);
+    return mpq_reserve_many_into(consumer, NULL, items, count, max_bytes, taken, error);
 }
 
-/* One more, and the streak behind it, if it lies where the run goes on. MPQ_INVALID: it does not,
- * and was not taken. */
-static mpq_status run_more(struct mpq_consumer *consumer, struct mpq_run *run,
-                           struct mpq_error *error)
+/* Adds the next item to the run, followed by any that the fast path can take. Returns MPQ_INVALID
+ * without reserving the item if it does not continue the run. */
+static mpq_status extend_run(struct mpq_consumer *consumer, struct mpq_run *run,
+                             struct mpq_error *error)
 {
     struct mpq_scan_result out;
-    if (untold(consumer, error))
+    if (check_pending(consumer, error))
         return error->status;
     mpq_status status = next_ready(consumer, NULL, &out, error);
     if (MPQ_UNLIKELY(status != MPQ_OK))
@@ -350,15 +359,15 @@ static mpq_status run_more(struct mpq_consumer *consumer, struct mpq_run *run,
     return MPQ_OK;
 }
 
-static mpq_status run_inside(struct mpq_consumer *consumer, struct mpq_run *run,
-                             struct mpq_error *error)
+static mpq_status run_guarded(struct mpq_consumer *consumer, struct mpq_run *run,
+                              struct mpq_error *error)
 {
     run->count = 0;
     run->segment = NULL;
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     while (status == MPQ_OK && run->count < run->wanted)
-        status = run_more(consumer, run, error);
-    if (run->count != 0 && status == MPQ_CORRUPT) /* as in many_inside */
+        status = extend_run(consumer, run, error);
+    if (run->count != 0 && status == MPQ_CORRUPT) /* Report the loss on the next call. */
         mpq_defer_error_locked(consumer, error);
     if (run->count == 0 && status == MPQ_EMPTY)
         status = empty_or_sealed(consumer, error);
@@ -367,10 +376,10 @@ static mpq_status run_inside(struct mpq_consumer *consumer, struct mpq_run *run,
 }
 
 mpq_status mpq_reserve_run(struct mpq_consumer *consumer, struct mpq_run *run,
-                           struct mpq_error *told)
+                           struct mpq_error *error)
 {
     struct mpq_error local;
-    return run_inside(consumer, run, told != NULL ? told : &local);
+    return run_guarded(consumer, run, error != NULL ? error : &local);
 }
 
 mpq_status mpq_end_seq(struct mpq_consumer *consumer, uint64_t *seq, struct mpq_error *error)
@@ -390,13 +399,13 @@ mpq_status mpq_consumer_at_end(struct mpq_consumer *consumer, bool *at_end, stru
     return status;
 }
 
-static mpq_status peek_inside(struct mpq_consumer *consumer, struct mpq_item *item,
-                              struct mpq_error *error)
+static mpq_status peek_guarded(struct mpq_consumer *consumer, struct mpq_item *item,
+                               struct mpq_error *error)
 {
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     struct mpq_scan_result out;
     consumer->peeking = true;
-    if (untold(consumer, error))
+    if (check_pending(consumer, error))
         status = error->status;
     else
         status = next_ready(consumer, NULL, &out, error);
@@ -413,17 +422,18 @@ static mpq_status peek_inside(struct mpq_consumer *consumer, struct mpq_item *it
 }
 
 mpq_status mpq_consumer_peek(struct mpq_consumer *consumer, struct mpq_item *item,
-                             struct mpq_error *told)
+                             struct mpq_error *error)
 {
     struct mpq_error local;
-    return peek_inside(consumer, item, told != NULL ? told : &local);
+    return peek_guarded(consumer, item, error != NULL ? error : &local);
 }
 
-static mpq_status skip_inside(struct mpq_consumer *consumer, uint64_t *seq, struct mpq_error *error)
+static mpq_status skip_guarded(struct mpq_consumer *consumer, uint64_t *seq,
+                               struct mpq_error *error)
 {
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     struct mpq_scan_result out;
-    if (untold(consumer, error)) {
+    if (check_pending(consumer, error)) {
         status = error->status;
     } else if (consumer->ready_count != 0) {
         *seq = mpq_ready_pop(consumer);
@@ -446,8 +456,8 @@ static mpq_status skip_inside(struct mpq_consumer *consumer, uint64_t *seq, stru
     return status;
 }
 
-mpq_status mpq_skip(struct mpq_consumer *consumer, uint64_t *seq, struct mpq_error *told)
+mpq_status mpq_skip(struct mpq_consumer *consumer, uint64_t *seq, struct mpq_error *error)
 {
     struct mpq_error local;
-    return skip_inside(consumer, seq, told != NULL ? told : &local);
+    return skip_guarded(consumer, seq, error != NULL ? error : &local);
 }

@@ -4,8 +4,7 @@
 
 #include "include/mpq.h"
 
-/* consumer->mutex held. The walk meets one more item, which joins the ready ones.
- * MPQ_EMPTY: there is none. */
+/* Scans one more item and adds it to the ready heap. Returns MPQ_EMPTY if there is none. */
 mpq_status mpq_scan_ahead(struct mpq_consumer *consumer, struct mpq_error *error);
 
 #endif

@@ -1,11 +1,12 @@
-/* reserve_fast.c - 4 the usual case of walk and hand-out: plain items, one right behind the other.
+/* reserve_fast.c - The fast path of reserve, for consecutive ordinary items.
  *
- * What the walk asks anew for each frame is asked once here, and a body is copied and hashed in one
- * pass. A streak ends, without a verdict, at whatever is not plain: a claim, a gap, damage, an
- * extension, an item that was handed out before. The walk meets that.
+ * Conditions that the scan checks for each frame are checked once here, and each body is copied and
+ * hashed in one pass. The fast path stops at a claim, a gap, corruption, an extension or a
+ * redelivery, and leaves that frame to the scan.
  *
- * I1 a streak leaves what scan.c and reserve.c would have left, item by item. I2 looking, which may
- * fault, books nothing. */
+ * I1. The resulting state is the same as if scan.c and reserve.c had delivered each item.
+ * I2. Reading a frame can raise SIGBUS, so deliveries are recorded only after the reads
+ *     complete. */
 #include "consumer/reserve_fast.h"
 
 #include "base/checksum.h"
@@ -20,19 +21,20 @@
 #include "retry/delay.h"
 #include "consumer/scan.h"
 
-#define PREFETCH_BYTES 1024u /* ahead: the lines are in the cache of who wrote them */
+/* Prefetch distance. New frames are still in the producer's CPU cache. */
+#define PREFETCH_BYTES 1024u
 #define RUN_CHUNK 64u
 #define ANY_LENGTH UINT64_MAX
 
 struct wanted {
     uint32_t count;
-    uint64_t length; /* of each one */
-    uint64_t below_bytes; /* of all together */
-    struct mpq_buffer *room; /* NULL: they stay where they lie */
+    uint64_t length; /* required body length, or ANY_LENGTH */
+    uint64_t below_bytes; /* exclusive limit on the total body length */
+    struct mpq_buffer *buffer; /* NULL to leave the bodies in the segment */
 };
 
-/* Nothing comes before the next frame, and no hand-out has a timer. */
-static MPQ_INLINE bool calm(const struct mpq_consumer *consumer)
+/* Returns true if no other work precedes the next frame and no leases or delays are in use. */
+static MPQ_INLINE bool fast_path_allowed(const struct mpq_consumer *consumer)
 {
     return (consumer->ready_count | consumer->idle_waits) == 0 && !consumer->has_pending_error &&
            !consumer->blocked_on_claim && !consumer->blocked_on_window &&
@@ -40,9 +42,9 @@ static MPQ_INLINE bool calm(const struct mpq_consumer *consumer)
            mpq_load(consumer->queue->shutdown) != MPQ_SHUTDOWN_IMMEDIATE;
 }
 
-/* Offset up to which frames of the consumer's segment are visible; 0 = the walk has to
- * enter a segment first. */
-static MPQ_INLINE uint64_t end_of(struct mpq_consumer *consumer)
+/* Returns the offset at which the current segment's visible frames end, or 0 if the read position
+ * is outside that range. */
+static MPQ_INLINE uint64_t visible_end(struct mpq_consumer *consumer)
 {
     const struct mpq_segment *segment = consumer->segment;
     if (segment == NULL)
@@ -57,27 +59,27 @@ static MPQ_INLINE uint64_t end_of(struct mpq_consumer *consumer)
                : 0;
 }
 
-/* How many seqs from the read position on, at most `count`, lie inside the window. */
+/* Returns how many of the next `count` sequence numbers are inside the ack window. */
 static uint32_t in_window(const struct mpq_consumer *consumer, uint32_t count)
 {
     const uint64_t end = ((consumer->record.floor >> 5) + consumer->queue->window_words) << 5;
     return consumer->read_seq < end ? (uint32_t)mpq_min64(count, end - consumer->read_seq) : 0;
 }
 
-/* No consumer before this one has had it. */
-static MPQ_INLINE bool fresh(const struct mpq_queue *queue, uint64_t seq)
+/* Returns true if no previous consumer received or settled the item. */
+static MPQ_INLINE bool is_first_delivery(const struct mpq_queue *queue, uint64_t seq)
 {
     return !mpq_is_acked(queue, seq) && mpq_attempts_of(queue, seq) == 0;
 }
 
-static MPQ_INLINE uint32_t look(struct mpq_consumer *consumer, const struct wanted *wanted,
-                                struct mpq_item *items)
+static MPQ_INLINE uint32_t read_items(struct mpq_consumer *consumer, const struct wanted *wanted,
+                                      struct mpq_item *items)
 {
     const uint32_t count = in_window(consumer, wanted->count);
-    const uint64_t first = consumer->read_seq, end = end_of(consumer);
+    const uint64_t first = consumer->read_seq, end = visible_end(consumer);
     const struct mpq_queue *queue = consumer->queue;
     struct mpq_segment *segment = consumer->segment;
-    struct mpq_buffer *room = wanted->room;
+    struct mpq_buffer *buffer = wanted->buffer;
     uint64_t offset = MPQ_POSITION_OFF(consumer->read_position), left = wanted->below_bytes;
     uint32_t found = 0;
     for (; found < count && offset < end; found++) {
@@ -85,27 +87,30 @@ static MPQ_INLINE uint32_t look(struct mpq_consumer *consumer, const struct want
             mpq_read_ahead(consumer, segment, offset);
         struct mpq_frame header;
         if (!mpq_frame_read_fast(queue, segment, offset, end, first + found, &header) ||
-            header.ext_length != 0 || !fresh(queue, header.seq) || header.length >= left ||
+            header.ext_length != 0 || !is_first_delivery(queue, header.seq) ||
+            header.length >= left ||
             (wanted->length != ANY_LENGTH && header.length != wanted->length))
             break;
-        if (room != NULL && header.length > room->bytes) {
-            room->needed_bytes = header.length;
+        if (buffer != NULL && header.length > buffer->bytes) {
+            buffer->needed_bytes = header.length;
             break;
         }
         const uint8_t *body = segment->base + offset + MPQ_FRAME_HEADER;
-        if (offset + PREFETCH_BYTES + 256 < end) /* not those that are being written */
+        /* Avoid cache lines that producers are still writing. */
+        if (offset + PREFETCH_BYTES + 256 < end)
             mpq_prefetch_frame(body + PREFETCH_BYTES);
         const uint64_t seed =
             mpq_body_seed(mpq_header_seed(queue->hash_seed, segment->generation, offset),
                           header.seq);
-        const uint64_t hash = room != NULL ? xxh64_of(true, room->data, body, header.length, seed)
-                                           : xxh64_of(false, NULL, body, header.length, seed);
+        const uint64_t hash = buffer != NULL
+                                  ? xxh64_of(true, buffer->data, body, header.length, seed)
+                                  : xxh64_of(false, NULL, body, header.length, seed);
         if (hash != header.body_hash)
             break;
-        if (room != NULL) {
-            body = room->data;
-            room->data += header.length;
-            room->bytes -= header.length;
+        if (buffer != NULL) {
+            body = buffer->data;
+            buffer->data += header.length;
+            buffer->bytes -= header.length;
         }
         struct mpq_item *item = &items[found];
         item->seq = item->origin_seq = header.seq;
@@ -115,14 +120,15 @@ static MPQ_INLINE uint32_t look(struct mpq_consumer *consumer, const struct want
         item->length = header.length;
         item->body = item->ext = body;
         item->ext_length = 0;
-        item->segment = room != NULL ? NULL : segment;
+        item->segment = buffer != NULL ? NULL : segment;
         left -= header.length;
         offset += MPQ_FRAME_EXTENT(0, header.length);
     }
     return found;
 }
 
-static MPQ_INLINE void book(struct mpq_consumer *consumer, struct mpq_item *items, uint32_t count)
+static MPQ_INLINE void record_deliveries(struct mpq_consumer *consumer, struct mpq_item *items,
+                                         uint32_t count)
 {
     struct mpq_queue *queue = consumer->queue;
     struct mpq_control *control = queue->control;
@@ -155,31 +161,31 @@ static MPQ_INLINE void book(struct mpq_consumer *consumer, struct mpq_item *item
     mpq_store(control->read_position, position);
 }
 
-static MPQ_INLINE uint32_t streak(struct mpq_consumer *consumer, struct wanted wanted,
-                                  struct mpq_item *items)
+static MPQ_INLINE uint32_t reserve_fast(struct mpq_consumer *consumer, struct wanted wanted,
+                                        struct mpq_item *items)
 {
-    const uint32_t count = calm(consumer) ? look(consumer, &wanted, items) : 0;
+    const uint32_t count = fast_path_allowed(consumer) ? read_items(consumer, &wanted, items) : 0;
     if (count == 0)
         return 0;
-    book(consumer, items, count);
-    if (wanted.room == NULL && wanted.length == ANY_LENGTH)
+    record_deliveries(consumer, items, count);
+    if (wanted.buffer == NULL && wanted.length == ANY_LENGTH)
         atomic_fetch_add_explicit(&consumer->segment->references, count, memory_order_relaxed);
     return count;
 }
 
-MPQ_NOINLINE bool mpq_reserve_fast_one(struct mpq_consumer *consumer, struct mpq_buffer *room,
+MPQ_NOINLINE bool mpq_reserve_fast_one(struct mpq_consumer *consumer, struct mpq_buffer *buffer,
                                        struct mpq_item *item)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    return streak(consumer, (struct wanted){1, ANY_LENGTH, UINT64_MAX, room}, item) != 0;
+    return reserve_fast(consumer, (struct wanted){1, ANY_LENGTH, UINT64_MAX, buffer}, item) != 0;
 }
 
-MPQ_NOINLINE uint32_t mpq_reserve_fast_many(struct mpq_consumer *consumer, struct mpq_buffer *room,
-                                            struct mpq_item *items, uint32_t count,
-                                            uint64_t below_bytes)
+MPQ_NOINLINE uint32_t mpq_reserve_fast_many(struct mpq_consumer *consumer,
+                                            struct mpq_buffer *buffer, struct mpq_item *items,
+                                            uint32_t count, uint64_t below_bytes)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    return streak(consumer, (struct wanted){count, ANY_LENGTH, below_bytes, room}, items);
+    return reserve_fast(consumer, (struct wanted){count, ANY_LENGTH, below_bytes, buffer}, items);
 }
 
 MPQ_NOINLINE void mpq_reserve_fast_run(struct mpq_consumer *consumer, struct mpq_run *run)
@@ -193,6 +199,7 @@ MPQ_NOINLINE void mpq_reserve_fast_run(struct mpq_consumer *consumer, struct mpq
         return;
     for (uint32_t taken = RUN_CHUNK; taken == RUN_CHUNK; run->count += taken) {
         const uint32_t count = (uint32_t)mpq_min64(RUN_CHUNK, run->wanted - run->count);
-        taken = streak(consumer, (struct wanted){count, run->length, UINT64_MAX, NULL}, items);
+        taken =
+            reserve_fast(consumer, (struct wanted){count, run->length, UINT64_MAX, NULL}, items);
     }
 }

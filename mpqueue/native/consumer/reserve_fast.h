@@ -5,14 +5,14 @@
 
 #include "include/mpq.h"
 
-bool mpq_reserve_fast_one(struct mpq_consumer *consumer, struct mpq_buffer *room,
+bool mpq_reserve_fast_one(struct mpq_consumer *consumer, struct mpq_buffer *buffer,
                           struct mpq_item *item);
 
-/* How many; their lengths together stay below below_bytes. */
-uint32_t mpq_reserve_fast_many(struct mpq_consumer *consumer, struct mpq_buffer *room,
+/* Returns the number of items reserved. Their total body length is less than below_bytes. */
+uint32_t mpq_reserve_fast_many(struct mpq_consumer *consumer, struct mpq_buffer *buffer,
                                struct mpq_item *items, uint32_t count, uint64_t below_bytes);
 
-/* Lengthens a run that has begun. */
+/* Extends a run that already contains at least one item. */
 void mpq_reserve_fast_run(struct mpq_consumer *consumer, struct mpq_run *run);
 
 #endif

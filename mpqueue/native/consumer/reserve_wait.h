@@ -4,8 +4,8 @@
 
 #include "include/mpq.h"
 
-/* Nobody alive will settle or flush the frame above the watermark where the walk stands.
- * Without `map`, also true when that cannot be told from what is mapped. */
+/* Returns true if the frame at the read position is not yet durable and no live producer will
+ * publish or flush it. If `map` is false, also returns true when its segment is not mapped. */
 bool mpq_head_orphaned(struct mpq_consumer *consumer, bool map);
 
 #endif

@@ -1,11 +1,11 @@
-/* scan.c - 4 the consumer's way through the frames, up to the next item.
+/* scan.c - Advance through the frames to the next deliverable item.
  *
- * The walk meets every frame once, in seq order. What it meets settled (gaps, acked before) it
- * passes; a claim stops it: a live claimant is waited for, a dead one's frame becomes a gap. So
- * when an item is handed out nothing new can appear below it.
+ * The scan visits each frame once, in sequence order, and skips gaps and settled items. It stops at
+ * the claim of a live producer and turns the claim of a dead producer into a gap. Therefore no new
+ * item can appear before one that was already delivered.
  *
- * I1 both hashes hold of what it takes for an item. I2 under sync and group nothing is read above
- * the durable watermark. */
+ * I1. The scan returns an item only if its header and body checksums are valid.
+ * I2. Under the policies `sync` and `group`, it reads nothing above the durable watermark. */
 #include "consumer/scan.h"
 
 #include "base/error.h"
@@ -32,7 +32,7 @@ uint64_t mpq_visible_limit(const struct mpq_queue *queue)
     return mpq_tail_position(control);
 }
 
-enum step { STEP_ON, STEP_ITEM, STEP_STOP };
+enum step { STEP_CONTINUE, STEP_ITEM, STEP_STOP };
 
 static enum step stop(struct mpq_scan_result *out, mpq_status status)
 {
@@ -45,20 +45,20 @@ static enum step settle_gap(struct mpq_consumer *consumer, struct mpq_scan_resul
     const uint64_t seq = out->frame.header.seq;
     if ((out->frame.header.flags & MPQ_FLAG_BATCH_FIRST) != 0)
         (void)mpq_mark_claim_as_gap(consumer->queue, out->segment, out->offset, &out->frame);
-    bool before = mpq_is_acked(consumer->queue, seq);
+    bool already_settled = mpq_is_acked(consumer->queue, seq);
     mpq_entry_append(consumer, seq, consumer->read_position, out->frame.extent,
                      out->frame.header.flags, MPQ_ENTRY_SETTLED);
-    if (!before) {
+    if (!already_settled) {
         if (consumer->queue->dedup != NULL)
             mpq_dedup_invalidate(consumer->queue, seq);
         mpq_settle(consumer, seq, out->frame.extent, MPQ_SETTLE_GAP);
     }
-    return STEP_ON;
+    return STEP_CONTINUE;
 }
 
-/* An item with a due time: passed while that is to come. */
-static enum step step_later(struct mpq_consumer *consumer, struct mpq_scan_result *out,
-                            struct mpq_error *error)
+/* Returns a delayed item if it is due. Otherwise starts its timer and skips it. */
+static enum step step_delayed(struct mpq_consumer *consumer, struct mpq_scan_result *out,
+                              struct mpq_error *error)
 {
     const struct mpq_frame *header = &out->frame.header;
     const uint8_t *ext = out->segment->base + out->offset + MPQ_FRAME_HEADER;
@@ -71,7 +71,7 @@ static enum step step_later(struct mpq_consumer *consumer, struct mpq_scan_resul
     mpq_entry_append(consumer, header->seq, consumer->read_position, out->frame.extent,
                      header->flags, MPQ_ENTRY_DELAYED);
     mpq_delay_begin(consumer, mpq_entry_of(consumer, header->seq), left);
-    return STEP_ON;
+    return STEP_CONTINUE;
 }
 
 static enum step step_frame(struct mpq_consumer *consumer, struct mpq_scan_result *out,
@@ -81,7 +81,7 @@ static enum step step_frame(struct mpq_consumer *consumer, struct mpq_scan_resul
     const struct mpq_frame *header = &out->frame.header;
     if (out->frame.code == MPQ_PAD) {
         consumer->read_position += out->frame.extent >> 5;
-        return STEP_ON;
+        return STEP_CONTINUE;
     }
     if (mpq_window_blocks(consumer, header->seq))
         return stop(out, MPQ_EMPTY);
@@ -94,23 +94,24 @@ static enum step step_frame(struct mpq_consumer *consumer, struct mpq_scan_resul
             mpq_store(queue->control->blocked_on_claim, claimant);
             return stop(out, MPQ_EMPTY);
         }
+        /* The frame was published in the meantime, so read it again. */
         if (!mpq_mark_claim_as_gap(queue, out->segment, out->offset, &out->frame))
-            return STEP_ON; /* the same frame again: it is an item by now */
+            return STEP_CONTINUE;
         return settle_gap(consumer, out);
     }
     if (mpq_is_acked(queue, header->seq)) {
         mpq_entry_append(consumer, header->seq, consumer->read_position, out->frame.extent, 0,
                          MPQ_ENTRY_SETTLED);
-        return STEP_ON;
+        return STEP_CONTINUE;
     }
-    const bool later = (header->flags & MPQ_FLAG_DELAYED) != 0;
+    const bool is_delayed = (header->flags & MPQ_FLAG_DELAYED) != 0;
     if (MPQ_LIKELY(mpq_body_is_valid(queue, out->segment, out->offset, header)))
-        return MPQ_UNLIKELY(later) ? step_later(consumer, out, error) : STEP_ITEM;
+        return MPQ_UNLIKELY(is_delayed) ? step_delayed(consumer, out, error) : STEP_ITEM;
     mpq_quarantine(queue, out->segment, out->offset, out->offset + out->frame.extent);
     mpq_status status = mpq_record_loss(consumer, header->seq, consumer->read_position,
                                         consumer->read_position + (out->frame.extent >> 5),
-                                        header->seq + 1, !later, error);
-    return status == MPQ_OK ? STEP_ON : stop(out, status);
+                                        header->seq + 1, !is_delayed, error);
+    return status == MPQ_OK ? STEP_CONTINUE : stop(out, status);
 }
 
 #define READ_AHEAD (256u * 1024u)
@@ -123,7 +124,7 @@ void mpq_read_ahead(struct mpq_consumer *consumer, struct mpq_segment *segment, 
                       : segment->bytes;
     const uint64_t from = offset & ~(uint64_t)(MPQ_PAGE - 1);
     to = mpq_min64((to + MPQ_PAGE - 1) & ~(uint64_t)(MPQ_PAGE - 1), from + READ_AHEAD);
-    /* Who keeps up with the producers has one new page at a time, for which a fault is cheaper. */
+    /* A consumer that keeps up sees one new page at a time, and a page fault is cheaper then. */
     if (to > from + 2 * MPQ_PAGE && to <= segment->bytes)
         mpq_segment_prefetch(segment, from, to);
     segment->read_ahead = mpq_max64(to, offset + 1);
@@ -143,33 +144,34 @@ static enum step step(struct mpq_consumer *consumer, struct mpq_scan_result *out
         const uint64_t oldest = mpq_load(queue->control->oldest_generation);
         if (oldest > MPQ_POSITION_GEN(mpq_tail_position(queue->control)) + 1 ||
             MPQ_POSITION_GEN(consumer->limit) > oldest + MPQ_RING)
-            return stop(out, mpq_fail_overwritten(queue, error)); /* or it would walk for ages */
-        const bool none = generation < oldest;
-        consumer->read_position =
-            none ? MPQ_POSITION(generation + 1, 0) : MPQ_POSITION(generation, MPQ_SEGMENT_FIRST);
-        return STEP_ON;
+            /* Impossible generation numbers would make the scan run almost forever. */
+            return stop(out, mpq_fail_overwritten(queue, error));
+        const bool reclaimed = generation < oldest;
+        consumer->read_position = reclaimed ? MPQ_POSITION(generation + 1, 0)
+                                            : MPQ_POSITION(generation, MPQ_SEGMENT_FIRST);
+        return STEP_CONTINUE;
     }
     out->segment = mpq_consumer_segment(consumer, generation, error);
     if (out->segment == NULL) {
         if (error->status != MPQ_CORRUPT)
             return stop(out, error->status);
         mpq_status status = mpq_skip_corruption(consumer, NULL, error);
-        return status == MPQ_OK ? STEP_ON : stop(out, status);
+        return status == MPQ_OK ? STEP_CONTINUE : stop(out, status);
     }
     out->offset = MPQ_POSITION_OFF(consumer->read_position);
     if (MPQ_UNLIKELY(out->offset >= out->segment->read_ahead))
         mpq_read_ahead(consumer, out->segment, out->offset);
-    enum mpq_frame_result sight =
+    enum mpq_frame_result result =
         mpq_frame_read(queue, out->segment, out->offset, consumer->read_seq, &out->frame);
-    if (MPQ_LIKELY(sight == MPQ_FRAME_VALID))
+    if (MPQ_LIKELY(result == MPQ_FRAME_VALID))
         return step_frame(consumer, out, error);
-    if (sight == MPQ_FRAME_END && out->offset + MPQ_FRAME_ALIGN >= out->segment->bytes &&
+    if (result == MPQ_FRAME_END && out->offset + MPQ_FRAME_ALIGN >= out->segment->bytes &&
         !mpq_segment_is_truncated(consumer, out->segment)) {
         consumer->read_position = MPQ_POSITION(generation + 1, 0);
-        return STEP_ON;
+        return STEP_CONTINUE;
     }
     mpq_status status = mpq_skip_corruption(consumer, out->segment, error);
-    return status == MPQ_OK ? STEP_ON : stop(out, status);
+    return status == MPQ_OK ? STEP_CONTINUE : stop(out, status);
 }
 
 mpq_status mpq_scan_next(struct mpq_consumer *consumer, struct mpq_scan_result *out,
@@ -183,7 +185,7 @@ mpq_status mpq_scan_next(struct mpq_consumer *consumer, struct mpq_scan_result *
     enum step next;
     do {
         next = step(consumer, out, error);
-    } while (next == STEP_ON);
+    } while (next == STEP_CONTINUE);
     if (next == STEP_ITEM) {
         /* The frame after the next one is in the cache of the producer that wrote it. */
         mpq_prefetch_frame(out->segment->base + out->offset + 2 * out->frame.extent);
@@ -195,7 +197,7 @@ mpq_status mpq_scan_next(struct mpq_consumer *consumer, struct mpq_scan_result *
     }
     if (!consumer->peeking && consumer->record.floor == consumer->read_seq &&
         consumer->record.floor_position < consumer->read_position) {
-        /* Nothing is outstanding: padding and empty segments hold nothing that keeps the floor. */
+        /* All scanned items are settled, so move the floor past padding and empty segments. */
         consumer->record.floor_position = consumer->read_position;
         consumer->record_changed = true;
     }

@@ -6,14 +6,14 @@
 #include "include/mpq.h"
 #include "ack/reread.h"
 
-/* Where the consumer may read up to, by policy. */
+/* Returns the position up to which the durability policy allows the consumer to read. */
 uint64_t mpq_visible_limit(const struct mpq_queue *queue);
 
-/* MPQ_OK: the read position stands at an item, which is *out. */
+/* Advances the read position to the next item and describes that item in *out. */
 mpq_status mpq_scan_next(struct mpq_consumer *consumer, struct mpq_scan_result *out,
                          struct mpq_error *error);
 
-/* Reads pages from offset on, not beyond the limit. */
+/* Prefetches the segment's pages from `offset`, without passing the visible limit. */
 void mpq_read_ahead(struct mpq_consumer *consumer, struct mpq_segment *segment, uint64_t offset);
 
 #endif

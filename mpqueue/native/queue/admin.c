@@ -1,4 +1,7 @@
-/* admin.c - what an operator does to a queue: seal, repair, destroy. */
+/* admin.c - Administrative operations: seal, shut down, repair and destroy.
+ *
+ * I1. Repair and destroy require exclusive access. They hold the open lock and the whole range of
+ *     member bytes, and fail if any other handle has the queue open. */
 #include "queue/admin.h"
 
 #include <errno.h>
@@ -52,29 +55,30 @@ bool mpq_is_shut_down(const struct mpq_queue *queue)
     return mpq_load(queue->shutdown) != MPQ_SHUTDOWN_NONE;
 }
 
-mpq_status mpq_shutdown(struct mpq_queue *queue, bool at_once, const struct mpq_call *call,
+mpq_status mpq_shutdown(struct mpq_queue *queue, bool immediate, const struct mpq_call *call,
                         struct mpq_error *error)
 {
     mpq_status status = mpq_enter(queue, call, error);
     if (status != MPQ_OK)
         return status;
-    if (at_once || mpq_load(queue->shutdown) == MPQ_SHUTDOWN_NONE)
-        atomic_store(&queue->shutdown, at_once ? MPQ_SHUTDOWN_IMMEDIATE : MPQ_SHUTDOWN_DRAIN);
-    atomic_thread_fence(memory_order_seq_cst); /* it is set before the look at who waits */
+    if (immediate || mpq_load(queue->shutdown) == MPQ_SHUTDOWN_NONE)
+        atomic_store(&queue->shutdown, immediate ? MPQ_SHUTDOWN_IMMEDIATE : MPQ_SHUTDOWN_DRAIN);
+    /* Order the store before the loads of the waiting flags. */
+    atomic_thread_fence(memory_order_seq_cst);
     mpq_wake(queue, &queue->control->space_event, &queue->control->space_waiting);
     mpq_wake(queue, &queue->control->items_event, &queue->control->items_waiting);
     mpq_exit(queue);
     return MPQ_OK;
 }
 
-/* ---- alone with the queue */
+/* ---- operations that need exclusive access */
 
-struct alone {
+struct exclusive {
     struct mpq_queue *queue;
-    struct mpq_file_lock gate, range;
+    struct mpq_file_lock open_lock, members_lock;
 };
 
-static int64_t somebody(struct mpq_queue *queue)
+static int64_t find_live_pid(struct mpq_queue *queue)
 {
     struct mpq_control head;
     int fd = queue->io->open(queue->io, mpq_dir_fd(queue), "control", O_RDWR, 0);
@@ -94,52 +98,54 @@ static int64_t somebody(struct mpq_queue *queue)
     return pid;
 }
 
-static mpq_status attached(struct mpq_queue *queue, const char *what, struct mpq_error *error)
+static mpq_status fail_attached(struct mpq_queue *queue, const char *action,
+                                struct mpq_error *error)
 {
-    int64_t pid = somebody(queue);
+    int64_t pid = find_live_pid(queue);
     mpq_fail(error, MPQ_ATTACHED,
-             "%s: cannot %s it while others have it open (process %lld, perhaps more); close them "
-             "first: nothing was changed",
-             queue->path, what, (long long)pid);
+             "%s: cannot %s the queue while it is open (process %lld, and possibly others); "
+             "nothing was changed. Close it in every process first",
+             queue->path, action, (long long)pid);
     if (error != NULL)
         error->pid = pid;
     return MPQ_ATTACHED;
 }
 
-/* Opens meta and takes the gate and the range, without joining. */
-static mpq_status take_alone(struct alone *alone, const struct mpq_open_args *args,
-                             const struct mpq_call *call, const char *what, struct mpq_error *error)
+/* Opens meta and acquires the open lock and all member bytes, without joining the queue. */
+static mpq_status acquire_exclusive(struct exclusive *exclusive, const struct mpq_open_args *args,
+                                    const struct mpq_call *call, const char *action,
+                                    struct mpq_error *error)
 {
-    alone->gate = MPQ_NO_FILE_LOCK;
-    alone->range = MPQ_NO_FILE_LOCK;
+    exclusive->open_lock = MPQ_NO_FILE_LOCK;
+    exclusive->members_lock = MPQ_NO_FILE_LOCK;
     mpq_guard_install();
-    mpq_status status = mpq_handle_open(args, false, &alone->queue, error);
+    mpq_status status = mpq_handle_open(args, false, &exclusive->queue, error);
     if (status != MPQ_OK)
         return status;
-    status =
-        mpq_file_lock_acquire(alone->queue, MPQ_BYTE_OPEN, call, &alone->gate, "the gate", error);
+    status = mpq_file_lock_acquire(exclusive->queue, MPQ_BYTE_OPEN, call, &exclusive->open_lock,
+                                   "the open lock", error);
     if (status == MPQ_TIMEOUT)
-        status = attached(alone->queue, what, error);
+        status = fail_attached(exclusive->queue, action, error);
     if (status != MPQ_OK)
         return status;
-    int rc = mpq_file_lock_try(alone->queue, MPQ_BYTE_MEMBERS, 0, &alone->range);
+    int rc = mpq_file_lock_try(exclusive->queue, MPQ_BYTE_MEMBERS, 0, &exclusive->members_lock);
     if (rc < 0)
-        return mpq_fail_errno(error, "%s: cannot lock the members' bytes", args->path);
-    return rc == 0 ? MPQ_OK : attached(alone->queue, what, error);
+        return mpq_fail_errno(error, "%s: cannot lock meta to check for other members", args->path);
+    return rc == 0 ? MPQ_OK : fail_attached(exclusive->queue, action, error);
 }
 
-static void leave_alone(struct alone *alone)
+static void release_exclusive(struct exclusive *exclusive)
 {
-    if (alone->queue == NULL)
+    if (exclusive->queue == NULL)
         return;
-    mpq_file_lock_release(alone->queue, &alone->range);
-    mpq_file_lock_release(alone->queue, &alone->gate);
-    atomic_store(&alone->queue->closing, 1);
-    mpq_free(alone->queue);
+    mpq_file_lock_release(exclusive->queue, &exclusive->members_lock);
+    mpq_file_lock_release(exclusive->queue, &exclusive->open_lock);
+    atomic_store(&exclusive->queue->closing, 1);
+    mpq_free(exclusive->queue);
 }
 
-/* What control knows and the disk does not (acks, the watermark) goes to the cursor first. A queue
- * too damaged for that is repaired from what its disk says. */
+/* Saves the acks and the watermark from the control file to the cursor before a repair. If the
+ * queue is too corrupt for that, the repair uses the existing cursor. */
 static void persist_acks(const struct mpq_open_args *args, const struct mpq_call *call)
 {
     const struct mpq_call now = {0, call->check, call->arg};
@@ -159,27 +165,28 @@ static mpq_status repair_one(const struct mpq_open_args *args, bool dry_run,
                              const struct mpq_call *call, struct mpq_repair_report *report,
                              struct mpq_error *error)
 {
-    struct alone alone = {.queue = NULL};
+    struct exclusive exclusive = {.queue = NULL};
     memset(report, 0, sizeof *report);
     if (!dry_run)
         persist_acks(args, call);
-    mpq_status status = take_alone(&alone, args, call, "repair", error);
+    mpq_status status = acquire_exclusive(&exclusive, args, call, "repair", error);
     struct mpq_meta_slot meta;
     char boot_id[40];
     if (status == MPQ_OK)
-        status = mpq_meta_read(alone.queue, &meta, error);
-    if (status == MPQ_OK && alone.queue->io->boot_id(alone.queue->io, boot_id) != 0)
+        status = mpq_meta_read(exclusive.queue, &meta, error);
+    if (status == MPQ_OK && exclusive.queue->io->boot_id(exclusive.queue->io, boot_id) != 0)
         status = mpq_fail_errno(error, "%s: cannot read the kernel's boot id", args->path);
     if (status == MPQ_OK) {
-        const struct mpq_rebuild_options how = {
+        const struct mpq_rebuild_options options = {
             .repair = true, .dry_run = dry_run, .poisoned = meta.poison_errno != 0};
-        status = mpq_rebuild(alone.queue, &meta, boot_id, &how, report, error);
+        status = mpq_rebuild(exclusive.queue, &meta, boot_id, &options, report, error);
     }
-    leave_alone(&alone);
+    release_exclusive(&exclusive);
     return status;
 }
 
-/* The dead letters are repaired with the queue, and before it: they may be attached alone. */
+/* Repairs the dead-letter queue first. It may be open on its own, and the call must then fail
+ * before it changes the main queue. */
 mpq_status mpq_repair_queue(const char *path, const struct mpq_io *io, bool dry_run,
                             const struct mpq_call *call, struct mpq_repair_report *report,
                             struct mpq_error *error)
@@ -208,47 +215,47 @@ mpq_status mpq_repair_queue(const char *path, const struct mpq_io *io, bool dry_
     return status;
 }
 
-struct shelf {
+struct directory {
     mpq_io *io;
     int dirfd;
 };
 
-static int remove_ours(void *argument, const char *name)
+static int remove_queue_file(void *argument, const char *name)
 {
-    struct shelf *shelf = argument;
+    struct directory *directory = argument;
     const enum mpq_name_kind kind = mpq_name_kind(name);
     if (kind != MPQ_NAME_FOREIGN && kind != MPQ_NAME_META)
-        (void)shelf->io->unlink(shelf->io, shelf->dirfd, name);
+        (void)directory->io->unlink(directory->io, directory->dirfd, name);
     return 0;
 }
 
-static int remove_saved(void *argument, const char *name)
+static int remove_quarantined(void *argument, const char *name)
 {
-    struct shelf *shelf = argument;
+    struct directory *directory = argument;
     if (mpq_name_is_quarantined(name))
-        (void)shelf->io->unlink(shelf->io, shelf->dirfd, name);
+        (void)directory->io->unlink(directory->io, directory->dirfd, name);
     return 0;
 }
 
-/* The directory `name` and what `each` removes of it; foreign files keep it. */
-static void remove_shelf(mpq_io *io, int dirfd, const char *name,
-                         int (*each)(void *arg, const char *name))
+/* Calls `each` for every entry of the directory `name`, then removes the directory if it is
+ * empty. */
+static void remove_directory(mpq_io *io, int dirfd, const char *name,
+                             int (*each)(void *arg, const char *name))
 {
-    struct shelf shelf = {io, io->open(io, dirfd, name, O_RDONLY | O_DIRECTORY, 0)};
-    if (shelf.dirfd < 0)
+    struct directory directory = {io, io->open(io, dirfd, name, O_RDONLY | O_DIRECTORY, 0)};
+    if (directory.dirfd < 0)
         return;
-    (void)io->list(io, shelf.dirfd, each, &shelf);
-    io->close(io, shelf.dirfd);
+    (void)io->list(io, directory.dirfd, each, &directory);
+    io->close(io, directory.dirfd);
     (void)io->rmdir(io, dirfd, name);
 }
 
-/* The queue ends when `meta` gets the name DESTROYED, and its path is free for another one when
- * that name is gone: until then whoever holds the gate of the file removes what is left. So a
- * destroyer that dies is finished by the next one that comes, and a new queue waits for one that
- * lives. */
+/* Renaming `meta` to this name is the commit point of a destroy. The holder of that file's open
+ * lock removes the other files and then the file itself. If the holder dies, the next destroy or
+ * create finishes the job. If it is alive, the creation of a new queue waits for it. */
 #define DESTROYED "destroyed"
 
-/* False: there is none. */
+/* Stores the path of dead/ in `name`. Returns false if it does not exist. */
 static bool dead_path(struct mpq_queue *queue, char name[PATH_MAX])
 {
     struct stat now;
@@ -257,35 +264,34 @@ static bool dead_path(struct mpq_queue *queue, char name[PATH_MAX])
            queue->io->stat(queue->io, mpq_dir_fd(queue), MPQ_DEAD_LETTER_DIR, &now) == 0;
 }
 
-/* The dead letters can be destroyed: nobody has them open. Something else of that name is no
- * matter. */
-static mpq_status dead_is_free(struct mpq_queue *queue, struct mpq_error *error)
+/* Fails if the dead-letter queue is open. Ignores an entry named `dead` that is not a queue. */
+static mpq_status check_dead_letters_unused(struct mpq_queue *queue, struct mpq_error *error)
 {
-    struct alone alone = {.queue = NULL};
+    struct exclusive exclusive = {.queue = NULL};
     const struct mpq_call call = {mpq_monotonic_ns() + 1000 * MPQ_MS, NULL, NULL};
     char name[PATH_MAX];
     if (!dead_path(queue, name))
         return MPQ_OK;
     const struct mpq_open_args args = {.path = name, .nested = true, .io = queue->io};
-    mpq_status status = take_alone(&alone, &args, &call, "destroy", error);
-    leave_alone(&alone);
+    mpq_status status = acquire_exclusive(&exclusive, &args, &call, "destroy", error);
+    release_exclusive(&exclusive);
     return status == MPQ_NOT_A_QUEUE ? MPQ_OK : status;
 }
 
-static mpq_status destroy(const struct mpq_open_args *args, char gate_name[48],
+static mpq_status destroy(const struct mpq_open_args *args, char semaphore_name[48],
                           struct mpq_error *error);
 
 static mpq_status destroy_dead(struct mpq_queue *queue, struct mpq_error *error)
 {
-    char name[PATH_MAX], no_gate[48];
+    char name[PATH_MAX], unused_semaphore[48];
     if (!dead_path(queue, name))
         return MPQ_OK;
     const struct mpq_open_args args = {.path = name, .nested = true, .io = queue->io};
-    mpq_status status = destroy(&args, no_gate, error);
+    mpq_status status = destroy(&args, unused_semaphore, error);
     if (status != MPQ_NOT_A_QUEUE)
         return status;
-    remove_shelf(queue->io, mpq_dir_fd(queue), MPQ_DEAD_LETTER_DIR,
-                 remove_ours); /* it was never made whole */
+    /* The dead-letter queue was only partly created. */
+    remove_directory(queue->io, mpq_dir_fd(queue), MPQ_DEAD_LETTER_DIR, remove_queue_file);
     return MPQ_OK;
 }
 
@@ -295,12 +301,12 @@ static mpq_status remove_files(struct mpq_queue *queue, struct mpq_error *error)
     mpq_status status = destroy_dead(queue, error);
     if (status != MPQ_OK)
         return status;
-    struct shelf shelf = {io, mpq_dir_fd(queue)};
-    remove_shelf(io, mpq_dir_fd(queue), MPQ_QUARANTINE_DIR, remove_saved);
-    if (io->list(io, mpq_dir_fd(queue), remove_ours, &shelf) != 0)
+    struct directory directory = {io, mpq_dir_fd(queue)};
+    remove_directory(io, mpq_dir_fd(queue), MPQ_QUARANTINE_DIR, remove_quarantined);
+    if (io->list(io, mpq_dir_fd(queue), remove_queue_file, &directory) != 0)
         return mpq_fail_errno(error, "%s: cannot list the directory", queue->path);
     if (io->unlink(io, mpq_dir_fd(queue), DESTROYED) != 0)
-        return mpq_fail_errno(error, "%s: cannot remove what was meta", queue->path);
+        return mpq_fail_errno(error, "%s: cannot remove the file `" DESTROYED "`", queue->path);
     if (io->sync(io, mpq_dir_fd(queue)) != 0)
         return mpq_fail_errno(error, "%s: cannot sync the directory", queue->path);
     return MPQ_OK;
@@ -321,37 +327,38 @@ static mpq_status read_destroyed(struct mpq_queue *queue, int fd, struct mpq_met
 }
 
 mpq_status mpq_destroy_resume(struct mpq_queue *queue, const struct mpq_call *call,
-                              char gate_name[48], struct mpq_error *error)
+                              char semaphore_name[48], struct mpq_error *error)
 {
     mpq_io *io = queue->io;
     int fd = io->open(io, mpq_dir_fd(queue), DESTROYED, O_RDWR, 0);
     if (fd < 0)
         return errno == ENOENT || errno == EISDIR || errno == ELOOP
                    ? MPQ_EMPTY
-                   : mpq_fail_errno(error, "%s: cannot open what was meta", queue->path);
+                   : mpq_fail_errno(error, "%s: cannot open the file `" DESTROYED "`", queue->path);
     struct mpq_meta_slot slot;
     mpq_status status = read_destroyed(queue, fd, &slot, error);
     struct stat now;
     while (status == MPQ_OK && io->lock(io, fd, F_WRLCK, MPQ_BYTE_OPEN, 1) != 0)
-        status = errno == EAGAIN || errno == EACCES
-                     ? mpq_pause(queue, call, MPQ_MS, error)
-                     : mpq_fail_errno(error, "%s: cannot lock what was meta", queue->path);
+        status =
+            errno == EAGAIN || errno == EACCES
+                ? mpq_pause(queue, call, MPQ_MS, error)
+                : mpq_fail_errno(error, "%s: cannot lock the file `" DESTROYED "`", queue->path);
     if (status == MPQ_OK && io->stat(io, mpq_dir_fd(queue), DESTROYED, &now) == 0) {
-        mpq_semaphore_name_from_meta(&slot, gate_name);
+        mpq_semaphore_name_from_meta(&slot, semaphore_name);
         status = remove_files(queue, error);
     }
     io->close(io, fd);
     return status;
 }
 
-static mpq_status destroy_half(const struct mpq_open_args *args, const struct mpq_call *call,
-                               char gate_name[48], struct mpq_error *error)
+static mpq_status finish_destroy(const struct mpq_open_args *args, const struct mpq_call *call,
+                                 char semaphore_name[48], struct mpq_error *error)
 {
     struct mpq_queue *queue;
     mpq_status status = mpq_handle_open(args, true, &queue, error);
     if (status != MPQ_OK)
         return status;
-    status = mpq_destroy_resume(queue, call, gate_name, error);
+    status = mpq_destroy_resume(queue, call, semaphore_name, error);
     if (status == MPQ_OK)
         (void)queue->io->rmdir(queue->io, AT_FDCWD, args->path);
     atomic_store(&queue->closing, 1);
@@ -359,36 +366,37 @@ static mpq_status destroy_half(const struct mpq_open_args *args, const struct mp
     return status;
 }
 
-static mpq_status destroy(const struct mpq_open_args *args, char gate_name[48],
+static mpq_status destroy(const struct mpq_open_args *args, char semaphore_name[48],
                           struct mpq_error *error)
 {
-    struct alone alone = {.queue = NULL};
+    struct exclusive exclusive = {.queue = NULL};
     const struct mpq_call call = {mpq_monotonic_ns() + 1000 * MPQ_MS, NULL, NULL};
-    mpq_status status = take_alone(&alone, args, &call, "destroy", error);
-    if (status == MPQ_NOT_A_QUEUE && destroy_half(args, &call, gate_name, NULL) == MPQ_OK)
+    mpq_status status = acquire_exclusive(&exclusive, args, &call, "destroy", error);
+    if (status == MPQ_NOT_A_QUEUE && finish_destroy(args, &call, semaphore_name, NULL) == MPQ_OK)
         status = MPQ_OK;
     else if (status == MPQ_OK) {
-        struct mpq_queue *queue = alone.queue;
-        memcpy(gate_name, queue->semaphore_name, sizeof queue->semaphore_name);
-        status = dead_is_free(queue, error);
+        struct mpq_queue *queue = exclusive.queue;
+        memcpy(semaphore_name, queue->semaphore_name, sizeof queue->semaphore_name);
+        status = check_dead_letters_unused(queue, error);
+        /* The rename must be durable before any file is removed. */
         if (status == MPQ_OK &&
             queue->io->rename(queue->io, mpq_dir_fd(queue), "meta", DESTROYED) != 0)
             status = mpq_fail_errno(error, "%s: cannot rename meta", args->path);
-        else if (status == MPQ_OK && queue->io->sync(queue->io, mpq_dir_fd(queue)) !=
-                                         0) /* no file goes before the name */
+        else if (status == MPQ_OK && queue->io->sync(queue->io, mpq_dir_fd(queue)) != 0)
             status = mpq_fail_errno(error, "%s: cannot sync the directory", args->path);
         else if (status == MPQ_OK)
             status = remove_files(queue, error);
+        /* This fails harmlessly if unrelated files remain. */
         if (status == MPQ_OK)
-            (void)queue->io->rmdir(queue->io, AT_FDCWD, args->path); /* foreign files keep it */
+            (void)queue->io->rmdir(queue->io, AT_FDCWD, args->path);
     }
-    leave_alone(&alone);
+    release_exclusive(&exclusive);
     return status;
 }
 
-mpq_status mpq_destroy(const char *path, const struct mpq_io *io, char gate_name[48],
+mpq_status mpq_destroy(const char *path, const struct mpq_io *io, char semaphore_name[48],
                        struct mpq_error *error)
 {
     const struct mpq_open_args args = {.path = path, .io = io};
-    return destroy(&args, gate_name, error);
+    return destroy(&args, semaphore_name, error);
 }

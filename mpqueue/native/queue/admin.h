@@ -4,8 +4,9 @@
 
 #include "include/mpq.h"
 
-/* Waits for a living destroyer, ends what a dead one began; MPQ_EMPTY: there was none. */
+/* Waits for a running destroy, or finishes an interrupted one. Returns MPQ_EMPTY if there is
+ * none. */
 mpq_status mpq_destroy_resume(struct mpq_queue *queue, const struct mpq_call *call,
-                              char gate_name[48], struct mpq_error *error);
+                              char semaphore_name[48], struct mpq_error *error);
 
 #endif

@@ -1,8 +1,7 @@
-/* encryption_keys.c - the list of keys that a queue's items are encrypted with: ids and check
- * values in meta.
+/* encryption_keys.c - Read and extend the list of encryption key ids and check values in meta.
  *
- * A check value tells whether somebody holds the same key; it does not tell the key. Who opens a
- * queue compares before it joins, so that a wrong key touches nothing. */
+ * A check value shows whether a process has the right key without revealing the key. A process
+ * compares check values before it joins the queue, so opening with a wrong key changes nothing. */
 #include <string.h>
 
 #include "base/error.h"
@@ -11,16 +10,16 @@
 #include "shm/meta.h"
 #include "queue/open.h"
 
-static void copy(struct mpq_meta_info *look, const struct mpq_meta_slot *meta)
+static void copy(struct mpq_meta_info *info, const struct mpq_meta_slot *meta)
 {
-    memcpy(look->uuid, meta->uuid, sizeof look->uuid);
-    memcpy(look->codec, meta->options.codec, sizeof look->codec);
-    look->keys_count = meta->keys_count;
-    memcpy(look->keys, meta->keys, sizeof look->keys);
-    memcpy(look->dedup_mask, meta->dedup_mask, sizeof look->dedup_mask);
+    memcpy(info->uuid, meta->uuid, sizeof info->uuid);
+    memcpy(info->codec, meta->options.codec, sizeof info->codec);
+    info->keys_count = meta->keys_count;
+    memcpy(info->keys, meta->keys, sizeof info->keys);
+    memcpy(info->dedup_mask, meta->dedup_mask, sizeof info->dedup_mask);
 }
 
-mpq_status mpq_meta_info_read(const char *path, const struct mpq_io *io, struct mpq_meta_info *look,
+mpq_status mpq_meta_info_read(const char *path, const struct mpq_io *io, struct mpq_meta_info *info,
                               struct mpq_error *error)
 {
     const struct mpq_open_args args = {.path = path, .io = io};
@@ -31,13 +30,13 @@ mpq_status mpq_meta_info_read(const char *path, const struct mpq_io *io, struct 
         return status;
     status = mpq_meta_read(queue, &meta, error);
     if (status == MPQ_OK)
-        copy(look, &meta);
+        copy(info, &meta);
     atomic_store(&queue->closing, 1);
     mpq_free(queue);
     return status;
 }
 
-mpq_status mpq_meta_info_get(struct mpq_queue *queue, struct mpq_meta_info *look,
+mpq_status mpq_meta_info_get(struct mpq_queue *queue, struct mpq_meta_info *info,
                              const struct mpq_call *call, struct mpq_error *error)
 {
     struct mpq_meta_slot meta;
@@ -46,12 +45,13 @@ mpq_status mpq_meta_info_get(struct mpq_queue *queue, struct mpq_meta_info *look
         return status;
     status = mpq_meta_read(queue, &meta, error);
     if (status == MPQ_OK)
-        copy(look, &meta);
+        copy(info, &meta);
     mpq_exit(queue);
     return status;
 }
 
-static bool same(const struct mpq_encryption_key *left, const struct mpq_encryption_key *right)
+static bool keys_equal(const struct mpq_encryption_key *left,
+                       const struct mpq_encryption_key *right)
 {
     return left->id == right->id && memcmp(left->check, right->check, sizeof left->check) == 0;
 }
@@ -69,7 +69,7 @@ static void add_key(struct mpq_meta_slot *meta, void *arg)
     const struct mpq_encryption_key *newest =
         meta->keys_count != 0 ? &meta->keys[meta->keys_count - 1] : NULL;
     addition->stale = (newest == NULL) != (addition->newest == NULL) ||
-                      (newest != NULL && !same(newest, addition->newest));
+                      (newest != NULL && !keys_equal(newest, addition->newest));
     if (addition->stale)
         return;
     if (meta->keys_count == MPQ_MAX_ENCRYPTION_KEYS)
@@ -94,7 +94,8 @@ mpq_status mpq_encryption_key_add(struct mpq_queue *queue, const struct mpq_encr
         status = mpq_meta_update(queue, add_key, &addition, call, error);
     mpq_exit(queue);
     if (status == MPQ_OK && addition.stale)
-        status =
-            mpq_fail(error, MPQ_STALE, "%s: another process recorded a key meanwhile", queue->path);
+        status = mpq_fail(error, MPQ_STALE,
+                          "%s: another process added an encryption key at the same time; try again",
+                          queue->path);
     return status;
 }

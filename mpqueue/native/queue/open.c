@@ -1,8 +1,13 @@
-/* open.c - opening, joining, leaving.
+/* open.c - Create, open and close a queue handle.
  *
- * Everything that decides whether this process is alone happens under the gate byte: try the range
- * of all members' bytes; granted means that nobody lives, so check or rebuild control and drop
- * the range; refused means that a member lives, so control is the truth. Then join. */
+ * Every member (a handle that has joined the queue) locks one byte of meta. An opening process
+ * tries to lock the whole range of those bytes. If it succeeds, no member is alive, so it validates
+ * or rebuilds the control file and then unlocks the range. If it fails, a member is alive and the
+ * control file is current. In both cases the process then joins.
+ *
+ * I1. The test for live members, recovery and joining all happen under the open lock.
+ *
+ * The Spin model is tests/models/spin/open.pml. */
 #include "queue/open.h"
 
 #include <errno.h>
@@ -52,60 +57,63 @@ static mpq_status check_filesystem(struct mpq_queue *queue, const char *allowed,
 {
     const char *name;
     if (mpq_filesystem_unsupported(queue->io, mpq_dir_fd(queue), &name) != 0)
-        return mpq_fail_errno(error, "%s: cannot tell its filesystem", queue->path);
+        return mpq_fail_errno(error, "%s: cannot determine the filesystem type", queue->path);
     if (name == NULL || named_in(allowed, name))
         return MPQ_OK;
     mpq_fail(error, MPQ_FILESYSTEM,
-             "%s: on %s, where mappings shared between processes are not dependable; use "
-             "a local directory (ext4, XFS, btrfs, tmpfs). MPQUEUE_ALLOW_FILESYSTEM=%s "
-             "overrides, at your own risk",
+             "%s: the directory is on %s, where shared memory mappings are unreliable; use a local "
+             "directory (ext4, XFS, btrfs, tmpfs), or set MPQUEUE_ALLOW_FILESYSTEM=%s to continue "
+             "at your own risk",
              queue->path, name, name);
     if (error != NULL)
         error->fstype = name;
     return MPQ_FILESYSTEM;
 }
 
-static mpq_status no_queue(const struct mpq_queue *queue, const char *why, struct mpq_error *error)
+static mpq_status fail_no_queue(const struct mpq_queue *queue, const char *reason,
+                                struct mpq_error *error)
 {
     return mpq_fail(error, MPQ_NOT_A_QUEUE,
-                    "%s: no queue here (%s); check the path, or make one with `mpqueue init`",
-                    queue->path, why);
+                    "%s: no queue here (%s); check the path, or create one with `mpqueue init`",
+                    queue->path, reason);
 }
 
 static mpq_status open_directory(struct mpq_queue *queue, const struct mpq_open_args *args,
-                                 bool *made, struct mpq_error *error)
+                                 bool *created, struct mpq_error *error)
 {
     mpq_io *io = queue->io;
     const int flags = O_RDONLY | O_DIRECTORY | (args->nested ? O_NOFOLLOW : 0);
-    *made = false;
+    *created = false;
     int fd = io->open(io, AT_FDCWD, queue->path, flags, 0);
     if (fd < 0 && errno == ENOENT && args->create) {
         mpq_status status = mpq_options_check(&args->options, error);
+        /* Invalid options must not leave a directory behind. */
         if (status != MPQ_OK)
-            return status; /* not even the directory is made */
+            return status;
         const int rc = args->nested ? io->mkdir(io, args->parent_fd, strrchr(queue->path, '/') + 1,
                                                 mpq_directory_mode(args->options.file_mode))
                                     : io->mkdir(io, AT_FDCWD, queue->path, 0700);
         if (rc != 0 && errno != EEXIST)
-            return mpq_fail_errno(error,
-                                  errno == ENOENT
-                                      ? "%s: cannot make the directory, as its parent is not there"
-                                      : "%s: cannot make the directory",
-                                  queue->path);
+            return mpq_fail_errno(
+                error,
+                errno == ENOENT
+                    ? "%s: cannot create the directory because its parent does not exist"
+                    : "%s: cannot create the directory",
+                queue->path);
         fd = io->open(io, AT_FDCWD, queue->path, flags, 0);
-        *made = true;
+        *created = true;
     }
     if (mpq_descriptor_adopt(io, &queue->directory, fd) >= 0)
         return MPQ_OK;
-    if (errno == ENOENT && *made)
-        return mpq_fail(error, MPQ_REMOVED, "%s: the directory was removed while it was made",
+    if (errno == ENOENT && *created)
+        return mpq_fail(error, MPQ_REMOVED, "%s: the directory was removed during creation",
                         queue->path);
     if (errno == ENOENT)
-        return no_queue(queue, "no such directory", error);
+        return fail_no_queue(queue, "no such directory", error);
     if (errno == ENOTDIR)
         return mpq_fail(error, MPQ_NOT_A_QUEUE,
-                        "%s: not a directory%s; a queue is a directory: check the path",
-                        queue->path, args->nested ? ", or a link to one" : "");
+                        "%s: not a directory%s; check the path, which must name a directory",
+                        queue->path, args->nested ? " (symbolic links are not followed)" : "");
     return mpq_fail_errno(error, "%s: cannot open the directory", queue->path);
 }
 
@@ -145,15 +153,15 @@ static mpq_status share_directory(struct mpq_queue *queue, mode_t file_mode,
     return MPQ_OK;
 }
 
-static mpq_status make_queue(struct mpq_queue *queue, const struct mpq_open_args *args,
-                             const struct mpq_call *call, bool made_directory,
-                             struct mpq_error *error)
+static mpq_status create_queue(struct mpq_queue *queue, const struct mpq_open_args *args,
+                               const struct mpq_call *call, bool created_directory,
+                               struct mpq_error *error)
 {
     mpq_io *io = queue->io;
-    char before[48];
+    char old_semaphore[48];
     mpq_status status = mpq_options_check(&args->options, error);
     if (status == MPQ_OK)
-        status = mpq_destroy_resume(queue, call, before, error);
+        status = mpq_destroy_resume(queue, call, old_semaphore, error);
     if (status != MPQ_OK && status != MPQ_EMPTY)
         return status;
     /* A stray file in dead/ must not stop the consumer from dead-lettering items. */
@@ -164,14 +172,14 @@ static mpq_status make_queue(struct mpq_queue *queue, const struct mpq_open_args
     const bool occupied = contents.obstacle[0] != '\0' && !mpq_meta_exists(queue);
     struct stat now;
     if (occupied &&
-        (mpq_destroy_resume(queue, call, before, NULL) == MPQ_OK ||
+        (mpq_destroy_resume(queue, call, old_semaphore, NULL) == MPQ_OK ||
          (io->stat(io, mpq_dir_fd(queue), contents.obstacle, &now) != 0 && errno == ENOENT)))
         return mpq_fail(error, MPQ_REMOVED, "%s: the queue was destroyed during creation",
                         queue->path);
     if (occupied && contents.has_queue_files)
         return mpq_fail(error, MPQ_NOT_A_QUEUE,
-                        "%s: there are files of a queue but no `meta`; nothing was touched. Run "
-                        "`mpqueue repair` to restore it, or move them away",
+                        "%s: the directory contains queue files but no `meta`; nothing was "
+                        "changed. Run `mpqueue repair` to restore it, or move the files elsewhere",
                         queue->path);
     if (occupied)
         return mpq_fail(error, MPQ_NOT_A_QUEUE,
@@ -185,8 +193,8 @@ static mpq_status make_queue(struct mpq_queue *queue, const struct mpq_open_args
     }
     if (mpq_filesystem_disable_cow(io, mpq_dir_fd(queue)) != 0) {
         mpq_fail(error, MPQ_FILESYSTEM,
-                 "%s: btrfs without NOCOW copies on write, so a full disk would kill processes; "
-                 "make the directory with chattr +C",
+                 "%s: cannot disable copy-on-write (NOCOW) on btrfs, so a full disk would crash "
+                 "processes with SIGBUS; run `chattr +C` on the empty directory",
                  queue->path);
         if (error != NULL)
             error->fstype = "btrfs";
@@ -195,7 +203,7 @@ static mpq_status make_queue(struct mpq_queue *queue, const struct mpq_open_args
     status = mpq_meta_create(queue, &args->options, error);
     if (status != MPQ_OK)
         return status;
-    return made_directory ? mpq_sync_parent(queue, error) : MPQ_OK;
+    return created_directory ? mpq_sync_parent(queue, error) : MPQ_OK;
 }
 
 /* ---- identity */
@@ -209,7 +217,7 @@ static mpq_status open_meta(struct mpq_queue *queue, struct mpq_error *error)
         return errno == ENOENT ? MPQ_EMPTY
                                : mpq_fail_errno(error, "%s: cannot open meta", queue->path);
     if (io->fstat(io, fd, &now) != 0)
-        return mpq_fail_errno(error, "%s: cannot look at meta", queue->path);
+        return mpq_fail_errno(error, "%s: cannot stat meta", queue->path);
     queue->meta_inode = now.st_ino;
     queue->meta_device = now.st_dev;
     struct mpq_meta_slot meta;
@@ -232,8 +240,9 @@ static mpq_status sync_acks(struct mpq_queue *queue, struct mpq_error *error)
     if (consumer == NULL)
         return MPQ_OK;
     mpq_status status = mpq_consumer_sync(consumer, error);
+    /* Another thread closed the consumer, which also syncs the acks. */
     if (status == MPQ_CLOSED && atomic_load(&queue->closing) == 0)
-        status = MPQ_OK; /* another thread closed it meanwhile, which persists acks */
+        status = MPQ_OK;
     mpq_consumer_free(consumer);
     return status;
 }
@@ -253,14 +262,14 @@ static const struct mpq_callbacks callbacks = {
 
 /* ---- attaching */
 
-static mpq_status join_living(struct mpq_queue *queue, struct mpq_error *error)
+static mpq_status map_live_control(struct mpq_queue *queue, struct mpq_error *error)
 {
     mpq_io *io = queue->io;
     int fd = io->open(io, mpq_dir_fd(queue), "control", O_RDWR, 0);
     if (fd < 0 && errno == ENOENT)
         return mpq_fail(error, MPQ_REMOVED,
                         "%s: control is missing while other processes have the queue open; close "
-                        "them all, then open it again: it will be rebuilt",
+                        "the queue in every process, then open it again to rebuild the file",
                         queue->path);
     if (fd < 0)
         return mpq_fail_errno(error, "%s: cannot open control", queue->path);
@@ -278,9 +287,8 @@ static mpq_status join_living(struct mpq_queue *queue, struct mpq_error *error)
              head.total_bytes > (uint64_t)now.st_size || memcmp(head.uuid, queue->uuid, 16) != 0 ||
              head.ring_entries != MPQ_RING)
         status = mpq_fail(error, MPQ_FORMAT,
-                          "%s: control is damaged, or of another version of mpqueue that has the "
-                          "queue open; close "
-                          "all processes that have it open, then try again",
+                          "%s: the control file is corrupt or in use by another version of "
+                          "mpqueue; close the queue in every process, then try again",
                           queue->path);
     else
         status = mpq_control_map(queue, fd, head.total_bytes, error);
@@ -296,22 +304,24 @@ static mpq_status join_living(struct mpq_queue *queue, struct mpq_error *error)
 
 mpq_status mpq_attach(struct mpq_queue *queue, const struct mpq_call *call, struct mpq_error *error)
 {
-    struct mpq_file_lock gate = MPQ_NO_FILE_LOCK, range = MPQ_NO_FILE_LOCK;
-    mpq_status status = mpq_file_lock_acquire(queue, MPQ_BYTE_OPEN, call, &gate, "the gate", error);
+    struct mpq_file_lock open_lock = MPQ_NO_FILE_LOCK, members_lock = MPQ_NO_FILE_LOCK;
+    mpq_status status =
+        mpq_file_lock_acquire(queue, MPQ_BYTE_OPEN, call, &open_lock, "the open lock", error);
     if (status != MPQ_OK)
         return status;
-    int alone = mpq_file_lock_try(queue, MPQ_BYTE_MEMBERS, 0, &range);
-    if (alone < 0) {
-        status = mpq_fail_errno(error, "%s: cannot lock the members' bytes", queue->path);
-    } else if (alone == 0) {
+    int lock_result = mpq_file_lock_try(queue, MPQ_BYTE_MEMBERS, 0, &members_lock);
+    if (lock_result < 0) {
+        status =
+            mpq_fail_errno(error, "%s: cannot lock meta to check for other members", queue->path);
+    } else if (lock_result == 0) {
         status = mpq_recover(queue, error);
-        mpq_file_lock_release(queue, &range);
+        mpq_file_lock_release(queue, &members_lock);
     } else {
-        status = join_living(queue, error);
+        status = map_live_control(queue, error);
     }
     if (status == MPQ_OK)
         status = mpq_join(queue, error);
-    mpq_file_lock_release(queue, &gate);
+    mpq_file_lock_release(queue, &open_lock);
     return status;
 }
 
@@ -339,18 +349,18 @@ static struct mpq_queue *handle_new(const struct mpq_open_args *args)
     return queue;
 }
 
-mpq_status mpq_handle_open(const struct mpq_open_args *args, bool half, struct mpq_queue **out,
-                           struct mpq_error *error)
+mpq_status mpq_handle_open(const struct mpq_open_args *args, bool directory_only,
+                           struct mpq_queue **out, struct mpq_error *error)
 {
     struct mpq_queue *queue = handle_new(args);
-    bool made;
+    bool created;
     if (queue == NULL)
         return mpq_fail(error, MPQ_MEMORY, "%s: out of memory", args->path);
-    mpq_status status = open_directory(queue, args, &made, error);
-    if (status == MPQ_OK && !half)
+    mpq_status status = open_directory(queue, args, &created, error);
+    if (status == MPQ_OK && !directory_only)
         status = open_meta(queue, error);
     if (status == MPQ_EMPTY)
-        status = no_queue(queue, "no file `meta`", error);
+        status = fail_no_queue(queue, "no file `meta`", error);
     if (status != MPQ_OK) {
         atomic_store(&queue->closing, 1);
         mpq_free(queue);
@@ -360,7 +370,7 @@ mpq_status mpq_handle_open(const struct mpq_open_args *args, bool half, struct m
     return MPQ_OK;
 }
 
-/* Files that were not found are no error of the system when their directory itself is gone. */
+/* Detects a deleted directory, so that the caller reports MPQ_REMOVED instead of a system error. */
 static bool directory_is_gone(struct mpq_queue *queue)
 {
     struct stat now;
@@ -368,35 +378,38 @@ static bool directory_is_gone(struct mpq_queue *queue)
     return fd >= 0 && queue->io->fstat(queue->io, fd, &now) == 0 && now.st_nlink == 0;
 }
 
-static mpq_status open_inside(struct mpq_queue *queue, const struct mpq_open_args *args,
-                              const struct mpq_call *call, struct mpq_error *error)
+static mpq_status open_and_attach(struct mpq_queue *queue, const struct mpq_open_args *args,
+                                  const struct mpq_call *call, struct mpq_error *error)
 {
-    bool made_directory = false;
-    mpq_status status = open_directory(queue, args, &made_directory, error);
+    bool created_directory = false;
+    mpq_status status = open_directory(queue, args, &created_directory, error);
     if (status == MPQ_OK)
         status = check_filesystem(queue, args->allow_filesystem, error);
     if (status == MPQ_OK) {
         status = open_meta(queue, error);
         if (status == MPQ_EMPTY && args->create) {
-            status = make_queue(queue, args, call, made_directory, error);
+            status = create_queue(queue, args, call, created_directory, error);
             if (status == MPQ_OK)
                 status = open_meta(queue, error);
         }
         if (status == MPQ_EMPTY && args->create)
-            status =
-                mpq_fail(error, MPQ_REMOVED, "%s: it was destroyed while it was made", queue->path);
+            status = mpq_fail(error, MPQ_REMOVED, "%s: the queue was destroyed during creation",
+                              queue->path);
         if (status == MPQ_EMPTY)
-            status = no_queue(queue, "no file `meta`", error);
+            status = fail_no_queue(queue, "no file `meta`", error);
     }
-    if (status == MPQ_OK) /* before joining, which may recover: a refusal touches nothing */
+    /* Check before attaching, which may run recovery, so that a mismatch changes nothing. */
+    if (status == MPQ_OK)
         status = mpq_options_check_match(queue, args->given, &args->options, error);
     if (status == MPQ_OK)
         status = mpq_attach(queue, call, error);
     if (status == MPQ_SYSTEM && directory_is_gone(queue))
-        status = mpq_fail(error, MPQ_REMOVED, "%s: the directory was removed while it was opened",
-                          queue->path);
-    if (status != MPQ_OK && made_directory)
-        (void)queue->io->rmdir(queue->io, AT_FDCWD, queue->path); /* only when it is still empty */
+        status =
+            mpq_fail(error, MPQ_REMOVED,
+                     "%s: the directory was removed while the queue was being opened", queue->path);
+    /* This succeeds only if the directory is still empty. */
+    if (status != MPQ_OK && created_directory)
+        (void)queue->io->rmdir(queue->io, AT_FDCWD, queue->path);
     return status;
 }
 
@@ -406,7 +419,7 @@ static mpq_status open_new(const struct mpq_open_args *args, const struct mpq_ca
     struct mpq_queue *queue = handle_new(args);
     if (queue == NULL)
         return mpq_fail(error, MPQ_MEMORY, "%s: out of memory", args->path);
-    mpq_status status = open_inside(queue, args, call, error);
+    mpq_status status = open_and_attach(queue, args, call, error);
     if (status != MPQ_OK) {
         atomic_store(&queue->closing, 1);
         mpq_free(queue);
@@ -417,7 +430,7 @@ static mpq_status open_new(const struct mpq_open_args *args, const struct mpq_ca
     return MPQ_OK;
 }
 
-#define MAKE_TRIES 1000
+#define CREATE_ATTEMPTS 1000
 
 mpq_status mpq_open(const struct mpq_open_args *args, const struct mpq_call *call,
                     struct mpq_queue **queue, struct mpq_error *error)
@@ -429,8 +442,8 @@ mpq_status mpq_open(const struct mpq_open_args *args, const struct mpq_call *cal
     mpq_io *io = args->io != NULL ? args->io : &mpq_io_system;
     for (int tries = 1;; tries++) {
         mpq_status status = open_new(args, call, queue, error);
-        /* Somebody destroys the queue that was there, and its directory, while this one is made. */
-        if (!args->create || status != MPQ_REMOVED || tries == MAKE_TRIES)
+        /* Retry if a concurrent destroy removed the directory during creation. */
+        if (!args->create || status != MPQ_REMOVED || tries == CREATE_ATTEMPTS)
             return status;
         if (call->check != NULL && call->check(call->arg) != 0)
             return MPQ_INTERRUPTED;
@@ -438,7 +451,7 @@ mpq_status mpq_open(const struct mpq_open_args *args, const struct mpq_call *cal
     }
 }
 
-/* ---- leaving */
+/* ---- closing */
 
 static void wait_for_calls(struct mpq_queue *queue)
 {
@@ -466,13 +479,13 @@ static mpq_status last_flush(struct mpq_queue *queue, const struct mpq_call *cal
     return status == MPQ_INTERRUPTED ? MPQ_OK : status;
 }
 
-/* Was told by the call before; or nothing was owed any more. */
-static mpq_status worth_telling(struct mpq_queue *queue, mpq_status status, bool was_told)
+/* Suppresses MPQ_REMOVED if an earlier call reported it or if the queue was empty. */
+static mpq_status close_status(struct mpq_queue *queue, mpq_status status, bool already_reported)
 {
-    return status == MPQ_REMOVED && (was_told || mpq_depth(queue) == 0) ? MPQ_OK : status;
+    return status == MPQ_REMOVED && (already_reported || mpq_depth(queue) == 0) ? MPQ_OK : status;
 }
 
-/* What keeps the directory and its filesystem in use. */
+/* Releases the locks, semaphore and descriptors, which would keep the filesystem busy. */
 static void release(struct mpq_queue *queue)
 {
     mpq_io *io = queue->io;
@@ -490,12 +503,13 @@ mpq_status mpq_close(struct mpq_queue *queue, const struct mpq_call *call, struc
         return MPQ_OK;
     mpq_status status = MPQ_OK;
     const bool joined = !mpq_forked(queue);
-    bool was_told = false;
+    bool already_reported = false;
     if (joined) {
         mpq_mutex_lock(&queue->mutex);
         const bool other = atomic_exchange(&queue->close_started, 1) != 0;
         mpq_mutex_unlock(&queue->mutex);
-        if (other) { /* another thread does it: what is promised holds when this returns, too */
+        /* If another thread is closing the handle, wait until it has finished flushing. */
+        if (other) {
             while (atomic_load(&queue->close_finished) == 0)
                 queue->io->pause(queue->io, MPQ_MS);
             return MPQ_OK;
@@ -505,14 +519,15 @@ mpq_status mpq_close(struct mpq_queue *queue, const struct mpq_call *call, struc
             status = mpq_consumer_close(consumer, error);
             mpq_consumer_free(consumer);
         }
-        was_told = mpq_load(queue->removed) != 0;
+        already_reported = mpq_load(queue->removed) != 0;
         const mpq_status flushed = last_flush(queue, call, status == MPQ_OK ? error : NULL);
         if (status == MPQ_OK)
-            status = worth_telling(queue, flushed, was_told);
+            status = close_status(queue, flushed, already_reported);
         mpq_stats_get(queue, &queue->last_stats);
-    } else { /* at the fork a thread of the parent may have held it, which does not exist here */
+    } else { /* In a forked child, the mutex may be held by a thread of the parent. */
         mpq_mutex_init(&queue->mutex);
-        queue->member_lock.map = NULL; /* not inherited: another mapping may lie there by now */
+        /* The mapping was not inherited, and its address may have been reused. */
+        queue->member_lock.map = NULL;
     }
     mpq_mutex_lock(&queue->mutex);
     const uint32_t closing = atomic_exchange(&queue->closing, 1);
@@ -523,11 +538,12 @@ mpq_status mpq_close(struct mpq_queue *queue, const struct mpq_call *call, struc
     if (joined) {
         struct mpq_error local;
         wait_for_calls(queue);
-        /* What was put while it flushed, or has yet to call for its flush, is flushed as well. */
+        /* Also flush the puts that raced with the previous flush or have not yet requested their
+         * own. */
         const mpq_status flushed =
             mpq_flush_on_close(queue, status == MPQ_OK && error != NULL ? error : &local);
         if (status == MPQ_OK)
-            status = worth_telling(queue, flushed, was_told);
+            status = close_status(queue, flushed, already_reported);
         mpq_leave(queue);
     }
     mpq_mutex_lock(&queue->mutex);

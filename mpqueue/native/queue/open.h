@@ -4,9 +4,9 @@
 
 #include "include/mpq.h"
 
-/* A handle with directory and meta open, not joined; half: without meta. */
-mpq_status mpq_handle_open(const struct mpq_open_args *args, bool half, struct mpq_queue **queue,
-                           struct mpq_error *error);
+/* Opens the directory and, unless directory_only is set, meta. Does not join the queue. */
+mpq_status mpq_handle_open(const struct mpq_open_args *args, bool directory_only,
+                           struct mpq_queue **queue, struct mpq_error *error);
 mpq_status mpq_attach(struct mpq_queue *queue, const struct mpq_call *call,
                       struct mpq_error *error);
 

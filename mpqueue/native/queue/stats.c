@@ -1,4 +1,5 @@
-/* stats.c - one snapshot of everything that can be counted, from control (and the directory). */
+/* stats.c - Collect a snapshot of the queue's statistics from the control file and the
+ * directory. */
 #include <string.h>
 
 #include "shm/control.h"
@@ -83,7 +84,7 @@ static void add_segments(struct mpq_queue *queue, struct mpq_stats *stats, uint6
                                 (queue->segment_size - MPQ_SEGMENT_FIRST);
 }
 
-/* Since when an item could have been handed out; 0 = it is due later. */
+/* Returns the wall-clock time at which the item became ready, or 0 if it is still delayed. */
 static uint64_t ready_since(const struct mpq_queue *queue, const struct mpq_segment *segment,
                             uint64_t offset, const struct mpq_frame *header)
 {
@@ -98,10 +99,10 @@ static uint64_t ready_since(const struct mpq_queue *queue, const struct mpq_segm
     return due > queue->io->wall_ns(queue->io) ? 0 : due;
 }
 
-/* Of the first item from the floor on that is neither settled nor due later. `some_wait`: in their
- * places, for a consumer that lives. */
+/* Returns ready_since() for the first item from the floor on that is neither settled nor delayed.
+ * `has_in_place_delays` says that a live consumer is delaying some items in memory. */
 static uint64_t oldest_ready(struct mpq_queue *queue, uint64_t position, uint64_t seq,
-                             bool some_wait)
+                             bool has_in_place_delays)
 {
     const uint64_t tail = mpq_tail_position(queue->control),
                    last = seq + queue->initial_options.ack_window;
@@ -109,38 +110,39 @@ static uint64_t oldest_ready(struct mpq_queue *queue, uint64_t position, uint64_
     for (uint64_t generation = MPQ_POSITION_GEN(position);
          generation <= MPQ_POSITION_GEN(tail) && seq < last && since == 0; generation++) {
         const struct mpq_segment *segment = mpq_segment_map(queue, generation, NULL);
-        struct mpq_frame_info seen;
+        struct mpq_frame_info info;
         offset = mpq_max64(offset, MPQ_SEGMENT_FIRST);
         while (segment != NULL && since == 0 && seq < last &&
                MPQ_POSITION(generation, offset) < tail &&
-               mpq_frame_read(queue, segment, offset, seq, &seen) == MPQ_FRAME_VALID) {
-            if (seen.code != MPQ_PAD) {
-                seq = seen.header.seq + 1;
-                if (!mpq_is_acked(queue, seen.header.seq) &&
-                    !(some_wait && mpq_is_delayed_in_place(queue, seen.header.seq)))
-                    since = ready_since(queue, segment, offset, &seen.header);
+               mpq_frame_read(queue, segment, offset, seq, &info) == MPQ_FRAME_VALID) {
+            if (info.code != MPQ_PAD) {
+                seq = info.header.seq + 1;
+                if (!mpq_is_acked(queue, info.header.seq) &&
+                    !(has_in_place_delays && mpq_is_delayed_in_place(queue, info.header.seq)))
+                    since = ready_since(queue, segment, offset, &info.header);
             }
-            offset += seen.extent;
+            offset += info.extent;
         }
         offset = 0;
     }
     return since;
 }
 
-static uint64_t oldest_age(struct mpq_queue *queue, uint64_t position, uint64_t seq, bool some_wait)
+static uint64_t oldest_age(struct mpq_queue *queue, uint64_t position, uint64_t seq,
+                           bool has_in_place_delays)
 {
     if (MPQ_POSITION_OFF(position) < MPQ_SEGMENT_FIRST)
         position = MPQ_POSITION(mpq_max64(MPQ_POSITION_GEN(position),
                                           mpq_load(queue->control->oldest_generation)),
                                 MPQ_SEGMENT_FIRST);
     mpq_guarded_lock(queue);
-    const uint64_t since = oldest_ready(queue, position, seq, some_wait);
+    const uint64_t since = oldest_ready(queue, position, seq, has_in_place_delays);
     mpq_guarded_unlock(queue);
     const uint64_t now = queue->io->wall_ns(queue->io);
     return since != 0 && now > since ? now - since : 0;
 }
 
-/* What a consumer has in hand, and waits for, ended with it: a dead one leaves its gauges. */
+/* Adds the consumer's gauges only if it is alive, because a dead consumer leaves stale values. */
 static void add_consumer(struct mpq_queue *queue, const struct mpq_consumer_snapshot *consumer,
                          struct mpq_stats *stats)
 {
@@ -165,7 +167,7 @@ static void add_consumer(struct mpq_queue *queue, const struct mpq_consumer_snap
 static void fill(struct mpq_queue *queue, struct mpq_stats *stats)
 {
     struct mpq_control *control = queue->control;
-    /* Consumer first: depth read this way errs upwards, never below zero. */
+    /* Read the consumer record first, so that a race can only overestimate the depth. */
     const struct mpq_consumer_snapshot consumer = mpq_consumer_record_read(control);
     const struct mpq_tail_snapshot tail = mpq_tail_read(control);
     const struct mpq_totals *totals = &consumer.totals;
@@ -189,11 +191,12 @@ static void fill(struct mpq_queue *queue, struct mpq_stats *stats)
     stats->depth = difference(tail.items, totals->settled_items);
     stats->backlog_bytes = difference(tail.bytes, totals->settled_bytes);
     add_consumer(queue, &consumer, stats);
-    const bool some_wait = stats->scheduled_items != 0;
+    const bool has_in_place_delays = stats->scheduled_items != 0;
     stats->scheduled_items += difference(tail.scheduled, consumer.scheduled + consumer.due);
     stats->scheduled_items = mpq_min64(stats->depth, stats->scheduled_items);
     stats->ready_items = difference(stats->depth, stats->reserved_items + stats->scheduled_items);
-    /* What is settled is nobody's loss: where acks are in order, this is exact. */
+    /* Settled items cannot be lost, so cap at the depth. The result is exact if acks are in
+     * order. */
     stats->unsynced_items =
         mpq_min64(stats->depth, difference(tail.items, mpq_load(control->durable_items)));
     stats->unsynced_bytes =
@@ -227,7 +230,7 @@ static void fill(struct mpq_queue *queue, struct mpq_stats *stats)
     add_members(queue, stats);
     if (stats->depth != 0)
         stats->oldest_age_ns =
-            oldest_age(queue, consumer.floor_position, consumer.floor, some_wait);
+            oldest_age(queue, consumer.floor_position, consumer.floor, has_in_place_delays);
 }
 
 static bool unusable(struct mpq_queue *queue)
@@ -253,7 +256,7 @@ void mpq_stats_get(struct mpq_queue *queue, struct mpq_stats *stats)
         MPQ_GUARD_DISARM(&guard);
     }
     const uint64_t disk_bytes = mpq_disk_bytes(queue);
-    if (disk_bytes != 0) /* else as far as control knows */
+    if (disk_bytes != 0) /* Otherwise keep the estimate from the control file. */
         stats->disk_bytes = disk_bytes;
     mpq_exit(queue);
 }

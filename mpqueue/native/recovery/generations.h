@@ -5,7 +5,7 @@
 #include "include/mpq.h"
 #include "base/io.h"
 
-struct mpq_generations { /* of the segment files in the directory, ascending */
+struct mpq_generations { /* generation numbers of the segment files, in ascending order */
     uint64_t *list;
     uint32_t count, capacity;
     bool failed;
@@ -15,7 +15,7 @@ struct mpq_generations { /* of the segment files in the directory, ascending */
 mpq_status mpq_generations_list(struct mpq_queue *queue, struct mpq_generations *found,
                                 struct mpq_error *error);
 
-/* Segment files below `oldest`: kept for reuse up to keep_segments, else removed. */
+/* Removes the segment files below `oldest`, except for up to keep_segments kept for reuse. */
 void mpq_sweep_segments(struct mpq_queue *queue, const struct mpq_generations *found,
                         uint64_t oldest);
 

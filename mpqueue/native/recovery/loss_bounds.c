@@ -1,12 +1,11 @@
-/* loss_bounds.c - how much was accepted, when the files that held it may be gone.
+/* loss_bounds.c - Determine how many items were accepted, even if their segment files are gone.
  *
- * Claims and settles are lifetime totals, so that what is owed is a difference that no epoch
- * disturbs: accepted - settled - found = missing. Accepted is the greatest number that something
- * durable proves: what a cursor slot recorded as flushed; what an older control recorded so. A
- * control of this boot lost nothing with the machine, so there every claim counts.
+ * The accepted and settled counts are lifetime totals that carry across epochs, so missing =
+ * accepted - settled - found. This file reads both counts from the previous control file, and
+ * rebuild_scan.c combines them with the cursor. If the control file belongs to the current boot, no
+ * power failure has occurred and every claimed item counts as accepted.
  *
- * I1 nothing is charged that a power cut may have taken: of another boot only what a finished flush
- * had covered counts. */
+ * I1. After a reboot, only items covered by a completed flush count as accepted. */
 #include "recovery/loss_bounds.h"
 
 #include <errno.h>
@@ -20,52 +19,53 @@
 #include "log/segment_check.h"
 #include "recovery/generations.h"
 
-static bool half_holds(const struct mpq_tail *half)
+static bool tail_is_valid(const struct mpq_tail *half)
 {
     uint64_t words[sizeof *half / 8];
     memcpy(words, half, sizeof words);
     return mpq_record_is_valid(words, sizeof words / 8);
 }
 
-static bool consumer_holds(const struct mpq_consumer_record *half)
+static bool consumer_record_is_valid(const struct mpq_consumer_record *half)
 {
     uint64_t words[sizeof *half / 8];
     memcpy(words, half, sizeof words);
     return mpq_record_is_valid(words, sizeof words / 8);
 }
 
-static bool is_older_self(const struct mpq_control *head, const struct mpq_meta_slot *meta)
+static bool matches_meta(const struct mpq_control *head, const struct mpq_meta_slot *meta)
 {
     return head->magic == MPQ_CONTROL_MAGIC && head->version == MPQ_FORMAT_VERSION &&
            head->identity_hash == mpq_xxh64(head, offsetof(struct mpq_control, identity_hash), 0) &&
            memcmp(head->uuid, meta->uuid, 16) == 0 && head->epoch == meta->epoch;
 }
 
-/* A half whose check holds was true once; totals only grow, so the greater one is newer. */
-static void from_halves(const struct mpq_control *head, bool same_boot,
-                        struct mpq_loss_bounds *known)
+/* Each record is stored twice. Totals only increase, so the larger valid copy is the newer one. */
+static void read_records(const struct mpq_control *head, bool same_boot,
+                         struct mpq_loss_bounds *bounds)
 {
     for (int i = 0; i < 2; i++) {
         const struct mpq_tail *tail = &head->tail[i];
         const struct mpq_consumer_record *record = &head->consumer_record[i];
-        if (half_holds(tail)) {
+        if (tail_is_valid(tail)) {
             uint64_t items = mpq_load(tail->items);
             if (same_boot)
-                known->position = mpq_max64(known->position, mpq_load(tail->position));
+                bounds->position = mpq_max64(bounds->position, mpq_load(tail->position));
             else
                 items = mpq_min64(items, mpq_load(head->durable_items));
-            known->accepted = mpq_max64(known->accepted, items);
+            bounds->accepted = mpq_max64(bounds->accepted, items);
         }
-        if (consumer_holds(record)) {
-            known->settled = mpq_max64(known->settled, mpq_load(record->totals[0]));
-            known->settled_known = true;
+        if (consumer_record_is_valid(record)) {
+            bounds->settled = mpq_max64(bounds->settled, mpq_load(record->totals[0]));
+            bounds->settled_known = true;
         }
     }
 }
 
-/* Its head, when it is this queue's; -1 and MPQ_OK when there is none that counts. */
-static mpq_status open_older(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
-                             struct mpq_control *head, int *out, struct mpq_error *error)
+/* Opens the previous control file and reads its header. Returns MPQ_OK with *out set to -1 if the
+ * file is missing, invalid, or from another queue or epoch. */
+static mpq_status open_old_control(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
+                                   struct mpq_control *head, int *out, struct mpq_error *error)
 {
     mpq_io *io = queue->io;
     struct stat now;
@@ -76,11 +76,11 @@ static mpq_status open_older(struct mpq_queue *queue, const struct mpq_meta_slot
                                : mpq_fail_errno(error, "%s: cannot open control", queue->path);
     mpq_status status = MPQ_OK;
     if (io->fstat(io, fd, &now) != 0)
-        status = mpq_fail_errno(error, "%s: cannot look at control", queue->path);
+        status = mpq_fail_errno(error, "%s: cannot stat control", queue->path);
     else if ((uint64_t)now.st_size >= sizeof *head) {
         if (mpq_io_read(io, fd, head, sizeof *head, 0) != 0)
             status = mpq_fail_errno(error, "%s: cannot read control", queue->path);
-        else if (is_older_self(head, meta))
+        else if (matches_meta(head, meta))
             *out = fd;
     }
     if (*out < 0)
@@ -88,52 +88,52 @@ static mpq_status open_older(struct mpq_queue *queue, const struct mpq_meta_slot
     return status;
 }
 
-static bool is_of(const struct mpq_control *head, const char *boot_id)
+static bool is_same_boot(const struct mpq_control *head, const char *boot_id)
 {
     return strncmp(head->boot_id, boot_id, sizeof head->boot_id) == 0;
 }
 
 mpq_status mpq_loss_bounds_read(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
-                                const char *boot_id, struct mpq_loss_bounds *known,
+                                const char *boot_id, struct mpq_loss_bounds *bounds,
                                 struct mpq_error *error)
 {
     struct mpq_control head;
     int fd;
-    memset(known, 0, sizeof *known);
-    mpq_status status = open_older(queue, meta, &head, &fd, error);
+    memset(bounds, 0, sizeof *bounds);
+    mpq_status status = open_old_control(queue, meta, &head, &fd, error);
     if (fd < 0)
         return status;
-    from_halves(&head, is_of(&head, boot_id), known);
+    read_records(&head, is_same_boot(&head, boot_id), bounds);
     queue->io->close(queue->io, fd);
     return MPQ_OK;
 }
 
 mpq_status mpq_loss_bounds_load_acks(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
-                                     const char *boot_id, struct mpq_loss_bounds *known,
+                                     const char *boot_id, struct mpq_loss_bounds *bounds,
                                      struct mpq_error *error)
 {
     struct mpq_control head;
     int fd;
-    mpq_status status = open_older(queue, meta, &head, &fd, error);
+    mpq_status status = open_old_control(queue, meta, &head, &fd, error);
     if (fd < 0)
         return status;
     const struct mpq_consumer_record *last = NULL;
     for (int i = 0; i < 2; i++) {
         const struct mpq_consumer_record *half = &head.consumer_record[i];
-        if (consumer_holds(half) &&
+        if (consumer_record_is_valid(half) &&
             (last == NULL || mpq_load(half->totals[0]) > mpq_load(last->totals[0])))
             last = half;
     }
     const uint64_t bytes = (uint64_t)queue->window_words * sizeof *queue->window;
-    if (last != NULL && is_of(&head, boot_id) &&
+    if (last != NULL && is_same_boot(&head, boot_id) &&
         head.ack_window == queue->initial_options.ack_window &&
         mpq_io_read(queue->io, fd, (uint8_t *)queue->window, bytes, head.window_offset) == 0) {
         struct mpq_window_word *word =
             &queue->window[mpq_load(last->word_index) % queue->window_words];
         mpq_store(word->value, mpq_load(last->word_value));
         mpq_store(word->complement, ~mpq_load(last->word_value));
-        known->floor = mpq_load(last->floor);
-        known->floor_position = mpq_load(last->floor_position);
+        bounds->floor = mpq_load(last->floor);
+        bounds->floor_position = mpq_load(last->floor_position);
     }
     queue->io->close(queue->io, fd);
     return MPQ_OK;
@@ -144,7 +144,7 @@ mpq_status mpq_quarantine_abandoned(struct mpq_queue *queue, const struct mpq_me
 {
     struct mpq_control head;
     int fd;
-    const mpq_status status = open_older(queue, meta, &head, &fd, error);
+    const mpq_status status = open_old_control(queue, meta, &head, &fd, error);
     if (fd < 0)
         return status;
     queue->io->close(queue->io, fd);

@@ -5,23 +5,23 @@
 #include "include/mpq.h"
 #include "recovery/generations.h"
 
-/* Lifetime totals that control proves, though it is not of this boot or not whole. */
+/* Lifetime totals recovered from a control file that is outdated or partly corrupt. */
 struct mpq_loss_bounds {
-    uint64_t accepted; /* items; 0 = nothing is known */
-    uint64_t position; /* all before it was accepted since the machine started */
-    uint64_t floor, floor_position; /* 0 = as the cursor says */
+    uint64_t accepted; /* number of items, or 0 if unknown */
+    uint64_t position; /* tail position if the file belongs to the current boot, or 0 */
+    uint64_t floor, floor_position; /* 0 to use the cursor's values */
     uint64_t settled;
     bool settled_known;
 };
 
 mpq_status mpq_loss_bounds_read(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
-                                const char *boot_id, struct mpq_loss_bounds *known,
+                                const char *boot_id, struct mpq_loss_bounds *bounds,
                                 struct mpq_error *error);
 
-/* A dry run cannot have them written first: the acks of this boot, as control has them, go into the
- * queue's window. */
+/* Loads the current boot's acks from the previous control file into the ack window. A dry run needs
+ * this because it cannot write those acks to the cursor first. */
 mpq_status mpq_loss_bounds_load_acks(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
-                                     const char *boot_id, struct mpq_loss_bounds *known,
+                                     const char *boot_id, struct mpq_loss_bounds *bounds,
                                      struct mpq_error *error);
 
 /* A restore leaves newer segments in place. Those of another epoch do not continue the restored

@@ -1,11 +1,13 @@
-/* rebuild.c - making control anew from what lasts: meta, cursor and segments.
+/* rebuild.c - Rebuild the control file from the durable files: meta, cursor and segments.
  *
- * The cursor is read here, the segments are walked (rebuild_scan.c), and what follows is made
- * durable (rebuild_commit.c). A new epoch begins, and its first claim takes a fresh segment.
+ * A rebuild loads the cursor, scans the segments (rebuild_scan.c) and makes the result durable
+ * (rebuild_commit.c). It starts a new epoch, whose first claim uses a new segment.
  *
- * I1 nothing that could not be read is destroyed. I2 conclusions are durable before the new control
- * gets its name: a kill anywhere, or a second crash, finds either the old state or the same
- * conclusions. I3 next seq is above everything that was walked and above every mark. */
+ * I1. Unreadable data is not destroyed.
+ * I2. The result is durable before the new control file is renamed into place. A crash during the
+ *     rebuild leaves either the old state or the same result.
+ * I3. The next sequence number is above every scanned number and at least every recorded high-water
+ *     mark. */
 #include "recovery/rebuild.h"
 
 #include <errno.h>
@@ -28,7 +30,7 @@ static mpq_status load_cursor(struct mpq_rebuild_state *r, struct mpq_error *err
 {
     struct mpq_queue *queue = r->queue;
     mpq_status status = MPQ_OK;
-    if (r->options->dry_run) { /* as it is: missing or short is not made good */
+    if (r->options->dry_run) { /* Do not create or extend the file. */
         r->cursor_fd = queue->io->open(queue->io, mpq_dir_fd(queue), "cursor", O_RDWR, 0);
         if (r->cursor_fd < 0 && errno != ENOENT)
             status = mpq_fail_errno(error, "%s: cannot open the cursor file", queue->path);
@@ -38,7 +40,7 @@ static mpq_status load_cursor(struct mpq_rebuild_state *r, struct mpq_error *err
     if (status != MPQ_OK)
         return status;
     const uint64_t bytes = MPQ_CURSOR_SLOT_BYTES(queue->initial_options.ack_window);
-    bool holds[2];
+    bool slot_valid[2];
     for (int i = 0; i < 2; i++) {
         r->slots[i] = queue->io->alloc(queue->io, bytes);
         if (r->slots[i] == NULL)
@@ -46,11 +48,11 @@ static mpq_status load_cursor(struct mpq_rebuild_state *r, struct mpq_error *err
         int rc = r->cursor_fd < 0 ? 1 : mpq_cursor_read(queue, r->cursor_fd, i, r->slots[i]);
         if (rc < 0)
             return mpq_fail_errno(error, "%s: cannot read the cursor file", queue->path);
-        holds[i] = rc == 0;
-        r->valid += holds[i];
+        slot_valid[i] = rc == 0;
+        r->valid += slot_valid[i];
     }
     const struct mpq_cursor_slot *a = (void *)r->slots[0], *b = (void *)r->slots[1];
-    r->newest_index = holds[1] && (!holds[0] || b->number > a->number) ? 1 : 0;
+    r->newest_index = slot_valid[1] && (!slot_valid[0] || b->number > a->number) ? 1 : 0;
     if (r->newest_index == 1) {
         uint8_t *swap = r->slots[0];
         r->slots[0] = r->slots[1];
@@ -80,7 +82,7 @@ static void restore_window(struct mpq_rebuild_state *r)
                   MPQ_ATTEMPTS_TAG(attempts[i].seq) | mpq_min64(attempts[i].attempts, 0xFFFF));
 }
 
-/* ---- the whole of it */
+/* ---- running the rebuild */
 
 static uint64_t new_epoch(struct mpq_queue *queue, const struct mpq_meta_slot *meta)
 {
@@ -89,9 +91,9 @@ static uint64_t new_epoch(struct mpq_queue *queue, const struct mpq_meta_slot *m
     return mpq_max64(meta->epoch + 1 + (salt & 0xFFFFF), queue->io->wall_ns(queue->io) / 1000);
 }
 
-static mpq_status conclude(struct mpq_rebuild_state *r, struct mpq_meta_slot *meta,
-                           const char *boot_id, struct mpq_generations *found,
-                           struct mpq_error *error)
+static mpq_status run_rebuild(struct mpq_rebuild_state *r, struct mpq_meta_slot *meta,
+                              const char *boot_id, struct mpq_generations *found,
+                              struct mpq_error *error)
 {
     mpq_status status = load_cursor(r, error);
     if (status == MPQ_OK && !r->options->dry_run)
@@ -115,7 +117,8 @@ static mpq_status conclude(struct mpq_rebuild_state *r, struct mpq_meta_slot *me
     return status;
 }
 
-/* A copy by cp has holes where nothing was written: they need their room before they are mapped. */
+/* A copy made with cp may be sparse. Allocate its holes before mapping it, so that a full disk
+ * causes an error instead of SIGBUS. */
 static mpq_status fill_holes(struct mpq_queue *queue, const struct mpq_generations *found,
                              struct mpq_error *error)
 {
@@ -128,35 +131,37 @@ static mpq_status fill_holes(struct mpq_queue *queue, const struct mpq_generatio
             (uint64_t)now.st_blocks * 512 >= (uint64_t)now.st_size)
             continue;
         const int fd = io->open(io, mpq_dir_fd(queue), name, O_RDWR, 0);
+        /* The scan reports the error. */
         if (fd < 0)
-            continue; /* the walk tells */
+            continue;
         const int failed = io->allocate(io, fd, (uint64_t)now.st_size) != 0 ? errno : 0;
         io->close(io, fd);
         errno = failed;
         if (failed == ENOSPC || failed == EDQUOT)
-            return mpq_fail_errno(error, "%s: cannot fill the holes of %s, which cp has left",
-                                  queue->path, name);
+            return mpq_fail_errno(
+                error, "%s: cannot allocate disk space for the holes in the sparse file %s",
+                queue->path, name);
     }
     return MPQ_OK;
 }
 
-/* The guard holds nothing but what mpq_rebuild gives back. */
-static mpq_status conclude_guarded(struct mpq_rebuild_state *r, struct mpq_meta_slot *meta,
-                                   const char *boot_id, struct mpq_generations *found,
-                                   struct mpq_error *error)
+/* Catches SIGBUS at this level so that mpq_rebuild() can still release its resources. */
+static mpq_status run_rebuild_guarded(struct mpq_rebuild_state *r, struct mpq_meta_slot *meta,
+                                      const char *boot_id, struct mpq_generations *found,
+                                      struct mpq_error *error)
 {
     struct mpq_guard guard;
     mpq_guard_init(&guard);
     if (sigsetjmp(guard.jump, 0) != 0)
         return mpq_guard_recover(&guard, r->queue, error);
     MPQ_GUARD_ARM(&guard);
-    mpq_status status = conclude(r, meta, boot_id, found, error);
+    mpq_status status = run_rebuild(r, meta, boot_id, found, error);
     MPQ_GUARD_DISARM(&guard);
     return status;
 }
 
 mpq_status mpq_rebuild(struct mpq_queue *queue, struct mpq_meta_slot *meta, const char *boot_id,
-                       const struct mpq_rebuild_options *how, struct mpq_repair_report *report,
+                       const struct mpq_rebuild_options *options, struct mpq_repair_report *report,
                        struct mpq_error *error)
 {
     mpq_io *io = queue->io;
@@ -169,23 +174,23 @@ mpq_status mpq_rebuild(struct mpq_queue *queue, struct mpq_meta_slot *meta, cons
         status = mpq_fail(error, MPQ_MEMORY, "%s: out of memory", queue->path);
     else
         r->cursor_fd = -1;
-    if (status == MPQ_OK && how->repair) /* Otherwise mpq_recover has checked them. */
+    if (status == MPQ_OK && options->repair) /* Otherwise mpq_recover has checked them. */
         status = mpq_versions_check(queue, &found, error);
-    if (status == MPQ_OK && !how->dry_run)
+    if (status == MPQ_OK && !options->dry_run)
         status = fill_holes(queue, &found, error);
     if (status == MPQ_OK) {
         struct mpq_meta_slot next = *meta;
         next.epoch = new_epoch(queue, meta);
         r->queue = queue;
-        r->options = how;
+        r->options = options;
         r->report = report;
         status = mpq_loss_bounds_read(queue, meta, boot_id, &r->bounds, error);
         if (status == MPQ_OK)
             status = mpq_control_create(queue, &next, boot_id, &control_fd, error);
     }
     if (status == MPQ_OK)
-        status = conclude_guarded(r, meta, boot_id, &found, error);
-    if (status != MPQ_OK || how->dry_run) {
+        status = run_rebuild_guarded(r, meta, boot_id, &found, error);
+    if (status != MPQ_OK || options->dry_run) {
         mpq_segments_evict_all(queue);
         mpq_control_unmap(queue);
         (void)io->unlink(io, mpq_dir_fd(queue), "control-new");

@@ -7,64 +7,65 @@
 #include "recovery/generations.h"
 #include "recovery/loss_bounds.h"
 
-/* From meta, cursor and segments; repair: every body is looked at, damage is settled. */
 struct mpq_rebuild_options {
+    /* Verify every body and settle corrupt items as lost, instead of leaving them to the
+     * consumer. */
     bool repair;
     bool dry_run;
-    bool poisoned; /* what the page cache shows is not believed: written again */
+    bool poisoned; /* A flush failed, so even pages that appear clean must be written again. */
 };
 
 struct mpq_rebuild_state {
     struct mpq_queue *queue;
     const struct mpq_rebuild_options *options;
     struct mpq_repair_report *report;
-    uint8_t *slots[2]; /* newest valid first */
-    int valid; /* how many are */
+    uint8_t *slots[2]; /* cursor slots, with the newest valid one first */
+    int valid; /* number of valid slots */
     int newest_index;
     int cursor_fd;
     uint64_t floor, floor_position, durable;
     uint64_t next; /* seq expected next */
-    uint64_t epoch; /* of the last segment that was walked */
-    uint64_t last; /* generation with the last frame; 0 = none */
-    uint64_t end; /* offset behind its last frame */
-    uint64_t scanned; /* position behind the last frame or padding that was walked */
+    uint64_t epoch; /* epoch of the last scanned segment */
+    uint64_t last; /* generation that contains the last frame, or 0 */
+    uint64_t end; /* offset after that frame */
+    uint64_t scanned; /* position after the last scanned frame or padding */
     uint64_t unsettled, unsettled_bytes, scheduled;
     uint64_t torn, lost, lost_bytes, lost_segments;
     uint64_t accounted; /* unsettled items and gaps that were found or are known to be missing */
-    uint64_t missing_end; /* ... behind the last frame: left to the consumer */
+    uint64_t missing_end; /* items missing after the last frame, for the consumer to report */
     bool missing_head; /* files are missing before the first frame */
-    bool any_file; /* a segment at or above the floor has its header */
-    bool restored; /* it is a backup that nobody has opened before: no recovery */
-    struct mpq_loss_bounds bounds; /* from the control before this one */
+    bool any_file; /* A segment at or above the floor has a valid header. */
+    bool restored; /* This is the first open of a backup, which does not count as a recovery. */
+    struct mpq_loss_bounds bounds; /* from the previous control file */
     uint64_t batch[MPQ_BATCH_MAX]; /* offsets of an unfinished batch */
     bool batch_ready[MPQ_BATCH_MAX]; /* which of those frames had been published */
     uint64_t batch_end; /* offset after the last of them */
     uint64_t torn_from, torn_to; /* bytes of the current segment that await quarantine */
     uint32_t batch_count;
-    uint64_t batch_seq; /* its next seq, 0 = none is open */
-    bool batch_complete; /* it was seen whole before */
+    uint64_t batch_seq; /* next seq of the unfinished batch, or 0 if there is none */
+    bool batch_complete; /* A settled item proves that the batch was once complete. */
 };
 
-/* From the file and the frames; then a new file. */
+/* Rebuilds the deduplication table from the `keys` file and the frames, then rewrites the file. */
 mpq_status mpq_rebuild_dedup(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                              struct mpq_error *error);
 
 mpq_status mpq_rebuild(struct mpq_queue *queue, struct mpq_meta_slot *meta, const char *boot_id,
-                       const struct mpq_rebuild_options *how, struct mpq_repair_report *report,
+                       const struct mpq_rebuild_options *options, struct mpq_repair_report *report,
                        struct mpq_error *error);
 
 struct mpq_segment *mpq_rebuild_map(struct mpq_rebuild_state *r, uint64_t generation,
                                     mpq_status *status, struct mpq_error *error);
 
-/* A stretch that holds nothing any more becomes padding; nothing in a dry run. */
+/* Turns the byte range [from, to) into padding. Does nothing in a dry run. */
 void mpq_rebuild_pad(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t from,
                      uint64_t to);
 
-/* Everything from the floor on: what holds, what was torn, what is missing. */
+/* Classifies every item from the ack floor on as intact, torn or lost. */
 mpq_status mpq_rebuild_scan(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                             const struct mpq_meta_slot *meta, struct mpq_error *error);
 
-/* Segments, meta and cursor on the disk, then the new control under its name. */
+/* Syncs the segments, meta and cursor, then renames the new control file into place. */
 mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot *meta,
                               const struct mpq_generations *found, struct mpq_error *error);
 

@@ -1,6 +1,7 @@
-/* rebuild_commit.c - a rebuild's conclusions, made durable: segments, meta, cursor, then the name.
+/* rebuild_commit.c - Make the result of a rebuild durable.
  *
- * I2 of rebuild.c is the order of mpq_rebuild_commit. */
+ * mpq_rebuild_commit() writes the segments, then meta, then the cursor, and finally renames the new
+ * control file into place. This order implements I2 of rebuild.c. */
 
 #include <errno.h>
 #include <string.h>
@@ -39,10 +40,11 @@ static mpq_status sync_segments(struct mpq_rebuild_state *r, const struct mpq_ge
         int failed = errno;
         mpq_segment_release(segment);
         if (rc != 0) {
-            /* The kernel may take these pages for clean now: the next opener is told. */
+            /* The kernel may now consider these pages clean, so record the failure for the next
+             * open. */
             mpq_poison(queue, failed, MPQ_STAGE_SEGMENT);
-            mpq_fail(error, MPQ_FLUSH_FAILED, "%s: writing segment %llu back failed: %s",
-                     queue->path, (unsigned long long)generation, strerror(failed));
+            mpq_fail(error, MPQ_FLUSH_FAILED, "%s: flushing segment %llu failed: %s", queue->path,
+                     (unsigned long long)generation, strerror(failed));
             if (error != NULL)
                 error->os_errno = failed;
             return MPQ_FLUSH_FAILED;
@@ -74,7 +76,8 @@ static mpq_status write_cursor(struct mpq_rebuild_state *r, const struct mpq_tai
     head->claimed_bytes = tail->bytes;
     if ((r->last != 0 || r->valid != 0) && !r->restored)
         head->recoveries++;
-    for (int i = 0; i < 2; i++) { /* the older slot first: the newest stays whole meanwhile */
+    /* Write the older slot first, so that one slot is always intact. */
+    for (int i = 0; i < 2; i++) {
         int slot = i == 0 ? 1 - r->newest_index : r->newest_index;
         head->number++;
         mpq_cursor_finalize(queue, r->slots[0]);
@@ -85,11 +88,11 @@ static mpq_status write_cursor(struct mpq_rebuild_state *r, const struct mpq_tai
     return MPQ_OK;
 }
 
-/* What is missing at the end is met by the consumer as a file that is not there: the tail lies
- * behind a generation that never was. */
-static struct mpq_tail_snapshot tail_from(const struct mpq_rebuild_state *r,
-                                          const struct mpq_meta_slot *meta,
-                                          const struct mpq_generations *found)
+/* If items are missing at the end of the log, the tail skips one generation. The consumer then
+ * finds a missing segment file and reports the loss. */
+static struct mpq_tail_snapshot compute_tail(const struct mpq_rebuild_state *r,
+                                             const struct mpq_meta_slot *meta,
+                                             const struct mpq_generations *found)
 {
     const struct mpq_cursor_slot *head = (void *)r->slots[0];
     struct mpq_tail_snapshot tail = {.next_seq = mpq_max64(r->next, 1)};
@@ -97,7 +100,7 @@ static struct mpq_tail_snapshot tail_from(const struct mpq_rebuild_state *r,
         tail.position = MPQ_POSITION(r->last + 2, 0);
     } else if (r->last != 0) {
         struct mpq_segment *segment = mpq_segment_map(r->queue, r->last, NULL);
-        /* Behind the closing padding; without room for one, where the walk itself ends. */
+        /* The tail follows the final padding, or the last frame if padding does not fit. */
         uint64_t end = r->end;
         if (segment != NULL && r->end + MPQ_FRAME_HEADER <= segment->bytes)
             end = segment->bytes;
@@ -114,7 +117,7 @@ static struct mpq_tail_snapshot tail_from(const struct mpq_rebuild_state *r,
         tail.next_seq = mpq_max64(tail.next_seq, meta->seq_mark);
     tail.items = head->totals.settled_items + r->lost + r->unsettled;
     tail.bytes = head->totals.settled_bytes + r->lost_bytes + r->unsettled_bytes;
-    tail.scheduled = r->scheduled; /* of settled ones nothing is known any more, nor needed */
+    tail.scheduled = r->scheduled; /* The count restarts with only the unsettled delayed items. */
     return tail;
 }
 
@@ -158,10 +161,11 @@ static void fill_control(struct mpq_rebuild_state *r, const struct mpq_meta_slot
     }
 }
 
-/* Files behind the last item hold nothing that was accepted; but only what is well formed is
- * thrown away, and only when nothing is missing: the rest is kept aside. */
-static void clear_behind(struct mpq_rebuild_state *r, const struct mpq_generations *found,
-                         uint64_t floor_generation)
+/* Segment files after the last item are deleted if they are empty, or if they are well formed and
+ * no items are missing at the end. The others are quarantined, as are earlier files that cannot be
+ * mapped. */
+static void remove_unused_segments(struct mpq_rebuild_state *r, const struct mpq_generations *found,
+                                   uint64_t floor_generation)
 {
     struct mpq_queue *queue = r->queue;
     for (uint32_t i = 0; i < found->count; i++) {
@@ -175,7 +179,7 @@ static void clear_behind(struct mpq_rebuild_state *r, const struct mpq_generatio
         bool empty = segment == NULL &&
                      queue->io->stat(queue->io, mpq_dir_fd(queue), name, &now) == 0 &&
                      S_ISREG(now.st_mode) && now.st_size == 0;
-        bool formed =
+        bool well_formed =
             segment != NULL && r->missing_end == 0 &&
             mpq_segment_header_check(queue, segment->base, segment->bytes, generation) == MPQ_OK;
         if (generation <= r->last) {
@@ -183,7 +187,7 @@ static void clear_behind(struct mpq_rebuild_state *r, const struct mpq_generatio
                 r->report->quarantined += mpq_segment_quarantine(queue, generation);
             continue;
         }
-        if (formed || empty)
+        if (well_formed || empty)
             (void)queue->io->unlink(queue->io, mpq_dir_fd(queue), name);
         else
             r->report->quarantined += mpq_segment_quarantine(queue, generation);
@@ -191,7 +195,7 @@ static void clear_behind(struct mpq_rebuild_state *r, const struct mpq_generatio
     mpq_segments_evict_all(queue);
 }
 
-static void ring_from(struct mpq_rebuild_state *r, const struct mpq_generations *found,
+static void fill_ring(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                       uint64_t oldest, uint64_t tail_generation)
 {
     struct mpq_queue *queue = r->queue;
@@ -215,55 +219,60 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
 {
     struct mpq_queue *queue = r->queue;
     mpq_io *io = queue->io;
-    struct mpq_tail_snapshot tail = tail_from(r, meta, found);
+    struct mpq_tail_snapshot tail = compute_tail(r, meta, found);
     mpq_status status = sync_segments(r, found, error);
     if (status != MPQ_OK)
         return status;
     const uint64_t floor_generation = MPQ_POSITION_GEN(r->floor_position);
-    const uint64_t behind = MPQ_POSITION_GEN(tail.position);
-    if (r->last == 0) /* nothing is left: the floor is where the next segment will begin */
-        r->floor_position = r->missing_end != 0 ? MPQ_POSITION(behind - 1, 0) : tail.position;
-    /* Each place that a backup is restored to is a queue of its own. */
+    const uint64_t tail_generation = MPQ_POSITION_GEN(tail.position);
+    /* No frames remain, so the floor moves to where the next segment will begin. */
+    if (r->last == 0)
+        r->floor_position =
+            r->missing_end != 0 ? MPQ_POSITION(tail_generation - 1, 0) : tail.position;
+    /* Each restored copy of a backup is a separate queue with its own UUID. */
     r->restored = meta->previous_uuid_count != 0 &&
                   meta->previous_uuids[meta->previous_uuid_count - 1].epoch == meta->epoch;
     if (r->restored && mpq_uuid_generate(io, meta->own_uuid) != 0)
-        return mpq_fail_errno(error, "%s: no random numbers", queue->path);
+        return mpq_fail_errno(error, "%s: cannot get random bytes for the queue's UUID",
+                              queue->path);
     meta->epoch = queue->control->epoch;
     meta->inode = queue->meta_inode;
     meta->device = queue->meta_device;
     meta->seq_mark = mpq_max64(meta->seq_mark, tail.next_seq + MPQ_SEQ_BLOCK);
     meta->generation_mark = mpq_max64(meta->generation_mark, MPQ_POSITION_GEN(tail.position) + 1);
     meta->poison_errno = meta->poison_stage = 0;
-    /* The seq mark first: a second crash must not issue these seqs again. */
+    /* Persist seq_mark first, so that these numbers are not issued again after another crash. */
     status = mpq_meta_write(queue, meta, error);
     if (status == MPQ_OK) {
         mpq_load_identity(queue, meta);
         status = write_cursor(r, &tail, meta->epoch, error);
     }
+    /* This must precede the removal of any segment. */
     if (status == MPQ_OK && queue->dedup != NULL)
-        status = mpq_rebuild_dedup(r, found, error); /* before any frame goes */
+        status = mpq_rebuild_dedup(r, found, error);
     if (status != MPQ_OK)
         return status;
-    uint64_t oldest = r->last == 0 ? behind + 1 : behind;
+    uint64_t oldest = r->last == 0 ? tail_generation + 1 : tail_generation;
     if (r->last == 0 && r->missing_end != 0)
-        oldest = behind - 1;
+        oldest = tail_generation - 1;
     for (uint32_t i = found->count; i-- > 0;)
         if (found->list[i] >= floor_generation && found->list[i] <= r->last)
             oldest = found->list[i];
-    /* A missing file at the floor is damage for the consumer to book, not the end of the ring. */
+    /* Keep a missing segment at the floor in the ring, so that the consumer reports the loss. */
     if (r->last != 0 && floor_generation < oldest && (floor_generation != 0 || r->missing_head))
         oldest = mpq_max64(floor_generation, 1);
     fill_control(r, meta, &tail, oldest);
-    clear_behind(r, found, floor_generation);
-    ring_from(r, found, oldest, r->last);
+    remove_unused_segments(r, found, floor_generation);
+    fill_ring(r, found, oldest, r->last);
     mpq_sweep_segments(queue, found, oldest);
-    /* The maker of the directory may not have got so far; puts through this control rely on it. */
+    /* The directory's creator may have died before syncing its parent, which durable puts need. */
     status = mpq_sync_parent(queue, error);
     if (status != MPQ_OK)
         return status;
     if (io->rename(io, mpq_dir_fd(queue), "control-new", "control") != 0 ||
         io->sync(io, mpq_dir_fd(queue)) != 0)
-        return mpq_fail_errno(error, "%s: cannot name the control file", queue->path);
+        return mpq_fail_errno(error, "%s: cannot rename the new control file into place",
+                              queue->path);
     r->report->torn_items = r->torn;
     r->report->lost_items = r->lost;
     r->report->lost_bytes = r->lost_bytes;

@@ -13,47 +13,49 @@
 #include "recovery/generations.h"
 #include "recovery/rebuild.h"
 
-struct known {
+struct key_entry {
     uint64_t hash[2], seq;
 };
 
-struct shelf {
-    struct known *list;
-    uint64_t count, room;
-    uint64_t damaged;
+struct key_list {
+    struct key_entry *list;
+    uint64_t count, capacity;
+    uint64_t corrupt;
 };
 
 static int by_seq(const void *left, const void *right)
 {
-    const struct known *a = left, *b = right;
+    const struct key_entry *a = left, *b = right;
     return (a->seq > b->seq) - (a->seq < b->seq);
 }
 
-/* Ascending; the newest `window`, each seq once. */
-static void trim(struct shelf *shelf, uint64_t window)
+/* Sorts the keys by seq, removes duplicates, and keeps the newest `window` keys. */
+static void trim(struct key_list *key_list, uint64_t window)
 {
     uint64_t kept = 0;
-    if (shelf->count == 0)
+    if (key_list->count == 0)
         return;
-    qsort(shelf->list, shelf->count, sizeof *shelf->list, by_seq);
-    for (uint64_t i = 1; i < shelf->count; i++)
-        if (shelf->list[i].seq != shelf->list[kept].seq)
-            shelf->list[++kept] = shelf->list[i];
-    shelf->count = kept + 1;
-    if (shelf->count > window) {
-        memmove(shelf->list, shelf->list + (shelf->count - window), window * sizeof *shelf->list);
-        shelf->count = window;
+    qsort(key_list->list, key_list->count, sizeof *key_list->list, by_seq);
+    for (uint64_t i = 1; i < key_list->count; i++)
+        if (key_list->list[i].seq != key_list->list[kept].seq)
+            key_list->list[++kept] = key_list->list[i];
+    key_list->count = kept + 1;
+    if (key_list->count > window) {
+        memmove(key_list->list, key_list->list + (key_list->count - window),
+                window * sizeof *key_list->list);
+        key_list->count = window;
     }
 }
 
-static void remember(struct mpq_rebuild_state *r, struct shelf *shelf, const struct known *known)
+static void add_key(struct mpq_rebuild_state *r, struct key_list *key_list,
+                    const struct key_entry *key_entry)
 {
-    if (shelf->count == shelf->room)
-        trim(shelf, r->queue->initial_options.key_window);
-    shelf->list[shelf->count++] = *known;
+    if (key_list->count == key_list->capacity)
+        trim(key_list, r->queue->initial_options.key_window);
+    key_list->list[key_list->count++] = *key_entry;
 }
 
-static mpq_status read_file(struct mpq_rebuild_state *r, struct shelf *shelf,
+static mpq_status read_file(struct mpq_rebuild_state *r, struct key_list *key_list,
                             const struct mpq_generations *found, struct mpq_error *error)
 {
     struct mpq_queue *queue = r->queue;
@@ -61,40 +63,42 @@ static mpq_status read_file(struct mpq_rebuild_state *r, struct shelf *shelf,
     const uint64_t slots = MPQ_DEDUP_SLOTS(queue->initial_options.key_window);
     const int fd = io->open(io, mpq_dir_fd(queue), "keys", O_RDWR, 0);
     if (fd < 0 && errno != ENOENT)
-        return mpq_fail_errno(error, "%s: cannot open the file of keys", queue->path);
+        return mpq_fail_errno(error, "%s: cannot open the deduplication file `keys`", queue->path);
     if (fd < 0) {
-        shelf->damaged += found->count != 0; /* else it is being made */
+        key_list->corrupt += found->count != 0; /* A new queue has no `keys` file yet. */
         return MPQ_OK;
     }
     struct stat now;
     mpq_status status = MPQ_OK;
     if (io->fstat(io, fd, &now) != 0)
-        status = mpq_fail_errno(error, "%s: cannot look at the file of keys", queue->path);
-    const uint64_t whole =
+        status =
+            mpq_fail_errno(error, "%s: cannot stat the deduplication file `keys`", queue->path);
+    const uint64_t stored_slots =
         status == MPQ_OK ? mpq_min64((uint64_t)now.st_size / sizeof(struct mpq_dedup_record), slots)
                          : 0;
-    shelf->damaged += status == MPQ_OK && whole != slots;
+    key_list->corrupt += status == MPQ_OK && stored_slots != slots;
     struct mpq_dedup_record chunk[MPQ_DEDUP_CHUNK];
-    for (uint64_t slot = 0; slot < whole && status == MPQ_OK; slot += MPQ_DEDUP_CHUNK) {
-        const uint64_t count = mpq_min64(MPQ_DEDUP_CHUNK, whole - slot);
+    for (uint64_t slot = 0; slot < stored_slots && status == MPQ_OK; slot += MPQ_DEDUP_CHUNK) {
+        const uint64_t count = mpq_min64(MPQ_DEDUP_CHUNK, stored_slots - slot);
         if (mpq_io_read(io, fd, chunk, count * sizeof *chunk, slot * sizeof *chunk) != 0)
-            status = mpq_fail_errno(error, "%s: cannot read the file of keys", queue->path);
+            status =
+                mpq_fail_errno(error, "%s: cannot read the deduplication file `keys`", queue->path);
         for (uint64_t i = 0; i < count && status == MPQ_OK; i++) {
             static const struct mpq_dedup_record none;
             if (memcmp(&chunk[i], &none, sizeof none) == 0)
                 continue;
             if (chunk[i].check != mpq_dedup_record_checksum(queue, &chunk[i], slot + i))
-                shelf->damaged++;
+                key_list->corrupt++;
             else if (chunk[i].seq < r->floor)
-                remember(r, shelf,
-                         &(struct known){{chunk[i].hash[0], chunk[i].hash[1]}, chunk[i].seq});
+                add_key(r, key_list,
+                        &(struct key_entry){{chunk[i].hash[0], chunk[i].hash[1]}, chunk[i].seq});
         }
     }
     io->close(io, fd);
     return status;
 }
 
-/* A copy of an item keeps the seq that its first put returned, which is a lower one. */
+/* Returns the seq that the original put returned, which is lower than `seq` for a copied item. */
 static uint64_t first_seq(const struct mpq_queue *queue, const uint8_t *ext, size_t ext_length,
                           uint64_t seq)
 {
@@ -109,51 +113,52 @@ static uint64_t first_seq(const struct mpq_queue *queue, const uint8_t *ext, siz
     return first < seq ? first : seq;
 }
 
-/* The walk before has made every item READY, and what is none something else. */
+/* Collects the keys in a segment. After the rebuild scan, only items are in state MPQ_READY. */
 static void read_frames(struct mpq_rebuild_state *r, struct mpq_segment *segment,
-                        struct shelf *shelf)
+                        struct key_list *key_list)
 {
     struct mpq_queue *queue = r->queue;
     uint64_t offset = MPQ_SEGMENT_FIRST, min_seq = 0;
     for (;;) {
-        struct mpq_frame_info seen;
-        enum mpq_frame_result sight = mpq_frame_read(queue, segment, offset, min_seq, &seen);
-        if (sight == MPQ_FRAME_CORRUPT) {
+        struct mpq_frame_info info;
+        enum mpq_frame_result result = mpq_frame_read(queue, segment, offset, min_seq, &info);
+        if (result == MPQ_FRAME_CORRUPT) {
             offset = mpq_frame_scan(queue, segment, offset + MPQ_FRAME_ALIGN, UINT64_MAX, min_seq,
-                                    false, &seen);
-            sight = offset == 0 ? MPQ_FRAME_END : MPQ_FRAME_VALID;
+                                    false, &info);
+            result = offset == 0 ? MPQ_FRAME_END : MPQ_FRAME_VALID;
         }
-        if (sight == MPQ_FRAME_END)
+        if (result == MPQ_FRAME_END)
             return;
         const uint8_t *ext = segment->base + offset + MPQ_FRAME_HEADER;
-        const size_t ext_length = seen.header.ext_length;
+        const size_t ext_length = info.header.ext_length;
         size_t length;
-        const uint8_t *key = seen.code == MPQ_READY
+        const uint8_t *key = info.code == MPQ_READY
                                  ? mpq_extension_find(ext, ext_length, MPQ_EXT_KEY, &length)
                                  : NULL;
-        if (key != NULL && mpq_body_is_valid(queue, segment, offset, &seen.header)) {
-            struct known known = {.seq = first_seq(queue, ext, ext_length, seen.header.seq)};
-            mpq_dedup_hash(queue, key, length, known.hash);
-            remember(r, shelf, &known);
+        if (key != NULL && mpq_body_is_valid(queue, segment, offset, &info.header)) {
+            struct key_entry key_entry = {.seq =
+                                              first_seq(queue, ext, ext_length, info.header.seq)};
+            mpq_dedup_hash(queue, key, length, key_entry.hash);
+            add_key(r, key_list, &key_entry);
         }
-        min_seq = seen.header.seq + (seen.code != MPQ_PAD);
-        offset += seen.extent;
+        min_seq = info.header.seq + (info.code != MPQ_PAD);
+        offset += info.extent;
     }
 }
 
-static mpq_status gather(struct mpq_rebuild_state *r, struct shelf *shelf,
+static mpq_status gather(struct mpq_rebuild_state *r, struct key_list *key_list,
                          const struct mpq_generations *found, struct mpq_error *error)
 {
     const uint64_t last = mpq_max64(r->last, MPQ_POSITION_GEN(r->floor_position));
-    mpq_status status = read_file(r, shelf, found, error);
+    mpq_status status = read_file(r, key_list, found, error);
     for (uint32_t i = 0; i < found->count && found->list[i] <= last && status == MPQ_OK; i++) {
         struct mpq_segment *segment = mpq_rebuild_map(r, found->list[i], &status, error);
         if (segment == NULL)
             continue;
-        read_frames(r, segment, shelf);
+        read_frames(r, segment, key_list);
         mpq_segment_release(segment);
     }
-    trim(shelf, r->queue->initial_options.key_window);
+    trim(key_list, r->queue->initial_options.key_window);
     return status;
 }
 
@@ -161,17 +166,17 @@ mpq_status mpq_rebuild_dedup(struct mpq_rebuild_state *r, const struct mpq_gener
                              struct mpq_error *error)
 {
     struct mpq_queue *queue = r->queue;
-    struct shelf shelf = {.room = 2 * MPQ_DEDUP_SLOTS(queue->initial_options.key_window)};
-    shelf.list = queue->io->alloc(queue->io, shelf.room * sizeof *shelf.list);
-    if (shelf.list == NULL)
+    struct key_list key_list = {.capacity = 2 * MPQ_DEDUP_SLOTS(queue->initial_options.key_window)};
+    key_list.list = queue->io->alloc(queue->io, key_list.capacity * sizeof *key_list.list);
+    if (key_list.list == NULL)
         return mpq_fail(error, MPQ_MEMORY, "%s: out of memory", queue->path);
-    mpq_status status = gather(r, &shelf, found, error);
-    for (uint64_t i = 0; i < shelf.count && status == MPQ_OK; i++)
-        mpq_dedup_append(queue, shelf.list[i].hash, shelf.list[i].seq, MPQ_DEDUP_DURABLE);
-    queue->io->free(queue->io, shelf.list);
+    mpq_status status = gather(r, &key_list, found, error);
+    for (uint64_t i = 0; i < key_list.count && status == MPQ_OK; i++)
+        mpq_dedup_append(queue, key_list.list[i].hash, key_list.list[i].seq, MPQ_DEDUP_DURABLE);
+    queue->io->free(queue->io, key_list.list);
     if (status != MPQ_OK)
         return status;
-    mpq_store(queue->dedup->corrupt, shelf.damaged);
+    mpq_store(queue->dedup->corrupt, key_list.corrupt);
     const uint64_t end = mpq_dedup_end_below(queue, 1, r->floor);
     status = mpq_dedup_write_file(queue, 1, end, error);
     if (status == MPQ_OK && queue->io->sync(queue->io, mpq_dir_fd(queue)) != 0)

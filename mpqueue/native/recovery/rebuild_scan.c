@@ -1,9 +1,14 @@
-/* rebuild_scan.c - the walk of a rebuild: every frame from the durable floor on.
+/* rebuild_scan.c - Scan every frame from the durable ack floor on during a rebuild.
  *
- * What validates is kept, whatever its state word says; corruption below the durable watermark
- * stays in place for the consumer to report (repair settles it here). Above the watermark a torn
- * write looks the same as corruption, so the affected items and the rest of their batches are
- * counted as torn, quarantined, and turned into gaps or padding. */
+ * The durable watermark is the position up to which the log is known to have been flushed. A
+ * segment's roll record stores its first sequence number and where the previous segment ended.
+ *
+ * I1. A frame with valid checksums is kept even if it is still marked as claimed, unless its batch
+ *     is incomplete.
+ * I2. Corruption below the watermark stays in place for the consumer to report. A repair settles it
+ *     here instead.
+ * I3. Above the watermark a torn write looks the same as corruption. The affected items and the
+ *     rest of their batches are counted as torn, quarantined, and turned into gaps or padding. */
 #include <string.h>
 
 #include "base/error.h"
@@ -17,14 +22,15 @@
 #include "recovery/generations.h"
 #include "recovery/rebuild.h"
 
-static bool believed(const struct mpq_rebuild_state *r, uint64_t generation, uint64_t offset)
+/* Returns true if the frame is below the durable watermark and needs no body verification. */
+static bool is_trusted(const struct mpq_rebuild_state *r, uint64_t generation, uint64_t offset)
 {
     return !r->options->repair && MPQ_POSITION(generation, offset) < r->durable;
 }
 
-/* What lay before is not there any more: by no power cut when a control of this boot, or the
- * watermark, covers it. */
-static bool promised(const struct mpq_rebuild_state *r, uint64_t generation, uint64_t offset)
+/* Returns true if a power failure cannot explain missing data at this position, because the
+ * watermark or a control file from the current boot covers it. */
+static bool is_guaranteed(const struct mpq_rebuild_state *r, uint64_t generation, uint64_t offset)
 {
     return MPQ_POSITION(generation, offset) < mpq_max64(r->durable, r->bounds.position);
 }
@@ -56,8 +62,8 @@ void mpq_rebuild_pad(struct mpq_rebuild_state *r, struct mpq_segment *segment, u
     mpq_frame_header_write(r->queue, segment, from, &header);
 }
 
-static void save(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t from,
-                 uint64_t to)
+static void quarantine(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t from,
+                       uint64_t to)
 {
     r->report->quarantined++;
     if (!r->options->dry_run)
@@ -66,10 +72,10 @@ static void save(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint6
 
 #define TORN_SPAN_MAX (4u << 20)
 
-static void save_torn(struct mpq_rebuild_state *r, struct mpq_segment *segment)
+static void quarantine_torn(struct mpq_rebuild_state *r, struct mpq_segment *segment)
 {
     if (r->torn_to != 0)
-        save(r, segment, r->torn_from, r->torn_to);
+        quarantine(r, segment, r->torn_from, r->torn_to);
     r->torn_to = 0;
 }
 
@@ -78,19 +84,19 @@ static void note_torn(struct mpq_rebuild_state *r, struct mpq_segment *segment, 
                       uint64_t to)
 {
     if (to > r->torn_from + TORN_SPAN_MAX)
-        save_torn(r, segment);
+        quarantine_torn(r, segment);
     r->torn_from = r->torn_to == 0 ? from : mpq_min64(r->torn_from, from);
     r->torn_to = mpq_max64(r->torn_to, to);
 }
 
-/* ---- the walk */
+/* ---- scanning */
 
 static void add_to_batch(struct mpq_rebuild_state *r, uint64_t offset,
-                         const struct mpq_frame_info *seen)
+                         const struct mpq_frame_info *info)
 {
-    r->batch_ready[r->batch_count] = seen->code == MPQ_READY;
+    r->batch_ready[r->batch_count] = info->code == MPQ_READY;
     r->batch[r->batch_count++] = offset;
-    r->batch_end = offset + seen->extent;
+    r->batch_end = offset + info->extent;
 }
 
 static void drop_batch(struct mpq_rebuild_state *r, struct mpq_segment *segment)
@@ -112,51 +118,51 @@ static bool settled_before(const struct mpq_rebuild_state *r, uint64_t seq)
     return seq < r->floor || mpq_is_acked(r->queue, seq);
 }
 
-static void count_frame(struct mpq_rebuild_state *r, const struct mpq_frame_info *seen, bool item)
+static void count_frame(struct mpq_rebuild_state *r, const struct mpq_frame_info *info, bool item)
 {
-    if (settled_before(r, seen->header.seq))
+    if (settled_before(r, info->header.seq))
         return;
     r->unsettled++;
     r->accounted++;
-    r->unsettled_bytes += seen->extent;
-    r->scheduled += (seen->header.flags & MPQ_FLAG_DELAYED) != 0;
+    r->unsettled_bytes += info->extent;
+    r->scheduled += (info->header.flags & MPQ_FLAG_DELAYED) != 0;
     if (item)
         r->report->items++;
     else
         r->report->gaps++;
 }
 
-/* Batches above the watermark are all or nothing. A member that was settled proves that a consumer
- * once saw the batch whole. */
-static void follow_batch(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t offset,
-                         const struct mpq_frame_info *seen, bool item)
+/* Keeps or drops each batch above the watermark as a unit. A settled item proves that a consumer
+ * once saw its batch complete. */
+static void track_batch(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t offset,
+                        const struct mpq_frame_info *info, bool item)
 {
-    const uint16_t flags = seen->header.flags;
-    const uint64_t seq = seen->header.seq;
+    const uint16_t flags = info->header.flags;
+    const uint64_t seq = info->header.seq;
     const bool part = (flags & MPQ_FLAG_BATCH) != 0;
     const bool first = (flags & MPQ_FLAG_BATCH_FIRST) != 0;
     const bool follows = part && !first && seq == r->batch_seq;
-    const bool whole =
+    const bool was_complete =
         part && !first && ((follows && r->batch_complete) || settled_before(r, seq - 1));
-    const bool goes_on = follows && (item || whole);
-    if (!goes_on) {
+    const bool continues = follows && (item || was_complete);
+    if (!continues) {
         drop_batch(r, segment);
-        r->batch_complete = whole;
+        r->batch_complete = was_complete;
     }
     r->batch_seq = 0;
-    if (!part || !(item || whole))
+    if (!part || !(item || was_complete))
         return;
     if (settled_before(r, seq)) {
         r->batch_complete = true;
         r->batch_count = 0;
     }
-    if (!goes_on && !first && !r->batch_complete) { /* its beginning is missing */
-        add_to_batch(r, offset, seen);
+    if (!continues && !first && !r->batch_complete) { /* The start of the batch is missing. */
+        add_to_batch(r, offset, info);
         drop_batch(r, segment);
         return;
     }
     if (!r->batch_complete)
-        add_to_batch(r, offset, seen);
+        add_to_batch(r, offset, info);
     r->batch_seq = seq + 1;
     if ((flags & MPQ_FLAG_BATCH_LAST) != 0 || r->batch_count == MPQ_BATCH_MAX) {
         r->batch_count = 0;
@@ -164,9 +170,9 @@ static void follow_batch(struct mpq_rebuild_state *r, struct mpq_segment *segmen
     }
 }
 
-/* Seqs next..upto-1 are not there. Promised ones are the consumer's to book when it gets there,
- * a repair's at once. Returns how many they are. */
-static uint64_t hole(struct mpq_rebuild_state *r, bool owed, uint64_t upto)
+/* Counts the missing unsettled items in [r->next, upto) and returns the count. Guaranteed items are
+ * left for the consumer to report, or counted as lost by a repair. Other items are torn. */
+static uint64_t count_missing(struct mpq_rebuild_state *r, bool guaranteed, uint64_t upto)
 {
     uint64_t count = 0;
     const uint64_t window = r->queue->initial_options.ack_window;
@@ -174,7 +180,7 @@ static uint64_t hole(struct mpq_rebuild_state *r, bool owed, uint64_t upto)
         if (!settled_before(r, seq) || seq - r->floor >= window)
             count++;
     r->accounted += count;
-    if (!owed)
+    if (!guaranteed)
         r->torn += count;
     else if (r->options->repair)
         r->lost += count;
@@ -183,17 +189,17 @@ static uint64_t hole(struct mpq_rebuild_state *r, bool owed, uint64_t upto)
     return count;
 }
 
-/* ... and lay in from..to. */
-static void miss(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t from,
-                 uint64_t to, uint64_t upto)
+/* Handles the unreadable bytes [from, to), which contained the items [r->next, upto). */
+static void handle_missing(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t from,
+                           uint64_t to, uint64_t upto)
 {
     drop_batch(r, segment);
-    const bool owed = promised(r, segment->generation, from);
-    const uint64_t count = hole(r, owed, upto);
-    if (owed && !r->options->repair)
+    const bool guaranteed = is_guaranteed(r, segment->generation, from);
+    const uint64_t count = count_missing(r, guaranteed, upto);
+    if (guaranteed && !r->options->repair)
         return;
-    if (owed) {
-        save(r, segment, from, to);
+    if (guaranteed) {
+        quarantine(r, segment, from, to);
         r->lost_bytes += count != 0 ? to - from : 0;
     } else if (count != 0) {
         note_torn(r, segment, from, to);
@@ -201,59 +207,61 @@ static void miss(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint6
     mpq_rebuild_pad(r, segment, from, to);
 }
 
-/* verified: its body was found to hold. */
-static void take_frame(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t offset,
-                       const struct mpq_frame_info *seen, bool verified)
+/* `verified` means that the caller has already found the body checksum valid. */
+static void recover_frame(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t offset,
+                          const struct mpq_frame_info *info, bool verified)
 {
-    const uint64_t seq = seen->header.seq;
-    const bool trust = believed(r, segment->generation, offset);
-    const bool owed = promised(r, segment->generation, offset) && seen->code != MPQ_CLAIMED;
-    bool item = seen->code != MPQ_GAP;
-    if (item && (!trust || seen->code != MPQ_READY)) {
-        if (verified || mpq_body_is_valid(r->queue, segment, offset, &seen->header)) {
+    const uint64_t seq = info->header.seq;
+    const bool trust = is_trusted(r, segment->generation, offset);
+    const bool guaranteed =
+        is_guaranteed(r, segment->generation, offset) && info->code != MPQ_CLAIMED;
+    bool item = info->code != MPQ_GAP;
+    if (item && (!trust || info->code != MPQ_READY)) {
+        if (verified || mpq_body_is_valid(r->queue, segment, offset, &info->header)) {
             set_state(r, segment, offset, MPQ_READY);
-        } else if (owed && !r->options->repair) {
-            /* the consumer books it */
-        } else if (seen->code == MPQ_READY && settled_before(r, seq)) {
-            /* whoever settled it saw it whole: as a gap it would take the rest of its batch along
-             */
-        } else if (!settled_before(r, seq) && owed) {
-            save(r, segment, offset, offset + seen->extent);
+        } else if (guaranteed && !r->options->repair) {
+            /* The consumer records the loss. */
+        } else if (info->code == MPQ_READY && settled_before(r, seq)) {
+            /* The item was intact when it was settled. Turning it into a gap would drop the rest of
+             * its batch. */
+        } else if (!settled_before(r, seq) && guaranteed) {
+            quarantine(r, segment, offset, offset + info->extent);
             r->lost++;
             r->accounted++;
-            r->lost_bytes += seen->extent;
-            mpq_rebuild_pad(r, segment, offset, offset + seen->extent);
+            r->lost_bytes += info->extent;
+            mpq_rebuild_pad(r, segment, offset, offset + info->extent);
             r->next = seq + 1;
             return;
         } else {
-            if (seen->code == MPQ_READY && !settled_before(r, seq)) {
+            if (info->code == MPQ_READY && !settled_before(r, seq)) {
                 r->torn++;
-                note_torn(r, segment, offset, offset + seen->extent);
+                note_torn(r, segment, offset, offset + info->extent);
             }
             set_state(r, segment, offset, MPQ_GAP);
             item = false;
         }
     }
-    count_frame(r, seen, item);
+    count_frame(r, info, item);
     if (MPQ_POSITION(segment->generation, offset) >= r->durable)
-        follow_batch(r, segment, offset, seen, item);
+        track_batch(r, segment, offset, info, item);
     r->next = seq + 1;
 }
 
-/* A frame that is no item may be the leftover of a killed claim, its length pointing anywhere:
- * an item that validates inside its extent wins. */
-static uint64_t inside(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t offset,
-                       const struct mpq_frame_info *outer)
+/* A producer that was killed during a claim can leave a header whose length covers later items.
+ * Returns the offset of a valid frame inside `outer`, or 0. */
+static uint64_t find_nested_frame(struct mpq_rebuild_state *r, struct mpq_segment *segment,
+                                  uint64_t offset, const struct mpq_frame_info *outer)
 {
-    struct mpq_frame_info seen;
+    struct mpq_frame_info info;
     return mpq_frame_scan(r->queue, segment, offset + MPQ_FRAME_ALIGN, offset + outer->extent,
-                          r->next, false, &seen);
+                          r->next, false, &info);
 }
 
 #define READ_AHEAD (1024u * 1024u)
-#define SMALL_EXTENT (32u * 1024u) /* of larger frames the walk needs the header's page only */
+#define SMALL_EXTENT (32u * 1024u) /* For larger frames, only the page with the header is needed.  \
+                                    */
 
-/* After a crash nothing is in memory. */
+/* Prefetches pages, because the page cache is cold after a reboot. Returns the end offset. */
 static uint64_t read_ahead(const struct mpq_segment *segment, uint64_t offset)
 {
     const uint64_t from = offset & ~(uint64_t)(MPQ_PAGE - 1);
@@ -263,14 +271,14 @@ static uint64_t read_ahead(const struct mpq_segment *segment, uint64_t offset)
     return to;
 }
 
-/* Nearly all of a backlog: usual frames that are believed and not settled, which need only be
- * counted. Returns the offset behind those that end by `end`. */
-static uint64_t pass_usual(struct mpq_rebuild_state *r, const struct mpq_segment *segment,
-                           uint64_t from, uint64_t end)
+/* Counts consecutive ordinary frames that are trusted and unsettled, which make up most of a
+ * backlog. Stops at `end` and returns the offset after the last counted frame. */
+static uint64_t scan_fast(struct mpq_rebuild_state *r, const struct mpq_segment *segment,
+                          uint64_t from, uint64_t end)
 {
     struct mpq_frame header;
     uint64_t offset = from, seq = r->next;
-    for (; believed(r, segment->generation, offset) && !settled_before(r, seq) &&
+    for (; is_trusted(r, segment->generation, offset) && !settled_before(r, seq) &&
            mpq_frame_read_fast(r->queue, segment, offset, end, seq, &header);
          seq++) {
         mpq_prefetch_frame(segment->base + offset + MPQ_PAGE);
@@ -289,54 +297,55 @@ static uint64_t pass_usual(struct mpq_rebuild_state *r, const struct mpq_segment
     return offset;
 }
 
-static void walk_segment(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t offset)
+static void scan_segment(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t offset)
 {
     struct mpq_queue *queue = r->queue;
-    struct mpq_frame_info seen = {.extent = 0};
-    uint64_t asked = 0; /* pages up to here were asked for */
+    struct mpq_frame_info info = {.extent = 0};
+    uint64_t prefetched = 0; /* end of the prefetched range */
     for (;;) {
-        if (offset >= asked && seen.extent <= SMALL_EXTENT)
-            asked = read_ahead(segment, offset);
-        offset = pass_usual(r, segment, offset, asked);
-        enum mpq_frame_result sight = mpq_frame_read(queue, segment, offset, r->next, &seen);
-        if (sight == MPQ_FRAME_END)
+        if (offset >= prefetched && info.extent <= SMALL_EXTENT)
+            prefetched = read_ahead(segment, offset);
+        offset = scan_fast(r, segment, offset, prefetched);
+        enum mpq_frame_result result = mpq_frame_read(queue, segment, offset, r->next, &info);
+        if (result == MPQ_FRAME_END)
             break;
         mpq_prefetch_frame(segment->base + offset + MPQ_PAGE);
         uint64_t found = 0;
         bool verified = false;
-        if (sight == MPQ_FRAME_CORRUPT) {
+        if (result == MPQ_FRAME_CORRUPT) {
             found = mpq_frame_scan(queue, segment, offset + MPQ_FRAME_ALIGN, UINT64_MAX, r->next,
-                                   false, &seen);
-        } else if (seen.code != MPQ_GAP && !believed(r, segment->generation, offset)) {
-            verified = mpq_body_is_valid(queue, segment, offset, &seen.header);
-            found = verified ? 0 : inside(r, segment, offset, &seen);
+                                   false, &info);
+        } else if (info.code != MPQ_GAP && !is_trusted(r, segment->generation, offset)) {
+            verified = mpq_body_is_valid(queue, segment, offset, &info.header);
+            found = verified ? 0 : find_nested_frame(r, segment, offset, &info);
         }
         if (found != 0) {
-            (void)mpq_frame_read(queue, segment, found, r->next, &seen);
-            uint64_t upto = seen.header.seq;
+            (void)mpq_frame_read(queue, segment, found, r->next, &info);
+            uint64_t upto = info.header.seq;
             const uint64_t pads = mpq_frame_pads_before(queue, segment, offset + MPQ_FRAME_ALIGN,
                                                         found, r->next, &upto);
             found = pads != 0 ? pads : found;
-            miss(r, segment, offset, found, upto);
+            handle_missing(r, segment, offset, found, upto);
             r->next = upto;
             offset = found;
             continue;
         }
-        if (sight == MPQ_FRAME_CORRUPT)
+        if (result == MPQ_FRAME_CORRUPT)
             break;
-        if (seen.code != MPQ_PAD) {
-            take_frame(r, segment, offset, &seen, verified);
+        if (info.code != MPQ_PAD) {
+            recover_frame(r, segment, offset, &info, verified);
             r->last = segment->generation;
-            r->end = offset + seen.extent;
+            r->end = offset + info.extent;
         }
-        offset += seen.extent;
+        offset += info.extent;
         r->scanned = MPQ_POSITION(segment->generation, offset);
     }
     drop_batch(r, segment);
-    save_torn(r, segment);
+    quarantine_torn(r, segment);
 }
 
-/* What the successor says about the end of this segment. */
+/* Accounts for the end of a segment, given that its successor says it held the seqs below
+ * `upto`. */
 static void close_segment(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t upto)
 {
     uint64_t end = MPQ_SEGMENT_FIRST;
@@ -345,24 +354,26 @@ static void close_segment(struct mpq_rebuild_state *r, struct mpq_segment *segme
     else if (segment->generation == MPQ_POSITION_GEN(r->floor_position))
         end = mpq_max64(end, MPQ_POSITION_OFF(r->floor_position));
     if (end + MPQ_FRAME_HEADER > segment->bytes) {
+        /* An invalid header here means that the file was truncated. */
         if (mpq_segment_header_check(r->queue, segment->base, segment->bytes,
-                                     segment->generation) != MPQ_OK) /* it was cut */
-            (void)hole(r, promised(r, segment->generation, end), upto);
+                                     segment->generation) != MPQ_OK)
+            (void)count_missing(r, is_guaranteed(r, segment->generation, end), upto);
         return;
     }
-    struct mpq_frame_info seen;
-    bool padded = mpq_frame_read(r->queue, segment, end, r->next, &seen) == MPQ_FRAME_VALID &&
-                  seen.code == MPQ_PAD;
+    struct mpq_frame_info info;
+    bool padded = mpq_frame_read(r->queue, segment, end, r->next, &info) == MPQ_FRAME_VALID &&
+                  info.code == MPQ_PAD;
+    /* The segment is complete. An earlier recovery settled any remaining seqs. */
     if (padded)
-        return; /* whole; what its successor knows beyond that was settled by a recovery before */
+        return;
     if (upto > r->next)
-        miss(r, segment, end, segment->bytes, upto);
-    else if (!promised(r, segment->generation, end) || r->options->repair)
+        handle_missing(r, segment, end, segment->bytes, upto);
+    else if (!is_guaranteed(r, segment->generation, end) || r->options->repair)
         mpq_rebuild_pad(r, segment, end, segment->bytes);
-    save_torn(r, segment);
+    quarantine_torn(r, segment);
 }
 
-/* Both headers whole in their looks, but with another uuid. */
+/* Returns true if both header copies agree and contain another queue's UUID. */
 static bool is_foreign(const struct mpq_rebuild_state *r, const struct mpq_segment *segment)
 {
     struct mpq_segment_header a, b;
@@ -372,7 +383,7 @@ static bool is_foreign(const struct mpq_rebuild_state *r, const struct mpq_segme
            memcmp(a.uuid, r->queue->uuid, 16) != 0;
 }
 
-/* Another queue's meta over these segments: what cannot be read is not thrown away. */
+/* Fails if meta belongs to a different queue than all segments, so that they are not discarded. */
 static mpq_status check_owner(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                               struct mpq_error *error)
 {
@@ -388,13 +399,14 @@ static mpq_status check_owner(struct mpq_rebuild_state *r, const struct mpq_gene
     }
     if (theirs == 0 || ours != 0)
         return MPQ_OK;
-    return mpq_fail(error, MPQ_FORMAT,
-                    "%s: all its segments belong to another queue than `meta`; nothing was "
-                    "touched. Put the right meta back, or move the segments away",
-                    r->queue->path);
+    return mpq_fail(
+        error, MPQ_FORMAT,
+        "%s: all segments belong to another queue, not the one that `meta` describes; nothing was "
+        "changed. Restore the correct meta file, or move the segments elsewhere",
+        r->queue->path);
 }
 
-static void begin_at(struct mpq_rebuild_state *r, const struct mpq_generations *found)
+static void init_scan(struct mpq_rebuild_state *r, const struct mpq_generations *found)
 {
     const struct mpq_cursor_slot *head = (void *)r->slots[0];
     if (r->valid != 0) {
@@ -429,16 +441,18 @@ static void begin_at(struct mpq_rebuild_state *r, const struct mpq_generations *
     r->scanned = r->floor_position;
 }
 
-/* Was a segment made, durably, that neither the cursor has seen nor anybody can see now? */
-static bool all_taken(const struct mpq_rebuild_state *r, const struct mpq_meta_slot *meta)
+/* Returns true if no segment remains although meta proves that one was created after the last
+ * position that the cursor recorded. */
+static bool all_segments_missing(const struct mpq_rebuild_state *r,
+                                 const struct mpq_meta_slot *meta)
 {
-    const uint64_t seen = MPQ_POSITION_GEN(mpq_max64(r->durable, r->floor_position));
+    const uint64_t known = MPQ_POSITION_GEN(mpq_max64(r->durable, r->floor_position));
     return r->last == 0 && !r->any_file && meta->generation_mark > MPQ_GENERATION_BLOCK &&
-           seen < meta->generation_mark - MPQ_GENERATION_BLOCK;
+           known < meta->generation_mark - MPQ_GENERATION_BLOCK;
 }
 
 /* Quarantines flushed bytes after the last readable frame, before padding replaces them. */
-static void save_end(struct mpq_rebuild_state *r)
+static void quarantine_end(struct mpq_rebuild_state *r)
 {
     const uint64_t generation = MPQ_POSITION_GEN(r->durable);
     struct mpq_segment *segment = mpq_segment_map(r->queue, generation, NULL);
@@ -447,12 +461,12 @@ static void save_end(struct mpq_rebuild_state *r)
     const uint64_t start = mpq_max64(r->scanned, MPQ_POSITION(generation, MPQ_SEGMENT_FIRST));
     const uint64_t end = mpq_min64(r->durable, MPQ_POSITION(generation, segment->bytes));
     if (start < end)
-        save(r, segment, MPQ_POSITION_OFF(start), MPQ_POSITION_OFF(end));
+        quarantine(r, segment, MPQ_POSITION_OFF(start), MPQ_POSITION_OFF(end));
 }
 
-/* The end of the data is gone when less was found than was owed; see loss_bounds.c. Where nothing
- * says how much it was, one item stands for it. */
-static void miss_end(struct mpq_rebuild_state *r, const struct mpq_meta_slot *meta)
+/* Counts the items missing at the end of the log (see loss_bounds.c). If data is known to be
+ * missing but the amount is unknown, it counts as one item. */
+static void count_missing_end(struct mpq_rebuild_state *r, const struct mpq_meta_slot *meta)
 {
     uint64_t accepted = r->bounds.accepted, settled = r->bounds.settled;
     for (int i = 0; i < r->valid; i++) {
@@ -466,29 +480,29 @@ static void miss_end(struct mpq_rebuild_state *r, const struct mpq_meta_slot *me
     uint64_t count = 0;
     if ((r->valid != 0 || r->bounds.settled_known) && accepted > settled + r->accounted)
         count = accepted - settled - r->accounted;
-    if (count == 0 && all_taken(r, meta))
+    if (count == 0 && all_segments_missing(r, meta))
         count = 1;
     count = mpq_min64(count, MPQ_SEQ_MAX - mpq_min64(r->next, MPQ_SEQ_MAX));
     r->accounted += count;
     if (count != 0)
-        save_end(r);
+        quarantine_end(r);
     if (r->options->repair) {
-        r->lost += count; /* ... and the walk ended before them */
+        r->lost += count; /* r->next stays unchanged, so the consumer does not count them again. */
         r->lost_segments += count != 0;
         return;
     }
     r->missing_end = count;
     r->unsettled += count;
-    /* Settled ones among them are not missing. Beyond the window there is none: a count that makes
-     * no sense costs no time. */
+    /* Advance past `count` unsettled seqs. None beyond the window is settled, which bounds the loop
+     * even if the count is implausibly large. */
     const uint64_t window_end = r->floor + (uint64_t)r->queue->window_words * 32;
     for (; count != 0 && r->next < window_end; r->next++)
         count -= !settled_before(r, r->next);
     r->next += count;
 }
 
-/* Where the walk before segment `to`, which holds an item, ended; 0 = its roll does not tell. */
-static uint64_t walk_ended(struct mpq_rebuild_state *r, struct mpq_segment *to)
+/* Returns the seq at which the segment before `to` ended, or 0 if `to` has no roll record. */
+static uint64_t previous_end_seq(struct mpq_rebuild_state *r, struct mpq_segment *to)
 {
     struct mpq_roll roll;
     return to != NULL && mpq_roll_read(r->queue, to, &roll) ? roll.previous_seq : 0;
@@ -503,8 +517,8 @@ static void skip_to_base(struct mpq_rebuild_state *r, struct mpq_segment *segmen
         r->next = mpq_max64(r->next, mpq_min64(roll.base_seq, first_seq));
 }
 
-/* Segment `to` holds an item, so its roll record binds: closes those before it that are open. What
- * lay in missing files between them is left to the caller. */
+/* Closes the segments with indexes [from, to). Segment `to` contains an item, so its roll record is
+ * authoritative. The caller accounts for missing files in between. */
 static mpq_status close_up_to(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                               uint32_t from, uint32_t to, uint64_t first_seq,
                               struct mpq_error *error)
@@ -518,7 +532,7 @@ static mpq_status close_up_to(struct mpq_rebuild_state *r, const struct mpq_gene
         uint64_t upto = r->next;
         if (found->list[i + 1] == found->list[i] + 1) {
             struct mpq_segment *after = mpq_rebuild_map(r, found->list[i + 1], &status, error);
-            const uint64_t ended = walk_ended(r, after);
+            const uint64_t ended = previous_end_seq(r, after);
             if (ended != 0)
                 upto = mpq_min64(ended, first_seq);
             else if (i + 1 == to)
@@ -532,8 +546,8 @@ static mpq_status close_up_to(struct mpq_rebuild_state *r, const struct mpq_gene
     return status;
 }
 
-/* What is missing before segment `to` was settled here (by a repair, or as never promised): from
- * now on the walk before it ended at `next`, so that nobody books it again. */
+/* Updates the roll record of `to` to say that the preceding data ended at `next`. This rebuild has
+ * counted the missing items as lost or torn, and they must not be counted again. */
 static void settle_before(struct mpq_rebuild_state *r, struct mpq_segment *to, uint64_t next,
                           uint64_t first_seq)
 {
@@ -551,26 +565,30 @@ static void settle_before(struct mpq_rebuild_state *r, struct mpq_segment *to, u
     mpq_roll_write(r->queue, to, &roll);
 }
 
-/* Segment i holds an item with first_seq; those from `open` on before it are not closed yet. */
-static mpq_status enter(struct mpq_rebuild_state *r, const struct mpq_generations *found,
-                        uint32_t open, uint32_t i, uint64_t first_seq, struct mpq_error *error)
+/* Accounts for everything before segment `i`, whose first item is first_seq. `open` is the index of
+ * the first segment that is not closed. */
+static mpq_status enter_segment(struct mpq_rebuild_state *r, const struct mpq_generations *found,
+                                uint32_t open, uint32_t i, uint64_t first_seq,
+                                struct mpq_error *error)
 {
     const uint64_t next = r->next, unsettled = r->unsettled;
     mpq_status status = close_up_to(r, found, open, i, first_seq, error);
     struct mpq_segment *segment = mpq_rebuild_map(r, found->list[i], &status, error);
     if (segment == NULL || status != MPQ_OK)
         return status;
-    uint64_t ended = walk_ended(r, segment);
+    uint64_t ended = previous_end_seq(r, segment);
     if (ended == 0 || ended > first_seq)
         ended = first_seq;
     if (found->list[i] != MPQ_POSITION_GEN(r->floor_position) && ended > r->next) {
-        /* Their file is missing: a power cut takes no name away, so they count as promised. But
-         * where the floor waits for this very segment to be made, they lay in its beginning. */
+        /* A power failure cannot remove a segment file, so items in a missing file are guaranteed.
+         * However, if the floor is just before this segment, no file is missing and the items were
+         * stored at the start of this one. */
         const bool here = r->last == 0 && r->floor_position == MPQ_POSITION(found->list[i] - 1, 0);
-        const bool owed = !here || promised(r, found->list[i], MPQ_SEGMENT_FIRST);
-        const bool missing = hole(r, owed, ended) != 0 && owed;
+        const bool guaranteed = !here || is_guaranteed(r, found->list[i], MPQ_SEGMENT_FIRST);
+        const bool missing = count_missing(r, guaranteed, ended) != 0 && guaranteed;
         r->missing_head |= missing && r->last == 0;
-        if (missing && r->options->repair) /* else the consumer books them, file by file */
+        /* Without a repair, the consumer counts the missing files. */
+        if (missing && r->options->repair)
             r->lost_segments += found->list[i] - (r->last == 0 ? MPQ_POSITION_GEN(r->floor_position)
                                                                : found->list[i - 1] + 1);
         r->next = ended;
@@ -588,25 +606,25 @@ static mpq_status enter(struct mpq_rebuild_state *r, const struct mpq_generation
     return status;
 }
 
-/* Does the segment hold an item? One whose header one flipped bit spoils counts, and so does the
- * first one if it was published, whatever became of its body: its loss must be told. */
-static bool binds(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t offset,
-                  struct mpq_frame_info *seen)
+/* Returns true if the segment contains an item. A header with a single-bit error counts. So does a
+ * published first frame with a corrupt body, because its loss must be reported. */
+static bool has_item(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t offset,
+                     struct mpq_frame_info *info)
 {
-    if (mpq_frame_read(r->queue, segment, offset, r->next, seen) == MPQ_FRAME_VALID &&
-        seen->code != MPQ_PAD && seen->code != MPQ_GAP &&
-        (seen->code == MPQ_READY ||
-         (promised(r, segment->generation, offset) && seen->code != MPQ_CLAIMED) ||
-         mpq_body_is_valid(r->queue, segment, offset, &seen->header)))
+    if (mpq_frame_read(r->queue, segment, offset, r->next, info) == MPQ_FRAME_VALID &&
+        info->code != MPQ_PAD && info->code != MPQ_GAP &&
+        (info->code == MPQ_READY ||
+         (is_guaranteed(r, segment->generation, offset) && info->code != MPQ_CLAIMED) ||
+         mpq_body_is_valid(r->queue, segment, offset, &info->header)))
         return true;
-    return mpq_frame_scan(r->queue, segment, offset, UINT64_MAX, r->next, false, seen) != 0;
+    return mpq_frame_scan(r->queue, segment, offset, UINT64_MAX, r->next, false, info) != 0;
 }
 
 mpq_status mpq_rebuild_scan(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                             const struct mpq_meta_slot *meta, struct mpq_error *error)
 {
     mpq_status status = check_owner(r, found, error);
-    begin_at(r, found);
+    init_scan(r, found);
     uint32_t open = 0; /* index of the first segment that is not closed */
     while (open < found->count && found->list[open] < MPQ_POSITION_GEN(r->floor_position))
         open++;
@@ -620,22 +638,22 @@ mpq_status mpq_rebuild_scan(struct mpq_rebuild_state *r, const struct mpq_genera
             offset = mpq_max64(offset, MPQ_POSITION_OFF(r->floor_position));
         r->any_file |=
             mpq_segment_header_check(r->queue, segment->base, segment->bytes, generation) == MPQ_OK;
-        struct mpq_frame_info seen;
-        if (binds(r, segment, offset, &seen)) {
-            status = enter(r, found, open, i, seen.header.seq, error);
+        struct mpq_frame_info info;
+        if (has_item(r, segment, offset, &info)) {
+            status = enter_segment(r, found, open, i, info.header.seq, error);
             open = i;
             struct mpq_roll roll;
             if (mpq_roll_read(r->queue, segment, &roll))
                 r->epoch = roll.epoch;
-            skip_to_base(r, segment, seen.header.seq);
-            walk_segment(r, segment, offset);
+            skip_to_base(r, segment, info.header.seq);
+            scan_segment(r, segment, offset);
         } else if (offset > MPQ_SEGMENT_FIRST) {
-            walk_segment(r, segment, offset);
+            scan_segment(r, segment, offset);
         }
         mpq_segment_release(segment);
     }
     if (status == MPQ_OK)
-        miss_end(r, meta);
+        count_missing_end(r, meta);
     return status;
 }
 

@@ -1,10 +1,11 @@
-/* recover.c - opening alone: can control be trusted?
+/* recover.c - Decide whether the first process to open a queue can reuse its control file.
  *
- * Nobody else lives (the range of members' bytes is held), so every incarnation is dead. Control is
- * the truth when it is of this boot and of this very queue, its records agree with their checks, no
- * newer segment holds items and nothing behind its tail validates. Then the page cache holds
- * everything that was ever stored and there is nothing to scan. Otherwise rebuild.c makes it anew.
- * I1 whatever is concluded is durable before anybody is let in. */
+ * The caller has locked the whole range of member bytes, so no other member is alive. The control
+ * file is current if it belongs to this queue and this boot, its checksums are valid, and no valid
+ * item exists after its tail. The page cache then contains every write, and no scan is needed.
+ * Otherwise rebuild.c creates a new control file.
+ *
+ * I1. The result of recovery is durable before any process joins the queue. */
 #include "recovery/recover.h"
 
 #include <errno.h>
@@ -28,9 +29,9 @@
 #include "recovery/rebuild.h"
 #include "recovery/version.h"
 
-/* ---- the directory */
+/* ---- temporary files */
 
-static int sweep_name(void *argument, const char *name)
+static int remove_temporary(void *argument, const char *name)
 {
     struct mpq_queue *queue = argument;
     const enum mpq_name_kind kind = mpq_name_kind(name);
@@ -39,10 +40,11 @@ static int sweep_name(void *argument, const char *name)
     return 0;
 }
 
-/* ---- is control fresh? */
+/* ---- validating the control file */
 
-static bool identity_holds(const struct mpq_queue *queue, const struct mpq_meta_slot *meta,
-                           const struct mpq_control *head, uint64_t file_bytes, const char *boot_id)
+static bool identity_matches(const struct mpq_queue *queue, const struct mpq_meta_slot *meta,
+                             const struct mpq_control *head, uint64_t file_bytes,
+                             const char *boot_id)
 {
     return head->magic == MPQ_CONTROL_MAGIC && head->version == MPQ_FORMAT_VERSION &&
            head->identity_hash == mpq_xxh64(head, offsetof(struct mpq_control, identity_hash), 0) &&
@@ -62,7 +64,8 @@ static bool was_restored(struct mpq_queue *queue)
     return recorded != 0 && now != 0 && recorded != now;
 }
 
-/* To read what was only allocated would fill the page cache with zeros, a fault for each page. */
+/* Returns the offset at which the written data ends. Reading the unwritten remainder would cause a
+ * fault for each page and fill the page cache with zeros. */
 static uint64_t data_end(struct mpq_queue *queue, uint64_t generation, uint64_t from)
 {
     mpq_io *io = queue->io;
@@ -79,25 +82,26 @@ static uint64_t data_end(struct mpq_queue *queue, uint64_t generation, uint64_t 
 static bool has_item(struct mpq_queue *queue, uint64_t generation, uint64_t offset,
                      uint64_t min_seq)
 {
-    struct mpq_frame_info seen;
+    struct mpq_frame_info info;
     struct mpq_segment *segment = mpq_segment_map(queue, generation, NULL);
     if (segment == NULL)
         return false;
     const uint64_t end = data_end(queue, generation, offset);
-    /* It begins before `end`. Its body may be zeros that a sparse copy has left out. */
+    /* A frame must start before `end`, but a body of zeros may extend into a hole of a sparse
+     * copy. */
     for (; (offset = mpq_frame_next_candidate(segment, offset, end, min_seq)) != 0;
          offset += MPQ_FRAME_ALIGN)
         if (mpq_frame_check_candidate(queue, segment, offset, segment->bytes, min_seq, false,
-                                      &seen) &&
-            seen.code != MPQ_GAP)
+                                      &info) &&
+            info.code != MPQ_GAP)
             return true;
     return false;
 }
 
-/* active_gone: the file that the tail lies in is missing or too short; control is the truth all the
- * same, and proves what was in it. */
-static bool proved_fresh(struct mpq_queue *queue, const struct mpq_generations *found,
-                         bool *active_gone)
+/* Sets *active_gone if the tail's segment is missing or truncated. The control file is still
+ * current in that case, and shows which items were lost. */
+static bool control_is_current(struct mpq_queue *queue, const struct mpq_generations *found,
+                               bool *active_gone)
 {
     struct mpq_control *control = queue->control;
     if (!mpq_tail_is_valid(control) || !mpq_consumer_record_is_valid(control) ||
@@ -109,25 +113,26 @@ static bool proved_fresh(struct mpq_queue *queue, const struct mpq_generations *
     if (consumer.floor > tail.next_seq || consumer.floor_position > tail.position ||
         mpq_load(control->next_incarnation) > MPQ_INCARNATION_MAX / 2)
         return false;
-    bool there = MPQ_POSITION_OFF(tail.position) < MPQ_SEGMENT_FIRST;
+    bool present = MPQ_POSITION_OFF(tail.position) < MPQ_SEGMENT_FIRST;
     for (uint32_t i = 0; i < found->count; i++) {
         if (found->list[i] == active) {
             struct mpq_error error;
             const struct mpq_segment *segment = mpq_segment_map(queue, active, &error);
+            /* The segment cannot be checked now. */
             if (segment == NULL && error.status != MPQ_CORRUPT)
-                return false; /* it cannot be looked at now */
-            there |= segment != NULL && segment->bytes >= MPQ_POSITION_OFF(tail.position);
+                return false;
+            present |= segment != NULL && segment->bytes >= MPQ_POSITION_OFF(tail.position);
         }
         if (found->list[i] > active &&
             has_item(queue, found->list[i], MPQ_SEGMENT_FIRST, tail.next_seq))
             return false;
     }
-    *active_gone = !there;
-    return !there || MPQ_POSITION_OFF(tail.position) < MPQ_SEGMENT_FIRST ||
+    *active_gone = !present;
+    return !present || MPQ_POSITION_OFF(tail.position) < MPQ_SEGMENT_FIRST ||
            !has_item(queue, active, MPQ_POSITION_OFF(tail.position), tail.next_seq);
 }
 
-/* ---- (a) control is the truth */
+/* ---- reusing the control file */
 
 static uint64_t oldest_needed(struct mpq_queue *queue, const struct mpq_generations *found,
                               mpq_status *status, struct mpq_error *error)
@@ -145,7 +150,7 @@ static uint64_t oldest_needed(struct mpq_queue *queue, const struct mpq_generati
             *status = mpq_fail_errno(error, "%s: cannot read the cursor file", queue->path);
         const struct mpq_cursor_slot *head = (void *)slot;
         oldest = mpq_min64(oldest, rc == 0 ? MPQ_POSITION_GEN(head->floor_position) : 0);
-        if (rc == 0 && head->number >= newest) { /* only recovery counts these */
+        if (rc == 0 && head->number >= newest) { /* Only recovery changes torn_items. */
             newest = head->number;
             mpq_store(queue->control->torn_items, head->totals.torn_items);
         }
@@ -153,12 +158,12 @@ static uint64_t oldest_needed(struct mpq_queue *queue, const struct mpq_generati
     if (fd >= 0)
         queue->io->close(queue->io, fd);
     queue->io->free(queue->io, slot);
-    /* Files that reclaim had freed before are not needed by anybody. */
-    uint64_t was = mpq_load(queue->control->oldest_generation);
+    /* Segments that were already reclaimed are not needed. */
+    uint64_t previous_oldest = mpq_load(queue->control->oldest_generation);
     uint64_t floor = MPQ_POSITION_GEN(mpq_consumer_record_read(queue->control).floor_position);
-    if (was <= mpq_max64(floor, 1))
-        oldest = mpq_max64(oldest, was);
-    while (oldest < floor) { /* the lowest of them that still exists */
+    if (previous_oldest <= mpq_max64(floor, 1))
+        oldest = mpq_max64(oldest, previous_oldest);
+    while (oldest < floor) { /* Find the lowest generation whose file exists. */
         for (uint32_t i = 0; i < found->count; i++)
             if (found->list[i] == oldest)
                 return oldest;
@@ -170,12 +175,12 @@ static uint64_t oldest_needed(struct mpq_queue *queue, const struct mpq_generati
 static void restore_ring(struct mpq_queue *queue, const struct mpq_generations *found,
                          uint64_t oldest)
 {
-    uint64_t damaged[64];
-    uint32_t damaged_count = 0;
+    uint64_t corrupt[64];
+    uint32_t corrupt_count = 0;
     for (uint32_t i = 0; i < MPQ_RING; i++) {
         struct mpq_ring_entry *entry = &queue->ring[i];
-        if ((mpq_load(entry->bytes) & MPQ_RING_CORRUPT) != 0 && damaged_count < 64)
-            damaged[damaged_count++] = mpq_load(entry->generation);
+        if ((mpq_load(entry->bytes) & MPQ_RING_CORRUPT) != 0 && corrupt_count < 64)
+            corrupt[corrupt_count++] = mpq_load(entry->generation);
         mpq_store(entry->state, 0);
         mpq_store(entry->bytes, 0);
     }
@@ -188,8 +193,8 @@ static void restore_ring(struct mpq_queue *queue, const struct mpq_generations *
         if (generation < oldest || queue->io->stat(queue->io, mpq_dir_fd(queue), name, &now) != 0)
             continue;
         uint64_t bytes = (uint64_t)now.st_size;
-        for (uint32_t k = 0; k < damaged_count; k++)
-            if (damaged[k] == generation)
+        for (uint32_t k = 0; k < corrupt_count; k++)
+            if (corrupt[k] == generation)
                 bytes |= MPQ_RING_CORRUPT;
         mpq_store(entry->generation, generation);
         mpq_store(entry->bytes, bytes);
@@ -198,8 +203,9 @@ static void restore_ring(struct mpq_queue *queue, const struct mpq_generations *
     }
 }
 
-/* A write-back that failed while nobody had the queue open was told to nobody. */
-static mpq_status write_again(struct mpq_queue *queue, struct mpq_error *error)
+/* Writes the unsynced range again, because a background writeback may have failed unnoticed while
+ * no process had the queue open. */
+static mpq_status rewrite_unsynced(struct mpq_queue *queue, struct mpq_error *error)
 {
     struct mpq_control *control = queue->control;
     const struct mpq_tail_snapshot tail = mpq_tail_read(control);
@@ -227,19 +233,20 @@ static mpq_status write_again(struct mpq_queue *queue, struct mpq_error *error)
         if (queue->io->msync(queue->io, segment->base, end) != 0) {
             int failed = errno;
             mpq_poison(queue, failed, MPQ_STAGE_SEGMENT);
-            return MPQ_OK; /* the queue opens, poisoned: reading goes on */
+            return MPQ_OK; /* The queue opens poisoned and can still be read. */
         }
     }
     return MPQ_OK;
 }
 
-/* Claims go on behind the missing file; the consumer meets it, and books what it held, by seq. */
-static void pass_active(struct mpq_queue *queue, const struct mpq_generations *found)
+/* Moves the tail past a missing segment. The consumer records the loss when it gets there. */
+static void skip_missing_active(struct mpq_queue *queue, const struct mpq_generations *found)
 {
     struct mpq_tail_snapshot tail = mpq_tail_read(queue->control);
     const uint64_t active = MPQ_POSITION_GEN(tail.position);
+    /* preallocated but never used */
     for (uint32_t i = 0; i < found->count; i++)
-        if (found->list[i] > active) { /* prepared, never entered */
+        if (found->list[i] > active) {
             char name[MPQ_NAME_MAX];
             mpq_segment_name(found->list[i], name);
             if (queue->io->unlink(queue->io, mpq_dir_fd(queue), name) != 0)
@@ -250,8 +257,8 @@ static void pass_active(struct mpq_queue *queue, const struct mpq_generations *f
     mpq_tail_write(queue->control, &tail);
 }
 
-/* What was prepared and never entered must be as it was made: the next claims go there. */
-static void clear_ahead(struct mpq_queue *queue, const struct mpq_generations *found)
+/* Quarantines preallocated segments that are no longer intact, before producers write to them. */
+static void check_preallocated(struct mpq_queue *queue, const struct mpq_generations *found)
 {
     const uint64_t active = MPQ_POSITION_GEN(mpq_tail_read(queue->control).position);
     for (uint32_t i = 0; i < found->count; i++) {
@@ -263,9 +270,9 @@ static void clear_ahead(struct mpq_queue *queue, const struct mpq_generations *f
     }
 }
 
-static mpq_status trust(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
-                        const struct mpq_generations *found, bool active_gone,
-                        struct mpq_error *error)
+static mpq_status reuse_control(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
+                                const struct mpq_generations *found, bool active_gone,
+                                struct mpq_error *error)
 {
     struct mpq_control *control = queue->control;
     mpq_status status = MPQ_OK;
@@ -286,31 +293,33 @@ static mpq_status trust(struct mpq_queue *queue, const struct mpq_meta_slot *met
     mpq_store(control->sealed, meta->sealed);
     mpq_store(control->seq_mark, meta->seq_mark);
     mpq_store(control->generation_mark, meta->generation_mark);
-    if (meta->poison_errno != 0) { /* else what control says holds: meta may not take writes */
+    /* Otherwise keep the poison state in control, because writing it to meta may have failed. */
+    if (meta->poison_errno != 0) {
         mpq_store(control->poison_errno, meta->poison_errno);
         mpq_store(control->poison_stage, meta->poison_stage);
     }
     mpq_config_store(control, &meta->options);
-    /* At most one member joins in a microsecond, so a number that was damaged is passed as well. */
+    /* At most one member joins per microsecond, so the clock exceeds every issued incarnation even
+     * if the stored counter is corrupt. */
     mpq_atomic_max(&control->next_incarnation,
                    mpq_max64(meta->epoch, queue->io->wall_ns(queue->io) / 1000));
-    /* Nobody holds a ticket. */
+    /* No flush tickets are outstanding. */
     mpq_store(control->flush_started, 0);
     mpq_store(control->flush_done, 0);
     mpq_store(control->oldest_generation, oldest);
     mpq_members_clear(queue);
     if (active_gone)
-        pass_active(queue, found);
-    clear_ahead(queue, found);
+        skip_missing_active(queue, found);
+    check_preallocated(queue, found);
     restore_ring(queue, found, oldest);
-    /* Where the disk fails, the queue opens poisoned; files stay. */
+    /* Keep the old segments if their deduplication keys cannot be saved. */
     struct mpq_error unsaved;
     if (mpq_dedup_save(queue, &unsaved) == MPQ_OK)
         mpq_sweep_segments(queue, found, oldest);
-    return mpq_visible_is_durable(queue) ? write_again(queue, error) : MPQ_OK;
+    return mpq_visible_is_durable(queue) ? rewrite_unsynced(queue, error) : MPQ_OK;
 }
 
-/* ---- deciding */
+/* ---- choosing between reuse and rebuild */
 
 static mpq_status open_control(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
                                const char *boot_id, bool *usable, struct mpq_error *error)
@@ -325,11 +334,11 @@ static mpq_status open_control(struct mpq_queue *queue, const struct mpq_meta_sl
     struct mpq_control head;
     mpq_status status = MPQ_OK;
     if (io->fstat(io, fd, &now) != 0) {
-        status = mpq_fail_errno(error, "%s: cannot look at control", queue->path);
+        status = mpq_fail_errno(error, "%s: cannot stat control", queue->path);
     } else if ((uint64_t)now.st_size >= sizeof head) {
         if (mpq_io_read(io, fd, &head, sizeof head, 0) != 0)
             status = mpq_fail_errno(error, "%s: cannot read control", queue->path);
-        else if (identity_holds(queue, meta, &head, (uint64_t)now.st_size, boot_id)) {
+        else if (identity_matches(queue, meta, &head, (uint64_t)now.st_size, boot_id)) {
             status = mpq_control_map(queue, fd, head.total_bytes, error);
             *usable = status == MPQ_OK;
         }
@@ -338,45 +347,46 @@ static mpq_status open_control(struct mpq_queue *queue, const struct mpq_meta_sl
     return status;
 }
 
-static mpq_status decide(struct mpq_queue *queue, struct mpq_meta_slot *meta, const char *boot_id,
-                         const struct mpq_generations *found, struct mpq_error *error)
+static mpq_status reuse_or_rebuild(struct mpq_queue *queue, struct mpq_meta_slot *meta,
+                                   const char *boot_id, const struct mpq_generations *found,
+                                   struct mpq_error *error)
 {
     bool usable = false;
     mpq_status status = open_control(queue, meta, boot_id, &usable, error);
     if (status != MPQ_OK)
         return status;
-    struct mpq_rebuild_options how = {.poisoned = meta->poison_errno != 0};
+    struct mpq_rebuild_options rebuild_options = {.poisoned = meta->poison_errno != 0};
     if (usable)
-        how.poisoned |= mpq_load(queue->control->poison_errno) != 0;
+        rebuild_options.poisoned |= mpq_load(queue->control->poison_errno) != 0;
     bool active_gone = false;
-    const bool fresh = usable && proved_fresh(queue, found, &active_gone);
-    (void)queue->io->list(queue->io, mpq_dir_fd(queue), sweep_name, queue);
-    if (fresh && !how.poisoned && !was_restored(queue))
-        return trust(queue, meta, found, active_gone, error);
+    const bool current = usable && control_is_current(queue, found, &active_gone);
+    (void)queue->io->list(queue->io, mpq_dir_fd(queue), remove_temporary, queue);
+    if (current && !rebuild_options.poisoned && !was_restored(queue))
+        return reuse_control(queue, meta, found, active_gone, error);
     mpq_segments_evict_all(queue);
     mpq_control_unmap(queue);
     struct mpq_repair_report report;
-    status = mpq_rebuild(queue, meta, boot_id, &how, &report, error);
-    if (status == MPQ_FLUSH_FAILED && fresh) {
-        /* The disk still fails: the queue opens as it was, poisoned. */
+    status = mpq_rebuild(queue, meta, boot_id, &rebuild_options, &report, error);
+    if (status == MPQ_FLUSH_FAILED && current) {
+        /* The disk is still failing, so open the queue with its old, poisoned control file. */
         status = open_control(queue, meta, boot_id, &usable, error);
         if (status == MPQ_OK)
-            status = trust(queue, meta, found, active_gone, error);
+            status = reuse_control(queue, meta, found, active_gone, error);
     }
     return status;
 }
 
-/* The guard holds nothing but what is given back here: the caller's gate is not lost in a jump. */
-static mpq_status decide_guarded(struct mpq_queue *queue, struct mpq_meta_slot *meta,
-                                 const char *boot_id, const struct mpq_generations *found,
-                                 struct mpq_error *error)
+/* Catches SIGBUS at this level so that the caller can still release the open lock. */
+static mpq_status reuse_or_rebuild_guarded(struct mpq_queue *queue, struct mpq_meta_slot *meta,
+                                           const char *boot_id, const struct mpq_generations *found,
+                                           struct mpq_error *error)
 {
     struct mpq_guard guard;
     mpq_guard_init(&guard);
     if (sigsetjmp(guard.jump, 0) != 0)
         return mpq_guard_recover(&guard, queue, error);
     MPQ_GUARD_ARM(&guard);
-    mpq_status status = decide(queue, meta, boot_id, found, error);
+    mpq_status status = reuse_or_rebuild(queue, meta, boot_id, found, error);
     MPQ_GUARD_DISARM(&guard);
     return status;
 }
@@ -396,7 +406,7 @@ mpq_status mpq_recover(struct mpq_queue *queue, struct mpq_error *error)
     if (status == MPQ_OK)
         status = mpq_versions_check(queue, &found, error);
     if (status == MPQ_OK)
-        status = decide_guarded(queue, &meta, boot_id, &found, error);
+        status = reuse_or_rebuild_guarded(queue, &meta, boot_id, &found, error);
     queue->io->free(queue->io, found.list);
     return status;
 }

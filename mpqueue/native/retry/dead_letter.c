@@ -1,10 +1,13 @@
-/* dead_letter.c - 7 dead letters: what was handed out too often moves to the queue in dead/.
+/* dead_letter.c - Move items to the dead-letter queue, which is a nested queue in dead/.
  *
- * I1 it is durable there before it is acked here: whoever dies in between leaves both, under one
- * identity. I2 attempts are counted before the hand-out, so what kills its consumer comes here too.
- * I3 while dead/ takes nothing the item stays: it keeps the floor, others pass it, and it is tried
- * again. I4 the move is made where a call may sleep, in mpq_reserve_wait or the explicit call;
- * nothing is held but dead->mutex, which is taken before any other. */
+ * I1. The dead letter is durable before the original is acked. A crash in between leaves both
+ *     copies, with the same item id.
+ * I2. Attempts are counted before delivery, so an item that crashes the consumer is also
+ *     dead-lettered after max_attempts.
+ * I3. If an automatic move fails, the item stays unsettled and the move is retried. Later items are
+ *     still delivered.
+ * I4. Moves run only in calls that may block: mpq_reserve_wait() and mpq_dead_letter(). They hold
+ *     dead->mutex, which is acquired before any other lock. */
 #include "retry/dead_letter.h"
 
 #include <errno.h>
@@ -23,23 +26,23 @@
 #include "retry/item_copy.h"
 #include "retry/requeue.h"
 
-#define AGAIN_NS (1000 * MPQ_MS)
+#define RETRY_NS (1000 * MPQ_MS)
 #define WINDOW_MAX (1u << 22)
 #define SEGMENTS_MAX (MPQ_RING / 2)
 
 struct mpq_dead_letters {
-    pthread_mutex_t mutex; /* one move at a time */
-    struct mpq_queue *queue; /* NULL: not open. With mutex */
-    /* with consumer->mutex: seqs in state MPQ_ENTRY_MOVING that nobody moves yet */
-    uint64_t *doomed;
-    uint32_t count, room;
-    uint64_t after_ns; /* the last try failed: not again before this */
-    bool told;
+    pthread_mutex_t mutex; /* serializes moves and protects `queue` */
+    struct mpq_queue *queue; /* NULL if the dead-letter queue is not open */
+    /* Seqs that are waiting to be moved. Protected by consumer->mutex. */
+    uint64_t *pending;
+    uint32_t count, capacity;
+    uint64_t after_ns; /* earliest time to retry a failed move */
+    bool reported;
 };
 
-/* ---- consumer->mutex held */
+/* ---- scheduling, with consumer->mutex held */
 
-static struct mpq_dead_letters *dead_of(struct mpq_consumer *consumer)
+static struct mpq_dead_letters *ensure_state(struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     mpq_io *io = consumer->queue->io;
@@ -49,22 +52,23 @@ static struct mpq_dead_letters *dead_of(struct mpq_consumer *consumer)
     return consumer->dead_letters;
 }
 
-static bool keep_seq(struct mpq_consumer *consumer, uint64_t seq)
+static bool add_pending(struct mpq_consumer *consumer, uint64_t seq)
 {
     mpq_io *io = consumer->queue->io;
-    struct mpq_dead_letters *dead = dead_of(consumer);
+    struct mpq_dead_letters *dead = ensure_state(consumer);
     if (dead == NULL)
         return false;
-    if (dead->count == dead->room && !mpq_array_grow(io, &dead->doomed, dead->count, &dead->room))
+    if (dead->count == dead->capacity &&
+        !mpq_array_grow(io, &dead->pending, dead->count, &dead->capacity))
         return false;
-    dead->doomed[dead->count++] = seq;
+    dead->pending[dead->count++] = seq;
     return true;
 }
 
 bool mpq_dead_letter_schedule(struct mpq_consumer *consumer, uint64_t seq)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    if (!keep_seq(consumer, seq))
+    if (!add_pending(consumer, seq))
         return false;
     mpq_entry_of(consumer, seq)->state = MPQ_ENTRY_MOVING;
     consumer->moving++;
@@ -79,22 +83,22 @@ bool mpq_dead_letter_has_work(const struct mpq_consumer *consumer)
                consumer->dead_letters->after_ns;
 }
 
-/* ---- opening dead/; dead->mutex held */
+/* ---- opening dead/, with dead->mutex held */
 
-/* A queue that was renamed while it was open must not leave its letters where another one is. */
-static mpq_status at_home(struct mpq_queue *queue, struct mpq_error *error)
+/* dead/ is opened by path. If the queue was renamed, that path may belong to another queue. */
+static mpq_status check_not_renamed(struct mpq_queue *queue, struct mpq_error *error)
 {
     char name[4096];
     struct stat now;
     const int length = snprintf(name, sizeof name, "%s/meta", queue->path);
     const bool fits = length >= 0 && (size_t)length < sizeof name;
-    const bool there = fits && queue->io->stat(queue->io, AT_FDCWD, name, &now) == 0;
-    if (fits && !there && errno != ENOENT && errno != ENOTDIR)
-        return mpq_fail_errno(error, "%s: cannot look at meta", queue->path);
-    if (!there || now.st_ino != queue->meta_inode || now.st_dev != queue->meta_device)
+    const bool exists = fits && queue->io->stat(queue->io, AT_FDCWD, name, &now) == 0;
+    if (fits && !exists && errno != ENOENT && errno != ENOTDIR)
+        return mpq_fail_errno(error, "%s: cannot stat meta", queue->path);
+    if (!exists || now.st_ino != queue->meta_inode || now.st_dev != queue->meta_device)
         return mpq_fail(error, MPQ_REMOVED,
-                        "%s: the queue is not at this path any more, so its dead letters cannot be "
-                        "kept beside it; open it anew where it is now",
+                        "%s: cannot store dead letters because the queue was moved or removed; "
+                        "reopen it at its current path",
                         queue->path);
     return MPQ_OK;
 }
@@ -103,13 +107,13 @@ static mpq_status open_dead(struct mpq_consumer *consumer, struct mpq_error *err
 {
     struct mpq_queue *queue = consumer->queue;
     mpq_io *io = queue->io;
-    const struct mpq_call call = {io->monotonic_ns(io) + AGAIN_NS, NULL, NULL};
+    const struct mpq_call call = {io->monotonic_ns(io) + RETRY_NS, NULL, NULL};
     char name[4096];
-    mpq_status status = at_home(queue, error);
+    mpq_status status = check_not_renamed(queue, error);
     if (status != MPQ_OK || consumer->dead_letters->queue != NULL)
         return status;
-    (void)snprintf(name, sizeof name, "%s/" MPQ_DEAD_LETTER_DIR,
-                   queue->path); /* shorter than meta's */
+    /* The path fits, because it is no longer than the one in check_not_renamed(). */
+    (void)snprintf(name, sizeof name, "%s/" MPQ_DEAD_LETTER_DIR, queue->path);
     struct mpq_open_args args = {.path = name,
                                  .create = true,
                                  .nested = true,
@@ -120,7 +124,7 @@ static mpq_status open_dead(struct mpq_consumer *consumer, struct mpq_error *err
     struct mpq_options now;
     mpq_options_get(queue, &now);
     args.options.segment_size = now.segment_size;
-    args.options.max_segments = SEGMENTS_MAX; /* unbounded as far as can be */
+    args.options.max_segments = SEGMENTS_MAX; /* the largest allowed value */
     args.options.keep_segments = 0;
     args.options.max_item = now.max_item;
     args.options.durability = now.durability;
@@ -128,15 +132,15 @@ static mpq_status open_dead(struct mpq_consumer *consumer, struct mpq_error *err
     args.options.interval_items = now.interval_items;
     args.options.max_members = now.max_members;
     args.options.file_mode = now.file_mode;
-    /* A look that selects some keeps the others in hand. */
+    /* A selective redrive keeps the unselected items in flight, so it needs a large window. */
     args.options.ack_window = now.ack_window > WINDOW_MAX / 8 ? WINDOW_MAX : now.ack_window * 8;
     memcpy(args.options.codec, now.codec, sizeof now.codec);
     struct mpq_queue *opened;
     status = queue->callbacks->open_child(&args, &call, &opened, error);
     if (status != MPQ_OK)
         return status;
-    mpq_semaphore_open(opened,
-                       NULL); /* contention is rare here, and a semaphore would outlive it */
+    /* Use no semaphore. Contention is rare, and a named semaphore would outlive the queue. */
+    mpq_semaphore_open(opened, NULL);
     consumer->dead_letters->queue = opened;
     return MPQ_OK;
 }
@@ -164,20 +168,20 @@ void mpq_dead_letter_free(struct mpq_consumer *consumer)
     mpq_io *io = consumer->queue->io;
     if (consumer->dead_letters == NULL)
         return;
-    close_dead(
-        consumer->dead_letters); /* in a forked child its mutex may be a thread's of the parent */
-    io->free(io, consumer->dead_letters->doomed);
+    /* Do not lock. In a forked child, the mutex may be held by a thread of the parent. */
+    close_dead(consumer->dead_letters);
+    io->free(io, consumer->dead_letters->pending);
     io->free(io, consumer->dead_letters);
     consumer->dead_letters = NULL;
 }
 
-/* ---- the move; dead->mutex held */
+/* ---- moving one item, with dead->mutex held */
 
 static mpq_status settle_moved(struct mpq_consumer *consumer, uint64_t seq, struct mpq_error *error)
 {
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
-    entry->token = 0; /* its hand-out did not ack it */
+    entry->token = 0; /* A later ack of this delivery must fail as stale. */
     mpq_settle(consumer, seq, entry->extent, MPQ_SETTLE_ACK);
     mpq_counter_add(consumer->queue->control->dead_items, 1);
     mpq_settle_commit(consumer);
@@ -188,59 +192,61 @@ static mpq_status settle_moved(struct mpq_consumer *consumer, uint64_t seq, stru
 static mpq_status move(struct mpq_consumer *consumer, uint64_t seq, const char *reason,
                        size_t reason_length, struct mpq_error *error)
 {
-    static const struct mpq_call hasty = {0, NULL, NULL};
+    static const struct mpq_call nonblocking = {0, NULL, NULL};
     mpq_io *io = consumer->queue->io;
     struct mpq_failure failure;
-    struct mpq_copy_args why = {
+    struct mpq_copy_args copy_args = {
         .target = MPQ_COPY_TO_DEAD_LETTERS, .reason = reason, .length = reason_length};
     struct mpq_item item;
-    struct mpq_item_copy *letter;
+    struct mpq_item_copy *copy;
     bool failed = false;
     uint64_t put;
     mpq_status status = mpq_move_read_item(consumer, seq, &item, &failure, &failed, error);
     if (status != MPQ_OK)
         return status;
-    why.failure = failed ? &failure : NULL;
-    status = mpq_item_copy_create(consumer->queue, &item, &why, &letter, error);
+    copy_args.failure = failed ? &failure : NULL;
+    status = mpq_item_copy_create(consumer->queue, &item, &copy_args, &copy, error);
     mpq_segment_release(item.segment);
     if (status != MPQ_OK)
         return status;
     status = open_dead(consumer, error);
     if (status == MPQ_OK)
-        status = mpq_item_copy_put(consumer->dead_letters->queue, letter, &hasty, &put, error);
-    io->free(io, letter);
+        status = mpq_item_copy_put(consumer->dead_letters->queue, copy, &nonblocking, &put, error);
+    io->free(io, copy);
     if (status == MPQ_OK)
         return settle_moved(consumer, seq, error);
+    /* Reopening the queue may recover from the error. */
     if (status != MPQ_FULL)
-        close_dead(consumer->dead_letters); /* opened anew it may have been repaired */
+        close_dead(consumer->dead_letters);
     return status;
 }
 
-/* ---- what is past max_attempts */
+/* ---- items that reached max_attempts */
 
-static bool next_doomed(struct mpq_consumer *consumer, uint64_t *seq)
+static bool pop_pending(struct mpq_consumer *consumer, uint64_t *seq)
 {
     mpq_mutex_lock(&consumer->mutex);
     const bool due = mpq_dead_letter_due(consumer);
     if (due)
-        *seq = consumer->dead_letters->doomed[--consumer->dead_letters->count];
+        *seq = consumer->dead_letters->pending[--consumer->dead_letters->count];
     mpq_mutex_unlock(&consumer->mutex);
     return due;
 }
 
-static void try_later(struct mpq_consumer *consumer, uint64_t seq, const struct mpq_error *error)
+static void schedule_retry(struct mpq_consumer *consumer, uint64_t seq,
+                           const struct mpq_error *error)
 {
     struct mpq_dead_letters *dead = consumer->dead_letters;
     struct mpq_queue *queue = consumer->queue;
     mpq_mutex_lock(&consumer->mutex);
-    dead->doomed[dead->count++] = seq; /* its place is still there */
-    dead->after_ns = queue->io->monotonic_ns(queue->io) + AGAIN_NS;
-    const bool tell = !dead->told;
-    dead->told = true;
-    if (tell)
+    dead->pending[dead->count++] = seq; /* pop_pending() freed this slot. */
+    dead->after_ns = queue->io->monotonic_ns(queue->io) + RETRY_NS;
+    const bool report = !dead->reported;
+    dead->reported = true;
+    if (report)
         queue->event_info.dead_status = error->status;
     mpq_mutex_unlock(&consumer->mutex);
-    if (tell)
+    if (report)
         mpq_event_post(queue, MPQ_EVENT_DEAD_LETTER_FAILED);
 }
 
@@ -256,27 +262,27 @@ bool mpq_dead_letter_run(struct mpq_consumer *consumer)
     if (!due)
         return false;
     pthread_mutex_lock(&consumer->dead_letters->mutex);
-    while (next_doomed(consumer, &seq)) {
+    while (pop_pending(consumer, &seq)) {
         const mpq_status status = move(consumer, seq, reason, sizeof reason - 1, &error);
         if (status == MPQ_CORRUPT)
             mpq_defer_error(consumer, &error);
         if (status == MPQ_OK || status == MPQ_CORRUPT) {
-            consumer->dead_letters->told = false;
+            consumer->dead_letters->reported = false;
             moved = true;
         } else {
-            try_later(consumer, seq, &error);
+            schedule_retry(consumer, seq, &error);
         }
     }
     pthread_mutex_unlock(&consumer->dead_letters->mutex);
     return moved;
 }
 
-/* ---- one that is in hand */
+/* ---- explicit dead-lettering of an in-flight item */
 
-static mpq_status make_ready(struct mpq_consumer *consumer, struct mpq_error *error)
+static mpq_status ensure_state_or_fail(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     mpq_mutex_lock(&consumer->mutex);
-    const bool ready = dead_of(consumer) != NULL;
+    const bool ready = ensure_state(consumer) != NULL;
     mpq_mutex_unlock(&consumer->mutex);
     return ready ? MPQ_OK : mpq_fail(error, MPQ_MEMORY, "%s: out of memory", consumer->queue->path);
 }
@@ -287,7 +293,7 @@ mpq_status mpq_dead_letter(struct mpq_consumer *consumer, uint64_t seq, uint64_t
     mpq_status status = mpq_move_enter(consumer, error);
     if (status != MPQ_OK)
         return status;
-    status = make_ready(consumer, error);
+    status = ensure_state_or_fail(consumer, error);
     if (status == MPQ_OK)
         status = mpq_move_detach(consumer, seq, token, error);
     if (status == MPQ_OK) {

@@ -1,13 +1,13 @@
-/* delay.c - 5 items that are due later: the walk passes them, their time makes them ready.
+/* delay.c - Hold back delayed items until they are due.
  *
- * The due time lies in the frame, by the wall clock; from the moment that a consumer meets it, the
- * monotonic clock counts. When the wall clock is set it may bring that moment nearer, never further
- * away: so no item waits for longer than it was put off for. What is due is ready in its place: the
- * lowest seq goes first, whatever was put off.
+ * A frame stores its due time as wall-clock time. The scan converts it to a monotonic deadline and
+ * continues with the next frame. A later change of the wall clock can shorten the remaining delay
+ * but never extends it. Items that are due are delivered in sequence order.
  *
- * I1 an entry in state LATER has a timer. I2 consumer->delayed counts them. I3 for the totals, what
- * is due counts as ready from when a consumer has noticed, until it is settled. I4 what waits by no
- * time in its frame is a gauge of the consumer's. */
+ * I1. Every entry in state MPQ_ENTRY_DELAYED has a timer.
+ * I2. consumer->delayed is the number of those entries.
+ * I3. The totals count a delayed item as ready once the consumer has noticed that it is due.
+ * I4. control->delayed_in_place counts the delays that exist only in the consumer's memory. */
 #include "retry/delay.h"
 
 #include <string.h>
@@ -20,7 +20,8 @@
 #include "ack/timer.h"
 #include "retry/lease.h"
 
-#define CLOCK_SET_NS (1000 * MPQ_MS) /* less than that may be a slow reader of two clocks */
+/* A smaller change may result from preemption between the two clock reads. */
+#define CLOCK_JUMP_NS (1000 * MPQ_MS)
 
 uint64_t mpq_delay_remaining(const struct mpq_queue *queue, const uint8_t *ext, size_t ext_length,
                              uint64_t enqueued_at)
@@ -30,13 +31,13 @@ uint64_t mpq_delay_remaining(const struct mpq_queue *queue, const uint8_t *ext, 
     const uint8_t *value = mpq_extension_find(ext, ext_length, MPQ_EXT_NOT_BEFORE, &length);
     if (value != NULL && length == sizeof due)
         memcpy(&due, value, sizeof due);
-    /* Put in the future: the clock was set back since. */
+    /* An enqueue time in the future means that the clock was set back. */
     const uint64_t now = mpq_max64(queue->io->wall_ns(queue->io), enqueued_at);
     return due > now ? due - now : 0;
 }
 
-/* What the wall clock is ahead of the monotonic one, modulo 2^64. */
-static uint64_t ahead(const struct mpq_consumer *consumer)
+/* Returns the wall clock minus the monotonic clock, modulo 2^64. */
+static uint64_t clock_offset(const struct mpq_consumer *consumer)
 {
     mpq_io *io = consumer->queue->io;
     return io->wall_ns(io) - io->monotonic_ns(io);
@@ -45,23 +46,23 @@ static uint64_t ahead(const struct mpq_consumer *consumer)
 bool mpq_wall_clock_jumped(const struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    const uint64_t moved = ahead(consumer) - consumer->wall_clock_offset;
-    return moved + CLOCK_SET_NS > 2 * CLOCK_SET_NS;
+    const uint64_t moved = clock_offset(consumer) - consumer->wall_clock_offset;
+    return moved + CLOCK_JUMP_NS > 2 * CLOCK_JUMP_NS;
 }
 
-/* The frames' due times may be nearer by the clock as it is now. */
-static void reckon_anew(struct mpq_consumer *consumer)
+/* Shortens the deadlines of items that are due sooner after a change of the wall clock. */
+static void recompute_deadlines(struct mpq_consumer *consumer)
 {
-    consumer->wall_clock_offset = ahead(consumer);
+    consumer->wall_clock_offset = clock_offset(consumer);
     uint64_t seq = consumer->record.floor;
-    for (uint32_t met = 0; met < consumer->delayed && seq != 0;) {
+    for (uint32_t visited = 0; visited < consumer->delayed && seq != 0;) {
         struct mpq_entry *entry = mpq_entry_of(consumer, seq);
         if (entry->seq != seq)
             return;
         struct mpq_item item;
         struct mpq_error error;
         if (entry->state == MPQ_ENTRY_DELAYED) {
-            met++;
+            visited++;
             if (entry->due == MPQ_DUE_PENDING &&
                 mpq_entry_read_item(consumer, entry, &item, &error) == MPQ_OK) {
                 const uint64_t left = mpq_delay_remaining(consumer->queue, item.ext,
@@ -81,7 +82,7 @@ void mpq_delay_begin(struct mpq_consumer *consumer, struct mpq_entry *entry, uin
     entry->state = MPQ_ENTRY_DELAYED;
     entry->token = 0;
     if (consumer->delayed == 0)
-        consumer->wall_clock_offset = ahead(consumer);
+        consumer->wall_clock_offset = clock_offset(consumer);
     mpq_count_delayed(consumer, entry, 1);
     mpq_timer_set(consumer, entry, ns);
 }
@@ -112,7 +113,7 @@ mpq_status mpq_process_deadlines(struct mpq_consumer *consumer, struct mpq_error
     if (!mpq_timers_init(consumer))
         return mpq_fail(error, MPQ_MEMORY, "%s: out of memory", consumer->queue->path);
     if (consumer->delayed != 0 && mpq_wall_clock_jumped(consumer))
-        reckon_anew(consumer);
+        recompute_deadlines(consumer);
     uint64_t now = 0;
     struct mpq_entry *entry;
     while ((entry = mpq_timers_next_expired(consumer, &now)) != NULL) {

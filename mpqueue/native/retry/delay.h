@@ -6,34 +6,34 @@
 #include "ack/inflight.h"
 #include "ack/timer.h"
 
-/* Leases or delays may exist: mpq_process_deadlines comes before anything is handed out. */
+/* Returns true if leases or delays may exist, so mpq_process_deadlines() must precede delivery. */
 static inline bool mpq_has_deadlines(const struct mpq_consumer *consumer)
 {
     return MPQ_UNLIKELY(consumer->timers != NULL ||
                         mpq_load(consumer->queue->control->lease_timeout_ns) != 0);
 }
 
-/* Returns overdue hand-outs, and makes ready what is due. */
+/* Makes every item whose lease has expired or whose delay has ended ready for delivery. */
 mpq_status mpq_process_deadlines(struct mpq_consumer *consumer, struct mpq_error *error);
 
-/* Time until the item of a frame is due, by its extension and the wall clock; 0 = now. */
+/* Returns the nanoseconds until the due time in a frame's extension, or 0 if the item is due. */
 uint64_t mpq_delay_remaining(const struct mpq_queue *queue, const uint8_t *ext, size_t ext_length,
                              uint64_t enqueued_at);
 
-/* ... since the moments of what waits were reckoned by it. */
+/* Returns true if the wall clock was changed after the deadlines were computed. */
 bool mpq_wall_clock_jumped(const struct mpq_consumer *consumer);
 
-/* A moment has come, or may have. */
+/* Returns true if mpq_process_deadlines() may have work to do. */
 static inline bool mpq_deadline_due(const struct mpq_consumer *consumer)
 {
     return mpq_timers_next_timeout(consumer) == 0 ||
            (consumer->delayed != 0 && mpq_wall_clock_jumped(consumer));
 }
 
-/* It was walked and is in nobody's hands: ready in `ns`. There are timers. */
+/* Delays a scanned item that is not in flight by `ns` nanoseconds. Requires mpq_timers_init(). */
 void mpq_delay_begin(struct mpq_consumer *consumer, struct mpq_entry *entry, uint64_t ns);
 
-/* Its frame has a due time, which has come: it counts as ready. */
+/* Counts an item as ready in the totals because the due time in its frame has passed. */
 void mpq_delay_mark_due(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
 #endif

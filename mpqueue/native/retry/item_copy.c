@@ -1,9 +1,11 @@
-/* item_copy.c - an item on its way: a copy of its bytes, and an extension with what is known of it.
+/* item_copy.c - Build the copy of an item that is being moved.
  *
- * What is the item's own (headers, key, unknown entries) travels with it on every way, and so does
- * where it came from first. A dead letter also says when it was put, how often it was handed out,
- * why it was moved and how it failed; a copy at the tail of its own queue when it is due, how often
- * it was handed out, and how it failed. A dead letter that makes way for others stays as it is. */
+ * The extension is the list of metadata entries in a frame. Every copy keeps the item's headers,
+ * deduplication key, unknown entries and original identity. The rest depends on the target:
+ * - A dead letter records the enqueue time, attempts, reason and failure history.
+ * - A copy at the tail records the due time, attempts and failure history.
+ * - A redriven item drops its attempts and history, unless it was parked.
+ * - A dead letter that moves within the dead-letter queue keeps all of its entries. */
 #include "retry/item_copy.h"
 
 #include <string.h>
@@ -14,14 +16,14 @@
 
 #define EXT_MAX 65528u
 #define ENTRY(length) ((4u + (length) + 7u) & ~7u)
-/* The most that is added: origin, attempts, time, reason, history. */
+/* Maximum size of the added entries: origin, attempts, time, reason and history. */
 #define ADDED_MAX                                                                                  \
     (ENTRY(32) + ENTRY(4) + ENTRY(8) + ENTRY(MPQ_FAILURE_TEXT_MAX) +                               \
      ENTRY(17 + 2 * MPQ_FAILURE_TEXT_MAX))
 
 static const char parked[] = MPQ_REASON_PARKED;
 
-struct known { /* entries that are made anew, as they were found */
+struct inherited { /* the original's values for the entries that are rewritten */
     bool origin;
     uint32_t attempts;
     uint64_t enqueued_at;
@@ -30,24 +32,24 @@ struct known { /* entries that are made anew, as they were found */
     bool parked;
 };
 
-/* False: there is no room for it. */
-static bool append(struct mpq_item_copy *letter, uint16_t type, const void *value, uint16_t length)
+/* Appends an extension entry. Returns false if it does not fit. */
+static bool append(struct mpq_item_copy *copy, uint16_t type, const void *value, uint16_t length)
 {
-    const uint32_t used = letter->in.ext_length, bytes = ENTRY(length);
-    uint8_t *at = letter->bytes + used;
-    if (used + bytes > letter->ext_capacity)
+    const uint32_t used = copy->in.ext_length, bytes = ENTRY(length);
+    uint8_t *at = copy->bytes + used;
+    if (used + bytes > copy->ext_capacity)
         return false;
     memset(at, 0, bytes);
     memcpy(at, &type, 2);
     memcpy(at + 2, &length, 2);
     memcpy(at + 4, value, length);
-    letter->in.ext_length = (uint16_t)(used + bytes);
+    copy->in.ext_length = (uint16_t)(used + bytes);
     return true;
 }
 
-/* Takes over what is the item's own. */
-static void take_over(struct mpq_item_copy *letter, const uint8_t *ext, uint32_t length,
-                      struct known *known)
+/* Copies the entries that never change, and collects the others in `inherited`. */
+static void inherit_entries(struct mpq_item_copy *copy, const uint8_t *ext, uint32_t length,
+                            struct inherited *inherited)
 {
     for (uint32_t at = 0; at + 4 <= length;) {
         uint16_t type, bytes;
@@ -60,150 +62,153 @@ static void take_over(struct mpq_item_copy *letter, const uint8_t *ext, uint32_t
         case MPQ_EXT_NOT_BEFORE: break;
         case MPQ_EXT_ATTEMPTS:
             if (bytes == 4)
-                memcpy(&known->attempts, value, 4);
+                memcpy(&inherited->attempts, value, 4);
             break;
         case MPQ_EXT_ENQUEUED:
             if (bytes == 8)
-                memcpy(&known->enqueued_at, value, 8);
+                memcpy(&inherited->enqueued_at, value, 8);
             break;
         case MPQ_EXT_REASON:
-            known->parked = bytes == sizeof parked - 1 && memcmp(value, parked, bytes) == 0;
+            inherited->parked = bytes == sizeof parked - 1 && memcmp(value, parked, bytes) == 0;
             break;
         case MPQ_EXT_HISTORY:
             if (bytes > 16 && memchr(value + 16, 0, bytes - 16u) != NULL) {
-                known->history = value;
-                known->history_length = bytes;
+                inherited->history = value;
+                inherited->history_length = bytes;
             }
             break;
-        case MPQ_EXT_ORIGIN: known->origin = true; /* fall through */
-        default: (void)append(letter, type, value, bytes);
+        case MPQ_EXT_ORIGIN: inherited->origin = true; /* fall through */
+        default: (void)append(copy, type, value, bytes);
         }
         at += ENTRY(bytes);
     }
 }
 
-static void append_origin(struct mpq_item_copy *letter, const struct mpq_queue *from,
+static void append_origin(struct mpq_item_copy *copy, const struct mpq_queue *from,
                           const struct mpq_item *item)
 {
     uint8_t origin[32];
     memcpy(origin, mpq_item_uuid(from, item->epoch), 16);
     memcpy(origin + 16, &item->epoch, 8);
     memcpy(origin + 24, &item->origin_seq, 8);
-    (void)append(letter, MPQ_EXT_ORIGIN, origin, sizeof origin);
+    (void)append(copy, MPQ_EXT_ORIGIN, origin, sizeof origin);
 }
 
-/* Its time is that of its death. */
-static void take_whole(struct mpq_item_copy *letter, const struct mpq_queue *from,
-                       const struct mpq_item *item, const uint8_t *ext)
+/* Copies a dead letter's whole extension and keeps the time at which it was dead-lettered. */
+static void copy_unchanged(struct mpq_item_copy *copy, const struct mpq_queue *from,
+                           const struct mpq_item *item, const uint8_t *ext)
 {
     size_t length;
-    memcpy(letter->bytes, ext, item->ext_length);
-    letter->in.ext_length = (uint16_t)item->ext_length;
-    letter->in.enqueued_at = item->enqueued_at;
+    memcpy(copy->bytes, ext, item->ext_length);
+    copy->in.ext_length = (uint16_t)item->ext_length;
+    copy->in.enqueued_at = item->enqueued_at;
     if (mpq_extension_find(ext, item->ext_length, MPQ_EXT_ORIGIN, &length) == NULL)
-        append_origin(letter, from, item);
+        append_origin(copy, from, item);
 }
 
-/* The first failure of all that are known, and the newest one. */
-static void append_history(struct mpq_item_copy *letter, const struct known *known,
+/* Appends a history entry with the earliest and the latest known failure. */
+static void append_history(struct mpq_item_copy *copy, const struct inherited *inherited,
                            const struct mpq_failure *newer)
 {
     uint8_t history[17 + 2 * MPQ_FAILURE_TEXT_MAX];
     uint8_t *at = history + 16;
     if (newer == NULL) {
-        if (known->history != NULL)
-            (void)append(letter, MPQ_EXT_HISTORY, known->history, known->history_length);
+        if (inherited->history != NULL)
+            (void)append(copy, MPQ_EXT_HISTORY, inherited->history, inherited->history_length);
         return;
     }
-    const size_t first =
-        known->history != NULL ? strlen((const char *)known->history + 16) : newer->first_length;
-    memcpy(history, known->history != NULL ? known->history : (const void *)&newer->first_ns, 8);
+    const size_t first = inherited->history != NULL ? strlen((const char *)inherited->history + 16)
+                                                    : newer->first_length;
+    memcpy(history,
+           inherited->history != NULL ? inherited->history : (const void *)&newer->first_ns, 8);
     memcpy(history + 8, &newer->last_ns, 8);
-    memcpy(at, known->history != NULL ? known->history + 16 : (const void *)newer->first,
+    memcpy(at, inherited->history != NULL ? inherited->history + 16 : (const void *)newer->first,
            mpq_min64(first, MPQ_FAILURE_TEXT_MAX));
+    /* NUL separates the two messages. */
     for (uint8_t *end = at + mpq_min64(first, MPQ_FAILURE_TEXT_MAX); at < end; at++)
-        if (*at == 0) /* what divides the two */
+        if (*at == 0)
             *at = ' ';
     *at++ = 0;
     memcpy(at, newer->last, newer->last_length);
     at += newer->last_length;
-    (void)append(letter, MPQ_EXT_HISTORY, history, (uint16_t)(at - history));
+    (void)append(copy, MPQ_EXT_HISTORY, history, (uint16_t)(at - history));
 }
 
-/* In the order of what must not be missing where there is little room. */
-static void add(struct mpq_item_copy *letter, const struct mpq_queue *from,
-                const struct mpq_item *item, const struct known *known,
-                const struct mpq_copy_args *why)
+/* Appends the most important entries first, because the extension may run out of space. */
+static void append_metadata(struct mpq_item_copy *copy, const struct mpq_queue *from,
+                            const struct mpq_item *item, const struct inherited *inherited,
+                            const struct mpq_copy_args *args)
 {
-    const bool back = why->target == MPQ_COPY_TO_ORIGIN;
-    if (!known->origin)
-        append_origin(letter, from, item);
-    uint32_t attempts = back ? known->attempts : item->attempts;
-    if (why->max_attempts != 0)
-        attempts = (uint32_t)mpq_min64(attempts, why->max_attempts - 1);
-    if (!back || known->parked)
-        (void)append(letter, MPQ_EXT_ATTEMPTS, &attempts, 4);
-    if (why->target == MPQ_COPY_TO_DEAD_LETTERS) {
-        (void)append(letter, MPQ_EXT_ENQUEUED, &item->enqueued_at, 8);
-        (void)append(letter, MPQ_EXT_REASON, why->reason,
-                     (uint16_t)mpq_utf8_truncate(why->reason, why->length, MPQ_FAILURE_TEXT_MAX));
+    const bool redrive = args->target == MPQ_COPY_TO_ORIGIN;
+    if (!inherited->origin)
+        append_origin(copy, from, item);
+    uint32_t attempts = redrive ? inherited->attempts : item->attempts;
+    if (args->max_attempts != 0)
+        attempts = (uint32_t)mpq_min64(attempts, args->max_attempts - 1);
+    if (!redrive || inherited->parked)
+        (void)append(copy, MPQ_EXT_ATTEMPTS, &attempts, 4);
+    if (args->target == MPQ_COPY_TO_DEAD_LETTERS) {
+        (void)append(copy, MPQ_EXT_ENQUEUED, &item->enqueued_at, 8);
+        (void)append(copy, MPQ_EXT_REASON, args->reason,
+                     (uint16_t)mpq_utf8_truncate(args->reason, args->length, MPQ_FAILURE_TEXT_MAX));
     }
-    if (why->not_before != 0)
-        letter->in.delayed = append(letter, MPQ_EXT_NOT_BEFORE, &why->not_before, 8);
-    if (!back || known->parked)
-        append_history(letter, known, why->failure);
-    letter->in.enqueued_at = 0; /* a dead letter's is the time of its move */
-    if (why->target == MPQ_COPY_TO_TAIL)
-        letter->in.enqueued_at = item->enqueued_at;
-    else if (back)
-        letter->in.enqueued_at = known->enqueued_at;
+    if (args->not_before != 0)
+        copy->in.delayed = append(copy, MPQ_EXT_NOT_BEFORE, &args->not_before, 8);
+    if (!redrive || inherited->parked)
+        append_history(copy, inherited, args->failure);
+    copy->in.enqueued_at = 0; /* A dead letter gets the time of the move. */
+    if (args->target == MPQ_COPY_TO_TAIL)
+        copy->in.enqueued_at = item->enqueued_at;
+    else if (redrive)
+        copy->in.enqueued_at = inherited->enqueued_at;
 }
 
 mpq_status mpq_item_copy_create(struct mpq_queue *from, const struct mpq_item *item,
-                                const struct mpq_copy_args *why, struct mpq_item_copy **out,
+                                const struct mpq_copy_args *args, struct mpq_item_copy **out,
                                 struct mpq_error *error)
 {
     mpq_io *io = from->io;
-    const uint32_t ext_room = (uint32_t)mpq_min64(EXT_MAX, item->ext_length + ADDED_MAX);
-    struct mpq_item_copy *letter = io->alloc(io, sizeof *letter + ext_room + item->length);
-    uint8_t *ext = letter == NULL ? NULL : io->alloc(io, (size_t)item->ext_length + 1);
+    const uint32_t capacity = (uint32_t)mpq_min64(EXT_MAX, item->ext_length + ADDED_MAX);
+    struct mpq_item_copy *copy = io->alloc(io, sizeof *copy + capacity + item->length);
+    uint8_t *ext = copy == NULL ? NULL : io->alloc(io, (size_t)item->ext_length + 1);
     mpq_status status = MPQ_OK;
     *out = NULL;
     if (ext == NULL) {
         status = mpq_fail(error, MPQ_MEMORY, "%s: out of memory", from->path);
     } else if (!mpq_copy_out(ext, item->ext, item->ext_length) ||
-               !mpq_copy_out(letter->bytes + ext_room, item->body, item->length)) {
-        status = mpq_fail(error, MPQ_REMOVED, "%s: the file that seq %llu lies in was truncated",
-                          from->path, (unsigned long long)item->seq);
+               !mpq_copy_out(copy->bytes + capacity, item->body, item->length)) {
+        status = mpq_fail(error, MPQ_REMOVED,
+                          "%s: the segment file that contains item %llu was truncated", from->path,
+                          (unsigned long long)item->seq);
     } else {
-        struct known known = {.origin = false};
-        letter->ext_capacity = ext_room;
-        letter->in = (struct mpq_item_in){
-            .body = letter->bytes + ext_room, .length = item->length, .ext = letter->bytes};
-        if (why->target == MPQ_COPY_UNCHANGED) {
-            take_whole(letter, from, item, ext);
+        struct inherited inherited = {.origin = false};
+        copy->ext_capacity = capacity;
+        copy->in = (struct mpq_item_in){
+            .body = copy->bytes + capacity, .length = item->length, .ext = copy->bytes};
+        if (args->target == MPQ_COPY_UNCHANGED) {
+            copy_unchanged(copy, from, item, ext);
         } else {
-            take_over(letter, ext, item->ext_length, &known);
-            add(letter, from, item, &known, why);
+            inherit_entries(copy, ext, item->ext_length, &inherited);
+            append_metadata(copy, from, item, &inherited, args);
         }
     }
     io->free(io, ext);
     if (status != MPQ_OK) {
-        io->free(io, letter);
+        io->free(io, copy);
         return status;
     }
-    *out = letter;
+    *out = copy;
     return MPQ_OK;
 }
 
-mpq_status mpq_item_copy_put(struct mpq_queue *to, const struct mpq_item_copy *letter,
+mpq_status mpq_item_copy_put(struct mpq_queue *to, const struct mpq_item_copy *copy,
                              const struct mpq_call *call, uint64_t *seq, struct mpq_error *error)
 {
     static const struct mpq_call unbounded = {UINT64_MAX, NULL, NULL};
     uint64_t ticket = 0;
-    mpq_status status = mpq_put(to, &letter->in, call, seq, &ticket, error);
+    mpq_status status = mpq_put(to, &copy->in, call, seq, &ticket, error);
     if (status != MPQ_OK && status != MPQ_FLUSH)
         return status;
-    /* Of its own, whatever the policy: the other copy goes when this one is safe. */
+    /* Flush under every durability policy, because the caller acks the original next. */
     return mpq_flush(to, &unbounded, error);
 }

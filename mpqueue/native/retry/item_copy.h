@@ -7,35 +7,36 @@
 
 enum mpq_copy_target {
     MPQ_COPY_TO_DEAD_LETTERS, /* to dead/ */
-    MPQ_COPY_TO_ORIGIN, /* ... and from there to its queue, as what it was */
-    MPQ_COPY_UNCHANGED, /* ... or behind the other letters, as it is */
+    MPQ_COPY_TO_ORIGIN, /* from dead/ back to the original queue */
+    MPQ_COPY_UNCHANGED, /* from dead/ to the tail of dead/ */
     MPQ_COPY_TO_TAIL /* to the end of its own queue */
 };
 
 struct mpq_copy_args {
     enum mpq_copy_target target;
-    const char *reason; /* MPQ_COPY_TO_DEAD_LETTERS: UTF-8 */
+    const char *reason; /* UTF-8 text, for MPQ_COPY_TO_DEAD_LETTERS */
     size_t length;
-    const struct mpq_failure *failure; /* NULL = nothing new is known */
-    uint64_t not_before; /* MPQ_COPY_TO_TAIL: wall clock ns when it is due, 0 = at once */
-    uint32_t max_attempts; /* it may have had so many hand-outs, 0 = any number */
+    const struct mpq_failure *failure; /* NULL if there is no new failure */
+    uint64_t not_before; /* due time in wall-clock ns, or 0, for MPQ_COPY_TO_TAIL */
+    uint32_t max_attempts; /* If nonzero, the copy's attempt count is kept below this value. */
 };
 
 struct mpq_item_copy {
-    struct mpq_item_in in; /* refers to the bytes */
+    struct mpq_item_in in; /* points into `bytes` */
     uint32_t ext_capacity;
     uint8_t bytes[];
 };
 
-#define MPQ_REASON_PARKED "parked" /* set aside, not given up: it goes back with its attempts */
+/* A dead letter with this reason keeps its attempt count when it is redriven. */
+#define MPQ_REASON_PARKED "parked"
 
-/* The caller frees it with io->free. */
+/* Builds the copy in memory. The caller frees it with io->free. */
 mpq_status mpq_item_copy_create(struct mpq_queue *from, const struct mpq_item *item,
-                                const struct mpq_copy_args *why, struct mpq_item_copy **letter,
+                                const struct mpq_copy_args *args, struct mpq_item_copy **copy,
                                 struct mpq_error *error);
 
-/* MPQ_OK: it is durable there. */
-mpq_status mpq_item_copy_put(struct mpq_queue *to, const struct mpq_item_copy *letter,
+/* Appends the copy to `to`. The copy is durable if the result is MPQ_OK. */
+mpq_status mpq_item_copy_put(struct mpq_queue *to, const struct mpq_item_copy *copy,
                              const struct mpq_call *call, uint64_t *seq, struct mpq_error *error);
 
 #endif

@@ -1,7 +1,8 @@
-/* lease.c - 5 leases: a hand-out that nobody settles in time is ready again.
+/* lease.c - Redeliver items that are not settled within lease_timeout.
  *
- * I1 only what is out has one. I2 from the moment that it ends its item is nobody's, whether it is
- * back among the ready ones yet or not. */
+ * I1. Only in-flight items have a lease.
+ * I2. A delivery is stale as soon as its lease expires, even before the item is made ready
+ *     again. */
 #include "retry/lease.h"
 
 #include "shm/handle.h"
@@ -22,8 +23,8 @@ mpq_status mpq_lease_expire(struct mpq_consumer *consumer, struct mpq_entry *ent
                             struct mpq_error *error)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    static const char ran_out[] = "its lease ran out";
-    mpq_failure_add(consumer, entry->seq, ran_out, sizeof ran_out - 1);
+    static const char reason[] = "the lease expired";
+    mpq_failure_add(consumer, entry->seq, reason, sizeof reason - 1);
     const mpq_status status = mpq_entry_release(consumer, entry, error);
     if (status == MPQ_OK)
         mpq_counter_add(consumer->queue->control->expired_leases, 1);

@@ -5,10 +5,10 @@
 #include "include/mpq.h"
 #include "ack/inflight.h"
 
-/* Of a hand-out, while the queue has a lease_timeout. There are timers. */
+/* Starts the lease of a delivery if lease_timeout is set. Requires mpq_timers_init(). */
 void mpq_lease_begin(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
-/* Its time has run out: ready again. */
+/* Records the expiry as a failure and makes the item ready for redelivery. */
 mpq_status mpq_lease_expire(struct mpq_consumer *consumer, struct mpq_entry *entry,
                             struct mpq_error *error);
 

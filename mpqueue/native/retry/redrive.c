@@ -1,10 +1,11 @@
-/* redrive.c - 7 dead letters on their way back, and those that make way for them.
+/* redrive.c - Move dead letters back to their original queue.
  *
- * An ack reaches as far as the window beyond the oldest letter that stays. So what lies farther is
- * reached by moving those before it to the end of dead/.
+ * The consumer cannot read further than one ack window past the oldest unsettled dead letter. To
+ * reach later ones, a selective redrive moves the unselected dead letters to the tail of dead/.
  *
- * I1 copies are durable, whatever the policy, before their originals are acked: whoever dies in
- * between leaves both, under one identity. I2 one flush serves many, which are put as one. */
+ * I1. Under every durability policy, copies are durable before their originals are acked. A crash
+ *     in between leaves both copies, with the same item id.
+ * I2. Copies are appended as one atomic batch and share one flush. */
 #include "shm/control.h"
 #include "shm/handle.h"
 #include "shm/member.h"
@@ -17,53 +18,53 @@
 #include "ack/timer.h"
 #include "retry/item_copy.h"
 
-#define TOGETHER 256u
+#define BATCH_ITEMS 256u
 
 struct copies {
-    struct mpq_item_copy *letters[TOGETHER];
-    struct mpq_item_in in[TOGETHER];
+    struct mpq_item_copy *items[BATCH_ITEMS];
+    struct mpq_item_in in[BATCH_ITEMS];
     uint32_t count;
 };
 
 static mpq_status copy(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
-                       const struct mpq_copy_args *why, uint64_t *bytes,
-                       struct mpq_item_copy **letter, struct mpq_error *error)
+                       const struct mpq_copy_args *args, uint64_t *bytes,
+                       struct mpq_item_copy **out, struct mpq_error *error)
 {
     struct mpq_item item;
     mpq_status status = mpq_item_reread(consumer, seq, token, &item, error);
     if (status != MPQ_OK)
         return status;
     *bytes += MPQ_FRAME_EXTENT(item.ext_length, item.length);
-    status = mpq_item_copy_create(consumer->queue, &item, why, letter, error);
+    status = mpq_item_copy_create(consumer->queue, &item, args, out, error);
     const bool intact = mpq_item_intact(consumer, &item);
     mpq_segment_release(item.segment);
     if (status == MPQ_OK && !intact) {
-        consumer->queue->io->free(consumer->queue->io, *letter);
+        consumer->queue->io->free(consumer->queue->io, *out);
         status = mpq_fail_stale(consumer, seq, false, error);
     }
     return status;
 }
 
-/* As many as make a batch, up to the first one that cannot be copied. */
+/* Copies up to one batch of items, stopping at the first item that cannot be copied. */
 static mpq_status gather(struct mpq_consumer *consumer, const uint64_t *seqs,
-                         const uint64_t *tokens, uint32_t count, const struct mpq_copy_args *why,
+                         const uint64_t *tokens, uint32_t count, const struct mpq_copy_args *args,
                          struct copies *copies, struct mpq_error *error)
 {
     uint64_t bytes = 0;
-    while (copies->count < count && copies->count < TOGETHER &&
+    while (copies->count < count && copies->count < BATCH_ITEMS &&
            bytes <= consumer->queue->segment_size / 4) {
-        struct mpq_item_copy **letter = &copies->letters[copies->count];
+        struct mpq_item_copy **out = &copies->items[copies->count];
         const mpq_status status =
-            copy(consumer, seqs[copies->count], tokens[copies->count], why, &bytes, letter, error);
+            copy(consumer, seqs[copies->count], tokens[copies->count], args, &bytes, out, error);
         if (status != MPQ_OK)
             return copies->count == 0 ? status : MPQ_OK;
-        copies->in[copies->count++] = (*letter)->in;
+        copies->in[copies->count++] = (*out)->in;
     }
     return MPQ_OK;
 }
 
-/* So many find room now; at least one, which may have to wait for it. */
-static uint32_t room_for(struct mpq_queue *to, const struct copies *copies)
+/* Returns how many copies fit in `to` now. The minimum is 1, in which case the put may block. */
+static uint32_t count_fitting(struct mpq_queue *to, const struct copies *copies)
 {
     const uint64_t capacity = mpq_load(to->control->capacity);
     const uint64_t max_bytes = mpq_load(to->control->max_bytes);
@@ -84,12 +85,13 @@ static uint32_t room_for(struct mpq_queue *to, const struct copies *copies)
 static mpq_status send(struct mpq_queue *to, const struct copies *copies,
                        const struct mpq_call *call, uint32_t *count, struct mpq_error *error)
 {
-    static const struct mpq_call hasty = {0, NULL, NULL}, unbounded = {UINT64_MAX, NULL, NULL};
+    static const struct mpq_call nonblocking = {0, NULL, NULL},
+                                 unbounded = {UINT64_MAX, NULL, NULL};
     uint64_t seq, ticket;
-    *count = room_for(to, copies);
-    mpq_status status =
-        mpq_put_batch(to, copies->in, *count, *count > 1 ? &hasty : call, &seq, &ticket, error);
-    if (status == MPQ_FULL && *count > 1) { /* others were faster */
+    *count = count_fitting(to, copies);
+    mpq_status status = mpq_put_batch(to, copies->in, *count, *count > 1 ? &nonblocking : call,
+                                      &seq, &ticket, error);
+    if (status == MPQ_FULL && *count > 1) { /* Another producer took the space. */
         *count = 1;
         status = mpq_put_batch(to, copies->in, 1, call, &seq, &ticket, error);
     }
@@ -98,8 +100,8 @@ static mpq_status send(struct mpq_queue *to, const struct copies *copies,
     return mpq_flush(to, &unbounded, error);
 }
 
-static mpq_status send_behind(struct mpq_queue *queue, const struct copies *copies, uint32_t *count,
-                              struct mpq_error *error)
+static mpq_status send_to_tail(struct mpq_queue *queue, const struct copies *copies,
+                               uint32_t *count, struct mpq_error *error)
 {
     static const struct mpq_call unbounded = {UINT64_MAX, NULL, NULL};
     *count = mpq_batch_fit(queue, copies->in, copies->count);
@@ -112,22 +114,22 @@ mpq_status mpq_redrive(struct mpq_consumer *consumer, const uint64_t *seqs, cons
                        uint32_t *moved, struct mpq_error *error)
 {
     struct mpq_queue *from = consumer->queue;
-    const struct mpq_copy_args why = {.target =
-                                          to == from ? MPQ_COPY_UNCHANGED : MPQ_COPY_TO_ORIGIN,
-                                      .max_attempts = mpq_load(to->control->max_attempts)};
+    const struct mpq_copy_args args = {.target =
+                                           to == from ? MPQ_COPY_UNCHANGED : MPQ_COPY_TO_ORIGIN,
+                                       .max_attempts = mpq_load(to->control->max_attempts)};
     struct copies copies = {.count = 0};
     uint32_t stale;
     *moved = 0;
     mpq_status status = mpq_consumer_enter(consumer, error);
     if (status != MPQ_OK)
         return status;
-    status = gather(consumer, seqs, tokens, count, &why, &copies, error);
+    status = gather(consumer, seqs, tokens, count, &args, &copies, error);
     if (status == MPQ_OK)
-        status = to == from ? send_behind(to, &copies, moved, error)
+        status = to == from ? send_to_tail(to, &copies, moved, error)
                             : send(to, &copies, call, moved, error);
     for (uint32_t i = 0; i < copies.count; i++)
-        from->io->free(from->io, copies.letters[i]);
-    if (status == MPQ_OK) /* what is stale by now comes again, under the same identity */
+        from->io->free(from->io, copies.items[i]);
+    if (status == MPQ_OK) /* Items whose delivery became stale are redelivered with the same id. */
         status = mpq_ack_many(consumer, seqs, tokens, *moved, &stale, error);
     mpq_exit(from);
     return status == MPQ_STALE && *moved != 0 ? MPQ_OK : status;

@@ -1,13 +1,13 @@
-/* relocate.c - what waits for its time must not hold up the others.
+/* relocate.c - Relocate delayed items that block the ack floor to the tail.
  *
- * An item that is due in an hour keeps the floor for an hour: acks could run ahead by one window
- * only, and the segments behind it would stay. So where it stands in the way it moves to the tail,
- * as a copy that is durable before the original is acked. Items in somebody's hands never move.
+ * A delayed item at the ack floor prevents segment reclamation and eventually fills the ack window.
+ * When that happens, the item is copied to the tail and the original is acked, as in requeue.c.
+ * In-flight items are never relocated.
  *
- * I1 the moving ends: such items never fill the window, so that each round of it reaches others; or
- * there are less live bytes than dead ones, so that each move frees more than it takes. I2 copies
- * have room: producers leave a segment of the ring to them, and get MPQ_FULL_PINNED while copies
- * are written there. */
+ * I1. Relocation terminates. Delayed items never fill the whole window, so each pass reaches other
+ *     items. A relocation for disk space runs only if at least half of the space is settled.
+ * I2. There is space for the copies. Producers leave one segment of the ring for them, and get
+ *     MPQ_FULL_PINNED while copies are written there. */
 #include "retry/relocate.h"
 
 #include "shm/control.h"
@@ -22,11 +22,12 @@
 #include "retry/item_copy.h"
 #include "retry/requeue.h"
 
-#define TOGETHER 256u /* items of one flush */
-#define AGAIN_NS (1000 * MPQ_MS)
+#define BATCH_ITEMS 256u /* maximum items per flush */
+#define RETRY_NS (1000 * MPQ_MS)
 
-/* The ring is three quarters full, and more than half of that is settled. */
-static bool ring_short(const struct mpq_consumer *consumer)
+/* Returns true if the ring is at least three quarters full and at most half of that is
+ * unsettled. */
+static bool ring_needs_compaction(const struct mpq_consumer *consumer)
 {
     const struct mpq_queue *queue = consumer->queue;
     const struct mpq_tail_snapshot tail = mpq_tail_read(queue->control);
@@ -46,7 +47,7 @@ bool mpq_delayed_blocks_floor(const struct mpq_consumer *consumer)
     if (first->seq != consumer->record.floor || first->state != MPQ_ENTRY_DELAYED ||
         consumer->relocating)
         return false;
-    if (!ring_short(consumer) &&
+    if (!ring_needs_compaction(consumer) &&
         !(consumer->blocked_on_window &&
           consumer->delayed <=
               mpq_max_delayed(consumer->queue->initial_options.ack_window, MPQ_CLAIM_REQUEUE)))
@@ -56,19 +57,19 @@ bool mpq_delayed_blocks_floor(const struct mpq_consumer *consumer)
 }
 
 struct copies {
-    uint64_t seqs[TOGETHER];
-    uint64_t left_ns[TOGETHER]; /* until they are due */
-    struct mpq_item_copy *letters[TOGETHER];
-    struct mpq_item_in in[TOGETHER];
+    uint64_t seqs[BATCH_ITEMS];
+    uint64_t left_ns[BATCH_ITEMS]; /* remaining delay of each item */
+    struct mpq_item_copy *items[BATCH_ITEMS];
+    struct mpq_item_in in[BATCH_ITEMS];
     uint32_t count;
 };
 
-/* Those of the floor's segment, up to the first item that has to be waited for. */
+/* Detaches the delayed items in the floor's segment, stopping at any other unsettled item. */
 static void gather(struct mpq_consumer *consumer, struct copies *copies)
 {
     uint64_t seq = consumer->record.floor, bytes = 0;
     const uint64_t generation = MPQ_POSITION_GEN(mpq_entry_of(consumer, seq)->position);
-    while (copies->count < TOGETHER) {
+    while (copies->count < BATCH_ITEMS) {
         struct mpq_entry *entry = mpq_entry_of(consumer, seq);
         if (MPQ_POSITION_GEN(entry->position) != generation ||
             (entry->state != MPQ_ENTRY_DELAYED && entry->state != MPQ_ENTRY_SETTLED))
@@ -89,12 +90,12 @@ static void gather(struct mpq_consumer *consumer, struct copies *copies)
     }
 }
 
-/* False: it was damaged, which is booked, or cannot be copied now. */
-static bool write_letter(struct mpq_consumer *consumer, uint64_t seq, uint64_t left_ns,
-                         struct mpq_item_copy **letter, bool *lost)
+/* Returns false on failure. Sets *lost if the item was corrupt and has been recorded as lost. */
+static bool build_copy(struct mpq_consumer *consumer, uint64_t seq, uint64_t left_ns,
+                       struct mpq_item_copy **copy, bool *lost)
 {
     struct mpq_queue *queue = consumer->queue;
-    struct mpq_copy_args why = {.target = MPQ_COPY_TO_TAIL};
+    struct mpq_copy_args args = {.target = MPQ_COPY_TO_TAIL};
     struct mpq_failure failure;
     struct mpq_error error;
     struct mpq_item item;
@@ -106,38 +107,38 @@ static bool write_letter(struct mpq_consumer *consumer, uint64_t seq, uint64_t l
     if (status != MPQ_OK)
         return false;
     const uint64_t now = queue->io->wall_ns(queue->io);
-    why.failure = failed ? &failure : NULL;
+    args.failure = failed ? &failure : NULL;
     if (left_ns != 0)
-        why.not_before = left_ns < UINT64_MAX - now ? now + left_ns : UINT64_MAX;
-    status = mpq_item_copy_create(queue, &item, &why, letter, &error);
+        args.not_before = left_ns < UINT64_MAX - now ? now + left_ns : UINT64_MAX;
+    status = mpq_item_copy_create(queue, &item, &args, copy, &error);
     mpq_segment_release(item.segment);
     return status == MPQ_OK;
 }
 
-/* Leaves those that can be copied. */
-static bool write_letters(struct mpq_consumer *consumer, struct copies *copies)
+/* Drops lost items from the batch. Returns true if all remaining items were copied. */
+static bool build_copies(struct mpq_consumer *consumer, struct copies *copies)
 {
     uint32_t kept = 0;
-    bool whole = true;
+    bool complete = true;
     for (uint32_t i = 0; i < copies->count; i++) {
         bool lost = false;
         const uint64_t seq = copies->seqs[i], left_ns = copies->left_ns[i];
-        struct mpq_item_copy *letter = NULL;
-        if (!write_letter(consumer, seq, left_ns, &letter, &lost) && lost)
+        struct mpq_item_copy *copy = NULL;
+        if (!build_copy(consumer, seq, left_ns, &copy, &lost) && lost)
             continue;
-        whole &= letter != NULL && letter->in.delayed == (left_ns != 0);
+        complete &= copy != NULL && copy->in.delayed == (left_ns != 0);
         copies->seqs[kept] = seq;
         copies->left_ns[kept] = left_ns;
-        copies->letters[kept] = letter;
-        if (letter != NULL)
-            copies->in[kept] = letter->in;
+        copies->items[kept] = copy;
+        if (copy != NULL)
+            copies->in[kept] = copy->in;
         kept++;
     }
     copies->count = kept;
-    return whole;
+    return complete;
 }
 
-static void stay(struct mpq_consumer *consumer, const struct copies *copies)
+static void abort_relocation(struct mpq_consumer *consumer, const struct copies *copies)
 {
     mpq_io *io = consumer->queue->io;
     mpq_mutex_lock(&consumer->mutex);
@@ -148,23 +149,23 @@ static void stay(struct mpq_consumer *consumer, const struct copies *copies)
         consumer->moving--;
         mpq_delay_begin(consumer, entry, copies->left_ns[i]);
     }
-    consumer->relocate_after_ns = io->monotonic_ns(io) + AGAIN_NS;
+    consumer->relocate_after_ns = io->monotonic_ns(io) + RETRY_NS;
     mpq_mutex_unlock(&consumer->mutex);
 }
 
-static void move_on(struct mpq_consumer *consumer, struct copies *copies)
+static void relocate(struct mpq_consumer *consumer, struct copies *copies)
 {
     struct mpq_queue *queue = consumer->queue;
     struct mpq_error error;
-    mpq_status status = write_letters(consumer, copies) ? MPQ_OK : MPQ_MEMORY;
+    mpq_status status = build_copies(consumer, copies) ? MPQ_OK : MPQ_MEMORY;
     if (status == MPQ_OK && copies->count != 0)
         status = mpq_put_copies(queue, copies->in, copies->count, MPQ_CLAIM_RELOCATE, &error);
     for (uint32_t i = 0; i < copies->count; i++)
-        queue->io->free(queue->io, copies->letters[i]);
+        queue->io->free(queue->io, copies->items[i]);
     if (status == MPQ_OK)
         status = mpq_move_commit(consumer, copies->seqs, copies->count, &error);
     if (status != MPQ_OK)
-        stay(consumer, copies);
+        abort_relocation(consumer, copies);
 }
 
 bool mpq_relocate_run(struct mpq_consumer *consumer)
@@ -180,12 +181,12 @@ bool mpq_relocate_run(struct mpq_consumer *consumer)
             consumer->relocating = true;
             gather(consumer, copies);
         } else {
-            consumer->relocate_after_ns = io->monotonic_ns(io) + AGAIN_NS;
+            consumer->relocate_after_ns = io->monotonic_ns(io) + RETRY_NS;
         }
     }
     mpq_mutex_unlock(&consumer->mutex);
     if (copies != NULL) {
-        move_on(consumer, copies);
+        relocate(consumer, copies);
         io->free(io, copies);
         mpq_mutex_lock(&consumer->mutex);
         consumer->relocating = false;

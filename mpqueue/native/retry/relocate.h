@@ -6,7 +6,7 @@
 #include "base/util.h"
 #include "ack/inflight.h"
 
-/* consumer->mutex held. What waits for its time at the floor stands in the way of others. */
+/* Returns true if a delayed item at the ack floor should be relocated now. */
 bool mpq_delayed_blocks_floor(const struct mpq_consumer *consumer);
 
 static inline bool mpq_relocate_due(const struct mpq_consumer *consumer)
@@ -14,7 +14,7 @@ static inline bool mpq_relocate_due(const struct mpq_consumer *consumer)
     return MPQ_UNLIKELY(consumer->delayed != 0) && mpq_delayed_blocks_floor(consumer);
 }
 
-/* Nothing held. True: something was moved. */
+/* Relocates one batch if needed. Returns true if it tried to. The caller holds no lock. */
 bool mpq_relocate_run(struct mpq_consumer *consumer);
 
 #endif

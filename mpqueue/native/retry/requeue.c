@@ -1,11 +1,13 @@
-/* requeue.c - 6 an item in hand goes to the tail: to be tried later, or behind the others.
+/* requeue.c - Move an in-flight item to the tail of the queue, with or without a delay.
  *
- * Its bytes are appended once more, with where it came from, how often it was handed out and when
- * it is due; then the original is acked. I1 the copy is durable before that (under none, before the
- * ack is written to the cursor): whoever dies in between leaves both, under one identity. I2 from
- * the hand on to the ack the item is nobody's, and a queue with such items is not drained. I3 what
- * finds no room for a copy, or no disk, waits in its place, and the time that it waits for lives as
- * long as the consumer. */
+ * The item is appended again with its original identity, attempt count and due time. Then the
+ * original is acked.
+ *
+ * I1. The copy is durable before the ack (under the policy `none`, before the ack is written to the
+ *     cursor). A crash in between leaves both copies, with the same item id.
+ * I2. During the move the item is neither in flight nor ready, and the queue is not drained.
+ * I3. If a delayed nack cannot write its copy, the item is delayed in place. That delay lasts only
+ *     as long as the consumer. */
 #include "retry/requeue.h"
 
 #include "base/error.h"
@@ -26,8 +28,8 @@
 
 bool mpq_move_begin(struct mpq_consumer *consumer)
 {
-    atomic_fetch_add(&consumer->active_moves,
-                     1); /* with mpq_consumer_close: one of both sees the other */
+    /* Either this thread sees `closing`, or mpq_consumer_close() sees the increment. */
+    atomic_fetch_add(&consumer->active_moves, 1);
     if (atomic_load(&consumer->closing) == 0)
         return true;
     mpq_move_end(consumer);
@@ -54,10 +56,10 @@ void mpq_move_exit(struct mpq_consumer *consumer)
     mpq_exit(consumer->queue);
 }
 
-/* ---- out of the hand */
+/* ---- steps shared by all moves */
 
-static void set_held(struct mpq_consumer *consumer, struct mpq_entry *entry,
-                     enum mpq_entry_state state)
+static void set_move_state(struct mpq_consumer *consumer, struct mpq_entry *entry,
+                           enum mpq_entry_state state)
 {
     const int by = state == MPQ_ENTRY_IN_FLIGHT ? 1 : -1;
     entry->state = (uint16_t)state;
@@ -74,7 +76,7 @@ mpq_status mpq_move_detach(struct mpq_consumer *consumer, uint64_t seq, uint64_t
     if (mpq_entry_is_in_flight(consumer, entry, seq, token)) {
         if (entry->timer != 0)
             mpq_timer_stop(consumer, entry);
-        set_held(consumer, entry, MPQ_ENTRY_MOVING);
+        set_move_state(consumer, entry, MPQ_ENTRY_MOVING);
     } else {
         status = MPQ_STALE;
         acked = mpq_entry_is_acked(entry, seq, token);
@@ -83,8 +85,9 @@ mpq_status mpq_move_detach(struct mpq_consumer *consumer, uint64_t seq, uint64_t
     return status == MPQ_STALE ? mpq_fail_stale(consumer, seq, acked, error) : status;
 }
 
-/* The entry, when it still moves, with consumer->mutex held; NULL: not held. */
-static struct mpq_entry *moving_entry(struct mpq_consumer *consumer, uint64_t seq)
+/* Locks consumer->mutex and returns the entry if it is still being moved. Otherwise returns NULL
+ * with the mutex unlocked. */
+static struct mpq_entry *lock_moving_entry(struct mpq_consumer *consumer, uint64_t seq)
 {
     struct mpq_error error;
     if (mpq_consumer_check(consumer, &error) != MPQ_OK)
@@ -99,10 +102,10 @@ static struct mpq_entry *moving_entry(struct mpq_consumer *consumer, uint64_t se
 
 void mpq_move_abort(struct mpq_consumer *consumer, uint64_t seq)
 {
-    struct mpq_entry *entry = moving_entry(consumer, seq);
+    struct mpq_entry *entry = lock_moving_entry(consumer, seq);
     if (entry == NULL)
         return;
-    set_held(consumer, entry, MPQ_ENTRY_IN_FLIGHT);
+    set_move_state(consumer, entry, MPQ_ENTRY_IN_FLIGHT);
     if (consumer->timers != NULL)
         mpq_lease_begin(consumer, entry);
     mpq_mutex_unlock(&consumer->mutex);
@@ -127,7 +130,7 @@ mpq_status mpq_move_commit(struct mpq_consumer *consumer, const uint64_t *seqs, 
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     for (uint32_t i = 0; i < count; i++) {
         struct mpq_entry *entry = mpq_entry_of(consumer, seqs[i]);
-        entry->token = 0; /* its hand-out did not ack it */
+        entry->token = 0; /* A later ack of this delivery must fail as stale. */
         /* Count first: the cursor writer relies on the count even if this process dies here. */
         mpq_counter_add(consumer->queue->control->moved_items, 1);
         mpq_settle(consumer, seqs[i], entry->extent, MPQ_SETTLE_ACK);
@@ -137,36 +140,37 @@ mpq_status mpq_move_commit(struct mpq_consumer *consumer, const uint64_t *seqs, 
     return status;
 }
 
-/* ---- to the tail */
+/* ---- moving to the tail */
 
-/* MPQ_FULL also when its extension has no room for the time. */
-static mpq_status copy(struct mpq_consumer *consumer, uint64_t seq, uint64_t delay_ns, bool counts,
-                       struct mpq_error *error)
+/* Appends a copy of the item. Also returns MPQ_FULL if the due time does not fit in the
+ * extension. */
+static mpq_status copy(struct mpq_consumer *consumer, uint64_t seq, uint64_t delay_ns,
+                       bool count_attempt, struct mpq_error *error)
 {
     struct mpq_queue *queue = consumer->queue;
-    struct mpq_copy_args why = {.target = MPQ_COPY_TO_TAIL};
+    struct mpq_copy_args args = {.target = MPQ_COPY_TO_TAIL};
     struct mpq_failure failure;
     struct mpq_item item;
-    struct mpq_item_copy *letter;
+    struct mpq_item_copy *item_copy;
     bool failed = false;
     mpq_status status = mpq_move_read_item(consumer, seq, &item, &failure, &failed, error);
     if (status != MPQ_OK)
         return status;
-    item.attempts -= counts ? 0 : 1;
+    item.attempts -= count_attempt ? 0 : 1;
     const uint64_t now = queue->io->wall_ns(queue->io);
-    why.failure = failed ? &failure : NULL;
+    args.failure = failed ? &failure : NULL;
     if (delay_ns != 0)
-        why.not_before = delay_ns < UINT64_MAX - now ? now + delay_ns : UINT64_MAX;
-    else /* somebody wants it to come again, whatever hand-out this was */
-        why.max_attempts = mpq_load(queue->control->max_attempts);
-    status = mpq_item_copy_create(queue, &item, &why, &letter, error);
+        args.not_before = delay_ns < UINT64_MAX - now ? now + delay_ns : UINT64_MAX;
+    else /* An explicit requeue always allows at least one more attempt. */
+        args.max_attempts = mpq_load(queue->control->max_attempts);
+    status = mpq_item_copy_create(queue, &item, &args, &item_copy, error);
     mpq_segment_release(item.segment);
     if (status != MPQ_OK)
         return status;
-    status = letter->in.delayed == (delay_ns != 0)
-                 ? mpq_put_copies(queue, &letter->in, 1, MPQ_CLAIM_REQUEUE, error)
+    status = item_copy->in.delayed == (delay_ns != 0)
+                 ? mpq_put_copies(queue, &item_copy->in, 1, MPQ_CLAIM_REQUEUE, error)
                  : MPQ_FULL;
-    queue->io->free(queue->io, letter);
+    queue->io->free(queue->io, item_copy);
     return status;
 }
 
@@ -188,20 +192,20 @@ mpq_status mpq_requeue(struct mpq_consumer *consumer, uint64_t seq, uint64_t tok
     return status;
 }
 
-/* I3. Without memory for timers it is ready at once. */
-static void wait_in_place(struct mpq_consumer *consumer, uint64_t seq, uint64_t delay_ns,
-                          bool counts)
+/* Implements I3. If the timer heap cannot be allocated, the item becomes ready immediately. */
+static void delay_in_place(struct mpq_consumer *consumer, uint64_t seq, uint64_t delay_ns,
+                           bool count_attempt)
 {
     struct mpq_error error;
-    struct mpq_entry *entry = moving_entry(consumer, seq);
+    struct mpq_entry *entry = lock_moving_entry(consumer, seq);
     if (entry == NULL)
         return;
     consumer->moving--;
-    if (!counts)
+    if (!count_attempt)
         mpq_attempts_decrement(consumer, seq);
     if (mpq_timers_init(consumer)) {
         mpq_delay_begin(consumer, entry, delay_ns);
-    } else { /* counted in, as what is returned is counted out */
+    } else { /* mpq_entry_release() expects an in-flight entry. */
         mpq_count_in_flight(consumer, 1, entry->extent);
         entry->state = MPQ_ENTRY_IN_FLIGHT;
         (void)mpq_entry_release(consumer, entry, &error);
@@ -209,32 +213,32 @@ static void wait_in_place(struct mpq_consumer *consumer, uint64_t seq, uint64_t 
     mpq_mutex_unlock(&consumer->mutex);
 }
 
-/* The last hand-out that it may have had is behind it: it has nothing to wait for. */
-static bool spent(struct mpq_consumer *consumer, uint32_t attempts)
+/* An item with no attempts left is not delayed, because it will be dead-lettered next. */
+static bool attempts_exhausted(struct mpq_consumer *consumer, uint32_t attempts)
 {
-    const uint32_t most = mpq_load(consumer->queue->control->max_attempts);
-    return most != 0 && attempts >= most;
+    const uint32_t limit = mpq_load(consumer->queue->control->max_attempts);
+    return limit != 0 && attempts >= limit;
 }
 
 mpq_status mpq_nack_delayed(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                             uint32_t attempts, uint64_t delay_ns, struct mpq_error *error)
 {
-    if (delay_ns == 0 || spent(consumer, attempts))
+    if (delay_ns == 0 || attempts_exhausted(consumer, attempts))
         return mpq_nack(consumer, seq, token, error);
     mpq_status status = mpq_move_enter(consumer, error);
     if (status != MPQ_OK)
         return status;
     status = mpq_move_detach(consumer, seq, token, error);
     if (status == MPQ_OK) {
-        const bool counts = attempts != 0;
+        const bool count_attempt = attempts != 0;
         struct mpq_error local;
-        status = copy(consumer, seq, delay_ns, counts, &local);
+        status = copy(consumer, seq, delay_ns, count_attempt, &local);
         if (status == MPQ_OK)
             status = mpq_move_commit(consumer, &seq, 1, &local);
-        if (status == MPQ_CORRUPT) /* booked; who nacks has no use for it */
+        if (status == MPQ_CORRUPT) /* The loss is recorded, and the next reserve reports it. */
             mpq_defer_error(consumer, &local);
         else if (status != MPQ_OK)
-            wait_in_place(consumer, seq, delay_ns, counts);
+            delay_in_place(consumer, seq, delay_ns, count_attempt);
         status = MPQ_OK;
         mpq_mutex_lock(&consumer->mutex);
         mpq_counter_add(consumer->queue->control->nacked_items, 1);
@@ -257,7 +261,8 @@ mpq_status mpq_abandon(struct mpq_consumer *consumer, uint64_t seq, uint64_t tok
         if (mpq_entry_read_frame(consumer, entry, &found, &ignored) == MPQ_OK)
             count = mpq_attempts_total(consumer, found.segment, found.offset, &found.frame.header);
     }
-    const uint64_t delay_ns = spent(consumer, count) ? 0 : mpq_backoff(consumer->queue, count);
+    const uint64_t delay_ns =
+        attempts_exhausted(consumer, count) ? 0 : mpq_backoff(consumer->queue, count);
     const bool delayed = delay_ns != 0 && mpq_entry_is_in_flight(consumer, entry, seq, token) &&
                          mpq_timers_init(consumer);
     if (delayed) {
@@ -283,6 +288,6 @@ uint64_t mpq_backoff(struct mpq_queue *queue, uint32_t attempts)
     uint32_t random = 0;
     if (jitter != 0)
         (void)queue->io->random(queue->io, &random, sizeof random);
-    /* ns * (1 - jitter * random), without overflow: a delay is below 2^62 */
+    /* Computes ns * (1 - jitter * random). Delays are below 2^62, so this cannot overflow. */
     return ns - (uint64_t)((double)ns * ((double)jitter / MPQ_MILLION) * (random / 4294967296.0));
 }

@@ -6,27 +6,27 @@
 #include "include/mpq.h"
 #include "ack/failure.h"
 
-/* Around a move: no close comes between its copy and its ack. False: it is being closed. */
+/* Keeps the consumer open until mpq_move_end(). Returns false if it is already closing. */
 bool mpq_move_begin(struct mpq_consumer *consumer);
 void mpq_move_end(struct mpq_consumer *consumer);
 
-/* ... and around the call of who asked for it. */
+/* Combines mpq_consumer_enter() and mpq_move_begin(). mpq_move_exit() undoes both. */
 mpq_status mpq_move_enter(struct mpq_consumer *consumer, struct mpq_error *error);
 void mpq_move_exit(struct mpq_consumer *consumer);
 
-/* Out of the hand that has it, into nobody's. MPQ_STALE. */
+/* Changes an in-flight item to MPQ_ENTRY_MOVING and stops its lease, or returns MPQ_STALE. */
 mpq_status mpq_move_detach(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                            struct mpq_error *error);
 
-/* ... and back, as if nothing had been. */
+/* Undoes mpq_move_detach(). The item is in flight again, with a new lease. */
 void mpq_move_abort(struct mpq_consumer *consumer, uint64_t seq);
 
-/* The item of an entry that moves, for its copy, and what is known of why it failed. Nobody but its
- * mover touches it. MPQ_CORRUPT: damaged, booked. */
+/* Reads an item that the caller is moving. Sets *failed if it has a failure history. If the frame
+ * is corrupt, records the loss and returns MPQ_CORRUPT. */
 mpq_status mpq_move_read_item(struct mpq_consumer *consumer, uint64_t seq, struct mpq_item *item,
                               struct mpq_failure *failure, bool *failed, struct mpq_error *error);
 
-/* Their copies are safe: acked. */
+/* Acks the originals after their copies have been written. */
 mpq_status mpq_move_commit(struct mpq_consumer *consumer, const uint64_t *seqs, uint32_t count,
                            struct mpq_error *error);
 

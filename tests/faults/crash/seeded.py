@@ -285,8 +285,8 @@ BUGS = (
     Bug(
         "what lay where the floor waits is owed",
         "recovery/rebuild_scan.c",
-        "const bool owed = !here || promised(",
-        "const bool owed = true || promised(",
+        "const bool guaranteed = !here || is_guaranteed(",
+        "const bool guaranteed = true || is_guaranteed(",
         ("power", "2240", "40", "6"),
     ),
     Bug(

@@ -235,7 +235,7 @@ def test_control_deleted_while_open_is_refused_by_name(tmp_path: Path) -> None:
         (path / "control").unlink()
         with pytest.raises(mpqueue.QueueRemoved) as refused:
             mpqueue.Queue(path)
-        advises(refused.value, path, "control", "close them all", "open it again")
+        advises(refused.value, path, "control", "in every process", "open it again")
         with pytest.raises(mpqueue.QueueRemoved, match="control"):
             q.put(b"two")
     assert drain(path)[:1] == [b"one"]

@@ -135,7 +135,7 @@ def test_dead_letters_go_through_no_link(spool: Path, outside: Path) -> None:
     (spool / "dead").symlink_to(outside / "queue")
     with mpqueue.Queue(spool) as q, q.consumer() as consumer, untouched(outside):
         item = consumer.reserve()
-        with pytest.raises(mpqueue.NotAQueue, match="a link to one"):
+        with pytest.raises(mpqueue.NotAQueue, match="links are not followed"):
             item.dead_letter("no place for it")
         item.nack()
     (spool / "dead").unlink()

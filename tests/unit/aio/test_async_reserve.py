@@ -123,7 +123,7 @@ def test_a_loss_that_a_cancelled_task_was_to_hear_of_is_told_to_another(
                     with pytest.raises(mpqueue.Corrupt, match="one loss"):
                         await c.reserve()
                 if not others:
-                    with pytest.raises(mpqueue.Corrupt, match="damage"):
+                    with pytest.raises(mpqueue.Corrupt, match="corruption"):
                         await c.reserve()
                 assert await c.reserve(0) is None
 

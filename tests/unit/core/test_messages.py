@@ -21,13 +21,13 @@ def test_a_nack_says_whether_the_item_was_acked_or_returned(open_queue: OpenQueu
     with q.consumer() as c:
         one, two, three = c.reserve_many(3)
         two.ack()
-        with pytest.raises(mpqueue.StaleItem, match="seq 2 was acked: it cannot be given back"):
+        with pytest.raises(mpqueue.StaleItem, match="2 was already acked, so it cannot be nacked"):
             two.nack()
         c.ack_up_to(2)
-        with pytest.raises(mpqueue.StaleItem, match="seq 1 was acked: "):
+        with pytest.raises(mpqueue.StaleItem, match="item 1 was already acked"):
             c.nack(one)
         c.nack(three)
-        with pytest.raises(mpqueue.StaleItem, match="returned since this hand-out"):
+        with pytest.raises(mpqueue.StaleItem, match="was nacked or redelivered"):
             c.nack(three)
         assert c.take(0).body == b"3"
     assert len(q) == 0
@@ -58,7 +58,7 @@ def test_what_is_no_queue_is_called_the_same_by_all(tmp_path: Path, name: str, w
 
 
 def test_a_missing_parent_is_said(tmp_path: Path) -> None:
-    with pytest.raises(FileNotFoundError, match="its parent is not there"):
+    with pytest.raises(FileNotFoundError, match="its parent does not exist"):
         mpqueue.Queue(tmp_path / "a" / "b")
 
 

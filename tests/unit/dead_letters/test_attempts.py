@@ -98,7 +98,7 @@ def test_a_nack_and_a_lease_that_ran_out_are_failures_too(open_queue: OpenQueue)
         assert c.reserve(0.2) is None
         assert item.settled
     letter = q.dead.peek()
-    assert (letter.first_failure, letter.last_failure) == ("no   disk", "its lease ran out")
+    assert (letter.first_failure, letter.last_failure) == ("no   disk", "the lease expired")
     with pytest.raises(TypeError, match="reason must be a str"), q.consumer() as c:
         q.put(b"more")
         item = c.reserve()
@@ -272,7 +272,7 @@ def test_a_moved_queue_leaves_no_letter_where_another_one_is(spool: Path) -> Non
             item = c.reserve()
             spool.rename(moved)
             mpqueue.Queue(spool).close()
-            with pytest.raises(mpqueue.QueueRemoved, match="not at this path"):
+            with pytest.raises(mpqueue.QueueRemoved, match="was moved or removed"):
                 item.dead_letter()
             assert not (spool / "dead").exists()
             shutil.rmtree(spool)

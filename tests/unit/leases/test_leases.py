@@ -51,7 +51,7 @@ def test_a_late_holder_changes_nothing(open_queue: OpenQueue) -> None:
             lambda: c.ack(first),
             lambda: c.ack_many([first, other]),
         ):
-            with pytest.raises(mpqueue.StaleItem, match=r"seq 1 .*lease ran out"):
+            with pytest.raises(mpqueue.StaleItem, match=r"item 1 .*lease expired"):
                 late()
         assert len(q) == 1, "the good one of ack_many stands"
         with pytest.raises(mpqueue.StaleItem), again as late_block:
@@ -63,7 +63,7 @@ def test_a_late_holder_changes_nothing(open_queue: OpenQueue) -> None:
         again.ack()
         assert len(q) == 0
         for late in (again.nack, lambda: again.extend_lease(1)):
-            with pytest.raises(mpqueue.StaleItem, match="was acked"):
+            with pytest.raises(mpqueue.StaleItem, match="was already acked"):
                 late()
 
 
