@@ -396,7 +396,7 @@ static void *writer_main(void *argument)
             }
             if (!writer_wait(consumer, RECLAIM_RETRY_NS)) {
                 mpq_mutex_unlock(&consumer->mutex);
-                mpq_reclaim(consumer, false);
+                mpq_reclaim(consumer);
                 mpq_mutex_lock(&consumer->mutex);
             }
             continue;
@@ -423,7 +423,7 @@ static void *writer_main(void *argument)
         if (status == MPQ_OK && reclaim)
             status = mpq_cursor_write(consumer, NULL);
         if (status == MPQ_OK && reclaim)
-            mpq_reclaim(consumer, false);
+            mpq_reclaim(consumer);
         mpq_mutex_lock(&consumer->mutex);
         /* Drop a request that arrived during the write and is already satisfied. */
         if (floor_generation(consumer) <= consumer->reclaimed)

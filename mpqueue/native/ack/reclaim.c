@@ -75,11 +75,11 @@ static void unlink_again(struct mpq_queue *queue, uint64_t generation)
 }
 
 /* Applies the `retain` option, which keeps settled segments unless producers need the space. */
-static bool retained(struct mpq_queue *queue, uint64_t generation, bool ignore_retain)
+static bool retained(struct mpq_queue *queue, uint64_t generation)
 {
     struct mpq_control *control = queue->control;
     const uint64_t retain = mpq_load(control->retain_ns);
-    if (retain == 0 || ignore_retain || mpq_load(control->space_waiting) != 0)
+    if (retain == 0 || mpq_load(control->space_waiting) != 0)
         return false;
     const uint64_t tail = MPQ_POSITION_GEN(mpq_tail_read(control).position);
     if (tail + 3 - generation >= mpq_load(control->max_segments))
@@ -91,7 +91,7 @@ static bool retained(struct mpq_queue *queue, uint64_t generation, bool ignore_r
     return now - mpq_load(entry->freed_at) < retain;
 }
 
-static void reclaim_segments(struct mpq_consumer *consumer, bool ignore_retain)
+static void reclaim_segments(struct mpq_consumer *consumer)
 {
     struct mpq_queue *queue = consumer->queue;
     struct mpq_control *control = queue->control;
@@ -103,7 +103,7 @@ static void reclaim_segments(struct mpq_consumer *consumer, bool ignore_retain)
     uint64_t oldest = mpq_load(control->oldest_generation);
     bool freed_any = false;
     struct mpq_error error;
-    while (oldest < MPQ_POSITION_GEN(durable) && !retained(queue, oldest, ignore_retain)) {
+    while (oldest < MPQ_POSITION_GEN(durable) && !retained(queue, oldest)) {
         bool kept;
         /* Save the deduplication keys before deleting the frames that contain them. */
         if (!(freed_any || mpq_dedup_save(queue, &error) == MPQ_OK) ||
@@ -128,7 +128,7 @@ static void reclaim_segments(struct mpq_consumer *consumer, bool ignore_retain)
         mpq_wake(queue, &control->space_event, &control->space_waiting);
 }
 
-void mpq_reclaim(struct mpq_consumer *consumer, bool ignore_retain)
+void mpq_reclaim(struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_UNLOCKED(&consumer->mutex);
     struct mpq_queue *queue = consumer->queue;
@@ -141,7 +141,7 @@ void mpq_reclaim(struct mpq_consumer *consumer, bool ignore_retain)
         (void)mpq_guard_recover(&guard, queue, NULL);
     } else {
         MPQ_GUARD_ARM(&guard);
-        reclaim_segments(consumer, ignore_retain);
+        reclaim_segments(consumer);
         MPQ_GUARD_DISARM(&guard);
     }
     pthread_mutex_unlock(&consumer->cursor_mutex);

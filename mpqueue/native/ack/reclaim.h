@@ -5,6 +5,6 @@
 #include "include/mpq.h"
 
 /* Frees the segments below the floors of both cursor slots. The caller holds no lock. */
-void mpq_reclaim(struct mpq_consumer *consumer, bool ignore_retain);
+void mpq_reclaim(struct mpq_consumer *consumer);
 
 #endif

@@ -251,7 +251,7 @@ static mpq_status release_role(struct mpq_consumer *consumer, struct mpq_error *
     if (status == MPQ_REMOVED) /* The queue was deleted, so the acks no longer matter. */
         status = MPQ_OK;
     else if (status == MPQ_OK)
-        mpq_reclaim(consumer, false);
+        mpq_reclaim(consumer);
     mpq_mutex_lock(&consumer->mutex);
     consumer->closed = true; /* Calls that lock the mutex after this point fail. */
     consumer->in_flight = consumer->in_flight_bytes = 0;

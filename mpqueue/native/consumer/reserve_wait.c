@@ -220,7 +220,7 @@ mpq_status mpq_checkpoint(struct mpq_consumer *consumer, const struct mpq_call *
     for (int i = 0; i < 2 && status == MPQ_OK; i++)
         status = mpq_cursor_write(consumer, error);
     if (status == MPQ_OK)
-        mpq_reclaim(consumer, false);
+        mpq_reclaim(consumer);
     mpq_exit(consumer->queue);
     return status;
 }

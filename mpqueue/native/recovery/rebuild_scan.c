@@ -258,8 +258,8 @@ static uint64_t find_nested_frame(struct mpq_rebuild_state *r, struct mpq_segmen
 }
 
 #define READ_AHEAD (1024u * 1024u)
-#define SMALL_EXTENT (32u * 1024u) /* For larger frames, only the page with the header is needed.  \
-                                    */
+/* For larger frames, the scan needs only the page that contains the header. */
+#define SMALL_EXTENT (32u * 1024u)
 
 /* Prefetches pages, because the page cache is cold after a reboot. Returns the end offset. */
 static uint64_t read_ahead(const struct mpq_segment *segment, uint64_t offset)
