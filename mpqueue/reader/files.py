@@ -186,7 +186,7 @@ def read_meta(directory: Path) -> tuple[Meta, list[Finding]]:
         ) from None
     except NotADirectoryError:
         raise NotAQueue(
-            f"{directory}: not a directory; pass the path of the queue directory"
+            f"{directory}: not a directory; check the path, which must name a directory"
         ) from None
     good: list[dict[str, Any]] = []
     findings: list[Finding] = []

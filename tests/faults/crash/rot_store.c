@@ -221,7 +221,7 @@ void make(struct store *store)
     consume(store, consumer, "aanandnndddna");
     consume(store, consumer, "nn");
     must(mpq_consumer_sync(consumer, &error), &error);
-    mpq_reclaim(consumer, false);
+    mpq_reclaim(consumer);
     struct mpq_queue *letters = note_letters(store, &reader);
     put(store, queue, LAST_BATCH, 24); /* No cursor slot knows that this batch was flushed. */
     memory_keep(world); /* as a kill leaves it: to close would move the other slot, too */

@@ -42,7 +42,7 @@ static void go_on_to(uint64_t generation)
         const struct mpq_item item = reserve_ok(consumer);
         ack_ok(consumer, &item);
         CHECK_STATUS(mpq_consumer_sync(consumer, &error), MPQ_OK, error);
-        mpq_reclaim(consumer, true);
+        mpq_reclaim(consumer);
         mpq_stats_get(others, &stats);
     } while (stats.tail_generation < generation);
 }

@@ -497,7 +497,7 @@ def test_damage_is_raised_once_and_passed(
         assert c.reserve(0) is None
     now = q.stats()
     assert (now.lost_items, now.loss_events, now.depth) == (1, 1, 0)
-    assert any("corruption" in record.message for record in caplog.records)
+    assert any("corrupt data" in record.message for record in caplog.records)
 
 
 def test_damage_in_the_middle_of_reserve_many_comes_with_the_next_call(
