@@ -1,11 +1,11 @@
-# Instruments of the reliability programme: what a crash, a kill, a failing call or damage may do.
+# Fault injection programs. See ../README.md.
 #
-#   make            all of them, optimised, and under the address sanitizer those that can be
-#   make check      runs each for a few seconds; tests/faults/crash/test_instruments.py has the full counts
+#   make            build all programs
+#   make check      run each briefly; test_instruments.py has the arguments for full runs
 BUILD ?= ../../../build/crash
 include ../../support/core.mk
 POWER := power power_corrupt power_letters power_moves shadow
-ROT := rot rot_store rot_look rot_keys memory
+ROT := rot rot_store rot_check rot_keys memory
 HEADERS := $(CORE_HEADERS) $(wildcard *.h)
 
 .PHONY: all check clean

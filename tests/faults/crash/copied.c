@@ -19,7 +19,7 @@
 
 static struct {
     ino_t copy, original;
-} metas[2]; /* of the queue, and of its dead letters */
+} metas[2]; /* the queue and its dead-letter queue */
 
 static void die(const char *what)
 {
@@ -68,7 +68,7 @@ void copied_remove(const char *path)
         die(path);
 }
 
-/* Holes stay holes, so that a copy costs what is used. */
+/* Skips pages of zeros, so that sparse files are cheap to copy. */
 static void copy_file(int from, const struct stat *info, const char *path)
 {
     static uint8_t block[UNIT];
@@ -87,22 +87,22 @@ static void copy_file(int from, const struct stat *info, const char *path)
     close(to);
 }
 
-/* ---- what it is now, compared page by page with what it was at the last look */
+/* ---- Incremental hashing */
 
 #define FILES 64
 
 struct watched {
-    ino_t inode; /* not used again as long as it is mapped */
+    ino_t inode; /* cannot be reused while the file is mapped */
     size_t bytes; /* 0 = a free slot */
     const uint8_t *live;
     uint8_t *known;
-    uint64_t *pages; /* their hashes */
-    uint64_t sum; /* of these */
-    uint64_t look; /* the last that met it */
+    uint64_t *pages; /* hash of each page */
+    uint64_t sum; /* sum of the page hashes */
+    uint64_t scan; /* the last scan that found this file */
 };
 
 static struct watched watched[FILES];
-static uint64_t look;
+static uint64_t scan;
 
 static void forget(struct watched *file)
 {
@@ -140,7 +140,7 @@ static struct watched *watch(int directory, const char *name, const struct stat 
     return spare;
 }
 
-/* Pages of zeros add nothing. */
+/* Rehashes the pages that changed. Pages that have always been zero contribute nothing. */
 static uint64_t bytes_sum(struct watched *file)
 {
     for (size_t at = 0; at < file->bytes; at += UNIT) {
@@ -153,13 +153,13 @@ static uint64_t bytes_sum(struct watched *file)
         *page = mpq_xxh64(file->known + at, span, at + 1);
         file->sum += *page;
     }
-    file->look = look;
+    file->scan = scan;
     return file->sum;
 }
 
 static uint64_t names_sum(int fd, uint64_t seed)
 {
-    uint64_t sum = 0; /* in whatever order they are listed */
+    uint64_t sum = 0; /* A sum does not depend on the listing order. */
     DIR *directory = fdopendir(fd);
     if (directory == NULL)
         die("fdopendir");
@@ -184,18 +184,18 @@ static uint64_t names_sum(int fd, uint64_t seed)
 
 uint64_t copied_hash(const char *from, uint64_t seed)
 {
-    look++;
+    scan++;
     const int fd = open(from, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
     if (fd < 0 && errno != ENOENT)
         die(from);
     const uint64_t sum = fd < 0 ? 0 : names_sum(fd, 0);
     for (int i = 0; i < FILES; i++)
-        if (watched[i].bytes != 0 && watched[i].look != look)
+        if (watched[i].bytes != 0 && watched[i].scan != scan)
             forget(&watched[i]);
     return mpq_xxh64(&sum, sizeof sum, seed);
 }
 
-static void make(const char *from, const char *to, int level)
+static void copy_directory(const char *from, const char *to, int level)
 {
     char path[512], target[512];
     struct stat info, made;
@@ -203,7 +203,7 @@ static void make(const char *from, const char *to, int level)
     metas[level].copy = 0;
     DIR *directory = opendir(from);
     if (directory == NULL && errno == ENOENT)
-        return; /* its maker died before it was there */
+        return; /* The child has not created the directory yet. */
     if (directory == NULL || mkdir(to, 0700) != 0)
         die(to);
     for (struct dirent *entry; (entry = readdir(directory)) != NULL;) {
@@ -215,7 +215,7 @@ static void make(const char *from, const char *to, int level)
         if (fd < 0 || fstat(fd, &info) != 0)
             die(path);
         if (S_ISDIR(info.st_mode))
-            make(path, target, level + (strcmp(entry->d_name, "dead") == 0));
+            copy_directory(path, target, level + (strcmp(entry->d_name, "dead") == 0));
         else
             copy_file(fd, &info, target);
         close(fd);
@@ -232,7 +232,7 @@ static void make(const char *from, const char *to, int level)
 void copied_make(const char *from, const char *to)
 {
     metas[1].copy = 0;
-    make(from, to, 0);
+    copy_directory(from, to, 0);
 }
 
 int copied_hold(const char *path, uint64_t incarnation)

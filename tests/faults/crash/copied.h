@@ -1,8 +1,9 @@
-/* copied.h - a queue directory as a process that died this instant would leave it.
+/* copied.h - Simulate the death of a process by copying its queue directory.
  *
- * A dead process is its mappings: a copy of all files, in which nobody holds a lock byte, is what
- * its survivors meet. That costs a copy where a real kill costs the whole way to the instruction.
- * What the kernel itself does at a death is left to real kills. */
+ * A copy of the files, with no file locks held, is the state that other processes would find if the
+ * process died now. Copying is much cheaper than running a new process up to the same instruction.
+ * The kernel's own cleanup is tested only by real kills.
+ */
 #ifndef COPIED_H
 #define COPIED_H
 
@@ -10,18 +11,16 @@
 
 #include "base/io.h"
 
-/* The table's stat and fstat then show the inode of the last copy's meta as that of its original,
- * and that of its dead letters': a copy is otherwise met with another epoch and a rebuilt control
- * file. */
+/* Makes stat and fstat report the original inode numbers for the meta files of the latest copy.
+ * Otherwise the core would detect the copy, start a new epoch and rebuild the control file. */
 void copied_table(struct mpq_io *io);
-/* A hash of the names, sizes and bytes of all files of directory `from`, with its directories: two
- * deaths that leave the same are one. What it met stays mapped until the next look, which reads it
- * all again but hashes only what has changed. */
+/* Hashes the names, sizes and contents of all files under `from`, so that the caller can skip
+ * duplicate states. The files stay mapped between calls, and only changed pages are rehashed. */
 uint64_t copied_hash(const char *from, uint64_t seed);
-/* Copies directory `from` with its directories to `to`, which is emptied or made first. */
+/* Copies the directory `from` recursively to `to`, replacing any previous copy. */
 void copied_make(const char *from, const char *to);
-/* A descriptor whose description holds the lock byte of `incarnation` in the copy: to those who
- * open it, that member lives. -1 when there is no meta yet. */
+/* Takes the file lock of `incarnation` in the copy, so that the member appears to be alive. Returns
+ * the descriptor that holds the lock, or -1 if the meta file does not exist yet. */
 int copied_hold(const char *path, uint64_t incarnation);
 void copied_remove(const char *path);
 

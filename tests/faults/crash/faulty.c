@@ -52,8 +52,8 @@ static bool trip(mpq_io *io, enum kind kind, const struct memory_file *file)
     if (f->calls < f->at || (f->calls > f->at && !f->always))
         return false;
     f->fired++;
-    f->aside |= file != NULL && (strncmp(file->name, "preparing-", 10) == 0 ||
-                                 strncmp(file->name, "making-", 7) == 0);
+    f->hit_temporary |= file != NULL && (strncmp(file->name, "preparing-", 10) == 0 ||
+                                         strncmp(file->name, "making-", 7) == 0);
     errno = f->error;
     return true;
 }
@@ -101,7 +101,7 @@ PASS(int, random, (mpq_io * io, void *data, size_t bytes), (UNDER(io), data, byt
 PASS(int, boot_id, (mpq_io * io, char out[40]), (UNDER(io), out), -1)
 PASS(void *, alloc, (mpq_io * io, size_t bytes), (UNDER(io), bytes), NULL)
 
-/* Half of it is written, the worst that a failing write may do. */
+/* A failing write stores half of the data, unless the error is EINTR. */
 static ssize_t faulty_pwrite(mpq_io *io, int fd, const void *data, size_t bytes, uint64_t at)
 {
     if (trip(io, KIND_pwrite, file_of(io, fd))) {
@@ -130,13 +130,13 @@ static int faulty_msync(mpq_io *io, void *address, size_t bytes)
     for (int i = 0; i < MEMORY_SLOTS; i++) {
         const uint8_t *base = world->maps[i].address;
         if (base != NULL && (uint8_t *)address >= base &&
-            (uint8_t *)address < base + world->maps[i].file->room)
+            (uint8_t *)address < base + world->maps[i].file->capacity)
             file = world->maps[i].file;
     }
     return trip(io, KIND_msync, file) ? -1 : UNDER(io)->msync(UNDER(io), address, bytes);
 }
 
-/* What never fails is handed to the world below under its own name. */
+/* Calls that never fail are forwarded to the in-memory filesystem. */
 #define PLAIN(type, name, parameters, arguments)                                                   \
     static type plain_##name parameters                                                            \
     {                                                                                              \

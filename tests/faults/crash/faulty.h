@@ -1,6 +1,7 @@
-/* faulty.h - an I/O table over a memory world whose N-th call of one kind fails.
+/* faulty.h - An I/O table on top of memory.h that fails the Nth call of one kind.
  *
- * The call that fails has no effect, but for a write, half of which is done. */
+ * The failing call has no effect, except that a write stores half of its data.
+ */
 #ifndef FAULTY_H
 #define FAULTY_H
 
@@ -23,18 +24,18 @@ enum kind {
 };
 
 extern const char *const faulty_names[KIND_COUNT];
-/* Plausible ones of each kind; 0 ends. */
+/* Plausible errno values for each kind of call, terminated by 0. */
 extern const int faulty_errnos[KIND_COUNT][7];
 
 struct faulty {
-    struct mpq_io io; /* first: what the core calls */
+    struct mpq_io io; /* Must be first: callbacks cast the table to this struct. */
     struct memory world;
     enum kind kind;
     int error;
-    uint64_t at, calls; /* 0 = disarmed */
+    uint64_t at, calls; /* the call to fail (0 = none), and the calls so far */
     bool always;
     uint64_t fired;
-    bool aside; /* it hit a file that nobody uses yet */
+    bool hit_temporary; /* The fault hit a temporary file that is not in use yet. */
 };
 
 void faulty_start(struct faulty *f);

@@ -17,13 +17,13 @@ static struct memory *self(mpq_io *io)
     return (struct memory *)(uintptr_t)io;
 }
 
-void (*memory_complaint)(const char *what);
+void (*memory_on_fatal)(const char *what);
 
 static void die(const char *what)
 {
-    if (memory_complaint != NULL)
-        memory_complaint(what);
-    fprintf(stderr, "memory world: %s\n", what);
+    if (memory_on_fatal != NULL)
+        memory_on_fatal(what);
+    fprintf(stderr, "in-memory filesystem: %s\n", what);
     abort();
 }
 
@@ -42,47 +42,47 @@ uint64_t memory_random(struct memory *w)
     return z ^ (z >> 31);
 }
 
-/* ---- blocks; large ones are used again, because fresh pages cost more than clearing old ones */
+/* ---- Heap blocks. Large blocks are reused, because clearing them is faster than allocating. */
 
 #define SPARE_BYTES (128u * 1024u)
 #define SPARES 4
 
 static struct {
     uint8_t *data;
-    uint64_t room;
+    uint64_t capacity;
 } spares[SPARES];
 
-static uint8_t *block_new(uint64_t bytes, uint64_t *room)
+static uint8_t *block_new(uint64_t bytes, uint64_t *capacity)
 {
-    *room = (bytes + PAGE - 1) & ~(uint64_t)(PAGE - 1);
-    if (*room == 0)
-        *room = PAGE;
+    *capacity = (bytes + PAGE - 1) & ~(uint64_t)(PAGE - 1);
+    if (*capacity == 0)
+        *capacity = PAGE;
     uint8_t *data = NULL;
     for (int i = 0; data == NULL && i < SPARES; i++)
-        if (spares[i].data != NULL && spares[i].room == *room) {
+        if (spares[i].data != NULL && spares[i].capacity == *capacity) {
             data = spares[i].data;
             spares[i].data = NULL;
         }
     if (data == NULL)
-        data = aligned_alloc(PAGE, *room);
+        data = aligned_alloc(PAGE, *capacity);
     if (data == NULL)
         die("out of memory");
-    memset(data, 0, *room);
+    memset(data, 0, *capacity);
     return data;
 }
 
-static void block_free(uint8_t *data, uint64_t room)
+static void block_free(uint8_t *data, uint64_t capacity)
 {
-    for (int i = 0; room >= SPARE_BYTES && i < SPARES; i++)
+    for (int i = 0; capacity >= SPARE_BYTES && i < SPARES; i++)
         if (spares[i].data == NULL) {
             spares[i].data = data;
-            spares[i].room = room;
+            spares[i].capacity = capacity;
             return;
         }
     free(data);
 }
 
-/* ---- files */
+/* ---- Files */
 
 static struct memory_file *file_new(struct memory *w)
 {
@@ -104,9 +104,9 @@ static void file_gone(struct memory_file *file)
     if (!file->used || file->holds != 0 || file->links != 0)
         return;
     if (file->data != NULL)
-        block_free(file->data, file->room);
+        block_free(file->data, file->capacity);
     file->data = NULL;
-    file->bytes = file->room = 0;
+    file->bytes = file->capacity = 0;
     file->used = false;
     file->dirty = true;
 }
@@ -122,17 +122,17 @@ static bool mapped(const struct memory *w, const struct memory_file *file)
 void memory_resize(struct memory *w, struct memory_file *file, uint64_t bytes)
 {
     file->dirty = true;
-    if (bytes > file->room) {
-        uint64_t room;
+    if (bytes > file->capacity) {
+        uint64_t capacity;
         if (mapped(w, file))
             die("a mapped file cannot grow");
-        uint8_t *data = block_new(bytes, &room);
+        uint8_t *data = block_new(bytes, &capacity);
         if (file->data != NULL) {
             memcpy(data, file->data, file->bytes);
-            block_free(file->data, file->room);
+            block_free(file->data, file->capacity);
         }
         file->data = data;
-        file->room = room;
+        file->capacity = capacity;
     } else if (bytes < file->bytes) {
         memset(file->data + bytes, 0, file->bytes - bytes);
     }
@@ -174,12 +174,12 @@ struct memory_file *memory_put(struct memory *w, const char *name, const void *d
     return file;
 }
 
-/* ---- names */
+/* ---- Names */
 
 static const char *const prefixes[] = {"", "corrupt/", "dead/", "dead/corrupt/"};
 static const enum memory_directory above[] = {MEMORY_TOP, MEMORY_TOP, MEMORY_TOP, MEMORY_DEAD};
 
-/* From the root; NULL: outside of this world (no /proc here). */
+/* Returns the path relative to MEMORY_ROOT, or NULL for a path outside it, such as /proc. */
 static const char *full(struct memory *w, int dirfd, const char *name, char out[MEMORY_NAME])
 {
     const size_t root = sizeof MEMORY_ROOT - 1;
@@ -196,29 +196,28 @@ static const char *full(struct memory *w, int dirfd, const char *name, char out[
     return out;
 }
 
-/* The directory with that path, there or not; MEMORY_DIRECTORIES: none of those known. */
+/* Maps a path to a directory, which need not exist. Returns MEMORY_DIRECTORIES if it is unknown. */
 static enum memory_directory directory_of(const char *path, size_t length)
 {
-    for (int i = MEMORY_SHELF; i < MEMORY_DIRECTORIES; i++)
+    for (int i = MEMORY_QUARANTINE; i < MEMORY_DIRECTORIES; i++)
         if (strlen(prefixes[i]) == length + 1 && strncmp(prefixes[i], path, length) == 0)
             return (enum memory_directory)i;
     return length == 0 ? MEMORY_TOP : MEMORY_DIRECTORIES;
 }
 
-/* What contains it. */
 static enum memory_directory parent_of(const char *path)
 {
     const char *slash = strrchr(path, '/');
     return directory_of(path, slash == NULL ? 0 : (size_t)(slash - path));
 }
 
-static bool is_there(const struct memory *w, enum memory_directory directory)
+static bool directory_exists(const struct memory *w, enum memory_directory directory)
 {
     return directory != MEMORY_DIRECTORIES && w->directories[directory];
 }
 
-/* What is called `path` lies there itself, not deeper inside. */
-static bool lies_in(const char *path, enum memory_directory directory)
+/* Returns whether `path` is a direct child of `directory`. */
+static bool is_child_of(const char *path, enum memory_directory directory)
 {
     const size_t length = strlen(prefixes[directory]);
     return strncmp(path, prefixes[directory], length) == 0 && strchr(path + length, '/') == NULL;
@@ -250,9 +249,9 @@ static int memory_open(mpq_io *io, int dirfd, const char *name, int flags, mode_
     struct memory_file *file = memory_find(w, path);
     if (file == NULL) {
         const enum memory_directory directory = directory_of(path, strlen(path));
-        if (is_there(w, directory))
+        if (directory_exists(w, directory))
             return fd_new(w, NULL, directory);
-        if ((flags & O_CREAT) == 0 || !is_there(w, parent_of(path)))
+        if ((flags & O_CREAT) == 0 || !directory_exists(w, parent_of(path)))
             return fail(ENOENT);
         file = file_new(w);
         link_name(file, path);
@@ -301,10 +300,10 @@ static int memory_mkdir(mpq_io *io, int dirfd, const char *name, mode_t mode)
         return fail(ENOENT);
     const enum memory_directory directory = directory_of(path, strlen(path));
     if (directory == MEMORY_DIRECTORIES)
-        die("a directory that no queue has");
-    if (is_there(w, directory) || memory_find(w, path) != NULL)
+        die("mkdir of an unexpected directory");
+    if (directory_exists(w, directory) || memory_find(w, path) != NULL)
         return fail(EEXIST);
-    if (directory != MEMORY_TOP && !is_there(w, parent_of(path)))
+    if (directory != MEMORY_TOP && !directory_exists(w, parent_of(path)))
         return fail(ENOENT);
     w->directories[directory] = true;
     return 0;
@@ -317,12 +316,12 @@ static int memory_rmdir(mpq_io *io, int dirfd, const char *name)
     if (full(w, dirfd, name, path) == NULL)
         return fail(ENOENT);
     const enum memory_directory directory = directory_of(path, strlen(path));
-    if (!is_there(w, directory))
+    if (!directory_exists(w, directory))
         return fail(ENOENT);
     for (int i = 0; i < MEMORY_FILES; i++)
-        if (w->files[i].used && w->files[i].links != 0 && lies_in(w->files[i].name, directory))
+        if (w->files[i].used && w->files[i].links != 0 && is_child_of(w->files[i].name, directory))
             return fail(ENOTEMPTY);
-    for (int i = MEMORY_SHELF; i < MEMORY_DIRECTORIES; i++)
+    for (int i = MEMORY_QUARANTINE; i < MEMORY_DIRECTORIES; i++)
         if (w->directories[i] && above[i] == directory)
             return fail(ENOTEMPTY);
     w->directories[directory] = false;
@@ -334,7 +333,7 @@ static int memory_rename(mpq_io *io, int dirfd, const char *from, const char *to
     struct memory *w = self(io);
     char a[MEMORY_NAME], b[MEMORY_NAME];
     struct memory_file *file = memory_find(w, full(w, dirfd, from, a));
-    if (file == NULL || !is_there(w, parent_of(full(w, dirfd, to, b))))
+    if (file == NULL || !directory_exists(w, parent_of(full(w, dirfd, to, b))))
         return fail(ENOENT);
     memory_drop(w, b);
     link_name(file, b);
@@ -342,7 +341,7 @@ static int memory_rename(mpq_io *io, int dirfd, const char *from, const char *to
     return 0;
 }
 
-/* A file has one name here; link is followed by unlink of the old one, which then finds nothing. */
+/* Hard links are not modeled. A rename is enough, because the core unlinks the old name next. */
 static int memory_link(mpq_io *io, int dirfd, const char *from, const char *to)
 {
     struct memory *w = self(io);
@@ -369,14 +368,14 @@ static int memory_list(mpq_io *io, int dirfd, int (*each)(void *arg, const char 
     const size_t length = strlen(prefixes[directory]);
     char names[MEMORY_FILES + MEMORY_DIRECTORIES][MEMORY_NAME];
     int count = 0, rc = 0;
-    for (int i = MEMORY_SHELF; i < MEMORY_DIRECTORIES; i++)
+    for (int i = MEMORY_QUARANTINE; i < MEMORY_DIRECTORIES; i++)
         if (w->directories[i] && above[i] == directory) {
             strcpy(names[count], prefixes[i] + length);
             *strchr(names[count++], '/') = '\0';
         }
     for (int i = 0; i < MEMORY_FILES; i++) {
         const struct memory_file *file = &w->files[i];
-        if (file->used && file->links != 0 && lies_in(file->name, directory))
+        if (file->used && file->links != 0 && is_child_of(file->name, directory))
             strcpy(names[count++], file->name + length);
     }
     for (int i = 0; rc == 0 && i < count; i++)
@@ -407,7 +406,7 @@ static int memory_stat(mpq_io *io, int dirfd, const char *name, struct stat *out
         return fail(ENOENT);
     const struct memory_file *file = memory_find(w, path);
     const enum memory_directory directory = directory_of(path, strlen(path));
-    if (file == NULL && !is_there(w, directory))
+    if (file == NULL && !directory_exists(w, directory))
         return fail(ENOENT);
     describe(w, file, directory, out);
     return 0;
@@ -441,7 +440,7 @@ static int memory_tag(mpq_io *io, int fd, int value)
     return 0;
 }
 
-/* ---- bytes */
+/* ---- File contents */
 
 static int memory_allocate(mpq_io *io, int fd, uint64_t bytes)
 {
@@ -487,7 +486,7 @@ static int memory_msync(mpq_io *io, void *address, size_t bytes)
     for (int i = 0; i < MEMORY_SLOTS; i++) {
         const uint8_t *base = w->maps[i].address;
         if (base != NULL && (uint8_t *)address >= base &&
-            (uint8_t *)address + bytes <= base + w->maps[i].file->room) {
+            (uint8_t *)address + bytes <= base + w->maps[i].file->capacity) {
             w->syncs++;
             return 0;
         }
@@ -499,13 +498,14 @@ static void *memory_map(mpq_io *io, int fd, size_t bytes, bool writable)
 {
     struct memory *w = self(io);
     struct memory_file *file = w->fds[fd].file;
-    if (bytes > file->room) {
-        errno = EINVAL; /* the system would map it and raise SIGBUS at the first touch */
+    if (bytes > file->capacity) {
+        errno = EINVAL; /* Linux would map it and raise SIGBUS on access. */
         return NULL;
     }
     for (int i = 0; i < MEMORY_SLOTS; i++)
         if (w->maps[i].address == NULL) {
-            /* Pins are read-only, never read, and must be told apart when they end. */
+            /* Read-only mappings only keep file locks alive and are never read. Each needs a unique
+             * address so that unmap can identify it. */
             w->maps[i].address = writable ? (void *)file->data : (void *)&w->maps[i];
             w->maps[i].file = file;
             w->maps[i].description = w->fds[fd].description;
@@ -531,7 +531,7 @@ static int memory_unmap(mpq_io *io, void *address, size_t bytes)
             file_gone(file);
             return 0;
         }
-    die("unmap of what is not mapped");
+    die("unmap of an address that is not mapped");
     return -1;
 }
 
@@ -547,7 +547,7 @@ static uint64_t memory_data_end(mpq_io *io, int fd, uint64_t from)
     return UINT64_MAX;
 }
 
-/* ---- locks */
+/* ---- Locks */
 
 static int memory_lock(mpq_io *io, int fd, short type, uint64_t offset, uint64_t bytes)
 {
@@ -589,7 +589,7 @@ static int memory_locked(mpq_io *io, int fd, uint64_t offset)
     return 0;
 }
 
-/* ---- the rest */
+/* ---- Waiting, clocks and allocation */
 
 static int memory_futex_wait(mpq_io *io, _Atomic uint32_t *word, uint32_t value, uint64_t ns)
 {
@@ -610,7 +610,7 @@ static int memory_futex_wake(mpq_io *io, _Atomic uint32_t *word, int count)
 static void *memory_sem_open(mpq_io *io, const char *name)
 {
     (void)name;
-    return self(io); /* any address: nobody else is there to post or wait */
+    return self(io); /* Any address works, because there is only one thread. */
 }
 
 static int memory_sem_close(mpq_io *io, void *sem)
@@ -735,9 +735,9 @@ void memory_start(struct memory *w, uint64_t seed)
     snprintf(w->boot_id, sizeof w->boot_id, "boot-a");
 }
 
-/* ---- going back */
+/* ---- Snapshots */
 
-void memory_keep(struct memory *w)
+void memory_snapshot(struct memory *w)
 {
     memcpy(w->base_directories, w->directories, sizeof w->directories);
     for (int i = 0; i < MEMORY_FILES; i++) {

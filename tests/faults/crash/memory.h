@@ -1,11 +1,11 @@
-/* memory.h - an I/O table over memory: one queue directory and what is inside it, without a kernel.
+/* memory.h - An I/O table that keeps one queue directory in memory and makes no system calls.
  *
- * The directories that a queue may have are known by name: corrupt/, its dead letters, and theirs.
- * Files are page-aligned heap blocks, so a mapping is the block itself and the address sanitizer
- * sees every read beyond a file's end. Locks follow open file descriptions as in Linux: they end
- * with the last descriptor or mapping of their description. Sleeping only moves the clock. Opening
- * a queue costs what the core itself computes, which makes a hundred thousand openings cheap. One
- * thread only; a threadless world (spawn fails), so cursors are written where a caller asks. */
+ * A "world" is one instance of this filesystem. Its only subdirectories are corrupt/, dead/ and
+ * dead/corrupt/. Files are page-aligned heap blocks and a mapping is the block itself, so
+ * AddressSanitizer detects reads beyond the last page. As on Linux, a file lock lasts until the
+ * last descriptor or mapping of its open file description is gone. Sleeping only advances the
+ * clock. No threads are started, so the cursor is written only when the test asks for it.
+ */
 #ifndef MEMORY_H
 #define MEMORY_H
 
@@ -14,39 +14,39 @@
 #include "base/io.h"
 
 #define MEMORY_FILES 256
-#define MEMORY_SLOTS 256 /* descriptors, mappings, locks: each */
+#define MEMORY_SLOTS 256 /* limit for each of descriptors, mappings and locks */
 #define MEMORY_NAME 96
 #define MEMORY_ROOT "/q"
 
 enum memory_directory {
     MEMORY_TOP,
-    MEMORY_SHELF, /* corrupt/ */
+    MEMORY_QUARANTINE, /* corrupt/ */
     MEMORY_DEAD, /* dead/ */
-    MEMORY_DEAD_SHELF, /* dead/corrupt/ */
+    MEMORY_DEAD_QUARANTINE, /* dead/corrupt/ */
     MEMORY_DIRECTORIES
 };
 
 struct memory_file {
-    char name[MEMORY_NAME]; /* from the root: "dead/meta" */
+    char name[MEMORY_NAME]; /* relative to the root, such as "dead/meta" */
     bool used;
     uint64_t inode;
     uint8_t *data;
-    uint64_t bytes, room;
+    uint64_t bytes, capacity;
     uint32_t holds; /* descriptors and mappings */
     uint32_t links;
-    uint8_t *base; /* what memory_keep saw */
+    uint8_t *base; /* contents saved by memory_snapshot() */
     uint64_t base_bytes, base_inode;
     char base_name[MEMORY_NAME];
     bool dirty; /* may differ from base */
 };
 
 struct memory {
-    struct mpq_io io; /* first: the table is the world */
+    struct mpq_io io; /* Must be first: callbacks cast the table to this struct. */
     struct memory_file files[MEMORY_FILES];
     struct {
         struct memory_file *file; /* NULL: a directory */
         uint64_t description; /* 0 = free slot */
-        enum memory_directory directory; /* without a file */
+        enum memory_directory directory; /* used if file is NULL */
     } fds[MEMORY_SLOTS];
     struct {
         void *address;
@@ -58,32 +58,32 @@ struct memory {
         uint64_t inode, from, to;
         short type;
     } locks[MEMORY_SLOTS];
-    bool directories[MEMORY_DIRECTORIES]; /* are there */
+    bool directories[MEMORY_DIRECTORIES]; /* whether each directory exists */
     bool base_directories[MEMORY_DIRECTORIES];
     uint64_t inodes, descriptions;
-    uint64_t clock_ns; /* both clocks */
+    uint64_t clock_ns; /* drives the monotonic and wall clocks */
     uint64_t random;
     char boot_id[40];
-    uint64_t blocks; /* allocations alive */
+    uint64_t blocks; /* outstanding allocations */
     uint64_t syncs; /* msync, datasync, sync calls that succeeded */
 };
 
 void memory_start(struct memory *world, uint64_t seed);
-/* Remembers everything as it is now; memory_restore goes back to it (no descriptor may be open). */
-void memory_keep(struct memory *world);
+/* Saves the current state. memory_restore() returns to it and requires all files to be closed. */
+void memory_snapshot(struct memory *world);
 void memory_restore(struct memory *world);
 void memory_end(struct memory *world);
-/* By name, NULL when there is none. The caller may change data in place (then: dirty = true). */
+/* Returns the named file, or NULL. A caller that changes its data must set `dirty`. */
 struct memory_file *memory_find(struct memory *world, const char *name);
-/* A file with these bytes; replaces one of that name. */
+/* Creates or replaces a file. */
 struct memory_file *memory_put(struct memory *world, const char *name, const void *data,
                                uint64_t bytes);
 void memory_drop(struct memory *world, const char *name);
 void memory_resize(struct memory *world, struct memory_file *file, uint64_t bytes);
-/* Descriptors, mappings and allocations that are still open: 0 after everything was closed. */
+/* Returns the number of descriptors, mappings and allocations that have not been released. */
 uint64_t memory_leaks(const struct memory *world);
 uint64_t memory_random(struct memory *world);
-/* Told before the program ends because the core did what no kernel takes (a double close). */
-extern void (*memory_complaint)(const char *what);
+/* Called before the program aborts on an invalid call, such as a double close. */
+extern void (*memory_on_fatal)(const char *what);
 
 #endif

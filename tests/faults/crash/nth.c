@@ -1,26 +1,25 @@
-/* nth.c - the N-th call of each kind fails: for N = 1, 2, ... until a run meets no failure.
+/* nth.c - Fail the Nth I/O call of each kind, for N = 1, 2, ... until no call fails.
  *
- * usage: nth [group | all | KIND] [on]    all policies, or group, or one kind under group;
- *                                         on: goes on after a violation
+ * usage: nth [group | all | KIND] [on]
  *        nth POLICY KIND ERRNO N once|always SCRIPT
  *
- * One script (create, put, batch, roll, flush, consume, ack, checkpoint with reclaim, a second
- * handle, set, seal, key, close, reopen, reopen under another boot id) runs over an I/O table in
- * memory whose N-th call of one kind fails with one errno, once or from then on. Then the fault is
- * lifted. A second script makes dead letters and brings them back.
+ * `all` tests every durability policy instead of only `group`. KIND selects one kind of call, and
+ * `on` continues after a violation. The second form replays one run.
  *
- *   - The call that met it returns an error of a documented class or hides it (a retry, work done
- *     ahead of need); a failed write-back of something published is never hidden.
- *   - A failed put is absent, or, where its flush failed, of unknown outcome; after a single fault
- *     the same call works, unless the queue is poisoned.
- *   - Poison holds for a handle that is opened later while another one lives; reading goes on; the
- *     next opener that is alone clears it. What is not known to be durable is not handed out.
- *   - Whatever had been accepted is delivered, in order, once; acks hold; nothing counts as lost
- *     and nothing is put aside as corrupt, because nothing was damaged.
- *   - A failed opening leaves the files as they were and nothing open or allocated; so does a
- * failed repair, except for conclusions that the next one draws again.
+ * Script 0 covers the life cycle of a queue, and script 1 dead-letters and redrives items. Each
+ * runs in memory under AddressSanitizer. The Nth call fails once or from then on, and the fault is
+ * removed before the final checks.
  *
- * `all` runs every policy. Built with the address sanitizer. */
+ * - The operation returns a documented error or recovers internally. A failed writeback of
+ *   published data is always reported.
+ * - A failed put leaves no item, unless its flush failed, in which case the outcome is unknown.
+ * - After a single fault, a retry succeeds unless the queue is poisoned.
+ * - A poisoned queue stays readable, and stays poisoned until it is opened with no other member.
+ * - Under `group` and `sync`, an item whose flush failed is not delivered while it is poisoned.
+ * - Accepted items are delivered in order, and only copied items may repeat. Durable acks persist.
+ * - Nothing is counted as lost or quarantined.
+ * - A failed open leaks nothing. It changes no files unless it creates or rebuilds the queue.
+ */
 #include <errno.h>
 #include <setjmp.h>
 #include <stdio.h>
@@ -35,7 +34,7 @@
 #include "workers.h"
 
 static struct run *current;
-static bool survey;
+static bool keep_going;
 static jmp_buf next_one;
 static uint64_t violations;
 
@@ -44,19 +43,19 @@ void failed(const char *what, const char *detail, uint64_t a, uint64_t b)
     fprintf(stderr, "FAILED at %s: %s%s%s (%llu, %llu)\n",
             current != NULL ? current->step : "the end", what, detail[0] != '\0' ? ": " : "",
             detail, (unsigned long long)a, (unsigned long long)b);
-    workers_tell();
+    workers_print_replay();
     violations++;
-    if (survey && current != NULL)
+    if (keep_going && current != NULL)
         longjmp(next_one, 1);
     exit(1);
 }
 
-static void on_complaint(const char *what)
+static void on_fatal(const char *what)
 {
-    failed("the core misuses its table", what, 0, 0);
+    failed("the core made an invalid I/O call", what, 0, 0);
 }
 
-/* ---- classes of errors */
+/* ---- Classes of errors */
 
 static bool documented(const struct faulty *f, mpq_status status)
 {
@@ -76,7 +75,7 @@ bool is_poisoned(const struct mpq_queue *queue)
     return queue != NULL && queue->control != NULL && mpq_load(queue->control->poison_errno) != 0;
 }
 
-/* ... or says so to the next opener. */
+/* Returns whether the poison is recorded in the meta file `name` or in shared memory. */
 static bool is_latched(const struct run *run, const char *name)
 {
     struct memory *world = &run->f->world;
@@ -138,14 +137,14 @@ static const struct step life[] = {
     {"put large", put_large},
     {"put large", put_large},
     {"flush", flush},
-    {"leave", leave_role},
+    {"close consumer", close_consumer},
     {"close", close_a},
     {"reopen", open_a},
     {"put", put_a},
     {"consumer", consume},
     {"reserve", reserve},
     {"ack", ack_some},
-    {"leave", leave_role},
+    {"close consumer", close_consumer},
     {"close", close_a},
     {"reboot", reboot},
     {"rebuild", open_a},
@@ -153,13 +152,13 @@ static const struct step life[] = {
     {"consumer", consume},
     {"reserve", reserve},
     {"ack", ack_some},
-    {"leave", leave_role},
+    {"close consumer", close_consumer},
     {"close", close_a},
     {"reboot", reboot},
     {"rebuild", open_a},
     {"put", put_a},
     {"close", close_a},
-    {"look", repair_dry},
+    {"dry-run repair", repair_dry},
     {"repair", repair},
     {"reopen", open_a},
     {"put", put_a},
@@ -168,24 +167,26 @@ static const struct step life[] = {
 };
 
 static const struct step letters[] = {
-    {"create", open_a},    {"batch", put_batch},       {"put large", put_large},
-    {"consumer", consume}, {"reserve", reserve},       {"bury", bury},
-    {"bury", bury},        {"bring back", bring_back}, {"bury", bury},
-    {"leave", leave_role}, {"close", close_a},         {"reboot", reboot},
-    {"rebuild", open_a},   {"bring back", bring_back}, {"close", close_a},
-    {NULL, NULL},
+    {"create", open_a},           {"batch", put_batch},
+    {"put large", put_large},     {"consumer", consume},
+    {"reserve", reserve},         {"dead-letter", dead_letter},
+    {"dead-letter", dead_letter}, {"redrive", redrive_all},
+    {"dead-letter", dead_letter}, {"close consumer", close_consumer},
+    {"close", close_a},           {"reboot", reboot},
+    {"rebuild", open_a},          {"redrive", redrive_all},
+    {"close", close_a},           {NULL, NULL},
 };
 
 static const struct step *const scripts[] = {life, letters};
 #define SCRIPTS (sizeof scripts / sizeof *scripts)
 
-/* ---- openings that fail */
+/* ---- Failed opens */
 
 struct image {
     uint64_t files, leaks;
 };
 
-/* All but control, which is volatile, and what lies in preparation. */
+/* Hashes the persistent files, which excludes the control file and temporary files. */
 static struct image image_of(const struct run *run)
 {
     const struct memory *world = &run->f->world;
@@ -211,13 +212,13 @@ static void check_failed_opening(const struct run *run, const struct step *step,
 {
     const struct image after = image_of(run);
     if (after.leaks != before->leaks)
-        failed("a failed opening leaves something open", "", after.leaks, before->leaks);
-    /* Rebuilding writes what it concluded, and making a queue makes it. */
+        failed("a failed open leaked resources", "", after.leaks, before->leaks);
+    /* Creating or rebuilding a queue may write files before it fails. */
     if (strcmp(step->name, "reopen") == 0 && after.files != before->files)
-        failed("a failed opening changed files", "", 0, 0);
+        failed("a failed open changed files", "", 0, 0);
 }
 
-/* ---- afterwards */
+/* ---- Checks after the fault is removed */
 
 static void drain(struct run *run)
 {
@@ -232,17 +233,17 @@ static void drain(struct run *run)
             if (mpq_depth(run->a) == 0)
                 break;
             if (idle++ == 40)
-                failed("items are left that nobody gets", "", mpq_depth(run->a), last);
-            status = mpq_reserve_wait(run->consumer, &patient, &error);
+                failed("the remaining items are never delivered", "", mpq_depth(run->a), last);
+            status = mpq_reserve_wait(run->consumer, &no_timeout, &error);
             if (status == MPQ_OK)
                 continue;
         }
         if (status != MPQ_OK)
-            failed("the drain", error.message, status, last);
+            failed("draining the queue", error.message, status, last);
         check_item(run, &item);
         memcpy(&id, item.body, 4);
         if ((seen[id] && !run->moved[id]) || item.seq <= last)
-            failed("out of order or twice", "", id, item.seq);
+            failed("an item was delivered out of order or twice", "", id, item.seq);
         if (run->ack[id] == KEPT)
             failed("an ack was undone", "", id, item.seq);
         seen[id] = true;
@@ -253,12 +254,13 @@ static void drain(struct run *run)
     }
     for (uint32_t id = 0; id < run->next; id++)
         if (run->put[id] == KEPT && run->ack[id] == ABSENT && !seen[id])
-            failed("lost", "", id, 0);
+            failed("an item was lost", "", id, 0);
     struct mpq_stats stats;
     mpq_stats_get(run->a, &stats);
     if (stats.depth != 0 || stats.lost_items != 0 || stats.torn_items != 0 ||
         stats.corrupt_saved != 0)
-        failed("something is left, lost or put aside", "", stats.lost_items, stats.corrupt_saved);
+        failed("items remain after the drain, or were counted as lost, torn or quarantined", "",
+               stats.lost_items, stats.corrupt_saved);
 }
 
 static void must(mpq_status status, const struct mpq_error *error, const char *what)
@@ -267,19 +269,19 @@ static void must(mpq_status status, const struct mpq_error *error, const char *w
         failed(what, error->message, status, 0);
 }
 
-/* Somebody is still attached: everybody else meets the poison, and reading goes on. */
-static void poison_holds(struct run *run)
+/* While a handle stays open, new handles must also see the poison, and reads must still work. */
+static void check_poisoned(struct run *run)
 {
     struct mpq_error error;
     struct mpq_queue *later = NULL;
     struct mpq_item_in in = {.body = "poisoned", .length = 8};
     uint64_t seq, ticket;
-    must(attach(run, &later, &error), &error, "opening a poisoned queue beside a living member");
-    mpq_status status = mpq_put(later, &in, &patient, &seq, &ticket, &error);
+    must(attach(run, &later, &error), &error, "opening a poisoned queue that has a live member");
+    mpq_status status = mpq_put(later, &in, &no_timeout, &seq, &ticket, &error);
     if (status != MPQ_POISONED)
-        failed("a put into a poisoned queue", mpq_status_name(status), status, 0);
-    if (mpq_flush(later, &patient, &error) != MPQ_POISONED)
-        failed("a flush of a poisoned queue", "", 0, 0);
+        failed("a put did not report the poison", mpq_status_name(status), status, 0);
+    if (mpq_flush(later, &no_timeout, &error) != MPQ_POISONED)
+        failed("a flush did not report the poison", "", 0, 0);
     must(close_handle(&later, &error), &error, "close");
     if (run->consumer == NULL)
         return;
@@ -299,38 +301,39 @@ static void poison_holds(struct run *run)
         failed("reading a poisoned queue", error.message, status, 0);
 }
 
-static void afterwards(struct run *run)
+static void check_recovery(struct run *run)
 {
     struct mpq_error error;
     run->f->at = 0;
     run->step = "afterwards";
     if (is_poisoned(run->a))
-        poison_holds(run);
-    (void)leave_role(run, &error);
+        check_poisoned(run);
+    (void)close_consumer(run, &error);
     (void)close_b(run, &error);
     (void)close_a(run, &error);
     if (memory_leaks(&run->f->world) != 0)
-        failed("something stays open", "", memory_leaks(&run->f->world), 0);
+        failed("resources leaked", "", memory_leaks(&run->f->world), 0);
     if (run->n % 2 == 0) {
         (void)reboot(run, &error);
-        for (uint32_t i = 0; i < run->next; i++) /* those are in the cursor, or may come again */
+        for (uint32_t i = 0; i < run->next; i++) /* Under `none`, a reboot may undo acks. */
             if (run->policy == MPQ_DURABILITY_NONE && run->ack[i] == KEPT)
                 run->ack[i] = UNKNOWN;
     }
     must(attach(run, &run->a, &error), &error, "opening again");
     if (is_poisoned(run->a))
-        failed("a sole opener leaves the poison", "", 0, 0);
-    must(mpq_seal(run->a, true, &patient, &error), &error, "lifting the seal");
+        failed("an open with no other member did not clear the poison", "", 0, 0);
+    must(mpq_seal(run->a, true, &no_timeout, &error), &error, "unsealing");
     must(put(run, run->a, 1, false, &error), &error, "the next put");
-    must(bring_back(run, &error), &error, "the way back of dead letters");
+    must(redrive_all(run, &error), &error, "redriving dead letters");
     must(consume(run, &error), &error, "the next consumer");
     drain(run);
-    must(leave_role(run, &error), &error, "leaving");
+    must(close_consumer(run, &error), &error, "closing the consumer");
     must(close_a(run, &error), &error, "closing");
     if (memory_leaks(&run->f->world) != 0)
-        failed("something stays open at the end", "", memory_leaks(&run->f->world), 0);
-    if (run->f->world.directories[MEMORY_SHELF] || run->f->world.directories[MEMORY_DEAD_SHELF])
-        failed("something was put aside as corrupt", "", 0, 0);
+        failed("resources leaked after the final close", "", memory_leaks(&run->f->world), 0);
+    if (run->f->world.directories[MEMORY_QUARANTINE] ||
+        run->f->world.directories[MEMORY_DEAD_QUARANTINE])
+        failed("intact data was quarantined", "", 0, 0);
 }
 
 static void perform(struct run *run, const struct step *step)
@@ -344,31 +347,31 @@ static void perform(struct run *run, const struct step *step)
         if (status == MPQ_OK)
             return;
         if (run->f->fired == 0)
-            failed("without any fault", error.message, status, 0);
+            failed("a call failed before any fault was injected", error.message, status, 0);
         if (!documented(run->f, status))
-            failed("an error of another class", error.message, status, 0);
+            failed("a call returned an undocumented error", error.message, status, 0);
         if (status != MPQ_MEMORY && error.os_errno != run->f->error)
             failed("the reported errno is not the injected one", error.message, status,
                    (uint64_t)error.os_errno);
         if (status == MPQ_FLUSH_FAILED && write_back(run->f->kind) && !is_latched(run, "meta") &&
             !is_latched(run, "dead/meta"))
-            failed("a failed write-back is not latched", error.message, 0, 0);
+            failed("a failed writeback did not poison the queue", error.message, 0, 0);
         if (is_opening(step))
             check_failed_opening(run, step, &before);
         const bool gone =
-            step->call == close_a || step->call == close_b || step->call == leave_role;
+            step->call == close_a || step->call == close_b || step->call == close_consumer;
         if (is_poisoned(run->a) || status == MPQ_FLUSH_FAILED || run->f->always || gone) {
             run->over = true;
             return;
         }
         if (attempt > 0 && run->f->fired == fired)
-            failed("it does not work again after a single fault", error.message, status, 0);
+            failed("the retry failed after a single fault", error.message, status, 0);
     }
 }
 
-/* True when the fault was met. */
-static bool one(unsigned script, uint32_t policy, enum kind kind, int error, uint64_t n,
-                bool always)
+/* Runs one script and returns whether the fault was triggered. */
+static bool run_case(unsigned script, uint32_t policy, enum kind kind, int error, uint64_t n,
+                     bool always)
 {
     struct faulty *f = calloc(1, sizeof *f);
     struct run *run = calloc(1, sizeof *run);
@@ -390,17 +393,17 @@ static bool one(unsigned script, uint32_t policy, enum kind kind, int error, uin
         return true;
     for (const struct step *step = scripts[script]; step->name != NULL && !run->over; step++)
         perform(run, step);
-    const bool met = f->fired != 0;
-    afterwards(run);
+    const bool triggered = f->fired != 0;
+    check_recovery(run);
     memory_end(&f->world);
     free(f);
     free(run);
     current = NULL;
-    return met;
+    return triggered;
 }
 
 static bool all;
-static const char *only; /* kind */
+static const char *only; /* the kind of call to test; NULL = all */
 
 static uint64_t all_of(unsigned script, uint32_t policy, unsigned worker, uint64_t *most)
 {
@@ -412,17 +415,17 @@ static uint64_t all_of(unsigned script, uint32_t policy, unsigned worker, uint64
                 if ((only != NULL && strcmp(only, faulty_names[kind]) != 0) ||
                     job++ % WORKERS != worker)
                     continue;
-                /* A write that is interrupted for ever is no fault but a livelock. */
+                /* The core retries on EINTR, so a permanent EINTR would loop forever. */
                 if (always && faulty_errnos[kind][i] == EINTR &&
                     (kind == KIND_pread || kind == KIND_pwrite))
                     continue;
                 uint64_t n = 1;
-                while (one(script, policy, (enum kind)kind, faulty_errnos[kind][i], n, always))
+                while (run_case(script, policy, (enum kind)kind, faulty_errnos[kind][i], n, always))
                     n++;
                 runs += n;
                 *most = mpq_max64(*most, n);
                 if (n == 1 && scripts[script] == life)
-                    failed("no call of this kind was met", faulty_names[kind], 0, 0);
+                    failed("the script made no call of this kind", faulty_names[kind], 0, 0);
             }
     return runs;
 }
@@ -435,32 +438,32 @@ static int replay(char **argv)
     const unsigned script = (unsigned)atoi(argv[6]);
     if (kind == KIND_COUNT || script >= SCRIPTS)
         return 2;
-    bool met = one(script, (uint32_t)atoi(argv[1]), (enum kind)kind, atoi(argv[3]),
-                   strtoull(argv[4], NULL, 10), strcmp(argv[5], "always") == 0);
-    printf("nth: the fault was %s, 0 violations\n", met ? "met" : "not met");
+    bool triggered = run_case(script, (uint32_t)atoi(argv[1]), (enum kind)kind, atoi(argv[3]),
+                              strtoull(argv[4], NULL, 10), strcmp(argv[5], "always") == 0);
+    printf("nth: the fault was %s, 0 violations\n", triggered ? "triggered" : "not triggered");
     return 0;
 }
 
-static int work(unsigned worker, struct figures *figures)
+static int work(unsigned worker, struct counters *counters)
 {
     for (uint32_t policy = 0; policy < 4; policy++)
         if (all || policy == MPQ_DURABILITY_GROUP)
             for (unsigned script = 0; script < SCRIPTS; script++)
-                figures->sum[0] += all_of(script, policy, worker, &figures->most);
+                counters->sum[0] += all_of(script, policy, worker, &counters->most);
     return violations == 0 ? 0 : 1;
 }
 
 int main(int argc, char **argv)
 {
-    memory_complaint = on_complaint;
+    memory_on_fatal = on_fatal;
     if (argc > 6)
         return replay(argv);
-    survey = argc > 2;
+    keep_going = argc > 2;
     all = argc > 1 && strcmp(argv[1], "all") == 0;
     only = argc > 1 && !all && strcmp(argv[1], "group") != 0 ? argv[1] : NULL;
-    struct figures total;
+    struct counters total;
     const int rc = workers_run(work, &total);
-    workers_compare(total.sum[0], 3000, "runs");
+    workers_report_short_run(total.sum[0], 3000, "runs");
     printf("nth: %llu runs, up to %llu calls of a kind, %s\n", (unsigned long long)total.sum[0],
            (unsigned long long)total.most, rc == 0 ? "0 violations" : "FAILED");
     return rc;

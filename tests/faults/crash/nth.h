@@ -1,4 +1,4 @@
-/* nth.h - a run of nth.c, and the calls that its scripts make. */
+/* nth.h - The state of one nth run, and the steps that its scripts consist of. */
 #ifndef NTH_H
 #define NTH_H
 
@@ -17,7 +17,7 @@ struct run {
     struct mpq_queue *a, *b;
     struct mpq_consumer *consumer;
     uint8_t put[ITEMS], ack[ITEMS]; /* enum fate; ack: KEPT = durable */
-    bool moved[ITEMS]; /* to the tail: it may be there twice */
+    bool moved[ITEMS]; /* copied to the tail, so it may be delivered twice */
     uint32_t next;
     struct mpq_item out[64];
     uint32_t out_count;
@@ -25,7 +25,7 @@ struct run {
     const char *step;
 };
 
-static const struct mpq_call patient = {UINT64_MAX, NULL, NULL};
+static const struct mpq_call no_timeout = {UINT64_MAX, NULL, NULL};
 
 /* nth.c */
 void failed(const char *what, const char *detail, uint64_t a, uint64_t b);
@@ -50,7 +50,7 @@ void check_item(struct run *run, const struct mpq_item *item);
 mpq_status reserve(struct run *run, struct mpq_error *error);
 mpq_status ack_some(struct run *run, struct mpq_error *error);
 mpq_status ack_rest(struct run *run, struct mpq_error *error);
-void let_go(struct run *run, uint32_t at);
+void forget_item(struct run *run, uint32_t at);
 mpq_status requeue(struct run *run, struct mpq_error *error);
 mpq_status retry(struct run *run, struct mpq_error *error);
 mpq_status sync_acks(struct run *run, struct mpq_error *error);
@@ -59,7 +59,7 @@ mpq_status set_option(struct run *run, struct mpq_error *error);
 mpq_status seal(struct run *run, struct mpq_error *error);
 mpq_status unseal(struct run *run, struct mpq_error *error);
 mpq_status add_key(struct run *run, struct mpq_error *error);
-mpq_status leave_role(struct run *run, struct mpq_error *error);
+mpq_status close_consumer(struct run *run, struct mpq_error *error);
 mpq_status close_handle(struct mpq_queue **queue, struct mpq_error *error);
 mpq_status close_a(struct run *run, struct mpq_error *error);
 mpq_status close_b(struct run *run, struct mpq_error *error);
@@ -68,6 +68,6 @@ mpq_status repair(struct run *run, struct mpq_error *error);
 mpq_status repair_dry(struct run *run, struct mpq_error *error);
 
 /* nth_letters.c */
-step_call bury, bring_back;
+step_call dead_letter, redrive_all;
 
 #endif

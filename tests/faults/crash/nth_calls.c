@@ -1,5 +1,4 @@
-/* nth_calls.c - the script's calls. Each is made; when it fails, checked; when a single fault made
- * it fail, made again. */
+/* nth_calls.c - Script steps for nth.c. Each step can be retried after an injected fault. */
 #include <stdio.h>
 #include <string.h>
 
@@ -22,7 +21,7 @@ mpq_status attach(struct run *run, struct mpq_queue **queue, struct mpq_error *e
     args.options.interval_items = 5;
     args.options.durability = run->policy;
     args.options.key_window = has_keys(run) ? 16 : 0;
-    mpq_status status = mpq_open(&args, &patient, queue, error);
+    mpq_status status = mpq_open(&args, &no_timeout, queue, error);
     if (status == MPQ_OK)
         mpq_semaphore_open(*queue, "/gate");
     return status;
@@ -34,7 +33,8 @@ static void fill(uint32_t id, uint8_t *body, uint32_t length)
     memcpy(body, &id, 4);
 }
 
-/* The id is the key. Once more: nothing is put, and the seqs are the same. */
+/* Puts the items twice with their ids as deduplication keys. The second put must add nothing and
+ * return the same sequence number. */
 static mpq_status put_keyed(struct mpq_queue *queue, struct mpq_item_in *in, uint32_t count,
                             uint32_t first, uint64_t *ticket, struct mpq_error *error)
 {
@@ -52,17 +52,17 @@ static mpq_status put_keyed(struct mpq_queue *queue, struct mpq_item_in *in, uin
         mpq_status status = mpq_dedup_batch_init(queue, &keyed, in, count, error);
         if (status != MPQ_OK)
             return round == 0 ? status : *ticket != 0 ? MPQ_FLUSH : MPQ_OK;
-        status = mpq_put_dedup(queue, &keyed, &patient, round == 0 ? ticket : &again, error);
-        const uint64_t told = keyed.keys[0].seq;
+        status = mpq_put_dedup(queue, &keyed, &no_timeout, round == 0 ? ticket : &again, error);
+        const uint64_t returned_seq = keyed.keys[0].seq;
         mpq_dedup_batch_free(queue, &keyed);
         if (round != 0 && (status == MPQ_OK || status == MPQ_FLUSH) &&
-            (told != seq || keyed.new_count != 0))
-            failed("a key was accepted again", "", first, told);
+            (returned_seq != seq || keyed.new_count != 0))
+            failed("a duplicate key was accepted", "", first, returned_seq);
         if (round != 0)
             return *ticket != 0 ? MPQ_FLUSH : MPQ_OK;
         if (status != MPQ_OK && status != MPQ_FLUSH)
             return status;
-        seq = told;
+        seq = returned_seq;
     }
 }
 
@@ -84,19 +84,20 @@ mpq_status put(struct run *run, struct mpq_queue *queue, uint32_t count, bool la
     const uint64_t fired = run->f->fired;
     mpq_status status = has_keys(run)
                             ? put_keyed(queue, in, count, first, &ticket, error)
-                            : mpq_put_batch(queue, in, count, &patient, &seq, &ticket, error);
+                            : mpq_put_batch(queue, in, count, &no_timeout, &seq, &ticket, error);
     if (status != MPQ_OK && status != MPQ_FLUSH)
-        return status; /* absent */
+        return status; /* Nothing was published. */
     memset(&run->put[first], UNKNOWN, count);
     if (status == MPQ_FLUSH)
-        status = mpq_put_flush(queue, ticket, &patient, error);
+        status = mpq_put_flush(queue, ticket, &no_timeout, error);
     if (status == MPQ_OK)
         memset(&run->put[first], KEPT, count);
     else if (status != MPQ_FLUSH_FAILED && status != MPQ_POISONED)
-        failed("a published put failed as if it were absent", error->message, status, first);
+        failed("a put published its items but returned an error that implies it did not",
+               error->message, status, first);
     if (status == MPQ_OK && ticket != 0 && run->f->fired != fired && write_back(run->f->kind) &&
-        !run->f->aside && !is_poisoned(queue))
-        failed("a failed write-back was hidden", "", 0, 0);
+        !run->f->hit_temporary && !is_poisoned(queue))
+        failed("a failed writeback was not reported", "", 0, 0);
     return status;
 }
 
@@ -115,11 +116,11 @@ mpq_status put_a(struct run *run, struct mpq_error *error)
     return put(run, run->a, 1, false, error);
 }
 
-/* A dead process has the header lock: whoever comes waits at the gate, takes it and posts. */
+/* Gives the header lock a dead owner, so that the put waits on the semaphore and takes over. */
 mpq_status put_after_death(struct run *run, struct mpq_error *error)
 {
     struct mpq_control *control = run->a->control;
-    /* Else it is waited for, for ever: nobody can tell that it is dead. */
+    /* If these calls fail, the core cannot verify that the owner is dead and waits forever. */
     const bool provable = run->f->kind != KIND_locked && run->f->kind != KIND_fstat;
     if (mpq_load(control->owner) == 0 && provable) {
         mpq_counter_add(control->next_incarnation, 1);
@@ -150,18 +151,18 @@ static void all_kept(struct run *run)
             run->ack[i] = KEPT;
 }
 
-static void not_hidden(const struct run *run, mpq_status status, uint64_t fired)
+static void check_reported(const struct run *run, mpq_status status, uint64_t fired)
 {
-    if (status == MPQ_OK && run->f->fired != fired && write_back(run->f->kind) && !run->f->aside &&
-        !is_poisoned(run->a))
-        failed("a failed write-back was hidden", "", 0, 0);
+    if (status == MPQ_OK && run->f->fired != fired && write_back(run->f->kind) &&
+        !run->f->hit_temporary && !is_poisoned(run->a))
+        failed("a failed writeback was not reported", "", 0, 0);
 }
 
 mpq_status flush(struct run *run, struct mpq_error *error)
 {
     const uint64_t fired = run->f->fired;
-    mpq_status status = mpq_flush(run->a, &patient, error);
-    not_hidden(run, status, fired);
+    mpq_status status = mpq_flush(run->a, &no_timeout, error);
+    check_reported(run, status, fired);
     if (status == MPQ_OK && run->consumer != NULL)
         all_kept(run);
     return status;
@@ -169,7 +170,7 @@ mpq_status flush(struct run *run, struct mpq_error *error)
 
 mpq_status consume(struct run *run, struct mpq_error *error)
 {
-    return mpq_consumer_open(run->a, &patient, &run->consumer, error);
+    return mpq_consumer_open(run->a, &no_timeout, &run->consumer, error);
 }
 
 void check_item(struct run *run, const struct mpq_item *item)
@@ -179,10 +180,10 @@ void check_item(struct run *run, const struct mpq_item *item)
     if (item->length >= 20 && item->length <= 9000)
         memcpy(&id, item->body, 4);
     if (id >= run->next || run->put[id] == ABSENT)
-        failed("an item that was never accepted", "", id, item->seq);
+        failed("delivered an item that was never accepted", "", id, item->seq);
     fill(id, want, item->length);
     if (memcmp(want, item->body, item->length) != 0)
-        failed("an altered item", "", id, item->seq);
+        failed("delivered an item with an altered body", "", id, item->seq);
 }
 
 mpq_status reserve(struct run *run, struct mpq_error *error)
@@ -204,7 +205,7 @@ static mpq_status ack_at(struct run *run, uint32_t at, struct mpq_error *error)
     memcpy(&id, item->body, 4);
     mpq_status status = mpq_ack(run->consumer, item->seq, item->token, error);
     if (status == MPQ_OK && run->ack[id] == ABSENT)
-        run->ack[id] = UNKNOWN; /* asked; not durable yet */
+        run->ack[id] = UNKNOWN; /* acked, but not yet durable */
     return status;
 }
 
@@ -227,8 +228,8 @@ mpq_status ack_rest(struct run *run, struct mpq_error *error)
     return status;
 }
 
-/* The item is not in hand any more: of those that are left the last takes its place. */
-void let_go(struct run *run, uint32_t at)
+/* Removes an item from the in-flight list and moves the last entry into its place. */
+void forget_item(struct run *run, uint32_t at)
 {
     mpq_segment_release(run->out[at].segment);
     run->out[at] = run->out[--run->out_count];
@@ -239,7 +240,7 @@ static void about_to_move(struct run *run, const struct mpq_item *item)
     uint32_t id;
     memcpy(&id, item->body, 4);
     run->moved[id] = true;
-    if (run->policy == MPQ_DURABILITY_NONE) /* its copy is as new as a put */
+    if (run->policy == MPQ_DURABILITY_NONE) /* The copy is no more durable than a new put. */
         run->put[id] = UNKNOWN;
 }
 
@@ -251,11 +252,11 @@ mpq_status requeue(struct run *run, struct mpq_error *error)
     about_to_move(run, item);
     const mpq_status status = mpq_requeue(run->consumer, item->seq, item->token, error);
     if (status == MPQ_OK)
-        let_go(run, 3);
+        forget_item(run, 3);
     return status;
 }
 
-/* Never fails: what finds no place waits in its own. */
+/* If the item cannot be copied to the tail, the nack delays it in place instead of failing. */
 mpq_status retry(struct run *run, struct mpq_error *error)
 {
     if (run->out_count < 4)
@@ -264,7 +265,7 @@ mpq_status retry(struct run *run, struct mpq_error *error)
     about_to_move(run, item);
     const mpq_status status = mpq_nack_delayed(run->consumer, item->seq, item->token, 1, 1, error);
     if (status == MPQ_OK)
-        let_go(run, 3);
+        forget_item(run, 3);
     return status;
 }
 
@@ -272,7 +273,7 @@ mpq_status sync_acks(struct run *run, struct mpq_error *error)
 {
     const uint64_t fired = run->f->fired;
     mpq_status status = mpq_consumer_sync(run->consumer, error);
-    not_hidden(run, status, fired);
+    check_reported(run, status, fired);
     if (status == MPQ_OK)
         all_kept(run);
     return status;
@@ -281,8 +282,8 @@ mpq_status sync_acks(struct run *run, struct mpq_error *error)
 mpq_status checkpoint(struct run *run, struct mpq_error *error)
 {
     const uint64_t fired = run->f->fired;
-    mpq_status status = mpq_checkpoint(run->consumer, &patient, error);
-    not_hidden(run, status, fired);
+    mpq_status status = mpq_checkpoint(run->consumer, &no_timeout, error);
+    check_reported(run, status, fired);
     if (status == MPQ_OK)
         all_kept(run);
     return status;
@@ -293,29 +294,29 @@ mpq_status set_option(struct run *run, struct mpq_error *error)
     struct mpq_options options;
     mpq_options_get(run->a, &options);
     options.capacity = 1000 + run->next;
-    return mpq_options_set(run->a, MPQ_GIVEN_CAPACITY, &options, &patient, error);
+    return mpq_options_set(run->a, MPQ_GIVEN_CAPACITY, &options, &no_timeout, error);
 }
 
 mpq_status seal(struct run *run, struct mpq_error *error)
 {
-    return mpq_seal(run->a, false, &patient, error);
+    return mpq_seal(run->a, false, &no_timeout, error);
 }
 
 mpq_status unseal(struct run *run, struct mpq_error *error)
 {
-    return mpq_seal(run->a, true, &patient, error);
+    return mpq_seal(run->a, true, &no_timeout, error);
 }
 
 mpq_status add_key(struct run *run, struct mpq_error *error)
 {
-    struct mpq_meta_info look;
-    mpq_status status = mpq_meta_info_get(run->a, &look, &patient, error);
+    struct mpq_meta_info info;
+    mpq_status status = mpq_meta_info_get(run->a, &info, &no_timeout, error);
     if (status != MPQ_OK)
         return status;
     const struct mpq_encryption_key *newest =
-        look.keys_count != 0 ? &look.keys[look.keys_count - 1] : NULL;
-    const struct mpq_encryption_key key = {.id = look.keys_count + 1};
-    return mpq_encryption_key_add(run->a, newest, &key, look.dedup_mask, &patient, error);
+        info.keys_count != 0 ? &info.keys[info.keys_count - 1] : NULL;
+    const struct mpq_encryption_key key = {.id = info.keys_count + 1};
+    return mpq_encryption_key_add(run->a, newest, &key, info.dedup_mask, &no_timeout, error);
 }
 
 static void drop_items(struct run *run)
@@ -325,7 +326,7 @@ static void drop_items(struct run *run)
     run->out_count = 0;
 }
 
-mpq_status leave_role(struct run *run, struct mpq_error *error)
+mpq_status close_consumer(struct run *run, struct mpq_error *error)
 {
     drop_items(run);
     if (run->consumer == NULL)
@@ -342,7 +343,7 @@ mpq_status close_handle(struct mpq_queue **queue, struct mpq_error *error)
 {
     if (*queue == NULL)
         return MPQ_OK;
-    mpq_status status = mpq_close(*queue, &patient, error);
+    mpq_status status = mpq_close(*queue, &no_timeout, error);
     mpq_free(*queue);
     *queue = NULL;
     return status;
@@ -368,9 +369,11 @@ mpq_status reboot(struct run *run, struct mpq_error *error)
 static mpq_status repair_as(struct run *run, bool dry, struct mpq_error *error)
 {
     struct mpq_repair_report report;
-    mpq_status status = mpq_repair_queue(MEMORY_ROOT, &run->f->io, dry, &patient, &report, error);
+    mpq_status status =
+        mpq_repair_queue(MEMORY_ROOT, &run->f->io, dry, &no_timeout, &report, error);
     if (status == MPQ_OK && (report.lost_items != 0 || report.torn_items != 0))
-        failed("a repair found damage", "", report.lost_items, report.torn_items);
+        failed("repair reported corruption in an intact queue", "", report.lost_items,
+               report.torn_items);
     return status;
 }
 

@@ -1,12 +1,15 @@
-/* nth_letters.c - the calls that make dead letters and bring them back. Whichever fails, the item
- * is in the queue or in dead/: when all letters were brought back, the drain misses nothing. */
+/* nth_letters.c - Script steps that dead-letter and redrive items.
+ *
+ * After any failure, the item must be in the queue or in the dead-letter queue. A final redrive and
+ * drain must therefore deliver every item.
+ */
 #include <string.h>
 
 #include "nth.h"
 
 #define LETTERS 16
 
-mpq_status bury(struct run *run, struct mpq_error *error)
+mpq_status dead_letter(struct run *run, struct mpq_error *error)
 {
     uint32_t id;
     if (run->out_count == 0)
@@ -17,7 +20,7 @@ mpq_status bury(struct run *run, struct mpq_error *error)
         mpq_dead_letter(run->consumer, item->seq, item->token, "nth", 3, error);
     run->moved[id] = true;
     if (status == MPQ_OK)
-        let_go(run, 0);
+        forget_item(run, 0);
     return status;
 }
 
@@ -34,26 +37,26 @@ static mpq_status send_all(struct run *run, struct mpq_consumer *consumer, struc
         mpq_segment_release(letters[i].segment);
     }
     for (uint32_t at = 0; at < count && status == MPQ_OK; at += moved)
-        status = mpq_redrive(consumer, seqs + at, tokens + at, count - at, run->a, &patient, &moved,
-                             error);
-    if (status == MPQ_AGAIN && (status = mpq_reserve_wait(consumer, &patient, error)) == MPQ_OK)
+        status = mpq_redrive(consumer, seqs + at, tokens + at, count - at, run->a, &no_timeout,
+                             &moved, error);
+    if (status == MPQ_AGAIN && (status = mpq_reserve_wait(consumer, &no_timeout, error)) == MPQ_OK)
         return send_all(run, consumer, error);
     return status == MPQ_EMPTY ? MPQ_OK : status;
 }
 
-mpq_status bring_back(struct run *run, struct mpq_error *error)
+mpq_status redrive_all(struct run *run, struct mpq_error *error)
 {
     const struct mpq_open_args args = {.path = MEMORY_ROOT "/dead", .io = &run->f->io};
     struct mpq_queue *dead;
     struct mpq_consumer *consumer;
-    struct mpq_error closing; /* acks that it loses leave letters twice, which is allowed */
+    struct mpq_error closing; /* Ignored: lost acks only duplicate dead letters. */
     if (memory_find(&run->f->world, "dead/meta") == NULL)
         return MPQ_OK;
-    mpq_status status = mpq_open(&args, &patient, &dead, error);
+    mpq_status status = mpq_open(&args, &no_timeout, &dead, error);
     if (status != MPQ_OK)
         return status;
     mpq_semaphore_open(dead, NULL);
-    status = mpq_consumer_open(dead, &patient, &consumer, error);
+    status = mpq_consumer_open(dead, &no_timeout, &consumer, error);
     if (status == MPQ_OK) {
         status = send_all(run, consumer, error);
         (void)mpq_consumer_close(consumer, &closing);

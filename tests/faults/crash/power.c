@@ -1,26 +1,24 @@
-/* power.c - strict-POSIX crash states: what a power cut may leave, and what must survive it.
+/* power.c - Simulate power loss on a filesystem that gives only the POSIX guarantees.
  *
  * usage: power FIRST_SEED RUNS STATES [verbose]
  *
- * A run makes a small queue under the shadow table, plays random operations of two producers and a
- * consumer, and stops at a random call or behind a random operation. From the wreck it builds crash
- * states: only what is durable, then random mixtures of durable and live pages (or sectors) and
- * names. Each is opened under another boot id, sometimes crashed again inside recovery, then
- * drained and compared:
+ * A run performs random operations of two producers and a consumer on the I/O table of shadow.h and
+ * crashes at a random point. It then builds crash states: first the durable data alone, then random
+ * mixtures of durable and unsynced data. Each state is opened under a new boot id, sometimes
+ * crashed again during recovery, then drained and checked.
  *
- *   - what a put (sync, group) or a flush had returned for is delivered, unless its ack was asked
- * for;
- *   - a durable ack is never undone; nothing is delivered twice in one drain, altered, or out of
- * thin air;
- *   - in half of the runs every item has a key: put again within key_window, before the crash or
- * after it, it is there once, and whole puts tell the first seq;
- *   - in an eighth of the runs items become dead letters: power_letters.c; in another eighth they
- *     move to the tail: power_moves.c;
- *   - batches are all or nothing; nothing counts as lost; new seqs are above all that were
- * returned;
- *   - corruption is distinguished from torn writes: power_corrupt.c;
- *   - the next open finds nothing more to do.
- * A failure prints the seed and the state; the same arguments replay it. */
+ * - Every durable item is delivered unless an ack was attempted.
+ * - A durable ack is never undone. No item is duplicated, altered or invented.
+ * - A key repeated within key_window returns the original sequence number, also after the crash.
+ *   Half of the runs use deduplication keys.
+ * - Dead letters (power_letters.c) and requeued items (power_moves.c) survive. Each feature is used
+ *   in an eighth of the runs.
+ * - Batches are atomic, nothing is counted as lost, and sequence numbers are not reused.
+ * - Corruption is distinguished from torn writes (power_corrupt.c).
+ * - A second open needs no recovery.
+ *
+ * A failure prints the seed and the state. The same arguments reproduce it.
+ */
 #include <dirent.h>
 #include <errno.h>
 #include <fcntl.h>
@@ -39,14 +37,14 @@
 #include "power.h"
 #include "workers.h"
 
-#define A_CHILD 25 /* seeds */
+#define SEEDS_PER_CHILD 25
 
-static const struct mpq_call hasty = {0, NULL, NULL};
+static const struct mpq_call no_wait = {0, NULL, NULL};
 static char base[200];
-static int verbose, images; /* a seed */
+static int verbose, images; /* images: crash states per seed */
 static uint64_t first_seed, seeds;
-enum { STATES, LETTERS, BESIDE, RECUTS, UNDECIDED, FLIPPED, DISCARDED, DISTINCT };
-static struct figures counted;
+enum { STATES, LETTERS, IN_BOTH, RECUTS, UNDECIDED, FLIPPED, DISCARDED, DISTINCT };
+static struct counters counted;
 
 void fail(const struct run *run, int state, const char *what, uint64_t a, uint64_t b)
 {
@@ -80,7 +78,7 @@ static void wipe(const char *name, char path[256])
         exit(2);
 }
 
-/* ---- payloads tell whose they are */
+/* ---- Item bodies, derived from the seed and the item id */
 
 static uint32_t length_of(uint64_t seed, uint32_t item)
 {
@@ -92,7 +90,7 @@ static uint32_t length_of(uint64_t seed, uint32_t item)
     if (kind == 1)
         return 4 + spread % 9000;
     if (kind == 2 && (mix & 7) == 0)
-        return 4 + 60000 + spread % 40000; /* larger than a segment's room */
+        return 4 + 60000 + spread % 40000; /* too large for a regular segment */
     return 4 + spread % 700;
 }
 
@@ -103,7 +101,7 @@ static void fill(uint64_t seed, uint32_t item, uint8_t *body, uint32_t length)
         body[i] = (uint8_t)(seed + item * 7 + i * 13);
 }
 
-int is_right(uint64_t seed, uint32_t item, const uint8_t *body, uint32_t length)
+int body_matches(uint64_t seed, uint32_t item, const uint8_t *body, uint32_t length)
 {
     if (length != length_of(seed, item))
         return 0;
@@ -113,7 +111,7 @@ int is_right(uint64_t seed, uint32_t item, const uint8_t *body, uint32_t length)
     return 1;
 }
 
-/* ---- the live world */
+/* ---- The workload before the crash */
 
 static struct mpq_queue *attach(struct shadow *world, const struct mpq_options *options, int create,
                                 mpq_status *status, struct mpq_error *error)
@@ -121,7 +119,7 @@ static struct mpq_queue *attach(struct shadow *world, const struct mpq_options *
     struct mpq_open_args args = {.path = world->root, .create = create, .io = &world->io};
     struct mpq_queue *queue = NULL;
     args.options = *options;
-    *status = mpq_open(&args, &patient, &queue, error);
+    *status = mpq_open(&args, &no_timeout, &queue, error);
     if (*status == MPQ_OK)
         mpq_semaphore_open(queue, NULL);
     return *status == MPQ_OK ? queue : NULL;
@@ -139,14 +137,14 @@ static void begin(struct run *run)
     }
 }
 
-static void take_role(struct run *run)
+static void open_consumer(struct run *run)
 {
     struct mpq_error error;
-    if (mpq_consumer_open(run->home, &patient, &run->consumer, &error) != MPQ_OK)
+    if (mpq_consumer_open(run->home, &no_timeout, &run->consumer, &error) != MPQ_OK)
         fail(run, -1, error.message, 0, 0);
 }
 
-/* One entry of an extension: the id is the key. */
+/* Adds an extension entry with the id as the deduplication key. */
 static void key_of(uint32_t id, struct mpq_item_in *item, uint8_t ext[8])
 {
     const uint16_t head[2] = {MPQ_EXT_KEY, sizeof id};
@@ -176,7 +174,7 @@ static mpq_status put_items(const struct run *run, struct mpq_queue *queue,
     return status;
 }
 
-/* Puts the key of item id again; returns the seq that is told. */
+/* Repeats the key of item `id`. Returns the reported sequence number, or 0 if the queue is full. */
 static uint64_t put_again(const struct run *run, int state, struct mpq_queue *queue, uint32_t id)
 {
     struct mpq_item_in item = {.body = "again", .length = 5};
@@ -184,17 +182,17 @@ static uint64_t put_again(const struct run *run, int state, struct mpq_queue *qu
     uint64_t seqs[8], ticket;
     uint8_t ext[8];
     key_of(id, &item, ext);
-    mpq_status status = put_items(run, queue, &item, 1, &hasty, seqs, &ticket, &error);
+    mpq_status status = put_items(run, queue, &item, 1, &no_wait, seqs, &ticket, &error);
     if (status == MPQ_FULL)
         return 0;
     if (status == MPQ_FLUSH)
-        status = mpq_put_flush(queue, ticket, &patient, &error);
+        status = mpq_put_flush(queue, ticket, &no_timeout, &error);
     if (status != MPQ_OK)
         fail(run, state, error.message, status, id);
     return seqs[0];
 }
 
-/* What was put before, and is still remembered: then it is as durable as any put. */
+/* Repeats a key within the window. On return, the original must be as durable as a new put. */
 static void retry(struct run *run, struct mpq_queue *queue, uint32_t id)
 {
     struct oracle *oracle = &run->oracle;
@@ -202,8 +200,8 @@ static void retry(struct run *run, struct mpq_queue *queue, uint32_t id)
         return;
     const uint64_t seq = put_again(run, -1, queue, id);
     if (seq != oracle->seq[id])
-        fail(run, -1, "a key was accepted again", id, seq);
-    if (run->durability >= MPQ_DURABILITY_GROUP && oracle->put[id] == ASKED)
+        fail(run, -1, "a duplicate key was accepted", id, seq);
+    if (run->durability >= MPQ_DURABILITY_GROUP && oracle->put[id] == ATTEMPTED)
         oracle->put[id] = DURABLE;
 }
 
@@ -242,10 +240,10 @@ static void put_some(struct run *run, struct mpq_queue *queue, uint32_t count)
     }
     mpq_status status = put_items(run, queue, items, count, NULL, seqs, &ticket, &error);
     if (status == MPQ_AGAIN) {
-        /* Asked for: from here on a crash may leave it or not. */
+        /* From here on, a crash may or may not preserve the items. */
         oracle->items = first + count;
-        memset(&oracle->put[first], ASKED, count);
-        status = put_items(run, queue, items, count, &hasty, seqs, &ticket, &error);
+        memset(&oracle->put[first], ATTEMPTED, count);
+        status = put_items(run, queue, items, count, &no_wait, seqs, &ticket, &error);
     }
     seq = seqs[0];
     if (status == MPQ_FULL || status == MPQ_TOO_LARGE) {
@@ -257,7 +255,7 @@ static void put_some(struct run *run, struct mpq_queue *queue, uint32_t count)
         fail(run, -1, error.message, status, 0);
     oracle->items = first + count;
     for (uint32_t i = 0; i < count; i++) {
-        oracle->put[first + i] = ASKED;
+        oracle->put[first + i] = ATTEMPTED;
         oracle->seq[first + i] = seq + i;
     }
     uint64_t position = mpq_tail_position(queue->control);
@@ -266,9 +264,9 @@ static void put_some(struct run *run, struct mpq_queue *queue, uint32_t count)
         oracle->position[first + i] = position;
     }
     run->last_item[queue == run->producers[1]] = (int)(first + count - 1);
-    /* Some flush later, when the key is put again. */
+    /* Some puts skip their flush, so that a duplicate put has to perform it. */
     const bool waits = run->options.key_window == 0 || shadow_random(run->world) % 4 != 0;
-    if (waits && status == MPQ_FLUSH && mpq_put_flush(queue, ticket, &patient, &error) != MPQ_OK)
+    if (waits && status == MPQ_FLUSH && mpq_put_flush(queue, ticket, &no_timeout, &error) != MPQ_OK)
         fail(run, -1, error.message, 0, 0);
     if (seq + count - 1 > oracle->max_seq)
         oracle->max_seq = seq + count - 1;
@@ -288,7 +286,7 @@ uint32_t id_of(const struct mpq_item *item)
 static void acks_durable(struct oracle *oracle)
 {
     for (uint32_t i = 0; i < oracle->items; i++) {
-        if (oracle->ack[i] == ASKED)
+        if (oracle->ack[i] == ATTEMPTED)
             oracle->ack[i] = DURABLE;
         if (oracle->dead[i] == DURABLE)
             oracle->dead[i] = SETTLED;
@@ -303,8 +301,8 @@ static void consume_some(struct run *run)
     uint32_t taken = 0, bad = 0;
     uint32_t want = 1 + (uint32_t)(shadow_random(run->world) % 16);
     mpq_status status = mpq_reserve_many_try(run->consumer, items, want, 0, &taken, &error);
-    if (status == MPQ_AGAIN) { /* a claim of the dead, or padding that nobody flushes */
-        status = mpq_reserve_wait(run->consumer, &patient, &error);
+    if (status == MPQ_AGAIN) { /* a dead producer's claim, or unflushed padding */
+        status = mpq_reserve_wait(run->consumer, &no_timeout, &error);
         if (status == MPQ_OK)
             return;
     }
@@ -314,8 +312,8 @@ static void consume_some(struct run *run)
     uint32_t acks = 0;
     for (uint32_t i = 0; i < taken; i++) {
         uint32_t id = id_of(&items[i]);
-        if (!is_right(run->seed, id, items[i].body, items[i].length))
-            fail(run, -1, "altered item while live", id, items[i].seq);
+        if (!body_matches(run->seed, id, items[i].body, items[i].length))
+            fail(run, -1, "delivered an altered item before the crash", id, items[i].seq);
         mpq_segment_release(items[i].segment);
         uint64_t choice = shadow_random(run->world) % 10;
         if (letters_move(run, &items[i], id) || moves_move(run, &items[i], id))
@@ -323,7 +321,7 @@ static void consume_some(struct run *run)
         if (choice < 7) {
             seqs[acks] = items[i].seq;
             tokens[acks++] = items[i].token;
-            oracle->ack[id] = ASKED;
+            oracle->ack[id] = ATTEMPTED;
         } else if (choice < 9 &&
                    mpq_nack(run->consumer, items[i].seq, items[i].token, &error) != MPQ_OK) {
             fail(run, -1, error.message, 0, 0);
@@ -342,18 +340,18 @@ static void consume_some(struct run *run)
 static void all_durable(struct oracle *oracle, uint32_t items)
 {
     for (uint32_t i = 0; i < items; i++)
-        if (oracle->put[i] == ASKED && oracle->seq[i] != 0)
+        if (oracle->put[i] == ATTEMPTED && oracle->seq[i] != 0)
             oracle->put[i] = DURABLE;
 }
 
-static void change_hands(struct run *run)
+static void reopen_consumer(struct run *run)
 {
     struct mpq_error error;
     if (mpq_consumer_close(run->consumer, &error) != MPQ_OK)
         fail(run, -1, error.message, 0, 0);
     mpq_consumer_free(run->consumer);
     acks_durable(&run->oracle);
-    take_role(run);
+    open_consumer(run);
 }
 
 static void play(struct run *run)
@@ -361,12 +359,13 @@ static void play(struct run *run)
     struct mpq_error error;
     struct shadow *world = run->world;
     begin(run);
-    /* A consumer may come late, and what none or interval put before makes no call to crash at. */
+    /* Vary when the consumer starts and when the run ends. Puts under `none` and `interval` may
+     * make no I/O call, so only the end of the run can place a crash after them. */
     const int consumer_at = (int)(shadow_random(world) % 2 * (shadow_random(world) % 100));
     const int operations = 400 - (int)(shadow_random(world) % 2 * (shadow_random(world) % 400));
     for (int i = 0; i < operations; i++) {
         if (i == consumer_at)
-            take_role(run);
+            open_consumer(run);
         struct mpq_queue *queue = run->producers[shadow_random(world) % 2];
         uint64_t choice = shadow_random(world) % 100;
         uint32_t items = run->oracle.items;
@@ -382,19 +381,19 @@ static void play(struct run *run)
         } else if (choice < 85) {
             consume_some(run);
         } else if (choice < 90) {
-            if (mpq_flush(queue, &patient, &error) != MPQ_OK)
+            if (mpq_flush(queue, &no_timeout, &error) != MPQ_OK)
                 fail(run, -1, error.message, 0, 0);
             all_durable(&run->oracle, items);
         } else if (choice < 95) {
-            if (mpq_checkpoint(run->consumer, &patient, &error) != MPQ_OK)
+            if (mpq_checkpoint(run->consumer, &no_timeout, &error) != MPQ_OK)
                 fail(run, -1, error.message, 0, 0);
             all_durable(&run->oracle, items);
             acks_durable(&run->oracle);
         } else if (choice < 97) {
-            change_hands(run);
+            reopen_consumer(run);
         } else {
             int which = (int)(shadow_random(world) % 2);
-            mpq_status status = mpq_close(run->producers[which], &patient, &error);
+            mpq_status status = mpq_close(run->producers[which], &no_timeout, &error);
             if (status != MPQ_OK)
                 fail(run, -1, error.message, status, 0);
             mpq_free(run->producers[which]);
@@ -408,10 +407,10 @@ static void play(struct run *run)
     }
 }
 
-/* ---- after the crash */
+/* ---- After the crash */
 
-/* All keys that must be remembered, newest first. What is gone and was never promised is accepted,
- * once; what was there, or had been consumed, is not. Returns how many were accepted. */
+/* Repeats every key in the window, newest first. The key of an item that did not survive must be
+ * accepted once, and all others must be deduplicated. Returns the number accepted. */
 static uint64_t retry_all(const struct run *run, int state, struct mpq_queue *queue,
                           const uint8_t *seen, const uint8_t *letters, uint64_t above)
 {
@@ -422,25 +421,28 @@ static uint64_t retry_all(const struct run *run, int state, struct mpq_queue *qu
         if (run->options.key_window == 0 || back + fresh >= run->options.key_window)
             break;
         const uint64_t seq = put_again(run, state, queue, id);
-        const bool told = seq > above;
-        fresh += told;
+        const bool accepted = seq > above;
+        fresh += accepted;
         if (seq == 0)
-            break; /* no room */
+            break; /* The queue is full. */
         if (put_again(run, state, queue, id) != seq)
             fail(run, state, "a key was accepted twice", id, seq);
         const bool gone = !seen[id] && oracle->ack[id] == NOTHING && letters[id] == 0 &&
                           oracle->dead[id] == NOTHING && !oracle->dropped[id];
-        /* Under none a copy at the tail may be gone, and the original be known as settled. */
+        /* Under `none`, the copy at the tail may be lost although the original is settled. */
         const bool copied = oracle->moves[id] != 0 && run->durability == MPQ_DURABILITY_NONE;
-        if (gone && !told && !copied)
-            fail(run, state, "the key of what is gone is refused", id, seq);
-        if (seen[id] && told)
-            fail(run, state, "the key of what is there is accepted again", id, seq);
-        /* Under none and interval a power cut may take an item and leave its ack. */
-        if (told && !gone && run->durability >= MPQ_DURABILITY_GROUP)
-            fail(run, state, "the key of what was consumed is accepted again", id, seq);
-        if (!told && oracle->seq[id] != 0 && seq != oracle->seq[id])
-            fail(run, state, "another seq than the first is told", id, seq);
+        if (gone && !accepted && !copied)
+            fail(run, state, "the key of an item that did not survive was treated as a duplicate",
+                 id, seq);
+        if (seen[id] && accepted)
+            fail(run, state, "the key of a surviving item was accepted again", id, seq);
+        /* Under `none` and `interval`, an item that was already consumed may not have been
+         * durable. */
+        if (accepted && !gone && run->durability >= MPQ_DURABILITY_GROUP)
+            fail(run, state, "the key of a consumed item was accepted again", id, seq);
+        if (!accepted && oracle->seq[id] != 0 && seq != oracle->seq[id])
+            fail(run, state, "a duplicate put did not return the original sequence number", id,
+                 seq);
     }
     return fresh;
 }
@@ -451,11 +453,11 @@ bool put_one(const struct run *run, int state, struct mpq_queue *queue,
     struct mpq_error error;
     struct mpq_item_in in = {.body = body, .length = 4};
     uint64_t ticket;
-    mpq_status status = mpq_put(queue, &in, &hasty, seq, &ticket, &error);
-    if (status == MPQ_FULL && mpq_checkpoint(consumer, &patient, &error) == MPQ_OK)
-        status = mpq_put(queue, &in, &hasty, seq, &ticket, &error);
+    mpq_status status = mpq_put(queue, &in, &no_wait, seq, &ticket, &error);
+    if (status == MPQ_FULL && mpq_checkpoint(consumer, &no_timeout, &error) == MPQ_OK)
+        status = mpq_put(queue, &in, &no_wait, seq, &ticket, &error);
     if (status == MPQ_FLUSH)
-        status = mpq_put_flush(queue, ticket, &patient, &error);
+        status = mpq_put_flush(queue, ticket, &no_timeout, &error);
     if (status != MPQ_OK && status != MPQ_FULL)
         fail(run, state, error.message, status, 0);
     return status == MPQ_OK;
@@ -469,13 +471,14 @@ static void drain(const struct run *run, struct shadow *after, int state)
     static uint8_t seen[ITEMS_MAX], letters[ITEMS_MAX];
     memset(seen, 0, sizeof seen);
     struct mpq_queue *queue = attach(after, &run->options, 0, &status, &error);
-    after->crash_at = 0; /* only opening is cut: the drain's own acks are not in the oracle */
+    /* Crash only during the open, because the oracle does not track the acks of the drain. */
+    after->crash_at = 0;
     struct mpq_consumer *consumer;
     if (status == MPQ_NOT_A_QUEUE && oracle->items == 0)
-        return; /* it had not been made yet */
+        return; /* The crash happened before the queue was created. */
     if (status != MPQ_OK)
         fail(run, state, error.message, status, 0);
-    if (mpq_consumer_open(queue, &patient, &consumer, &error) != MPQ_OK)
+    if (mpq_consumer_open(queue, &no_timeout, &consumer, &error) != MPQ_OK)
         fail(run, state, error.message, 0, 0);
     uint64_t last = 0, reports = 0;
     for (;;) {
@@ -487,8 +490,9 @@ static void drain(const struct run *run, struct shadow *after, int state)
             seen[run->closed_item]++; /* Reporting the item takes the place of delivering it. */
             continue;
         }
-        if (status == MPQ_AGAIN && run->options.max_attempts != 0) { /* it moves */
-            status = mpq_reserve_wait(consumer, &patient, &error);
+        /* An item must be dead-lettered first. */
+        if (status == MPQ_AGAIN && run->options.max_attempts != 0) {
+            status = mpq_reserve_wait(consumer, &no_timeout, &error);
             if (status == MPQ_OK)
                 continue;
         }
@@ -496,9 +500,9 @@ static void drain(const struct run *run, struct shadow *after, int state)
             fail(run, state, error.message, status, last);
         uint32_t id = id_of(&item);
         if (id >= ITEMS_MAX || oracle->put[id] == NOTHING)
-            fail(run, state, "an item that was never put", id, item.seq);
-        if (!is_right(run->seed, id, item.body, item.length))
-            fail(run, state, "an altered item", id, item.seq);
+            fail(run, state, "delivered an item that was never put", id, item.seq);
+        if (!body_matches(run->seed, id, item.body, item.length))
+            fail(run, state, "delivered an item with an altered body", id, item.seq);
         if (seen[id]++ > oracle->moves[id])
             fail(run, state, "delivered twice", id, item.seq);
         if (item.seq <= last)
@@ -515,10 +519,10 @@ static void drain(const struct run *run, struct shadow *after, int state)
     letters_drain(run, after, state, queue, consumer, letters);
     for (uint32_t id = 0; id < oracle->items; id++) {
         counted.sum[LETTERS] += letters[id];
-        counted.sum[BESIDE] += letters[id] != 0 && seen[id];
+        counted.sum[IN_BOTH] += letters[id] != 0 && seen[id];
         if (oracle->put[id] == DURABLE && oracle->ack[id] == NOTHING && !oracle->dropped[id] &&
             !seen[id] && letters[id] == 0)
-            fail(run, state, "lost", id, oracle->seq[id]);
+            fail(run, state, "an item was lost", id, oracle->seq[id]);
         uint32_t first = oracle->batch_first[id], count = oracle->batch_count[id];
         if (id != first || count < 2)
             continue;
@@ -529,23 +533,24 @@ static void drain(const struct run *run, struct shadow *after, int state)
                      oracle->moves[i] != 0;
         }
         if (acked == 0 && there != 0 && there != count)
-            fail(run, state, "part of a batch", first, there);
+            fail(run, state, "only part of a batch survived", first, there);
     }
     struct mpq_stats stats;
     mpq_stats_get(queue, &stats);
     if (stats.lost_items != run->flipped || stats.depth != 0)
-        fail(run, state, "lost or left", stats.lost_items, stats.depth);
+        fail(run, state, "wrong lost_items or depth after the drain", stats.lost_items,
+             stats.depth);
     uint64_t seq = 0;
     if (!put_one(run, state, queue, consumer, "next", &seq))
-        fail(run, state, "there is no room in an empty queue", 0, 0);
+        fail(run, state, "the drained queue is still full", 0, 0);
     if (seq <= oracle->max_seq)
-        fail(run, state, "a seq was issued again", seq, oracle->max_seq);
+        fail(run, state, "a sequence number was reused", seq, oracle->max_seq);
     const uint64_t fresh = run->flipped ? 0 : retry_all(run, state, queue, seen, letters, seq);
     (void)mpq_consumer_close(consumer, &error);
-    (void)mpq_close(queue, &patient, &error);
+    (void)mpq_close(queue, &no_timeout, &error);
     mpq_consumer_free(consumer);
     mpq_free(queue);
-    /* Same boot: control is trusted, and nothing more is found. */
+    /* With the same boot id, the control file is trusted and no recovery runs. */
     queue = attach(after, &run->options, 0, &status, &error);
     if (status != MPQ_OK)
         fail(run, state, error.message, status, 0);
@@ -553,8 +558,8 @@ static void drain(const struct run *run, struct shadow *after, int state)
     mpq_stats_get(queue, &stats);
     if (stats.depth != 1 + fresh || stats.lost_items != run->flipped ||
         stats.recoveries != recoveries)
-        fail(run, state, "the second open found something", stats.depth, stats.recoveries);
-    (void)mpq_close(queue, &patient, &error);
+        fail(run, state, "the second open found a different state", stats.depth, stats.recoveries);
+    (void)mpq_close(queue, &no_timeout, &error);
     mpq_free(queue);
 }
 
@@ -575,7 +580,7 @@ static void count_distinct(const struct run *run, uint64_t hash)
     counted.sum[DISTINCT] += hash != 0; /* all runs share the empty directory */
 }
 
-/* Recovery itself is cut short, up to three times; each wreck is the next one's start. */
+/* Checks a crash state. Recovery may crash up to three times, each time producing a new state. */
 static void verify(struct run *run, int state, char path[256])
 {
     for (volatile int depth = 0;; depth = depth + 1) {
@@ -607,7 +612,7 @@ static void verify(struct run *run, int state, char path[256])
     }
 }
 
-static void one(uint64_t seed)
+static void run_seed(uint64_t seed)
 {
     static const unsigned percents[] = {0, 10, 50, 90, 100};
     struct run *run = calloc(1, sizeof *run);
@@ -659,8 +664,8 @@ static void one(uint64_t seed)
     free(run);
 }
 
-/* A child for a few runs at a time: handles of dead worlds are never closed. */
-static int some(uint64_t from, uint64_t to, struct figures *figures)
+/* Runs a range of seeds in a child process, because crashed handles are never closed. */
+static int run_seeds(uint64_t from, uint64_t to, struct counters *counters)
 {
     int counts[2], status = 0;
     if (pipe(counts) != 0)
@@ -669,14 +674,14 @@ static int some(uint64_t from, uint64_t to, struct figures *figures)
     if (child == 0) {
         prctl(PR_SET_PDEATHSIG, SIGKILL);
         for (uint64_t seed = from; seed < to; seed++)
-            one(seed);
+            run_seed(seed);
         _exit(write(counts[1], &counted, sizeof counted) == sizeof counted ? 0 : 2);
     }
     close(counts[1]);
-    struct figures theirs;
+    struct counters theirs;
     if (read(counts[0], &theirs, sizeof theirs) == sizeof theirs)
-        for (int i = 0; i < FIGURES; i++)
-            figures->sum[i] += theirs.sum[i];
+        for (int i = 0; i < COUNTERS; i++)
+            counters->sum[i] += theirs.sum[i];
     close(counts[0]);
     if (waitpid(child, &status, 0) == child && WIFEXITED(status) && WEXITSTATUS(status) == 0)
         return 0;
@@ -685,15 +690,15 @@ static int some(uint64_t from, uint64_t to, struct figures *figures)
     return 1;
 }
 
-static int work(unsigned worker, struct figures *figures)
+static int work(unsigned worker, struct counters *counters)
 {
     const char *root = getenv("MPQ_CRASH_DIR");
     snprintf(base, sizeof base, "%s/mpq-power-%d", root != NULL ? root : "/dev/shm", getpid());
     if (mkdir(base, 0700) != 0)
         return 2;
-    for (uint64_t seed = first_seed + worker * A_CHILD; seed < first_seed + seeds;
-         seed += WORKERS * A_CHILD)
-        if (some(seed, mpq_min64(seed + A_CHILD, first_seed + seeds), figures) != 0)
+    for (uint64_t seed = first_seed + worker * SEEDS_PER_CHILD; seed < first_seed + seeds;
+         seed += WORKERS * SEEDS_PER_CHILD)
+        if (run_seeds(seed, mpq_min64(seed + SEEDS_PER_CHILD, first_seed + seeds), counters) != 0)
             return 1;
     static const char *const names[] = {"live", "state", "again0", "again1", "again2"};
     for (size_t i = 0; i < sizeof names / sizeof *names; i++) {
@@ -715,16 +720,15 @@ int main(int argc, char **argv)
     seeds = strtoull(argv[2], NULL, 10);
     images = atoi(argv[3]);
     verbose = argc > 4;
-    struct figures total;
+    struct counters total;
     const int rc = workers_run(work, &total);
-    workers_compare(total.sum[STATES], 50000, "crash states");
-    printf("power: seeds %llu..%llu, %llu crash states, %llu distinct crash states, "
-           "%llu dead letters, %llu of them beside "
-           "their items, %llu cuts inside recovery, %llu pieces old or new, "
-           "%llu flipped bits reported, %llu intact items quarantined, %s\n",
+    workers_report_short_run(total.sum[STATES], 50000, "crash states");
+    printf("power: seeds %llu..%llu, %llu crash states, %llu distinct crash states, %llu dead "
+           "letters, %llu of them also in the queue, %llu crashes during recovery, %llu unsynced "
+           "blocks, %llu flipped bits reported, %llu intact items quarantined, %s\n",
            (unsigned long long)first_seed, (unsigned long long)(first_seed + seeds - 1),
            (unsigned long long)total.sum[STATES], (unsigned long long)total.sum[DISTINCT],
-           (unsigned long long)total.sum[LETTERS], (unsigned long long)total.sum[BESIDE],
+           (unsigned long long)total.sum[LETTERS], (unsigned long long)total.sum[IN_BOTH],
            (unsigned long long)total.sum[RECUTS], (unsigned long long)total.sum[UNDECIDED],
            (unsigned long long)total.sum[FLIPPED], (unsigned long long)total.sum[DISCARDED],
            rc == 0 ? "0 violations" : "FAILED");

@@ -1,4 +1,5 @@
-/* power.h - a run of power: what was asked for, and what was promised. */
+/* power.h - The state of one power run. Its oracle records which operations were attempted and
+ * which are guaranteed to be durable. */
 #ifndef POWER_H
 #define POWER_H
 
@@ -10,19 +11,19 @@
 
 enum promise {
     NOTHING,
-    ASKED,
+    ATTEMPTED,
     DURABLE,
-    SETTLED /* of a dead letter: it is durable, and so is the ack of its item */
+    SETTLED /* Both the dead letter and the ack of its original are durable. */
 };
 
 struct oracle {
     uint32_t items;
     uint8_t put[ITEMS_MAX];
     uint8_t ack[ITEMS_MAX];
-    uint8_t dead[ITEMS_MAX]; /* moved by name */
-    bool dropped[ITEMS_MAX]; /* its letter, perhaps */
-    uint32_t outs[ITEMS_MAX]; /* hand-outs */
-    uint32_t moves[ITEMS_MAX]; /* to the tail */
+    uint8_t dead[ITEMS_MAX]; /* progress of an explicit mpq_dead_letter() */
+    bool dropped[ITEMS_MAX]; /* Its dead letter may have been acked. */
+    uint32_t deliveries[ITEMS_MAX]; /* number of deliveries */
+    uint32_t moves[ITEMS_MAX]; /* number of copies to the tail */
     uint32_t batch_first[ITEMS_MAX], batch_count[ITEMS_MAX];
     uint64_t seq[ITEMS_MAX]; /* 0 = not returned */
     uint64_t position[ITEMS_MAX]; /* of the frame; 0 = not returned */
@@ -33,7 +34,7 @@ struct run {
     struct shadow *world;
     struct oracle oracle;
     struct mpq_queue *producers[2];
-    struct mpq_queue *home; /* of the consumer */
+    struct mpq_queue *home; /* the consumer's handle */
     struct mpq_consumer *consumer;
     uint32_t durability;
     struct mpq_options options;
@@ -44,17 +45,17 @@ struct run {
     bool intact[ITEMS_MAX]; /* unsynced items of batches that reached the current crash state */
     bool has_letters;
     bool has_moves;
-    /* of their own: the other choices of a seed stay what they are */
+    /* Separate generators keep these features from changing a seed's other random choices. */
     uint64_t letters_random, moves_random;
 };
 
-static const struct mpq_call patient = {UINT64_MAX, NULL, NULL};
+static const struct mpq_call no_timeout = {UINT64_MAX, NULL, NULL};
 
 __attribute__((noreturn)) void fail(const struct run *run, int state, const char *what, uint64_t a,
                                     uint64_t b);
 uint32_t id_of(const struct mpq_item *item);
-int is_right(uint64_t seed, uint32_t item, const uint8_t *body, uint32_t length);
-/* Makes room when there is none. False: there is none. */
+int body_matches(uint64_t seed, uint32_t item, const uint8_t *body, uint32_t length);
+/* Puts one item, with a checkpoint if the queue is full. Returns false if it is still full. */
 bool put_one(const struct run *run, int state, struct mpq_queue *queue,
              struct mpq_consumer *consumer, const char body[4], uint64_t *seq);
 
@@ -69,17 +70,17 @@ uint64_t corrupt_check_torn(const struct run *run, int state, struct mpq_queue *
 
 /* power_moves.c */
 void moves_begin(struct run *run);
-/* May move an item in hand to the tail. True: it did. */
+/* Randomly requeues or delays an in-flight item. Returns whether it did. */
 bool moves_move(struct run *run, const struct mpq_item *item, uint32_t id);
 
 /* power_letters.c */
-/* Seeds whose runs have dead letters; some of them max_attempts as well. */
+/* Decides from the seed whether the run uses dead letters and max_attempts. */
 void letters_begin(struct run *run);
-/* May move an item in hand by name. True: it did. */
+/* Randomly dead-letters an in-flight item. Returns whether it did. */
 bool letters_move(struct run *run, const struct mpq_item *item, uint32_t id);
 /* May drop or redrive a dead letter. */
 void letters_drop(struct run *run);
-/* After the crash: moves one more item, reads all letters, opens them again. */
+/* After a crash, dead-letters one more item, then drains and reopens the dead-letter queue. */
 void letters_drain(const struct run *run, struct shadow *after, int state, struct mpq_queue *queue,
                    struct mpq_consumer *consumer, uint8_t *letters);
 

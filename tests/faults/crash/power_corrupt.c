@@ -38,15 +38,15 @@ static bool is_intact(const struct run *run, const char *image, uint32_t id)
     const uint8_t *body = frame.data + (run->options.key_window != 0 ? 8 : 0);
     return got > 0 && MPQ_STATE_CODE(frame.header.state) == MPQ_READY &&
            frame.header.seq == run->oracle.seq[id] && memcmp(body, &id, sizeof id) == 0 &&
-           is_right(run->seed, id, body, frame.header.length);
+           body_matches(run->seed, id, body, frame.header.length);
 }
 
 void corrupt_note_intact(struct run *run, const char *image)
 {
     const struct oracle *oracle = &run->oracle;
     for (uint32_t id = 0; id < oracle->items; id++)
-        run->intact[id] =
-            oracle->batch_count[id] > 1 && oracle->put[id] == ASKED && is_intact(run, image, id);
+        run->intact[id] = oracle->batch_count[id] > 1 && oracle->put[id] == ATTEMPTED &&
+                          is_intact(run, image, id);
 }
 
 bool corrupt_flip(const struct run *run, int state, const char *image)

@@ -1,17 +1,18 @@
-/* power_letters.c - dead letters under power cuts: an item is in the queue, or settled, or here.
+/* power_letters.c - Check dead letters across power loss.
  *
- *   - a letter is there from when its move returned, under every policy, until it is dropped; its
- *     item is not in the queue any more once that ack is durable;
- *   - a letter was asked for, by name or by too many hand-outs, and is of an item that was put; it
- *     is there twice at most, plus once for each redrive;
- *   - the next item moves, whatever was left of dead/. */
+ * - Under every policy, a dead letter is durable when mpq_dead_letter() returns.
+ * - The original is not redelivered once its ack is durable.
+ * - An item is dead-lettered only explicitly or after max_attempts deliveries.
+ * - A dead letter appears at most twice, plus once for each redrive.
+ * - Dead-lettering works after the crash, whatever state dead/ was left in.
+ */
 #include <stdio.h>
 #include <string.h>
 
 #include "power.h"
 
-#define APART 8 /* pairs of seeds: one without keys, one with them */
-#define CHOSEN 3 /* of so many */
+#define SEED_PERIOD 8 /* in pairs of seeds, one with and one without deduplication */
+#define CHOSEN 3 /* the pair in each period that uses dead letters */
 #define ATTEMPTS 2
 
 static uint64_t roll(struct run *run)
@@ -23,9 +24,9 @@ static uint64_t roll(struct run *run)
 void letters_begin(struct run *run)
 {
     const uint64_t pair = run->seed / 2;
-    run->has_letters = pair % APART == CHOSEN;
+    run->has_letters = pair % SEED_PERIOD == CHOSEN;
     run->letters_random = run->seed;
-    if (run->has_letters && pair / APART % 2 == 0)
+    if (run->has_letters && pair / SEED_PERIOD % 2 == 0)
         run->options.max_attempts = ATTEMPTS;
 }
 
@@ -33,17 +34,17 @@ bool letters_move(struct run *run, const struct mpq_item *item, uint32_t id)
 {
     struct oracle *oracle = &run->oracle;
     struct mpq_error error;
-    oracle->outs[id]++;
+    oracle->deliveries[id]++;
     if (!run->has_letters || roll(run) % 6 != 0)
         return false;
-    oracle->dead[id] = ASKED;
+    oracle->dead[id] = ATTEMPTED;
     if (mpq_dead_letter(run->consumer, item->seq, item->token, "power", 5, &error) != MPQ_OK)
         fail(run, -1, error.message, id, item->seq);
     oracle->dead[id] = DURABLE;
     return true;
 }
 
-/* NULL: there are none. */
+/* Returns NULL if the dead-letter queue does not exist. */
 static struct mpq_queue *open_letters(const struct run *run, struct shadow *world, int state)
 {
     struct mpq_error error;
@@ -52,7 +53,7 @@ static struct mpq_queue *open_letters(const struct run *run, struct shadow *worl
     snprintf(path, sizeof path, "%s/dead", world->root);
     struct mpq_open_args args = {.path = path, .io = &world->io};
     mpq_options_default(&args.options);
-    mpq_status status = mpq_open(&args, &patient, &queue, &error);
+    mpq_status status = mpq_open(&args, &no_timeout, &queue, &error);
     if (status == MPQ_NOT_A_QUEUE)
         return NULL;
     if (status != MPQ_OK)
@@ -64,7 +65,7 @@ static struct mpq_queue *open_letters(const struct run *run, struct shadow *worl
 static void close_letters(const struct run *run, int state, struct mpq_queue *queue)
 {
     struct mpq_error error;
-    if (mpq_close(queue, &patient, &error) != MPQ_OK)
+    if (mpq_close(queue, &no_timeout, &error) != MPQ_OK)
         fail(run, state, error.message, 0, 0);
     mpq_free(queue);
 }
@@ -73,19 +74,19 @@ static void close_letters(const struct run *run, int state, struct mpq_queue *qu
 static mpq_status redrive(struct run *run, struct mpq_consumer *consumer,
                           const struct mpq_item *item, uint32_t id, struct mpq_error *error)
 {
-    static const struct mpq_call hasty = {0, NULL, NULL};
+    static const struct mpq_call no_wait = {0, NULL, NULL};
     uint32_t moved;
     run->oracle.put[id] = DURABLE;
-    run->oracle.dead[id] = ASKED;
+    run->oracle.dead[id] = ATTEMPTED;
     run->oracle.moves[id]++;
     const mpq_status status = mpq_redrive(consumer, &item->seq, &item->token, 1, run->producers[0],
-                                          &hasty, &moved, error);
+                                          &no_wait, &moved, error);
     return status == MPQ_FULL ? MPQ_OK : status;
 }
 
 void letters_drop(struct run *run)
 {
-    struct mpq_error error = {.message = "nothing comes out"};
+    struct mpq_error error = {.message = "no item was delivered"};
     struct mpq_consumer *consumer;
     struct mpq_item item;
     if (!run->has_letters || roll(run) % 4 != 0)
@@ -93,7 +94,7 @@ void letters_drop(struct run *run)
     struct mpq_queue *queue = open_letters(run, run->world, -1);
     if (queue == NULL)
         return;
-    if (mpq_consumer_open(queue, &patient, &consumer, &error) != MPQ_OK)
+    if (mpq_consumer_open(queue, &no_timeout, &consumer, &error) != MPQ_OK)
         fail(run, -1, error.message, 0, 0);
     mpq_status status = mpq_reserve_try(consumer, &item, &error);
     if (status == MPQ_OK) {
@@ -114,12 +115,12 @@ void letters_drop(struct run *run)
     close_letters(run, -1, queue);
 }
 
-/* ---- after the crash */
+/* ---- After the crash */
 
 static bool move_one(const struct run *run, int state, struct mpq_queue *queue,
                      struct mpq_consumer *consumer)
 {
-    struct mpq_error error = {.message = "nothing comes out"};
+    struct mpq_error error = {.message = "no item was delivered"};
     struct mpq_item item;
     uint64_t seq;
     if (!put_one(run, state, queue, consumer, "move", &seq))
@@ -133,33 +134,33 @@ static bool move_one(const struct run *run, int state, struct mpq_queue *queue,
     return true;
 }
 
-static void see_letter(const struct run *run, int state, const struct mpq_item *item,
-                       uint8_t *letters)
+static void check_dead_letter(const struct run *run, int state, const struct mpq_item *item,
+                              uint8_t *letters)
 {
     const struct oracle *oracle = &run->oracle;
     const uint32_t id = id_of(item);
     if (id >= oracle->items || oracle->put[id] == NOTHING)
-        fail(run, state, "a letter of what was never put", id, item->seq);
-    if (!is_right(run->seed, id, item->body, item->length) || item->ext_length == 0)
-        fail(run, state, "an altered letter", id, item->seq);
+        fail(run, state, "found a dead letter for an item that was never put", id, item->seq);
+    if (!body_matches(run->seed, id, item->body, item->length) || item->ext_length == 0)
+        fail(run, state, "a dead letter was altered", id, item->seq);
     if (oracle->seq[id] != 0 && item->origin_seq != oracle->seq[id])
-        fail(run, state, "a letter of another item", id, item->origin_seq);
-    /* The last hand-out may have been cut before it was seen. */
-    const bool worn =
-        run->options.max_attempts != 0 && oracle->outs[id] + 1 >= run->options.max_attempts;
-    if (oracle->ack[id] == DURABLE || (oracle->dead[id] == NOTHING && !worn))
-        fail(run, state, "a letter that nobody asked for", id, item->seq);
+        fail(run, state, "a dead letter has the wrong origin_seq", id, item->origin_seq);
+    /* The crash may have happened before the oracle counted the last delivery. */
+    const bool exhausted =
+        run->options.max_attempts != 0 && oracle->deliveries[id] + 1 >= run->options.max_attempts;
+    if (oracle->ack[id] == DURABLE || (oracle->dead[id] == NOTHING && !exhausted))
+        fail(run, state, "an item was dead-lettered without cause", id, item->seq);
     if (++letters[id] > 2 + oracle->moves[id])
-        fail(run, state, "one more letter of the same item", id, item->seq);
+        fail(run, state, "an item has too many dead letters", id, item->seq);
 }
 
 static void read_letters(const struct run *run, int state, struct mpq_queue *queue, bool moved,
                          uint8_t *letters)
 {
-    struct mpq_error error = {.message = "nothing comes out"};
+    struct mpq_error error = {.message = "no item was delivered"};
     struct mpq_consumer *consumer;
     uint64_t last = 0, others = 0;
-    if (mpq_consumer_open(queue, &patient, &consumer, &error) != MPQ_OK)
+    if (mpq_consumer_open(queue, &no_timeout, &consumer, &error) != MPQ_OK)
         fail(run, state, error.message, 0, 0);
     for (;;) {
         struct mpq_item item;
@@ -169,30 +170,32 @@ static void read_letters(const struct run *run, int state, struct mpq_queue *que
         if (status != MPQ_OK)
             fail(run, state, error.message, status, last);
         if (item.seq <= last)
-            fail(run, state, "letters out of order", item.seq, last);
+            fail(run, state, "dead letters were delivered out of order", item.seq, last);
         last = item.seq;
         if (item.length == 4 && memcmp(item.body, "move", 4) == 0)
             others++;
         else
-            see_letter(run, state, &item, letters);
+            check_dead_letter(run, state, &item, letters);
         mpq_segment_release(item.segment);
         if (mpq_ack(consumer, item.seq, item.token, &error) != MPQ_OK)
             fail(run, state, error.message, 0, 0);
     }
     if (others != moved)
-        fail(run, state, "the next letter is not there once", others, moved);
+        fail(run, state, "the dead letter added after the crash was not delivered exactly once",
+             others, moved);
     if (mpq_consumer_close(consumer, &error) != MPQ_OK)
         fail(run, state, error.message, 0, 0);
     mpq_consumer_free(consumer);
 }
 
-/* Returns how often they were rebuilt. */
+/* Returns the number of recoveries of the dead-letter queue. */
 static uint64_t check_counters(const struct run *run, int state, struct mpq_queue *queue)
 {
     struct mpq_stats stats;
     mpq_stats_get(queue, &stats);
     if (stats.lost_items != 0 || stats.depth != 0)
-        fail(run, state, "letters lost or left", stats.lost_items, stats.depth);
+        fail(run, state, "dead letters were lost or remain after the drain", stats.lost_items,
+             stats.depth);
     return stats.recoveries;
 }
 
@@ -210,12 +213,13 @@ void letters_drain(const struct run *run, struct shadow *after, int state, struc
         close_letters(run, state, dead);
         dead = open_letters(run, after, state);
         if (dead == NULL || check_counters(run, state, dead) != recoveries)
-            fail(run, state, "the second opening found something in dead/", 0, 0);
+            fail(run, state, "the second open of the dead-letter queue found a different state", 0,
+                 0);
         close_letters(run, state, dead);
     } else if (moved) {
-        fail(run, state, "there is no dead/", 0, 0);
+        fail(run, state, "the dead-letter queue is missing", 0, 0);
     }
     for (uint32_t id = 0; id < run->oracle.items; id++)
         if (run->oracle.dead[id] >= DURABLE && !run->oracle.dropped[id] && letters[id] == 0)
-            fail(run, state, "a letter is lost", id, run->oracle.seq[id]);
+            fail(run, state, "a dead letter was lost", id, run->oracle.seq[id]);
 }

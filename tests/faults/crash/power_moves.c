@@ -1,10 +1,12 @@
-/* power_moves.c - items that move to the tail, to be tried again or behind the others, under power
- * cuts: one is there, or settled; until its ack is durable it may be there once more for each of
- * its moves. A durable item stays durable under every policy. */
+/* power_moves.c - Check requeued and delayed items across power loss.
+ *
+ * Both operations copy the item to the tail. A crash may leave one duplicate per copy, but a
+ * durable item stays durable under every policy.
+ */
 #include "power.h"
 
-#define APART 8 /* pairs of seeds: one without keys, one with them */
-#define CHOSEN 5 /* of so many */
+#define SEED_PERIOD 8 /* in pairs of seeds, one with and one without deduplication */
+#define CHOSEN 5 /* the pair in each period that copies items */
 
 static uint64_t roll(struct run *run)
 {
@@ -14,7 +16,7 @@ static uint64_t roll(struct run *run)
 
 void moves_begin(struct run *run)
 {
-    run->has_moves = run->seed / 2 % APART == CHOSEN;
+    run->has_moves = run->seed / 2 % SEED_PERIOD == CHOSEN;
     run->moves_random = run->seed;
 }
 
@@ -25,11 +27,11 @@ bool moves_move(struct run *run, const struct mpq_item *item, uint32_t id)
     if (!run->has_moves || roll(run) % 3 != 0)
         return false;
     oracle->moves[id]++;
-    const bool later = roll(run) % 2 == 0;
+    const bool delayed = roll(run) % 2 == 0;
     const mpq_status status =
-        later ? mpq_nack_delayed(run->consumer, item->seq, item->token, item->attempts, 1, &error)
-              : mpq_requeue(run->consumer, item->seq, item->token, &error);
-    if (status == MPQ_FULL) /* it is still in hand */
+        delayed ? mpq_nack_delayed(run->consumer, item->seq, item->token, item->attempts, 1, &error)
+                : mpq_requeue(run->consumer, item->seq, item->token, &error);
+    if (status == MPQ_FULL) /* The item is still in flight. */
         return false;
     if (status != MPQ_OK)
         fail(run, -1, error.message, id, item->seq);

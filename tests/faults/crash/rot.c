@@ -1,37 +1,32 @@
-/* rot.c - damage: one flipped bit anywhere, and coarser harm, in a small closed queue and in its
- * dead letters.
+/* rot.c - Corrupt a small closed queue and its dead-letter queue, then check recovery.
  *
- * usage: rot SEED STRIDE [all | PART]     every bit of what is used; STRIDE thins the rest;
- *                                         all: goes on after a violation; PART: a file or "harm"
- *        rot SEED every [all | PART]      as 1, and all padding and room of the first store
- *        rot replay SEED HOW FILE OFFSET BIT   HOW: the sum of 1 under another boot id, 2 repaired
- *                                              first, 4 what was handed out twice moves to dead/,
- *                                              8 the store that has keys
- *        rot replay SEED HOW harm NUMBER
+ * usage: rot SEED STRIDE|every [all | PART]
+ *        rot replay SEED HOW FILE OFFSET BIT
+ *        rot replay SEED HOW files NUMBER
  *
- * The store has several segments: small items, a batch, a gap, a padded end, a segment of its own
- * for an oversized item, a roll; acks at the floor and out of order; items handed out twice; dead
- * letters, some of them dropped, and a gap behind them. One bit of either queue is flipped, the
- * store opened (under the same boot id, so that control is trusted, and under another one, so that
- * it is rebuilt), drained, used for one more item, closed, opened again:
+ * A larger STRIDE samples fewer cases. Below 1000, every bit of the main queue's headers and small
+ * frames is still flipped. `every` also covers all padding and free space. `all` continues after a
+ * violation. PART is a file name, or "files" for the file faults. HOW is the sum of 1 (new boot
+ * id), 2 (repair first), 4 (max_attempts=2) and 8 (deduplication keys).
  *
- *   - it opens; at most one item is missing, in both queues together, the counters say exactly so,
- *     one MPQ_CORRUPT says so once; nothing altered, out of order, twice, or never put is handed
- *     out; a letter tells whose it is, and what moves arrives;
- *   - only damage of cursor or control may bring an acked item back;
- *   - the next item goes in, is flushed and comes out; depth ends at 0;
- *   - the second opening finds nothing more; nothing stays open or allocated;
- *   - where it was repaired first, the repair's report counts all of it, and a dry run before it
- *     the same, changing nothing; later readers are told of none.
+ * The "store" is the fixture built by rot_store.c. It has several segments, batches, gaps, an
+ * oversized item, out-of-order acks, redeliveries and dead letters. After a bit flip it is opened,
+ * drained, used for one more item and reopened. This happens both under the same boot id, which
+ * trusts the control file, and under a new one, which rebuilds it.
  *
- * In a second store all items have keys. Bits of the file of keys, and of what control knows of
- * them, are flipped: one key is forgotten at most, and counted; put again, all others are refused.
+ * - The open succeeds, and at most one item is missing from both queues together.
+ * - The loss is counted exactly and reported by one MPQ_CORRUPT.
+ * - No item is altered, reordered, duplicated or invented.
+ * - Only corruption of the cursor or control file may cause redelivery of an acked item.
+ * - A new item can be put, flushed and delivered, and the depth returns to 0.
+ * - The second open finds no further loss, and nothing leaks.
+ * - Repair reports the whole loss, and consumers do not report it again. A dry run changes nothing.
+ * - A flip in the keys file loses at most one deduplication key, and the loss is counted.
  *
- * Harm: files truncated at every sector, sectors and pages zeroed, segments swapped, copied over
- * each other, missing, of another queue; garbage appended. Then opening may be refused with a
- * documented error that touches nothing; otherwise every missing item is counted and nothing wrong
- * is handed out. STRIDE also thins the oversized item's inside, the dead letters and the harm,
- * above 1000 all. */
+ * A "file fault" truncates, partly zeroes, extends, swaps, replaces or deletes a file. The open may
+ * then fail with a documented error and no changes. Otherwise every missing item must be counted
+ * and no wrong item may be delivered.
+ */
 #include <setjmp.h>
 #include <signal.h>
 #include <stdio.h>
@@ -48,16 +43,16 @@
 uint64_t run_seed;
 struct where now;
 static bool every;
-static bool survey; /* go on after a violation */
-static const char *part; /* flip bits of this file only, or "harm"; NULL: all */
+static bool keep_going; /* continue after a violation */
+static const char *part; /* a file name, "files" for file faults, or NULL for everything */
 static uint64_t violations;
 static jmp_buf next_one;
 
 static void describe(const struct where *where)
 {
-    if (where->harm >= 0)
-        workers_replay("rot replay %llu %u harm %d", (unsigned long long)run_seed, where->how,
-                       where->harm);
+    if (where->file_fault >= 0)
+        workers_replay("rot replay %llu %u files %d", (unsigned long long)run_seed, where->how,
+                       where->file_fault);
     else
         workers_replay("rot replay %llu %u %s %llu %u", (unsigned long long)run_seed, where->how,
                        where->file, (unsigned long long)where->offset, where->bit);
@@ -66,14 +61,14 @@ static void describe(const struct where *where)
 void failed(const char *what, uint64_t a, uint64_t b)
 {
     fprintf(stderr, "FAILED %s (%llu, %llu)\n", what, (unsigned long long)a, (unsigned long long)b);
-    workers_tell();
+    workers_print_replay();
     violations++;
-    if (survey)
+    if (keep_going)
         longjmp(next_one, 1);
     exit(1);
 }
 
-static void on_complaint(const char *what)
+static void on_fatal(const char *what)
 {
     failed(what, 0, 0);
 }
@@ -81,7 +76,7 @@ static void on_complaint(const char *what)
 static void on_alarm(int number)
 {
     (void)number;
-    fprintf(stderr, "FAILED hangs\n");
+    fprintf(stderr, "FAILED timed out\n");
     _exit(1);
 }
 
@@ -89,15 +84,15 @@ static void probe(struct store *store)
 {
     describe(&now);
     if (setjmp(next_one) == 0) {
-        look(store);
+        check_store(store);
         return;
     }
-    make(store); /* what was open stays so for ever */
+    build_store(store); /* Start over, because the failed check left handles open. */
 }
 
-/* ---- files */
+/* ---- Files */
 
-enum { META, CURSOR, CONTROL }; /* of a side's names, the first three */
+enum { META, CURSOR, CONTROL }; /* offsets into each queue's part of file_names */
 
 static const char *const file_names[] = {"meta",
                                          "cursor",
@@ -113,31 +108,31 @@ static const char *const file_names[] = {"meta",
                                          "dead/segment-000000000001",
                                          "keys"};
 #define NAMES ((int)(sizeof file_names / sizeof *file_names))
-#define LETTERS_FILES 8 /* the first of theirs */
-#define KEYS (NAMES - 1) /* of the store that has them */
+#define LETTERS_FILES 8 /* index of the first file in dead/ */
+#define KEYS (NAMES - 1) /* exists only in the store with deduplication */
 
 static enum side side_of(const char *file)
 {
     return strncmp(file, "dead/", 5) == 0 ? LETTERS : QUEUE;
 }
 
-/* In either directory. */
-static bool is(const char *file, const char *begin)
+/* Returns whether the file name starts with `begin`, ignoring a leading "dead/". */
+static bool name_starts_with(const char *file, const char *begin)
 {
     return strncmp(file + (side_of(file) == QUEUE ? 0 : 5), begin, strlen(begin)) == 0;
 }
 
-/* ---- single bits */
+/* ---- Single bits */
 
 struct region {
     char file[64];
     uint64_t from, to;
-    unsigned stride; /* of bits */
+    unsigned stride; /* in bits */
 };
 
-/* Every bit, unless the run is to be a very short one. */
+/* The stride for important regions, which is 1 except in very short runs. */
 #define DENSE(stride) (1 + (stride) / 1000)
-#define LETTERS_APART 7 /* the same code reads them */
+#define LETTERS_STRIDE 7 /* Dead letters use the same code, so fewer samples suffice. */
 
 static uint32_t add(struct region *regions, uint32_t count, const char *file, uint64_t from,
                     uint64_t to, unsigned stride)
@@ -149,7 +144,7 @@ static uint32_t add(struct region *regions, uint32_t count, const char *file, ui
     return count + 1;
 }
 
-/* Where the last byte that is not zero lies, rounded up to a frame's alignment. */
+/* Returns the end of the nonzero data, rounded up to the frame alignment. */
 static uint64_t used_end(const struct memory_file *file)
 {
     uint64_t end = file->base_bytes;
@@ -186,7 +181,7 @@ static uint32_t side_regions(struct store *store, enum side side, struct region 
                              uint32_t n, unsigned stride)
 {
     struct memory *world = &store->world;
-    const unsigned dense = DENSE(stride) * (side == LETTERS && stride > 1 ? LETTERS_APART : 1);
+    const unsigned dense = DENSE(stride) * (side == LETTERS && stride > 1 ? LETTERS_STRIDE : 1);
     const char *const *names = &file_names[side == QUEUE ? 0 : LETTERS_FILES];
     const struct memory_file *control = memory_find(world, names[CONTROL]);
     const struct mpq_control *head = (const void *)control->base;
@@ -211,7 +206,7 @@ static uint32_t side_regions(struct store *store, enum side side, struct region 
     for (int i = 0; i < MEMORY_FILES; i++) {
         const struct memory_file *file = &world->files[i];
         if (file->base != NULL && side_of(file->base_name) == side &&
-            is(file->base_name, "segment-"))
+            name_starts_with(file->base_name, "segment-"))
             n = segment_regions(regions, n, file, dense, stride);
     }
     return n;
@@ -222,7 +217,7 @@ static uint32_t key_regions(struct store *store, struct region *regions, unsigne
     const struct memory_file *keys = memory_find(&store->world, "keys");
     const struct memory_file *control = memory_find(&store->world, "control");
     const struct mpq_options options = {.key_window = KEY_WINDOW};
-    const unsigned dense = DENSE(stride) * (stride > 1 ? LETTERS_APART : 1);
+    const unsigned dense = DENSE(stride) * (stride > 1 ? LETTERS_STRIDE : 1);
     const uint64_t end = used_end(keys),
                    ring = control->base_bytes - mpq_dedup_table_bytes(&options);
     const uint64_t buckets = ring + sizeof(struct mpq_dedup_ring);
@@ -253,9 +248,9 @@ static void flip(struct store *store, const char *file, uint64_t offset, unsigne
     if (hit == NULL || offset >= hit->bytes)
         exit(2);
     const enum side side = side_of(file);
-    now = (struct where){.file = file, .offset = offset, .bit = bit, .harm = -1, .how = how};
+    now = (struct where){.file = file, .offset = offset, .bit = bit, .file_fault = -1, .how = how};
     now.hit[side] = true;
-    now.redelivers[side] = is(file, "cursor") || is(file, "control");
+    now.redelivers[side] = name_starts_with(file, "cursor") || name_starts_with(file, "control");
     hit->data[offset] ^= (uint8_t)(1u << bit);
     hit->dirty = true;
     probe(store);
@@ -286,8 +281,9 @@ static uint64_t flips(struct store *store, unsigned stride, unsigned worker)
             if (done % 1024 == 0)
                 alarm(120);
             flip(store, region->file, at / 8, at % 8, how);
-            /* Another boot makes control anew, whatever is in it. */
-            if (!is(region->file, "control") || index % 64 == 0)
+            /* A reboot rebuilds the control file regardless of its contents, so a sample
+             * suffices. */
+            if (!name_starts_with(region->file, "control") || index % 64 == 0)
                 flip(store, region->file, at / 8, at % 8, how | OTHER_BOOT);
             if (index % 16 == 0)
                 flip(store, region->file, at / 8, at % 8,
@@ -300,13 +296,13 @@ static uint64_t flips(struct store *store, unsigned stride, unsigned worker)
     return done;
 }
 
-/* ---- harm */
+/* ---- File faults */
 
-#define SECTORS 160 /* at most so many sectors of a file are harmed one by one */
-#define KINDS 3 /* truncated there; that sector zeroed; that page zeroed */
-#define LAST_HARM (NAMES * SECTORS * KINDS)
+#define SECTORS 160 /* the number of leading sectors to test in each file */
+#define KINDS 3 /* truncate, zero a sector, zero a page */
+#define SECTOR_FAULTS (NAMES * SECTORS * KINDS)
 #define PAIRS (NAMES * NAMES)
-#define HARMS (LAST_HARM + 2 * PAIRS + 3 * NAMES)
+#define FILE_FAULTS (SECTOR_FAULTS + 2 * PAIRS + 3 * NAMES)
 
 static struct store *store_new(bool keyed)
 {
@@ -314,11 +310,11 @@ static struct store *store_new(bool keyed)
     if (store == NULL)
         exit(2);
     store->keyed = keyed;
-    make(store);
+    build_store(store);
     return store;
 }
 
-/* A store of the same shape, other uuid and seed. */
+/* Returns a store with the same layout but a different UUID and hash seed. */
 static struct store *foreign(bool keyed)
 {
     static struct store *others[2];
@@ -331,7 +327,7 @@ static struct store *foreign(bool keyed)
     return others[keyed];
 }
 
-static bool harm_sector(struct memory *world, int number)
+static bool corrupt_sector(struct memory *world, int number)
 {
     struct memory_file *file = memory_find(world, file_names[number / KINDS / SECTORS]);
     const uint64_t at = (uint64_t)(number / KINDS % SECTORS) * 512;
@@ -349,8 +345,8 @@ static bool harm_sector(struct memory *world, int number)
     return true;
 }
 
-/* Two files change names, or one becomes a copy of the other. */
-static bool harm_pair(struct memory *world, int a, int b, bool copy)
+/* Swaps two files, or copies one over the other. */
+static bool corrupt_pair(struct memory *world, int a, int b, bool copy)
 {
     struct memory_file *to = memory_find(world, file_names[a]);
     struct memory_file *from = memory_find(world, file_names[b]);
@@ -366,7 +362,7 @@ static bool harm_pair(struct memory *world, int a, int b, bool copy)
     return true;
 }
 
-static bool harm_file(struct memory *world, int which, int kind)
+static bool corrupt_file(struct memory *world, int which, int kind)
 {
     struct memory_file *file = memory_find(world, file_names[which]);
     if (file == NULL)
@@ -397,36 +393,36 @@ static void expect(const char *file, bool redelivers, bool unknown)
 
 static bool is_of_keys(int number)
 {
-    return number < LAST_HARM ? number / KINDS / SECTORS == KEYS
-                              : number >= HARMS - 3 && number < HARMS;
+    return number < SECTOR_FAULTS ? number / KINDS / SECTORS == KEYS
+                                  : number >= FILE_FAULTS - 3 && number < FILE_FAULTS;
 }
 
-static bool harm(struct store *store, int number, unsigned how)
+static bool file_fault(struct store *store, int number, unsigned how)
 {
     struct memory *world = &store->world;
     memory_restore(world);
-    now = (struct where){.file = "", .harm = number, .how = how};
+    now = (struct where){.file = "", .file_fault = number, .how = how};
     bool done;
-    if (number < LAST_HARM) {
+    if (number < SECTOR_FAULTS) {
         const char *file = file_names[number / KINDS / SECTORS];
-        done = harm_sector(world, number);
-        expect(file, !is(file, "segment-"), false);
-    } else if (number < LAST_HARM + 2 * PAIRS) {
-        const int pair = (number - LAST_HARM) % PAIRS;
-        const bool copy = number >= LAST_HARM + PAIRS;
+        done = corrupt_sector(world, number);
+        expect(file, !name_starts_with(file, "segment-"), false);
+    } else if (number < SECTOR_FAULTS + 2 * PAIRS) {
+        const int pair = (number - SECTOR_FAULTS) % PAIRS;
+        const bool copy = number >= SECTOR_FAULTS + PAIRS;
         const char *to = file_names[pair / NAMES], *from = file_names[pair % NAMES];
-        done = harm_pair(world, pair / NAMES, pair % NAMES, copy);
-        expect(to, true, is(to, "cursor"));
+        done = corrupt_pair(world, pair / NAMES, pair % NAMES, copy);
+        expect(to, true, name_starts_with(to, "cursor"));
         if (!copy)
-            expect(from, true, is(from, "cursor"));
+            expect(from, true, name_starts_with(from, "cursor"));
         char last[MPQ_NAME_MAX];
         mpq_segment_name(store->sides[QUEUE].items[store->count - 1].generation, last);
         now.last_batch_untraceable = !copy && strcmp(to, "control") == 0 && strcmp(from, last) == 0;
     } else {
-        const int rest = number - LAST_HARM - 2 * PAIRS;
+        const int rest = number - SECTOR_FAULTS - 2 * PAIRS;
         const char *file = file_names[rest / 3];
-        done = harm_file(world, rest / 3, rest % 3);
-        expect(file, !is(file, "segment-"), false);
+        done = corrupt_file(world, rest / 3, rest % 3);
+        expect(file, !name_starts_with(file, "segment-"), false);
     }
     if (!done)
         return false;
@@ -434,27 +430,27 @@ static bool harm(struct store *store, int number, unsigned how)
     return true;
 }
 
-static uint64_t harms(struct store *store, unsigned stride, unsigned worker)
+static uint64_t file_faults(struct store *store, unsigned stride, unsigned worker)
 {
     const unsigned first = store->keyed ? KEYED : 0;
     uint64_t done = 0;
-    const int end = part == NULL || strcmp(part, "harm") == 0 ? HARMS : 0;
+    const int end = part == NULL || strcmp(part, "files") == 0 ? FILE_FAULTS : 0;
     for (int i = 0; i < end; i++) {
         if ((unsigned)i % WORKERS != worker || is_of_keys(i) != store->keyed ||
-            (i < LAST_HARM && stride > 8 && (unsigned)(i / KINDS) % (stride / 8) != 0))
+            (i < SECTOR_FAULTS && stride > 8 && (unsigned)(i / KINDS) % (stride / 8) != 0))
             continue;
         alarm(120);
-        for (unsigned how = 0; how < HOWS && harm(store, i, first | how); how++) {
+        for (unsigned how = 0; how < HOWS && file_fault(store, i, first | how); how++) {
             done += how == 0;
-            /* What letters meet that come into them. */
+            /* Also add new dead letters to the corrupt dead-letter queue. */
             if (how <= OTHER_BOOT && now.hit[LETTERS] && !now.hit[QUEUE] && !now.refused)
-                (void)harm(store, i, how | MOVES);
+                (void)file_fault(store, i, how | MOVES);
         }
     }
     return done;
 }
 
-/* ---- the runs */
+/* ---- Main program */
 
 static int replay(int argc, char **argv)
 {
@@ -463,8 +459,8 @@ static int replay(int argc, char **argv)
     run_seed = strtoull(argv[2], NULL, 10);
     const unsigned how = (unsigned)atoi(argv[3]);
     struct store *store = store_new((how & KEYED) != 0);
-    if (strcmp(argv[4], "harm") == 0)
-        return harm(store, atoi(argv[5]), how) ? 0 : 2;
+    if (strcmp(argv[4], "files") == 0)
+        return file_fault(store, atoi(argv[5]), how) ? 0 : 2;
     if (argc < 7)
         return 2;
     flip(store, argv[4], strtoull(argv[5], NULL, 10), (unsigned)atoi(argv[6]), how);
@@ -473,12 +469,12 @@ static int replay(int argc, char **argv)
 
 static unsigned stride;
 
-static int work(unsigned worker, struct figures *figures)
+static int work(unsigned worker, struct counters *counters)
 {
     for (int keyed = 0; keyed < 2; keyed++) {
         struct store *store = store_new(keyed != 0);
-        figures->sum[0] += flips(store, stride, worker);
-        figures->sum[1] += harms(store, stride, worker);
+        counters->sum[0] += flips(store, stride, worker);
+        counters->sum[1] += file_faults(store, stride, worker);
         memory_end(&store->world);
         free(store);
     }
@@ -492,20 +488,20 @@ int main(int argc, char **argv)
         return 2;
     }
     signal(SIGALRM, on_alarm);
-    memory_complaint = on_complaint;
+    memory_on_fatal = on_fatal;
     if (strcmp(argv[1], "replay") == 0)
         return replay(argc, argv);
     run_seed = strtoull(argv[1], NULL, 10);
     every = strcmp(argv[2], "every") == 0;
     stride = every ? 1 : (unsigned)atoi(argv[2]);
-    survey = argc > 3 && strcmp(argv[3], "all") == 0;
-    part = argc > 3 && !survey ? argv[3] : NULL;
-    struct figures total;
+    keep_going = argc > 3 && strcmp(argv[3], "all") == 0;
+    part = argc > 3 && !keep_going ? argv[3] : NULL;
+    struct counters total;
     if (stride == 0)
         return 2;
     const int rc = workers_run(work, &total);
-    workers_compare(total.sum[0], 160000, "bits flipped");
-    printf("rot: seed %llu, %llu bits flipped, %llu other kinds of damage, %s\n",
+    workers_report_short_run(total.sum[0], 160000, "bits flipped");
+    printf("rot: seed %llu, %llu bits flipped, %llu file faults, %s\n",
            (unsigned long long)run_seed, (unsigned long long)total.sum[0],
            (unsigned long long)total.sum[1], rc == 0 ? "0 violations" : "FAILED");
     return rc;

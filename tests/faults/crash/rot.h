@@ -1,4 +1,4 @@
-/* rot.h - the small store that rot damages, and what is expected of it. */
+/* rot.h - The fixture that rot corrupts, and its expected contents. */
 #ifndef ROT_H
 #define ROT_H
 
@@ -9,7 +9,7 @@
 #define ITEMS 64
 #define LAST_BATCH 4 /* items put after the last write of the cursor */
 
-enum side { QUEUE, LETTERS, SIDES }; /* the queue, and the one in dead/ */
+enum side { QUEUE, LETTERS, SIDES }; /* the main queue and the dead-letter queue */
 
 struct expected {
     uint64_t seq; /* 0 = never put here */
@@ -20,60 +20,61 @@ struct expected {
 
 struct store {
     struct memory world;
-    bool keyed; /* all items have keys, and all are remembered */
+    bool keyed; /* Every item has a deduplication key within the window. */
     uint32_t lengths[ITEMS];
     uint32_t count;
     struct contents {
         struct expected items[ITEMS];
         uint64_t last_seq, gaps;
-        struct mpq_stats before; /* as the last closer left it */
+        struct mpq_stats before; /* statistics before the corruption */
     } sides[SIDES];
 };
 
 #define OTHER_BOOT 1u
-#define REPAIRED 2u /* before it is opened */
-#define HOWS 4u /* of harm */
-#define MOVES 4u /* max_attempts: what was handed out twice becomes a dead letter */
-#define KEYED 8u /* the store that has keys */
+#define REPAIRED 2u /* Run repair before opening. */
+#define HOWS 4u /* combinations of the two flags above */
+#define MOVES 4u /* Set max_attempts to 2, so that some items are dead-lettered. */
+#define KEYED 8u /* Use the store with deduplication keys. */
 #define KEY_WINDOW ITEMS
 
-struct where { /* what was done to the store */
+struct where { /* the injected corruption and its allowed effects */
     const char *file;
     uint64_t offset;
     unsigned bit;
-    int harm; /* -1 = a flipped bit */
+    int file_fault; /* -1 = a flipped bit */
     unsigned how; /* OTHER_BOOT, REPAIRED, MOVES, KEYED */
     bool hit[SIDES];
-    bool last_batch_untraceable; /* its segment and control, which alone record it, are gone */
-    bool refused; /* one of them was not opened */
-    bool redelivers[SIDES]; /* acked items may come back */
-    bool unknown[SIDES]; /* what was acked is gone as well: losses cannot be counted exactly */
+    bool last_batch_untraceable; /* Both its segment and the control file are gone. */
+    bool refused; /* One of the queues failed to open. */
+    bool redelivers[SIDES]; /* Acked items may be redelivered. */
+    bool unknown[SIDES]; /* The record of acks is gone, so losses cannot be counted exactly. */
 };
 
-static const struct mpq_call hasty = {0, NULL, NULL};
+static const struct mpq_call no_wait = {0, NULL, NULL};
 extern uint64_t run_seed;
 extern struct where now;
 
-/* Says what, and how it is done again; the run ends, or goes on with the next damage. */
+/* Prints the violation and its replay command, then exits or jumps to the next case. */
 void failed(const char *what, uint64_t a, uint64_t b);
 
 /* rot_store.c */
-bool is_right(uint32_t item, const uint8_t *body, uint32_t length);
+bool body_matches(uint32_t item, const uint8_t *body, uint32_t length);
 uint64_t hash_of_ext(const struct mpq_item *item);
 struct mpq_queue *attach(struct store *store, enum side side, mpq_status *status,
                          struct mpq_error *error);
 mpq_status put_all(struct mpq_queue *queue, const struct mpq_item_in *in, uint32_t count,
                    uint64_t *seq, struct mpq_error *error);
-/* The items get these keys. *seq: of the first, or what it was accepted as before. */
+/* Puts items with consecutive keys. Sets *seq to the first item's new or original sequence
+ * number. */
 mpq_status put_keyed(struct mpq_queue *queue, struct mpq_item_in *in, uint32_t count,
                      uint32_t first_key, uint64_t *seq, struct mpq_error *error);
-/* Anew, from store->keyed and the seed. */
-void make(struct store *store);
+/* Builds the store from store->keyed and run_seed. */
+void build_store(struct store *store);
 
-/* rot_keys.c: puts everything again. What was forgotten is accepted, once; nothing else is. */
+/* rot_keys.c: Repeats every key. Only keys lost to the corruption may be accepted, once each. */
 void put_again(struct store *store, struct mpq_queue *queue, struct mpq_consumer *consumer);
 
-/* rot_look.c: opens the store that was damaged as `now` says, and judges what comes out. */
-void look(struct store *store);
+/* rot_check.c: Opens the corrupt store and checks it against `now`. */
+void check_store(struct store *store);
 
 #endif

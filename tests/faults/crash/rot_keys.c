@@ -1,4 +1,4 @@
-/* rot_keys.c - the keys of a damaged store. */
+/* rot_keys.c - Check deduplication after corruption. */
 #include <stdio.h>
 
 #include "shm/control.h"
@@ -30,14 +30,14 @@ static void take(struct mpq_queue *queue, struct mpq_consumer *consumer, uint64_
             status = mpq_reserve_wait(consumer, &forever, &error);
         }
         if (status != MPQ_OK)
-            failed("what was put again does not come out", status, count);
+            failed("an accepted item was not delivered", status, count);
     }
     if (mpq_depth(queue) != 0)
-        failed("more came of keys than was accepted", mpq_depth(queue), 0);
+        failed("the queue holds more items than were accepted", mpq_depth(queue), 0);
 }
 
-/* Control's words of keys have no checks, and live as long as the boot: damage there may forget
- * some, or tell another seq, but nothing that is new is refused. */
+/* The deduplication table in the control file has no checksums and is rebuilt after a reboot.
+ * Corruption there may lose keys or change a sequence number, but must never reject a new key. */
 void put_again(struct store *store, struct mpq_queue *queue, struct mpq_consumer *consumer)
 {
     const struct contents *contents = &store->sides[QUEUE];
@@ -47,23 +47,24 @@ void put_again(struct store *store, struct mpq_queue *queue, struct mpq_consumer
     mpq_stats_get(queue, &stats);
     for (uint32_t id = 0; id < store->count; id++) {
         const uint64_t seq = put_key(queue, id);
-        const bool told = seq <= contents->last_seq;
-        if (told && seq != contents->items[id].seq && !now.redelivers[QUEUE])
-            failed("another seq than the first is told", id, seq);
-        if (told)
+        const bool duplicate = seq <= contents->last_seq;
+        if (duplicate && seq != contents->items[id].seq && !now.redelivers[QUEUE])
+            failed("a duplicate put did not return the original sequence number", id, seq);
+        if (duplicate)
             continue;
         forgotten++;
         if (put_key(queue, id) != seq && !now.redelivers[QUEUE])
             failed("a key is accepted twice", id, seq);
     }
-    if (now.harm < 0 && !now.redelivers[QUEUE] &&
+    if (now.file_fault < 0 && !now.redelivers[QUEUE] &&
         (stats.keys_damaged > 1 || forgotten > stats.keys_damaged))
-        failed("more than one key is forgotten, or it is not counted", forgotten,
+        failed("more than one key was lost, or the loss was not counted", forgotten,
                stats.keys_damaged);
     if (put_key(queue, ITEMS) <= contents->last_seq)
-        failed("a new key is refused", 0, 0);
+        failed("a new key was treated as a duplicate", 0, 0);
     const uint64_t accepted = mpq_tail_read(queue->control).next_seq - before;
     if (accepted != forgotten + 1 && !now.redelivers[QUEUE])
-        failed("a seq is told of what was not accepted", accepted, forgotten + 1);
+        failed("the number of new sequence numbers differs from the number of items added",
+               accepted, forgotten + 1);
     take(queue, consumer, accepted);
 }

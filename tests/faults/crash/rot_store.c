@@ -1,4 +1,4 @@
-/* rot_store.c - the store that rot damages: how it is made. */
+/* rot_store.c - Build the fixture that rot corrupts. */
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -17,9 +17,9 @@ static void fill(uint32_t item, uint8_t *body, uint32_t length)
         body[i] = (uint8_t)(item * 37 + i * 11 + (i >> 8));
 }
 
-bool is_right(uint32_t item, const uint8_t *body, uint32_t length)
+bool body_matches(uint32_t item, const uint8_t *body, uint32_t length)
 {
-    static uint8_t *right[ITEMS]; /* made once: an item's length never changes */
+    static uint8_t *right[ITEMS]; /* cached, because an item's length never changes */
     if (right[item] == NULL) {
         right[item] = malloc(length);
         if (right[item] == NULL)
@@ -34,7 +34,7 @@ uint64_t hash_of_ext(const struct mpq_item *item)
     return mpq_xxh64(item->ext, item->ext_length, 0);
 }
 
-/* The dead letters are there, or the move makes them. */
+/* Opens either queue. The dead-letter queue is not created here. */
 struct mpq_queue *attach(struct store *store, enum side side, mpq_status *status,
                          struct mpq_error *error)
 {
@@ -49,7 +49,7 @@ struct mpq_queue *attach(struct store *store, enum side side, mpq_status *status
     args.options.ack_window = 64;
     args.options.max_members = 2;
     args.options.key_window = store->keyed ? KEY_WINDOW : 0;
-    *status = mpq_open(&args, &hasty, &queue, error);
+    *status = mpq_open(&args, &no_wait, &queue, error);
     if (*status == MPQ_OK)
         mpq_semaphore_open(queue, "/gate");
     return *status == MPQ_OK ? queue : NULL;
@@ -59,7 +59,8 @@ static void must(mpq_status status, const struct mpq_error *error)
 {
     if (status == MPQ_OK)
         return;
-    fprintf(stderr, "rot: making the store: %s: %s\n", mpq_status_name(status), error->message);
+    fprintf(stderr, "rot: cannot build the store: %s: %s\n", mpq_status_name(status),
+            error->message);
     exit(2);
 }
 
@@ -67,14 +68,14 @@ mpq_status put_all(struct mpq_queue *queue, const struct mpq_item_in *in, uint32
                    uint64_t *seq, struct mpq_error *error)
 {
     uint64_t ticket = 0;
-    mpq_status status = mpq_put_batch(queue, in, count, &hasty, seq, &ticket, error);
-    return status == MPQ_FLUSH ? mpq_put_flush(queue, ticket, &hasty, error) : status;
+    mpq_status status = mpq_put_batch(queue, in, count, &no_wait, seq, &ticket, error);
+    return status == MPQ_FLUSH ? mpq_put_flush(queue, ticket, &no_wait, error) : status;
 }
 
 mpq_status put_keyed(struct mpq_queue *queue, struct mpq_item_in *in, uint32_t count,
                      uint32_t first_key, uint64_t *seq, struct mpq_error *error)
 {
-    static uint8_t exts[4][8]; /* the caller may look at them */
+    static uint8_t exts[4][8]; /* static, because the caller reads them through `in` */
     struct mpq_dedup_batch keyed;
     uint64_t ticket = 0;
     for (uint32_t i = 0; i < count; i++, first_key++) {
@@ -87,10 +88,10 @@ mpq_status put_keyed(struct mpq_queue *queue, struct mpq_item_in *in, uint32_t c
     mpq_status status = mpq_dedup_batch_init(queue, &keyed, in, count, error);
     if (status != MPQ_OK)
         return status;
-    status = mpq_put_dedup(queue, &keyed, &hasty, &ticket, error);
+    status = mpq_put_dedup(queue, &keyed, &no_wait, &ticket, error);
     *seq = keyed.keys[0].seq;
     mpq_dedup_batch_free(queue, &keyed);
-    return status == MPQ_FLUSH ? mpq_put_flush(queue, ticket, &hasty, error) : status;
+    return status == MPQ_FLUSH ? mpq_put_flush(queue, ticket, &no_wait, error) : status;
 }
 
 static void put(struct store *store, struct mpq_queue *queue, uint32_t count, uint32_t length)
@@ -116,7 +117,7 @@ static void put(struct store *store, struct mpq_queue *queue, uint32_t count, ui
     contents->last_seq = seq + count - 1;
 }
 
-/* A source that cannot be read: its claim becomes a gap. */
+/* Puts an item from unreadable memory, which turns its claim into a gap. */
 static void put_gap(struct store *store, enum side side, struct mpq_queue *queue)
 {
     struct mpq_error error;
@@ -133,7 +134,7 @@ static void put_gap(struct store *store, enum side side, struct mpq_queue *queue
     store->sides[side].gaps++;
 }
 
-/* Hands out as many items as the pattern has letters: a is acked, n returned, d dead. */
+/* Reserves one item per character of `pattern`: a = ack, n = nack, d = dead-letter. */
 static void consume(struct store *store, struct mpq_consumer *consumer, const char *pattern)
 {
     struct mpq_error error;
@@ -154,7 +155,7 @@ static void consume(struct store *store, struct mpq_consumer *consumer, const ch
     }
 }
 
-/* What the letters are, and every second one is dropped. They stay open, as the queue does. */
+/* Records the expected dead letters and acks every second one. Returns the open queue. */
 static struct mpq_queue *note_letters(struct store *store, struct mpq_consumer **consumer)
 {
     struct contents *contents = &store->sides[LETTERS];
@@ -163,7 +164,7 @@ static struct mpq_queue *note_letters(struct store *store, struct mpq_consumer *
     mpq_status status;
     struct mpq_queue *queue = attach(store, LETTERS, &status, &error);
     must(status, &error);
-    must(mpq_consumer_open(queue, &hasty, consumer, &error), &error);
+    must(mpq_consumer_open(queue, &no_wait, consumer, &error), &error);
     put_gap(store, LETTERS, queue);
     for (uint32_t i = 0, id; (status = mpq_reserve_try(*consumer, &item, &error)) == MPQ_OK; i++) {
         memcpy(&id, item.body, 4);
@@ -176,22 +177,23 @@ static struct mpq_queue *note_letters(struct store *store, struct mpq_consumer *
     }
     if (status != MPQ_AGAIN) /* the gap is not durable yet */
         exit(2);
-    must(mpq_reserve_wait(*consumer, &hasty, &error), &error);
+    must(mpq_reserve_wait(*consumer, &no_wait, &error), &error);
     must(mpq_consumer_sync(*consumer, &error), &error);
     return queue;
 }
 
-static void let_go(struct mpq_queue *queue, struct mpq_consumer *consumer)
+static void close_queue(struct mpq_queue *queue, struct mpq_consumer *consumer)
 {
     struct mpq_error error;
     must(mpq_consumer_close(consumer, &error), &error);
-    must(mpq_close(queue, &hasty, &error), &error);
+    must(mpq_close(queue, &no_wait, &error), &error);
     mpq_consumer_free(consumer);
     mpq_free(queue);
 }
 
-/* Between the two cursor slots the floor moves out of the first segment: one of them needs it. */
-void make(struct store *store)
+/* The ack floor leaves the first segment between two cursor writes, so the older cursor slot still
+ * needs that segment. */
+void build_store(struct store *store)
 {
     struct memory *world = &store->world;
     struct mpq_error error;
@@ -204,8 +206,8 @@ void make(struct store *store)
     must(status, &error);
     for (uint32_t i = 0; i < 11; i++)
         put(store, queue, 1, 4000 + i);
-    put(store, queue, 1, 4900); /* too little room is left for the next ones */
-    must(mpq_consumer_open(queue, &hasty, &consumer, &error), &error);
+    put(store, queue, 1, 4900); /* nearly fills the segment */
+    must(mpq_consumer_open(queue, &no_wait, &consumer, &error), &error);
     consume(store, consumer, "aaaa");
     must(mpq_consumer_sync(consumer, &error), &error);
     consume(store, consumer, "aaaaaaaa");
@@ -224,20 +226,21 @@ void make(struct store *store)
     mpq_reclaim(consumer);
     struct mpq_queue *letters = note_letters(store, &reader);
     put(store, queue, LAST_BATCH, 24); /* No cursor slot knows that this batch was flushed. */
-    memory_keep(world); /* as a kill leaves it: to close would move the other slot, too */
+    /* Take the snapshot before closing, which would also update the older cursor slot. */
+    memory_snapshot(world);
     for (uint32_t i = 0; i < MEMORY_FILES; i++)
-        world->files[i].dirty = true; /* mapped: it changes unseen */
-    let_go(letters, reader);
-    let_go(queue, consumer);
+        world->files[i].dirty = true; /* Writes through mappings are not tracked. */
+    close_queue(letters, reader);
+    close_queue(queue, consumer);
     memory_restore(world);
     for (int side = 0; side < SIDES; side++) {
         queue = attach(store, (enum side)side, &status, &error);
         must(status, &error);
         mpq_stats_get(queue, &store->sides[side].before);
-        must(mpq_close(queue, &hasty, &error), &error);
+        must(mpq_close(queue, &no_wait, &error), &error);
         mpq_free(queue);
     }
     if (memory_leaks(world) != 0)
         exit(2);
-    memory_keep(world);
+    memory_snapshot(world);
 }

@@ -1,14 +1,13 @@
-"""Seeded bugs: one-line breaks of the core, each of which an instrument must catch.
+"""Mutation tests: insert small bugs into the core and check that the fault tests catch each one.
 
 usage: python tests/faults/crash/seeded.py [--only NAME ...] [--built DIR] [--trust]
 
-The core is copied, one bug is written into the copy by search and replace, the named instrument is
-built and run with a small count, and must fail. An instrument that passes proves nothing about that
-bug; a search text that is not found exactly once means that the core has moved on and the bug needs
-a new place. First every instrument runs on the core without a bug and must pass (--trust: that was
-seen elsewhere). --built names what `make -C tests/faults/crash BUILD=DIR` built from the same core: a copy
-of it is where each bug is built, so that only what the bug touches is compiled. Each processor
-works on bugs of its own.
+Each bug is applied to a copy of the core by search and replace. Its test program is then built
+and run, and must fail. If the search text does not occur exactly once, the core has changed and
+the bug's definition needs updating. Bugs are tested in parallel, one per CPU.
+
+Every program must first pass on the unmodified core, unless --trust is given. --built reuses the
+output of `make -C tests/faults/crash BUILD=DIR`, so that only changed files are recompiled.
 
 A bug in a Python module is written into a copy of the installed package, and a test must fail.
 
@@ -36,23 +35,23 @@ import mpqueue
 HERE = Path(__file__).resolve().parent
 NATIVE = HERE.parents[2] / "mpqueue" / "native"
 TIMEOUT_S = 600
-EVERYWHERE = ("log/frame.h",)  # files whose change compiles the whole core
+EVERYWHERE = ("log/frame.h",)  # Changing these files recompiles the whole core.
 
 POWER = ("power", "1", "1500", "6")
 ROT = ("rot", "1", "4000")
-BITS = (*ROT, "segment-000000000003")  # where frames of all kinds are short
-HARM = (*ROT, "harm")
+BITS = (*ROT, "segment-000000000003")  # This segment has short frames of every kind.
+FILE_FAULTS = (*ROT, "files")
 NTH = ("nth", "msync")
 BACKUP = ("pytest", "cli/backup_import/test_backup_durability.py")
 
 
 def copies(scenario: str, every: int = 3) -> tuple[str, ...]:
-    """One path of the death-at-every-instruction instrument."""
+    """Return the command that simulates kills during one scenario of `steps`."""
     return ("steps", "1", str(every), "copies", scenario)
 
 
 def stops(scenario: str) -> tuple[str, ...]:
-    """One path whose process is stopped instead, at 300 points."""
+    """Return the command that stops the child at 300 points of one scenario."""
     return ("steps", "1", "3", "300", scenario)
 
 
@@ -71,7 +70,7 @@ class Bug:
         path = directory / self.file
         text = path.read_text()
         if text.count(self.search) != 1:
-            raise LookupError(f"{self.file}: {text.count(self.search)} places for {self.name!r}")
+            raise LookupError(f"{self.file}: {text.count(self.search)} matches for {self.name!r}")
         path.write_text(text.replace(self.search, self.replace))
 
 
@@ -98,7 +97,7 @@ BUGS = (
         POWER,
     ),
     Bug(
-        "published before it is written",
+        "an item is published before it is written",
         "producer/put.c",
         "            mpq_claim_write(queue, items, count, &attempt->claim);\n"
         "            status = mpq_claim_publish(queue, items, count, &attempt->claim, error);",
@@ -114,14 +113,14 @@ BUGS = (
         BITS,
     ),
     Bug(
-        "the body's hash is not checked in a streak",
+        "the body's hash is not checked on the fast path",
         "consumer/reserve_fast.c",
         "if (hash != header.body_hash)",
         "if (hash == 0)",
         (*ROT, "segment-000000000002"),
     ),
     Bug(
-        "a streak hands out what was acked",
+        "the fast path delivers acked items",
         "consumer/reserve_fast.c",
         "return !mpq_is_acked(queue, seq) && ",
         "return ",
@@ -136,14 +135,14 @@ BUGS = (
         BITS,
     ),
     Bug(
-        "the lock is taken from an owner that is not proved dead",
+        "the lock is taken from an owner that may be alive",
         "shm/lock.c",
         "owner >> 1 == wait->last_owner >> 1 && mpq_member_is_dead(queue, owner >> 1) &&",
         "owner >> 1 == wait->last_owner >> 1 &&",
         stops("put-stopped"),
     ),
     Bug(
-        "who is dead is told by pid",
+        "liveness is checked by pid instead of by file lock",
         "shm/member.c",
         "    if (io->locked(io, mpq_meta_fd(queue), MPQ_BYTE_MEMBERS + incarnation) != 0)",
         "    char entry[32];\n"
@@ -159,21 +158,21 @@ BUGS = (
         copies("put-none"),
     ),
     Bug(
-        "a claim of the living becomes a gap",
+        "a live producer's claim becomes a gap",
         "consumer/scan.c",
         "if (!mpq_member_is_dead(queue, claimant)) {",
         "if (0) {",
         stops("batch-stopped"),
     ),
     Bug(
-        "the frame of a living claimant at the watermark becomes a gap",
+        "a live producer's frame at the watermark becomes a gap",
         "consumer/reserve_wait.c",
         "    if (!mpq_member_is_dead(queue, claimant)) {",
         "    if (0) {",
         stops("put-stopped"),
     ),
     Bug(
-        "the tail moves before its record is whole",
+        "the tail moves before its record is complete",
         "shm/control.c",
         "    store_half(&control->tail[(select + 1) & 1].position, words, TAIL_WORDS);",
         "    atomic_store(&control->tail_select, select + 1);\n"
@@ -181,7 +180,7 @@ BUGS = (
         copies("put-none"),
     ),
     Bug(
-        "an ack is flipped in before its record is whole",
+        "an ack is committed before its record is complete",
         "shm/control.c",
         "    store_half(&control->consumer_record[(select + 1) & 1].floor, words, CONSUMER_WORDS);",
         "    atomic_store(&control->consumer_select, select + 1);\n"
@@ -197,28 +196,28 @@ BUGS = (
         copies("batch"),
     ),
     Bug(
-        "segments go before both cursor slots have passed them",
+        "segments are reclaimed before both cursor slots have passed them",
         "ack/reclaim.c",
         "        mpq_min64(consumer->slot_floor_position[0], consumer->slot_floor_position[1]);",
         "        mpq_max64(consumer->slot_floor_position[0], consumer->slot_floor_position[1]);",
         ROT,
     ),
     Bug(
-        "segments go before the cursor is durable",
+        "segments are reclaimed before the cursor is durable",
         "ack/reclaim.c",
         "        mpq_min64(consumer->slot_floor_position[0], consumer->slot_floor_position[1]);",
         "        consumer->record.floor_position;",
         ROT,
     ),
     Bug(
-        "one cursor slot only",
+        "the cursor is always written to the same slot",
         "ack/cursor.c",
         "    consumer->cursor_next = 1 - slot;",
         "    consumer->cursor_next = slot;",
         POWER,
     ),
     Bug(
-        "the floor passes a long loss before all of it is counted",
+        "the ack floor passes a range of lost items before all are counted",
         "ack/corruption.c",
         "mpq_entry_append(consumer, first, from, 0, 0, MPQ_ENTRY_LOST);",
         "mpq_entry_append(consumer, first, from, 0, 0, MPQ_ENTRY_SETTLED), "
@@ -233,7 +232,7 @@ BUGS = (
         POWER,
     ),
     Bug(
-        "the cursor counts on data that is not durable",
+        "the cursor records unsynced items as durable",
         "ack/cursor.c",
         "    head->durable_items = mpq_min64(mpq_load(control->durable_items), tail.items);",
         "    head->durable_items = tail.items;",
@@ -247,14 +246,14 @@ BUGS = (
         POWER,
     ),
     Bug(
-        "poison is known to the handle that met it only",
+        "a new handle ignores the poison",
         "producer/claim.c",
         "if (mpq_load(control->poison_errno) != 0)",
         "if (mpq_load(control->poison_errno) != 0 && queue->published)",
         NTH,
     ),
     Bug(
-        "a failed write-back is not latched",
+        "a failed writeback does not poison the queue",
         "log/flush.c",
         "            mpq_poison(queue, failed, MPQ_STAGE_SEGMENT);",
         "            (void)failed;",
@@ -268,14 +267,14 @@ BUGS = (
         NTH,
     ),
     Bug(
-        "what cannot be opened is taken for missing",
+        "a segment that fails to open is treated as missing",
         "log/segment.c",
         "        } else if (saved != ENOENT) {\n            errno = saved;",
         "        } else if (0) {\n            errno = saved;",
         ("nth", "open"),
     ),
     Bug(
-        "the next seq comes from what is found only",
+        "recovery derives the next sequence number only from surviving frames",
         "recovery/rebuild_commit.c",
         "    if (meta->epoch != 0)\n"
         "        tail.next_seq = mpq_max64(tail.next_seq, meta->seq_mark);",
@@ -283,7 +282,7 @@ BUGS = (
         POWER,
     ),
     Bug(
-        "what lay where the floor waits is owed",
+        "recovery treats unsynced data at the ack floor as durable",
         "recovery/rebuild_scan.c",
         "const bool guaranteed = !here || is_guaranteed(",
         "const bool guaranteed = true || is_guaranteed(",
@@ -311,7 +310,7 @@ BUGS = (
         POWER,
     ),
     Bug(
-        "recovery is not written back",
+        "recovery does not sync its changes",
         "recovery/rebuild_commit.c",
         "        int rc = queue->io->msync(queue->io, segment->base, segment->bytes);",
         "        int rc = 0;",
@@ -322,7 +321,7 @@ BUGS = (
         "log/frame.h",
         "    return hash_seed + generation * MPQ_SEED_GENERATION + offset * MPQ_SEED_OFFSET;",
         "    return hash_seed + (generation & 0) + offset * MPQ_SEED_OFFSET;",
-        HARM,
+        FILE_FAULTS,
     ),
     Bug(
         "a lost item is not counted",
@@ -332,14 +331,14 @@ BUGS = (
         BITS,
     ),
     Bug(
-        "the key of a gap counts",
+        "the key of a gap is treated as a duplicate",
         "producer/dedup.c",
         "case MPQ_GAP: return FOUND_NONE;",
         "case MPQ_GAP: return FOUND_ITEM;",
         copies("key"),
     ),
     Bug(
-        "a gap is settled with its key",
+        "settling a gap does not invalidate its key",
         "consumer/scan.c",
         "mpq_dedup_invalidate(consumer->queue, seq);",
         "",
@@ -353,7 +352,7 @@ BUGS = (
         POWER,
     ),
     Bug(
-        "a duplicate does not wait for the flush of the first",
+        "a duplicate does not wait for the flush of the original",
         "producer/put.c",
         "if (keyed->newest != 0)",
         "if (0)",
@@ -367,7 +366,7 @@ BUGS = (
         POWER,
     ),
     Bug(
-        "an item is acked before its copy at the tail is there",
+        "an item is acked before its copy at the tail exists",
         "retry/requeue.c",
         "        status = copy(consumer, seq, 0, true, error);\n"
         "        if (status == MPQ_OK)\n"
@@ -392,14 +391,14 @@ BUGS = (
         POWER,
     ),
     Bug(
-        "a hand-out is not counted",
+        "a delivery is not counted",
         "ack/attempts.c",
         "    if (attempts < 0xFFFF)\n        attempts++;",
         "",
         copies("attempts"),
     ),
     Bug(
-        "who let a lease run out can ack what somebody else has",
+        "the token of an expired lease can ack a redelivered item",
         "consumer/reserve.c",
         "entry->token = ++consumer->next_token;",
         "entry->token = 1;",
@@ -430,15 +429,15 @@ BUGS = (
 
 
 class Rig:
-    """The core, the instruments built from it, and copies of both with a bug in them."""
+    """Builds and runs test programs against mutated copies of the core."""
 
     def __init__(self, directory: Path, built: Path) -> None:
         self.directory = directory
         self.built = built
 
     def run(self, build: Path, command: tuple[str, ...]) -> subprocess.CompletedProcess[str]:
-        """Runs an instrument."""
-        # A failing instrument leaves its queue for whoever looks into it: here nobody does.
+        """Run a test program."""
+        # A failing program leaves its queue behind, so give it a temporary directory.
         memory = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
         with tempfile.TemporaryDirectory(prefix="mpq-seeded-", dir=memory) as scratch:
             words = [str(build / command[0]), *command[1:]]
@@ -455,15 +454,14 @@ class Rig:
             )
 
     def with_bug(self, bug: Bug) -> subprocess.CompletedProcess[str]:
-        """Builds and runs the bug's instrument with the bug in the core; raises if it cannot be
-        built."""
+        """Build and run the bug's test program with the bug applied. Raise if the build fails."""
         native, build = self.directory / "native", self.directory / "build"
         try:
             if bug.command[0] == "pytest":
                 shutil.copytree(Path(mpqueue.__file__).parent, build / "mpqueue")
                 bug.apply(build / "mpqueue")
                 return self.run(build, bug.command)
-            shutil.copytree(NATIVE, native)  # with its times, as make wants them
+            shutil.copytree(NATIVE, native)  # preserves mtimes for make
             kind = "asan" if bug.command[0] == "nth" else "fast"
             others = shutil.ignore_patterns("test_*", "canary")  # of tests/native
             shutil.copytree(self.built / kind, build / kind, ignore=others)
@@ -475,7 +473,7 @@ class Rig:
 
 
 def _make(native: Path, build: Path, *words: object) -> None:
-    """A build that fails raises."""
+    """Run make, and raise CalledProcessError if it fails."""
     subprocess.run(
         ["make", "-s", "-C", str(HERE), f"NATIVE={native}", f"BUILD={build}", *map(str, words)],
         check=True,
@@ -484,11 +482,11 @@ def _make(native: Path, build: Path, *words: object) -> None:
     )
 
 
-_rig: Rig  # of a worker
+_rig: Rig  # set in each worker process
 
 
-def _begin(directory: Path, built: Path, processors: Queue[int]) -> None:
-    """A worker and its children stay on a processor of their own."""
+def _init_worker(directory: Path, built: Path, processors: Queue[int]) -> None:
+    """Initialize a worker and pin it and its children to one CPU."""
     global _rig
     processor = processors.get()
     os.sched_setaffinity(0, {processor})
@@ -497,7 +495,7 @@ def _begin(directory: Path, built: Path, processors: Queue[int]) -> None:
 
 def _reason(done: subprocess.CompletedProcess[str]) -> str:
     for line in (done.stderr + done.stdout).splitlines():
-        if "FAILED" in line or "ERROR" in line or "memory world" in line:
+        if "FAILED" in line or "ERROR" in line or "in-memory filesystem" in line:
             return line.strip()[:110]
     return f"exit code {done.returncode}"
 
@@ -529,7 +527,7 @@ def _catches(bug: Bug) -> bool:
 
 
 def run(bugs: list[Bug], directory: Path, built: Path | None, *, trust: bool) -> int:
-    """Returns how many were caught; prints one line each."""
+    """Test the bugs, print one line for each, and return the number caught."""
     if built is None:
         built = directory / "built"
         _make(NATIVE, built, f"-j{os.cpu_count() or 1}")
@@ -539,20 +537,20 @@ def run(bugs: list[Bug], directory: Path, built: Path | None, *, trust: bool) ->
     for processor in allowed:
         processors.put(processor)
     with ProcessPoolExecutor(
-        len(allowed), fork, initializer=_begin, initargs=(directory, built, processors)
+        len(allowed), fork, initializer=_init_worker, initargs=(directory, built, processors)
     ) as pool:
-        for complaint in pool.map(_passes, () if trust else sorted({b.command for b in bugs})):
-            if complaint:
-                raise AssertionError(complaint)
+        for failure in pool.map(_passes, () if trust else sorted({b.command for b in bugs})):
+            if failure:
+                raise AssertionError(failure)
         return sum(pool.map(_catches, bugs))
 
 
 def main() -> int:
     """Runs all bugs, or those whose name contains one of --only."""
     parser = argparse.ArgumentParser(description="Seeded bugs that the instruments must catch.")
-    parser.add_argument("--only", nargs="*", default=[], help="parts of names")
-    parser.add_argument("--built", type=Path, help="instruments built from this core before")
-    parser.add_argument("--trust", action="store_true", help="no runs without a bug")
+    parser.add_argument("--only", nargs="*", default=[], help="select bugs by a part of their name")
+    parser.add_argument("--built", type=Path, help="existing build directory for the same core")
+    parser.add_argument("--trust", action="store_true", help="skip the runs on the unmodified core")
     options = parser.parse_args()
     bugs = [b for b in BUGS if not options.only or any(part in b.name for part in options.only)]
     if not bugs:

@@ -34,8 +34,7 @@ static void die(const char *what)
     abort();
 }
 
-/* Every call that changes files or makes them durable is a place to crash: before it takes effect.
- */
+/* A crash point. It precedes every call that changes or syncs a file. */
 static void step(struct shadow *s)
 {
     s->calls++;
@@ -69,15 +68,15 @@ static struct shadow_file *file_add(struct shadow *s, uint64_t inode, int fd)
     return file;
 }
 
-static void file_room(struct shadow_file *file, uint64_t bytes)
+static void file_grow(struct shadow_file *file, uint64_t bytes)
 {
-    if (bytes <= file->room)
+    if (bytes <= file->capacity)
         return;
     file->durable = realloc(file->durable, bytes);
     if (file->durable == NULL)
         die("realloc");
-    memset(file->durable + file->room, 0, bytes - file->room);
-    file->room = bytes;
+    memset(file->durable + file->capacity, 0, bytes - file->capacity);
+    file->capacity = bytes;
 }
 
 static uint64_t size_of(int fd)
@@ -91,7 +90,7 @@ static uint64_t size_of(int fd)
 static void make_durable(struct shadow_file *file, uint64_t from, uint64_t to)
 {
     uint64_t bytes = size_of(file->keep);
-    file_room(file, bytes);
+    file_grow(file, bytes);
     file->durable_bytes = bytes;
     if (to > bytes)
         to = bytes;
@@ -214,7 +213,7 @@ static int list_name(void *argument, const char *name)
     return 0;
 }
 
-/* The names in a directory as they are now. */
+/* Lists the current entries of a directory. */
 static void list_names(int dirfd, struct shadow_directory *into)
 {
     struct listing listing = {dirfd, into};
@@ -227,7 +226,7 @@ static void list_names(int dirfd, struct shadow_directory *into)
         die("list");
 }
 
-/* What is durable of a directory; NULL: nothing. */
+/* Returns the durable entries of a directory, or NULL if it was never synced. */
 static struct shadow_directory *directory_of(struct shadow *s, uint64_t inode)
 {
     for (uint32_t i = 0; i < s->directory_count; i++)
@@ -251,7 +250,7 @@ static const struct shadow_directory *names_durable(struct shadow *s, int dirfd)
     return directory;
 }
 
-/* It and what is in it. */
+/* Marks a directory and its contents as durable. */
 static void adopt(struct shadow *s, int dirfd)
 {
     const struct shadow_directory *directory = names_durable(s, dirfd);
@@ -403,7 +402,7 @@ static int shadow_random_bytes(mpq_io *io, void *data, size_t bytes)
     return 0;
 }
 
-struct block { /* so that a world that died leaves no memory behind */
+struct block { /* Allocations are linked so that they can be freed after a crash. */
     struct block *next, *before;
 };
 
@@ -484,14 +483,14 @@ void shadow_adopt(struct shadow *s)
     close(fd);
 }
 
-/* ---- crash states */
+/* ---- Crash states */
 
 static int from_live(struct shadow *s, unsigned percent)
 {
     return percent != 0 && shadow_random(s) % 100 < percent;
 }
 
-static void see_live(struct shadow_file *file)
+static void read_live(struct shadow_file *file)
 {
     if (file->live != NULL)
         return;
@@ -499,10 +498,10 @@ static void see_live(struct shadow_file *file)
     file->live = malloc(file->live_bytes + 1);
     if (file->live == NULL ||
         pread(file->keep, file->live, file->live_bytes, 0) != (ssize_t)file->live_bytes)
-        die("the live state");
+        die("reading the live file");
 }
 
-/* Holes stay holes. */
+/* Writes one run of nonzero blocks. The caller skips zeros to keep the file sparse. */
 static void write_some(int fd, const uint8_t *image, uint64_t from, uint64_t to)
 {
     if (from != to && pwrite(fd, image + from, to - from, (off_t)from) != (ssize_t)(to - from))
@@ -514,11 +513,11 @@ static uint64_t write_file(struct shadow *s, const char *root, const char *name,
 {
     static const uint8_t zeros[4096];
     static uint8_t *image;
-    static uint64_t room;
+    static uint64_t capacity;
     struct shadow_file *file = file_of(s, inode);
     if (file == NULL)
         die("unknown inode");
-    see_live(file);
+    read_live(file);
     char path[512];
     snprintf(path, sizeof path, "%s/%s", root, name);
     int fd = open(path, O_RDWR | O_CREAT | O_TRUNC, 0600);
@@ -527,13 +526,13 @@ static uint64_t write_file(struct shadow *s, const char *root, const char *name,
     uint64_t bytes = file->durable_bytes;
     if (file->live_bytes != bytes && from_live(s, percent))
         bytes = file->live_bytes;
-    if (bytes > room) {
-        room = bytes;
-        image = realloc(image, room);
+    if (bytes > capacity) {
+        capacity = bytes;
+        image = realloc(image, capacity);
     }
     if ((image == NULL && bytes != 0) || ftruncate(fd, (off_t)bytes) != 0)
         die(path);
-    uint64_t from = 0; /* where what is not written yet begins */
+    uint64_t from = 0; /* start of the range that is still to be written */
     for (uint64_t at = 0; at < bytes; at += unit) {
         const uint64_t span = bytes - at < unit ? bytes - at : unit;
         const uint8_t *old = at + span <= file->durable_bytes ? file->durable + at : zeros;
@@ -583,7 +582,7 @@ static uint64_t write_entry(struct shadow *s, const char *from, const struct sha
                      write_directory(s, live, entry->inode, path, percent, unit));
 }
 
-/* from: where it lies in the dead world, unless it was removed. */
+/* `from` is the path of the live directory, which may have been removed. */
 static uint64_t write_directory(struct shadow *s, const char *from, uint64_t inode,
                                 const char *root, unsigned percent, unsigned unit)
 {

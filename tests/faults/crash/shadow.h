@@ -1,11 +1,13 @@
-/* shadow.h - an I/O table that knows what is durable.
+/* shadow.h - An I/O table that tracks which data is durable.
  *
- * Files live in a directory of tmpfs, and in directories inside it. Beside them the shadow keeps,
- * for each inode, the bytes that a sync has covered, and for each directory the entries that a sync
- * of that directory has covered: what lies in one whose own name is not durable is gone with it.
- * Nothing else makes anything durable. A crash is: the shadow, plus each differing page (or
- * 512-byte sector) and each differing name taken from the live state by chance. Lock bytes are
- * simulated, so that a whole world of handles can die inside one process. */
+ * The "live" files are real files, normally on tmpfs. The shadow keeps a copy of the synced bytes
+ * of each inode and the synced entries of each directory. Only a sync makes anything durable, and a
+ * directory whose own entry is not durable can vanish with its contents.
+ *
+ * A "crash state" is the durable data plus a random subset of the unsynced pages (or 512-byte
+ * sectors) and directory entries. File locks are simulated, so that all handles can crash without
+ * ending the test process.
+ */
 #ifndef SHADOW_H
 #define SHADOW_H
 
@@ -26,8 +28,8 @@ struct shadow_file {
     uint64_t inode;
     int keep; /* descriptor that keeps it readable after unlink */
     uint8_t *durable;
-    uint64_t durable_bytes, room;
-    uint8_t *live; /* of a dead world, when its first crash state was made */
+    uint64_t durable_bytes, capacity;
+    uint8_t *live; /* contents at the time of the crash, read on first use */
     uint64_t live_bytes;
 };
 
@@ -51,16 +53,16 @@ struct shadow_lock {
 };
 
 struct shadow {
-    struct mpq_io io; /* first: the table is the shadow */
+    struct mpq_io io; /* Must be first: callbacks cast the table to this struct. */
     uint64_t random;
-    uint64_t calls; /* made so far */
-    uint64_t undecided; /* pages and sectors of its crash states that could be old or new */
-    uint64_t crash_at; /* 0 = never: then nobody notes what is durable */
+    uint64_t calls; /* crash points passed so far */
+    uint64_t undecided; /* unsynced pages or sectors, summed over all crash states */
+    uint64_t crash_at; /* 0 = never crash, and do not track durability */
     jmp_buf crash;
     char boot_id[40];
     struct shadow_file files[SHADOW_FILES];
     uint32_t file_count;
-    struct shadow_directory directories[SHADOW_DIRECTORIES]; /* what is durable of them */
+    struct shadow_directory directories[SHADOW_DIRECTORIES]; /* durable entries */
     uint32_t directory_count;
     struct shadow_lock locks[SHADOW_LOCKS];
     struct {
@@ -74,18 +76,17 @@ struct shadow {
     } fds[SHADOW_FDS];
     uint64_t descriptions;
     char root[256];
-    struct block *blocks; /* memory that the core has */
-    int fail_sync; /* the next so many syncs fail with EIO, their pages stay volatile */
+    struct block *blocks; /* the core's outstanding allocations */
+    int fail_sync; /* number of upcoming syncs that fail with EIO */
 };
 
 uint64_t shadow_random(struct shadow *shadow);
-/* A world whose live state is the directory `root` (made empty when fresh). */
+/* Initializes the table for the live files in the directory `root`. */
 void shadow_start(struct shadow *shadow, const char *root, uint64_t seed);
-/* Everything live is durable: after materialising a crash state, and with crash_at set. */
+/* Marks all existing files as durable. Has no effect unless crash_at is set. */
 void shadow_adopt(struct shadow *shadow);
-/* Writes one crash state of a world that has ended into `root`. percent: chance of each differing
- * page or name to come from the live state; 0 = only what is durable. unit: 4096 or 512.
- * Returns a hash of the names, sizes and contents that it wrote. */
+/* Writes one crash state into `root`. Each unsynced directory entry or block of `unit` bytes (4096
+ * or 512) survives with probability `percent`. Returns a hash of the names, sizes and contents. */
 uint64_t shadow_crash(struct shadow *shadow, const char *root, unsigned percent, unsigned unit);
 void shadow_end(struct shadow *shadow);
 

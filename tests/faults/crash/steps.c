@@ -1,36 +1,31 @@
-/* steps.c - SIGKILL at every instruction of an operation, on a real queue with real processes.
+/* steps.c - Kill a process at each instruction of a queue operation.
  *
  * usage: steps SEED STRIDE POINTS|copies [SCENARIO,... [INSTRUCTION]]
  *
- * A child attaches to the queue and does one operation. First one is stepped through it under
- * ptrace, to learn its way (trail.h). Then, for every STRIDE-th instruction (from a phase that SEED
- * gives; longer paths are thinned to POINTS points spread evenly, 0: not), a new child runs to that
- * instruction and dies there by SIGKILL; one time in four a second one on top, at another
- * instruction of the same operation. A survivor must then put, reserve and ack, within a second of
- * having a processor, and everything must add up:
+ * A child performs one operation under ptrace to record its instruction trace (trail.h). For every
+ * STRIDE-th instruction, a new child then runs to that instruction and receives SIGKILL. SEED sets
+ * the offset, and POINTS limits the kill points per scenario (0 = no limit). One time in four, a
+ * second child is killed as well. The parent, called the "survivor", then checks the queue.
  *
- *   - what a put had returned for is delivered, once, in order, unaltered, unless it was acked;
- *     what an ack had returned for is not; the killed item is whole or absent, a batch all or
- *     nothing;
- *   - where items have keys, all of it is put again: each is delivered once;
- *   - what moves to the tail, to be tried later or out of the way, is there once when the move had
- *     returned, else once or twice; what is due later is due to the survivor, whose clock is ahead;
- *   - depth = what is delivered + what became a dead letter, a gap or is lost; afterwards it is 0,
- *     and lost is exactly what was destroyed on purpose.
+ * - The survivor can put, reserve and ack within a second, not counting waits for a CPU.
+ * - Every completed put is delivered once, in order and unaltered, unless it was acked.
+ * - A completed ack is never undone. An interrupted put or batch is atomic.
+ * - Repeating puts with deduplication keys adds no duplicates.
+ * - An item copied to the tail appears once, or possibly twice if the copy was interrupted.
+ * - The depth equals deliveries plus dead letters, gaps and lost items, and ends at 0.
+ * - Only deliberately corrupted items are counted as lost.
  *
- * Where a scenario stops its child instead, the survivor puts (or is told that the lock is held)
- * and reads what lies before the stopped one's items, and takes nothing from it: no takeover, no
- * gap; the child then goes on and succeeds.
+ * Some scenarios stop the child instead. The survivor must not take over its lock or turn its claim
+ * into a gap, and the child must succeed when it resumes.
  *
- * With `copies` a child goes through its operation once, and at every STRIDE-th instruction the
- * queue is copied as a death there would leave it (copied.h). The survivor's checks run on the
- * copy; three times in four a member lives in it, else the next opener is alone. A death that
- * leaves what an earlier one left (most instructions write nothing that is shared) is not run
- * again.
+ * With `copies`, one child runs the operation, and the checks run on a copy of the queue taken at
+ * every STRIDE-th instruction (copied.h). Three copies in four have a simulated live member.
+ * Duplicate states are skipped, since most instructions change no shared data.
  *
- * The figures at the end show that it bites: lock takeovers, gaps, children that were killed with
- * the operation half done. Missed are instructions that no child met in some tries: not all go the
- * same way. A failure prints its instruction, and the command that repeats its path. */
+ * The summary counts takeovers, gaps and interrupted puts to show that recovery was exercised. An
+ * instruction is "missed" if repeated children all took a different path. A failure prints the
+ * instruction and a replay command.
+ */
 #include <fcntl.h>
 #include <signal.h>
 #include <stdarg.h>
@@ -48,15 +43,15 @@
 #include "workers.h"
 
 static uint64_t seed_given, random_state;
-static uint64_t stride, points; /* every STRIDE-th instruction, at most so many of a path */
+static uint64_t stride, points; /* the STRIDE and POINTS arguments */
 static bool copying;
 static const char *points_given;
 static const char *scenario_given; /* NULL: all */
-static char **rest_given; /* what follows it */
-static _Atomic unsigned *next_scenario; /* shared: paths differ too much in length to be dealt */
+static char **rest_given; /* the arguments after SCENARIO */
+static _Atomic unsigned *next_scenario; /* shared by the workers to balance their load */
 static struct run *current;
 
-static uint64_t dice(void)
+static uint64_t next_random(void)
 {
     random_state += 0x9E3779B97F4A7C15ULL; /* splitmix64 */
     uint64_t z = random_state;
@@ -79,7 +74,7 @@ __attribute__((format(printf, 1, 2), noreturn)) void failed(const char *format, 
 
 void tracer_failed(const char *what, int detail)
 {
-    failed("%s %d; it says: %s", what, detail, current->shared->failure);
+    failed("%s %d; the child reported: %s", what, detail, current->shared->failure);
 }
 
 static void on_alarm(int number)
@@ -89,7 +84,7 @@ static void on_alarm(int number)
     _exit(1);
 }
 
-/* ---- the survivor */
+/* ---- The survivor */
 
 void survivor_put(struct run *run, uint32_t count, uint32_t length)
 {
@@ -123,23 +118,24 @@ static void survivor_close(struct run *run)
     run->home = NULL;
 }
 
-/* Takes an item into account; false when it is the sentinel. */
+/* Checks and records a delivery. Returns false for the last item, which is the sentinel. */
 static bool account(struct run *run, const struct mpq_item *item, uint8_t *seen)
 {
     const struct shared *shared = run->shared;
     uint32_t id = IDS;
     if (item->length >= 4)
         memcpy(&id, item->body, 4);
-    if (id < run->base || id >= run->next || shared->put[id] == NOT || shared->put[id] == SPOILED)
-        failed("an item that was never put: id %u seq %llu", id, (unsigned long long)item->seq);
-    if (!is_right(item, id))
-        failed("an altered item: id %u", id);
-    if (seen[id]++ != 0 && shared->moved[id] != ASKED)
+    if (id < run->base || id >= run->next || shared->put[id] == NOT || shared->put[id] == CORRUPTED)
+        failed("delivered an item that was never put: id %u seq %llu", id,
+               (unsigned long long)item->seq);
+    if (!body_matches(item, id))
+        failed("delivered an altered item: id %u", id);
+    if (seen[id]++ != 0 && shared->moved[id] != ATTEMPTED)
         failed("delivered twice: id %u", id);
     if (shared->ack[id] == RETURNED)
         failed("an ack was undone: id %u", id);
     if (shared->dead[id] == RETURNED)
-        failed("a dead letter was handed out: id %u", id);
+        failed("a dead-lettered item was redelivered: id %u", id);
     if (item->seq <= run->last_seq)
         failed("out of order: seq %llu after %llu", (unsigned long long)item->seq,
                (unsigned long long)run->last_seq);
@@ -165,9 +161,9 @@ static uint64_t drain(struct run *run, struct mpq_consumer *consumer, uint8_t *s
         } else if (status == MPQ_EMPTY || status == MPQ_AGAIN) {
             status = mpq_reserve_wait(consumer, &call, &error);
             if (status == MPQ_TIMEOUT)
-                failed("the survivor gets nothing within the watchdog");
+                failed("the survivor timed out waiting for an item");
         }
-        if (status != MPQ_OK && (status != MPQ_CORRUPT || run->spoiled == 0))
+        if (status != MPQ_OK && (status != MPQ_CORRUPT || run->corrupted == 0))
             failed("the survivor's reserve: %s: %s", mpq_status_name(status), error.message);
     }
     return delivered;
@@ -179,7 +175,7 @@ static void compare(struct run *run, const uint8_t *seen)
     for (uint32_t id = run->base; id < run->next; id++) {
         if (shared->put[id] == RETURNED && shared->ack[id] == NOT && !seen[id])
             failed("lost: id %u", id);
-        if (shared->put[id] == ASKED)
+        if (shared->put[id] == ATTEMPTED)
             run->half++;
         const uint32_t first = shared->first[id], count = shared->count[id];
         uint32_t there = 0, acked = 0;
@@ -188,11 +184,11 @@ static void compare(struct run *run, const uint8_t *seen)
             acked += shared->ack[i] != NOT;
         }
         if (id == first && acked == 0 && there != 0 && there != count)
-            failed("part of a batch: %u of %u from id %u", there, count, first);
+            failed("only part of a batch survived: %u of %u from id %u", there, count, first);
     }
 }
 
-/* Everything once more, with its keys: it must not be there twice. */
+/* Repeats every put with the same deduplication keys, which must not create duplicates. */
 static void put_again(struct run *run)
 {
     struct mpq_error error;
@@ -206,7 +202,7 @@ static void put_again(struct run *run)
     }
 }
 
-/* How long this process has been ready to run while others ran. */
+/* Returns the total time that this thread has waited for a CPU. */
 static uint64_t kept_waiting_ns(void)
 {
     unsigned long long ran, waited = 0;
@@ -218,7 +214,7 @@ static uint64_t kept_waiting_ns(void)
     return waited;
 }
 
-/* The survivor goes on: one more item in, everything out, and the books agree. */
+/* Puts a sentinel item, drains the queue, and checks the deliveries and counters. */
 static void survive(struct run *run)
 {
     static uint8_t seen[IDS], puts[IDS];
@@ -233,7 +229,7 @@ static void survive(struct run *run)
     survivor_open(run);
     mpq_stats_get(run->home, &before);
     memcpy(puts, run->shared->put, sizeof puts);
-    const bool again = is_keyed(run->scenario), late = again && dice() % 2 == 0;
+    const bool again = is_keyed(run->scenario), late = again && next_random() % 2 == 0;
     if (again && !late)
         put_again(run);
     survivor_put(run, 1, 0);
@@ -250,11 +246,11 @@ static void survive(struct run *run)
     }
     const uint64_t kept = kept_waiting_ns() - waited, took = mpq_monotonic_ns() - began - kept;
     if (took > WAIT_NS)
-        failed("the survivor was held up for %llu ms", (unsigned long long)(took / MPQ_MS));
+        failed("the survivor was blocked for %llu ms", (unsigned long long)(took / MPQ_MS));
     mpq_stats_get(run->home, &after);
     drain_dead(run, seen);
     compare(run, seen);
-    if (copying) { /* the child goes on, and does not know */
+    if (copying) { /* Restore the shared state for the child, which is still running. */
         memcpy(run->shared->put, puts, sizeof puts);
         run->shared->ahead_ns = ahead_ns;
     }
@@ -265,12 +261,13 @@ static void survive(struct run *run)
                (unsigned long long)(after.dead_items - before.dead_items),
                (unsigned long long)(after.gap_items - before.gap_items),
                (unsigned long long)(after.lost_items - before.lost_items));
-    if (after.depth != 0 || after.backlog_bytes != 0 || after.lost_items != run->spoiled ||
+    if (after.depth != 0 || after.backlog_bytes != 0 || after.lost_items != run->corrupted ||
         after.fault != 0 || after.poison_errno != 0)
-        failed("depth %llu, backlog %llu, lost %llu of %llu, fault %u, poison %u are left",
+        failed("after the drain: depth %llu, backlog %llu, lost %llu (expected %llu), fault %u, "
+               "poison %u",
                (unsigned long long)after.depth, (unsigned long long)after.backlog_bytes,
-               (unsigned long long)after.lost_items, (unsigned long long)run->spoiled, after.fault,
-               after.poison_errno);
+               (unsigned long long)after.lost_items, (unsigned long long)run->corrupted,
+               after.fault, after.poison_errno);
     run->gaps += after.gap_items - before.gap_items;
     run->takeovers += after.takeovers - before.takeovers;
     if (mpq_checkpoint(consumer, &call, &error) != MPQ_OK ||
@@ -308,13 +305,13 @@ static const struct scenario scenarios[] = {
     {"ack-many", 0, false, false, false, before_few, take_all, op_ack_many},
     {"sync", 3, false, false, false, before_few, ack_all, op_sync},
     {"checkpoint", 2, false, false, false, before_segments, ack_all, op_checkpoint},
-    {"dead-letter", 2, false, false, false, before_no_dead, take_whatever, op_dead_letter},
-    {"attempts", 2, false, false, false, before_dead, take_whatever, op_attempts},
+    {"dead-letter", 2, false, false, false, before_no_dead, reserve_remaining, op_dead_letter},
+    {"attempts", 2, false, false, false, before_dead, reserve_remaining, op_attempts},
     {"redrive", 2, false, false, false, before_letters, take_letters, op_redrive},
-    {"lease", 2, false, false, false, before_few, take_whatever, op_lease},
-    {"later", 2, false, false, false, before_few, child_open, op_put_later},
-    {"retry", 2, false, false, false, before_few, take_whatever, op_retry},
-    {"unpin", 2, false, false, false, before_pinned, take_pinned, op_unpin},
+    {"lease", 2, false, false, false, before_few, reserve_remaining, op_lease},
+    {"later", 2, false, false, false, before_few, child_open, op_put_delayed},
+    {"retry", 2, false, false, false, before_few, reserve_remaining, op_retry},
+    {"unpin", 2, false, false, false, before_pinned, take_pinned, op_relocate},
     {"role", 2, false, false, false, before_few, child_open, op_role},
     {"close", 1, false, false, false, before_few, take_all, op_close},
     {"join", 2, false, false, false, before_few, NULL, child_open},
@@ -328,7 +325,7 @@ static const struct scenario scenarios[] = {
 };
 #define SCENARIOS (sizeof scenarios / sizeof *scenarios)
 
-/* ---- stepping */
+/* ---- Stepping */
 
 static pid_t start(struct run *run)
 {
@@ -337,17 +334,17 @@ static pid_t start(struct run *run)
     return tracer_start(run->scenario->setup, run->scenario->op, run);
 }
 
-/* False: the child went another way, to its end. */
+/* Returns false if the child took a different path and never reached the instruction. */
 static bool kill_there(struct run *run, uint64_t instruction)
 {
     run->mine = run->next;
     run->next += 8;
-    const bool there = trail_die(run->scenario->setup, run->scenario->op, run, instruction);
+    const bool there = trail_kill_at(run->scenario->setup, run->scenario->op, run, instruction);
     run->kills += there;
     return there;
 }
 
-/* Wherever that is, after as many system calls and steps. */
+/* Kills a child after the recorded number of system calls and steps, whichever path it takes. */
 static void kill_counted(struct run *run, uint64_t instruction)
 {
     pid_t child = start(run);
@@ -358,7 +355,7 @@ static void kill_counted(struct run *run, uint64_t instruction)
 static void prepare(struct run *run)
 {
     const struct scenario *scenario = run->scenario;
-    if (scenario->new_boot) { /* of the next opener: the child */
+    if (scenario->new_boot) { /* The child will be the first to open the queue after a reboot. */
         char boot[40];
         snprintf(boot, sizeof boot, "boot-%llu", (unsigned long long)++run->serial);
         survivor_open(run);
@@ -377,8 +374,8 @@ static void prepare(struct run *run)
         scenario->before(run);
 }
 
-/* The child stands still: it is waited for, and nothing is taken from it. */
-static void beside_stopped(struct run *run, pid_t child)
+/* Checks that a stopped child keeps its lock and its claims, and can finish afterward. */
+static void check_while_stopped(struct run *run, pid_t child)
 {
     struct mpq_error error;
     struct mpq_stats before, after;
@@ -388,11 +385,11 @@ static void beside_stopped(struct run *run, pid_t child)
     mpq_stats_get(run->home, &before);
     const uint64_t owner = mpq_load(run->home->control->owner);
     struct mpq_call call = soon();
-    if (owner != 0) /* it will not be given back */
+    if (owner != 0) /* The stopped child holds the lock, so expect a timeout. */
         call.deadline_ns = mpq_monotonic_ns() + 25 * MPQ_MS;
     mpq_status status = mpq_put(run->home, &in, &call, &seq, &ticket, &error);
     if (status != MPQ_OK && status != MPQ_FLUSH && (status != MPQ_LOCK_TIMEOUT || owner == 0))
-        failed("a put beside a stopped process: %s", error.message);
+        failed("put failed while the child was stopped: %s", error.message);
     const bool accepted = status != MPQ_LOCK_TIMEOUT;
     if (accepted && owner != 0)
         failed("the lock of a stopped process was taken");
@@ -401,31 +398,31 @@ static void beside_stopped(struct run *run, pid_t child)
     run->shared->count[run->next++] = 1;
     call = soon();
     if (status == MPQ_FLUSH && mpq_put_flush(run->home, ticket, &call, &error) != MPQ_OK)
-        failed("a flush beside a stopped process: %s", error.message);
+        failed("flush failed while the child was stopped: %s", error.message);
     if (mpq_consumer_open(run->home, &call, &consumer, &error) != MPQ_OK)
-        failed("a consumer beside a stopped process: %s", error.message);
+        failed("the consumer failed while the child was stopped: %s", error.message);
     call.deadline_ns = mpq_monotonic_ns() + 25 * MPQ_MS;
     struct mpq_item item;
     for (status = MPQ_OK; status != MPQ_TIMEOUT;) {
         status = mpq_reserve_try(consumer, &item, &error);
         if (status == MPQ_OK)
-            mpq_segment_release(item.segment); /* not acked: it comes again */
+            mpq_segment_release(item.segment); /* not acked, so it will be redelivered */
         else if (status == MPQ_EMPTY)
             status = mpq_reserve_wait(consumer, &call, &error);
         if (status != MPQ_OK && status != MPQ_TIMEOUT)
-            failed("reading beside a stopped process: %s", error.message);
+            failed("reserve failed while the child was stopped: %s", error.message);
     }
     if (mpq_consumer_close(consumer, &error) != MPQ_OK)
-        failed("a consumer beside a stopped process: %s", error.message);
+        failed("the consumer failed while the child was stopped: %s", error.message);
     mpq_consumer_free(consumer);
     mpq_stats_get(run->home, &after);
     if (after.takeovers != before.takeovers || after.gap_items != before.gap_items)
-        failed("something was taken from a stopped process");
-    run->takeovers += !accepted; /* here: times that the lock was found held */
+        failed("a stopped process lost its lock or its claim");
+    run->takeovers += !accepted; /* In these scenarios, this counts lock timeouts. */
     tracer_finish(child);
     for (uint32_t id = run->mine; id < run->mine + 8; id++)
-        if (run->shared->put[id] == ASKED)
-            failed("the stopped process did not go on: id %u", id);
+        if (run->shared->put[id] == ATTEMPTED)
+            failed("the resumed process did not finish its put: id %u", id);
 }
 
 static bool stop_there(struct run *run)
@@ -433,24 +430,24 @@ static bool stop_there(struct run *run)
     pid_t child = start(run);
     const bool there = trail_count(child, run->at);
     if (there)
-        beside_stopped(run, child);
+        check_while_stopped(run, child);
     tracer_kill(child);
     run->kills += there;
     survive(run);
     return there;
 }
 
-/* False: nobody was killed (or stopped) at that instruction. */
+/* Tests the instruction run->at. Returns false if the child did not reach it. */
 static bool point(struct run *run)
 {
     prepare(run);
     if (run->scenario->stops)
         return stop_there(run);
     const bool there = kill_there(run, run->at);
-    if (dice() % 4 == 0)
-        (void)kill_there(run, dice() % trail_length());
-    if (dice() % 64 == 0) /* also where none went before */
-        kill_counted(run, dice() % trail_length());
+    if (next_random() % 4 == 0)
+        (void)kill_there(run, next_random() % trail_length());
+    if (next_random() % 64 == 0) /* This can reach code outside the recorded trace. */
+        kill_counted(run, next_random() % trail_length());
     survive(run);
     if (run->scenario->before == before_new_place) {
         survivor_close(run);
@@ -459,7 +456,7 @@ static bool point(struct run *run)
     return there;
 }
 
-/* ---- the runs */
+/* ---- Main program */
 
 static void begin(struct run *run, const struct scenario *scenario, const char *base)
 {
@@ -467,13 +464,13 @@ static void begin(struct run *run, const struct scenario *scenario, const char *
     run->scenario = scenario;
     run->base = run->next = 0;
     run->last_seq = 0;
-    run->spoiled = 0;
+    run->corrupted = 0;
     run->letters = run->kills = run->same = run->missed = run->takeovers = run->gaps = run->half =
         run->longest_ns = 0;
     run->instructions = 0;
     random_state = seed_given * 1000003 + (uint64_t)(scenario - scenarios);
     current = run;
-    /* The whole path: the dice and the queue at an instruction depend on those before it. */
+    /* Replay the whole scenario, because the random state and the queue depend on earlier kills. */
     workers_replay("steps %llu %llu %s %s", (unsigned long long)seed_given,
                    (unsigned long long)stride, points_given, scenario->name);
     setenv("MPQ_BOOT_ID", "boot-0", 1);
@@ -485,32 +482,32 @@ static void end(struct run *run, const char *base)
     survivor_close(run);
     copied_remove(base);
     if (mkdir(base, 0700) != 0)
-        failed("cannot make %s again", base);
+        failed("cannot recreate %s", base);
 }
 
-static void learn(struct run *run)
+static void record_trace(struct run *run)
 {
-    for (int i = 0; i < 2; i++) { /* the first finds a heap that none after it will find */
+    for (int i = 0; i < 2; i++) { /* The first pass only warms up the heap. */
         prepare(run);
         pid_t child = start(run);
         if (i != 0)
-            trail_learn(child, points == 0 ? UINT32_MAX : 6000);
+            trail_record(child, points == 0 ? UINT32_MAX : 6000);
         tracer_kill(child);
         survive(run);
     }
 }
 
-#define TRIES 6 /* every so many items are written back, and the like: not all go the same way */
+#define TRIES 6 /* Periodic work, such as writeback, makes some children take another path. */
 
-static void whole(struct run *run, const struct scenario *scenario, const char *base)
+static void run_kill_points(struct run *run, const struct scenario *scenario, const char *base)
 {
     begin(run, scenario, base);
-    learn(run);
+    record_trace(run);
     const uint64_t total = run->instructions = trail_length();
     uint64_t apart = stride * 1000;
     if (points != 0 && total * 1000 / apart > points)
         apart = total * 1000 / points;
-    for (uint64_t at = dice() % apart; at < total * 1000; at += apart) {
+    for (uint64_t at = next_random() % apart; at < total * 1000; at += apart) {
         run->at = at / 1000;
         bool there = false;
         for (int i = 0; i < TRIES && !there; i++)
@@ -528,7 +525,7 @@ static void whole(struct run *run, const struct scenario *scenario, const char *
 
 #define STATES (1u << 20)
 
-/* All that the survivor's checks depend on. False: an earlier death left the same. */
+/* Hashes all state that the checks depend on. Returns false if this state was already tested. */
 static bool is_new(const struct run *run, bool alone)
 {
     static uint64_t seen[STATES];
@@ -552,10 +549,10 @@ static bool is_new(const struct run *run, bool alone)
     return is_new;
 }
 
-/* What a death at this instruction would leave, and who goes on from it. */
-static void die_in_a_copy(struct run *run)
+/* Runs the survivor's checks on a copy of the queue, as if the child had died now. */
+static void check_copy(struct run *run)
 {
-    const bool alone = run->home == NULL || dice() % 4 == 0;
+    const bool alone = run->home == NULL || next_random() % 4 == 0;
     if (!is_new(run, alone)) {
         run->same++;
         return;
@@ -578,19 +575,19 @@ static void die_in_a_copy(struct run *run)
     run->kills++;
 }
 
-/* One child goes through its operation; `only`: to this instruction, and one copy there. */
+/* Steps one child through its operation. If `only` is nonzero, tests only that instruction. */
 static void copies(struct run *run, const struct scenario *scenario, const char *base,
                    uint64_t only)
 {
     begin(run, scenario, base);
     prepare(run);
-    const uint64_t phase = dice() % stride;
+    const uint64_t phase = next_random() % stride;
     run->mine = run->next;
     run->next += 8;
     pid_t child = tracer_start(scenario->setup, scenario->op, run);
     do {
         if (only != 0 ? run->instructions == only : run->instructions % stride == phase)
-            die_in_a_copy(run);
+            check_copy(run);
         run->instructions++;
     } while (tracer_step(child) && (only == 0 || run->instructions <= only));
     tracer_kill(child);
@@ -609,10 +606,10 @@ static void play(struct run *run, const struct scenario *scenario, const char *b
     if (copying) {
         copies(run, scenario, base, rest_given[0] == NULL ? 0 : strtoull(rest_given[0], NULL, 10));
     } else if (rest_given[0] == NULL) {
-        whole(run, scenario, base);
+        run_kill_points(run, scenario, base);
     } else {
         begin(run, scenario, base);
-        learn(run);
+        record_trace(run);
         run->at = strtoull(rest_given[0], NULL, 10);
         point(run);
         end(run, base);
@@ -625,7 +622,7 @@ static bool is_wanted(const struct scenario *scenario)
 {
     char list[512], name[64];
     if (copying && scenario->stops)
-        return false; /* a stopped process is no copy: it lives */
+        return false; /* A copy can simulate only a dead process. */
     if (scenario_given == NULL)
         return true;
     snprintf(list, sizeof list, ",%s,", scenario_given);
@@ -633,7 +630,7 @@ static bool is_wanted(const struct scenario *scenario)
     return strstr(list, name) != NULL;
 }
 
-static int work(unsigned worker, struct figures *figures)
+static int work(unsigned worker, struct counters *counters)
 {
     static struct run run;
     char base[128];
@@ -649,13 +646,13 @@ static int work(unsigned worker, struct figures *figures)
             continue;
         play(&run, &scenarios[i], base);
         fflush(stdout);
-        figures->sum[KILLS] += run.kills;
-        figures->sum[MISSED] += run.missed;
-        figures->sum[SAME] += run.same;
-        figures->sum[HALF] += run.half;
-        figures->sum[TAKEOVERS] += run.takeovers;
-        figures->sum[GAPS] += run.gaps;
-        figures->sum[INSTRUCTIONS] += run.instructions;
+        counters->sum[KILLS] += run.kills;
+        counters->sum[MISSED] += run.missed;
+        counters->sum[SAME] += run.same;
+        counters->sum[HALF] += run.half;
+        counters->sum[TAKEOVERS] += run.takeovers;
+        counters->sum[GAPS] += run.gaps;
+        counters->sum[INSTRUCTIONS] += run.instructions;
     }
     (void)rmdir(base);
     return 0;
@@ -680,10 +677,10 @@ int main(int argc, char **argv)
         return 2;
     steps_begin();
     signal(SIGALRM, on_alarm);
-    struct figures total;
+    struct counters total;
     const int rc = workers_run(work, &total);
-    workers_compare(total.sum[KILLS] + total.sum[SAME], copying ? 150000 : 1200,
-                    copying ? "deaths" : "kills");
+    workers_report_short_run(total.sum[KILLS] + total.sum[SAME], copying ? 150000 : 1200,
+                             copying ? "deaths" : "kills");
     printf("steps: seed %llu, %llu instructions, ", (unsigned long long)seed_given,
            (unsigned long long)total.sum[INSTRUCTIONS]);
     if (copying)

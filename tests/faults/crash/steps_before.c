@@ -1,4 +1,4 @@
-/* steps_before.c - what the survivor prepares before a child is killed. */
+/* steps_before.c - Prepare the queue for each scenario before the child starts. */
 #include <stdio.h>
 #include <string.h>
 
@@ -15,7 +15,7 @@ void before_few(struct run *run)
     survivor_put(run, 1, 0);
 }
 
-static uint64_t room_left(const struct run *run)
+static uint64_t space_left(const struct run *run)
 {
     const struct mpq_tail_snapshot tail = mpq_tail_read(run->home->control);
     const uint64_t offset = MPQ_POSITION_OFF(tail.position);
@@ -26,8 +26,8 @@ static uint64_t room_left(const struct run *run)
 void before_roll(struct run *run)
 {
     survivor_put(run, 1, 0);
-    while (room_left(run) >= 4096)
-        survivor_put(run, 1, room_left(run) > 9000 ? 4000 : 300);
+    while (space_left(run) >= 4096)
+        survivor_put(run, 1, space_left(run) > 9000 ? 4000 : 300);
 }
 
 void before_segments(struct run *run)
@@ -36,7 +36,7 @@ void before_segments(struct run *run)
         survivor_put(run, 2, 4000);
 }
 
-/* ... of which some are acked, not all from the floor on. */
+/* Fills several segments and acks some items out of order. */
 void before_consumed(struct run *run)
 {
     static const bool acks[6] = {true, false, true, true, false, true};
@@ -62,7 +62,7 @@ void before_consumed(struct run *run)
     mpq_consumer_free(consumer);
 }
 
-/* ... and the first of them freed: their keys are in the file alone. */
+/* Fills several segments and reclaims the first, so that its keys remain only in the keys file. */
 void before_keys(struct run *run)
 {
     struct mpq_error error;
@@ -87,11 +87,11 @@ void before_keys(struct run *run)
     mpq_consumer_free(consumer);
 }
 
-/* More than the window of acks holds are destroyed between whole ones, in one place. */
+/* Zeroes a run of items that is longer than the ack window, with intact items on both sides. */
 void before_lost(struct run *run)
 {
     struct mpq_error error;
-    while (room_left(run) < 40000)
+    while (space_left(run) < 40000)
         survivor_put(run, 1, 4000);
     survivor_put(run, 2, 0);
     const uint64_t from = mpq_tail_position(run->home->control);
@@ -105,8 +105,8 @@ void before_lost(struct run *run)
     if (segment == NULL || MPQ_POSITION_GEN(to) != MPQ_POSITION_GEN(from))
         failed("the survivor cannot destroy items in one segment");
     memset(segment->base + MPQ_POSITION_OFF(from), 0, (to - from) << 5);
-    memset(&run->shared->put[first], SPOILED, run->next - first);
-    run->spoiled += run->next - first;
+    memset(&run->shared->put[first], CORRUPTED, run->next - first);
+    run->corrupted += run->next - first;
     survivor_put(run, 1, 0);
 }
 
@@ -116,7 +116,7 @@ void before_new_place(struct run *run)
     snprintf(slash, sizeof run->path - (size_t)(slash - run->path), "/new-%llu",
              (unsigned long long)++run->serial);
     run->last_seq = 0;
-    run->spoiled = 0;
+    run->corrupted = 0;
 }
 
 /* Leaves a dead owner in the header lock. */

@@ -1,4 +1,4 @@
-/* steps_child.c - the operations that children are killed in, and their beginnings. */
+/* steps_child.c - The operations during which children are killed, and their setup functions. */
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -37,14 +37,14 @@ bool is_keyed(const struct scenario *scenario)
     return strstr(scenario->name, "key") != NULL;
 }
 
-/* ---- items */
+/* ---- Items */
 
 uint32_t length_of(uint32_t id)
 {
     return 4 + (id * 2654435761u >> 8) % 300;
 }
 
-/* The pattern's period is 256, so that few of a path's instructions are this one's. */
+/* The pattern repeats every 256 bytes, so that memcpy keeps the instruction trace short. */
 static void fill(uint32_t id, uint8_t *body, uint32_t length)
 {
     memcpy(body, &id, 4);
@@ -61,7 +61,7 @@ const uint8_t *bodies_of(uint32_t id)
     return body;
 }
 
-bool is_right(const struct mpq_item *item, uint32_t id)
+bool body_matches(const struct mpq_item *item, uint32_t id)
 {
     for (uint32_t i = 4; i < item->length; i++)
         if (item->body[i] != (uint8_t)(id * 31 + i * 7))
@@ -69,11 +69,11 @@ bool is_right(const struct mpq_item *item, uint32_t id)
     return true;
 }
 
-/* ---- calls that both sides make */
+/* ---- Calls used by both the survivor and the children */
 
 mpq_status attach(const struct run *run, struct mpq_queue **queue, struct mpq_error *error)
 {
-    later_begin(&table, run->shared);
+    delay_begin(&table, run->shared);
     struct mpq_open_args args = {.path = run->path, .create = true, .io = &table};
     mpq_options_default(&args.options);
     args.options.segment_size = 65536;
@@ -81,7 +81,7 @@ mpq_status attach(const struct run *run, struct mpq_queue **queue, struct mpq_er
     args.options.keep_segments = 2;
     args.options.ack_window = 64;
     args.options.max_members = 8;
-    args.options.interval_items = 1; /* else some children flush, others do not */
+    args.options.interval_items = 1; /* Otherwise only some children would flush. */
     args.options.lease_timeout_ns = 1000000 * MPQ_MS;
     args.options.max_attempts = run->scenario->op == op_attempts ? 1 : 0;
     args.options.durability = run->scenario->durability;
@@ -95,7 +95,7 @@ mpq_status attach(const struct run *run, struct mpq_queue **queue, struct mpq_er
 
 static uint8_t bodies[8][80000];
 
-/* One entry of an extension: the id is the key. */
+/* Adds an extension entry with the id as the deduplication key. */
 static void key_of(uint32_t id, struct mpq_item_in *in, uint8_t ext[8])
 {
     const uint16_t head[2] = {MPQ_EXT_KEY, sizeof id};
@@ -120,7 +120,6 @@ static mpq_status put_keyed(struct mpq_queue *queue, const struct mpq_item_in *i
     return status;
 }
 
-/* Puts items first..first+count-1 of `length` bytes (0 = by id). */
 mpq_status put(const struct run *run, struct mpq_queue *queue, uint32_t first, uint32_t count,
                uint32_t length, struct mpq_error *error)
 {
@@ -134,11 +133,11 @@ mpq_status put(const struct run *run, struct mpq_queue *queue, uint32_t first, u
         fill(first + i, bodies[i], in[i].length);
         if (is_keyed(run->scenario))
             key_of(first + i, &in[i], exts[i]);
-        else if (run->puts_later)
-            later_entry(&in[i], exts[i]);
+        else if (run->puts_delayed)
+            delay_entry(&in[i], exts[i]);
         shared->first[first + i] = first;
         shared->count[first + i] = count;
-        shared->put[first + i] = ASKED;
+        shared->put[first + i] = ATTEMPTED;
     }
     const struct mpq_call call = soon();
     mpq_status status;
@@ -155,9 +154,9 @@ mpq_status put(const struct run *run, struct mpq_queue *queue, uint32_t first, u
     return status;
 }
 
-/* ---- the child's side */
+/* ---- The child's side */
 
-void complain(struct run *run, mpq_status status, const struct mpq_error *error)
+void report_failure(struct run *run, mpq_status status, const struct mpq_error *error)
 {
     snprintf(run->shared->failure, sizeof run->shared->failure, "%s: %s", mpq_status_name(status),
              error->message);
@@ -170,7 +169,7 @@ void child_open(void *argument)
     struct mpq_error error;
     mpq_status status = attach(run, &run->queue, &error);
     if (status != MPQ_OK)
-        complain(run, status, &error);
+        report_failure(run, status, &error);
 }
 
 void child_inherit(void *argument)
@@ -184,10 +183,10 @@ static void child_put_some(struct run *run, uint32_t count, uint32_t length)
     struct mpq_error error;
     mpq_status status = put(run, run->queue, run->mine, count, length, &error);
     if (status != MPQ_OK)
-        complain(run, status, &error);
+        report_failure(run, status, &error);
 }
 
-/* Of one length, so that all children go the same way. */
+/* The length is fixed, so that all children execute the same instructions. */
 void op_put(void *argument)
 {
     struct run *run = argument;
@@ -200,7 +199,7 @@ void op_lock(void *argument)
     struct mpq_error error;
     mpq_status status = mpq_lock_acquire(run->queue, &forever, &error);
     if (status != MPQ_OK)
-        complain(run, status, &error);
+        report_failure(run, status, &error);
 }
 
 void op_put_page(void *argument)
@@ -228,7 +227,7 @@ void child_consume(void *argument)
     child_open(run);
     mpq_status status = mpq_consumer_open(run->queue, &forever, &run->consumer, &error);
     if (status != MPQ_OK)
-        complain(run, status, &error);
+        report_failure(run, status, &error);
 }
 
 void op_reserve(void *argument)
@@ -237,17 +236,17 @@ void op_reserve(void *argument)
     struct mpq_error error;
     mpq_status status = mpq_reserve_many_try(run->consumer, run->items, 4, 0, &run->taken, &error);
     if (status != MPQ_OK && status != MPQ_EMPTY)
-        complain(run, status, &error);
+        report_failure(run, status, &error);
 }
 
-/* Meets the damage, where no child before it has booked it to the end. */
+/* Reads into the corrupt range, unless an earlier child has already recorded the whole loss. */
 void op_lose(void *argument)
 {
     struct run *run = argument;
     struct mpq_error error;
     mpq_status status = mpq_reserve_many_try(run->consumer, run->items, 4, 0, &run->taken, &error);
     if (status != MPQ_OK && status != MPQ_EMPTY && status != MPQ_CORRUPT)
-        complain(run, status, &error);
+        report_failure(run, status, &error);
 }
 
 void take_all(void *argument)
@@ -256,9 +255,9 @@ void take_all(void *argument)
     struct mpq_error error;
     child_consume(run);
     mpq_status status = mpq_reserve_many_try(run->consumer, run->items, 64, 0, &run->taken, &error);
-    const bool met = status == MPQ_CORRUPT && run->spoiled != 0;
+    const bool met = status == MPQ_CORRUPT && run->corrupted != 0;
     if (status != MPQ_OK && status != MPQ_EMPTY && !met)
-        complain(run, status, &error);
+        report_failure(run, status, &error);
 }
 
 static uint32_t id_of(const struct mpq_item *item)
@@ -272,14 +271,14 @@ static void ack_one(struct run *run, const struct mpq_item *item)
 {
     struct mpq_error error;
     const uint32_t id = id_of(item);
-    run->shared->ack[id] = ASKED;
+    run->shared->ack[id] = ATTEMPTED;
     mpq_status status = mpq_ack(run->consumer, item->seq, item->token, &error);
     if (status != MPQ_OK)
-        complain(run, status, &error);
+        report_failure(run, status, &error);
     run->shared->ack[id] = RETURNED;
 }
 
-/* Out of order: 2, 0, 1. Fewer are there after a first killed child. */
+/* Acks in the order 2, 0, 1. An earlier child may have left fewer than three items. */
 void op_ack(void *argument)
 {
     struct run *run = argument;
@@ -297,11 +296,11 @@ void op_ack_many(void *argument)
     for (uint32_t i = 0; i < run->taken; i++) {
         seqs[i] = run->items[i].seq;
         tokens[i] = run->items[i].token;
-        run->shared->ack[id_of(&run->items[i])] = ASKED;
+        run->shared->ack[id_of(&run->items[i])] = ATTEMPTED;
     }
     mpq_status status = mpq_ack_many(run->consumer, seqs, tokens, run->taken, &bad, &error);
     if (status != MPQ_OK)
-        complain(run, status, &error);
+        report_failure(run, status, &error);
     for (uint32_t i = 0; i < run->taken; i++)
         run->shared->ack[id_of(&run->items[i])] = RETURNED;
 }
@@ -320,7 +319,7 @@ void op_sync(void *argument)
     struct mpq_error error;
     mpq_status status = mpq_consumer_sync(run->consumer, &error);
     if (status != MPQ_OK)
-        complain(run, status, &error);
+        report_failure(run, status, &error);
 }
 
 void op_checkpoint(void *argument)
@@ -329,7 +328,7 @@ void op_checkpoint(void *argument)
     struct mpq_error error;
     mpq_status status = mpq_checkpoint(run->consumer, &forever, &error);
     if (status != MPQ_OK)
-        complain(run, status, &error);
+        report_failure(run, status, &error);
 }
 
 void op_role(void *argument)
@@ -338,7 +337,7 @@ void op_role(void *argument)
     struct mpq_error error;
     mpq_status status = mpq_consumer_open(run->queue, &forever, &run->consumer, &error);
     if (status != MPQ_OK)
-        complain(run, status, &error);
+        report_failure(run, status, &error);
 }
 
 void op_close(void *argument)
@@ -347,13 +346,13 @@ void op_close(void *argument)
     struct mpq_error error;
     mpq_status status = mpq_close(run->queue, &forever, &error);
     if (status != MPQ_OK)
-        complain(run, status, &error);
+        report_failure(run, status, &error);
 }
 
-/* ---- leases and dead letters */
+/* ---- Leases and dead letters */
 
-/* All, also where a child before this one was killed with some in its hands. */
-void take_whatever(void *argument)
+/* Reserves all items, including those that were in flight when an earlier child was killed. */
+void reserve_remaining(void *argument)
 {
     struct run *run = argument;
     struct mpq_error error;
@@ -366,7 +365,7 @@ void take_whatever(void *argument)
         else if (status == MPQ_OK || status == MPQ_EMPTY)
             return;
         if (status != MPQ_OK)
-            complain(run, status, &error);
+            report_failure(run, status, &error);
     }
 }
 
@@ -377,34 +376,34 @@ void op_dead_letter(void *argument)
     for (uint32_t i = 0; i < 3 && i < run->taken; i += 2) {
         const struct mpq_item *item = &run->items[i];
         const uint32_t id = id_of(item);
-        run->shared->dead[id] = ASKED;
+        run->shared->dead[id] = ATTEMPTED;
         mpq_status status =
             mpq_dead_letter(run->consumer, item->seq, item->token, "by hand", 7, &error);
         if (status != MPQ_OK)
-            complain(run, status, &error);
+            report_failure(run, status, &error);
         run->shared->dead[id] = RETURNED;
     }
 }
 
-/* What it gives back was handed out often enough. */
+/* Nacks items that have reached max_attempts, so that they are dead-lettered. */
 void op_attempts(void *argument)
 {
     struct run *run = argument;
-    struct mpq_error error = {.message = "not what was expected"};
+    struct mpq_error error = {.message = "unexpected result"};
     struct mpq_item item;
     for (uint32_t i = 0; i < 3 && i < run->taken; i += 2) {
         const struct mpq_item *one = &run->items[i];
         if (mpq_record_failure(run->consumer, one->seq, one->token, "broken", 6, &error) !=
                 MPQ_OK ||
             mpq_nack(run->consumer, one->seq, one->token, &error) != MPQ_OK)
-            complain(run, MPQ_INTERNAL, &error);
+            report_failure(run, MPQ_INTERNAL, &error);
     }
     mpq_status status;
     while ((status = mpq_reserve_try(run->consumer, &item, &error)) == MPQ_AGAIN)
         if (mpq_reserve_wait(run->consumer, &forever, &error) != MPQ_OK)
-            complain(run, status, &error);
+            report_failure(run, status, &error);
     if (status != MPQ_EMPTY)
-        complain(run, status, &error);
+        report_failure(run, status, &error);
     for (uint32_t i = 0; i < 3 && i < run->taken; i += 2)
         run->shared->dead[id_of(&run->items[i])] = RETURNED;
 }
@@ -412,7 +411,7 @@ void op_attempts(void *argument)
 void op_lease(void *argument)
 {
     struct run *run = argument;
-    struct mpq_error error = {.message = "not what was expected"};
+    struct mpq_error error = {.message = "unexpected result"};
     struct mpq_item item;
     mpq_status status;
     if (run->taken == 0)
@@ -422,9 +421,9 @@ void op_lease(void *argument)
         while ((status = mpq_reserve_try(run->consumer, &item, &error)) == MPQ_EMPTY)
             ;
     if (status != MPQ_OK || item.seq != run->items[0].seq)
-        complain(run, status, &error);
+        report_failure(run, status, &error);
     if (mpq_ack(run->consumer, item.seq, run->items[0].token, &error) != MPQ_STALE)
-        complain(run, MPQ_INTERNAL, &error);
+        report_failure(run, MPQ_INTERNAL, &error);
     run->items[0] = item;
     ack_one(run, &item);
 }

@@ -1,4 +1,4 @@
-/* steps_dead.c - the survivor and the dead letters, and their way back. */
+/* steps_dead.c - Dead-letter and redrive scenarios, and the survivor's check of dead letters. */
 #include <stdio.h>
 #include <string.h>
 
@@ -27,7 +27,7 @@ void drain_dead(struct run *run, uint8_t *seen)
     if (status == MPQ_NOT_A_QUEUE)
         return;
     if (status != MPQ_OK || mpq_consumer_open(queue, &forever, &consumer, &error) != MPQ_OK)
-        failed("the dead letters: %s", error.message);
+        failed("dead-letter queue: %s", error.message);
     mpq_semaphore_open(queue, NULL);
     for (;;) {
         status = mpq_reserve_try(consumer, &item, &error);
@@ -38,8 +38,8 @@ void drain_dead(struct run *run, uint8_t *seen)
             if (item.length >= 4)
                 memcpy(&id, item.body, 4);
             if (id < run->base || id >= run->next || run->shared->put[id] == NOT)
-                failed("a dead letter of nobody: id %u", id);
-            if (!is_right(&item, id) || item.ext_length == 0)
+                failed("found a dead letter for an item that was never put: id %u", id);
+            if (!body_matches(&item, id) || item.ext_length == 0)
                 failed("an altered dead letter: id %u", id);
             seen[id] = 1;
             run->letters++;
@@ -49,15 +49,15 @@ void drain_dead(struct run *run, uint8_t *seen)
         if (status == MPQ_EMPTY)
             break;
         if (status != MPQ_OK)
-            failed("the dead letters: %s", error.message);
+            failed("dead-letter queue: %s", error.message);
     }
     if (mpq_consumer_close(consumer, &error) != MPQ_OK || mpq_close(queue, &forever, &error) != 0)
-        failed("the dead letters: %s", error.message);
+        failed("dead-letter queue: %s", error.message);
     mpq_consumer_free(consumer);
     mpq_free(queue);
 }
 
-/* The move makes dead/ too. */
+/* Removes the dead-letter queue, so that the child has to create it. */
 void before_no_dead(struct run *run)
 {
     char name[256];
@@ -66,7 +66,7 @@ void before_no_dead(struct run *run)
     copied_remove(name);
 }
 
-static void bury(struct run *run, uint32_t count)
+static void dead_letter(struct run *run, uint32_t count)
 {
     struct mpq_error error;
     struct mpq_consumer *consumer;
@@ -86,20 +86,20 @@ static void bury(struct run *run, uint32_t count)
     mpq_consumer_free(consumer);
 }
 
-/* dead/ is there. */
+/* Ensures that the dead-letter queue already exists. */
 void before_dead(struct run *run)
 {
     before_few(run);
-    bury(run, 1);
+    dead_letter(run, 1);
 }
 
 void before_letters(struct run *run)
 {
     before_few(run);
-    bury(run, 4);
+    dead_letter(run, 4);
 }
 
-/* A consumer of dead/, with all letters in hand. */
+/* Opens a consumer on the dead-letter queue and reserves all of its items. */
 void take_letters(void *argument)
 {
     struct run *run = argument;
@@ -113,14 +113,14 @@ void take_letters(void *argument)
     if (status == MPQ_OK)
         status = mpq_consumer_open(dead, &forever, &run->consumer, &error);
     if (status != MPQ_OK)
-        complain(run, status, &error);
+        report_failure(run, status, &error);
     mpq_semaphore_open(dead, NULL);
     while ((status = mpq_reserve_many_try(run->consumer, run->items, 64, 0, &run->taken, &error)) ==
            MPQ_AGAIN)
         if ((status = mpq_reserve_wait(run->consumer, &forever, &error)) != MPQ_OK)
-            complain(run, status, &error);
+            report_failure(run, status, &error);
     if (status != MPQ_OK && status != MPQ_EMPTY)
-        complain(run, status, &error);
+        report_failure(run, status, &error);
 }
 
 static void redrive(struct run *run, uint32_t first, uint32_t count, struct mpq_queue *to)
@@ -137,10 +137,10 @@ static void redrive(struct run *run, uint32_t first, uint32_t count, struct mpq_
     mpq_status status =
         mpq_redrive(run->consumer, seqs, tokens, count, to, &forever, &moved, &error);
     if (status != MPQ_OK || moved != count)
-        complain(run, status, &error);
+        report_failure(run, status, &error);
 }
 
-/* Half of them go back, the others make way. */
+/* Redrives half of the dead letters and moves the rest to the tail of the dead-letter queue. */
 void op_redrive(void *argument)
 {
     struct run *run = argument;
@@ -150,14 +150,14 @@ void op_redrive(void *argument)
     for (uint32_t i = 0; i < back; i++) {
         const uint32_t id = id_of(&run->items[i]);
         before[i] = shared->moved[id];
-        shared->dead[id] = shared->moved[id] = ASKED;
+        shared->dead[id] = shared->moved[id] = ATTEMPTED;
     }
     redrive(run, 0, back, run->queue);
     for (uint32_t i = 0; i < back; i++) {
         const uint32_t id = id_of(&run->items[i]);
         shared->dead[id] = NOT;
-        /* Whom a death before this one has left twice is there twice now. */
-        shared->moved[id] = before[i] == ASKED ? ASKED : RETURNED;
+        /* A duplicate left by an earlier kill is still allowed. */
+        shared->moved[id] = before[i] == ATTEMPTED ? ATTEMPTED : RETURNED;
     }
     redrive(run, back, run->taken - back, run->consumer->queue);
 }

@@ -1,4 +1,5 @@
-/* steps_later.c - the survivor and what is put off: for an hour, by a clock that it moves. */
+/* steps_later.c - Scenarios with delayed items. The survivor advances the clock to make them
+ * due. */
 #include <string.h>
 
 #include "steps.h"
@@ -13,14 +14,14 @@ static uint64_t shifted_wall(mpq_io *io)
     return mpq_wall_ns() + clock_of->ahead_ns;
 }
 
-void later_begin(struct mpq_io *table, const struct shared *shared)
+void delay_begin(struct mpq_io *table, const struct shared *shared)
 {
     clock_of = shared;
     table->wall_ns = shifted_wall;
 }
 
-/* One entry of an extension: the time, which the survivor's clock passes. */
-void later_entry(struct mpq_item_in *in, uint8_t ext[16])
+/* Adds an extension entry that delays the item by DELAY_NS. */
+void delay_entry(struct mpq_item_in *in, uint8_t ext[16])
 {
     const uint16_t head[2] = {MPQ_EXT_NOT_BEFORE, 8};
     const uint64_t due = shifted_wall(NULL) + DELAY_NS;
@@ -32,12 +33,12 @@ void later_entry(struct mpq_item_in *in, uint8_t ext[16])
     in->delayed = true;
 }
 
-/* Delayed ones, and more behind them than the window of acks holds. */
+/* Puts delayed items, followed by more ready items than fit in the ack window. */
 void before_pinned(struct run *run)
 {
-    run->puts_later = true;
+    run->puts_delayed = true;
     survivor_put(run, 4, 0);
-    run->puts_later = false;
+    run->puts_delayed = false;
     for (int i = 0; i < 9; i++)
         survivor_put(run, 8, 0);
 }
@@ -54,7 +55,7 @@ static mpq_status next(struct run *run, struct mpq_item *item, struct mpq_error 
     return mpq_reserve_try(run->consumer, item, error);
 }
 
-/* Up to where only the delayed ones stand in the way. */
+/* Acks ready items until the delayed items block the ack window. */
 void take_pinned(void *argument)
 {
     struct run *run = argument;
@@ -63,38 +64,38 @@ void take_pinned(void *argument)
     child_consume(run);
     mpq_status status;
     while ((status = next(run, &item, &error)) == MPQ_OK) {
-        run->shared->ack[id_of(&item)] = ASKED;
+        run->shared->ack[id_of(&item)] = ATTEMPTED;
         mpq_segment_release(item.segment);
         if (mpq_ack(run->consumer, item.seq, item.token, &error) != MPQ_OK)
-            complain(run, MPQ_INTERNAL, &error);
+            report_failure(run, MPQ_INTERNAL, &error);
         run->shared->ack[id_of(&item)] = RETURNED;
     }
     if (status != MPQ_AGAIN && status != MPQ_EMPTY)
-        complain(run, status, &error);
+        report_failure(run, status, &error);
 }
 
-/* Whom a death in its move has left twice, a later move does not make one. */
+/* Records a completed move. A duplicate left by an earlier kill is still allowed. */
 static void moved(struct run *run, uint32_t id, uint8_t before)
 {
-    run->shared->moved[id] = before == ASKED ? ASKED : RETURNED;
+    run->shared->moved[id] = before == ATTEMPTED ? ATTEMPTED : RETURNED;
 }
 
-void op_unpin(void *argument)
+void op_relocate(void *argument)
 {
     struct run *run = argument;
     struct mpq_error error;
     const uint32_t count = run->next - run->base;
     uint8_t before[IDS];
     memcpy(before, &run->shared->moved[run->base], count);
-    memset(&run->shared->moved[run->base], ASKED, count);
+    memset(&run->shared->moved[run->base], ATTEMPTED, count);
     mpq_status status = mpq_reserve_wait(run->consumer, &forever, &error);
     if (status != MPQ_OK)
-        complain(run, status, &error);
+        report_failure(run, status, &error);
     for (uint32_t i = 0; i < count; i++)
         moved(run, run->base + i, before[i]);
 }
 
-/* One is to be tried later, one goes behind the others. */
+/* Nacks one item with a delay and requeues another. */
 void op_retry(void *argument)
 {
     struct run *run = argument;
@@ -102,19 +103,19 @@ void op_retry(void *argument)
     for (uint32_t i = 0; i < 3 && i < run->taken; i += 2) {
         const struct mpq_item *item = &run->items[i];
         const uint8_t before = run->shared->moved[id_of(item)];
-        run->shared->moved[id_of(item)] = ASKED;
+        run->shared->moved[id_of(item)] = ATTEMPTED;
         mpq_status status =
             i == 0 ? mpq_nack_delayed(run->consumer, item->seq, item->token, 1, DELAY_NS, &error)
                    : mpq_requeue(run->consumer, item->seq, item->token, &error);
         if (status != MPQ_OK)
-            complain(run, status, &error);
+            report_failure(run, status, &error);
         moved(run, id_of(item), before);
     }
 }
 
-void op_put_later(void *argument)
+void op_put_delayed(void *argument)
 {
     struct run *run = argument;
-    run->puts_later = true;
+    run->puts_delayed = true;
     op_put(run);
 }

@@ -1,12 +1,11 @@
-"""Goal: no power cut, kill, failing call or flipped bit breaks a promise.
+"""Check the guarantees under power loss, kills, failing calls and corruption.
 
-Method: the C instruments beside this file are built with make and run; each checks every state
-itself and prints how many there were, which is compared with the counts below. A failure shows the
-instrument's own replay line, to be run with the programs that `make -C tests/faults/crash` builds.
+These tests build and run the C programs in this directory. Each program checks its own results,
+and the tests assert that it covered enough cases. A failure prints a replay command for the
+programs that `make -C tests/faults/crash` builds.
 
-MPQ_PROOF=1 asks for the counts that the project publishes (minutes; `.ci/run proof`), otherwise
-there are few of each. Without a C compiler, or where the kernel forbids ptrace, these tests are
-skipped; in CI that is a failure (skips.py).
+MPQ_PROOF=1 selects the full runs, which take minutes (`.ci/run proof`). The tests are skipped
+without a C compiler or ptrace. CI treats such a skip as a failure (skips.py).
 """
 
 from __future__ import annotations
@@ -22,16 +21,16 @@ from instruments import make, need_sanitizer, run
 
 HERE = Path(__file__).resolve().parent
 PROOF = os.environ.get("MPQ_PROOF") == "1"
-POWER_SEEDS, POWER_STATES = (2_100, 50_000) if PROOF else (60, 1_000)  # 20 states a seed and
-# the crashes inside their recoveries
-APART, DEATHS = (7, 150_000) if PROOF else (700, 1_500)  # instructions
-KILLS_A_PATH, KILLS = (60, 1_200) if PROOF else (4, 60)
+# Each seed produces 20 crash states, plus those from crashes during recovery.
+POWER_SEEDS, POWER_STATES = (2_100, 50_000) if PROOF else (60, 1_000)
+STEP_STRIDE, DEATHS = (7, 150_000) if PROOF else (700, 1_500)
+KILLS_PER_PATH, KILLS = (60, 1_200) if PROOF else (4, 60)
 SHORT_PATHS = (
     *("put-none", "put-interval", "put-group", "put-sync", "put-forked", "roll"),
     *("takeover", "ack", "sync", "join"),
 )
 NTH, FAILURES = ((), 3_000) if PROOF else (("msync",), 20)
-ROT_APART, FLIPS, HARMS = (36, 160_000, 450) if PROOF else (8_000, 10_000, 50)  # bits
+BIT_STRIDE, FLIPS, FILE_FAULTS = (36, 160_000, 450) if PROOF else (8_000, 10_000, 50)
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.crash, pytest.mark.timeout(1800)]
 
@@ -52,20 +51,20 @@ def _count(pattern: str, text: str) -> int:
     return int(found.group(1))
 
 
-def test_power_cuts_take_nothing_that_was_promised(built: Path) -> None:
+def test_power_cuts_preserve_durable_items_and_acks(built: Path) -> None:
     out = run(built / "power", 1, POWER_SEEDS, 20)
     assert _count(r"(\d+) crash states", out) >= POWER_STATES
     assert POWER_SEEDS < _count(r"(\d+) distinct", out) < _count(r"(\d+) crash states", out)
-    assert _count(r"(\d+) cuts inside recovery", out) >= POWER_STATES // 25
-    assert _count(r"(\d+) pieces old or new", out) > 0
+    assert _count(r"(\d+) crashes during recovery", out) >= POWER_STATES // 25
+    assert _count(r"(\d+) unsynced blocks", out) > 0
     assert _count(r"(\d+) dead letters", out) > 0
-    assert _count(r"(\d+) of them beside their items", out) > 0
+    assert _count(r"(\d+) of them also in the queue", out) > 0
     assert _count(r"(\d+) flipped bits reported", out) > 0
     assert _count(r"(\d+) intact items quarantined", out) > 0
 
 
-def test_a_death_at_any_instruction_stops_nobody(built: Path) -> None:
-    out = run(built / "steps", 1, APART, "copies")
+def test_a_simulated_kill_at_any_instruction_is_recoverable(built: Path) -> None:
+    out = run(built / "steps", 1, STEP_STRIDE, "copies")
     total = out.splitlines()[-1]
     assert _count(r"(\d+) deaths", total) >= DEATHS
     assert DEATHS // 100 < _count(r"(\d+) distinct", total) < _count(r"(\d+) deaths", total)
@@ -74,8 +73,8 @@ def test_a_death_at_any_instruction_stops_nobody(built: Path) -> None:
     assert _count(r"(\d+) gaps", total) > 0
 
 
-def test_a_kill_at_any_instruction_stops_nobody(built: Path) -> None:
-    out = run(built / "steps", 1, 7, KILLS_A_PATH)
+def test_a_kill_at_any_instruction_is_recoverable(built: Path) -> None:
+    out = run(built / "steps", 1, 7, KILLS_PER_PATH)
     total = out.splitlines()[-1]
     assert _count(r"(\d+) kills", total) >= KILLS
     assert _count(r"(\d+) half done", total) > 0
@@ -83,25 +82,25 @@ def test_a_kill_at_any_instruction_stops_nobody(built: Path) -> None:
 
 
 @pytest.mark.skipif(not PROOF, reason="the same at every 7th instruction: .ci/run proof")
-def test_a_kill_at_every_seventh_instruction_stops_nobody(built: Path) -> None:
+def test_a_kill_at_every_seventh_instruction_is_recoverable(built: Path) -> None:
     *paths, total = run(built / "steps", 2, 7, 0, ",".join(SHORT_PATHS)).splitlines()
     assert sorted(line.split()[1] for line in paths) == sorted(SHORT_PATHS)
     assert _count(r"(\d+) kills", total) >= _count(r"(\d+) instructions", total) // 7
 
 
-def test_any_failing_call_is_told_and_survived(built: Path) -> None:
+def test_any_failing_call_is_reported_and_recoverable(built: Path) -> None:
     out = run(built / "nth", *NTH)
     assert _count(r"(\d+) runs", out) >= FAILURES
 
 
 def test_a_flipped_bit_costs_one_item_at_most(built: Path) -> None:
-    out = run(built / "rot", 1, ROT_APART)
+    out = run(built / "rot", 1, BIT_STRIDE)
     assert _count(r"(\d+) bits flipped", out) >= FLIPS
-    assert _count(r"(\d+) other kinds of damage", out) >= HARMS
+    assert _count(r"(\d+) file faults", out) >= FILE_FAULTS
 
 
 @pytest.mark.skipif(not PROOF, reason="the same under AddressSanitizer: .ci/run proof")
-def test_damage_leads_to_no_stray_access(built: Path) -> None:
+def test_corruption_causes_no_invalid_memory_access(built: Path) -> None:
     out = run(built / "rot-asan", 2, 16_000)
     assert _count(r"(\d+) bits flipped", out) >= 4_000
 

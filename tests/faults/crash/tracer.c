@@ -38,11 +38,11 @@ pid_t tracer_start(void (*setup)(void *arg), void (*op)(void *arg), void *arg)
         tracer_perform(op, arg);
     }
     if (waitpid(child, &status, 0) != child)
-        tracer_failed("a child vanished: errno", errno);
+        tracer_failed("waitpid failed: errno", errno);
     if (WIFEXITED(status) && WEXITSTATUS(status) == UNTRACEABLE)
         tracer_failed("ptrace is not permitted here: wait status", status);
     if (!WIFSTOPPED(status))
-        tracer_failed("a child does not start: wait status", status);
+        tracer_failed("a child failed to start: wait status", status);
     if (ptrace(PTRACE_SETOPTIONS, child, NULL, PTRACE_O_TRACESYSGOOD | PTRACE_O_EXITKILL) != 0)
         tracer_failed("ptrace is not permitted here: errno", errno);
     return child;
@@ -54,7 +54,7 @@ void tracer_kill(pid_t child)
     kill(child, SIGKILL);
     do {
         if (waitpid(child, &status, 0) != child)
-            tracer_failed("a child vanished: errno", errno);
+            tracer_failed("waitpid failed: errno", errno);
     } while (WIFSTOPPED(status));
 }
 
@@ -92,13 +92,13 @@ uint64_t tracer_where(pid_t child)
     struct user_regs_struct registers;
     struct iovec all = {&registers, sizeof registers};
     if (ptrace(PTRACE_GETREGSET, child, NT_PRSTATUS, &all) != 0)
-        tracer_failed("no registers: errno", errno);
+        tracer_failed("cannot read registers: errno", errno);
 #if defined(__x86_64__)
     return registers.rip;
 #elif defined(__aarch64__)
     return registers.pc;
 #else
-#error "not written for this processor"
+#error "unsupported architecture"
 #endif
 }
 

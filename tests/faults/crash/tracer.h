@@ -1,5 +1,4 @@
-/* tracer.h - a child that stops before an operation, and is led through it instruction by
- * instruction or from system call to system call. */
+/* tracer.h - Run a child under ptrace, one instruction or one system call at a time. */
 #ifndef TRACER_H
 #define TRACER_H
 
@@ -7,26 +6,26 @@
 #include <stdint.h>
 #include <sys/types.h>
 
-/* The user's: says where in which run, ends the program. */
+/* Reports a failure and exits. The program that uses the tracer defines this function. */
 __attribute__((noreturn)) void tracer_failed(const char *what, int detail);
 
-/* A child runs setup(arg), stops, and will run op(arg) and stop again. */
+/* Forks a child that runs setup(arg) and stops. When resumed, it calls tracer_perform(). */
 pid_t tracer_start(void (*setup)(void *arg), void (*op)(void *arg), void *arg);
-/* What such a child does between its stops, and the second of these. */
+/* Runs op(arg) in the child, then raises SIGSTOP. */
 __attribute__((noreturn)) void tracer_perform(void (*op)(void *arg), void *arg);
-/* SIGKILL, and waits until nothing is left of it. */
+/* Sends SIGKILL and reaps the child. */
 void tracer_kill(pid_t child);
-/* False: the operation has ended. */
+/* Executes one instruction. Returns false if the child stopped itself with SIGSTOP. */
 bool tracer_step(pid_t child);
-/* Through the next system call. */
+/* Runs until the next system call returns. The result is as for tracer_step(). */
 bool tracer_skip(pid_t child);
-/* Lets it run to its end. */
+/* Runs until the child stops itself. */
 void tracer_finish(pid_t child);
-/* The next instruction is a system call. */
+/* Returns whether the next instruction is a system call. */
 bool tracer_at_call(pid_t child);
 /* The address of the next instruction. */
 uint64_t tracer_where(pid_t child);
-/* To the worker-th processor: stepping costs half when both sides share one. */
+/* Pins the process to one CPU. Stepping is twice as fast when tracer and child share a CPU. */
 void tracer_pin(unsigned worker);
 
 #endif

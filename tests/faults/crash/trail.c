@@ -19,37 +19,37 @@
 
 static struct {
     uint64_t address;
-    uint32_t before; /* where it met that address last */
-    uint32_t call, step; /* so many system calls lie before it, so many single steps behind them */
+    uint32_t before; /* index of the previous visit to this address */
+    uint32_t call, step; /* system calls so far, and single steps since the last one */
 } trail[INSTRUCTIONS];
 static uint32_t length;
 static uint32_t calls;
 
-/* ---- learning */
+/* ---- Recording */
 
-static struct met {
+static struct visited {
     uint64_t address; /* 0: a free slot */
-    uint32_t last; /* where it was met last */
+    uint32_t last; /* index of the latest visit */
     bool is_call;
-} met[ADDRESSES];
+} visited[ADDRESSES];
 
-static struct met *find(uint64_t address)
+static struct visited *find(uint64_t address)
 {
     uint32_t at = (uint32_t)(address * 0x9E3779B97F4A7C15ULL >> 40) % ADDRESSES;
-    while (met[at].address != 0 && met[at].address != address)
+    while (visited[at].address != 0 && visited[at].address != address)
         at = (at + 1) % ADDRESSES;
-    return &met[at];
+    return &visited[at];
 }
 
-/* The next instruction; true when it is a system call. */
+/* Records the next instruction and returns whether it is a system call. */
 static bool remember(pid_t child, uint32_t step)
 {
     const uint64_t address = tracer_where(child);
-    struct met *known = find(address);
+    struct visited *known = find(address);
     if (step != 0 && trail[length - 1].address == address)
-        return false; /* a string instruction repeats itself: it is one, nobody dies in its midst */
+        return false; /* A repeated string instruction counts once. */
     if (length == INSTRUCTIONS)
-        tracer_failed("a longer way than there is room for: instructions", INSTRUCTIONS);
+        tracer_failed("the trace exceeds the instruction limit of", INSTRUCTIONS);
     trail[length].address = address;
     trail[length].before = known->address == 0 ? NEVER : known->last;
     trail[length].call = calls;
@@ -62,13 +62,13 @@ static bool remember(pid_t child, uint32_t step)
     return known->is_call;
 }
 
-void trail_learn(pid_t child, uint32_t most)
+void trail_record(pid_t child, uint32_t most)
 {
-    memset(met, 0, sizeof met);
+    memset(visited, 0, sizeof visited);
     length = calls = 0;
     while (tracer_where(child) != (uintptr_t)tracer_perform)
         if (!tracer_step(child))
-            tracer_failed("a child that does not begin", 0);
+            tracer_failed("the child stopped before its operation began", 0);
     for (uint32_t step = 0;;) {
         if (step == most || remember(child, step)) {
             if (!tracer_skip(child))
@@ -93,7 +93,7 @@ uint32_t trail_calls(void)
     return calls;
 }
 
-/* ---- dying */
+/* ---- Killing at an instruction */
 
 #if defined(__x86_64__)
 typedef uint8_t code;
@@ -104,12 +104,12 @@ typedef uint32_t code;
 #define BREAK 0xD4200000
 #define POINTER(context) (context)->uc_mcontext.pc
 #else
-#error "not written for this processor"
+#error "unsupported architecture"
 #endif
 
-static uint32_t hops[INSTRUCTIONS]; /* the last comes first */
+static uint32_t hops[INSTRUCTIONS]; /* trace indexes of the breakpoints, in reverse order */
 static uint32_t hops_left;
-static code *broken, whole;
+static code *breakpoint, original;
 
 static void put_code(code *place, code value)
 {
@@ -119,24 +119,24 @@ static void put_code(code *place, code value)
 
 static void break_next(void)
 {
-    broken = (code *)(uintptr_t)trail[hops[--hops_left]].address;
-    whole = *broken;
-    put_code(broken, BREAK);
+    breakpoint = (code *)(uintptr_t)trail[hops[--hops_left]].address;
+    original = *breakpoint;
+    put_code(breakpoint, BREAK);
 }
 
 static void on_break(int number, siginfo_t *info, void *context)
 {
     (void)number;
     (void)info;
-    put_code(broken, whole);
+    put_code(breakpoint, original);
     if (hops_left == 0)
         kill(getpid(), SIGKILL);
-    POINTER((ucontext_t *)context) = (intptr_t)broken;
+    POINTER((ucontext_t *)context) = (intptr_t)breakpoint;
     break_next();
 }
 
-/* Code can be changed from now on, in the children alone: their pages are their own. */
-static void open_code(void)
+/* Makes code writable. The mappings are private, so breakpoints affect only the child. */
+static void make_code_writable(void)
 {
     static bool is_open;
     char line[512], rights[5];
@@ -171,10 +171,10 @@ static void plan(uint32_t at)
     }
 }
 
-bool trail_die(void (*setup)(void *arg), void (*op)(void *arg), void *arg, uint64_t instruction)
+bool trail_kill_at(void (*setup)(void *arg), void (*op)(void *arg), void *arg, uint64_t instruction)
 {
     int status;
-    open_code();
+    make_code_writable();
     plan((uint32_t)instruction);
     fflush(NULL);
     pid_t child = fork();
@@ -191,7 +191,8 @@ bool trail_die(void (*setup)(void *arg), void (*op)(void *arg), void *arg, uint6
         tracer_failed("a child ended: wait status", status);
     if (WIFSTOPPED(status))
         tracer_kill(child);
-    else if (WTERMSIG(status) != SIGKILL && WTERMSIG(status) != SIGTRAP) /* it was blocked */
+    /* A breakpoint kills the child if SIGTRAP is blocked. */
+    else if (WTERMSIG(status) != SIGKILL && WTERMSIG(status) != SIGTRAP)
         tracer_failed("a child got a signal", WTERMSIG(status));
     return !WIFSTOPPED(status);
 }

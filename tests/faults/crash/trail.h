@@ -1,9 +1,9 @@
-/* trail.h - the way of a child through its operation, instruction by instruction: learnt once under
- * ptrace, so that others, which run freely, can die at any of them.
+/* trail.h - Record an instruction trace once, then kill untraced children at any point in it.
  *
- * A child goes from breakpoint to breakpoint, each at an address that it does not meet before. That
- * takes some hundred of its own signals where single steps take as many thousand changes between
- * two processes, and does not depend on what else the machine does. */
+ * A child reaches the target through a chain of breakpoints that it sets itself. Each breakpoint is
+ * at an address that is not executed between the previous breakpoint and the intended point. This
+ * takes hundreds of signals, far fewer than the context switches of single-stepping.
+ */
 #ifndef TRAIL_H
 #define TRAIL_H
 
@@ -11,17 +11,17 @@
 #include <stdint.h>
 #include <sys/types.h>
 
-/* Leads a child of tracer_start() through all of it; `most` instructions behind each system call.
- */
-void trail_learn(pid_t child, uint32_t most);
-/* Instructions, and the system calls among them. */
+/* Records the trace of a child from tracer_start(), up to `most` instructions per system call. */
+void trail_record(pid_t child, uint32_t most);
+/* Return the number of instructions and of system calls in the trace. */
 uint64_t trail_length(void);
 uint32_t trail_calls(void);
-/* A child does the same (see tracer_start()) and kills itself before that instruction. False: it
- * went another way, to its end, and is killed there. */
-bool trail_die(void (*setup)(void *arg), void (*op)(void *arg), void *arg, uint64_t instruction);
-/* Leads a child of tracer_start(), which may go another way, through as many system calls, and as
- * many instructions behind the last. False: it ended. */
+/* Forks a child that runs `setup` and `op` and kills itself just before `instruction`. Returns
+ * false if it took a different path, in which case it is killed after the operation. */
+bool trail_kill_at(void (*setup)(void *arg), void (*op)(void *arg), void *arg,
+                   uint64_t instruction);
+/* Advances a traced child by the number of system calls and steps recorded for `instruction`, even
+ * if it takes a different path. Returns false if the operation ended first. */
 bool trail_count(pid_t child, uint64_t instruction);
 
 #endif

@@ -13,7 +13,7 @@
 #define LINE 256
 
 static char alone[LINE];
-static char *replay = alone; /* a worker's is shared with its parent */
+static char *replay = alone; /* In a worker, this buffer is shared with the parent. */
 
 void workers_replay(const char *format, ...)
 {
@@ -23,33 +23,33 @@ void workers_replay(const char *format, ...)
     va_end(arguments);
 }
 
-void workers_tell(void)
+void workers_print_replay(void)
 {
     if (replay[0] != '\0')
         fprintf(stderr, "replay: %s\n", replay);
     replay[0] = '\0';
 }
 
-void workers_compare(uint64_t count, uint64_t least, const char *unit)
+void workers_report_short_run(uint64_t count, uint64_t least, const char *unit)
 {
     if (count < least)
         printf("a short run: %llu %s, a full check has %llu\n", (unsigned long long)count, unit,
                (unsigned long long)least);
 }
 
-static void child(int (*work)(unsigned, struct figures *), unsigned worker, int out)
+static void child(int (*work)(unsigned, struct counters *), unsigned worker, int out)
 {
-    struct figures mine = {{0}, 0};
+    struct counters mine = {{0}, 0};
     prctl(PR_SET_PDEATHSIG, SIGKILL);
     const int rc = work(worker, &mine);
     exit(write(out, &mine, sizeof mine) == sizeof mine ? rc : 2);
 }
 
-int workers_run(int (*work)(unsigned worker, struct figures *figures), struct figures *total)
+int workers_run(int (*work)(unsigned worker, struct counters *counters), struct counters *total)
 {
     pid_t pids[WORKERS];
     int pipes[2], rc = 0;
-    *total = (struct figures){{0}, 0};
+    *total = (struct counters){{0}, 0};
     char *lines =
         mmap(NULL, WORKERS * LINE, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
     if (lines == MAP_FAILED || pipe(pipes) != 0)
@@ -74,7 +74,7 @@ int workers_run(int (*work)(unsigned worker, struct figures *figures), struct fi
             continue;
         if (rc == 0) {
             fprintf(stderr, "a worker ended with wait status %x\n", (unsigned)status);
-            workers_tell();
+            workers_print_replay();
             for (unsigned worker = 0; worker < WORKERS; worker++)
                 if (pids[worker] > 0)
                     kill(pids[worker], SIGKILL);
@@ -82,15 +82,15 @@ int workers_run(int (*work)(unsigned worker, struct figures *figures), struct fi
         rc = 1;
     }
     close(pipes[1]);
-    for (struct figures mine; read(pipes[0], &mine, sizeof mine) == sizeof mine;) {
-        for (int i = 0; i < FIGURES; i++)
+    for (struct counters mine; read(pipes[0], &mine, sizeof mine) == sizeof mine;) {
+        for (int i = 0; i < COUNTERS; i++)
             total->sum[i] += mine.sum[i];
         if (mine.most > total->most)
             total->most = mine.most;
     }
     close(pipes[0]);
     if (rc == 0 && total->sum[0] == 0 && total->sum[1] == 0) {
-        fprintf(stderr, "nothing was tried: is there a part of that name?\n");
+        fprintf(stderr, "no cases were run; check the names on the command line\n");
         return 2;
     }
     return rc;

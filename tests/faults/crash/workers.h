@@ -1,30 +1,29 @@
-/* workers.h - an instrument's work in two processes, one a processor. */
+/* workers.h - Split a test program's work across two processes. */
 #ifndef WORKERS_H
 #define WORKERS_H
 
 #include <stdint.h>
 
 #define WORKERS 2
-#define FIGURES 8
+#define COUNTERS 8
 
-/* What a worker counted; `most` is a maximum over them, the others are sums. */
-struct figures {
-    uint64_t sum[FIGURES];
+/* Across workers, the entries of `sum` are added and `most` is the maximum. */
+struct counters {
+    uint64_t sum[COUNTERS];
     uint64_t most;
 };
 
-/* Forks WORKERS processes that run `work` (0 = no violation) and adds up what they counted; the
- * first that ends otherwise ends the others. 0 when all found nothing, and the first sum, which
- * counts what was tried, is not 0. */
-int workers_run(int (*work)(unsigned worker, struct figures *figures), struct figures *total);
+/* Runs `work` in WORKERS processes and combines their counters. The first worker to fail stops the
+ * others. Returns 0 if all returned 0 and sum[0] or sum[1] shows that cases were run. */
+int workers_run(int (*work)(unsigned worker, struct counters *counters), struct counters *total);
 
-/* The command that repeats what this process does from now on. It is printed when a worker fails,
- * however that ends: by a signal or a sanitizer too. */
+/* Sets the command that reproduces the current case. The parent prints it if the worker fails, even
+ * through a signal or a sanitizer. */
 __attribute__((format(printf, 1, 2))) void workers_replay(const char *format, ...);
-/* Prints it now, and no more. */
-void workers_tell(void);
+/* Prints the replay command and clears it. */
+void workers_print_replay(void);
 
-/* Says so when a run did less than `least`, the count of a full check. */
-void workers_compare(uint64_t count, uint64_t least, const char *unit);
+/* Prints a notice if `count` is below `least`, the size of a full run. */
+void workers_report_short_run(uint64_t count, uint64_t least, const char *unit);
 
 #endif

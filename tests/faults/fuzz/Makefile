@@ -1,10 +1,10 @@
-# Fuzzing of open, walk and repair: see fuzz.c.
+# Fuzz the code that opens, scans and repairs a queue. See fuzz.c.
 #
-#   make check                      RUNS inputs in each of two processes, from SEED and SEED + 1
-#   make replay INPUT=FILE          one input again: a crash-* that was left in BUILD, or what
-#                                   `base64 -d` makes of the line that a crash prints
+#   make check                      run RUNS inputs for each of the seeds SEED and SEED + 1
+#   make replay INPUT=FILE          replay a crash-* file from BUILD, or the decoded Base64 input
+#                                   from a crash report
 #
-# With clang this is libFuzzer, else a plain mutation loop under the same sanitizers.
+# The build uses libFuzzer if clang is installed, and a simple random loop otherwise.
 NATIVE := ../../../mpqueue/native
 BUILD ?= ../../../build/fuzz
 PYTHON ?= python3
@@ -50,10 +50,10 @@ check: all
 			input=$$(ls -t | grep -m1 -E '^(crash|timeout|oom|leak)-'); \
 			echo "replay: make -C tests/faults/fuzz replay INPUT=$$PWD/$$input"; \
 			echo "fuzz: seed $$seed, 0 inputs, FAILED"; exit 1; fi; done
-	@awk '/^tried / {all += $$2; some += $$4} END {bites = some * 10 > all; \
+	@awk '/^tried / {all += $$2; some += $$4} END {enough = some * 10 > all; \
 		printf "fuzz: seeds %d..%d, %d inputs, %d edited ones gave items, %s\n", $(SEED), \
-			$(SEED) + 1, all, some, bites ? "0 violations" : "FAILED: too few"; \
-		exit !bites}' $(BUILD)/log-*
+			$(SEED) + 1, all, some, enough ? "0 violations" : "FAILED: too few"; \
+		exit !enough}' $(BUILD)/log-*
 
 replay: all
 	cd $(BUILD) && ./fuzz $(abspath $(INPUT))

@@ -1,14 +1,16 @@
-/* fuzz.c - hostile files: no input makes the core crash, hang, leak or allocate without bound.
+/* fuzz.c - Check that malformed files cannot cause a crash, hang, leak or unbounded allocation.
  *
- * An input is a list of edits to one of the golden images of tests/project/format, so that few bytes reach
- * deep: byte 0 says which image and what is done to it, then every 12 bytes are an edit. Many edits
- * renew the hashes around them: what no hash catches has to be caught by a check.
+ * An input is a list of edits to a golden image from tests/project/format. Byte 0 selects the image
+ * and the mode, and each following group of 12 bytes is one edit. Many edits recompute the affected
+ * checksums, so that they reach the validation after the checksum test.
  *
- * The image is opened (or repaired first), drained, used for one more item, checkpointed, closed,
- * and opened once more, in memory (tests/faults/crash/memory.h) under the address sanitizer. An opening
- * may be refused; nothing may be left open or allocated.
+ * The image is optionally repaired, then opened, drained, used for one more item, checkpointed,
+ * closed and reopened. This runs in memory (../crash/memory.h) under AddressSanitizer. The open is
+ * allowed to fail.
  *
- * With libFuzzer: see Makefile. Else (FUZZ_ALONE): fuzz SEED RUNS, or fuzz FILE... to replay. */
+ * The Makefile uses libFuzzer if possible. With FUZZ_STANDALONE, run `fuzz SEED RUNS`, or `fuzz
+ * FILE...` to replay inputs.
+ */
 #include <dirent.h>
 #include <errno.h>
 #include <stdio.h>
@@ -25,7 +27,7 @@
 #define EDITS 40
 #define PLACES 512
 #define STEPS 20000
-#define LARGEST (32u << 20) /* bytes of a file; more is a full disk */
+#define LARGEST (32u << 20) /* Allocating a larger file fails with ENOSPC. */
 
 static struct memory memory_world;
 static int (*world_allocate)(mpq_io *io, int fd, uint64_t bytes);
@@ -40,23 +42,24 @@ struct image {
 };
 static struct image images[16];
 static int image_count;
-static unsigned long long inputs, fruitful, items; /* fruitful: edited, and items came out */
+/* productive: edited inputs that delivered items */
+static unsigned long long inputs, productive, items;
 
 int LLVMFuzzerInitialize(int *argc, char ***argv);
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 
-static void broken(const char *what, uint64_t detail)
+static void fail(const char *what, uint64_t detail)
 {
     fprintf(stderr, "FAILED %s (%llu)\n", what, (unsigned long long)detail);
     abort();
 }
 
-static void on_complaint(const char *what)
+static void on_fatal(const char *what)
 {
-    broken(what, 0);
+    fail(what, 0);
 }
 
-/* ---- images */
+/* ---- Images */
 
 static void load_file(struct image *image, const char *folder, const char *name)
 {
@@ -65,13 +68,13 @@ static void load_file(struct image *image, const char *folder, const char *name)
     FILE *file = fopen(path, "rb");
     struct stat info;
     if (file == NULL || fstat(fileno(file), &info) != 0 || image->count == 32)
-        broken(path, 0);
+        fail(path, 0);
     snprintf(image->files[image->count].name, 64, "%.63s", name);
     image->files[image->count].bytes = (uint64_t)info.st_size;
     image->files[image->count].data = malloc((size_t)info.st_size + 1);
     if (fread(image->files[image->count].data, 1, (size_t)info.st_size, file) !=
         (size_t)info.st_size)
-        broken(path, 1);
+        fail(path, 1);
     image->count++;
     fclose(file);
 }
@@ -86,7 +89,7 @@ static void load(const char *root)
     struct dirent **cases, **files;
     const int count = scandir(root, &cases, wanted, alphasort);
     if (count <= 0 || count > 16)
-        broken("no images; run make", 0);
+        fail("no images; run make", 0);
     for (int i = 0; i < count; i++) {
         char folder[512];
         snprintf(folder, sizeof folder, "%s/%s", root, cases[i]->d_name);
@@ -111,7 +114,7 @@ static int allocate(mpq_io *io, int fd, uint64_t bytes)
     return world_allocate(io, fd, bytes);
 }
 
-/* ---- edits */
+/* ---- Edits */
 
 static uint64_t hash_seed(void)
 {
@@ -133,7 +136,7 @@ static uint64_t generation_of(const struct memory_file *file)
     return strncmp(file->name, "segment-", 8) == 0 ? strtoull(file->name + 8, NULL, 10) : 0;
 }
 
-/* A frame whose header holds, as the walks of the core want it. */
+/* Returns whether a frame header with a valid checksum starts at `at`. */
 static bool is_frame(const struct memory_file *file, uint64_t at)
 {
     const struct mpq_frame *frame = (const void *)(file->data + at);
@@ -143,7 +146,7 @@ static bool is_frame(const struct memory_file *file, uint64_t at)
                frame->header_hash;
 }
 
-static void renew_frame(const struct memory_file *file, uint64_t at)
+static void rehash_frame(const struct memory_file *file, uint64_t at)
 {
     struct mpq_frame *frame = (void *)(file->data + at);
     const uint64_t seed = mpq_header_seed(hash_seed(), generation_of(file), at);
@@ -154,7 +157,7 @@ static void renew_frame(const struct memory_file *file, uint64_t at)
             mpq_xxh64(file->data + at + MPQ_FRAME_HEADER, body, mpq_body_seed(seed, frame->seq));
 }
 
-static void renew_cursor(const struct memory_file *file, uint64_t at)
+static void rehash_cursor(const struct memory_file *file, uint64_t at)
 {
     const uint64_t bytes = window_bytes(), start = at / bytes * bytes;
     if (start + bytes > file->bytes)
@@ -164,8 +167,8 @@ static void renew_cursor(const struct memory_file *file, uint64_t at)
     slot->hash = mpq_xxh64(slot, bytes, hash_seed());
 }
 
-/* The hashes of the records that hold the byte at `at`. */
-static void renew(const struct memory_file *file, uint64_t at)
+/* Recomputes the checksum of the record that contains offset `at`. */
+static void rehash(const struct memory_file *file, uint64_t at)
 {
     const uint64_t page = at & ~(uint64_t)(MPQ_PAGE - 1);
     if (page + MPQ_PAGE > file->bytes)
@@ -174,7 +177,7 @@ static void renew(const struct memory_file *file, uint64_t at)
         struct mpq_meta_slot *slot = (void *)(file->data + page);
         slot->hash = mpq_xxh64(slot, offsetof(struct mpq_meta_slot, hash), 0);
     } else if (strcmp(file->name, "cursor") == 0) {
-        renew_cursor(file, at);
+        rehash_cursor(file, at);
     } else if (generation_of(file) != 0 && page < MPQ_SEGMENT_ROLL_A) {
         struct mpq_segment_header *header = (void *)(file->data + page);
         header->hash = mpq_xxh64(header, offsetof(struct mpq_segment_header, hash), hash_seed());
@@ -185,7 +188,7 @@ static void renew(const struct memory_file *file, uint64_t at)
     }
 }
 
-/* The n-th place of interest: the beginning of a record or frame. */
+/* Returns the offset of the nth record or frame, wrapping around. */
 static uint64_t place(const struct memory_file *file, uint64_t n)
 {
     static uint64_t places[PLACES];
@@ -254,14 +257,14 @@ static void edit(const struct image *image, const uint8_t *bytes)
     change(file, kind % 8, at, value, length);
     if ((bytes[0] & 0x80) == 0 || at >= file->bytes)
         return;
-    renew(file, at);
+    rehash(file, at);
     if (here && frame + MPQ_FRAME_HEADER <= file->bytes)
-        renew_frame(file, frame);
+        rehash_frame(file, frame);
     if (before && frame + MPQ_FRAME_ALIGN <= file->bytes)
-        renew_frame(file, frame - MPQ_FRAME_ALIGN);
+        rehash_frame(file, frame - MPQ_FRAME_ALIGN);
 }
 
-/* ---- use */
+/* ---- Exercising the queue */
 
 static struct mpq_call soon(void)
 {
@@ -288,7 +291,7 @@ static void expect(mpq_status status, const char *what, const struct mpq_error *
     case MPQ_FORMAT:
     case MPQ_SYSTEM:
     case MPQ_MEMORY: return;
-    default: fprintf(stderr, "%s: %s\n", what, error->message); broken(what, status);
+    default: fprintf(stderr, "%s: %s\n", what, error->message); fail(what, status);
     }
 }
 
@@ -304,9 +307,9 @@ static void drain(struct mpq_consumer *consumer)
         if (status == MPQ_OK) {
             uint64_t sum = 0;
             for (uint64_t i = 0; i < item.length; i++)
-                sum += item.body[i]; /* all of it can be read */
+                sum += item.body[i]; /* The whole body must be readable. */
             if (sum > item.length * 255 || item.seq <= last)
-                broken("out of order", item.seq);
+                fail("out of order", item.seq);
             last = item.seq;
             items++;
             mpq_segment_release(item.segment);
@@ -320,7 +323,7 @@ static void drain(struct mpq_consumer *consumer)
             return;
         }
     }
-    broken("a drain without end", last);
+    fail("the drain does not terminate", last);
 }
 
 static void use(void)
@@ -349,7 +352,7 @@ static void use(void)
         drain(consumer);
         call = soon();
         expect(mpq_checkpoint(consumer, &call, &error), "checkpoint", &error);
-        expect(mpq_consumer_close(consumer, &error), "leaving", &error);
+        expect(mpq_consumer_close(consumer, &error), "closing the consumer", &error);
         mpq_consumer_free(consumer);
     }
     struct mpq_stats stats;
@@ -359,9 +362,9 @@ static void use(void)
     mpq_free(queue);
 }
 
-static void tell(void)
+static void print_summary(void)
 {
-    printf("tried %llu inputs, %llu edited ones gave items\n", inputs, fruitful);
+    printf("tried %llu inputs, %llu edited ones gave items\n", inputs, productive);
 }
 
 int LLVMFuzzerInitialize(int *argc, char ***argv)
@@ -369,8 +372,8 @@ int LLVMFuzzerInitialize(int *argc, char ***argv)
     (void)argc;
     (void)argv;
     const char *root = getenv("MPQ_FUZZ_IMAGES");
-    memory_complaint = on_complaint;
-    atexit(tell);
+    memory_on_fatal = on_fatal;
+    atexit(print_summary);
     load(root != NULL ? root : IMAGES);
     return 0;
 }
@@ -389,7 +392,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     for (int i = 0; i < image->count; i++)
         (void)memory_put(world, image->files[i].name, image->files[i].data, image->files[i].bytes);
     if ((data[0] & 0x80) != 0)
-        use(); /* its control file is this world's now, and is trusted */
+        use(); /* Creates a control file that later opens will trust. */
     for (size_t i = 0; i < EDITS && 1 + (i + 1) * EDIT <= size; i++)
         edit(image, data + 1 + i * EDIT);
     if ((data[0] & 0x40) != 0)
@@ -407,17 +410,17 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     use();
     use();
     inputs++;
-    fruitful += size > EDIT && items != before;
+    productive += size > EDIT && items != before;
     if (memory_leaks(world) != 0)
-        broken("something stays open", memory_leaks(world));
+        fail("resources leaked", memory_leaks(world));
     memory_end(world);
     return 0;
 }
 
-#ifdef FUZZ_ALONE
+#ifdef FUZZ_STANDALONE
 static uint64_t state;
 
-static uint64_t dice(void)
+static uint64_t next_random(void)
 {
     state += 0x9E3779B97F4A7C15ULL; /* splitmix64 */
     uint64_t z = state;
@@ -447,14 +450,14 @@ int main(int argc, char **argv)
         return 0;
     }
     const uint64_t seed = strtoull(argv[1], NULL, 10), runs = strtoull(argv[2], NULL, 10);
-    char left[64]; /* it stays when an input ends the program */
+    char left[64]; /* This file keeps the input if the program crashes. */
     snprintf(left, sizeof left, "crash-%llu", (unsigned long long)seed);
     for (uint64_t run = 0; run < runs; run++) {
         uint8_t input[1 + EDITS * EDIT];
         state = seed + run * 1000003;
-        const size_t size = 1 + dice() % 6 * EDIT;
+        const size_t size = 1 + next_random() % 6 * EDIT;
         for (size_t i = 0; i < size; i++)
-            input[i] = (uint8_t)(dice() >> 24);
+            input[i] = (uint8_t)(next_random() >> 24);
         FILE *file = fopen(left, "wb");
         if (file == NULL || fwrite(input, 1, size, file) != size || fclose(file) != 0)
             return 2;

@@ -1,6 +1,8 @@
-"""Unpacks the golden images of tests/project/format for the fuzzer, and writes a first corpus.
+"""Unpack the golden images of tests/project/format and write the fuzzer's seed corpus.
 
-Usage: python images.py DIRECTORY: makes images/ and corpus/ in it.
+Usage: python images.py DIRECTORY
+
+The output goes to DIRECTORY/images and DIRECTORY/corpus.
 """
 
 from __future__ import annotations
@@ -11,9 +13,9 @@ import tarfile
 from pathlib import Path
 
 V1 = Path(__file__).resolve().parents[2] / "project/format/v1"
-FLAGS = (0x00, 0x20, 0x40, 0x60, 0x80, 0xC0)  # repaired; another boot; used before
+FLAGS = (0x00, 0x20, 0x40, 0x60, 0x80, 0xC0)  # 0x20 repair, 0x40 reboot, 0x80 open before editing
 EDIT = 12
-FOUND = (  # inputs that once broke something: a loss of 2**60 items, walked one by one
+REGRESSIONS = (  # Regression inputs: the core once iterated over a loss of 2**60 items.
     "22c951d6aabac2b43b13f28105",
     "01c073ced71b0aa2e240815ae6",
     "40c00d387dd45ce301ffff99ab",
@@ -21,7 +23,7 @@ FOUND = (  # inputs that once broke something: a loss of 2**60 items, walked one
 
 
 def unpack(target: Path) -> int:
-    """One directory per queue, also for the dead letters of one; returns how many."""
+    """Unpack each queue and dead-letter queue into its own directory, and return the count."""
     for packed in V1.glob("*.tar.xz"):
         name = packed.name.partition(".")[0]
         with tarfile.open(packed) as tar:
@@ -36,8 +38,8 @@ def unpack(target: Path) -> int:
     return len(list(target.iterdir()))
 
 
-def plant(corpus: Path, images: int) -> None:
-    """Every image with every flag: untouched, and with an edit of each kind."""
+def write_corpus(corpus: Path, images: int) -> None:
+    """Write an unedited input and one of each kind of edit, for every image and mode."""
     corpus.mkdir(exist_ok=True)
     choices = random.Random(1)
     for image in range(images):
@@ -47,9 +49,9 @@ def plant(corpus: Path, images: int) -> None:
             for kind in range(16):
                 edit = bytes([kind | 0xC0]) + choices.randbytes(EDIT - 1)
                 (corpus / f"edit-{image}-{flags}-{kind}").write_bytes(head + edit)
-    for number, found in enumerate(FOUND):
+    for number, found in enumerate(REGRESSIONS):
         (corpus / f"found-{number}").write_bytes(bytes.fromhex(found))
 
 
 if __name__ == "__main__":
-    plant(Path(sys.argv[1]) / "corpus", unpack(Path(sys.argv[1]) / "images"))
+    write_corpus(Path(sys.argv[1]) / "corpus", unpack(Path(sys.argv[1]) / "images"))

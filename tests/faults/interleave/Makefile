@@ -1,7 +1,7 @@
-# Real processes led against each other; see interleave.c.
+# Interleave real processes under ptrace. See interleave.c.
 #
-#   make check      a short run: every pair, and random rounds
-#   make every      every instruction of A in every pair: by hand, it takes a while
+#   make check      run a sample of every pair, and random rounds
+#   make every      test every instruction of every pair (slow)
 BUILD ?= ../../../build/interleave
 include ../../support/core.mk
 CRASH := ../crash

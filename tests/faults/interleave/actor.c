@@ -15,9 +15,9 @@ static struct shared *common;
 static struct actor *self; /* NULL in the referee */
 static uint32_t sleeps;
 
-/* ---- the I/O table */
+/* ---- The I/O table */
 
-static void stand_still(uint64_t ns)
+static void simulate_sleep(uint64_t ns)
 {
     atomic_fetch_add(&common->clock_ns, ns);
     sleeps++;
@@ -29,7 +29,7 @@ static int futex_wait(mpq_io *io, _Atomic uint32_t *word, uint32_t value, uint64
 {
     (void)io;
     if (atomic_load(word) == value)
-        stand_still(timeout_ns);
+        simulate_sleep(timeout_ns);
     return 0;
 }
 
@@ -44,7 +44,7 @@ static int futex_wake(mpq_io *io, _Atomic uint32_t *word, int count)
 static void pause_(mpq_io *io, uint64_t ns)
 {
     (void)io;
-    stand_still(ns);
+    simulate_sleep(ns);
 }
 
 static uint64_t monotonic_ns(mpq_io *io)
@@ -68,7 +68,7 @@ static int no_threads(mpq_io *io, pthread_t *thread, void *(*run)(void *), void 
     return MPQ_SPAWN_SIMULATED;
 }
 
-/* The segment whose bytes lie at address: its static header says which. */
+/* Returns the mapped segment that contains `address`, or NULL. */
 static struct mpq_segment *segment_at(const uint8_t *address)
 {
     for (unsigned i = 0; self->queue != NULL && i < MPQ_MAX_MAPPINGS; i++) {
@@ -125,7 +125,7 @@ uint32_t actor_sleeps(void)
     return sleeps;
 }
 
-/* ---- items */
+/* ---- Items */
 
 uint32_t item_length(uint32_t id)
 {
@@ -149,7 +149,7 @@ uint32_t item_id(const struct mpq_item *item)
     return id < IDS ? id : IDS;
 }
 
-/* ---- calls */
+/* ---- Calls */
 
 mpq_status actor_attach(const struct actor *actor, struct mpq_queue **queue,
                         struct mpq_error *error)
@@ -186,7 +186,7 @@ mpq_status actor_put(struct shared *shared, struct mpq_queue *queue, uint32_t co
         memcpy(bodies[i], &id, 4);
         shared->first[id] = first;
         shared->count[id] = count;
-        shared->put[id] = ASKED;
+        shared->put[id] = ATTEMPTED;
     }
     mpq_status status = mpq_put_batch_try(queue, in, count, &seq, &ticket, error);
     if (status == MPQ_AGAIN)
@@ -198,10 +198,10 @@ mpq_status actor_put(struct shared *shared, struct mpq_queue *queue, uint32_t co
     return status;
 }
 
-/* ---- programs */
+/* ---- Programs */
 
-static void complain(const struct actor *actor, char letter, mpq_status status,
-                     const struct mpq_error *error)
+static void report_failure(const struct actor *actor, char letter, mpq_status status,
+                           const struct mpq_error *error)
 {
     char *out = actor->shared->actor[actor->index].failure;
     snprintf(out, sizeof actor->shared->actor[0].failure, "'%c': %s: %s", letter,
@@ -226,12 +226,12 @@ static mpq_status reserve(struct actor *actor, struct mpq_error *error)
     for (uint32_t i = 0; status == MPQ_OK && i < got; i++) {
         const uint32_t id = item_id(&actor->items[actor->taken + i]);
         if (id == IDS)
-            return mpq_fail(error, MPQ_INTERNAL, "an altered item, seq %llu",
+            return mpq_fail(error, MPQ_INTERNAL, "delivered an altered item, seq %llu",
                             (unsigned long long)actor->items[actor->taken + i].seq);
         if (shared->ack[id] == RETURNED)
-            return mpq_fail(error, MPQ_INTERNAL, "handed out after its ack: id %u", id);
+            return mpq_fail(error, MPQ_INTERNAL, "delivered after its ack: id %u", id);
         if (++shared->out[id] > shared->roles)
-            return mpq_fail(error, MPQ_INTERNAL, "handed out twice: id %u", id);
+            return mpq_fail(error, MPQ_INTERNAL, "delivered twice: id %u", id);
     }
     actor->taken += got;
     return status;
@@ -241,11 +241,11 @@ static mpq_status ack(struct actor *actor, struct mpq_error *error)
 {
     mpq_status status = MPQ_OK;
     while (status == MPQ_OK && actor->taken > 0) {
-        const uint32_t at = actor->taken > 1 ? actor->taken - 2 : 0; /* last but one: a hole */
+        const uint32_t at = actor->taken > 1 ? actor->taken - 2 : 0; /* Ack out of order. */
         struct mpq_item item = actor->items[at];
         actor->items[at] = actor->items[--actor->taken];
         const uint32_t id = item_id(&item);
-        actor->shared->ack[id] = ASKED;
+        actor->shared->ack[id] = ATTEMPTED;
         status = mpq_ack(actor->consumer, item.seq, item.token, error);
         mpq_segment_release(item.segment);
         if (status == MPQ_OK)
@@ -266,18 +266,18 @@ static mpq_status letter(struct actor *actor, char what, struct mpq_error *error
     case 'c':
         shared->roles++;
         return mpq_consumer_open(actor->queue, &forever, &actor->consumer, error);
-    case 'r': return actor->taken + 4 <= IN_HAND ? reserve(actor, error) : MPQ_OK;
+    case 'r': return actor->taken + 4 <= MAX_IN_FLIGHT ? reserve(actor, error) : MPQ_OK;
     case 'a': return ack(actor, error);
     case 'y': return mpq_consumer_sync(actor->consumer, error);
     case 'k': return mpq_checkpoint(actor->consumer, &forever, error);
     case 'x': {
         mpq_status status = mpq_close(actor->queue, &forever, error);
         if (status == MPQ_OK)
-            mpq_free(actor->queue); /* the kernel's locks go with the process */
+            mpq_free(actor->queue); /* File locks are released at exit. */
         actor->queue = NULL;
         return status;
     }
-    default: return mpq_fail(error, MPQ_INTERNAL, "no such letter");
+    default: return mpq_fail(error, MPQ_INTERNAL, "unknown operation");
     }
 }
 
@@ -287,14 +287,14 @@ static void run(struct actor *actor, const char *from, const char *to)
     for (; from < to; from++) {
         mpq_status status = letter(actor, *from, &error);
         if (status != MPQ_OK)
-            complain(actor, *from, status, &error);
+            report_failure(actor, *from, status, &error);
     }
 }
 
 void actor_setup(void *argument)
 {
     struct actor *actor = argument;
-    (void)actor_io(actor->shared, NULL); /* not led yet: sleeps do not stop it */
+    (void)actor_io(actor->shared, NULL); /* Not traced yet, so sleeps must not raise SIGSTOP. */
     run(actor, actor->program, strchr(actor->program, '|'));
     (void)actor_io(actor->shared, actor);
 }
@@ -302,7 +302,7 @@ void actor_setup(void *argument)
 void actor_op(void *argument)
 {
     struct actor *actor = argument;
-    const char *led = strchr(actor->program, '|') + 1;
-    run(actor, led, led + strlen(led));
+    const char *traced = strchr(actor->program, '|') + 1;
+    run(actor, traced, traced + strlen(traced));
     actor->shared->actor[actor->index].ended = 1;
 }

@@ -1,5 +1,5 @@
-/* actor.h - what the processes that are led against each other do, and what they share with the
- * referee that leads them. */
+/* actor.h - Actors are the traced processes that run queue operations. The referee schedules
+ * them. */
 #ifndef ACTOR_H
 #define ACTOR_H
 
@@ -7,33 +7,34 @@
 
 #define ACTORS 3
 #define IDS 4096
-#define IN_HAND 64
+#define MAX_IN_FLIGHT 64
 
-enum { NOT, ASKED, RETURNED };
+enum { NOT, ATTEMPTED, RETURNED };
 
-struct writing { /* a segment's write-back: the referee sees its beginning and its end */
-    uint32_t phase; /* 0 none, 1 begins, 2 has ended */
+struct writing { /* An msync of a segment. The actor stops at its start and its end. */
+    uint32_t phase; /* 0 = idle, 1 = started, 2 = finished */
     uint64_t generation, from, to;
 };
 
 struct shared {
-    _Atomic uint64_t clock_ns; /* of all processes: it moves when somebody looks or sleeps */
-    uint8_t put[IDS], ack[IDS], out[IDS]; /* out: handed out, times */
+    _Atomic uint64_t clock_ns; /* simulated clock, advanced by every read and sleep */
+    uint8_t put[IDS], ack[IDS], out[IDS]; /* out: number of deliveries */
     uint32_t first[IDS], count[IDS]; /* batch */
-    _Atomic uint32_t next; /* id */
-    uint32_t roles; /* times that the consumer's role was taken */
+    _Atomic uint32_t next; /* next item id */
+    uint32_t roles; /* number of attempts to open a consumer */
     struct actor_now {
-        uint32_t ended; /* its program */
+        uint32_t ended; /* The program has finished. */
         uint32_t incarnations;
         struct writing writing;
         char failure[600];
     } actor[ACTORS];
 };
 
-/* A program is a string; what stands before '|' is done before the actor is led:
- *   o open   p put   b batch of 5   l put of a page   f flush   x close
- *   c take the consumer's role   r reserve up to 4   a ack what is in hand, out of order
- *   y sync the cursor   k checkpoint: flush, cursor twice, reclaim */
+/* A program is a string of operations. Those before '|' run before tracing starts.
+ *   o open    p put    b put a batch of 5    l put 4000 bytes    f flush    x close
+ *   c open the consumer    r reserve up to 4 items    a ack all in-flight items out of order
+ *   y sync the cursor      k checkpoint
+ */
 struct actor {
     struct shared *shared;
     unsigned index;
@@ -42,24 +43,24 @@ struct actor {
     uint32_t durability;
     struct mpq_queue *queue;
     struct mpq_consumer *consumer;
-    struct mpq_item items[IN_HAND];
+    struct mpq_item items[MAX_IN_FLIGHT];
     uint32_t taken;
 };
 
 void actor_setup(void *actor);
 void actor_op(void *actor);
 
-/* The I/O table of actors and of the referee: sleeping moves the clock; an actor stops there. */
+/* Returns an I/O table in which a sleep advances the clock and, for an actor, ends its turn. */
 const struct mpq_io *actor_io(struct shared *shared, struct actor *actor);
 mpq_status actor_attach(const struct actor *actor, struct mpq_queue **queue,
                         struct mpq_error *error);
 static const struct mpq_call forever = {UINT64_MAX, NULL, NULL};
 uint32_t item_length(uint32_t id);
-/* Its id, or IDS when its bytes are not as they were put. */
+/* Returns the item's id, or IDS if its body was altered. */
 uint32_t item_id(const struct mpq_item *item);
 mpq_status actor_put(struct shared *shared, struct mpq_queue *queue, uint32_t count,
                      uint32_t length, struct mpq_error *error);
-/* Sleeps of the process so far. */
+/* Returns the number of simulated sleeps in this process. */
 uint32_t actor_sleeps(void);
 
 #endif

@@ -1,19 +1,19 @@
-/* interleave.c - real processes led against each other, instruction by instruction.
+/* interleave.c - Interleave real processes at instruction granularity.
  *
  * usage: interleave SEED ROUNDS STRIDE [random ROUND | PAIR SYSCALLS STEPS]
  *
- * Pairs: A is stopped at an instruction of its operation, B does a whole one, A goes on; at every
- * STRIDE-th instruction of A, from a phase that SEED gives. Where B cannot go on without A (it
- * holds the lock or the gate), A goes on after B has slept a while. One time in four A is killed
- * there instead. In three pairs B first goes as far as its claim.
+ * In a pair, actor A stops partway through its operation while actor B runs. A resumes when B
+ * finishes or has waited for several turns. One time in four, A is killed instead. This repeats for
+ * every STRIDE-th instruction of A, from an offset set by SEED. If STRIDE is above 1, each pair is
+ * limited to 60 points. With FIRST_CLAIMED, B makes its claim before A starts.
  *
- * Random rounds: two or three actors; at each turn SEED chooses one and lets it make a few
- * instructions, or go on to its next system call or sleep. Now and then one is killed, and may
- * begin again.
+ * In a random round, two or three actors take turns. A turn lasts a few instructions, or until the
+ * next system call or sleep. Actors are occasionally killed and restarted.
  *
- * Nothing sleeps: a wait moves a clock that all share and is the end of a turn, so whoever hangs
- * is found by counting turns. What a put had returned for is neither lost nor altered nor doubled,
- * and on the disk (see referee.c); the books agree; a queue that is opened after it is empty. */
+ * A wait advances a simulated clock and ends the turn, so hangs are detected by counting turns.
+ * Completed puts must not be lost, altered or duplicated, and must be as durable as the policy
+ * requires (referee.c). The counters must match, and the drained queue must reopen empty.
+ */
 #include <ftw.h>
 #include <stdarg.h>
 #include <stdio.h>
@@ -29,16 +29,16 @@
 #include "tracer.h"
 #include "workers.h"
 
-#define PATIENCE 12 /* sleeps of B beside an A that stands still ... */
-#define LONG_PATIENCE 400 /* ... where B loses patience with A before it is through */
+#define WAIT_TURNS 12 /* turns that B gets while A is stopped */
+#define LONG_WAIT_TURNS 400 /* for pairs in which B must time out waiting for A */
 #define SPANS 256
 
 static uint64_t seed_given, random_state;
 static struct referee referee;
 static int word_count;
-static char **words; /* of the command line */
+static char **words; /* command-line arguments */
 
-static uint64_t dice(void)
+static uint64_t next_random(void)
 {
     random_state += 0x9E3779B97F4A7C15ULL; /* splitmix64 */
     uint64_t z = random_state;
@@ -56,7 +56,7 @@ void failed(const char *format, ...)
     va_end(arguments);
     for (unsigned i = 0; i < ACTORS; i++)
         if (referee.shared->actor[i].failure[0] != '\0')
-            fprintf(stderr, "\n  %s says %s", referee.led[i].actor.program,
+            fprintf(stderr, "\n  %s reported %s", referee.traced[i].actor.program,
                     referee.shared->actor[i].failure);
     fprintf(stderr, "\n");
     exit(1);
@@ -67,7 +67,7 @@ void tracer_failed(const char *what, int detail)
     failed("%s %d", what, detail);
 }
 
-/* ---- what is there before */
+/* ---- Initial queue states */
 
 static void few(void)
 {
@@ -75,7 +75,7 @@ static void few(void)
     referee_put(&referee, 1, 0);
 }
 
-/* The next page-sized put rolls. */
+/* Fills the segment so that the next page-sized put rolls over to a new one. */
 static void nearly_full(void)
 {
     referee_put(&referee, 1, 0);
@@ -107,7 +107,7 @@ static void dead_owner(void)
     referee_start(&referee, 0, "o|p");
     while (mpq_load(referee.home->control->owner) == 0)
         if (!referee_steps(&referee, 0, 1))
-            failed("a put that never takes the lock");
+            failed("the put never took the header lock");
     referee_kill(&referee, 0);
 }
 
@@ -115,7 +115,7 @@ static void nothing(void)
 {
 }
 
-enum { ALONE = 1, NEW_BOOT = 2, FIRST_CLAIMED = 4, PATIENT = 8 };
+enum { ALONE = 1, NEW_BOOT = 2, FIRST_CLAIMED = 4, LONG_WAIT = 8 };
 
 static void prepare(void (*before)(void), uint32_t durability, unsigned flags)
 {
@@ -131,7 +131,7 @@ static void prepare(void (*before)(void), uint32_t durability, unsigned flags)
     referee_watch(&referee);
 }
 
-/* ---- pairs */
+/* ---- Pairs */
 
 static const struct pair {
     const char *name;
@@ -149,7 +149,7 @@ static const struct pair {
     {"roll-put", 2, 0, nearly_full, "o|l", "o|p"},
     {"put-roll", 2, 0, nearly_full, "o|p", "o|l"},
     {"roll-roll", 0, 0, nearly_full, "o|l", "o|l"},
-    {"late-preparer", 0, PATIENT, half_full, "o|l", "oc|llllllllllllllllllllllllrrrrrrrrrrak"},
+    {"late-preparer", 0, LONG_WAIT, half_full, "o|l", "oc|llllllllllllllllllllllllrrrrrrrrrrak"},
     {"open-put", 2, 0, few, "|op", "o|p"},
     {"create-create", 2, 0, nothing, "|op", "|op"},
     {"open-open", 2, ALONE, few, "|op", "|op"},
@@ -172,12 +172,12 @@ static void start_pair(const struct pair *pair)
         const uint64_t next = mpq_tail_read(referee.home->control).next_seq;
         while (mpq_tail_read(referee.home->control).next_seq == next)
             (void)referee_steps(&referee, 1, 1);
-        (void)referee_steps(&referee, 1, 60); /* out of the lock */
+        (void)referee_steps(&referee, 1, 60); /* enough to release the lock */
     }
     referee_start(&referee, 0, pair->a);
 }
 
-static void lead_to(unsigned index, uint32_t calls, uint32_t steps)
+static void advance_to(unsigned index, uint32_t calls, uint32_t steps)
 {
     bool going = true;
     for (uint32_t i = 0; going && i < calls; i++)
@@ -192,19 +192,19 @@ static void pair_at(const struct pair *pair, uint32_t calls, uint32_t steps)
                    calls, steps);
     random_state = seed_given + calls * 7919 + steps;
     start_pair(pair);
-    lead_to(0, calls, steps);
-    const int patience = (pair->flags & PATIENT) != 0 ? LONG_PATIENCE : PATIENCE;
-    for (int i = 0; i < patience && referee.led[1].pid != 0; i++)
+    advance_to(0, calls, steps);
+    const int wait_turns = (pair->flags & LONG_WAIT) != 0 ? LONG_WAIT_TURNS : WAIT_TURNS;
+    for (int i = 0; i < wait_turns && referee.traced[1].pid != 0; i++)
         (void)referee_run(&referee, 1);
-    if (referee.led[0].pid != 0 && dice() % 4 == 0) {
+    if (referee.traced[0].pid != 0 && next_random() % 4 == 0) {
         referee_kill(&referee, 0);
-        referee.figures.kills++;
+        referee.counters.kills++;
     }
     referee_finish(&referee);
-    referee_judge(&referee);
+    referee_verify(&referee);
 }
 
-/* Instructions behind each system call of A alone. */
+/* Runs A by itself and counts the instructions between its system calls. */
 static uint32_t measure(const struct pair *pair, uint32_t spans[SPANS], uint32_t cap)
 {
     uint32_t count = 0;
@@ -214,7 +214,7 @@ static uint32_t measure(const struct pair *pair, uint32_t spans[SPANS], uint32_t
     while (going && count < SPANS) {
         uint32_t *span = &spans[count++];
         *span = 0;
-        while (going && *span < cap && !tracer_at_call(referee.led[0].pid)) {
+        while (going && *span < cap && !tracer_at_call(referee.traced[0].pid)) {
             going = referee_steps(&referee, 0, 1);
             ++*span;
         }
@@ -222,14 +222,14 @@ static uint32_t measure(const struct pair *pair, uint32_t spans[SPANS], uint32_t
             going = referee_call(&referee, 0);
     }
     referee_finish(&referee);
-    referee_judge(&referee);
+    referee_verify(&referee);
     return count;
 }
 
 static void whole_pair(const struct pair *pair, uint64_t stride, uint64_t points)
 {
     static uint32_t spans[SPANS];
-    const struct tally was = referee.figures;
+    const struct tally was = referee.counters;
     const uint32_t count = measure(pair, spans, 3000);
     uint64_t total = 0, done = 0;
     for (uint32_t i = 0; i < count; i++)
@@ -238,7 +238,7 @@ static void whole_pair(const struct pair *pair, uint64_t stride, uint64_t points
     if (stride > 1 && points != 0 && total * 16 / apart > points)
         apart = total * 16 / points;
     random_state = seed_given * 1000003 + (uint64_t)(pair - pairs);
-    for (uint64_t at = dice() % apart; at < total * 16; at += apart) {
+    for (uint64_t at = next_random() % apart; at < total * 16; at += apart) {
         uint64_t left = at / 16;
         uint32_t calls = 0;
         while (calls + 1 < count && left >= spans[calls])
@@ -249,12 +249,12 @@ static void whole_pair(const struct pair *pair, uint64_t stride, uint64_t points
     printf("interleave: %-19s %6llu instructions, %3u calls, %4llu points, %3llu kills, "
            "%3llu takeovers, %3llu gaps\n",
            pair->name, (unsigned long long)total, count - 1, (unsigned long long)done,
-           (unsigned long long)(referee.figures.kills - was.kills),
-           (unsigned long long)(referee.figures.takeovers - was.takeovers),
-           (unsigned long long)(referee.figures.gaps - was.gaps));
+           (unsigned long long)(referee.counters.kills - was.kills),
+           (unsigned long long)(referee.counters.takeovers - was.takeovers),
+           (unsigned long long)(referee.counters.gaps - was.gaps));
 }
 
-/* ---- random rounds */
+/* ---- Random rounds */
 
 static const struct cast {
     unsigned flags;
@@ -275,15 +275,15 @@ static const struct cast {
 
 static bool one_turn(unsigned index)
 {
-    const uint64_t way = dice() % 100;
+    const uint64_t way = next_random() % 100;
     if (way < 75) {
         uint64_t steps = 1; /* geometric, 32 on average */
-        while (dice() % 32 != 0)
+        while (next_random() % 32 != 0)
             steps++;
         return referee_steps(&referee, index, steps);
     }
     if (way < 80)
-        return referee_steps(&referee, index, 1 + dice() % 600);
+        return referee_steps(&referee, index, 1 + next_random() % 600);
     return way < 92 ? referee_call(&referee, index) : referee_run(&referee, index);
 }
 
@@ -292,22 +292,23 @@ static void round_of(uint64_t round)
     workers_replay("interleave %llu 1 1 random %llu", (unsigned long long)seed_given,
                    (unsigned long long)round);
     random_state = seed_given * 0x9E3779B1ULL + round * 0xC2B2AE3DULL;
-    const struct cast *cast = &casts[dice() % CASTS];
-    const unsigned count = 2 + (unsigned)(dice() % 2);
-    unsigned births = 3;
-    prepare(cast->before, (uint32_t)(dice() % 4), cast->flags);
+    const struct cast *cast = &casts[next_random() % CASTS];
+    const unsigned count = 2 + (unsigned)(next_random() % 2);
+    unsigned restarts = 3;
+    prepare(cast->before, (uint32_t)(next_random() % 4), cast->flags);
     for (unsigned i = 0; i < count; i++)
         referee_start(&referee, i, cast->program[i]);
     for (int turns = 0; turns < 3000; turns++) {
-        const unsigned index = (unsigned)(dice() % count);
-        if (referee.led[index].pid == 0)
+        const unsigned index = (unsigned)(next_random() % count);
+        if (referee.traced[index].pid == 0)
             continue;
-        if (dice() % 250 == 0) {
+        if (next_random() % 250 == 0) {
             referee_kill(&referee, index);
-            referee.figures.kills++;
-            /* Only who begins unattached may be born while the gate is held: setups are not led. */
-            if (births > 0 && cast->program[index][0] == '|') {
-                births--;
+            referee.counters.kills++;
+            /* Restart only actors without setup steps. Setup is not traced, so it could block
+             * forever on a lock that a stopped actor holds. */
+            if (restarts > 0 && cast->program[index][0] == '|') {
+                restarts--;
                 referee_start(&referee, index, cast->program[index]);
             }
             continue;
@@ -315,12 +316,12 @@ static void round_of(uint64_t round)
         (void)one_turn(index);
     }
     referee_finish(&referee);
-    referee_judge(&referee);
+    referee_verify(&referee);
 }
 
-/* ---- the runs */
+/* ---- Main program */
 
-static int work(unsigned worker, struct figures *figures)
+static int work(unsigned worker, struct counters *counters)
 {
     const char *root = getenv("MPQ_CRASH_DIR");
     snprintf(referee.base, sizeof referee.base, "%s/mpq-interleave-%d",
@@ -345,8 +346,9 @@ static int work(unsigned worker, struct figures *figures)
     for (uint64_t round = worker; !named && round < rounds; round += WORKERS)
         round_of(round);
     (void)rmdir(referee.base);
-    _Static_assert(sizeof referee.figures == sizeof figures->sum, "a sum for each");
-    memcpy(figures->sum, &referee.figures, sizeof referee.figures);
+    _Static_assert(sizeof referee.counters == sizeof counters->sum,
+                   "struct tally must match the worker counters");
+    memcpy(counters->sum, &referee.counters, sizeof referee.counters);
     return 0;
 }
 
@@ -359,10 +361,10 @@ int main(int argc, char **argv)
     seed_given = strtoull(argv[1], NULL, 10);
     word_count = argc;
     words = argv;
-    struct figures total;
+    struct counters total;
     struct tally sum;
     const int rc = workers_run(work, &total);
-    workers_compare(total.sum[0], 1000, "runs");
+    workers_report_short_run(total.sum[0], 1000, "runs");
     memcpy(&sum, total.sum, sizeof sum);
     printf("interleave: seed %llu, %llu runs, %llu turns, %llu steps, %llu kills, %llu takeovers, "
            "%llu gaps, %llu write-backs, %llu puts unfinished, %s\n",

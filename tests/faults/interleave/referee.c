@@ -1,7 +1,9 @@
-/* referee.c - see referee.h.
+/* referee.c - See referee.h.
  *
- * On the disk is what a write-back that has ended covered, as it was when the write-back began.
- * Under group and sync a put that returned and an item that was handed out must be there. */
+ * When an msync finishes, the simulated disk receives the contents that its range had when it
+ * started. Under `group` and `sync`, an item must be on that disk before its put returns and before
+ * it is delivered.
+ */
 #include "referee.h"
 
 #include <fcntl.h>
@@ -19,7 +21,7 @@
 #define SHADOWS 32u
 #define TURNS_MAX 20000
 
-static uint8_t known[IDS]; /* to be on the disk */
+static uint8_t known[IDS]; /* items already verified to be on disk */
 
 static struct {
     uint64_t generation;
@@ -27,7 +29,7 @@ static struct {
     uint8_t bytes[SEGMENT];
 } shadow[SHADOWS];
 
-/* ---- the disk */
+/* ---- The disk */
 
 static bool file_bytes(const struct referee *referee, uint64_t generation, uint8_t *out)
 {
@@ -69,27 +71,27 @@ static bool on_disk(uint32_t id)
 
 static void follow_writing(struct referee *referee, unsigned index)
 {
-    struct led *led = &referee->led[index];
+    struct traced *traced = &referee->traced[index];
     const struct writing *writing = &referee->shared->actor[index].writing;
     static uint64_t copies;
-    if (writing->phase == 1 && !led->captured) {
-        led->captured = file_bytes(referee, writing->generation, led->copy);
-        led->copied = ++copies;
+    if (writing->phase == 1 && !traced->captured) {
+        traced->captured = file_bytes(referee, writing->generation, traced->copy);
+        traced->copied = ++copies;
     }
-    if (writing->phase != 2 || !led->captured)
+    if (writing->phase != 2 || !traced->captured)
         return;
     const unsigned slot = (unsigned)(writing->generation % SHADOWS);
     if (shadow[slot].generation != writing->generation)
         memset(&shadow[slot], 0, sizeof shadow[slot]);
     shadow[slot].generation = writing->generation;
     for (uint64_t at = writing->from; at < writing->to && at < SEGMENT; at += MPQ_PAGE) {
-        if (shadow[slot].copied[at / MPQ_PAGE] > led->copied)
+        if (shadow[slot].copied[at / MPQ_PAGE] > traced->copied)
             continue;
-        shadow[slot].copied[at / MPQ_PAGE] = led->copied;
-        memcpy(shadow[slot].bytes + at, led->copy + at, MPQ_PAGE);
+        shadow[slot].copied[at / MPQ_PAGE] = traced->copied;
+        memcpy(shadow[slot].bytes + at, traced->copy + at, MPQ_PAGE);
     }
-    led->captured = false;
-    referee->figures.flushes++;
+    traced->captured = false;
+    referee->counters.flushes++;
 }
 
 void referee_watch(struct referee *referee)
@@ -113,49 +115,49 @@ static void check_durable(struct referee *referee)
         const bool promised = shared->put[id] == RETURNED || shared->out[id] != 0;
         if (promised && !known[id] && !on_disk(id))
             failed("%s before it was on the disk: id %u",
-                   shared->put[id] == RETURNED ? "a put returned" : "an item was handed out", id);
+                   shared->put[id] == RETURNED ? "a put returned" : "an item was delivered", id);
         known[id] = promised;
     }
 }
 
-/* ---- leading */
+/* ---- Scheduling */
 
 void referee_start(struct referee *referee, unsigned index, const char *program)
 {
-    struct led *led = &referee->led[index];
+    struct traced *traced = &referee->traced[index];
     struct shared *shared = referee->shared;
-    uint8_t *copy = led->copy != NULL ? led->copy : malloc(SEGMENT);
+    uint8_t *copy = traced->copy != NULL ? traced->copy : malloc(SEGMENT);
     memset(&shared->actor[index], 0, sizeof shared->actor[index]);
-    memset(led, 0, sizeof *led);
-    led->copy = copy;
-    led->actor = (struct actor){.shared = shared,
-                                .index = index,
-                                .program = program,
-                                .path = referee->path,
-                                .durability = referee->durability};
-    led->pid = tracer_start(actor_setup, actor_op, &led->actor);
+    memset(traced, 0, sizeof *traced);
+    traced->copy = copy;
+    traced->actor = (struct actor){.shared = shared,
+                                   .index = index,
+                                   .program = program,
+                                   .path = referee->path,
+                                   .durability = referee->durability};
+    traced->pid = tracer_start(actor_setup, actor_op, &traced->actor);
 }
 
 void referee_kill(struct referee *referee, unsigned index)
 {
-    if (referee->led[index].pid != 0)
-        tracer_kill(referee->led[index].pid);
-    referee->led[index].pid = 0;
+    if (referee->traced[index].pid != 0)
+        tracer_kill(referee->traced[index].pid);
+    referee->traced[index].pid = 0;
 }
 
-/* It stands at a stop of its own: a sleep, a write-back, its end. */
-static bool stood(struct referee *referee, unsigned index)
+/* Handles an actor that stopped itself to sleep, sync or finish. Returns false if it finished. */
+static bool handle_stop(struct referee *referee, unsigned index)
 {
     follow_writing(referee, index);
     if (referee->shared->actor[index].ended != 0)
         referee_kill(referee, index);
-    return referee->led[index].pid != 0;
+    return referee->traced[index].pid != 0;
 }
 
 static bool turn(struct referee *referee, unsigned index, bool stopped)
 {
-    const bool there = !stopped || stood(referee, index);
-    referee->figures.turns++;
+    const bool there = !stopped || handle_stop(referee, index);
+    referee->counters.turns++;
     check_durable(referee);
     return there;
 }
@@ -164,20 +166,20 @@ bool referee_steps(struct referee *referee, unsigned index, uint64_t steps)
 {
     bool going = true;
     for (uint64_t i = 0; going && i < steps; i++) {
-        going = tracer_step(referee->led[index].pid);
-        referee->figures.steps++;
+        going = tracer_step(referee->traced[index].pid);
+        referee->counters.steps++;
     }
     return turn(referee, index, !going);
 }
 
 bool referee_call(struct referee *referee, unsigned index)
 {
-    return turn(referee, index, !tracer_skip(referee->led[index].pid));
+    return turn(referee, index, !tracer_skip(referee->traced[index].pid));
 }
 
 bool referee_run(struct referee *referee, unsigned index)
 {
-    tracer_finish(referee->led[index].pid);
+    tracer_finish(referee->traced[index].pid);
     return turn(referee, index, true);
 }
 
@@ -186,16 +188,16 @@ void referee_finish(struct referee *referee)
     bool going = true;
     for (int i = 0; going; i++) {
         if (i == TURNS_MAX)
-            failed("they wait for each other: %s, %s, %s", referee->led[0].actor.program,
-                   referee->led[1].actor.program, referee->led[2].actor.program);
+            failed("deadlock: %s, %s, %s", referee->traced[0].actor.program,
+                   referee->traced[1].actor.program, referee->traced[2].actor.program);
         going = false;
         for (unsigned index = 0; index < ACTORS; index++)
-            if (referee->led[index].pid != 0)
+            if (referee->traced[index].pid != 0)
                 going |= referee_run(referee, index);
     }
 }
 
-/* ---- the queue */
+/* ---- The queue */
 
 static void must(mpq_status status, const char *what, const struct mpq_error *error)
 {
@@ -218,7 +220,7 @@ void referee_begin(struct referee *referee, uint32_t durability)
     snprintf(referee->path, sizeof referee->path, "%s/q%llu", referee->base,
              (unsigned long long)referee->serial);
     referee->durability = durability;
-    referee->figures.runs++;
+    referee->counters.runs++;
 }
 
 void referee_open(struct referee *referee)
@@ -245,7 +247,7 @@ void referee_put(struct referee *referee, uint32_t count, uint32_t length)
     must(actor_put(referee->shared, referee->home, count, length, &error), "put", &error);
 }
 
-/* ---- the judgement */
+/* ---- Final checks */
 
 static uint64_t drain(struct referee *referee, struct mpq_consumer *consumer, uint8_t *seen,
                       uint32_t sentinel)
@@ -260,13 +262,13 @@ static uint64_t drain(struct referee *referee, struct mpq_consumer *consumer, ui
         if (status == MPQ_EMPTY || status == MPQ_AGAIN) {
             must(mpq_reserve_wait(consumer, &forever, &error), "wait", &error);
             if (actor_sleeps() - before > 2000)
-                failed("the survivor waits for ever");
+                failed("the survivor timed out waiting for an item");
             continue;
         }
         must(status, "reserve", &error);
         id = item_id(&item);
         if (id == IDS || shared->put[id] == NOT)
-            failed("an altered item, seq %llu", (unsigned long long)item.seq);
+            failed("delivered an altered item, seq %llu", (unsigned long long)item.seq);
         if (seen[id]++ != 0)
             failed("delivered twice: id %u", id);
         if (shared->ack[id] == RETURNED)
@@ -288,14 +290,15 @@ static void compare(struct referee *referee, const uint8_t *seen)
     for (uint32_t id = 0; id < mpq_load(shared->next); id++) {
         if (shared->put[id] == RETURNED && shared->ack[id] == NOT && !seen[id])
             failed("lost: id %u", id);
-        referee->figures.unfinished += shared->put[id] == ASKED;
+        referee->counters.unfinished += shared->put[id] == ATTEMPTED;
         if (shared->first[id] != id || shared->count[id] < 2)
             continue;
         uint32_t there = 0;
         for (uint32_t i = id; i < id + shared->count[id]; i++)
             there += seen[i] != 0 || shared->ack[i] != NOT;
         if (there != 0 && there != shared->count[id])
-            failed("part of a batch: %u of %u from id %u", there, shared->count[id], id);
+            failed("only part of a batch survived: %u of %u from id %u", there, shared->count[id],
+                   id);
     }
 }
 
@@ -325,7 +328,7 @@ static void skip_gaps(struct referee *referee, struct mpq_stats *stats)
 }
 
 /* Checks that a drained queue is still empty after a reboot. */
-static void judge_rebuilt(struct referee *referee)
+static void verify_rebuilt(struct referee *referee)
 {
     boot(referee);
     referee_open(referee);
@@ -334,12 +337,12 @@ static void judge_rebuilt(struct referee *referee)
     if (stats.depth != 0)
         skip_gaps(referee, &stats);
     if (stats.depth != 0 || stats.lost_items != 0 || stats.torn_items != 0)
-        failed("after a boot: depth %llu, lost %llu, torn %llu", (unsigned long long)stats.depth,
+        failed("after a reboot: depth %llu, lost %llu, torn %llu", (unsigned long long)stats.depth,
                (unsigned long long)stats.lost_items, (unsigned long long)stats.torn_items);
     referee_close(referee);
 }
 
-void referee_judge(struct referee *referee)
+void referee_verify(struct referee *referee)
 {
     static uint8_t seen[IDS];
     struct mpq_error error;
@@ -361,16 +364,16 @@ void referee_judge(struct referee *referee)
         failed("depth was %llu, not %llu delivered and %llu gaps", (unsigned long long)depth,
                (unsigned long long)delivered, (unsigned long long)gaps);
     if (after.depth != 0 || after.lost_items != 0 || after.fault != 0 || after.poison_errno != 0)
-        failed("depth %llu, lost %llu, fault %u, poison %u are left",
+        failed("after the drain: depth %llu, lost %llu, fault %u, poison %u",
                (unsigned long long)after.depth, (unsigned long long)after.lost_items, after.fault,
                after.poison_errno);
-    referee->figures.gaps += gaps;
-    referee->figures.takeovers += after.takeovers;
+    referee->counters.gaps += gaps;
+    referee->counters.takeovers += after.takeovers;
     must(mpq_checkpoint(consumer, &forever, &error), "checkpoint", &error);
     must(mpq_consumer_close(consumer, &error), "consumer", &error);
     mpq_consumer_free(consumer);
     referee_close(referee);
-    if (referee->figures.runs % 4 == 0)
-        judge_rebuilt(referee);
+    if (referee->counters.runs % 4 == 0)
+        verify_rebuilt(referee);
     nftw(referee->path, remove_entry, 8, FTW_DEPTH | FTW_PHYS);
 }

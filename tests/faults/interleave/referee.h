@@ -1,15 +1,15 @@
-/* referee.h - leads actors step by step, keeps what is on the disk, and judges at the end. */
+/* referee.h - The referee schedules the actors, tracks durable data and checks the final state. */
 #ifndef REFEREE_H
 #define REFEREE_H
 
 #include "actor.h"
 
-struct led {
+struct traced {
     struct actor actor;
     pid_t pid; /* 0: not running */
     bool captured;
-    uint8_t *copy; /* of the segment that it writes back now ... */
-    uint64_t copied; /* ... and when it was made, in order */
+    uint8_t *copy; /* snapshot of the segment that the actor is syncing */
+    uint64_t copied; /* serial number of that snapshot */
 };
 
 struct tally {
@@ -18,33 +18,33 @@ struct tally {
 
 struct referee {
     struct shared *shared;
-    struct led led[ACTORS];
+    struct traced traced[ACTORS];
     struct mpq_queue *home;
     char base[160], path[200];
     uint32_t durability;
-    uint32_t checked; /* ids below it were there before */
+    uint32_t checked; /* Lower ids belong to the initial state. */
     uint64_t serial;
-    struct tally figures;
+    struct tally counters;
 };
 
-/* The user's: prints how to replay, ends the program. */
+/* Reports a violation and exits. Defined in interleave.c. */
 __attribute__((format(printf, 1, 2), noreturn)) void failed(const char *format, ...);
 
 void referee_begin(struct referee *referee, uint32_t durability);
 void referee_open(struct referee *referee);
 void referee_close(struct referee *referee);
 void referee_put(struct referee *referee, uint32_t count, uint32_t length);
-/* What is in the files now counts as on the disk; what is put from now on is checked. */
+/* Treats the current files as durable and starts checking the durability of new items. */
 void referee_watch(struct referee *referee);
 void referee_start(struct referee *referee, unsigned index, const char *program);
 void referee_kill(struct referee *referee, unsigned index);
-/* Leads one of them; false when its program has ended (it is gone then). */
+/* These run one turn of an actor. They reap it and return false if its program has finished. */
 bool referee_steps(struct referee *referee, unsigned index, uint64_t steps);
 bool referee_call(struct referee *referee, unsigned index);
 bool referee_run(struct referee *referee, unsigned index); /* until it sleeps or ends */
-/* All of them to their ends, in turns. */
+/* Runs all actors in turn until they finish. */
 void referee_finish(struct referee *referee);
-/* Nobody is led any more: everything out, and the books agree. Ends the queue. */
-void referee_judge(struct referee *referee);
+/* Kills any remaining actors, drains the queue, checks the counters and deletes the queue. */
+void referee_verify(struct referee *referee);
 
 #endif

@@ -1,4 +1,4 @@
-"""Goal: no interleaving of real processes loses, alters or doubles an item. Method: ptrace."""
+"""Use ptrace to check that no interleaving of processes loses, alters or duplicates an item."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from instruments import make
 @pytest.mark.exhaustive
 @pytest.mark.crash
 @pytest.mark.timeout(600)
-def test_processes_led_against_each_other(build: Path) -> None:
+def test_interleaved_processes_preserve_items(build: Path) -> None:
     total = make("faults/interleave", build, "check").splitlines()[-1]
     counts = {name: int(count) for count, name in re.findall(r"(\d+) ([a-z]+)", total)}
     assert counts["runs"] >= 1_000

@@ -1,13 +1,15 @@
-/* check.c - one session after a cut: open, drain, put, open again (check.h).
+/* check.c - Check a queue after a power cut. One "session" opens, drains, puts and reopens.
  *
- * What a put (sync, group) or a flush had returned for is delivered unless its ack was asked for; a
- * durable ack is never undone; nothing is altered, delivered twice, out of order, or from a put
- * that was refused or not yet begun; batches are all or nothing; nothing counts as lost; new seqs
- * are above all that were returned; under `interval` at most interval_items returned puts are
- * withdrawn; the second open finds nothing to do.
+ * - Every durable item is delivered unless an ack was attempted.
+ * - A durable ack is never undone.
+ * - No item is altered, duplicated or reordered, or comes from a rejected or later put.
+ * - Batches are atomic, nothing is counted as lost, and sequence numbers are not reused.
+ * - Under `interval`, at most interval_items completed puts are missing.
+ * - The second open needs no recovery.
  *
  * A retry, a dead letter or a redrive copies an item. The copy counts as the item and must have its
- * id. A crash may leave both the original and the copy, but never neither. */
+ * id. A crash may leave both the original and the copy, but never neither.
+ */
 #include <stdarg.h>
 #include <stdlib.h>
 #include <string.h>
@@ -20,7 +22,7 @@
 
 enum { ORIGINAL = 1, COPY = 2 }; /* bits that record how an item was found */
 
-static const struct mpq_call patient = {UINT64_MAX, NULL, NULL};
+static const struct mpq_call no_timeout = {UINT64_MAX, NULL, NULL};
 
 static _Noreturn void fail(struct check *check, const char *format, ...)
 {
@@ -37,9 +39,9 @@ static uint32_t position(const struct check *check)
     return atomic_load(&check->store->position);
 }
 
-static void note(struct check *check, uint32_t at, enum deed deed, uint32_t id, uint64_t seq)
+static void note(struct check *check, uint32_t at, enum action action, uint32_t id, uint64_t seq)
 {
-    session_note(check->session, at, deed, id, seq);
+    session_note(check->session, at, action, id, seq);
 }
 
 static struct mpq_queue *attach(struct check *check)
@@ -48,7 +50,7 @@ static struct mpq_queue *attach(struct check *check)
     struct mpq_error error;
     struct mpq_queue *queue = NULL;
     mpq_options_default(&args.options);
-    const mpq_status status = mpq_open(&args, &patient, &queue, &error);
+    const mpq_status status = mpq_open(&args, &no_timeout, &queue, &error);
     if (status == MPQ_NOT_A_QUEUE && !check->state->exists) {
         check->verdict->absent = true;
         _exit(0);
@@ -62,12 +64,12 @@ static struct mpq_queue *attach(struct check *check)
 static void leave(struct check *check, struct mpq_queue *queue)
 {
     struct mpq_error error;
-    if (mpq_close(queue, &patient, &error) != MPQ_OK)
+    if (mpq_close(queue, &no_timeout, &error) != MPQ_OK)
         fail(check, "close: %s", error.message);
     mpq_free(queue);
 }
 
-static void reopened_silently(struct check *check, struct mpq_queue *queue)
+static void check_no_recovery(struct check *check, struct mpq_queue *queue)
 {
     struct mpq_stats stats;
     mpq_stats_get(queue, &stats);
@@ -76,7 +78,7 @@ static void reopened_silently(struct check *check, struct mpq_queue *queue)
              (unsigned long long)check->verdict->recoveries, (unsigned long long)stats.recoveries);
 }
 
-/* ---- delivery */
+/* ---- Delivery */
 
 static bool next(struct check *check, struct mpq_queue *queue, struct mpq_consumer *consumer,
                  struct mpq_item *item)
@@ -92,7 +94,7 @@ static bool next(struct check *check, struct mpq_queue *queue, struct mpq_consum
         if (status == MPQ_EMPTY || status == MPQ_AGAIN)
             status = mpq_reserve_wait(consumer, &soon, &error);
         if (status == MPQ_TIMEOUT)
-            fail(check, "%llu items are owed and never become ready",
+            fail(check, "%llu remaining items never become ready",
                  (unsigned long long)mpq_depth(queue));
         if (status != MPQ_OK)
             fail(check, "reserve: %s (%s)", error.message, mpq_status_name(status));
@@ -104,10 +106,11 @@ static uint32_t receive(struct check *check, const struct mpq_item *item, uint8_
     const struct state *state = check->state;
     const unsigned long long seq = item->seq;
     uint32_t id = NEVER;
-    if (!payload_is_right(check->ledger->seed, item->body, item->length, &id))
-        fail(check, "an altered item: seq %llu, says that it is item %u", seq, id);
+    if (!payload_matches(check->ledger->seed, item->body, item->length, &id))
+        fail(check, "delivered an altered item: seq %llu, id in body %u", seq, id);
     if (state->put[id] == NONE)
-        fail(check, "item %u, seq %llu: refused, or put only after the cut", id, seq);
+        fail(check, "item %u, seq %llu, exists although its put was rejected or came after the cut",
+             id, seq);
     const bool copying = (check->ledger->features & COPYING) != 0;
     const bool copy = copying && (dead || item->origin_seq != seq);
     const uint64_t put_as = check->ledger->items[id].seq;
@@ -155,11 +158,12 @@ static void compare(struct check *check, const uint8_t *seen)
         }
         /* A dead letter is flushed even if the batch that it came from is not. */
         if (acked == 0 && originals != 0 && there != count)
-            fail(check, "%u of the %u items of the batch at item %u", there, count, first);
+            fail(check, "only %u of the %u items of the batch at item %u survived", there, count,
+                 first);
     }
     if (ledger->durability == MPQ_DURABILITY_INTERVAL && state->untouched &&
         verdict->withdrawn > ledger->options.interval_items)
-        fail(check, "%u puts that had returned are gone, interval_items is %u", verdict->withdrawn,
+        fail(check, "%u completed puts are missing, but interval_items is %u", verdict->withdrawn,
              (uint32_t)ledger->options.interval_items);
 }
 
@@ -181,7 +185,7 @@ static void drain(struct check *check, struct mpq_queue *queue, struct mpq_consu
         }
         check->verdict->delivered++;
         mpq_segment_release(item.segment);
-        note(check, position(check), ACK_ASKED, id, item.seq);
+        note(check, position(check), ACK_ATTEMPTED, id, item.seq);
         if (mpq_ack(consumer, item.seq, item.token, &error) != MPQ_OK)
             fail(check, "ack: %s", error.message);
         acked[id] = dead ? 0 : item.seq;
@@ -207,7 +211,7 @@ static struct mpq_queue *open_dead_letters(struct check *check)
     struct mpq_error error;
     snprintf(path, sizeof path, "%s/dead", check->path);
     mpq_options_default(&args.options);
-    const mpq_status status = mpq_open(&args, &patient, &queue, &error);
+    const mpq_status status = mpq_open(&args, &no_timeout, &queue, &error);
     if (status == MPQ_NOT_A_QUEUE)
         return NULL;
     if (status != MPQ_OK)
@@ -223,7 +227,7 @@ static void drain_dead_letters(struct check *check, uint8_t *seen)
     struct mpq_error error;
     if (queue == NULL)
         return;
-    if (mpq_consumer_open(queue, &patient, &consumer, &error) != MPQ_OK)
+    if (mpq_consumer_open(queue, &no_timeout, &consumer, &error) != MPQ_OK)
         fail(check, "consumer of the dead letters: %s", error.message);
     drain(check, queue, consumer, seen, true);
     if (mpq_consumer_close(consumer, &error) != MPQ_OK)
@@ -246,7 +250,7 @@ static void repeat_keys(struct check *check, struct mpq_queue *queue, const uint
         payload_extend(&in, ext, MPQ_EXT_KEY, &id, sizeof id);
         mpq_status status = mpq_dedup_batch_init(queue, &keyed, &in, 1, &error);
         if (status == MPQ_OK)
-            status = mpq_put_dedup(queue, &keyed, &patient, &ticket, &error);
+            status = mpq_put_dedup(queue, &keyed, &no_timeout, &ticket, &error);
         if (status != MPQ_OK && status != MPQ_FLUSH)
             fail(check, "a repeated put: %s", error.message);
         if (!keyed.keys[0].duplicate)
@@ -255,41 +259,42 @@ static void repeat_keys(struct check *check, struct mpq_queue *queue, const uint
     }
 }
 
-/* One more item: its seq is new, and it is the only one that a later open finds. */
+/* Puts one more item, checks that its sequence number is new, and returns its id. */
 static uint32_t put(struct check *check, struct mpq_queue *queue, struct mpq_consumer *consumer)
 {
     static uint8_t body[128 * 1024];
-    const uint32_t id = check->level * ITEMS_EACH + ITEMS_EACH - 1; /* none of the recording's */
+    /* The workload never uses this id. */
+    const uint32_t id = check->level * ITEMS_EACH + ITEMS_EACH - 1;
     const struct mpq_item_in in = {.body = body, .length = payload_length(check->ledger->seed, id)};
     const struct mpq_call soon = {mpq_monotonic_ns() + 30 * SECOND, NULL, NULL};
     const struct mpq_call now = {0, NULL, NULL};
     struct mpq_error error;
     uint64_t seq, ticket;
     payload_fill(check->ledger->seed, id, body);
-    note(check, position(check), PUT_ASKED, id, 0);
+    note(check, position(check), PUT_ATTEMPTED, id, 0);
     mpq_status status = mpq_put(queue, &in, &now, &seq, &ticket, &error);
-    if (status == MPQ_FULL && mpq_checkpoint(consumer, &patient, &error) == MPQ_OK)
+    if (status == MPQ_FULL && mpq_checkpoint(consumer, &no_timeout, &error) == MPQ_OK)
         status = mpq_put(queue, &in, &soon, &seq, &ticket, &error);
     if (status == MPQ_FLUSH)
-        status = mpq_put_flush(queue, ticket, &patient, &error);
+        status = mpq_put_flush(queue, ticket, &no_timeout, &error);
     if (status != MPQ_OK)
         fail(check, "a put after the cut: %s (%s)", error.message, mpq_status_name(status));
     if (check->ledger->durability >= MPQ_DURABILITY_GROUP)
         note(check, position(check), PUT_DURABLE, id, seq);
     if (seq <= check->state->seq_max)
-        fail(check, "seq %llu is issued again, %llu had been returned", (unsigned long long)seq,
-             (unsigned long long)check->state->seq_max);
+        fail(check, "seq %llu was reused; numbers up to %llu had already been returned",
+             (unsigned long long)seq, (unsigned long long)check->state->seq_max);
     return id;
 }
 
-/* ---- sessions */
+/* ---- Sessions */
 
 /* The recording's leases are so short that they would expire during the check. */
 static void disable_leases(struct check *check, struct mpq_queue *queue)
 {
     const struct mpq_options options = {.lease_timeout_ns = 0};
     struct mpq_error error;
-    if (mpq_options_set(queue, MPQ_GIVEN_LEASE_TIMEOUT, &options, &patient, &error) != MPQ_OK)
+    if (mpq_options_set(queue, MPQ_GIVEN_LEASE_TIMEOUT, &options, &no_timeout, &error) != MPQ_OK)
         fail(check, "set_options: %s", error.message);
 }
 
@@ -326,11 +331,11 @@ void check_drain(struct check *check, bool was_open)
     if (was_open) {
         alarm(HUNG_AFTER);
         queue = attach(check);
-        reopened_silently(check, queue);
+        check_no_recovery(check, queue);
     } else {
         queue = first_open(check);
     }
-    if (mpq_consumer_open(queue, &patient, &consumer, &error) != MPQ_OK)
+    if (mpq_consumer_open(queue, &no_timeout, &consumer, &error) != MPQ_OK)
         fail(check, "consumer: %s", error.message);
     if ((check->ledger->features & LEASES) != 0)
         disable_leases(check, queue);
@@ -346,15 +351,16 @@ void check_drain(struct check *check, bool was_open)
     leave(check, queue);
 
     queue = attach(check);
-    reopened_silently(check, queue);
+    check_no_recovery(check, queue);
     if (mpq_depth(queue) != 1)
         fail(check, "one item was put after the drain, depth is %llu",
              (unsigned long long)mpq_depth(queue));
-    if (mpq_consumer_open(queue, &patient, &consumer, &error) != MPQ_OK)
+    if (mpq_consumer_open(queue, &no_timeout, &consumer, &error) != MPQ_OK)
         fail(check, "consumer: %s", error.message);
     uint32_t found = NEVER;
     if (!next(check, queue, consumer, &item) ||
-        !payload_is_right(check->ledger->seed, item.body, item.length, &found) || found != id)
-        fail(check, "another item than the one put after the drain: %u, not %u", found, id);
-    _exit(0); /* a kill with the item in hand: it stays owed */
+        !payload_matches(check->ledger->seed, item.body, item.length, &found) || found != id)
+        fail(check, "delivered item %u instead of item %u, which was put after the drain", found,
+             id);
+    _exit(0); /* Exit with the item in flight, so that it stays in the queue. */
 }

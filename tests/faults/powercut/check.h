@@ -1,15 +1,15 @@
-/* check.h - what must hold of a queue after the power came back. */
+/* check.h - Check the guarantees of a queue after a power cut. */
 #ifndef CHECK_H
 #define CHECK_H
 
 #include "ledger.h"
 
-/* Told by the session's process, read when it has ended. */
+/* The checking process writes this result, and the parent reads it after that process exits. */
 struct verdict {
-    bool failed, absent; /* absent: no queue, and none was promised yet */
+    bool failed, absent; /* absent: the cut came before the queue was created */
     char text[600];
     uint64_t recoveries; /* after the first open */
-    uint32_t delivered, unpromised; /* items; those whose put had not returned durably */
+    uint32_t delivered, unpromised; /* all deliveries, and those not guaranteed to be durable */
     uint32_t withdrawn; /* puts that returned under interval or none and did not survive */
 };
 
@@ -24,10 +24,10 @@ struct check {
     uint64_t random;
 };
 
-/* Both run in a process of their own, under the boot id of the environment, and do not return.
- * Opens, which recovers, and closes. */
+/* Opens the queue, which runs recovery, closes it and exits. Call this in a child process. */
 _Noreturn void check_open(struct check *check);
-/* Opens (silently, when check_open ran before), drains, puts, opens again. */
+/* Opens, drains, puts, reopens and exits. If `was_open`, check_open() has already run, and the open
+ * must not need recovery. */
 _Noreturn void check_drain(struct check *check, bool was_open);
 
 #endif

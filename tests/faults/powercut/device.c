@@ -1,8 +1,9 @@
-/* device.c - a FUSE filesystem with one file, "disk", and a loop device on it.
+/* device.c - A FUSE filesystem with one file, "disk", and a loop device on top of it.
  *
- * It speaks the kernel's protocol itself: a dozen requests, one at a time, so that the journal has
- * one order. The loop device reports a volatile write cache; every flush of the filesystem above,
- * forced unit access included, arrives here as FSYNC behind the writes that it covers. */
+ * The server implements the kernel's FUSE protocol directly. It handles one request at a time, so
+ * the journal is totally ordered. The loop device reports a volatile write cache, so every flush or
+ * forced unit access arrives as FUSE_FSYNC after the writes that it covers.
+ */
 #include <errno.h>
 #include <fcntl.h>
 #include <linux/fuse.h>
@@ -32,7 +33,7 @@ static _Noreturn void cannot(const char *what)
     exit(3);
 }
 
-/* ---- the server */
+/* ---- The server */
 
 struct server {
     int fd;
@@ -44,7 +45,7 @@ static void answer(const struct server *server, uint64_t unique, int error, cons
 {
     struct fuse_out_header head = {(uint32_t)(sizeof head + count), -error, unique};
     struct iovec parts[2] = {{&head, sizeof head}, {(void *)(uintptr_t)bytes, count}};
-    /* ENOENT: the request was interrupted and nobody waits. */
+    /* ENOENT means that the request was interrupted and needs no reply. */
     if (writev(server->fd, parts, count == 0 ? 1 : 2) < 0 && errno != ENOENT && errno != ENODEV) {
         perror("powercut device: answer");
         _exit(2);
@@ -62,7 +63,7 @@ static struct fuse_attr attributes(const struct server *server, uint64_t node)
     return attr;
 }
 
-static void greet(const struct server *server, uint64_t unique, const struct fuse_init_in *in)
+static void handle_init(const struct server *server, uint64_t unique, const struct fuse_init_in *in)
 {
     struct fuse_init_out out = {.major = FUSE_KERNEL_VERSION};
     out.minor = in->minor < FUSE_KERNEL_MINOR_VERSION ? in->minor : FUSE_KERNEL_MINOR_VERSION;
@@ -82,7 +83,7 @@ static void serve_one(const struct server *server, const struct fuse_in_header *
     const uint64_t unique = head->unique;
     struct store *store = server->store;
     switch (head->opcode) {
-    case FUSE_INIT: greet(server, unique, body); break;
+    case FUSE_INIT: handle_init(server, unique, body); break;
     case FUSE_LOOKUP: {
         struct fuse_entry_out out = {.nodeid = DISK_NODE, .attr_valid = 3600, .entry_valid = 3600};
         out.attr = attributes(server, DISK_NODE);
@@ -128,7 +129,7 @@ static void serve_one(const struct server *server, const struct fuse_in_header *
     }
     case FUSE_FORGET:
     case FUSE_BATCH_FORGET:
-    case FUSE_INTERRUPT: break; /* these have no answer */
+    case FUSE_INTERRUPT: break; /* These take no reply. */
     case FUSE_RELEASE: answer(server, unique, 0, NULL, 0); break;
     default: answer(server, unique, ENOSYS, NULL, 0);
     }
@@ -148,7 +149,7 @@ static _Noreturn void serve(const struct server *server)
     }
 }
 
-/* ---- the loop device */
+/* ---- The loop device */
 
 static void check_write_cache(const char *loop)
 {
@@ -157,7 +158,7 @@ static void check_write_cache(const char *loop)
     FILE *file = fopen(path, "r");
     if (file == NULL || fgets(text, sizeof text, file) == NULL ||
         strcmp(text, "write back\n") != 0) {
-        fprintf(stderr, "%s says \"%s\", so flushes would not reach the journal\n", path, text);
+        fprintf(stderr, "%s contains \"%s\", so flushes would not reach the journal\n", path, text);
         exit(2);
     }
     fclose(file);
@@ -173,7 +174,8 @@ static void attach(struct device *device)
     const int file = open(path, O_RDWR | O_CLOEXEC);
     if (file < 0)
         cannot("open the FUSE file");
-    for (int attempt = 0; attempt < 64; attempt++) { /* others may take the free one first */
+    /* Another process may take the device first. */
+    for (int attempt = 0; attempt < 64; attempt++) {
         const int number = ioctl(control, LOOP_CTL_GET_FREE);
         if (number < 0)
             cannot("find a free loop device");
@@ -209,9 +211,9 @@ void device_start(struct device *device, struct store *store, const char *folder
     if (server.fd < 0)
         cannot("open /dev/fuse");
     snprintf(options, sizeof options, "fd=%d,rootmode=40000,user_id=0,group_id=0", server.fd);
-    /* The server keeps the mounts of whoever started this, and they never see the filesystems on
-     * the device: else one process more would hold them, and a killed server would unmount them by
-     * asking itself. */
+    /* Fork before unsharing, so that the server stays in the original mount namespace. Otherwise it
+     * would keep the test filesystem mounted, and could deadlock on exit by sending the unmount's
+     * requests to itself. */
     int mounted[2];
     const pid_t parent = getpid();
     if (pipe(mounted) != 0)
@@ -226,7 +228,7 @@ void device_start(struct device *device, struct store *store, const char *folder
         serve(&server);
     }
     if (unshare(CLONE_NEWNS) != 0 || mount("", "/", NULL, MS_REC | MS_PRIVATE, NULL) != 0)
-        cannot("have mounts of its own");
+        cannot("create a private mount namespace");
     if (mount("powercut", folder, "fuse", MS_NOSUID | MS_NODEV, options) != 0)
         cannot("mount a FUSE filesystem");
     if (write(mounted[1], "", 1) != 1)
@@ -256,7 +258,7 @@ int device_mount(const struct device *device, const char *folder, const char *ty
     const int loop = open(device->loop, O_RDONLY | O_CLOEXEC);
     if (loop < 0)
         return errno;
-    /* Whoever looked at the device meanwhile must not have left pages of another image. */
+    /* Drop any cached pages of the previous image. */
     (void)ioctl(loop, BLKFLSBUF);
     close(loop);
     return mount(device->loop, folder, type, MS_NOATIME, options) == 0 ? 0 : errno;

@@ -1,4 +1,4 @@
-/* device.h - the store as a block device: a FUSE file under a loop device. */
+/* device.h - Expose the store as a block device, using a loop device backed by a FUSE file. */
 #ifndef DEVICE_H
 #define DEVICE_H
 
@@ -12,13 +12,13 @@ struct device {
     char loop[32]; /* /dev/loopN, "" before it is attached */
 };
 
-/* Starts the server process, moves this one into a mount namespace of its own, mounts `folder`,
- * attaches a loop device to the file in it. Exits with status 3 and a reason when this machine
- * cannot; status 2 when it does not flush as it must. */
+/* Starts the FUSE server, moves the caller into a private mount namespace, mounts `folder` and
+ * attaches a loop device. Exits with status 3 if the machine does not support this, or with status
+ * 2 if the device would not forward flushes. */
 void device_start(struct device *device, struct store *store, const char *folder);
-/* Detaches, unmounts, ends the server. */
+/* Detaches the loop device, unmounts the FUSE filesystem and stops the server. */
 void device_stop(struct device *device);
-/* Mounts and unmounts the filesystem on the device; 0 or an errno. */
+/* These mount and unmount the filesystem on the device. They return 0 or an errno value. */
 int device_mount(const struct device *device, const char *folder, const char *type,
                  const char *options);
 int device_unmount(const char *folder);

@@ -1,4 +1,4 @@
-/* ledger.c - obligations from positions (ledger.h), and payloads. */
+/* ledger.c - Derive the expected state at a journal position, and generate item bodies. */
 #include <string.h>
 
 #include "ledger.h"
@@ -12,16 +12,16 @@ void ledger_start(struct ledger *ledger, uint64_t seed, uint32_t durability, uin
     ledger->created = NEVER;
     for (uint32_t id = 0; id < ITEMS; id++) {
         struct item *item = &ledger->items[id];
-        item->asked = item->returned = item->durable = NEVER;
-        item->ack_asked = item->ack_durable = NEVER;
+        item->attempted = item->returned = item->durable = NEVER;
+        item->ack_attempted = item->ack_durable = NEVER;
     }
 }
 
-static uint8_t promise(uint32_t asked, uint32_t durable, uint32_t at)
+static uint8_t promise(uint32_t attempted, uint32_t durable, uint32_t at)
 {
     if (durable <= at)
         return DURABLE;
-    return asked < at ? ASKED : NONE;
+    return attempted < at ? ATTEMPTED : NONE;
 }
 
 void ledger_state(const struct ledger *ledger, uint32_t at, struct state *state)
@@ -31,8 +31,8 @@ void ledger_state(const struct ledger *ledger, uint32_t at, struct state *state)
     state->untouched = true;
     for (uint32_t id = 0; id < ITEMS; id++) {
         const struct item *item = &ledger->items[id];
-        state->put[id] = promise(item->asked, item->durable, at);
-        state->ack[id] = promise(item->ack_asked, item->ack_durable, at);
+        state->put[id] = promise(item->attempted, item->durable, at);
+        state->ack[id] = promise(item->ack_attempted, item->ack_durable, at);
         state->ack_seq[id] = item->ack_seq;
         state->returned[id] = item->returned <= at;
         if (state->returned[id] && item->seq > state->seq_max)
@@ -40,13 +40,13 @@ void ledger_state(const struct ledger *ledger, uint32_t at, struct state *state)
     }
 }
 
-void session_note(struct session *session, uint32_t position, enum deed deed, uint32_t id,
+void session_note(struct session *session, uint32_t position, enum action action, uint32_t id,
                   uint64_t seq)
 {
     const uint32_t count = session->count;
     if (count == EVENTS_MAX)
         return;
-    session->events[count] = (struct event){position, deed, id, seq};
+    session->events[count] = (struct event){position, action, id, seq};
     session->count = count + 1;
 }
 
@@ -59,15 +59,15 @@ void session_state(const struct session *session, const struct ledger *ledger, u
         const struct event *event = &session->events[i];
         uint8_t *put = &state->put[event->id], *ack = &state->ack[event->id];
         const bool before = event->position < at, known = event->position <= at;
-        switch ((enum deed)event->deed) {
+        switch ((enum action)event->action) {
         case OPENED: break;
         case DELIVERED:
             if (known && visible_is_durable)
                 *put = DURABLE;
             break;
-        case ACK_ASKED:
+        case ACK_ATTEMPTED:
             if (before && *ack == NONE)
-                *ack = ASKED;
+                *ack = ATTEMPTED;
             break;
         case ACK_DURABLE:
             if (known) {
@@ -75,9 +75,9 @@ void session_state(const struct session *session, const struct ledger *ledger, u
                 state->ack_seq[event->id] = event->seq;
             }
             break;
-        case PUT_ASKED:
+        case PUT_ATTEMPTED:
             if (before && *put == NONE)
-                *put = ASKED;
+                *put = ATTEMPTED;
             break;
         case PUT_DURABLE:
             if (known) {
@@ -88,7 +88,7 @@ void session_state(const struct session *session, const struct ledger *ledger, u
     }
 }
 
-/* ---- payloads */
+/* ---- Payloads */
 
 uint32_t payload_length(uint64_t seed, uint32_t id)
 {
@@ -114,7 +114,7 @@ void payload_fill(uint64_t seed, uint32_t id, uint8_t *body)
     }
 }
 
-bool payload_is_right(uint64_t seed, const uint8_t *body, uint32_t length, uint32_t *id)
+bool payload_matches(uint64_t seed, const uint8_t *body, uint32_t length, uint32_t *id)
 {
     static _Thread_local uint8_t right[128 * 1024];
     if (length < sizeof *id)

@@ -1,7 +1,8 @@
-/* ledger.h - what a recording promised to whom, by journal position, and what a cut must keep.
+/* ledger.h - Record the journal position before and after each queue operation.
  *
- * Every position follows the rule of store.h: the one before a call bounds from when on a cut may
- * show the call's effect, the one after it from when on a cut must. */
+ * By I1 in store.h, an operation may be visible only in cuts after its starting position. It must
+ * be visible in every cut at or after the position where it became durable.
+ */
 #ifndef LEDGER_H
 #define LEDGER_H
 
@@ -39,10 +40,10 @@ enum feature {
 #define BALLAST "%s.ballast" /* the file that fills the disk, next to the queue */
 
 struct item {
-    _Atomic uint32_t asked; /* position before the put; NEVER: none, or it was refused */
+    _Atomic uint32_t attempted; /* position before the put; NEVER if not attempted or rejected */
     _Atomic uint32_t returned; /* after the put */
-    _Atomic uint32_t durable; /* since when it is known to be on the disk */
-    _Atomic uint32_t ack_asked, ack_durable;
+    _Atomic uint32_t durable; /* first position at which the item is known to be durable */
+    _Atomic uint32_t ack_attempted, ack_durable;
     _Atomic uint64_t ack_seq; /* the seq to which ack_durable refers */
     _Atomic uint64_t seq; /* 0: not returned */
     uint32_t first, count; /* of its batch */
@@ -52,31 +53,31 @@ struct ledger {
     uint64_t seed;
     uint32_t durability, features;
     struct mpq_options options;
-    uint32_t mounted; /* position: from here on cuts are checked */
-    uint32_t ended; /* position: up to here */
+    uint32_t mounted; /* first position that can be cut */
+    uint32_t ended; /* last position that can be cut */
     _Atomic uint32_t created; /* position: the queue's first open returned */
     _Atomic uint32_t finished; /* producers that are done */
     _Atomic uint32_t refused, no_space, redriven, expired, reboots;
     struct item items[ITEMS];
 };
 
-enum promise { NONE, ASKED, DURABLE };
+enum promise { NONE, ATTEMPTED, DURABLE };
 
-/* The obligations at one cut. */
+/* The expected state of the queue after one cut. */
 struct state {
     uint8_t put[ITEMS], ack[ITEMS];
     uint64_t ack_seq[ITEMS]; /* the seq whose ack is durable */
     bool exists; /* the queue must be there */
-    bool untouched; /* by recovery: the bound of `interval` can be checked */
+    bool untouched; /* No recovery has run yet, so the loss bound of `interval` applies. */
     bool returned[ITEMS];
-    uint64_t seq_max; /* of all that were returned */
+    uint64_t seq_max; /* highest sequence number that a put returned */
 };
 
-/* What a session after a cut did, by position: the obligations of a second cut. */
-enum deed { OPENED, DELIVERED, ACK_ASKED, ACK_DURABLE, PUT_ASKED, PUT_DURABLE };
+/* A checking session logs these actions, which determine the expected state if it is cut too. */
+enum action { OPENED, DELIVERED, ACK_ATTEMPTED, ACK_DURABLE, PUT_ATTEMPTED, PUT_DURABLE };
 
 struct event {
-    uint32_t position, deed, id;
+    uint32_t position, action, id;
     uint64_t seq;
 };
 
@@ -89,16 +90,16 @@ struct session {
 
 void ledger_start(struct ledger *ledger, uint64_t seed, uint32_t durability, uint32_t features);
 void ledger_state(const struct ledger *ledger, uint32_t at, struct state *state);
-/* `state` of the cut that the session began with becomes that of a cut inside it. */
+/* Advances `state` from the start of the session to a cut at position `at` within it. */
 void session_state(const struct session *session, const struct ledger *ledger, uint32_t at,
                    struct state *state);
-void session_note(struct session *session, uint32_t position, enum deed deed, uint32_t id,
+void session_note(struct session *session, uint32_t position, enum action action, uint32_t id,
                   uint64_t seq);
 
-/* Payloads tell whose they are, and nothing else gives the same bytes. */
+/* Each body starts with its item id. The rest is derived from the seed and the id. */
 uint32_t payload_length(uint64_t seed, uint32_t id);
 void payload_fill(uint64_t seed, uint32_t id, uint8_t *body);
-bool payload_is_right(uint64_t seed, const uint8_t *body, uint32_t length, uint32_t *id);
+bool payload_matches(uint64_t seed, const uint8_t *body, uint32_t length, uint32_t *id);
 /* Appends an extension entry to an item. `ext` is its zeroed extension buffer. */
 void payload_extend(struct mpq_item_in *item, uint8_t *ext, uint16_t type, const void *value,
                     uint16_t length);

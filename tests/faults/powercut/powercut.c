@@ -1,17 +1,18 @@
-/* powercut.c - records a workload on a real filesystem and cuts its power, many times.
+/* powercut.c - Record a workload on a real filesystem and simulate power cuts at many points.
  *
  * usage: powercut run IMAGE KIND POLICY SEED POINTS FOLDER VERIFY_EVERY FEATURES VERIFIER...
  *        powercut replay IMAGE RECORDING POINT FOLDER VERIFIER...
  *
- * IMAGE holds a fresh filesystem; KIND names its row in kinds[]; FOLDER gets two mount points and,
- * when a point fails, the recording. With 0 POINTS there are as many as flushes, and half as many.
- * VERIFIER is a command that reads paths of queues, a line each, and answers "clean" or the
- * complaint. The last line is "done" with figures, or FAILED.
+ * IMAGE holds a fresh filesystem, and KIND names its entry in kinds[]. FOLDER receives two mount
+ * points and, on failure, the recording. If POINTS is 0, there are 1.5 points per flush. VERIFIER
+ * is a command that reads one queue path per line and replies with "clean" or an error. The last
+ * line of a run starts with "done" or "FAILED".
  *
- * A point: the permanent image takes in everything up to the last flush before the cut, some of the
- * pending writes are applied on top, the filesystem is mounted, the queue is opened under another
- * boot id and checked. What that session writes is journaled like the recording was, so its own
- * recovery can be cut again. Then the disk goes back: a point costs what it touched. */
+ * For each point, the base image advances to the last flush before the cut, and some pending writes
+ * are applied on top. The filesystem is mounted and the queue is checked under a new boot id. The
+ * check's writes are journaled too, so that recovery can itself be cut. Afterward only the changed
+ * pages need to be restored.
+ */
 #include <errno.h>
 #include <fcntl.h>
 #include <signal.h>
@@ -33,8 +34,8 @@
 
 struct filesystem {
     const char *name, *type, *options;
-    uint64_t whole_from, whole_to; /* the superblock */
-    const char *check[5]; /* run after the unmount: the filesystem is whole */
+    uint64_t atomic_from, atomic_to; /* the superblock */
+    const char *check[5]; /* the fsck command to run after unmounting */
     uint32_t check_every;
 };
 
@@ -49,10 +50,11 @@ static const struct filesystem kinds[] = {
 
 struct point {
     struct cut cut;
-    uint32_t again[LEVELS]; /* per mille of the session where the next level cuts; 0: nowhere */
+    /* position of each nested cut, in thousandths of the session; 0 = none */
+    uint32_t again[LEVELS];
 };
 
-struct figures {
+struct counters {
     uint32_t points, again, pending, torn, kept, unpromised, withdrawn, absent, verified, fscked;
 };
 
@@ -63,10 +65,10 @@ struct world {
     struct session *session;
     struct verdict *verdict;
     struct device device;
-    struct figures figures;
+    struct counters counters;
     uint32_t points, verify_every;
     bool keeps_images;
-    FILE *ask, *answer; /* of the verifier */
+    FILE *ask, *answer; /* pipes to and from the verifier */
     char folder[400], mounted[450], path[480];
 };
 
@@ -89,11 +91,11 @@ static _Noreturn void give_up(const char *what, int error)
 static void choose(struct world *world, size_t kind)
 {
     world->kind = &kinds[kind];
-    world->store->whole_from = kinds[kind].whole_from;
-    world->store->whole_to = kinds[kind].whole_to;
+    world->store->atomic_from = kinds[kind].atomic_from;
+    world->store->atomic_to = kinds[kind].atomic_to;
 }
 
-/* ---- keeping and finding recordings */
+/* ---- Saving and loading recordings */
 
 static void load_image(struct store *store, const char *path)
 {
@@ -112,7 +114,7 @@ static void load_image(struct store *store, const char *path)
     close(file);
 }
 
-/* For whoever looks into a failure: the disk as it is when the power comes back. */
+/* Saves the disk as the power cut left it, for debugging. */
 static void save_image(const struct world *world, uint32_t level)
 {
     static const uint8_t zeros[PAGE];
@@ -177,7 +179,7 @@ static void record(struct world *world, uint64_t seed, uint32_t durability, uint
     store_revert(world->store);
 }
 
-/* ---- where to cut */
+/* ---- Where to cut */
 
 static int by_place(const void *a, const void *b)
 {
@@ -187,9 +189,9 @@ static int by_place(const void *a, const void *b)
     return left->cut.seed < right->cut.seed ? -1 : left->cut.seed > right->cut.seed;
 }
 
-/* Each flush is a place to cut: right before it, where most is pending, or, one time in six, right
- * behind it, where every promise is due. Where there are more points than flushes, the rest fall
- * anywhere; where there are fewer, those are spread evenly, and a third falls anywhere. */
+/* Chooses the cut points. Most are just before a flush, when the most writes are pending, and some
+ * are just after one. If there are enough points, every flush gets one and the rest are random.
+ * Otherwise two thirds are spread evenly over the flushes and a third are random. */
 static struct point *plan(struct world *world)
 {
     const struct ledger *ledger = world->ledger;
@@ -233,7 +235,7 @@ static struct point *plan(struct world *world)
     return points;
 }
 
-/* ---- one image */
+/* ---- One image */
 
 static int run_tool(const struct world *world, const char *const *words)
 {
@@ -259,7 +261,7 @@ static int run_tool(const struct world *world, const char *const *words)
     return WIFEXITED(status) ? WEXITSTATUS(status) : 255;
 }
 
-static bool complain(struct world *world, const char *what, int status)
+static bool report_failure(struct world *world, const char *what, int status)
 {
     if (!world->verdict->failed)
         snprintf(world->verdict->text, sizeof world->verdict->text, "%s (%d)", what, status);
@@ -267,7 +269,7 @@ static bool complain(struct world *world, const char *what, int status)
     return false;
 }
 
-/* It is started here because only this process's children see what is mounted. */
+/* The verifier must be a child of this process to share its mount namespace. */
 static void start_verifier(struct world *world, char **command)
 {
     int ask[2], answer[2];
@@ -293,15 +295,15 @@ static bool verify(struct world *world)
     fprintf(world->ask, "%s\n", world->path);
     fflush(world->ask);
     if (fgets(answer, sizeof answer, world->answer) == NULL)
-        return complain(world, "nobody answers for verify", 0);
-    world->figures.verified++;
+        return report_failure(world, "the verifier did not reply", 0);
+    world->counters.verified++;
     if (strcmp(answer, "clean\n") == 0)
         return true;
     answer[strcspn(answer, "\n")] = '\0';
-    return complain(world, answer, 0);
+    return report_failure(world, answer, 0);
 }
 
-/* A process of its own, so that a hang, a crash or a leak is one point's. */
+/* Runs the check in a child process, so that a hang, crash or leak affects only this point. */
 static bool session(struct world *world, struct state *state, uint32_t level, int part,
                     uint64_t random)
 {
@@ -317,9 +319,9 @@ static bool session(struct world *world, struct state *state, uint32_t level, in
     int status = 0;
     waitpid(child, &status, 0);
     if (WIFSIGNALED(status))
-        return complain(world, WTERMSIG(status) == SIGALRM ? "hung" : "killed by signal",
-                        WTERMSIG(status));
-    return status == 0 || complain(world, "ended with status", WEXITSTATUS(status));
+        return report_failure(world, WTERMSIG(status) == SIGALRM ? "hung" : "killed by signal",
+                              WTERMSIG(status));
+    return status == 0 || report_failure(world, "ended with status", WEXITSTATUS(status));
 }
 
 static bool use(struct world *world, struct state *state, uint32_t level, uint32_t number)
@@ -334,7 +336,7 @@ static bool use(struct world *world, struct state *state, uint32_t level, uint32
     const int error =
         device_mount(&world->device, world->mounted, world->kind->type, world->kind->options);
     if (error != 0)
-        return complain(world, "the filesystem does not mount", error);
+        return report_failure(world, "the filesystem does not mount", error);
     bool good;
     if (verifies)
         good = session(world, state, level, 1, random) &&
@@ -347,14 +349,15 @@ static bool use(struct world *world, struct state *state, uint32_t level, uint32
         give_up("unmount after a session", left);
     if (good && number % world->kind->check_every == 0) {
         const int status = run_tool(world, world->kind->check);
-        world->figures.fscked++;
+        world->counters.fscked++;
         if (status != 0)
-            return complain(world, "the filesystem is damaged afterwards", status);
+            return report_failure(world, "fsck found errors after the session", status);
     }
     return good;
 }
 
-/* Where in the session before: two times of three while the queue was being opened. */
+/* Places a nested cut in the previous session, two times in three while it was opening the
+ * queue. */
 static uint32_t place_again(const struct world *world, uint32_t from, uint32_t per_mille)
 {
     uint32_t end = atomic_load(&world->store->position);
@@ -366,7 +369,7 @@ static uint32_t place_again(const struct world *world, uint32_t from, uint32_t p
 static bool examine(struct world *world, const struct point *point, uint32_t number)
 {
     struct store *store = world->store;
-    struct figures *figures = &world->figures;
+    struct counters *counters = &world->counters;
     static struct state state;
     struct cut cuts[LEVELS];
     store_forget(store, world->ledger->ended);
@@ -378,11 +381,11 @@ static bool examine(struct world *world, const struct point *point, uint32_t num
     for (uint32_t level = 0; good && level < LEVELS; level++) {
         store_revert(store);
         for (uint32_t i = 0; i <= level; i++) {
-            const struct cut_figures cut = store_cut(store, &cuts[i]);
+            const struct cut_counters cut = store_cut(store, &cuts[i]);
             if (i == level) {
-                figures->pending += cut.pending != 0;
-                figures->kept += cut.kept != 0;
-                figures->torn += cut.torn != 0;
+                counters->pending += cut.pending != 0;
+                counters->kept += cut.kept != 0;
+                counters->torn += cut.torn != 0;
             }
         }
         if (world->keeps_images)
@@ -392,12 +395,12 @@ static bool examine(struct world *world, const struct point *point, uint32_t num
         const uint32_t from = atomic_load(&store->position);
         good = use(world, &state, level, number);
         if (level == 0)
-            figures->points++;
+            counters->points++;
         else
-            figures->again++;
-        figures->unpromised += world->verdict->unpromised != 0;
-        figures->withdrawn += world->verdict->withdrawn != 0;
-        figures->absent += world->verdict->absent;
+            counters->again++;
+        counters->unpromised += world->verdict->unpromised != 0;
+        counters->withdrawn += world->verdict->withdrawn != 0;
+        counters->absent += world->verdict->absent;
         if (level + 1 == LEVELS || point->again[level] == 0 || store->overflow)
             break;
         cuts[level + 1] =
@@ -415,7 +418,7 @@ static bool examine(struct world *world, const struct point *point, uint32_t num
     return good;
 }
 
-/* ---- the whole */
+/* ---- Main program */
 
 static void prepare(struct world *world, const char *image, const char *folder)
 {
@@ -442,7 +445,7 @@ static void prepare(struct world *world, const char *image, const char *folder)
 
 static void report(const struct world *world, double recorded, double checked)
 {
-    const struct figures *f = &world->figures;
+    const struct counters *f = &world->counters;
     uint32_t flushes = 0, items = 0, durable = 0, acks = 0;
     for (uint32_t i = world->ledger->mounted; i < world->ledger->ended; i++)
         flushes += world->store->entries[i].kind == FLUSH;
@@ -517,7 +520,7 @@ static int replay(struct world *world, char **arguments)
     return good ? 0 : 1;
 }
 
-/* However it ends: nothing stays mounted or attached. */
+/* These are global so that the exit handler can unmount and detach the device. */
 static struct world the_world;
 static pid_t owner;
 

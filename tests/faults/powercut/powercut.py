@@ -5,9 +5,10 @@
     python -P tests/faults/powercut/powercut.py --replay DIRECTORY --point N
 
 Needs root, /dev/fuse, loop devices and a C compiler; mpqueue must be importable, because its
-independent reader verifies a part of the images. Everything happens in memory and in mount
-namespaces of its own. Exit status: 0 all points held, 1 one did not or the instrument failed, 3
-this machine cannot run it (the reason is the last line). powercut.md says how it works.
+independent reader verifies some of the images. See powercut.md for the design.
+
+The exit status is 0 on success, 1 on a violation or an internal failure, and 3 if this machine
+cannot run the test. In that case the last line gives the reason.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ IMAGES = {
     "xfs": (300, ["mkfs.xfs", "-q", "-f"]),
     "btrfs": (300, ["mkfs.btrfs", "-q", "-f"]),
 }
-"""Kind of filesystem: MiB, and the command that makes it in a file."""
+"""The image size in MiB and the mkfs command for each kind of filesystem."""
 
 FULL_POINTS = 2000
 DEFAULT = ["ext4", "ext4-4k", "ext4-writeback", "ext4-journal"]
@@ -55,7 +56,7 @@ FEATURES = [
 ]
 """In the order of `enum feature` in ledger.h."""
 
-BITES = [
+REQUIRED_COUNTERS = [
     "no_space",
     "redriven",
     "reboots",
@@ -67,7 +68,7 @@ BITES = [
     "verified",
     "fscked",
 ]
-"""What must have happened at least once in a run of some size: else it proves little."""
+"""Counters that must be nonzero after a full run, to show that it exercised these cases."""
 
 VERIFIER = [sys.executable, "-P", str(Path(__file__).resolve()), "--verifier"]
 
@@ -77,11 +78,11 @@ class Missing(Exception):
 
 
 class Failed(Exception):
-    """A point did not hold, or the instrument failed; the text says which."""
+    """A crash point violated a guarantee, or the test program failed."""
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Runs the command line; see the module."""
+    """Run the command line and return the exit status."""
     args = _parse(arguments)
     if args.verifier:
         return _verifier()
@@ -105,32 +106,34 @@ def main(arguments: list[str] | None = None) -> int:
 def _parse(arguments: list[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
     parser.add_argument(
-        "--points", type=int, default=FULL_POINTS, help="crash points, recuts not counted"
+        "--points", type=int, default=FULL_POINTS, help="crash points, excluding nested cuts"
     )
     parser.add_argument(
-        "--per-recording", type=int, default=100, help="points; 0: every flush, and others"
+        "--per-recording", type=int, default=100, help="points per recording (0: 1.5 per flush)"
     )
     parser.add_argument("--lanes", type=int, default=2, help="recordings at a time")
     parser.add_argument("--seed", type=int, default=None)
     parser.add_argument("--filesystems", type=lambda s: s.split(","), default=DEFAULT)
     parser.add_argument("--policies", type=lambda s: s.split(","), default=POLICIES)
-    parser.add_argument("--verify-every", type=int, default=10, help="points; 0: never")
+    parser.add_argument(
+        "--verify-every", type=int, default=10, help="verify every Nth point (0: never)"
+    )
     parser.add_argument("--native", type=Path, default=NATIVE, help="the core's sources")
-    parser.add_argument("--build", type=Path, default=None, help="keeps what is built")
-    parser.add_argument("--keep", type=Path, default=None, help="where a failed recording goes")
-    parser.add_argument("--replay", type=Path, default=None, help="a kept recording")
+    parser.add_argument("--build", type=Path, default=None, help="build directory to reuse")
+    parser.add_argument("--keep", type=Path, default=None, help="where to save a failed recording")
+    parser.add_argument("--replay", type=Path, default=None, help="saved recording to replay")
     parser.add_argument("--point", type=int, default=0)
     parser.add_argument("--verifier", action="store_true", help=argparse.SUPPRESS)
     args = parser.parse_args(arguments)
     for kind in args.filesystems:
         if kind not in IMAGES:
-            parser.error(f"no such filesystem: {kind}; there are {', '.join(IMAGES)}")
+            parser.error(f"unknown filesystem {kind}; choose from {', '.join(IMAGES)}")
     if args.seed is None:
         args.seed = int.from_bytes(os.urandom(4), "little")
     return args
 
 
-# ---- the machine
+# ---- Prerequisites
 
 
 def _memory() -> str | None:
@@ -172,15 +175,17 @@ def _image(lane: Path, kind: str) -> Path:
     return image
 
 
-# ---- one recording
+# ---- One recording
 
 
 def _verdict(path: str) -> str:
-    """What `mpqueue verify --deep` would say, on one line. It does not believe control here: the
-    session that wrote it ran under a boot id of its own."""
+    """Return the result of `mpqueue verify --deep` as one line.
+
+    The verifier does not trust the control file, which was written under a different boot id.
+    """
     try:
         report = verify(path, deep=True)
-    except Exception as error:  # the point is to blame, whatever it is
+    except Exception as error:  # Any exception fails this crash point.
         return f"verify raised {error!r}"
     bad = [
         f"{found.file}: {found.message}" for found in report.findings if found.severity != "note"
@@ -196,38 +201,38 @@ def _verifier() -> int:
     return 0
 
 
-def _ran(command: list[str]) -> tuple[int, list[str]]:
-    """The program's status, and what it said but for the name of its loop device."""
+def _run_program(command: list[str]) -> tuple[int, list[str]]:
+    """Run the program and return its exit status and output, without the loop device line."""
     loop = None
-    said: list[str] = []
+    output: list[str] = []
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         for line in process.stdout:
             if line.startswith("loop "):
                 loop = line.split()[1]
             else:
-                said.append(line.strip())
+                output.append(line.strip())
     if process.returncode < 0 and loop is not None:  # it could not clean up itself
         subprocess.run(["losetup", "-d", loop], capture_output=True)
-    return process.returncode, said
+    return process.returncode, output
 
 
-def _figures(line: str) -> Counter[str]:
-    figures: Counter[str] = Counter()
+def _counters(line: str) -> Counter[str]:
+    counters: Counter[str] = Counter()
     for word in line.split()[1:]:
         name, value = word.split("=")
-        figures[name] += int(value)
-    return figures
+        counters[name] += int(value)
+    return counters
 
 
 def _recording(program: Path, lane: Path, args: argparse.Namespace, plan: _Plan) -> Counter[str]:
-    """Records and checks one; its figures. Raises Failed or Missing."""
+    """Record and check one workload, and return its counters."""
     lane.mkdir(exist_ok=True)
     image = _image(lane, plan.kind)
     words = [image, plan.kind, plan.policy, plan.seed, plan.points, lane, args.verify_every]
     words.append(sum(1 << FEATURES.index(name) for name in plan.features))
-    status, said = _ran([str(program), "run", *map(str, words), *VERIFIER])
-    last = said[-1] if said else ""
+    status, output = _run_program([str(program), "run", *map(str, words), *VERIFIER])
+    last = output[-1] if output else ""
     if status == 3:
         raise Missing(last)
     if last.startswith("FAILED "):
@@ -241,15 +246,15 @@ def _recording(program: Path, lane: Path, args: argparse.Namespace, plan: _Plan)
         )
     if status != 0 or not last.startswith("done "):
         raise Failed(f"recording of {plan} ended with status {status}: {last}")
-    figures = _figures(last)
-    figures["distinct"] = len({line for line in said if line.startswith("image ")})
+    counters = _counters(last)
+    counters["distinct"] = len({line for line in output if line.startswith("image ")})
     print(
-        f"{plan.kind:15} {plan.policy:8} seed {plan.seed}: {figures['items']} items, "
-        f"{figures['flushes']} flushes; {figures['points']}+{figures['again']} images in "
-        f"{figures['checked_ms'] / 1000:.1f} s; {' '.join(plan.features)}",
+        f"{plan.kind:15} {plan.policy:8} seed {plan.seed}: {counters['items']} items, "
+        f"{counters['flushes']} flushes; {counters['points']}+{counters['again']} images in "
+        f"{counters['checked_ms'] / 1000:.1f} s; {' '.join(plan.features)}",
         flush=True,
     )
-    return figures
+    return counters
 
 
 class _Plan(NamedTuple):
@@ -271,8 +276,10 @@ def _features(seed: int, policy: str) -> list[str]:
 
 
 def _plans(args: argparse.Namespace) -> Iterator[_Plan]:
-    """Every pair of filesystem and policy comes once in a round, which the seed begins somewhere.
-    Without an end where a recording decides how many points it has."""
+    """Cycle through all pairs of filesystem and policy, starting at an offset set by the seed.
+
+    With --per-recording 0, the number of points is not known in advance and the cycle is endless.
+    """
     left, kinds, policies = args.points, args.filesystems, args.policies
     for number in itertools.count():
         if left <= 0:
@@ -287,7 +294,7 @@ def _plans(args: argparse.Namespace) -> Iterator[_Plan]:
         left -= count
 
 
-# ---- the whole
+# ---- The complete run
 
 
 def _run(program: Path, work: Path, args: argparse.Namespace) -> int:
@@ -297,7 +304,7 @@ def _run(program: Path, work: Path, args: argparse.Namespace) -> int:
     lock = threading.Lock()
     broken: list[BaseException] = []
 
-    def work_off(lane: Path) -> None:
+    def run_lane(lane: Path) -> None:
         while True:
             with lock:
                 over = broken or total["points"] >= args.points
@@ -305,15 +312,15 @@ def _run(program: Path, work: Path, args: argparse.Namespace) -> int:
             if plan is None:
                 return
             try:
-                figures = _recording(program, lane, args, plan)
+                counters = _recording(program, lane, args, plan)
             except BaseException as error:
                 broken.append(error)
                 return
             with lock:
-                total.update(figures)
+                total.update(counters)
 
     lanes = [
-        threading.Thread(target=work_off, args=(work / f"lane{number}",))
+        threading.Thread(target=run_lane, args=(work / f"lane{number}",))
         for number in range(args.lanes)
     ]
     for lane in lanes:
@@ -321,7 +328,7 @@ def _run(program: Path, work: Path, args: argparse.Namespace) -> int:
     for lane in lanes:
         lane.join()
     if not isinstance(broken[0] if broken else None, Missing):
-        _summarise(total, args, time.monotonic() - started)
+        _summarize(total, args, time.monotonic() - started)
         print(
             f"powercut: seed {args.seed}, {' and '.join(args.filesystems)}, "
             f"{total['distinct']} distinct disk images, {'FAILED' if broken else '0 violations'}",
@@ -329,13 +336,13 @@ def _run(program: Path, work: Path, args: argparse.Namespace) -> int:
         )
     if broken:
         raise broken[0]
-    dull = [name for name in BITES if total[name] == 0]
-    if args.points >= FULL_POINTS and dull:
-        raise Failed(f"the run proves little: no point had any {', '.join(dull)}")
+    uncovered = [name for name in REQUIRED_COUNTERS if total[name] == 0]
+    if args.points >= FULL_POINTS and uncovered:
+        raise Failed(f"insufficient coverage; these counters are 0: {', '.join(uncovered)}")
     return 0
 
 
-def _summarise(total: Counter[str], args: argparse.Namespace, seconds: float) -> None:
+def _summarize(total: Counter[str], args: argparse.Namespace, seconds: float) -> None:
     if total["points"] < FULL_POINTS:
         print(f"a short run: {total['points']} crash points, a full check has {FULL_POINTS}")
     images = total["points"] + total["again"]
@@ -345,9 +352,9 @@ def _summarise(total: Counter[str], args: argparse.Namespace, seconds: float) ->
     print(
         f"powercut: seed {args.seed}: {count} crash points and {total['again']} cuts "
         f"inside recovery in {seconds:.0f} s ({images / max(seconds, 0.001):.0f} images/s)\n"
-        f"  of them {total['pending']} with pending writes, {total['kept']} kept some whole, "
-        f"{total['torn']} tore some; {total['unpromised']} showed items not yet promised, "
-        f"{total['withdrawn']} withdrew items of interval or none, {total['absent']} before the "
+        f"  images: {total['pending']} with pending writes, {total['kept']} with some applied, "
+        f"{total['torn']} with torn writes, {total['unpromised']} with unsynced items present, "
+        f"{total['withdrawn']} with unsynced items missing, {total['absent']} before the "
         f"queue existed\n"
         f"  {total['verified']} verified by the independent reader, {total['fscked']} filesystems "
         f"checked; recorded: {total['items']} items, {total['acks']} durable acks, "
@@ -361,11 +368,11 @@ def _summarise(total: Counter[str], args: argparse.Namespace, seconds: float) ->
 def _replay(program: Path, work: Path, args: argparse.Namespace) -> int:
     kept = args.replay
     words = [str(kept / "image"), str(kept / "recording"), str(args.point), str(work)]
-    status, said = _ran([str(program), "replay", *words, *VERIFIER])
+    status, output = _run_program([str(program), "replay", *words, *VERIFIER])
     for cut in sorted(work.glob("cut-*.img")):
         subprocess.run(["cp", "--sparse=always", str(cut), str(kept / cut.name)], check=True)
-        print(f"the disk when the power came back: {kept / cut.name}")
-    print("\n".join(said))
+        print(f"saved the crash image: {kept / cut.name}")
+    print("\n".join(output))
     return status
 
 

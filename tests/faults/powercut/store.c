@@ -1,4 +1,4 @@
-/* store.c - the disk, its journal, and how an image is cut out of them (store.h). */
+/* store.c - The simulated disk, its journal and the construction of crash images. See store.h. */
 #include <stdatomic.h>
 #include <stdlib.h>
 #include <string.h>
@@ -41,7 +41,7 @@ struct store *store_new(uint64_t disk_bytes, uint64_t data_bytes)
     return store;
 }
 
-/* ---- the device's side */
+/* ---- The device's side */
 
 static void put(struct store *store, uint64_t offset, const uint8_t *bytes, uint32_t count)
 {
@@ -81,7 +81,7 @@ void store_flush(struct store *store)
     append(store, FLUSH, 0, NULL, 0);
 }
 
-/* ---- the checker's side */
+/* ---- The checker's side */
 
 void store_revert(struct store *store)
 {
@@ -123,9 +123,10 @@ uint32_t store_flushed(const struct store *store, uint32_t from, uint32_t at)
     return at;
 }
 
-/* One pending write, whole, in part or not at all. */
-static void perhaps(struct store *store, const struct entry *entry, const struct cut *cut,
-                    bool in_prefix, bool is_torn, uint64_t *random, struct cut_figures *figures)
+/* Applies all, part or none of one pending write. */
+static void apply_pending(struct store *store, const struct entry *entry, const struct cut *cut,
+                          bool in_prefix, bool is_torn, uint64_t *random,
+                          struct cut_counters *counters)
 {
     bool keeps = cut->mode == ALL || (cut->mode == PREFIX && in_prefix);
     if (cut->mode == WRITES || cut->mode == TORN)
@@ -135,7 +136,7 @@ static void perhaps(struct store *store, const struct entry *entry, const struct
     for (uint32_t at = 0, count; at < entry->bytes; at += count) {
         const uint64_t place = entry->offset + at;
         const uint64_t left = entry->bytes - at, to_next = SECTOR - place % SECTOR;
-        const bool decides = at == 0 || place <= store->whole_from || place >= store->whole_to;
+        const bool decides = at == 0 || place <= store->atomic_from || place >= store->atomic_to;
         count = (uint32_t)(left < to_next ? left : to_next);
         sectors++;
         if (in_sectors && decides)
@@ -145,13 +146,13 @@ static void perhaps(struct store *store, const struct entry *entry, const struct
         put(store, place, store->data + entry->data + at, count);
         kept++;
     }
-    figures->kept += kept == sectors;
-    figures->torn += kept != 0 && kept != sectors;
+    counters->kept += kept == sectors;
+    counters->torn += kept != 0 && kept != sectors;
 }
 
-struct cut_figures store_cut(struct store *store, const struct cut *cut)
+struct cut_counters store_cut(struct store *store, const struct cut *cut)
 {
-    struct cut_figures figures = {0, 0, 0};
+    struct cut_counters counters = {0, 0, 0};
     uint64_t random = cut->seed;
     const uint32_t flushed = store_flushed(store, cut->from, cut->at);
     for (uint32_t i = cut->from; i < flushed; i++) { /* I2 */
@@ -159,14 +160,14 @@ struct cut_figures store_cut(struct store *store, const struct cut *cut)
         if (entry->kind == WRITE)
             put(store, entry->offset, store->data + entry->data, entry->bytes);
     }
-    figures.pending = cut->at - flushed;
-    if (figures.pending == 0)
-        return figures;
-    const uint32_t chosen = (uint32_t)(mix(&random) % (figures.pending + 1));
-    for (uint32_t i = 0; i < figures.pending; i++)
-        perhaps(store, &store->entries[flushed + i], cut, i < chosen,
-                cut->mode == TORN && i == chosen % figures.pending, &random, &figures);
-    return figures;
+    counters.pending = cut->at - flushed;
+    if (counters.pending == 0)
+        return counters;
+    const uint32_t chosen = (uint32_t)(mix(&random) % (counters.pending + 1));
+    for (uint32_t i = 0; i < counters.pending; i++)
+        apply_pending(store, &store->entries[flushed + i], cut, i < chosen,
+                      cut->mode == TORN && i == chosen % counters.pending, &random, &counters);
+    return counters;
 }
 
 void store_forget(struct store *store, uint32_t position)
@@ -177,7 +178,7 @@ void store_forget(struct store *store, uint32_t position)
     store->overflow = false;
 }
 
-/* ---- keeping a recording */
+/* ---- Saving and loading the journal */
 
 int store_save(const struct store *store, FILE *file)
 {

@@ -1,14 +1,15 @@
-/* store.h - a disk in shared memory, with the journal of everything that reached it.
+/* store.h - A disk in shared memory, with a journal of all writes and flushes.
  *
- * The device process appends to the journal and writes to the disk; the workers of a recording read
- * the position; the checker moves the disk back and forth while no filesystem is mounted. One
- * mapping made before any fork holds it all, so nothing is copied and nothing has to be told.
+ * The device process writes the disk and the journal, and workload processes read the journal
+ * position. The checker rewrites the disk while it is unmounted. The "base image" is the disk after
+ * the first `base` entries. All memory is mapped before any fork.
  *
- * I1 position counts the entries that are whole; it moves before the request is answered. So a
- *    worker that reads p after a call returned knows: every write and flush that the call waited
- *    for is among the first p entries. One that reads p before a call knows: none of its are.
- * I2 what was written before a flush entry arrived is on the medium in every image cut behind it.
- * I3 every page of the disk that differs from the permanent image is saved in `before`. */
+ * I1. `position` counts complete entries and advances before a request is answered. A position read
+ *     after a call therefore includes all I/O that the call waited for, and one read before the
+ *     call includes none of it.
+ * I2. Writes that precede a flush are present in every image cut after that flush.
+ * I3. `before` holds the old contents of every page that differs from the base image.
+ */
 #ifndef STORE_H
 #define STORE_H
 
@@ -25,62 +26,62 @@ enum kind { WRITE = 1, FLUSH = 2 };
 
 struct entry {
     uint64_t offset; /* on the disk */
-    uint64_t data; /* in the journal's bytes */
+    uint64_t data; /* offset into store->data */
     uint32_t bytes;
     uint32_t kind;
 };
 
 struct store {
     _Atomic uint32_t position; /* entries received */
-    uint32_t base; /* entries that are part of the permanent image */
+    uint32_t base; /* entries that are part of the base image */
     uint64_t disk_bytes, data_bytes, data_used;
-    /* The filesystem's own superblock, larger than a sector and not protected by it against
-     * tearing: old or new as a whole, so that what is tested is above the filesystem. */
-    uint64_t whole_from, whole_to;
+    /* The range of the filesystem's superblock. It is never torn, because the filesystem could not
+     * recover from that, and the filesystem is not the subject of the test. */
+    uint64_t atomic_from, atomic_to;
     uint8_t *disk, *data;
     uint8_t *before; /* old contents of changed pages, in the order of changed[] */
     uint32_t *changed; /* page numbers */
     uint8_t *is_changed; /* by page number */
     uint32_t changes;
-    uint64_t base_hash; /* store_hash() of the permanent image */
-    bool overflow; /* the journal was too small: the recording is void */
+    uint64_t base_hash; /* store_hash() of the base image */
+    bool overflow; /* The journal filled up, so the recording is invalid. */
     struct entry entries[ENTRIES_MAX];
 };
 
-/* What of the writes since the last flush got to the medium: all, none, the first ones, some, some
- * sectors of each, or some with one of them in part. */
+/* Selects the unflushed writes that survive: all, none, a prefix, random writes, random sectors, or
+ * random writes with one of them torn. */
 enum mode { ALL, NOTHING, PREFIX, WRITES, SECTORS, TORN, MODES };
 
 #define SECTOR 512u /* bytes that a torn write keeps or loses together */
 
 struct cut {
     uint32_t from; /* first entry */
-    uint32_t at; /* entries from..at-1 were received when the power went */
+    uint32_t at; /* entries from..at-1 arrived before the cut */
     enum mode mode;
     uint32_t percent; /* of writes (WRITES, TORN) or sectors (SECTORS) that persist */
     uint64_t seed;
 };
 
-struct cut_figures {
-    uint32_t pending, kept, torn; /* writes since the last flush; persisted whole; in part */
+struct cut_counters {
+    uint32_t pending, kept, torn; /* unflushed writes: total, fully kept, partly kept */
 };
 
-struct store *store_new(uint64_t disk_bytes, uint64_t data_bytes); /* exits when it cannot */
-/* The device: one write, one flush. */
+struct store *store_new(uint64_t disk_bytes, uint64_t data_bytes); /* exits on failure */
+/* The device process calls these for each write and flush. */
 void store_write(struct store *store, uint64_t offset, const void *bytes, uint32_t count);
 void store_flush(struct store *store);
 
-/* Back to the permanent image. */
+/* Restores the base image. */
 void store_revert(struct store *store);
-/* The permanent image takes in the writes of entries base..to-1. */
+/* Applies entries base..to-1 to the base image. */
 void store_advance(struct store *store, uint32_t to);
-/* The disk as the power cut leaves it, on top of what it is now. */
-struct cut_figures store_cut(struct store *store, const struct cut *cut);
+/* Applies the writes that survive `cut` to the current disk. */
+struct cut_counters store_cut(struct store *store, const struct cut *cut);
 /* A hash of the contents of the disk. Equal images of one recording have equal hashes. */
 uint64_t store_hash(const struct store *store);
-/* The first entry after the last flush among from..at-1; from when there is none. */
+/* Returns the index after the last flush in from..at-1, or `from` if there is no flush. */
 uint32_t store_flushed(const struct store *store, uint32_t from, uint32_t at);
-/* Forgets the entries from `position` on, with their bytes. */
+/* Truncates the journal at `position`. */
 void store_forget(struct store *store, uint32_t position);
 
 int store_save(const struct store *store, FILE *file); /* journal up to the position */

@@ -1,7 +1,7 @@
-"""Goal: what was promised before a power cut holds after it. Method: powercut.py, a short run.
+"""Check the durability guarantees with a short run of powercut.py.
 
-MPQ_POWERCUT_POINTS sets the number of crash points. Skipped, with the reason, where the machine
-cannot cut power (no root, FUSE or loop devices); in CI that fails (skips.py).
+MPQ_POWERCUT_POINTS sets the number of crash points. The tests are skipped without root, FUSE or
+loop devices. CI treats such a skip as a failure (skips.py).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import pytest
 
 HERE = Path(__file__).resolve().parent
 POINTS = int(os.environ.get("MPQ_POWERCUT_POINTS", "160"))
-IMPOSSIBLE = 3
+UNSUPPORTED = 3
 LOSS = re.compile(r"FAILED .*: (item \d+, seq \d+, is lost|reserve: .* lost|verify: .* lost)")
 
 
@@ -29,17 +29,17 @@ def _powercut(build: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def _possible(done: subprocess.CompletedProcess[str]) -> None:
-    if done.returncode == IMPOSSIBLE:
+def _skip_if_unsupported(done: subprocess.CompletedProcess[str]) -> None:
+    if done.returncode == UNSUPPORTED:
         pytest.skip(done.stdout.strip().splitlines()[-1])
 
 
 @pytest.mark.exhaustive
 @pytest.mark.timeout(1800)
-def test_promises_hold_after_power_cuts(build: Path) -> None:
+def test_guarantees_hold_after_power_cuts(build: Path) -> None:
     each = min(100, max(1, POINTS // 16))  # 16 recordings pair every filesystem with every policy
     done = _powercut(build, "--points", str(POINTS), "--per-recording", str(each))
-    _possible(done)
+    _skip_if_unsupported(done)
     assert done.returncode == 0, done.stdout + done.stderr
     count = re.search(r" (\d+) crash points and", done.stdout)
     assert count is not None and int(count[1]) >= POINTS and "ONLY" not in done.stdout
@@ -48,11 +48,10 @@ def test_promises_hold_after_power_cuts(build: Path) -> None:
 
 @pytest.mark.exhaustive
 @pytest.mark.timeout(600)
-def test_a_skipped_flush_is_noticed(build: Path, tmp_path: Path) -> None:
-    """The instrument bites: a core whose msync does nothing loses items, and a kept recording
-    shows the loss again."""
+def test_a_skipped_flush_is_detected(build: Path, tmp_path: Path) -> None:
+    """A core whose msync does nothing loses items, and the saved recording reproduces the loss."""
     native, own = tmp_path / "native", tmp_path / "build"
-    shutil.copytree(HERE.parents[2] / "mpqueue" / "native", native)  # with its times, for make
+    shutil.copytree(HERE.parents[2] / "mpqueue" / "native", native)  # preserves mtimes for make
     if (build / "fast/core").exists():
         shutil.copytree(build / "fast/core", own / "fast/core")
     text, flush = (native / "base/io.c").read_text(), "return msync(address, bytes, MS_SYNC);"
@@ -63,11 +62,11 @@ def test_a_skipped_flush_is_noticed(build: Path, tmp_path: Path) -> None:
     # This seed copies no items, so the first violation is a plain loss.
     one = ("--seed", "33", "--per-recording", "200")
     done = _powercut(own, *broken, *one, "--points", "200", "--keep", str(keep))
-    _possible(done)
+    _skip_if_unsupported(done)
     assert done.returncode == 1 and LOSS.search(done.stderr), done.stdout + done.stderr
     assert "ONLY 0 of 200" in done.stdout
     point = done.stderr.rstrip().rpartition(" ")[2]
-    for number in range(int(point), 200, 15):  # a cut amid recovery comes but once like that
+    for number in range(int(point), 200, 15):  # Cuts during recovery do not replay exactly.
         again = _powercut(own, *broken, "--replay", str(keep), "--point", str(number))
         if again.returncode != 0:
             break

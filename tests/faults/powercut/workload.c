@@ -1,8 +1,9 @@
-/* workload.c - the recorded processes: producers, a consumer, an administrator, early writeback.
+/* workload.c - The recorded processes: producers, a consumer, an administrator and early writeback.
  *
- * Every process opens the queue by itself. Positions are noted before and after each call, straight
- * into the shared ledger, so a kill loses none that counts. The writer-back starts the writing of
- * random pages without a flush: the kernel may do so at any time, and does it rarely by itself. */
+ * Each queue user opens its own handle and writes journal positions directly to the shared ledger,
+ * where they survive a kill. The writeback process starts writing random pages without a flush. The
+ * kernel may do this at any time, but rarely does during a short test.
+ */
 #include <dirent.h>
 #include <errno.h>
 #include <fcntl.h>
@@ -31,7 +32,7 @@ struct worker {
     uint64_t acked[ITEMS]; /* the seq that this process acked, by item; 0 if none */
 };
 
-static const struct mpq_call patient = {UINT64_MAX, NULL, NULL};
+static const struct mpq_call no_timeout = {UINT64_MAX, NULL, NULL};
 
 static struct mpq_call within(uint64_t ns)
 {
@@ -94,7 +95,7 @@ static void attach(struct worker *worker)
     args.options = worker->ledger->options;
     mpq_status status;
     do
-        status = mpq_open(&args, &patient, &worker->queue, &error);
+        status = mpq_open(&args, &no_timeout, &worker->queue, &error);
     while (disk_is_full(worker, status));
     if (status != MPQ_OK)
         fail(worker, error.message, status);
@@ -105,19 +106,19 @@ static void attach(struct worker *worker)
 static void leave(struct worker *worker)
 {
     struct mpq_error error;
-    const mpq_status status = mpq_close(worker->queue, &patient, &error);
+    const mpq_status status = mpq_close(worker->queue, &no_timeout, &error);
     if (status != MPQ_OK)
         fail(worker, error.message, status);
     mpq_free(worker->queue);
 }
 
-/* ---- flush: what anybody had published before it is durable after it */
+/* ---- Flushes, which make the earlier puts of all producers durable */
 
 struct published {
     bool was[ITEMS];
 };
 
-static void look(const struct worker *worker, struct published *published)
+static void snapshot_published(const struct worker *worker, struct published *published)
 {
     for (uint32_t id = 0; id < ITEMS; id++)
         published->was[id] = atomic_load(&worker->ledger->items[id].returned) != NEVER;
@@ -135,14 +136,14 @@ static void flush(struct worker *worker)
 {
     struct published published;
     struct mpq_error error;
-    look(worker, &published);
-    const mpq_status status = mpq_flush(worker->queue, &patient, &error);
+    snapshot_published(worker, &published);
+    const mpq_status status = mpq_flush(worker->queue, &no_timeout, &error);
     if (status != MPQ_OK)
         fail(worker, error.message, status);
     all_durable(worker, &published);
 }
 
-/* ---- producers */
+/* ---- Producers */
 
 static mpq_status send(struct worker *worker, const struct mpq_item_in *in, uint32_t count,
                        uint64_t *seq, struct mpq_error *error)
@@ -158,10 +159,10 @@ static mpq_status send(struct worker *worker, const struct mpq_item_in *in, uint
         *seq = keyed.keys[0].seq;
         mpq_dedup_batch_free(worker->queue, &keyed);
     }
-    return status == MPQ_FLUSH ? mpq_put_flush(worker->queue, ticket, &patient, error) : status;
+    return status == MPQ_FLUSH ? mpq_put_flush(worker->queue, ticket, &no_timeout, error) : status;
 }
 
-/* Up to count items from `first`; returns how many ids it used. */
+/* Puts up to `count` items, starting with id `first`. Returns the number of ids used. */
 static uint32_t put(struct worker *worker, uint32_t first, uint32_t count)
 {
     static uint8_t bodies[BATCH_MAX][128 * 1024];
@@ -189,12 +190,12 @@ static uint32_t put(struct worker *worker, uint32_t first, uint32_t count)
     for (uint32_t i = 0; i < count; i++) {
         items[i].first = first;
         items[i].count = count;
-        atomic_store(&items[i].asked, position(worker));
+        atomic_store(&items[i].attempted, position(worker));
     }
     const mpq_status status = send(worker, in, count, &seq, &error);
     if (status == MPQ_TOO_LARGE || !succeeded(worker, status, &error)) {
-        for (uint32_t i = 0; i < count; i++) /* a refused item is in no image */
-            atomic_store(&items[i].asked, NEVER);
+        for (uint32_t i = 0; i < count; i++) /* A rejected item must not appear in any image. */
+            atomic_store(&items[i].attempted, NEVER);
         atomic_fetch_add(&worker->ledger->refused, count);
         return count;
     }
@@ -216,7 +217,7 @@ static void produce(struct worker *worker, uint32_t number)
     const uint32_t operations = 40 + (uint32_t)(mix(&worker->random) % 60);
     uint32_t used = 0;
     while (worker->ledger->items[number * ITEMS_EACH + used].count != 0)
-        used++; /* before a reboot */
+        used++; /* Skip ids that were used before a reboot. */
     const uint32_t first = number * ITEMS_EACH + used;
     attach(worker);
     for (uint32_t i = 0; i < operations && used + BATCH_MAX <= ITEMS_EACH - 1; i++) {
@@ -230,7 +231,7 @@ static void produce(struct worker *worker, uint32_t number)
             flush(worker);
         } else if (choice < 95) {
             struct published published;
-            look(worker, &published);
+            snapshot_published(worker, &published);
             leave(worker); /* flushes what this process published */
             for (uint32_t id = 0; id < ITEMS; id++)
                 published.was[id] &= id >= first && id / ITEMS_EACH == number;
@@ -243,7 +244,7 @@ static void produce(struct worker *worker, uint32_t number)
     leave(worker);
 }
 
-/* ---- the consumer */
+/* ---- The consumer */
 
 static void acks_durable(struct worker *worker)
 {
@@ -261,13 +262,13 @@ static void acks_durable(struct worker *worker)
 static void ack_leased(struct worker *worker, const struct mpq_item *item, uint32_t id)
 {
     struct mpq_error error;
-    _Atomic uint32_t *asked = &worker->ledger->items[id].ack_asked;
-    const uint32_t before = *asked;
-    lower(asked, position(worker));
+    _Atomic uint32_t *attempted = &worker->ledger->items[id].ack_attempted;
+    const uint32_t before = *attempted;
+    lower(attempted, position(worker));
     if (succeeded(worker, mpq_ack(worker->consumer, item->seq, item->token, &error), &error))
         worker->acked[id] = item->seq;
     else
-        *asked = before;
+        *attempted = before;
 }
 
 /* Fails an item. It must remain in the queue or among the dead letters. */
@@ -277,7 +278,7 @@ static void reject(struct worker *worker, const struct mpq_item *item, uint32_t 
     mpq_status status;
     if (uses(worker, DEAD_LETTERS) && below(worker, 3) == 0) {
         status = mpq_dead_letter(worker->consumer, item->seq, item->token, "test", 4, &error);
-        if (status == MPQ_OK) /* under every policy */
+        if (status == MPQ_OK) /* A dead letter is durable under every policy. */
             lower(&worker->ledger->items[id].durable, position(worker));
     } else if (uses(worker, RETRIES) && below(worker, 3) == 0) {
         status = mpq_requeue(worker->consumer, item->seq, item->token, &error);
@@ -312,8 +313,8 @@ static void take(struct worker *worker)
         fail(worker, error.message, status);
     for (uint32_t i = 0; i < taken; i++) {
         uint32_t id = 0;
-        if (!payload_is_right(ledger->seed, items[i].body, items[i].length, &id))
-            fail(worker, "an altered item while live", MPQ_CORRUPT);
+        if (!payload_matches(ledger->seed, items[i].body, items[i].length, &id))
+            fail(worker, "delivered an altered item before the cut", MPQ_CORRUPT);
         struct item *item = &worker->ledger->items[id];
         if (ledger->durability >= MPQ_DURABILITY_GROUP)
             lower(&item->durable, position(worker)); /* visible means durable */
@@ -322,7 +323,7 @@ static void take(struct worker *worker)
         if (choice < 75 && uses(worker, LEASES)) {
             ack_leased(worker, &items[i], id);
         } else if (choice < 75) {
-            lower(&item->ack_asked, position(worker));
+            lower(&item->ack_attempted, position(worker));
             seqs[acks] = worker->acked[id] = items[i].seq;
             tokens[acks++] = items[i].token;
         } else if (choice < 92) {
@@ -342,14 +343,14 @@ static void take(struct worker *worker)
     }
 }
 
-static void take_role(struct worker *worker)
+static void open_consumer(struct worker *worker)
 {
     struct mpq_error error;
     mpq_status status;
     if (uses(worker, NO_CONSUMER))
         usleep(below(worker, 60000));
     do
-        status = mpq_consumer_open(worker->queue, &patient, &worker->consumer, &error);
+        status = mpq_consumer_open(worker->queue, &no_timeout, &worker->consumer, &error);
     while (disk_is_full(worker, status));
     if (status != MPQ_OK)
         fail(worker, error.message, status);
@@ -361,15 +362,15 @@ static void consume(struct worker *worker)
     struct published published;
     mpq_status status;
     attach(worker);
-    take_role(worker);
+    open_consumer(worker);
     for (int rounds = 0; atomic_load(&worker->ledger->finished) < PRODUCERS || rounds++ < 20;) {
         const uint64_t choice = mix(&worker->random) % 100;
         uint64_t items, bytes;
         if (choice < 88) {
             take(worker);
         } else if (choice < 92) {
-            look(worker, &published);
-            status = mpq_checkpoint(worker->consumer, &patient, &error);
+            snapshot_published(worker, &published);
+            status = mpq_checkpoint(worker->consumer, &no_timeout, &error);
             if (status != MPQ_OK)
                 fail(worker, error.message, status);
             all_durable(worker, &published);
@@ -382,7 +383,7 @@ static void consume(struct worker *worker)
                 fail(worker, error.message, status);
             acks_durable(worker);
             mpq_consumer_free(worker->consumer);
-            take_role(worker);
+            open_consumer(worker);
         }
     }
     if ((status = mpq_consumer_close(worker->consumer, &error)) != MPQ_OK)
@@ -392,7 +393,7 @@ static void consume(struct worker *worker)
     leave(worker);
 }
 
-/* ---- the administrator */
+/* ---- The administrator */
 
 static void choose_tunable_options(struct worker *worker, struct mpq_options *options)
 {
@@ -422,7 +423,7 @@ static void change_options(struct worker *worker)
     choose_tunable_options(worker, &options);
     if (below(worker, 2) == 0) /* never weaker than the policy that the oracle assumes */
         options.durability = MPQ_DURABILITY_GROUP + below(worker, 2);
-    succeeded(worker, mpq_options_set(worker->queue, given, &options, &patient, &error), &error);
+    succeeded(worker, mpq_options_set(worker->queue, given, &options, &no_timeout, &error), &error);
 }
 
 static void redrive(struct worker *worker)
@@ -435,11 +436,11 @@ static void redrive(struct worker *worker)
     struct mpq_item item;
     snprintf(path, sizeof path, "%s/dead", worker->path);
     mpq_options_default(&args.options);
-    const mpq_status status = mpq_open(&args, &patient, &dead, &error);
+    const mpq_status status = mpq_open(&args, &no_timeout, &dead, &error);
     if (status == MPQ_NOT_A_QUEUE || !succeeded(worker, status, &error))
         return;
     mpq_semaphore_open(dead, NULL);
-    if (succeeded(worker, mpq_consumer_open(dead, &patient, &consumer, &error), &error)) {
+    if (succeeded(worker, mpq_consumer_open(dead, &no_timeout, &consumer, &error), &error)) {
         uint64_t seqs[4], tokens[4];
         uint32_t count = 0, moved = 0;
         for (; count < 4 && mpq_reserve_try(consumer, &item, &error) == MPQ_OK; count++) {
@@ -456,7 +457,7 @@ static void redrive(struct worker *worker)
         succeeded(worker, mpq_consumer_close(consumer, &error), &error);
         mpq_consumer_free(consumer);
     }
-    succeeded(worker, mpq_close(dead, &patient, &error), &error);
+    succeeded(worker, mpq_close(dead, &no_timeout, &error), &error);
     mpq_free(dead);
 }
 
@@ -491,7 +492,7 @@ static void administer(struct worker *worker)
     leave(worker);
 }
 
-/* ---- early writeback */
+/* ---- Early writeback */
 
 static void write_back_one(struct worker *worker, int folder, const char *name)
 {
@@ -521,7 +522,7 @@ static void write_back(struct worker *worker)
     }
 }
 
-/* ---- all of them */
+/* ---- Process management */
 
 static void kill_all(const pid_t *children, uint32_t count)
 {

@@ -1,12 +1,11 @@
-/* workload.h - real processes at work on the filesystem that will lose its power. */
+/* workload.h - The workload that runs while disk writes are recorded. */
 #ifndef WORKLOAD_H
 #define WORKLOAD_H
 
 #include "ledger.h"
 
-/* Runs producers, a consumer and a writer-back on the queue at `path` until the producers are done
- * or, for half of the seeds, until all are killed. Fills the ledger. Exits when a process failed.
- */
+/* Runs the workload on the queue at `path` and fills the ledger. For half of the seeds, all
+ * processes are killed at a random journal position. Exits if a process fails. */
 void workload_run(struct store *store, struct ledger *ledger, const char *path);
 
 #endif
