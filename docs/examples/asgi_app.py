@@ -1,8 +1,8 @@
-"""Accepts work in an ASGI server: the answer 200 means that the work is in the queue, on the disk.
+"""An ASGI application that queues each request body and responds with 200 once it is on disk.
 
     MPQUEUE_PATH=spool uvicorn --workers 4 asgi_app:app
 
-The event loop serves others while a put waits for the disk, and one flush is for all that wait.
+The event loop serves other requests while a put waits for the disk. Concurrent puts share a flush.
 """
 
 from __future__ import annotations
@@ -15,21 +15,21 @@ import mpqueue
 from mpqueue.aio import AsyncQueue
 
 handle = mpqueue.Queue(os.environ.get("MPQUEUE_PATH", "spool"))  # forked workers may inherit it
-queue: AsyncQueue  # of the worker's own loop
+queue: AsyncQueue  # created at startup in each worker's event loop
 
 Receive = Callable[[], Awaitable[dict[str, Any]]]
 Send = Callable[[dict[str, Any]], Awaitable[None]]
 
 
 async def app(scope: dict[str, Any], receive: Receive, send: Send) -> None:
-    """POST a body; the answer is the number of the item."""
+    """Queue the request body and respond with its sequence number."""
     if scope["type"] == "lifespan":
-        await _live(receive, send)
+        await _lifespan(receive, send)
     elif scope["type"] == "http":
         await _accept(receive, send)
 
 
-async def _live(receive: Receive, send: Send) -> None:
+async def _lifespan(receive: Receive, send: Send) -> None:
     global queue
     await receive()
     queue = AsyncQueue(handle)
@@ -49,12 +49,12 @@ async def _accept(receive: Receive, send: Send) -> None:
     try:
         seq = await queue.put(body, timeout=0)
     except mpqueue.Full:
-        await _answer(send, 503, b"full\n")
+        await _respond(send, 503, b"full\n")
     else:
-        await _answer(send, 200, b"%d\n" % seq)
+        await _respond(send, 200, b"%d\n" % seq)
 
 
-async def _answer(send: Send, status: int, body: bytes) -> None:
+async def _respond(send: Send, status: int, body: bytes) -> None:
     headers = [(b"content-type", b"text/plain"), (b"content-length", b"%d" % len(body))]
     await send({"type": "http.response.start", "status": status, "headers": headers})
     await send({"type": "http.response.body", "body": body})

@@ -1,11 +1,11 @@
-"""Two hosts that take orders over HTTP, one engine, two workers: killed, cut off, nothing missing.
+"""Show that two hosts forwarding to Redis lose no orders in a crash or a network outage.
 
     pip install 'mpqueue[redis]' gunicorn     # and redis-server, from your distribution
     python docs/examples/fleet.py
 
-A host is a directory here: its queue, gunicorn that puts into it (wsgi_app.py), and `mpqueue
-forward`. All of it runs on this machine, in a directory that is removed at the end. As root, with
---network, each host has a network of its own as well, whose cable is pulled.
+Each simulated host has a queue, a Gunicorn server (wsgi_app.py) and a forwarder. Everything runs on
+this machine in a temporary directory. With --network, which requires root, each host also gets its
+own network namespace.
 """
 
 from __future__ import annotations
@@ -28,14 +28,13 @@ import redis
 
 EXAMPLES = Path(__file__).resolve().parent
 GROUP = "workers"
-PATIENCE_S = 40
-"""More than the forwarder's longest pause between two attempts."""
+STALL_TIMEOUT_S = 40  # longer than the forwarder's maximum backoff
 
 
-def start(*words: object, **environment: str) -> subprocess.Popen[bytes]:
-    """A program in a process group of its own, which ends with it."""
+def start(*args: object, **environment: str) -> subprocess.Popen[bytes]:
+    """Start a program in its own process group."""
     return subprocess.Popen(
-        [str(word) for word in words],
+        [str(arg) for arg in args],
         cwd=EXAMPLES,
         env={**os.environ, **environment},
         stdout=subprocess.DEVNULL,
@@ -45,49 +44,49 @@ def start(*words: object, **environment: str) -> subprocess.Popen[bytes]:
 
 
 def kill(process: subprocess.Popen[bytes]) -> None:
-    """SIGKILL for all of its group, as when the power goes."""
+    """Kill the whole process group to simulate a crash."""
     os.killpg(process.pid, signal.SIGKILL)
     process.wait()
 
 
-def until(true: Callable[[], bool]) -> None:
-    """Waits for it."""
-    while not true():
+def wait_until(condition: Callable[[], bool]) -> None:
+    """Wait until the condition is true."""
+    while not condition():
         time.sleep(0.01)
 
 
-class Name:
-    """The way of a host to the engine: a name for its socket, which can be taken away."""
+class SocketLink:
+    """A host's connection to the broker through a removable symlink to its Unix socket."""
 
-    inside: tuple[str, ...] = ()
+    command_prefix: tuple[str, ...] = ()
 
-    def __init__(self, engine: Path, host: str) -> None:
-        self._engine = engine
-        self._name = engine.parent / f"engine-of-{host}"
+    def __init__(self, broker: Path, host: str) -> None:
+        self._broker = broker
+        self._name = broker.parent / f"broker-of-{host}"
         self._client = f"orders-{host}"
         self.url = f"redis+unix://{self._name}"
 
     def connect(self) -> None:
-        """It is there."""
-        self._name.symlink_to(self._engine)
+        """Make the broker reachable."""
+        self._name.symlink_to(self._broker)
 
     def cut(self) -> None:
-        """It is gone, in the middle of whatever the host does."""
+        """Make the broker unreachable and close the host's connections."""
         self._name.unlink()
-        with redis.Redis(unix_socket_path=str(self._engine)) as client:
+        with redis.Redis(unix_socket_path=str(self._broker)) as client:
             for each in client.client_list():
                 if each["name"].endswith(self._client):
                     client.client_kill_filter(_id=each["id"])
 
 
-class Cable:
-    """The same as a network: what is sent after the cut is never answered, and nobody is told."""
+class NetworkLink:
+    """A host's connection to the broker through a virtual Ethernet link."""
 
     def __init__(self, number: int) -> None:
         self._link = f"fleet{os.getpid()}-{number}"
         self.address = f"198.18.{number}.1"
         self.url = f"redis://{self.address}"
-        self.inside = ("ip", "netns", "exec", self._link)  # before each command of the host
+        self.command_prefix = ("ip", "netns", "exec", self._link)
         self._ip("netns", "add", self._link)
         self._ip("link", "add", self._link, "type", "veth", "peer", "eth0", "netns", self._link)
         self._ip("address", "add", f"{self.address}/24", "dev", self._link)
@@ -95,39 +94,39 @@ class Cable:
         self._ip("-n", self._link, "link", "set", "eth0", "up")
 
     def connect(self) -> None:
-        """It is plugged in."""
+        """Bring the link up."""
         self._ip("link", "set", self._link, "up")
 
     def cut(self) -> None:
-        """It is pulled."""
+        """Take the link down, so that packets are silently dropped."""
         self._ip("link", "set", self._link, "down")
 
     def remove(self) -> None:
-        """With the network of the host."""
+        """Delete the network namespace and its link."""
         self._ip("netns", "delete", self._link)
 
-    def _ip(self, *words: str) -> None:
-        subprocess.run(["ip", *words], check=True)
+    def _ip(self, *args: str) -> None:
+        subprocess.run(["ip", *args], check=True)
 
 
 class Host:
     """A machine with a web service and a queue of its own."""
 
-    def __init__(self, name: str, directory: Path, line: Name | Cable) -> None:
+    def __init__(self, name: str, directory: Path, link: SocketLink | NetworkLink) -> None:
         self.name = name
         self.directory = directory / name
         self.directory.mkdir()
         self.queue = self.directory / f"orders-{name}"
-        self.line = line
-        self.answered: list[str] = []
-        self.resting = False
-        self.line.connect()
+        self.link = link
+        self.accepted: list[str] = []
+        self.paused = False
+        self.link.connect()
         self.boot()
         threading.Thread(target=self._client, daemon=True).start()
 
     def boot(self) -> None:
-        """Starts what runs there."""
-        python = (*self.line.inside, sys.executable, "-P", "-m")
+        """Start the web server and the forwarder."""
+        python = (*self.link.command_prefix, sys.executable, "-P", "-m")
         self._running = [
             start(
                 *(*python, "gunicorn", "--workers", 2),
@@ -135,40 +134,40 @@ class Host:
                 MPQUEUE_PATH=str(self.queue),
             )
         ]
-        until((self.queue / "meta").exists)
-        patience = ("--patience", "1h", "--timeout", "2s")
+        wait_until((self.queue / "meta").exists)
+        timeouts = ("--patience", "1h", "--timeout", "2s")
         self._running.append(
-            start(*python, "mpqueue", "forward", self.queue, self.line.url, *patience)
+            start(*python, "mpqueue", "forward", self.queue, self.link.url, *timeouts)
         )
 
-    def die(self) -> None:
-        """All of its processes, at once."""
+    def crash(self) -> None:
+        """Kill all of the host's processes."""
         for process in self._running:
             kill(process)
 
     def _client(self) -> None:
-        """Somebody who sends one order after the other, and notes those that were accepted."""
+        """Send orders continuously and record the accepted ones."""
         for number in itertools.count():
             order = f"{self.name}{number}"
             try:
-                with socket.socket(socket.AF_UNIX) as line:
-                    line.connect(f"{self.directory}/http")
-                    browser = http.client.HTTPConnection("host")
-                    browser.sock = line
-                    browser.request("POST", "/", order)
-                    if browser.getresponse().status == 200:
-                        self.answered.append(order)
+                with socket.socket(socket.AF_UNIX) as sock:
+                    sock.connect(f"{self.directory}/http")
+                    connection = http.client.HTTPConnection("host")
+                    connection.sock = sock
+                    connection.request("POST", "/", order)
+                    if connection.getresponse().status == 200:
+                        self.accepted.append(order)
             except (OSError, http.client.HTTPException):
-                time.sleep(0.01)  # no answer: it may have been accepted or not
-            while self.resting:
+                time.sleep(0.01)  # without a response, the order may or may not be queued
+            while self.paused:
                 time.sleep(0.01)
 
 
-def work(engine: str, name: str) -> None:
-    """A worker at the engine: does each order and marks it as done in one transaction."""
-    client = redis.Redis(unix_socket_path=engine)
+def work(broker: str, name: str) -> None:
+    """Consume from Redis, processing and acking each order in one transaction."""
+    client = redis.Redis(unix_socket_path=broker)
     while True:
-        streams = list(client.scan_iter("mpq:orders-*"))  # one of each host
+        streams = list(client.scan_iter("mpq:orders-*"))  # one per host
         for stream in streams:
             if not any(group["name"] == GROUP.encode() for group in client.xinfo_groups(stream)):
                 with contextlib.suppress(redis.ResponseError):  # the other worker was faster
@@ -184,65 +183,65 @@ def work(engine: str, name: str) -> None:
             time.sleep(0.01)
 
 
-def done_at(client: redis.Redis, answered: set[str]) -> list[str]:
-    """What the workers have done, when all that was answered is among it or no more comes."""
+def wait_for_orders(client: redis.Redis, accepted: set[str]) -> list[str]:
+    """Return the processed orders once they include all accepted ones or progress stops."""
     count, since = -1, time.monotonic()
     while True:
         done = client.lrange("done", 0, -1)
         if len(done) != count:
             count, since = len(done), time.monotonic()
-        if answered <= set(done) or time.monotonic() - since > PATIENCE_S:
+        if accepted <= set(done) or time.monotonic() - since > STALL_TIMEOUT_S:
             return done
         time.sleep(0.01)
 
 
 def main(orders: int, network: bool) -> int:
-    """Tells the story; each host accepts so many orders between two events. 0 if all is well."""
+    """Run the scenario with `orders` orders per host and phase, and return the exit status."""
     with tempfile.TemporaryDirectory(prefix="fleet-") as name, contextlib.ExitStack() as stack:
         directory = Path(name)
         socket_path = directory / "redis"
         settings: list[object] = ["--port", 0]
-        lines: list[Name | Cable] = [Name(socket_path, host) for host in "ab"]
+        links: list[SocketLink | NetworkLink] = [SocketLink(socket_path, host) for host in "ab"]
         if network:
-            cables = [Cable(number) for number in range(2)]
-            for cable in cables:
-                stack.callback(cable.remove)
-            settings = ["--protected-mode", "no", "--bind", *(cable.address for cable in cables)]
-            lines = [*cables]
+            veths = [NetworkLink(number) for number in range(2)]
+            for veth in veths:
+                stack.callback(veth.remove)
+            settings = ["--protected-mode", "no", "--bind", *(veth.address for veth in veths)]
+            links = [*veths]
         settings += ["--unixsocket", socket_path, "--dir", directory, "--appendonly", "yes"]
-        engine = start("redis-server", *settings)
-        until(socket_path.exists)
+        broker = start("redis-server", *settings)
+        wait_until(socket_path.exists)
         workers = [
             start(sys.executable, __file__, "work", socket_path, name) for name in ("one", "two")
         ]
-        a, b = hosts = [Host(of, directory, line) for of, line in zip("ab", lines, strict=True)]
+        a, b = hosts = [Host(host, directory, link) for host, link in zip("ab", links, strict=True)]
 
-        def accept(*those: Host) -> None:
-            wanted = {host: len(host.answered) + orders for host in those}
-            until(lambda: all(len(host.answered) >= wanted[host] for host in those))
+        def accept(*active: Host) -> None:
+            wanted = {host: len(host.accepted) + orders for host in active}
+            wait_until(lambda: all(len(host.accepted) >= wanted[host] for host in active))
 
         accept(a, b)
-        print(f"{len(a.answered) + len(b.answered)} orders were accepted by two hosts")
-        a.die()
-        b.line.cut()
+        print(f"{len(a.accepted) + len(b.accepted)} orders were accepted by two hosts")
+        a.crash()
+        b.link.cut()
         print("host a was killed, host b has lost its network")
         accept(b)
-        print(f"host b went on: {len(b.answered)} of its orders were accepted")
-        b.line.connect()
+        print(f"host b kept running: {len(b.accepted)} of its orders were accepted")
+        b.link.connect()
         a.boot()
         accept(a, b)
-        print("both are back")
+        print("both hosts have recovered")
         for host in hosts:
-            host.resting = True
+            host.paused = True
         with redis.Redis(unix_socket_path=str(socket_path), decode_responses=True) as client:
-            answered = {order for host in hosts for order in host.answered}
-            done = done_at(client, answered)
-        missing, twice = len(answered - set(done)), len(done) - len(set(done))
-        print(f"{len(answered)} orders were accepted,", end=" ")
+            accepted = {order for host in hosts for order in host.accepted}
+            done = wait_for_orders(client, accepted)
+        missing, twice = len(accepted - set(done)), len(done) - len(set(done))
+        print(f"{len(accepted)} orders were accepted,", end=" ")
         print(f"{missing} are missing, {twice} were done twice")
         for host in hosts:
-            host.die()
-        for process in (*workers, engine):
+            host.crash()
+        for process in (*workers, broker):
             kill(process)
         return 1 if missing or twice else 0
 
@@ -251,5 +250,5 @@ if __name__ == "__main__":
     if sys.argv[1:2] == ["work"]:
         work(*sys.argv[2:])
     else:
-        numbers = [int(word) for word in sys.argv[1:] if word.isdecimal()]
+        numbers = [int(arg) for arg in sys.argv[1:] if arg.isdecimal()]
         sys.exit(main(*(numbers or [500]), network="--network" in sys.argv))

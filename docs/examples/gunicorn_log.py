@@ -1,4 +1,4 @@
-"""Configuration of gunicorn: its log and its access log, of all workers, go into one queue.
+"""A Gunicorn configuration that sends the error and access logs of all workers to one queue.
 
 MPQUEUE_LOG=weblog gunicorn --config gunicorn_log.py wsgi_app:app
 mpqueue logd weblog --file web.log --max-bytes 100M

@@ -1,9 +1,9 @@
-"""Accepts work in a WSGI server: the answer 200 means that the work is in the queue, on the disk.
+"""A WSGI application that queues each request body and responds with 200 once it is on disk.
 
     MPQUEUE_PATH=spool gunicorn --workers 4 wsgi_app:app
 
-The handle is made at import. With `preload_app` the workers inherit it from the master, without it
-each worker opens its own; both work, and no hook of the server is needed.
+The queue is opened at import time. With `preload_app`, the workers inherit the master's handle.
+Otherwise each worker opens its own. Neither case needs a server hook.
 """
 
 from __future__ import annotations
@@ -18,18 +18,17 @@ queue = mpqueue.Queue(os.environ.get("MPQUEUE_PATH", "spool"))
 
 
 def app(environ: dict[str, Any], start_response: Callable[..., object]) -> Iterable[bytes]:
-    """POST a body; the answer is the number of the item."""
+    """Queue the request body and respond with its sequence number."""
     body = environ["wsgi.input"].read(int(environ.get("CONTENT_LENGTH") or 0))
     try:
-        # No waiting for room: a worker that waits serves nobody, and under gevent none of its
-        # greenlets. The client is told to come again instead.
+        # Waiting for free space would block the worker, so ask the client to retry instead.
         seq = queue.put_nowait(body)
     except mpqueue.Full:
-        return _answer(start_response, "503 Service Unavailable", b"full\n", ("Retry-After", "1"))
-    return _answer(start_response, "200 OK", b"%d\n" % seq)
+        return _respond(start_response, "503 Service Unavailable", b"full\n", ("Retry-After", "1"))
+    return _respond(start_response, "200 OK", b"%d\n" % seq)
 
 
-def _answer(
+def _respond(
     start_response: Callable[..., object], status: str, body: bytes, *headers: tuple[str, str]
 ) -> Iterable[bytes]:
     plain = [("Content-Type", "text/plain"), ("Content-Length", str(len(body)))]
