@@ -156,7 +156,7 @@ def test_all_that_only_the_ring_has_is_named_on_the_page(open_queue: OpenQueue) 
             }
 
     page = (Path(__file__).resolve().parents[3] / "docs/howto/stores.md").read_text()
-    named = re.findall(r"`(\w+)", page.partition("## What is not")[2].partition("##")[0])
+    named = re.findall(r"`(\w+)", page.partition("## Differences from Queue")[2].partition("##")[0])
     assert names(open_queue()) - names(StoreQueue(MemoryStore())) <= set(named)
 
 
