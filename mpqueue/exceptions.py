@@ -98,7 +98,11 @@ class Sealed(MpqueueError, _ShutDown):
 
 
 class UnfinishedTasks(MpqueueError, RuntimeError):
-    """Items that get() returned are still unacked and block the queue. No item was lost."""
+    """Items that get() returned are still unacked and block the queue. No item was lost.
+
+    The error is raised after 30 seconds without progress, or sooner if waiting cannot help. It is
+    not raised while another thread is known to be working on the items.
+    """
 
 
 class TooLarge(MpqueueError, ValueError):

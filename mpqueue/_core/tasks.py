@@ -338,8 +338,10 @@ class Tasks:
         if prolonged or (noticeable and suspect):
             self._warn(problem)
         deadlocked = noticeable and left == math.inf and threading.active_count() == 1
-        # Empty would be untrue while ready items are withheld.
-        if deadlocked or (withheld and left <= 0 and not self._handed_off):
+        # Unless another thread has finished items before, nothing suggests that an ack will come.
+        # A timeout raises at once, because Empty would be untrue while ready items are withheld.
+        abandoned = not self._handed_off and (prolonged or (withheld and left <= 0))
+        if deadlocked or abandoned:
             raise UnfinishedTasks(self._explain(problem))
 
     def _suspect(self) -> bool:

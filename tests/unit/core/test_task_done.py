@@ -135,11 +135,9 @@ def test_a_producer_blocked_by_unacked_items_is_reported(opener: Open) -> None:
 
 
 @pytest.mark.usefixtures("no_grace")
-def test_a_put_blocked_by_its_own_thread_raises(
-    opener: Open, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(threading, "active_count", lambda: 1)  # Disregard pytest's threads.
-    with opener(capacity=1) as q:
+def test_a_put_blocked_by_its_own_thread_raises(opener: Open) -> None:
+    with opener(capacity=1) as q, ThreadPoolExecutor(1) as unrelated:
+        unrelated.submit(int).result()  # An idle thread must not turn the error into a stall.
         q.put(b"first")
         q.get()
         with pytest.warns(RuntimeWarning), pytest.raises(mpqueue.UnfinishedTasks, match=REMEDIES):
