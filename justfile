@@ -1,41 +1,43 @@
-# Recipes for daily work; each calls what the full check calls.
+# Shortcuts for common development tasks. See CONTRIBUTING.md.
 
-# everything that has to pass before a change is pushed
+# Run all CI checks.
 check:
     .ci/run
 
-# one or more steps of it: lint native models proof packaging cross storm demo others readme
+# Run the named CI steps, which are listed at the top of .ci/run.
 step +names:
     .ci/run {{names}}
 
+# Check formatting, types, import layers and the documentation.
 lint:
     .ci/run lint
 
-# reformats Python and C
+# Format the Python and C code.
 format:
     ruff check --fix .
     ruff format .
     git ls-files -z '*.c' '*.h' | xargs -0 clang-format -i
 
-# C tests under the sanitizers
+# Run the C tests under sanitizers.
 native:
     make -C tests/native check
 
-# rebuilds and installs into the active environment; run it again after a change of C
+# Build the package and install it into the active environment.
 install:
     pip install ".[test]"
 
+# Run pytest with the given arguments.
 test *arguments:
     pytest {{arguments}}
 
-# the pages as a site in build/site; needs pip install ".[docs]"
+# Build the documentation in build/site. Requires the "docs" extra.
 site:
     sphinx-build -W --keep-going docs build/site
 
-# SIGKILL storm, for example: just storm --seconds 3600 --seed 7
+# Run the SIGKILL stress test, for example: just storm --seconds 3600 --seed 7
 storm *arguments:
     stress/run.sh {{arguments}}
 
-# needs a quiet machine and a release build: pip install ".[bench]"
+# Run the benchmarks. Requires an idle machine, a release build and the "bench" extra.
 bench *arguments:
     python benchmarks/run_all.py {{arguments}}

@@ -1,4 +1,4 @@
-"""The README and the pages of the site, as tests read them."""
+"""Extract code blocks from the README and the documentation."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
 _BLOCK = re.compile(r"^```(\S*)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
-_PLACES = re.compile(r"/backups/|/var/lib/node_exporter/")
+_SYSTEM_DIRECTORIES = re.compile(r"/backups/|/var/lib/node_exporter/")
 
 
-def blocks(kind: str, stories: tuple[str, ...]) -> Iterator[tuple[str, str]]:
-    """Page and text of each fenced block of that kind, "" for one that names none.
+def blocks(language: str, exclude: tuple[str, ...]) -> Iterator[tuple[str, str]]:
+    """Yield the page name and text of each fenced block in the given language ("" for none).
 
-    stories: pages to leave out, which are tried as a whole. Directories that only the reader has
-    are the current one here.
+    Pages named in `exclude` are skipped. System directories are removed from the paths in a block,
+    so that it can run in a temporary directory.
     """
     for page in [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]:
         for found, text in _BLOCK.findall(page.read_text()):
-            if found == kind and page.name not in stories:
-                yield page.stem, _PLACES.sub("", text)
+            if found == language and page.name not in exclude:
+                yield page.stem, _SYSTEM_DIRECTORIES.sub("", text)

@@ -1,8 +1,7 @@
-"""Goal: each example in Python of the README and of the pages runs as it is printed.
+"""Run the Python examples in the README and the documentation, with warnings as errors.
 
-Method: each in a process and directory of its own, warnings as errors. Some take for granted what
-the text around them says; that is put around them here, and where they go on for ever, what ends
-them. A page that builds up a story, as the tutorial, has a test of its own.
+Each example runs in its own process and directory. Pages whose examples depend on each other, such
+as the tutorial, are tested separately.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from pages import blocks
 
 EXAMPLES: dict[str, str] = {}
 for page, block in blocks("python", ("tutorial.md", "transactions.md")):
-    if not block.startswith('"handlers":'):  # recipes, which tests/unit/logging tries
+    if not block.startswith('"handlers":'):  # tests/unit/logging runs these fragments.
         EXAMPLES[f"{page}-{1 + sum(name.startswith(page) for name in EXAMPLES)}"] = block
 
 DRAINED = """
@@ -28,17 +27,12 @@ q.put_many([b"one", b"two"])
 q.seal()
 seen = []
 """
-"""A queue with two items, whose consumer gets Sealed behind them."""
+"""Setup code that creates a sealed queue with two items."""
 
 AROUND = {
     "README-2": (
-        """
-        import asyncio, mpqueue
-        async def handle(body):
-            assert body == b"hello"
-            await asyncio.to_thread(mpqueue.Queue("spool").seal)
-        """,
-        "asyncio.run(work())",
+        EXAMPLES["README-1"] + "    q.seal()\nseen = []\nprint = seen.append",
+        "assert (seen, q.stats().depth) == ([{'resize': 'photo.jpg'}], 0)",
     ),
     "asyncio-2": (
         DRAINED + "import trio\nasync def handle(body): seen.append(body)",
@@ -116,7 +110,7 @@ AROUND = {
         "assert (seen, len(q)) == ([b'hello'], 0)",
     ),
 }
-"""What stands before and behind an example."""
+"""Setup code to run before an example, and checks to run after it."""
 
 
 @pytest.mark.parametrize("name", EXAMPLES)
@@ -124,13 +118,13 @@ def test_an_example_runs(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, run_python: RunPython
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    before, behind = AROUND.get(name, ("", ""))
+    before, after = AROUND.get(name, ("", ""))
     try:
-        run_python("\n".join((dedent(before), EXAMPLES[name], dedent(behind))))
+        run_python("\n".join((dedent(before), EXAMPLES[name], dedent(after))))
     finally:
         for meta in tmp_path.glob("*/meta"):
             mpqueue.destroy(meta.parent)
 
 
-def test_nothing_is_put_around_what_is_not_there() -> None:
+def test_all_setup_code_belongs_to_an_example() -> None:
     assert set(AROUND) <= set(EXAMPLES)

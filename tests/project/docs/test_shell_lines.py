@@ -1,8 +1,8 @@
-"""Goal: each line for the shell that the README and the pages show does what it says.
+"""Run the shell commands in the README and the documentation, and check their exit codes.
 
-Method: each in a directory of its own with what it takes for granted: queues with items, files, the
-programs at the other end of its pipes. What would go on for ever ends because its queue is sealed,
-or by a signal once it has said something. Pages that build up a story have tests of their own.
+Each command runs in its own directory with sample queues, input files and stub programs. Commands
+that would run forever get a sealed queue or a SIGTERM. Pages whose commands depend on each other
+are tested separately.
 """
 
 from __future__ import annotations
@@ -35,9 +35,9 @@ LINES = sorted(
     }
 )
 LONG = ("mpqueue bench", "mpqueue demo", "mpqueue forward")
-"""They have tests and a step of CI of their own; here their words are read."""
+"""These commands are tested elsewhere, so only their arguments are checked here."""
 SEALED = re.compile(r"mpqueue (exec|logd|get .*--follow)")
-TALKS_ON = re.compile(r"mpqueue (top|metrics .*--listen)")
+RUNS_UNTIL_SIGNAL = re.compile(r"mpqueue (top|metrics .*--listen)")
 PROGRAMS = {
     "mpqueue": f'exec {shlex.quote(sys.executable)} -P -m mpqueue "$@"',
     "journalctl": "echo one; echo two",
@@ -49,7 +49,7 @@ PROGRAMS = {
 
 
 def _queue(path: Path, line: str) -> None:
-    """Three items that were put with a key, and nine dead letters."""
+    """Create a queue with three keyed items and nine dead letters."""
     with mpqueue.Queue(path, segment_size=1 << 16, key_window=100) as q:
         q.put_many([b"x"] * 9)
         with q.consumer() as consumer:
@@ -100,11 +100,11 @@ def home(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Path]:
 
 
 @pytest.mark.parametrize("line", LINES)
-def test_a_line_does_what_it_says(line: str, home: Path) -> None:
+def test_command_runs(line: str, home: Path) -> None:
     if line.startswith(LONG):
         build_parser().parse_args(shlex.split(line)[1:])
         return
-    command = line.replace("9100", "0")  # any port that is free
+    command = line.replace("9100", "0")  # Use any free port.
     if " relay " in line:
         command += " --until-empty"
     with (home / "stdin").open() as given:
@@ -117,17 +117,17 @@ def test_a_line_does_what_it_says(line: str, home: Path) -> None:
             stderr=subprocess.PIPE,
             text=True,
         )
-    if TALKS_ON.search(line):
+    if RUNS_UNTIL_SIGNAL.search(line):
         assert process.stdout is not None
         assert process.stdout.readline()
         process.send_signal(signal.SIGTERM)
-    _, said = process.communicate()
-    wanted = 128 + signal.SIGTERM if TALKS_ON.search(line) else 0
+    _, stderr = process.communicate()
+    expected = 128 + signal.SIGTERM if RUNS_UNTIL_SIGNAL.search(line) else 0
     if "--older" in line:
-        wanted = 1  # none is that old
-    assert process.returncode == wanted, said
-    assert "Traceback" not in said
+        expected = 1  # No dead letter is old enough to match.
+    assert process.returncode == expected, stderr
+    assert "Traceback" not in stderr
 
 
-def test_there_are_lines() -> None:
+def test_commands_were_found() -> None:
     assert len(LINES) > 30

@@ -1,4 +1,4 @@
-"""Goal: docs/tutorial.md is true. Method: run its lines in order; what they print is compared."""
+"""Run the steps of docs/tutorial.md in order and compare their output with the page."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ BLOCKS = re.compile(r"^```(console|pycon)\n(.*?)^```$", re.MULTILINE | re.DOTALL
 
 
 def _shell(block: str, environment: dict[str, str]) -> None:
-    """Each line that begins with `$ ` is run; the lines up to the next are what it has to print."""
+    """Run each line that starts with `$ `. The lines after it are its expected output."""
     for step in re.split(r"^\$ ", block, flags=re.MULTILINE)[1:]:
-        command, _, wanted = step.partition("\n")
+        command, _, expected = step.partition("\n")
         done = subprocess.run(
             ["bash", "-c", command], env=environment, capture_output=True, text=True
         )
-        assert (done.stdout, done.returncode) == (wanted, 0), (command, done.stderr)
+        assert (done.stdout, done.returncode) == (expected, 0), (command, done.stderr)
 
 
-def test_the_tutorial_does_what_it_says(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tutorial(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     tools = tmp_path / "bin"
     tools.mkdir()
@@ -41,7 +41,7 @@ def test_the_tutorial_does_what_it_says(tmp_path: Path, monkeypatch: pytest.Monk
             _shell(block, environment)
             continue
         test = doctest.DocTestParser().get_doctest(block, names, f"block {number}", None, 0)
-        said: list[str] = []
-        failed = runner.run(test, out=said.append, clear_globs=False).failed
+        report: list[str] = []
+        failed = runner.run(test, out=report.append, clear_globs=False).failed
         names.update(test.globs)
-        assert not failed, "".join(said)
+        assert not failed, "".join(report)
