@@ -1,43 +1,44 @@
-"""The site: `pip install '.[docs]'`, then `sphinx-build -W docs build/site`."""
+"""Sphinx configuration. Build the site with `sphinx-build -W docs build/site`."""
 
 import re
-from importlib.metadata import version as installed
-from typing import Any
+from importlib import metadata
+
+from sphinx.application import Sphinx
+
+from mpqueue.cli import build_parser
 
 project = "mpqueue"
 author = "mpqueue contributors"
-release = version = installed("mpqueue")
+release = version = metadata.version("mpqueue")
 
 extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon"]
-myst_heading_anchors = 3  # pages link to each other's headings, as they do in a source browser
-suppress_warnings = ["myst.xref_missing"]  # links into the source tree, and to the README
+myst_heading_anchors = 3  # Links to headings work both in the site and in a source browser.
 
 autodoc_member_order = "bysource"
-autodoc_typehints = "signature"
-autodoc_default_options = {"members": True, "show-inheritance": True}
+autodoc_default_options = {"members": True}
+maximum_signature_line_length = 100
+toc_object_entries_show_parents = "hide"
 
-highlight_language = "text"  # of blocks that do not name one
-smartquotes = False  # "--json" is two dashes
-default_role = "code"  # single backticks, as docstrings have them
+highlight_language = "text"  # This applies to code blocks that do not name a language.
+smartquotes = False  # Smart quotes would turn the two hyphens of "--json" into a dash.
+default_role = "code"  # Docstrings mark code with single backticks.
 exclude_patterns = ["_build", "examples"]
 html_theme = "furo"
 html_title = "mpqueue"
 html_show_copyright = False
 
 
-def _list_subcommands(app: object, page: str, source: list[str]) -> None:
-    """Puts all subcommands and their options where a page asks for them."""
+def _insert_subcommand_help(app: Sphinx, page: str, source: list[str]) -> None:
+    """Replace a page's "subcommands" comment with the help text of every subcommand."""
     if "<!-- subcommands" not in source[0]:
         return
-    from mpqueue.cli import build_parser
-
-    lines = [
+    sections = [
         f"## {name}\n\n```text\n{parser.format_help()}```"
         for name, parser in build_parser().subcommands.items()
     ]
-    source[0] = re.sub("<!-- subcommands.*-->", lambda _: "\n\n".join(lines), source[0])
+    source[0] = re.sub("<!-- subcommands.*-->", lambda _: "\n\n".join(sections), source[0])
 
 
-def setup(app: Any) -> None:
-    """Sphinx calls this."""
-    app.connect("source-read", _list_subcommands)
+def setup(app: Sphinx) -> None:
+    """Register the hook that generates the command-line reference."""
+    app.connect("source-read", _insert_subcommand_help)

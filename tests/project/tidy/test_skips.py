@@ -1,4 +1,4 @@
-"""Goal: no way to skip a test passes where the rig was promised. Method: a pytest of its own."""
+"""With MPQ_REQUIRE_RIG set, skips and xfails count as failures unless they are on the allowlist."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-WAYS = """
+TESTS = """
 import pytest
 @pytest.fixture(scope="session")
 def _on_a_disk(): pass
@@ -18,18 +18,18 @@ def test_call(): pytest.skip("no tool")
 def test_mark(): pass
 @pytest.mark.xfail(reason="known")
 def test_expected(): assert False
-def test_excused(): pytest.skip("no IPv6 here")
+def test_allowed(): pytest.skip("no IPv6 here")
 """
 
 
 @pytest.mark.parametrize(
-    ("promised", "code", "outcome"),
+    ("required", "code", "outcome"),
     [("1", 1, "2 failed, 1 skipped, 2 errors"), ("", 0, "4 skipped, 1 xfailed")],
 )
-def test_a_skip_fails_where_the_rig_was_promised(
-    tmp_path: Path, promised: str, code: int, outcome: str
+def test_skips_fail_when_all_tests_are_required(
+    tmp_path: Path, required: str, code: int, outcome: str
 ) -> None:
-    (tmp_path / "test_ways.py").write_text(WAYS)
+    (tmp_path / "test_sample.py").write_text(TESTS)
     (tmp_path / "test_module.py").write_text("import pytest\npytest.importorskip('not_there')")
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-p", "skips", "--continue-on-collection-errors"],
@@ -38,7 +38,7 @@ def test_a_skip_fails_where_the_rig_was_promised(
             "PATH": os.defpath,
             "PYTHONPATH": str(Path(__file__).resolve().parents[2] / "support"),
             "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
-            "MPQ_REQUIRE_RIG": promised,
+            "MPQ_REQUIRE_RIG": required,
         },
         capture_output=True,
         text=True,

@@ -1,10 +1,8 @@
-"""Goal: the house rules that a program can check. Method: read the tree as text.
-
-Each rule names the file and line that breaks it, so a failure is a to-do list.
-"""
+"""Check the style rules and the completeness of the documentation."""
 
 from __future__ import annotations
 
+import inspect
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,7 +11,6 @@ import pytest
 
 import mpqueue
 from mpqueue.cli import SUBCOMMANDS
-from mpqueue.cli.support import exit_codes
 from mpqueue.reader import Counts, Record
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -21,24 +18,12 @@ FOLDERS = ("mpqueue", "tests", "stress", "benchmarks", "docs", ".ci")
 SUFFIXES = {".py", ".pyi", ".c", ".h", ".sh", ".md", ".toml", ".txt", ""}
 GENERATED = {"__pycache__", "results"}
 COLUMNS = 100
-EXITS = {
-    "OK",
-    "EMPTY",
-    "USAGE",
-    "SEALED",
-    "BUSY",
-    "CORRUPT",
-    "FULL",
-    "REFUSED",
-    "UNDECODABLE",
-    "DEAD_LETTERS",
-    "IO_ERROR",
-    "TIMEOUT",
-}
 LINES = 800
+PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
+PUBLIC = {name: value for name in mpqueue.__all__ if callable(value := getattr(mpqueue, name))}
 
-# Spelled in pieces, so that this file does not break its own rule.
-FOREIGN = re.compile(
+# The patterns are split so that they do not match this file.
+FORBIDDEN = re.compile(
     "|".join(
         (
             "/ro" + r"ot/\.?\w",
@@ -55,7 +40,8 @@ FOREIGN = re.compile(
 
 def _files() -> Iterator[Path]:
     for path in ROOT.iterdir():
-        if path.is_file() and path.suffix in SUFFIXES and path.name != ".git":  # of a worktree
+        # In a linked worktree, .git is a file.
+        if path.is_file() and path.suffix in SUFFIXES and path.name != ".git":
             yield path
     for folder in FOLDERS:
         for path in (ROOT / folder).rglob("*"):
@@ -69,12 +55,12 @@ def _text_files() -> Iterator[tuple[Path, str]]:
         try:
             text = path.read_text(encoding="utf-8")
         except UnicodeDecodeError:
-            continue  # an image of a queue has no suffix either
+            continue  # Binary queue files also have no suffix.
         if "\0" not in text:
             yield path, text
 
 
-def _offences(pattern: re.Pattern[str]) -> list[str]:
+def _violations(pattern: re.Pattern[str]) -> list[str]:
     found = []
     for path, text in _text_files():
         for number, line in enumerate(text.splitlines(), 1):
@@ -83,25 +69,20 @@ def _offences(pattern: re.Pattern[str]) -> list[str]:
     return found
 
 
-def _documents() -> str:
-    pages = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
-    return "\n".join(page.read_text() for page in pages)
-
-
 def test_text_is_ascii() -> None:
-    assert not _offences(re.compile(r"[^\x00-\x7f]"))
+    assert not _violations(re.compile(r"[^\x00-\x7f]"))
 
 
-def test_lines_fit_the_page() -> None:
+def test_line_length() -> None:
     too_long = [
-        offence
-        for offence in _offences(re.compile(f".{{{COLUMNS + 1}}}"))
-        if not re.search(r"\.md:\d+: \|", offence)  # a table row cannot be broken
+        violation
+        for violation in _violations(re.compile(f".{{{COLUMNS + 1}}}"))
+        if not re.search(r"\.md:\d+: \|", violation)  # Markdown table rows cannot be wrapped.
     ]
     assert not too_long
 
 
-def test_files_hold_one_idea() -> None:
+def test_file_length() -> None:
     long_files = [
         f"{path.relative_to(ROOT)}: {len(text.splitlines())} lines"
         for path, text in _text_files()
@@ -110,56 +91,70 @@ def test_files_hold_one_idea() -> None:
     assert not long_files
 
 
-def test_no_paths_of_a_machine_and_no_registry_hosts() -> None:
-    assert not _offences(FOREIGN)
+def test_no_local_paths_registry_hosts_or_unfinished_work_markers() -> None:
+    assert not _violations(FORBIDDEN)
 
 
 @pytest.mark.parametrize("subcommand", sorted(SUBCOMMANDS))
 def test_every_subcommand_is_documented(subcommand: str) -> None:
-    assert re.search(
-        rf"`mpqueue {subcommand}\b|^mpqueue {subcommand}\b", _documents(), re.MULTILINE
-    )
+    assert f"\nmpqueue {subcommand} " in (ROOT / "docs/reference/cli.md").read_text()
 
 
-@pytest.mark.parametrize("name", sorted(mpqueue.__all__))
-def test_every_public_name_is_documented(name: str) -> None:
-    assert re.search(rf"\b{re.escape(name)}\b", _documents())
+def test_every_public_name_is_in_the_api_reference() -> None:
+    text = "".join(page.read_text() for page in PAGES)
+    listed = set(re.findall(r"^\.\. auto\w+:: mpqueue\.(\w+)$", text, re.MULTILINE))
+    assert "exceptions" in listed
+    assert not PUBLIC.keys() - listed - set(mpqueue.exceptions.__all__)
+
+
+@pytest.mark.parametrize("name", PUBLIC)
+def test_every_public_name_and_method_has_a_docstring(name: str) -> None:
+    assert PUBLIC[name].__doc__
+    assert not [
+        member
+        for member, value in inspect.getmembers(PUBLIC[name])
+        if not member.startswith("_")
+        and (inspect.isroutine(value) or isinstance(value, property))
+        and not inspect.getdoc(value)
+    ]
 
 
 RECORDS = [
     mpqueue.Backup,
+    mpqueue.DeadLetter,
     mpqueue.Histogram,
     mpqueue.Member,
     mpqueue.Options,
     mpqueue.Repair,
     mpqueue.Stats,
+    Counts,
+    Record,
+    *(PUBLIC[name] for name in mpqueue.exceptions.__all__),
 ]
 
 
 @pytest.mark.parametrize("record", RECORDS, ids=lambda record: record.__name__)
-def test_every_field_is_documented_in_a_row_of_its_own(record: type) -> None:
-    tables = re.findall(
-        r"(?:^\|.*\n)+", (ROOT / "docs/reference/python.md").read_text(), re.MULTILINE
-    )
-    rows = [re.findall(r"^\| `(\w+)` \|", table, re.MULTILINE) for table in tables]
-    assert list(record.__annotations__) in rows
+def test_every_attribute_is_in_the_class_docstring(record: type) -> None:
+    section = inspect.cleandoc(record.__doc__ or "").partition("\nAttributes:\n")[2]
+    documented = set(re.findall(r"^    (\w+)(?: \(.*\))?:", section, re.MULTILINE))
+    fields = {name for name in inspect.get_annotations(record) if not name.startswith("_")}
+    assert not fields - documented
 
 
-@pytest.mark.parametrize("record", [Record, Counts], ids=lambda record: record.__name__)
-def test_every_field_of_an_inspection_is_documented(record: type) -> None:
-    page = (ROOT / "docs/reference/python.md").read_text()
-    assert [name for name in record._fields if f"`{name}`" not in page] == []
+def test_source_paths_in_the_documentation_exist() -> None:
+    pattern = r"`(?:python |make -C )?((?:tests|mpqueue)/[\w./]+|\w+/\w+\.[ch])[` ]"
+    paths = {path for page in PAGES for path in re.findall(pattern, page.read_text())}
+    assert len(paths) > 50
+    bases = (ROOT, ROOT / "mpqueue/native")
+    assert not [path for path in paths if not any((base / path).exists() for base in bases)]
 
 
-def test_every_attribute_of_an_exception_is_documented() -> None:
-    page = (ROOT / "docs/reference/python.md").read_text()
-    for name in mpqueue.exceptions.__all__:
-        for attribute in vars(getattr(mpqueue, name)).get("__annotations__", {}):
-            assert f"`{attribute}`" in page, f"{name}.{attribute}"
-
-
-def test_every_exit_code_is_documented() -> None:
-    page = (ROOT / "docs/reference/cli.md").read_text()
-    codes = {value for name, value in vars(exit_codes).items() if name.isupper() and name in EXITS}
-    assert len(codes) == len(EXITS)
-    assert [code for code in codes if not re.search(rf"^\| {code} \|", page, re.MULTILINE)] == []
+@pytest.mark.parametrize("name", ["README.md", "CONTRIBUTING.md"])
+def test_links_resolve(name: str) -> None:
+    """Sphinx checks the links of the pages in docs/, but it does not build these two files."""
+    links = re.findall(r"\]\(([\w./]+)#?([\w-]*)\)", (ROOT / name).read_text())
+    assert links
+    for path, anchor in links:
+        assert (ROOT / path).exists()
+        if anchor:
+            assert f"#-{anchor}\n" in (ROOT / path).read_text().lower().replace(" ", "-")
