@@ -44,6 +44,8 @@ async def _accept(receive: Receive, send: Send) -> None:
     more = True
     while more:
         message = await receive()
+        if message["type"] == "http.disconnect":
+            return  # do not queue an incomplete body
         body += message.get("body", b"")
         more = message.get("more_body", False)
     try:

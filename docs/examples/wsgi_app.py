@@ -19,7 +19,12 @@ queue = mpqueue.Queue(os.environ.get("MPQUEUE_PATH", "spool"))
 
 def app(environ: dict[str, Any], start_response: Callable[..., object]) -> Iterable[bytes]:
     """Queue the request body and respond with its sequence number."""
-    body = environ["wsgi.input"].read(int(environ.get("CONTENT_LENGTH") or 0))
+    if not environ.get("CONTENT_LENGTH"):
+        return _respond(start_response, "411 Length Required", b"missing Content-Length\n")
+    length = int(environ["CONTENT_LENGTH"])
+    body = environ["wsgi.input"].read(length)
+    if len(body) < length:
+        return _respond(start_response, "400 Bad Request", b"incomplete body\n")
     try:
         # Waiting for free space would block the worker, so ask the client to retry instead.
         seq = queue.put_nowait(body)
