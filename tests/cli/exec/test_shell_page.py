@@ -80,7 +80,7 @@ def test_everything_that_is_shown_works(home: Path) -> None:
 
 
 def test_the_page_names_all_that_a_command_is_told() -> None:
-    names = [f"MPQUEUE_{name}" for name in process.FACTS]
+    names = [f"MPQUEUE_{name}" for name in process.VARIABLES]
     names += [process.TOKEN_VARIABLE.decode(), process.PREFIX.decode() + "NAME"]
     rows = "".join(re.findall(r"^\| (`.*?) \|", PAGE, re.MULTILINE))
     assert [name for name in names if f"`{name}`" not in rows] == []

@@ -43,7 +43,6 @@ PROGRAMS = {
     "journalctl": "echo one; echo two",
     "ship": "cat",
     "handle": "cat",
-    "handle-one-line-after-the-other": "cat",
     "ssh": 'shift; exec "$@"',
 }
 
