@@ -1,6 +1,6 @@
 """Each subcommand's output, exit code and effect on the queue, as seen from a shell.
 
-Method: real processes with pipes. Each test has its own queue directory.
+The tests run real processes connected by pipes. Each test has its own queue directory.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ import pytest
 
 import mpqueue
 from mpqueue._model import layout
-from mpqueue.cli.commands.bench import report as bench_verdict
+from mpqueue.cli.commands.bench import report as bench_report
 from mpqueue.reader import inspect
 
 Run = Callable[..., "subprocess.CompletedProcess[bytes]"]
@@ -35,17 +35,17 @@ def path(tmp_path: Path) -> str:
 @pytest.fixture
 def run(tmp_path: Path) -> Run:
     def run(
-        *words: str, stdin: bytes = b"", code: int = 0, **environment: str
+        *args: str, stdin: bytes = b"", code: int = 0, **environment: str
     ) -> subprocess.CompletedProcess[bytes]:
         inherited = {k: v for k, v in os.environ.items() if not k.startswith("MPQUEUE_")}
         done = subprocess.run(
-            [*MPQUEUE, *words],
+            [*MPQUEUE, *args],
             input=stdin,
             capture_output=True,
             cwd=tmp_path,
             env={**inherited, **environment},
         )
-        assert done.returncode == code, (words, done.stdout, done.stderr)
+        assert done.returncode == code, (args, done.stdout, done.stderr)
         return done
 
     return run
@@ -56,8 +56,8 @@ def bodies(path: str) -> list[bytes]:
         return [record.body for record in view.items()]
 
 
-def damage(path: str, number: int) -> None:
-    """Flips two bits in the body of the n-th item."""
+def corrupt_item(path: str, number: int) -> None:
+    """Flip two bits in the body of the item at index `number`."""
     with inspect(path) as view:
         record = list(view.items())[number]
     with (Path(path) / layout.segment_name(record.generation)).open("r+b") as file:
@@ -67,7 +67,7 @@ def damage(path: str, number: int) -> None:
         file.write(bytes([byte ^ 3]))
 
 
-def test_lines_go_in_and_come_out_in_order(run: Run, path: str) -> None:
+def test_put_and_get_preserve_line_order(run: Run, path: str) -> None:
     data = b"".join(b"line %d\n" % number for number in range(1000))
     assert run("put", path, stdin=data).stdout == b""
     assert run("get", path, "-n", "3").stdout == b"line 0\nline 1\nline 2\n"
@@ -132,7 +132,7 @@ def test_full_blocks_fails_or_drops(run: Run, path: str) -> None:
         assert queue.stats().items_dropped >= 1
 
 
-def test_seal_ends_puts_and_the_follower(run: Run, path: str) -> None:
+def test_seal_rejects_puts_and_ends_get_follow(run: Run, path: str) -> None:
     run("put", path, stdin=b"a\nb\n")
     run("seal", path)
     run("put", path, stdin=b"c\n", code=3)
@@ -143,7 +143,7 @@ def test_seal_ends_puts_and_the_follower(run: Run, path: str) -> None:
     assert bodies(path) == [b"c"]
 
 
-def test_following_prints_each_item_when_it_comes(path: str) -> None:
+def test_get_follow_prints_each_item_on_arrival(path: str) -> None:
     with mpqueue.Queue(path) as queue:
         follower = subprocess.Popen([*MPQUEUE, "get", path, "--follow"], stdout=subprocess.PIPE)
         assert follower.stdout is not None
@@ -155,7 +155,7 @@ def test_following_prints_each_item_when_it_comes(path: str) -> None:
         follower.stdout.close()
 
 
-def test_a_second_consumer_is_told_and_looking_needs_no_role(run: Run, path: str) -> None:
+def test_active_consumer_blocks_get_but_not_read_only_subcommands(run: Run, path: str) -> None:
     with mpqueue.Queue(path) as queue:
         queue.put_many([b"a", b"b"])
         with queue.consumer():
@@ -167,7 +167,7 @@ def test_a_second_consumer_is_told_and_looking_needs_no_role(run: Run, path: str
             run("destroy", path, "--yes", code=4)
 
 
-def test_a_broken_pipe_gives_the_items_back(path: str) -> None:
+def test_broken_pipe_leaves_items_in_the_queue(path: str) -> None:
     with mpqueue.Queue(path) as queue:
         queue.put_many([b"x" * 1000] * 1000)
     reading, writing = os.pipe()
@@ -181,7 +181,7 @@ def test_a_broken_pipe_gives_the_items_back(path: str) -> None:
     assert len(bodies(path)) == 1000
 
 
-def test_peek_and_export_show_without_taking(run: Run, path: str) -> None:
+def test_peek_and_export_do_not_consume_items(run: Run, path: str) -> None:
     run("peek", path, code=7)
     run("put", path, stdin=b"a\nb\nc\n")
     shown = [
@@ -195,7 +195,7 @@ def test_peek_and_export_show_without_taking(run: Run, path: str) -> None:
     assert len(bodies(path)) == 3
 
 
-def test_stats_speak_to_people_and_to_programs(run: Run, path: str) -> None:
+def test_stats_prints_text_and_json(run: Run, path: str) -> None:
     run("put", path, stdin=b"a\nb\n")
     text = run("stats", path, "--all").stdout.decode()
     assert "depth" in text
@@ -206,7 +206,7 @@ def test_stats_speak_to_people_and_to_programs(run: Run, path: str) -> None:
     assert values["sync_duration_seconds"]["count"] >= 1
 
 
-def test_destroy_wants_a_yes_for_items(run: Run, path: str) -> None:
+def test_destroy_requires_yes_for_a_nonempty_queue(run: Run, path: str) -> None:
     run("put", path, stdin=b"a\n")
     assert b"holds 1 item;" in run("destroy", path, code=2).stderr
     run("destroy", path, "--yes")
@@ -216,11 +216,11 @@ def test_destroy_wants_a_yes_for_items(run: Run, path: str) -> None:
     assert not Path(path).exists()
 
 
-def test_damage_is_named_passed_and_repaired(run: Run, path: str) -> None:
+def test_corruption_is_reported_skipped_and_repaired(run: Run, path: str) -> None:
     run("put", path, stdin=b"0\na\nb\nc\nd\n")
-    # The consumer leaves the durable watermark behind, so that what follows counts as promised.
+    # The consumer saves the durable watermark, so the remaining items are known to be durable.
     assert run("get", path).stdout == b"0\n"
-    damage(path, 1)
+    corrupt_item(path, 1)
     report = json.loads(run("verify", path, "--deep", "--json", code=5).stdout)
     assert report["damage"]
     assert report["counts"]["damaged"] == 1
@@ -236,16 +236,16 @@ def test_damage_is_named_passed_and_repaired(run: Run, path: str) -> None:
     assert b"lost" in run("doctor", path).stdout
 
 
-def test_get_passes_damage_and_says_so(run: Run, path: str) -> None:
+def test_get_skips_and_reports_a_corrupt_item(run: Run, path: str) -> None:
     run("put", path, stdin=b"a\nb\nc\n")
-    damage(path, 1)
+    corrupt_item(path, 1)
     done = run("get", path, "-n", "all", code=5)
     assert done.stdout == b"a\nc\n"
     assert b"lost" in done.stderr
     run("get", path, code=1)
 
 
-def test_doctor_gives_sentences_and_finds_damage(run: Run, path: str) -> None:
+def test_doctor_reports_findings_and_detects_corruption(run: Run, path: str) -> None:
     run("put", path, stdin=b"a\nb\nc\n")
     advice = json.loads(run("doctor", path, "--json").stdout)
     topics = {entry["topic"] for entry in advice["findings"]}
@@ -258,7 +258,7 @@ def test_doctor_gives_sentences_and_finds_damage(run: Run, path: str) -> None:
     assert b"warning" in run("doctor", path).stdout
 
 
-def test_no_queue_and_wrong_words(run: Run, path: str) -> None:
+def test_missing_queue_and_usage_errors(run: Run, path: str) -> None:
     for subcommand in ("get", "peek", "stats", "verify", "export", "doctor", "seal", "repair"):
         assert b"mpqueue: " in run(subcommand, path, code=7).stderr
     run("fly", code=2)
@@ -267,7 +267,7 @@ def test_no_queue_and_wrong_words(run: Run, path: str) -> None:
     assert run("--version").stdout.startswith(b"mpqueue ")
 
 
-def test_a_signal_ends_a_waiting_get_at_once(path: str) -> None:
+def test_signal_interrupts_a_waiting_get(path: str) -> None:
     mpqueue.Queue(path).close()
     for number in (signal.SIGINT, signal.SIGTERM):
         waiting = subprocess.Popen(
@@ -284,14 +284,16 @@ def test_a_signal_ends_a_waiting_get_at_once(path: str) -> None:
 
 @pytest.mark.crash
 @pytest.mark.parametrize("durability", ["group", "none"])
-def test_demo_loses_nothing_though_it_kills(run: Run, tmp_path: Path, durability: str) -> None:
+def test_demo_loses_no_items_when_it_kills_workers(
+    run: Run, tmp_path: Path, durability: str
+) -> None:
     files = []
     for number in range(8):
         file = tmp_path / f"text-{number}"
         file.write_bytes(b"".join(b"%d %d\n" % (number, line) for line in range(2000)))
         files.append(str(file))
-    words = ["demo", *files, "--durability", durability, "--batch", "7", "--json"]
-    result: dict[str, Any] = json.loads(run(*words).stdout)
+    args = ["demo", *files, "--durability", durability, "--batch", "7", "--json"]
+    result: dict[str, Any] = json.loads(run(*args).stdout)
     assert result["lines"] == 16000
     assert (result["lost"], result["altered"]) == (0, 0)
     assert (result["killed_producers"], result["killed_consumers"]) == (1, 1)
@@ -301,9 +303,9 @@ def test_demo_loses_nothing_though_it_kills(run: Run, tmp_path: Path, durability
     assert b"nothing lost" in table
 
 
-def test_bench_measures(run: Run) -> None:
-    words = ["bench", "--producers", "2", "--size", "100", "--seconds", "200ms", "--json"]
-    result = json.loads(run(*words, "--durability", "none").stdout)
+def test_bench_reports_throughput_and_latency(run: Run) -> None:
+    args = ["bench", "--producers", "2", "--size", "100", "--seconds", "200ms", "--json"]
+    result = json.loads(run(*args, "--durability", "none").stdout)
     assert result["put_items_per_second"] > 0
     assert result["through_items_per_second"] > 0
     assert result["put_max_us"] >= result["put_p50_us"]
@@ -311,7 +313,7 @@ def test_bench_measures(run: Run) -> None:
     assert "100-byte items, this machine handles" in result["verdict"][0]
 
 
-BENCHED = {
+BENCH_RESULT = {
     "put_items_per_second": 2000,
     "through_items_per_second": 1990,
     "size": 1000,
@@ -327,7 +329,7 @@ BENCHED = {
 
 
 @pytest.mark.parametrize(
-    ("changes", "wanted"),
+    ("changes", "expected"),
     [
         ({}, r"2,000 .* before put returns. That is 172 million per day, or 172 GB"),
         ({}, r"takes 800 us, .*The disk is the bottleneck.*--producers 8 or --batch 100"),
@@ -341,13 +343,13 @@ BENCHED = {
         ({"load_before": 9.5}, r"a load of 9.5 on 8 CPUs.* again when it is idle\."),
     ],
 )
-def test_bench_says_what_its_figures_mean(changes: dict[str, object], wanted: str) -> None:
-    verdict = " ".join(bench_verdict.sentences({**BENCHED, **changes}))
-    assert re.search(wanted, verdict), verdict
+def test_bench_explains_its_results(changes: dict[str, object], expected: str) -> None:
+    verdict = " ".join(bench_report.sentences({**BENCH_RESULT, **changes}))
+    assert re.search(expected, verdict), verdict
 
 
-def test_follow_ends_when_nobody_reads_any_more(path: str) -> None:
-    """... and gives the role back, though no item comes that could not be written."""
+def test_get_follow_exits_when_its_reader_closes_the_pipe(path: str) -> None:
+    """The process must release the consumer role even though it has nothing more to write."""
     with mpqueue.Queue(path) as queue:
         queue.put(b"1")
         process = subprocess.Popen([*MPQUEUE, "get", path, "--follow"], stdout=subprocess.PIPE)
@@ -359,13 +361,13 @@ def test_follow_ends_when_nobody_reads_any_more(path: str) -> None:
             pass
 
 
-def test_get_waits_for_the_role(run: Run, path: str) -> None:
+def test_get_waits_for_the_consumer_role(run: Run, path: str) -> None:
     with mpqueue.Queue(path) as queue:
         queue.put_many([b"1", b"2"])
         with queue.consumer() as consumer:
-            talk = run("get", path, code=4).stderr
-            assert f"process {os.getpid()}".encode() in talk
-            assert b"--wait" in talk
+            stderr = run("get", path, code=4).stderr
+            assert f"process {os.getpid()}".encode() in stderr
+            assert b"--wait" in stderr
             later = subprocess.Popen(
                 [*MPQUEUE, "get", path, "--wait", "1h"], stdout=subprocess.PIPE
             )
@@ -388,15 +390,17 @@ def test_get_waits_for_the_role(run: Run, path: str) -> None:
         (b'{"body": "a", "headers": 5}', b"headers must be an object"),
     ],
 )
-def test_a_line_that_cannot_be_put_is_named(run: Run, path: str, line: bytes, why: bytes) -> None:
+def test_invalid_json_line_is_reported_with_its_number(
+    run: Run, path: str, line: bytes, why: bytes
+) -> None:
     good = b'{"body": "before"}\n'
-    talk = run("put", path, "--jsonl", stdin=good + line + b"\n", code=2).stderr
-    assert b"line 2 " in talk
-    assert why in talk
+    stderr = run("put", path, "--jsonl", stdin=good + line + b"\n", code=2).stderr
+    assert b"line 2 " in stderr
+    assert why in stderr
     assert bodies(path) == [b"before"]
 
 
-def test_stats_is_no_member_of_what_it_counts(run: Run, path: str) -> None:
+def test_stats_does_not_count_itself_as_a_member(run: Run, path: str) -> None:
     with mpqueue.Queue(path, mode=0o660) as queue:
         queue.put(b"1")
         shown = json.loads(run("stats", path, "--json").stdout)
@@ -410,40 +414,40 @@ def test_stats_is_no_member_of_what_it_counts(run: Run, path: str) -> None:
     assert [line.split()[-1] for line in lines if line.startswith("option capacity")] == ["none"]
 
 
-@pytest.mark.parametrize("words", [["--help"], ["--version"], ["put", "--help"]])
-def test_help_that_cannot_be_written_is_an_error(words: list[str]) -> None:
+@pytest.mark.parametrize("args", [["--help"], ["--version"], ["put", "--help"]])
+def test_help_that_cannot_be_written_is_an_error(args: list[str]) -> None:
     with open("/dev/full", "wb") as full:
-        done = subprocess.run([sys.executable, "-P", "-m", "mpqueue", *words], stdout=full)
+        done = subprocess.run([sys.executable, "-P", "-m", "mpqueue", *args], stdout=full)
     assert done.returncode == 74
 
 
 # ---- headers ------------------------------------------------------------------------------------
 
 
-def test_headers_are_shown_and_a_line_of_its_own_goes_ahead(run: Run, path: str) -> None:
+def test_headers_are_shown_and_per_line_headers_take_precedence(run: Run, path: str) -> None:
     line = b'{"body": "x", "headers": {"a": "own", "c": "3"}}\n'
     run("put", path, "--jsonl", "--header", "a=1", "--header", "b=2", stdin=line)
-    wanted = {"a": "own", "b": "2", "c": "3"}
-    assert repr(wanted).replace("'a': 'own', ", "").encode()[1:] in run("peek", path).stdout
-    for words in (("peek", path, "--jsonl"), ("export", path)):
-        assert json.loads(run(*words).stdout)["headers"] == wanted
+    expected = {"a": "own", "b": "2", "c": "3"}
+    assert repr(expected).replace("'a': 'own', ", "").encode()[1:] in run("peek", path).stdout
+    for args in (("peek", path, "--jsonl"), ("export", path)):
+        assert json.loads(run(*args).stdout)["headers"] == expected
     taken = run("get", path, "--jsonl").stdout
     run("put", path, "--jsonl", stdin=taken)
-    assert json.loads(run("get", path, "--jsonl").stdout)["headers"] == wanted
+    assert json.loads(run("get", path, "--jsonl").stdout)["headers"] == expected
 
 
 @pytest.mark.parametrize(
-    ("words", "why"),
+    ("args", "why"),
     [
         (["a=1", "a=2"], b"'a' is given twice"),
         (["a=" + "x" * 40_000, "b=" + "x" * 40_000], b"more than 61,440 bytes"),
         (["=1"], b"is not NAME=VALUE"),
     ],
 )
-def test_headers_that_cannot_be_are_refused_before_anything_is_made(
-    run: Run, path: str, words: list[str], why: bytes
+def test_invalid_headers_are_rejected_before_the_queue_is_created(
+    run: Run, path: str, args: list[str], why: bytes
 ) -> None:
-    options = [word for text in words for word in ("--header", text)]
+    options = [arg for text in args for arg in ("--header", text)]
     done = run("put", path, *options, stdin=b"x\n", code=2)
     assert why in done.stderr
     assert not os.path.exists(path)

@@ -1,7 +1,7 @@
-"""Goal: one signal ends every subcommand whose output is a full pipe, and no item is lost.
+"""One signal stops any subcommand that is blocked on a full pipe, and no item is lost.
 
-Method: real processes with default buffering write to a pipe that is already full. Each receives
-the signal once it is asleep.
+Real processes with default buffering write to a pipe that is already full. Each receives the signal
+once it is asleep.
 """
 
 from __future__ import annotations
@@ -69,7 +69,9 @@ def _wait_until_asleep(process: subprocess.Popen[bytes]) -> None:
     [(name, signal.SIGTERM) for name in SUBCOMMANDS]
     + [(name, signal.SIGINT) for name in ("get", "put", "exec")],
 )
-def test_one_signal_is_enough(tmp_path: Path, full_pipe: int, name: str, number: int) -> None:
+def test_one_signal_stops_a_blocked_subcommand(
+    tmp_path: Path, full_pipe: int, name: str, number: int
+) -> None:
     with subprocess.Popen(
         [*MPQUEUE, name, *ARGUMENTS.get(name, "q").split()],
         cwd=tmp_path,

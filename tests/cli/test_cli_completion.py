@@ -1,4 +1,4 @@
-"""Completion scripts and the manual page, in the shells and the formatter that read them."""
+"""Test the completion scripts in real shells, and the manual page with groff."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ DOCS = Path(__file__).resolve().parents[2] / "docs"
 PARSERS = build_parser().subcommands
 
 
-def printed(*words: str) -> str:
-    """What the command line prints."""
+def cli_output(*args: str) -> str:
+    """Run the CLI and return its stdout."""
     done = subprocess.run(
-        [sys.executable, "-P", "-m", "mpqueue", *words], capture_output=True, text=True, check=True
+        [sys.executable, "-P", "-m", "mpqueue", *args], capture_output=True, text=True, check=True
     )
     return done.stdout
 
 
-def need(program: str) -> str:
-    """Its path; skips where there is none."""
+def require_program(program: str) -> str:
+    """Return the path of `program`, or skip the test if it is not installed."""
     found = shutil.which(program)
     if found is None:
         pytest.skip(f"no {program} here")
@@ -36,14 +36,14 @@ def need(program: str) -> str:
 
 @pytest.fixture(autouse=True)
 def command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """One that exec can be given."""
+    """Put an executable on PATH so that `mpqueue exec` has a command name to complete."""
     (tmp_path / "bin").mkdir()
     (tmp_path / "bin/mpq-worth-a-try").write_text("#!/bin/sh\n")
     (tmp_path / "bin/mpq-worth-a-try").chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}/bin:{os.environ['PATH']}")
 
 
-ASKED = {
+COMPLETIONS = {
     "mpqueue pe": {"peek"},
     "mpqueue dead ": {"list", "show", "retry", "drop"},
     "mpqueue dead re": {"retry"},
@@ -62,13 +62,13 @@ ASKED = {
     "mpqueue set spool.txt ret": {"retain="},
     "mpqueue set spool.txt retain=5m dead_": {"dead_retain="},
 }
-"""A line as far as it was typed, and what may come next."""
+"""The expected completions for each partial command line."""
 
 
 def test_bash_completes(tmp_path: Path) -> None:
     (tmp_path / "spool.txt").touch()
     script = tmp_path / "mpqueue.bash"
-    script.write_text(printed("--completion", "bash"))
+    script.write_text(cli_output("--completion", "bash"))
     ask = """
     source "$1"
     read -ra COMP_WORDS <<<"$2"
@@ -77,9 +77,9 @@ def test_bash_completes(tmp_path: Path) -> None:
     _shtab_mpqueue
     printf '%s\\n' "${COMPREPLY[@]}"
     """
-    for line, expected in ASKED.items():
+    for line, expected in COMPLETIONS.items():
         done = subprocess.run(
-            [need("bash"), "-c", ask, "ask", script, line],
+            [require_program("bash"), "-c", ask, "ask", script, line],
             cwd=tmp_path,
             capture_output=True,
             text=True,
@@ -90,10 +90,10 @@ def test_bash_completes(tmp_path: Path) -> None:
 def test_fish_completes(tmp_path: Path) -> None:
     (tmp_path / "spool.txt").touch()
     script = tmp_path / "mpqueue.fish"
-    script.write_text(printed("--completion", "fish"))
-    asks = "; ".join(f"complete -C '{line}'; echo ==" for line in ASKED)
+    script.write_text(cli_output("--completion", "fish"))
+    asks = "; ".join(f"complete -C '{line}'; echo ==" for line in COMPLETIONS)
     done = subprocess.run(
-        [need("fish"), "--no-config", "-c", f"source '{script}'; {asks}"],
+        [require_program("fish"), "--no-config", "-c", f"source '{script}'; {asks}"],
         cwd=tmp_path,
         capture_output=True,
         text=True,
@@ -103,15 +103,15 @@ def test_fish_completes(tmp_path: Path) -> None:
         {line.split("\t")[0] for line in answer.splitlines() if line}
         for answer in done.stdout.split("==\n")
     ]
-    assert dict(zip(ASKED, answers, strict=False)) == ASKED
+    assert dict(zip(COMPLETIONS, answers, strict=False)) == COMPLETIONS
 
 
 def test_zsh_completes(tmp_path: Path) -> None:
-    """A real line editor, in a terminal of its own: it inserts what is the only choice."""
+    """Press Tab in an interactive zsh for each line that has exactly one completion."""
     (tmp_path / "spool.txt").touch()
-    (tmp_path / "_mpqueue").write_text(printed("--completion", "zsh"))
-    typed = [line for line, choices in ASKED.items() if len(choices) == 1]
-    talk = """
+    (tmp_path / "_mpqueue").write_text(cli_output("--completion", "zsh"))
+    typed = [line for line, choices in COMPLETIONS.items() if len(choices) == 1]
+    script = """
     zmodload zsh/zpty
     zpty z zsh -f -i
     zpty -w z "PROMPT= fpath=($PWD \\$fpath); autoload -U compinit; compinit -D -u; print RE''ADY"
@@ -124,13 +124,13 @@ def test_zsh_completes(tmp_path: Path) -> None:
     done
     """
     done = subprocess.run(
-        [need("zsh"), "-f", "-c", talk, "talk", *typed],
+        [require_program("zsh"), "-f", "-c", script, "talk", *typed],
         cwd=tmp_path,
         capture_output=True,
         text=True,
     )
     got = re.findall(r"^<(.*?)\s*>", done.stdout, re.MULTILINE)
-    expected = [f"{line.rpartition(' ')[0]} {next(iter(ASKED[line]))}" for line in typed]
+    expected = [f"{line.rpartition(' ')[0]} {next(iter(COMPLETIONS[line]))}" for line in typed]
     assert got == expected, done.stdout
 
 
@@ -144,9 +144,9 @@ def test_an_unknown_shell_is_refused() -> None:
     assert "bash, zsh, fish" in done.stderr.replace("'", "")
 
 
-def test_the_manual_has_every_subcommand_and_option_and_no_mistake(tmp_path: Path) -> None:
+def test_manual_is_complete_and_renders_without_warnings(tmp_path: Path) -> None:
     page = tmp_path / "mpqueue.1"
-    page.write_text(printed("--manual"))
+    page.write_text(cli_output("--manual"))
     source = page.read_text().replace("\\-", "-")
     assert set(PARSERS) == set(SUBCOMMANDS)
     for name, parser in PARSERS.items():
@@ -155,13 +155,13 @@ def test_the_manual_has_every_subcommand_and_option_and_no_mistake(tmp_path: Pat
         for flag in parser._option_string_actions.keys() - {"-h", "--help"}:
             assert f"\\fB{flag}\\fR" in section, (name, flag)
     done = subprocess.run(
-        [need("groff"), "-man", "-ww", "-Tutf8", page], capture_output=True, text=True
+        [require_program("groff"), "-man", "-ww", "-Tutf8", page], capture_output=True, text=True
     )
     assert done.stderr == ""
-    assert "EXIT STATUS" in re.sub(".\x08", "", done.stdout)  # bold is struck twice
+    assert "EXIT STATUS" in re.sub(".\x08", "", done.stdout)  # Remove overstrike formatting.
 
 
-def test_the_page_lists_the_exit_codes_as_they_are() -> None:
+def test_documented_exit_codes_match_the_program() -> None:
     rows = re.findall(
         r"^\| ([\d, ]+) \| (.+) \|$", (DOCS / "reference/cli.md").read_text(), re.MULTILINE
     )

@@ -1,7 +1,7 @@
 """Signals, closed pipes and closed streams end a subcommand with an exit code and no traceback.
 
-Method: real processes. A signal is sent by the process to itself at a chosen import, so that every
-moment of starting up has its run; at a moment that the queue's files show; or when it waits.
+To cover startup, a process signals itself at a chosen import. Other tests send the signal while the
+subcommand is working or blocked.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ import mpqueue
 MPQUEUE = [sys.executable, "-P", "-m", "mpqueue"]
 SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
-# Runs the program as its console script does; kills itself at the import with a given number.
+# This script runs the CLI like the console script does, and signals itself at the Nth import.
 _AT_IMPORT = """
 import os, signal, sys
 number, at = int(sys.argv[1]), int(sys.argv[2])
@@ -56,14 +56,14 @@ def path(tmp_path: Path) -> str:
     return str(path)
 
 
-def _run(words: list[str], **options: object) -> subprocess.CompletedProcess[bytes]:
-    return subprocess.run([*MPQUEUE, *words], stderr=subprocess.PIPE, **options)
+def _run(args: list[str], **options: object) -> subprocess.CompletedProcess[bytes]:
+    return subprocess.run([*MPQUEUE, *args], stderr=subprocess.PIPE, **options)
 
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("subcommand", ["stats", "doctor", "peek", "put"])
 def test_a_signal_at_any_import_is_silent(path: str, subcommand: str) -> None:
-    """Ctrl-C while a subcommand was still being imported used to print where."""
+    """Ctrl-C must not print a traceback while a subcommand is still being imported."""
 
     def run(number: int, at: int) -> subprocess.CompletedProcess[bytes]:
         return subprocess.run(
@@ -85,7 +85,7 @@ def test_a_signal_at_any_import_is_silent(path: str, subcommand: str) -> None:
 
 
 def test_interrupts_that_are_ignored_stay_ignored(path: str) -> None:
-    """A background job of a shell has SIGINT ignored: Ctrl-C is not for it."""
+    """A shell starts background jobs with SIGINT ignored so that Ctrl-C does not stop them."""
     code = _AT_IMPORT.replace(
         "import os, signal, sys",
         "import os, signal, sys\nsignal.signal(signal.SIGINT, signal.SIG_IGN)",
@@ -98,18 +98,18 @@ def test_interrupts_that_are_ignored_stay_ignored(path: str) -> None:
     assert done.returncode == 0
 
 
-def _guarded(pid: int) -> bool:
-    """Its first line has run: it catches SIGTERM, which the interpreter alone does not."""
+def _has_sigterm_handler(pid: int) -> bool:
+    """Return whether the process catches SIGTERM, which shows that the CLI has started."""
     status = Path(f"/proc/{pid}/status").read_text()
     caught = next((line for line in status.splitlines() if line.startswith("SigCgt")), "x 0")
     return bool(int(caught.split()[1], 16) >> (signal.SIGTERM - 1) & 1)
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("again", [False, True])
+@pytest.mark.parametrize("twice", [False, True])
 @pytest.mark.parametrize("number", SIGNALS)
 @pytest.mark.parametrize(
-    "words",
+    "args",
     [
         ["put", "PATH"],
         ["get", "PATH", "-n", "all", "--follow"],
@@ -120,50 +120,50 @@ def _guarded(pid: int) -> bool:
         ["bench", "--seconds", "3600", "--durability", "none"],
         ["demo"],
     ],
-    ids=lambda words: words[0],
+    ids=lambda args: args[0],
 )
 def test_a_signal_to_the_whole_group_is_silent(
-    path: str, tmp_path: Path, words: list[str], number: signal.Signals, again: bool
+    path: str, tmp_path: Path, args: list[str], number: signal.Signals, twice: bool
 ) -> None:
-    """As Ctrl-C does it, at several moments; no child stays behind and no file.
+    """Signaling the process group, as Ctrl-C does, leaves no child process or temporary file.
 
-    A second one does not wait until everything is tidy, but no child outlives it.
+    A second signal may cut file cleanup short, but the children must still exit.
     """
-    words = [path if word == "PATH" else word for word in words]
-    for later in (0, 50, 400):
+    args = [path if arg == "PATH" else arg for arg in args]
+    for delay_ms in (0, 50, 400):
         reading, writing = os.pipe()
         process = subprocess.Popen(
-            [*MPQUEUE, *words],
+            [*MPQUEUE, *args],
             stdin=subprocess.PIPE,
-            stdout=writing,  # nobody reads: what prints a lot stands still
+            stdout=writing,  # The pipe is never read, so large output blocks.
             stderr=subprocess.PIPE,
             start_new_session=True,
             env={**os.environ, "TMPDIR": str(tmp_path)},
         )
         os.close(writing)
-        while not _guarded(process.pid):
+        while not _has_sigterm_handler(process.pid):
             assert process.poll() is None
         ended = select.poll()
         ended.register(process.stderr, select.POLLHUP)
-        ended.poll(later)  # milliseconds; spreads the moments, any will do
+        ended.poll(delay_ms)  # The delay only varies when the signal arrives.
         os.killpg(process.pid, number)
-        if again:
+        if twice:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(process.pid, number)
-        _, talk = process.communicate()
+        _, stderr = process.communicate()
         os.close(reading)
-        lines = [line for line in talk.splitlines() if not line.startswith(b"mpqueue: ")]
-        assert lines == [], talk
-        # A shell tells no difference: at the very end the interpreter lets signals kill it.
-        assert process.returncode in (128 + number, 0, -number), talk
-        while again and _group_lives(process.pid):
-            pass  # killed children are init's to reap
+        lines = [line for line in stderr.splitlines() if not line.startswith(b"mpqueue: ")]
+        assert lines == [], stderr
+        # A signal during interpreter shutdown kills the process. A shell reports the same status.
+        assert process.returncode in (128 + number, 0, -number), stderr
+        while twice and _group_exists(process.pid):
+            pass  # Wait for init to reap the killed children.
         with pytest.raises(ProcessLookupError):
             os.killpg(process.pid, 0)
-    assert again or os.listdir(tmp_path) == ["queue"]
+    assert twice or os.listdir(tmp_path) == ["queue"]
 
 
-def _group_lives(group: int) -> bool:
+def _group_exists(group: int) -> bool:
     try:
         os.killpg(group, 0)
     except ProcessLookupError:
@@ -171,8 +171,7 @@ def _group_lives(group: int) -> bool:
     return True
 
 
-def test_the_count_of_an_interrupted_put_is_true(path: str) -> None:
-    """ "0 items were put before this" was said after thousands had gone in."""
+def test_interrupted_put_reports_the_exact_item_count(path: str) -> None:
     lines = b"".join(b"%d\n" % number for number in range(100_000))
     with mpqueue.Queue(path) as q:
         before = q.stats().items_enqueued
@@ -184,9 +183,9 @@ def test_the_count_of_an_interrupted_put_is_true(path: str) -> None:
         )
         assert process.stdout is not None
         process.stdout.close()
-        _, talk = process.communicate(lines)
+        _, stderr = process.communicate(lines)
         assert process.returncode == 141
-        count = int(talk.split()[1])
+        count = int(stderr.split()[1])
         assert count == q.stats().items_enqueued - before > 0
         for number in SIGNALS:
             before = q.stats().items_enqueued
@@ -197,9 +196,9 @@ def test_the_count_of_an_interrupted_put_is_true(path: str) -> None:
             process.stdin.write(lines)
             process.stdin.flush()
             process.send_signal(number)
-            _, talk = process.communicate()
+            _, stderr = process.communicate()
             assert process.returncode == 128 + number
-            count = int(talk.split()[1])
+            count = int(stderr.split()[1])
             assert count == q.stats().items_enqueued - before
 
 
@@ -221,8 +220,8 @@ STDOUT = {
 def test_an_output_that_cannot_be_written_is_an_error(
     path: str, subcommand: str, stdout: str
 ) -> None:
-    """And nothing that was not written counts as delivered."""
-    words = [path if word == "PATH" else word for word in STDOUT[subcommand]]
+    """Items that could not be written must stay in the queue."""
+    args = [path if arg == "PATH" else arg for arg in STDOUT[subcommand]]
     options: dict[str, object] = {"input": b"one\n"}
     if stdout == "closed":
         options["preexec_fn"] = lambda: os.close(1)
@@ -232,20 +231,20 @@ def test_an_output_that_cannot_be_written_is_an_error(
         reading, writing = os.pipe()
         os.close(reading)
         options["stdout"] = writing
-    done = _run(words, **options)
+    done = _run(args, **options)
     if isinstance(options.get("stdout"), int):
         os.close(options["stdout"])
     assert b"Traceback" not in done.stderr, done.stderr
     assert b"Exception ignored" not in done.stderr, done.stderr
-    if subcommand != "help":  # argparse's own
+    if subcommand != "help":  # Help is written by argparse.
         assert done.returncode == (141 if stdout == "broken pipe" else 74), done.stderr
     with mpqueue.inspect(path) as view:
         assert len(list(view.items())) == 2000 + (subcommand == "put")
 
 
 @pytest.mark.parametrize("number", [0, 2])
-def test_the_other_streams_may_be_closed(path: str, number: int) -> None:
-    """No file of the queue gets the number of a standard stream."""
+def test_closed_stdin_or_stderr_is_handled(path: str, number: int) -> None:
+    """A queue file must never be opened on the descriptor number of a standard stream."""
     close: Callable[[], None] = lambda: os.close(number)  # noqa: E731
     done = subprocess.run(
         [*MPQUEUE, "get", path, "-n", "2"], stdout=subprocess.PIPE, preexec_fn=close
@@ -256,32 +255,32 @@ def test_the_other_streams_may_be_closed(path: str, number: int) -> None:
 
 
 @pytest.mark.parametrize(
-    "words",
+    "args",
     [["--file", "/dev/zero"], ["--lines"], ["--jsonl"], ["--frame", "u32"], ["--null"]],
-    ids=lambda words: words[0],
+    ids=lambda args: args[0],
 )
-def test_input_without_end_is_not_kept_in_memory(tmp_path: Path, words: list[str]) -> None:
-    """More than the largest item is refused: these once grew until the machine ended them."""
+def test_infinite_input_uses_bounded_memory(tmp_path: Path, args: list[str]) -> None:
+    """Input that exceeds max_item must be rejected without being read to the end."""
     path = str(tmp_path / "queue")
     mpqueue.Queue(path, max_item=1000, segment_size=1 << 16, max_segments=4).close()
-    letters = (
-        subprocess.Popen(["yes", "a" * 5000 if words == ["--null"] else ""], stdout=subprocess.PIPE)
-        if "--null" in words
+    feeder = (
+        subprocess.Popen(["yes", "a" * 5000 if args == ["--null"] else ""], stdout=subprocess.PIPE)
+        if "--null" in args
         else None
     )
-    source = letters.stdout if letters else open("/dev/zero", "rb")
+    source = feeder.stdout if feeder else open("/dev/zero", "rb")
     assert source is not None
     limit = 1 << 30
     done = subprocess.run(
-        [*MPQUEUE, "put", path, *words, "--on-full", "fail"],
+        [*MPQUEUE, "put", path, *args, "--on-full", "fail"],
         stdin=source,
         stderr=subprocess.PIPE,
         preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_AS, (limit, limit)),
     )
     source.close()
-    if letters:
-        letters.kill()
-        letters.wait()
-    # Frames of length 0 are items: zeros fill the queue with those.
-    assert done.returncode == (6 if "--frame" in words else 2), done.stderr
+    if feeder:
+        feeder.kill()
+        feeder.wait()
+    # With --frame, zero bytes parse as empty items, which eventually fill the queue.
+    assert done.returncode == (6 if "--frame" in args else 2), done.stderr
     assert b"Traceback" not in done.stderr

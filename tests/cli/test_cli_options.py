@@ -1,8 +1,7 @@
-"""Goal: whatever is written behind an option, the answer is an exit code and at most one line each.
+"""Every option value results in a documented exit code and never in a traceback.
 
-Method: every option of every subcommand, taken from the argument tree, meets values that are zero,
-negative, far too large, mistyped or empty. Never a traceback; what argparse or the subcommand
-refuses ends with 2 and leaves nothing behind.
+Each option in the argument parser is given zero, negative, huge, malformed and empty values. A
+rejected value must exit with code 2 and must not create or change a queue.
 """
 
 from __future__ import annotations
@@ -30,9 +29,9 @@ VALUES = [
     *("9" * 30, "9" * 400, "99999999999G", "1T", "0x10", "\u0661", "none", "group:5", "interval:0"),
     *("text", "-", "/dev/null", "\udcff", "a=b"),
 ]
-# What would really take hours, or the whole machine, is not tried.
+# Large values for these options would run for hours or overload the machine.
 LONG = {("bench", "--seconds"), ("bench", "--producers"), ("bench", "--batch")}
-ENDLESS = {("metrics", "--listen")}  # serves until it is told to end
+ENDLESS = {("metrics", "--listen")}  # This option starts a server that runs until it is signaled.
 
 
 def _options() -> Iterator[tuple[str, argparse.Action]]:
@@ -52,7 +51,7 @@ def _name(action: argparse.Action) -> str:
     return action.option_strings[0] if action.option_strings else action.dest
 
 
-def test_every_subcommand_was_walked() -> None:
+def test_options_of_every_subcommand_are_collected() -> None:
     with_options = {subcommand for subcommand, _ in OPTIONS}
     without = {"backup", "stats", "seal", "verify", "repair", "doctor", "destroy"}
     assert with_options >= set(SUBCOMMANDS) - without
@@ -103,7 +102,7 @@ def _converter(action: argparse.Action) -> Callable[[str], object]:
     OPTIONS,
     ids=[f"{subcommand} {_name(action)}" for subcommand, action in OPTIONS],
 )
-def test_an_odd_value_is_answered_by_an_exit_code(
+def test_unusual_option_value_exits_cleanly(
     subcommand: str, action: argparse.Action, source: Path, tmp_path: Path, run: Run
 ) -> None:
     name = _name(action)
@@ -119,39 +118,37 @@ def test_an_odd_value_is_answered_by_an_exit_code(
         path = where / "queue"
         if subcommand in ("get", "peek", "export"):
             shutil.copytree(source, path)
-        words = [subcommand, str(path)]
+        args = [subcommand, str(path)]
         if subcommand in ("set", "put"):
             mpqueue.Queue(path, segment_size=1 << 16).close()
         if subcommand == "bench":
-            words += [] if name == "--seconds" else ["--seconds", "10ms"]
+            args += [] if name == "--seconds" else ["--seconds", "10ms"]
         if subcommand == "top":
-            words += ["--once"]
+            args += ["--once"]
         if subcommand == "dead":
-            words = [subcommand, "drop", str(path)]
+            args = [subcommand, "drop", str(path)]
         if subcommand == "demo":
-            words = [subcommand, "--path", str(path)] if name == "files" else [subcommand, __file__]
-        words += [f"{name}={value}"] if action.option_strings else [value]
-        done = run(words, where)
-        said = (words, done.returncode, done.stdout[-300:], done.stderr)
-        assert b"Traceback" not in done.stderr, said
-        assert done.returncode in CODES, said
+            args = [subcommand, "--path", str(path)] if name == "files" else [subcommand, __file__]
+        args += [f"{name}={value}"] if action.option_strings else [value]
+        done = run(args, where)
+        context = (args, done.returncode, done.stdout[-300:], done.stderr)
+        assert b"Traceback" not in done.stderr, context
+        assert done.returncode in CODES, context
         if done.returncode == 2:
-            assert done.stderr.count(b"mpqueue: ") <= 2, said
+            assert done.stderr.count(b"mpqueue: ") <= 2, context
             if subcommand == "init":
-                assert os.listdir(where) == [], said
+                assert os.listdir(where) == [], context
         shutil.rmtree(where)
-    # Refused by argparse: a few stand for all, because the converter has answered already.
+    # The converter has already rejected these values, so running two of them is enough.
     for value in [value for value in VALUES if value not in accepted][:2]:
-        words = [subcommand, str(tmp_path / "none"), f"{name}={value}"]
-        done = run(words if action.option_strings else [subcommand, value], tmp_path)
-        assert done.returncode in ((2, 7) if action.option_strings else CODES), (words, done.stderr)
+        args = [subcommand, str(tmp_path / "none"), f"{name}={value}"]
+        done = run(args if action.option_strings else [subcommand, value], tmp_path)
+        assert done.returncode in ((2, 7) if action.option_strings else CODES), (args, done.stderr)
         assert b"Traceback" not in done.stderr
 
 
 @pytest.mark.parametrize("name", arguments.OPTIONS)
-def test_an_odd_change_of_an_option_is_answered_by_an_exit_code(
-    name: str, tmp_path: Path, run: Run
-) -> None:
+def test_set_with_an_unusual_value_exits_cleanly(name: str, tmp_path: Path, run: Run) -> None:
     path = tmp_path / "queue"
     mpqueue.Queue(path).close()
     for value in _values(arguments.OPTIONS[name][0]):
@@ -176,7 +173,7 @@ def test_an_empty_path_is_refused_by_every_subcommand(tmp_path: Path, run: Run) 
     assert os.listdir(tmp_path) == []
 
 
-def test_the_environment_is_as_strict(tmp_path: Path) -> None:
+def test_invalid_environment_values_are_rejected(tmp_path: Path) -> None:
     for subcommand in ("init", "put"):
         for text in ("0", "-1", "x", "9" * 30, "4097"):
             done = subprocess.run(

@@ -1,7 +1,7 @@
-"""`backup`: the copy is the queue at one moment, whatever its processes do meanwhile.
+"""A backup is a consistent snapshot, even while other processes use the queue.
 
-Method: real producers and a consumer write down what they did and when; and, for moments that luck
-would seldom hit, somebody acts between the two looks that a backup takes, or while it copies.
+One test compares backups with the timestamped logs of real producers and a consumer. Others force
+rare interleavings by modifying the queue between the steps of a backup.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from mpqueue.reader import verify
 
 SMALL: dict[str, Any] = {"segment_size": 1 << 16, "durability": "none"}
 
-BUSY = """
+WORKER_SCRIPT = """
     import sys, time
     import mpqueue
 
@@ -49,7 +49,7 @@ BUSY = """
 
 
 def contents(path: Path) -> list[tuple[Any, ...]]:
-    """All that a consumer gets, which it acks."""
+    """Consume and ack all ready items, and return their fields."""
     with mpqueue.Queue(path, create=False, raw=True) as queue, queue.consumer() as consumer:
         return [
             (item.seq, item.id, item.body, item.headers, item.key, item.attempts)
@@ -61,15 +61,15 @@ def bodies(path: Path) -> list[bytes]:
     return [row[2] for row in contents(path)]
 
 
-def stamps(log: Path) -> dict[int, int]:
+def timestamps(log: Path) -> dict[int, int]:
     lines = [line for line in log.read_text().splitlines(True) if line.endswith("\n")]
     return {int(line.split()[0]): int(line.split()[1]) for line in lines}
 
 
 @pytest.mark.crash
-def test_a_busy_queue_is_copied_as_it_was_at_one_moment(spool: Path, tmp_path: Path) -> None:
+def test_backup_of_a_busy_queue_is_consistent(spool: Path, tmp_path: Path) -> None:
     mpqueue.Queue(spool, **SMALL, max_segments=1000).close()
-    code = textwrap.dedent(BUSY)
+    code = textwrap.dedent(WORKER_SCRIPT)
     logs = {name: tmp_path / name for name in ("put", "put2", "ack")}
     workers = [
         subprocess.Popen([sys.executable, "-P", "-c", code, name[:3], spool, log])
@@ -78,28 +78,28 @@ def test_a_busy_queue_is_copied_as_it_was_at_one_moment(spool: Path, tmp_path: P
     copies = []
     try:
         for number in range(6):
-            while len(stamps(logs["ack"]) if logs["ack"].exists() else ()) < 500 * (number + 1):
+            while len(timestamps(logs["ack"]) if logs["ack"].exists() else ()) < 500 * (number + 1):
                 time.sleep(0.01)
             began = time.monotonic_ns()
-            made = mpqueue.backup(spool, tmp_path / f"copy{number}")
-            copies.append((began, time.monotonic_ns(), made))
+            result = mpqueue.backup(spool, tmp_path / f"copy{number}")
+            copies.append((began, time.monotonic_ns(), result))
     finally:
         for worker in workers:
             worker.kill()
             worker.wait()
-    accepted = stamps(logs["put"]) | stamps(logs["put2"])
-    acked = stamps(logs["ack"])  # stamped before the ack
-    for began, ended, made in copies:
-        found = {row[0] for row in contents(Path(made.path))}
+    accepted = timestamps(logs["put"]) | timestamps(logs["put2"])
+    acked = timestamps(logs["ack"])  # Each timestamp precedes its ack.
+    for began, ended, result in copies:
+        found = {row[0] for row in contents(Path(result.path))}
         before = {seq for seq, when in accepted.items() if when < began}
         assert before - {seq for seq, when in acked.items() if when < ended} <= found
-        assert verify(made.path).damage == 0
-        with mpqueue.Queue(made.path) as queue:
+        assert verify(result.path).damage == 0
+        with mpqueue.Queue(result.path) as queue:
             stats = queue.stats()
             assert (stats.lost_items, stats.torn_items) == (0, 0)
 
 
-def test_everything_but_its_own_uuid_is_kept(spool: Path, tmp_path: Path) -> None:
+def test_backup_preserves_everything_except_the_queue_uuid(spool: Path, tmp_path: Path) -> None:
     options = {**SMALL, "max_attempts": 3, "key_window": 64, "capacity": 500, "mode": 0o660}
     with mpqueue.Queue(spool, **options) as queue:
         for number in range(100):
@@ -111,30 +111,30 @@ def test_everything_but_its_own_uuid_is_kept(spool: Path, tmp_path: Path) -> Non
             held = consumer.reserve_many(10)
             consumer.ack_many(held[1::2])
             held[0].nack()
-            made = mpqueue.backup(spool, tmp_path / "copy")
-        assert (made.items, made.dead_letters) == (len(queue), 1)
+            result = mpqueue.backup(spool, tmp_path / "copy")
+        assert (result.items, result.dead_letters) == (len(queue), 1)
         copy = tmp_path / "copy"
-        assert made.disk_bytes == sum(f.stat().st_size for f in copy.rglob("*") if f.is_file())
+        assert result.disk_bytes == sum(f.stat().st_size for f in copy.rglob("*") if f.is_file())
         assert {f.stat().st_mode & 0o777 for f in copy.glob("*-*")} == {0o660}
         with mpqueue.Queue(copy) as other:
             assert other.options == queue.options
             assert other.uuid != queue.uuid
-            with other.consumer():  # who counts them
+            with other.consumer():  # The consumer counts the delayed items.
                 assert other.stats().scheduled_items == 1
             assert [letter.reason for letter in other.dead] == ["broken"]
-            assert other.put(b"", key="key 50") == 51, "acked, but remembered"
+            assert other.put(b"", key="key 50") == 51, "an acked key must still deduplicate"
             new = {other.put(b"there"), other.put(b"there")}
         queue.put(b"here")
         queue.put(b"here")
     there, here = contents(copy), contents(spool)
     assert [row for row in there if row[0] not in new] == here[:-2]
-    assert len({row[1] for row in there[-2:] + here[-2:]}) == 4, "four items, four ids"
+    assert len({row[1] for row in there[-2:] + here[-2:]}) == 4, "new items need distinct ids"
 
 
-def test_each_place_that_it_is_restored_to_is_a_queue_of_its_own(
+def test_each_restored_copy_is_an_independent_queue(
     spool: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Also the copy of a copy. Items keep their ids; what opens first is no recovery."""
+    """Items keep their ids, even in a copy of a copy, and the first open is not a recovery."""
     places = [tmp_path / name for name in ("first", "second", "third")]
     with mpqueue.Queue(spool, **SMALL, key_window=8) as queue:
         queue.put(b"1", key="one")
@@ -150,12 +150,12 @@ def test_each_place_that_it_is_restored_to_is_a_queue_of_its_own(
         uuids = [queue.uuid, *(other.uuid for other in opened)]
         assert len(set(uuids)) == 4
         for other in opened:
-            assert other.put(b"", key="one") == 1, "remembered"
+            assert other.put(b"", key="one") == 1, "the key must still deduplicate"
             other.put(b"new")
-        for place, births in zip(places, ([0, 1], [0, 2, 2], [0, 2, 3]), strict=True):
+        for place, origins in zip(places, ([0, 1], [0, 2, 2], [0, 2, 3]), strict=True):
             with mpqueue.inspect(place) as view:
                 names = [record.id for record in view.items()]
-            assert [name[:32] for name in names] == [uuids[birth] for birth in births]
+            assert [name[:32] for name in names] == [uuids[birth] for birth in origins]
         for other in opened:
             assert other.get_nowait() == b"1"
             other.task_done()
@@ -167,8 +167,8 @@ def test_each_place_that_it_is_restored_to_is_a_queue_of_its_own(
         assert os.path.exists(f"/dev/shm/sem.mpq-{queue.uuid}")
 
 
-def test_a_copy_by_cp_gets_the_room_that_its_files_claim(spool: Path, tmp_path: Path) -> None:
-    """cp leaves holes where nothing was written; on a full disk they could not be filled later."""
+def test_opening_a_sparse_copy_allocates_its_segments(spool: Path, tmp_path: Path) -> None:
+    """Writing to a hole left by cp would fail later if the disk were full."""
     with mpqueue.Queue(spool, **SMALL) as queue:
         queue.put(b"item")
     copy = tmp_path / "copy"
@@ -188,16 +188,19 @@ STEPS = ("read_acks", "lock_segments", "write")
 
 
 def before_step(monkeypatch: pytest.MonkeyPatch, which: int, act: Callable[[], object]) -> None:
-    """`act` runs once: before that step (from 0) of the backup, of whichever queue it is."""
+    """Call `act` once, before backup step number `which`.
+
+    Steps are numbered from 0 and include those for the dead-letter queue.
+    """
     taken = 0
 
     def stepping(real: Callable[..., Any]) -> Callable[..., Any]:
-        def stepped(*given: Any) -> Any:
+        def stepped(*args: Any) -> Any:
             nonlocal taken
             taken += 1
             if taken == which + 1:
                 act()
-            return real(*given)
+            return real(*args)
 
         return stepped
 
@@ -205,7 +208,7 @@ def before_step(monkeypatch: pytest.MonkeyPatch, which: int, act: Callable[[], o
         monkeypatch.setattr(backup._Snapshot, name, stepping(getattr(backup._Snapshot, name)))
 
 
-def test_what_is_given_back_and_reused_meanwhile_is_copied_as_it_was(
+def test_segments_reclaimed_during_a_backup_are_copied_intact(
     spool: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with mpqueue.Queue(spool, **SMALL, keep_segments=4) as queue:
@@ -220,13 +223,13 @@ def test_what_is_given_back_and_reused_meanwhile_is_copied_as_it_was(
                 consumer.checkpoint()
 
         before_step(monkeypatch, 2, drain_and_fill)
-        made = mpqueue.backup(spool, tmp_path / "copy")
+        result = mpqueue.backup(spool, tmp_path / "copy")
         assert min(int(path.name[-12:]) for path in spool.glob("segment-*")) > 5
-    assert made.items == 50
+    assert result.items == 50
     assert bodies(tmp_path / "copy") == expected
 
 
-def test_it_looks_again_when_segments_went_before_they_were_held(
+def test_backup_retries_if_segments_are_deleted_before_it_locks_them(
     spool: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with mpqueue.Queue(spool, **SMALL, keep_segments=0) as queue:
@@ -242,9 +245,9 @@ def test_it_looks_again_when_segments_went_before_they_were_held(
     assert bodies(tmp_path / "copy") == [b"%d" % number * 5000 for number in range(40, 50)]
 
 
-@pytest.mark.parametrize("way", ["to the dead", "back"])
+@pytest.mark.parametrize("way", ["dead-letter", "redrive"])
 @pytest.mark.parametrize("step", range(6))
-def test_an_item_on_its_way_to_or_from_the_dead_letters_is_not_missed(
+def test_backup_includes_an_item_being_dead_lettered_or_redriven(
     spool: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, way: str, step: int
 ) -> None:
     with mpqueue.Queue(spool, **SMALL) as queue:
@@ -253,7 +256,7 @@ def test_an_item_on_its_way_to_or_from_the_dead_letters_is_not_missed(
         with queue.consumer() as consumer:
             consumer.reserve().dead_letter()
             item = consumer.reserve()
-            if way == "back":
+            if way == "redrive":
                 item.dead_letter()
                 before_step(monkeypatch, step, queue.dead.redrive)
             else:
@@ -265,19 +268,19 @@ def test_an_item_on_its_way_to_or_from_the_dead_letters_is_not_missed(
 
 
 def killed_at(step: int, spool: Path, copy: Path) -> bool:
-    """Whether a backup was killed: in a process of its own, at its N-th call that writes."""
+    """Fork a backup that is killed at write call number `step`. Return whether it was killed."""
     child = os.fork()
     if child == 0:
         left = step
-        os.fsync = lambda descriptor: None  # no machine dies here
+        os.fsync = lambda descriptor: None  # Surviving SIGKILL does not require fsync.
 
         def counting(real: Callable[..., Any]) -> Callable[..., Any]:
-            def counted(*given: Any, **named: Any) -> Any:
+            def counted(*args: Any, **kwargs: Any) -> Any:
                 nonlocal left
                 left -= 1
                 if left < 0:
                     os.kill(os.getpid(), signal.SIGKILL)
-                return real(*given, **named)
+                return real(*args, **kwargs)
 
             return counted
 
@@ -292,7 +295,7 @@ def killed_at(step: int, spool: Path, copy: Path) -> bool:
 
 @pytest.mark.exhaustive
 @pytest.mark.crash
-def test_killed_anywhere_it_leaves_no_half_queue_and_the_next_one_works(
+def test_killed_backup_leaves_no_partial_queue_and_can_be_repeated(
     spool: Path, tmp_path: Path
 ) -> None:
     with mpqueue.Queue(spool, **SMALL) as queue:
@@ -303,7 +306,7 @@ def test_killed_anywhere_it_leaves_no_half_queue_and_the_next_one_works(
     step = 0
     while killed_at(step, spool, copy):
         step += 1
-        if copy.exists():  # all of it was there, but for the last sync
+        if copy.exists():  # The backup was complete except for the final sync.
             assert len(bodies(copy)) == 2
             shutil.rmtree(copy)
         elif (partial / "meta").exists():
@@ -313,7 +316,7 @@ def test_killed_anywhere_it_leaves_no_half_queue_and_the_next_one_works(
     assert len(bodies(copy)) == 2
 
 
-def test_a_failure_leaves_nothing(
+def test_failed_backup_leaves_no_files(
     spool: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with mpqueue.Queue(spool, **SMALL) as queue:
@@ -328,7 +331,7 @@ def test_a_failure_leaves_nothing(
     assert [path.name for path in tmp_path.iterdir()] == ["spool"]
 
 
-def test_what_is_missing_in_the_queue_is_counted_in_the_copy(spool: Path, tmp_path: Path) -> None:
+def test_missing_segments_are_reported_as_lost_in_the_backup(spool: Path, tmp_path: Path) -> None:
     with mpqueue.Queue(spool, **SMALL) as queue:
         queue.put_many([b"%d" % number * 5000 for number in range(30)], atomic=False)
         last = max(int(path.name[-12:]) for path in spool.glob("segment-*"))
@@ -346,14 +349,14 @@ def test_what_is_missing_in_the_queue_is_counted_in_the_copy(spool: Path, tmp_pa
     assert found + sum(loss.lost_items for loss in losses) == 30
 
 
-def test_its_place_must_be_free(
+def test_destination_must_be_new_or_empty(
     spool: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with mpqueue.Queue(spool, **SMALL) as queue:
         queue.put(b"item")
         taken = tmp_path / "taken"
         taken.mkdir()
-        assert main(["backup", str(spool), str(taken)]) == 0, "an empty directory is free"
+        assert main(["backup", str(spool), str(taken)]) == 0, "an empty directory is allowed"
         assert "1 item," in capsys.readouterr().out
         before = sorted(taken.iterdir())
         assert main(["backup", str(spool), str(taken)]) == 2
@@ -362,7 +365,7 @@ def test_its_place_must_be_free(
         assert main(["backup", str(tmp_path / "none"), str(tmp_path / "copy")]) == 7
 
 
-def test_no_queue_is_taken_for_what_a_killed_backup_has_left(spool: Path, tmp_path: Path) -> None:
+def test_existing_queue_is_not_mistaken_for_a_partial_backup(spool: Path, tmp_path: Path) -> None:
     with mpqueue.Queue(spool, **SMALL) as queue:
         queue.put(b"stays")
     older, used = tmp_path / "older", tmp_path / "a.mpqueue-tmp"
@@ -377,7 +380,7 @@ def test_no_queue_is_taken_for_what_a_killed_backup_has_left(spool: Path, tmp_pa
     assert verify(older).counts.ready == verify(used).counts.ready == 1
 
 
-def test_writes_that_take_a_part_are_continued(
+def test_short_writes_are_resumed(
     spool: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with mpqueue.Queue(spool, **SMALL) as queue:

@@ -1,6 +1,6 @@
-"""`export` and `import`, and the way over from other queues.
+"""Tests for `export` and `import`, including migration from other queue libraries.
 
-The subcommands run in this process. The other packages create their own files.
+The subcommands run in the test process. Each library creates its own source files.
 """
 
 from __future__ import annotations
@@ -32,14 +32,14 @@ Run = Callable[..., tuple[int, bytes, str]]
 def run(
     monkeypatch: pytest.MonkeyPatch, capfdbinary: pytest.CaptureFixture[bytes], tmp_path: Path
 ) -> Run:
-    """A subcommand with stdin; its exit code, and what it wrote."""
+    """Provide a function that runs a subcommand and returns (exit code, stdout, stderr)."""
 
-    def runner(*words: object, stdin: bytes = b"") -> tuple[int, bytes, str]:
+    def runner(*args: object, stdin: bytes = b"") -> tuple[int, bytes, str]:
         given = tmp_path / "stdin"
         given.write_bytes(stdin)
         with given.open("rb") as file, io.TextIOWrapper(file) as text:
             monkeypatch.setattr(sys, "stdin", text)
-            code = main([str(word) for word in words])
+            code = main([str(arg) for arg in args])
         out, err = capfdbinary.readouterr()
         return code, out, err.decode()
 
@@ -53,7 +53,7 @@ def drained(path: Path) -> list[Any]:
 
 @pytest.fixture
 def exported(spool: Path) -> list[bytes]:
-    """The bodies of a queue whose items differ in all that an item can be."""
+    """Fill a queue with items that cover every item field, and return the ready bodies."""
     with (
         mpqueue.Queue(spool, key_window=8, max_attempts=5, backoff=(0.001,)) as queue,
         queue.consumer() as consumer,
@@ -70,15 +70,17 @@ def exported(spool: Path) -> list[bytes]:
         queue.put("text \u00e4\n".encode(), key="order-17")
         queue.put(b"later", delay=5000)
         while len(ready := consumer.peek_many(9)) < 5:
-            pass  # the first is due in a moment
+            pass  # Wait for the backoff of the failed item to expire.
         return [item.body for item in ready]
 
 
-FORMS = pytest.mark.parametrize("form", [["--jsonl"], ["--frame", "full"]], ids=["json", "frames"])
+FORMATS = pytest.mark.parametrize(
+    "form", [["--jsonl"], ["--frame", "full"]], ids=["json", "frames"]
+)
 
 
-def facts(path: Path) -> list[tuple[Any, ...]]:
-    """All that is known of the items, but where they lie."""
+def item_fields(path: Path) -> list[tuple[Any, ...]]:
+    """Return each item's fields, excluding its position in the queue."""
     with mpqueue.inspect(path) as view:
         return [
             (
@@ -90,32 +92,30 @@ def facts(path: Path) -> list[tuple[Any, ...]]:
         ]
 
 
-@FORMS
-def test_what_export_wrote_comes_back_as_what_it_was(
+@FORMATS
+def test_export_and_import_preserve_every_field(
     run: Run, spool: Path, exported: list[bytes], tmp_path: Path, form: list[str]
 ) -> None:
-    before = facts(spool)
-    assert [fact[0][2] for fact in before if fact[0][4] == b"tried twice"] == [2]
+    before = item_fields(spool)
+    assert [fields[0][2] for fields in before if fields[0][4] == b"tried twice"] == [2]
     data = run("export", spool, *form)[1]
     second, third = tmp_path / "second", tmp_path / "third"
-    for told in ("6 items were put\n", "0 items were put, 6 already imported\n"):
-        code, _, said = run("import", second, *form, stdin=data)
-        assert (code, said.endswith(told)) == (0, True), said
+    for expected in ("6 items were put\n", "0 items were put, 6 already imported\n"):
+        code, _, stderr = run("import", second, *form, stdin=data)
+        assert (code, stderr.endswith(expected)) == (0, True), stderr
     run("import", third, *form, stdin=run("export", second, *form)[1])
-    assert before == facts(second) == facts(third)
+    assert before == item_fields(second) == item_fields(third)
     with mpqueue.Queue(third) as queue, queue.consumer() as consumer:
         items = consumer.reserve_many(9)
         known = [(item.id, item.enqueued_at, item.attempts - 1) for item in items]
-        assert known == [fact[0][:3] for fact in before if not fact[1]]
-        assert [item.key for item in items] == [fact[0][5] for fact in before if not fact[1]]
+        assert known == [fields[0][:3] for fields in before if not fields[1]]
+        assert [item.key for item in items] == [fields[0][5] for fields in before if not fields[1]]
         items[0].dead_letter()
         (letter,) = queue.dead
         assert (letter.id, letter.attempts) == (items[0].id, items[0].attempts)
 
 
-def test_an_item_that_comes_home_is_known_by_its_id_after_a_crash_too(
-    run: Run, spool: Path
-) -> None:
+def test_reimport_is_deduplicated_by_id_after_recovery(run: Run, spool: Path) -> None:
     with mpqueue.Queue(spool, key_window=8) as queue:
         queue.put(b"once")
         data = run("export", spool)[1]
@@ -127,7 +127,7 @@ def test_an_item_that_comes_home_is_known_by_its_id_after_a_crash_too(
     assert json.loads(run("export", spool)[1])["id"] == json.loads(data)["id"]
 
 
-def test_put_takes_the_time_of_an_exported_line_too(run: Run, spool: Path) -> None:
+def test_put_honors_the_due_time_of_an_exported_line(run: Run, spool: Path) -> None:
     with mpqueue.Queue(spool) as queue:
         queue.put_many([b"later", b"much later"], delay=5000)
         queue.put(b"now")
@@ -142,23 +142,23 @@ def test_put_takes_the_time_of_an_exported_line_too(run: Run, spool: Path) -> No
     run("put", third, "--jsonl", "--delay", "2h", stdin=lines)
     with mpqueue.inspect(third) as new:
         waits = [(item.due_at or 0) - item.enqueued_at for item in new.items()]
-    assert [wait > 7000 for wait in waits] == [True] * 3, "the longer of the two"
+    assert [wait > 7000 for wait in waits] == [True] * 3, "the longer delay must apply"
 
 
-def test_plain_frames_are_bodies(run: Run, spool: Path, exported: list[bytes]) -> None:
+def test_u32_frames_carry_only_bodies(run: Run, spool: Path, exported: list[bytes]) -> None:
     data = run("export", spool, "--frame", "u32")[1]
     other = spool.with_name("other")
     assert run("import", other, "--frame", "u32", stdin=data)[0] == 0
     assert sorted(drained(other)) == sorted((body, {}, None) for body in [*exported, b"later"])
 
 
-def test_it_goes_on_behind_what_an_import_before_has_put(run: Run, spool: Path) -> None:
+def test_skip_resumes_a_failed_import(run: Run, spool: Path) -> None:
     mpqueue.Queue(spool).close()  # without key_window
     lines = [json.dumps({"body": str(number)}).encode() for number in range(5)]
-    code, _, said = run("import", spool, stdin=b"\n".join([*lines[:3], b"{broken", *lines[3:]]))
+    code, _, stderr = run("import", spool, stdin=b"\n".join([*lines[:3], b"{broken", *lines[3:]]))
     assert code == 2
-    assert "3 items were put" in said
-    assert "line 4 is not a JSON object" in said
+    assert "3 items were put" in stderr
+    assert "line 4 is not a JSON object" in stderr
     assert run("import", spool, "--skip", 3, stdin=b"\n".join(lines))[0] == 0
     assert [row[0] for row in drained(spool)] == [b"0", b"1", b"2", b"3", b"4"]
 
@@ -181,15 +181,15 @@ def test_it_goes_on_behind_what_an_import_before_has_put(run: Run, spool: Path) 
         ("full", b"\x0c\0\0\0\x08\0\0\0\x03\0\x04\0aaaa", "is not a full frame"),
     ],
 )
-def test_what_it_cannot_read_is_named(
+def test_invalid_input_is_reported_with_a_reason(
     run: Run, spool: Path, form: str, data: bytes, reason: str
 ) -> None:
-    words = ["--jsonl"] if form == "jsonl" else ["--frame", form]
-    code, _, said = run("import", spool, *words, stdin=data)
-    assert (code, reason in said) == (2, True), said
+    args = ["--jsonl"] if form == "jsonl" else ["--frame", form]
+    code, _, stderr = run("import", spool, *args, stdin=data)
+    assert (code, reason in stderr) == (2, True), stderr
 
 
-def test_an_encrypted_queue_is_moved_in_the_form_within(run: Run, tmp_path: Path) -> None:
+def test_export_decrypts_and_import_encrypts(run: Run, tmp_path: Path) -> None:
     pytest.importorskip("cryptography")
     keys = tmp_path / "keys"
     keys.write_text("1 " + "ab" * 32 + "\n")
@@ -207,7 +207,7 @@ def test_an_encrypted_queue_is_moved_in_the_form_within(run: Run, tmp_path: Path
 # ---- from other packages ------------------------------------------------------------------------
 
 leaky = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-"""These packages leave their files to the garbage collector."""
+"""These libraries rely on garbage collection to close their files."""
 
 OBJECTS = [b"bytes", "text \u00e4", {"n": [1, None, 2.5]}]
 
@@ -231,7 +231,7 @@ def persist_acks(path: Path) -> None:
         queue.put(item)
     queue.ack(queue.get())
     queue.ack_failed(queue.get())
-    queue.get()  # in hand
+    queue.get()  # Leave one item in flight.
 
 
 def persist_sqlite(path: Path) -> None:
@@ -252,11 +252,11 @@ def test_from_persist_queue(run: Run, tmp_path: Path, kind: str) -> None:
     else:
         {"acks": persist_acks, "sqlite": persist_sqlite}[kind](old)
     before, now = {file.name: file.read_bytes() for file in old.iterdir()}, time.time()
-    code, _, said = run("import", new, "--from", old)
+    code, _, stderr = run("import", new, "--from", old)
     assert code == 2
-    assert "is a dict, but the queue stores bytes" in said
-    if not kind.startswith("files"):  # which do not know when
-        assert all(now - 60 < fact[0][1] < now for fact in facts(new))
+    assert "is a dict, but the queue stores bytes" in stderr
+    if not kind.startswith("files"):  # The file-based format has no timestamps.
+        assert all(now - 60 < fields[0][1] < now for fields in item_fields(new))
     texts = [b"bytes", OBJECTS[1].encode()][kind == "files as json" :]
     assert [row[0] for row in drained(new)] == texts
 
@@ -265,7 +265,9 @@ def test_from_persist_queue(run: Run, tmp_path: Path, kind: str) -> None:
         assert run("import", new, "--from", old)[0] == 0
         found = len(queue)
         assert run("import", new, "--from", old)[0] == 0
-        assert len(queue) == (2 * found if kind.startswith("files") else found), "ids are keys"
+        assert len(queue) == (2 * found if kind.startswith("files") else found), (
+            "deduplicated by id"
+        )
         with queue.consumer() as consumer:
             values = [item.value for item in consumer.reserve_many(found)]
     assert values == OBJECTS[kind == "files as json" :]
@@ -273,15 +275,15 @@ def test_from_persist_queue(run: Run, tmp_path: Path, kind: str) -> None:
 
 
 @leaky
-def test_a_pickle_that_would_run_something_is_refused(run: Run, tmp_path: Path) -> None:
+def test_unsafe_pickle_is_rejected(run: Run, tmp_path: Path) -> None:
     from persistqueue import SQLiteQueue
 
     queue = SQLiteQueue(tmp_path / "old")
     queue.put("fine")
     queue.put(Path("an object"))
-    code, _, said = run("import", tmp_path / "new", "--from", tmp_path / "old")
+    code, _, stderr = run("import", tmp_path / "new", "--from", tmp_path / "old")
     assert code == 2
-    assert "needs pathlib" in said
+    assert "needs pathlib" in stderr
     assert [row[0] for row in drained(tmp_path / "new")] == [b"fine"]
 
 
@@ -295,12 +297,12 @@ def test_from_litequeue(run: Run, tmp_path: Path) -> None:
     queue.done(queue.pop().message_id)
     queue.pop()
     other = LiteQueue(old, queue_name="Other")
-    assert run("import", new, "--from", old)[0] == 0, "the other one is empty"
-    assert [fact[0][1] for fact in facts(new)] == put[1:]
+    assert run("import", new, "--from", old)[0] == 0, "an empty table must be ignored"
+    assert [fields[0][1] for fields in item_fields(new)] == put[1:]
     assert run("import", new, "--from", old)[2].endswith("0 items were put, 2 already imported\n")
     other.put("of another")
-    code, _, said = run("import", new, "--from", old)
-    assert (code, "--table Queue or Other" in said) == (2, True)
+    code, _, stderr = run("import", new, "--from", old)
+    assert (code, "--table Queue or Other" in stderr) == (2, True)
     assert run("import", new, "--from", old, "--table", "Other")[0] == 0
     assert run("import", new, "--from", old, "--table", "None")[0] == 2
     assert [row[0] for row in drained(new)] == [b"locked", b"ready", b"of another"]
@@ -323,13 +325,13 @@ def test_from_queuelib(run: Run, tmp_path: Path, closed: bool) -> None:
         database.close()
     for source in ("old", "db"):
         new = tmp_path / f"new-{source}"
-        code, _, said = run("import", new, "--from", tmp_path / source)
-        assert code == 0, said
-        again = [b"gone"] if source == "old" and not closed else []  # as for queuelib itself
+        code, _, stderr = run("import", new, "--from", tmp_path / source)
+        assert code == 0, stderr
+        again = [b"gone"] if source == "old" and not closed else []  # queuelib redelivers it too.
         assert [row[0] for row in drained(new)] == again + bodies
 
 
-def test_what_is_no_queue_is_refused(run: Run, tmp_path: Path) -> None:
+def test_source_that_is_not_a_queue_is_rejected(run: Run, tmp_path: Path) -> None:
     (tmp_path / "text").write_text("no database" * 100)
     (tmp_path / "folder").mkdir()
     for name, reason in (
@@ -337,12 +339,12 @@ def test_what_is_no_queue_is_refused(run: Run, tmp_path: Path) -> None:
         ("folder", "not a persist-queue"),
         ("no", "no such file"),
     ):
-        code, _, said = run("import", tmp_path / "new", "--from", tmp_path / name)
-        assert (code, reason in said) == (2, True), said
+        code, _, stderr = run("import", tmp_path / "new", "--from", tmp_path / name)
+        assert (code, reason in stderr) == (2, True), stderr
     assert os.listdir(tmp_path / "folder") == []
 
 
-def test_items_with_one_key_all_arrive_and_once(run: Run, spool: Path, tmp_path: Path) -> None:
+def test_items_sharing_a_key_are_each_imported_once(run: Run, spool: Path, tmp_path: Path) -> None:
     given = [b"%d" % number for number in range(400)]
     with mpqueue.Queue(spool, key_window=64, durability="none") as queue:
         for number, body in enumerate(given):
@@ -362,29 +364,27 @@ def test_items_with_one_key_all_arrive_and_once(run: Run, spool: Path, tmp_path:
         {"q00000": b"\0\0\0\1a", "q00002": b"\0\0\0\1c"},
     ],
 )
-def test_damage_in_another_queue_is_told(
+def test_corrupt_source_queue_is_reported(
     run: Run, spool: Path, tmp_path: Path, files: dict[str, bytes]
 ) -> None:
     for name, data in files.items():
         (tmp_path / name).write_bytes(data)
-    code, _, said = run("import", spool, "--from", tmp_path)
-    assert (code, "is corrupt" in said) == (2, True), said
+    code, _, stderr = run("import", spool, "--from", tmp_path)
+    assert (code, "is corrupt" in stderr) == (2, True), stderr
 
 
-def test_a_database_of_something_else_is_no_empty_queue(
-    run: Run, spool: Path, tmp_path: Path
-) -> None:
+def test_unrelated_database_is_rejected(run: Run, spool: Path, tmp_path: Path) -> None:
     with contextlib.closing(sqlite3.connect(tmp_path / "db")) as connection:
         connection.execute("CREATE TABLE other (a)")
     assert run("import", spool, "--from", tmp_path / "db")[0] == 2
 
 
-def test_a_frame_with_what_no_item_has_is_named(run: Run, spool: Path) -> None:
+def test_frame_with_an_invalid_extension_is_reported(run: Run, spool: Path) -> None:
     for kind in (layout.EXT_KEY, layout.EXT_HISTORY, layout.EXT_NOT_BEFORE):
         entry = extension.pack({kind: b"\xff" * 3000})
         frame = struct.pack("<II", 4 + len(entry), len(entry)) + entry
-        code, _, said = run("import", spool, "--frame", "full", stdin=frame)
-        assert (code, "item 1 cannot be put" in said) == (2, True), said
+        code, _, stderr = run("import", spool, "--frame", "full", stdin=frame)
+        assert (code, "item 1 cannot be put" in stderr) == (2, True), stderr
 
 
 @pytest.mark.parametrize(
@@ -396,7 +396,7 @@ def test_a_frame_with_what_no_item_has_is_named(run: Run, spool: Path) -> None:
         (3, "u32", "without a key"),
     ],
 )
-def test_an_import_that_cannot_be_repeated_says_so(
+def test_non_idempotent_import_prints_a_warning(
     run: Run, spool: Path, tmp_path: Path, window: int | None, form: str, why: str | None
 ) -> None:
     with mpqueue.Queue(spool) as queue:
@@ -404,30 +404,30 @@ def test_an_import_that_cannot_be_repeated_says_so(
     data = run("export", spool, "--frame", form)[1]
     with mpqueue.Queue(tmp_path / "other", key_window=window) as other:
         for _ in range(2):
-            said = run("import", other.path, "--frame", form, stdin=data)[2]
-            assert said.count("twice") == (why is not None)
-            assert (why or "") in said
+            stderr = run("import", other.path, "--frame", form, stdin=data)[2]
+            assert stderr.count("twice") == (why is not None)
+            assert (why or "") in stderr
         assert len(other) == (6 if why else 3)
 
 
-def test_an_import_into_the_queue_that_was_exported_says_so(run: Run, spool: Path) -> None:
+def test_import_into_the_source_queue_prints_a_warning(run: Run, spool: Path) -> None:
     with mpqueue.Queue(spool, key_window=8) as queue:
         queue.put(b"1")
     assert "twice" in run("import", spool, stdin=run("export", spool)[1])[2]
 
 
-@FORMS
+@FORMATS
 def test_the_largest_headers_are_imported(
     run: Run, spool: Path, tmp_path: Path, form: list[str]
 ) -> None:
     with mpqueue.Queue(spool) as queue:
         queue.put(b"1", headers={"a": "b" * 61431})
-    code, _, said = run("import", tmp_path / "other", *form, stdin=run("export", spool, *form)[1])
-    assert (code, "twice" in said) == (0, True), said
-    assert facts(tmp_path / "other") == facts(spool)
+    code, _, stderr = run("import", tmp_path / "other", *form, stdin=run("export", spool, *form)[1])
+    assert (code, "twice" in stderr) == (0, True), stderr
+    assert item_fields(tmp_path / "other") == item_fields(spool)
 
 
-@FORMS
+@FORMATS
 def test_the_codec_is_carried_and_a_mismatch_is_refused(
     run: Run, spool: Path, tmp_path: Path, form: list[str]
 ) -> None:
@@ -443,7 +443,7 @@ def test_the_codec_is_carried_and_a_mismatch_is_refused(
         assert len(queue) == 0
 
 
-@FORMS
+@FORMATS
 def test_every_field_survives_a_trip_through_an_encrypted_queue(
     run: Run, spool: Path, exported: list[bytes], tmp_path: Path, form: list[str]
 ) -> None:
@@ -460,16 +460,18 @@ def test_every_field_survives_a_trip_through_an_encrypted_queue(
     assert run("import", plain, *form, stdin=data)[0] == 2
     assert not plain.exists()
     assert run("import", plain, *form, "--allow-plaintext", stdin=data)[0] == 0
-    assert facts(plain) == facts(spool)
+    assert item_fields(plain) == item_fields(spool)
 
 
-def test_different_items_with_one_key_keep_it(run: Run, spool: Path, tmp_path: Path) -> None:
+def test_different_items_keep_a_shared_deduplication_key(
+    run: Run, spool: Path, tmp_path: Path
+) -> None:
     for name in "ab":
         with mpqueue.Queue(tmp_path / name, key_window=8) as queue:
             queue.put(name.encode(), key="order")
     for name in "abba":
         assert run("import", spool, stdin=run("export", tmp_path / name)[1])[0] == 0
-    assert facts(spool) == facts(tmp_path / "a") + facts(tmp_path / "b")
+    assert item_fields(spool) == item_fields(tmp_path / "a") + item_fields(tmp_path / "b")
     with mpqueue.Queue(tmp_path / "no window") as queue:
         assert run("import", queue.path, stdin=run("export", spool)[1])[0] == 7
     assert drained(spool) == [(b"a", {}, b"order"), (b"b", {}, b"order")]
@@ -513,7 +515,7 @@ def test_an_item_can_return_to_a_queue(run: Run, tmp_path: Path, key: bytes | No
     assert drained(tmp_path / "b") == [(b"job", {}, key)]
 
 
-@FORMS
+@FORMATS
 def test_dead_letters_can_be_imported_again(run: Run, spool: Path, form: list[str]) -> None:
     with mpqueue.Queue(spool, key_window=64) as queue, queue.consumer() as consumer:
         queue.put(b"job")

@@ -1,6 +1,6 @@
-"""Goal: restoring over a closed queue never reuses an id and never loses a later put.
+"""Restoring over a closed queue never reuses an id and never loses a later put.
 
-Method: random puts, acks, copies and restores. The seed is the test's parameter.
+The main test performs random puts, acks, copies and restores. Its parameter is the seed.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""What tests of `mpqueue exec` need: the real program, and commands that stop where they are told.
+"""Fixtures and helpers that run `mpqueue exec` as a subprocess.
 
-No test waits by the clock: a command at the gate says that it is there, and goes on when it may.
+Tests synchronize with commands through a `Barrier` instead of sleeping.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ EXEC = [sys.executable, "-P", "-m", "mpqueue", "exec"]
 
 
 class Arrival(NamedTuple):
-    """What a command at the gate says."""
+    """The sequence number, attempt and process group of a command that reached the barrier."""
 
     seq: int
     attempt: int
     group: int
 
 
-class Gate:
-    """Commands say that they are here, and wait to be let go."""
+class Barrier:
+    """A pair of FIFOs on which commands report their arrival and block until released."""
 
     command = ["sh", "-c", "echo $MPQUEUE_SEQ $MPQUEUE_ATTEMPT $$ >here; read go <go"]
 
@@ -40,73 +40,73 @@ class Gate:
             os.mkfifo(where / name)
         self._here = os.open(where / "here", os.O_RDWR)
         self._go = os.open(where / "go", os.O_RDWR)
-        self._said = b""
+        self._buffer = b""
 
     def arrival(self) -> Arrival:
-        """The next one to be here; waits for it."""
-        while b"\n" not in self._said:
-            self._said += os.read(self._here, 4096)
-        line, _, self._said = self._said.partition(b"\n")
+        """Wait for the next command to reach the barrier."""
+        while b"\n" not in self._buffer:
+            self._buffer += os.read(self._here, 4096)
+        line, _, self._buffer = self._buffer.partition(b"\n")
         return Arrival(*map(int, line.split()))
 
-    def let_go(self, number: int = 1) -> None:
-        """So many, of those that are here or come."""
+    def release(self, number: int = 1) -> None:
+        """Let `number` commands continue, whether they are waiting now or arrive later."""
         os.write(self._go, b"\n" * number)
 
     def close(self) -> None:
-        """No one comes any more."""
+        """Close both FIFOs."""
         os.close(self._here)
         os.close(self._go)
 
 
-def _hears_signals() -> None:
-    """Also where the tests run under nohup, or as a background job of a shell."""
+def _reset_signals() -> None:
+    """Restore the signals that are ignored under nohup or in a shell's background job."""
     for number in (signal.SIGHUP, signal.SIGINT):
         signal.signal(number, signal.SIG_DFL)
 
 
 class Rig:
-    """A queue, and exec at work on it in a directory."""
+    """A queue, a working directory and the `mpqueue exec` processes started on them."""
 
     def __init__(self, q: mpqueue.Queue, where: Path) -> None:
         self.q = q
         self.where = where
         self._started: list[subprocess.Popen[bytes]] = []
 
-    def start(self, *words: object, **options: object) -> subprocess.Popen[bytes]:
-        """`words`: options, "--" and the command."""
+    def start(self, *args: object, **options: object) -> subprocess.Popen[bytes]:
+        """Start `mpqueue exec`. `args` contains its options, "--" and the command."""
         process = subprocess.Popen(
-            [*EXEC, self.q.path, *map(str, words)],
+            [*EXEC, self.q.path, *map(str, args)],
             **{
                 "cwd": self.where,
                 "stderr": subprocess.PIPE,
-                "preexec_fn": _hears_signals,
+                "preexec_fn": _reset_signals,
                 **options,
             },
         )
         self._started.append(process)
         return process
 
-    def run(self, *words: object, code: int = 0, **options: object) -> str:
-        """With --until-empty; gives what it said on stderr."""
-        process = self.start("--until-empty", *words, **options)
-        _, said = process.communicate()
-        assert process.returncode == code, said
-        talk = (said or b"").decode()
-        assert "Traceback" not in talk
-        return talk
+    def run(self, *args: object, code: int = 0, **options: object) -> str:
+        """Run `mpqueue exec --until-empty`, check its exit code and return its stderr."""
+        process = self.start("--until-empty", *args, **options)
+        _, stderr = process.communicate()
+        assert process.returncode == code, stderr
+        text = (stderr or b"").decode()
+        assert "Traceback" not in text
+        return text
 
-    def letters(self) -> list[tuple[bytes, str, int]]:
-        """Body, reason and attempts of each dead letter."""
+    def dead_letters(self) -> list[tuple[bytes, str, int]]:
+        """Return the body, reason and attempt count of each dead letter."""
         return [(letter.body, letter.reason, letter.attempts) for letter in self.q.dead]
 
     def lines(self, name: str) -> list[str]:
-        """Of a file that commands have written."""
+        """Return the lines of a file in the working directory, or [] if it does not exist."""
         file = self.where / name
         return file.read_text().splitlines() if file.exists() else []
 
     def close(self) -> None:
-        """Ends what a test has left."""
+        """Kill any `mpqueue exec` process that is still running."""
         for process in self._started:
             process.kill()
             process.wait()
@@ -114,19 +114,19 @@ class Rig:
                 process.stderr.close()
 
 
-def until_said(process: subprocess.Popen[bytes], text: bytes) -> bytes:
-    """The line of stderr with that text; waits for it."""
+def wait_for_stderr(process: subprocess.Popen[bytes], text: bytes) -> bytes:
+    """Read stderr until a line contains `text`, and return that line."""
     assert process.stderr is not None
     for line in process.stderr:
         if text in line:
             return bytes(line)
-    raise AssertionError(f"ended without {text!r}")
+    raise AssertionError(f"stderr was closed without a line containing {text!r}")
 
 
-def alive(field: int, number: int) -> list[int]:
-    """Processes whose parent (field 1) or group (2) that is; zombies are not alive any more.
+def live_processes(field: int, number: int) -> list[int]:
+    """Return the PIDs whose parent (field 1) or process group (field 2) is `number`.
 
-    Of those that were killed: they are init's to reap, which takes its time.
+    Zombies are excluded because init can be slow to reap orphans.
     """
     found = []
     for name in filter(str.isdigit, os.listdir("/proc")):
@@ -137,17 +137,17 @@ def alive(field: int, number: int) -> list[int]:
     return found
 
 
-def await_end_of(group: int) -> None:
-    """Nobody in it is alive any more."""
-    while alive(2, group):
+def wait_for_group_exit(group: int) -> None:
+    """Wait until every process in the process group has exited."""
+    while live_processes(2, group):
         pass
 
 
 @pytest.fixture
-def gate(tmp_path: Path) -> Iterator[Gate]:
-    gate = Gate(tmp_path)
-    yield gate
-    gate.close()
+def barrier(tmp_path: Path) -> Iterator[Barrier]:
+    barrier = Barrier(tmp_path)
+    yield barrier
+    barrier.close()
 
 
 @pytest.fixture
@@ -157,8 +157,11 @@ def rig(tmp_path: Path, open_queue: OpenQueue) -> Iterator[Rig]:
     rig.close()
 
 
-def signal_until_ended(process: subprocess.Popen[bytes], number: signal.Signals) -> int:
-    """Again and again, as somebody does who presses Ctrl-C; what comes at once is one signal."""
+def signal_until_exit(process: subprocess.Popen[bytes], number: signal.Signals) -> int:
+    """Send a signal until the process exits, and return its exit status.
+
+    Sending it twice is not enough, because signals in quick succession count as one.
+    """
     while process.poll() is None:
         process.send_signal(number)
     return process.returncode

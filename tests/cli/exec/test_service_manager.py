@@ -1,7 +1,6 @@
-"""Goal: a service manager learns from `exec` and `logd` when they are ready, alive and ending.
+"""`exec` and `logd` report their state to a service manager with the sd_notify protocol.
 
-Method: a socket in the place of systemd's; what it hears. The units are tried with systemd itself
-where it can run (`tests/cli/exec/test_shell_page.py` reads them).
+A test socket replaces systemd's. See test_shell_howto.py and test_systemd.py for the unit files.
 """
 
 from __future__ import annotations
@@ -16,22 +15,22 @@ from pathlib import Path
 import pytest
 
 import mpqueue
-from exec_rig import Gate, Rig, gate, rig
+from exec_rig import Barrier, Rig, barrier, rig
 
-__all__ = ["gate", "rig"]
+__all__ = ["barrier", "rig"]
 
 
 @pytest.fixture(params=["file", "abstract"])
-def ear(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[socket.socket]:
-    """Hears what is said to the manager."""
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as ear:
+def manager(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[socket.socket]:
+    """Provide a socket that receives the notifications."""
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         file = str(tmp_path / "notify")
-        ear.bind(file if request.param == "file" else "\0" + file)
-        yield ear
+        manager.bind(file if request.param == "file" else "\0" + file)
+        yield manager
 
 
-def _environment(ear: socket.socket, watchdog_s: float = 0, pid: str = "") -> dict[str, str]:
-    name = ear.getsockname()
+def _environment(manager: socket.socket, watchdog_s: float = 0, pid: str = "") -> dict[str, str]:
+    name = manager.getsockname()
     address = name if isinstance(name, str) else "@" + name[1:].decode()
     found = {**os.environ, "NOTIFY_SOCKET": address}
     if watchdog_s:
@@ -39,66 +38,73 @@ def _environment(ear: socket.socket, watchdog_s: float = 0, pid: str = "") -> di
     return {**found, **({"WATCHDOG_PID": pid} if pid else {})}
 
 
-def _heard(ear: socket.socket) -> list[str]:
-    return ear.recv(4096).decode().splitlines()
+def _receive(manager: socket.socket) -> list[str]:
+    return manager.recv(4096).decode().splitlines()
 
 
-def test_exec_is_ready_alive_and_ending(rig: Rig, gate: Gate, ear: socket.socket) -> None:
+def test_exec_sends_ready_watchdog_and_stopping(
+    rig: Rig, barrier: Barrier, manager: socket.socket
+) -> None:
     rig.q.put(b"x")
-    command = ["sh", "-c", f"env >env; {gate.command[-1]}"]
-    process = rig.start("--", *command, env=_environment(ear, watchdog_s=0.02))
-    assert _heard(ear) == ["READY=1"]
-    assert _heard(ear)[-1] == "STATUS=0 done, 0 failed attempts, 0 dead letters"
-    gate.arrival()
-    for _ in range(3):  # also while it has nothing to do but to wait for its command
-        assert _heard(ear) == ["WATCHDOG=1"]
+    command = ["sh", "-c", f"env >env; {barrier.command[-1]}"]
+    process = rig.start("--", *command, env=_environment(manager, watchdog_s=0.02))
+    assert _receive(manager) == ["READY=1"]
+    assert _receive(manager)[-1] == "STATUS=0 done, 0 failed attempts, 0 dead letters"
+    barrier.arrival()
+    for _ in range(3):  # Watchdog pings continue while the worker waits for its command.
+        assert _receive(manager) == ["WATCHDOG=1"]
     assert not [line for line in rig.lines("env") if line.startswith(("NOTIFY_", "WATCHDOG_"))]
     process.terminate()
-    while (heard := _heard(ear)) != ["STOPPING=1"]:
-        assert heard[0] == "WATCHDOG=1"
-    gate.let_go()
+    while (received := _receive(manager)) != ["STOPPING=1"]:
+        assert received[0] == "WATCHDOG=1"
+    barrier.release()
     assert process.wait() == 143
 
 
-def test_the_status_is_that_of_now_without_a_watchdog_too(rig: Rig, ear: socket.socket) -> None:
-    """It came with the signs of life alone: half a minute late, or never."""
-    process = rig.start("--", "true", env=_environment(ear))
-    assert _heard(ear) == ["READY=1"]
-    assert _heard(ear) == ["STATUS=0 done, 0 failed attempts, 0 dead letters"]
+def test_status_is_updated_without_a_watchdog(rig: Rig, manager: socket.socket) -> None:
+    process = rig.start("--", "true", env=_environment(manager))
+    assert _receive(manager) == ["READY=1"]
+    assert _receive(manager) == ["STATUS=0 done, 0 failed attempts, 0 dead letters"]
     rig.q.put_many([b"x"] * 20)
-    told = []
-    while not told or not told[-1].startswith("STATUS=20 done"):
-        told += _heard(ear)
-    assert len(told) <= 20, "not each time"
+    updates = []
+    while not updates or not updates[-1].startswith("STATUS=20 done"):
+        updates += _receive(manager)
+    assert len(updates) <= 20, "too many status updates"
     rig.q.seal()
     assert process.wait() == 0
 
 
-def test_it_is_not_ready_before_it_has_the_role(rig: Rig, ear: socket.socket) -> None:
+def test_ready_is_sent_only_after_acquiring_the_consumer_role(
+    rig: Rig, manager: socket.socket
+) -> None:
     rig.q.seal()
-    ear.setblocking(False)
+    manager.setblocking(False)
     with rig.q.consumer():
-        rig.run("--", "true", code=4, env=_environment(ear))
+        rig.run("--", "true", code=4, env=_environment(manager))
         with pytest.raises(BlockingIOError):
-            _heard(ear)
-    rig.run("--", "true", env=_environment(ear, watchdog_s=0.001, pid="1"))
-    heard = [_heard(ear) for _ in range(3)]
-    assert [each[0].partition("=")[0] for each in heard] == ["READY", "STATUS", "STOPPING"]
+            _receive(manager)
+    rig.run("--", "true", env=_environment(manager, watchdog_s=0.001, pid="1"))
+    received = [_receive(manager) for _ in range(3)]
+    assert [each[0].partition("=")[0] for each in received] == ["READY", "STATUS", "STOPPING"]
 
 
-def test_a_manager_that_has_gone_is_no_error(rig: Rig) -> None:
+def test_missing_notification_socket_is_tolerated(rig: Rig) -> None:
     rig.q.put(b"x")
     rig.run("--", "true", env={**os.environ, "NOTIFY_SOCKET": str(rig.where / "none")})
     assert len(rig.q) == 0
 
 
-def test_logd_is_ready_and_alive(rig: Rig, ear: socket.socket) -> None:
-    words = [sys.executable, "-P", "-m", "mpqueue", "logd", rig.q.path]
+def test_logd_sends_ready_and_watchdog(rig: Rig, manager: socket.socket) -> None:
+    args = [sys.executable, "-P", "-m", "mpqueue", "logd", rig.q.path]
     process = subprocess.Popen(
-        [*words, "--file", str(rig.where / "log")], env=_environment(ear, watchdog_s=0.02)
+        [*args, "--file", str(rig.where / "log")], env=_environment(manager, watchdog_s=0.02)
     )
     try:
-        assert [_heard(ear) for _ in range(3)] == [["READY=1"], ["WATCHDOG=1"], ["WATCHDOG=1"]]
+        assert [_receive(manager) for _ in range(3)] == [
+            ["READY=1"],
+            ["WATCHDOG=1"],
+            ["WATCHDOG=1"],
+        ]
         with mpqueue.Queue(rig.q.path) as q:
             q.seal()
         assert process.wait() == 0

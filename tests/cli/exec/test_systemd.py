@@ -1,7 +1,7 @@
-"""Goal: the units serve under a real systemd, installed word by word as docs/howto/shell.md says.
+"""The unit files work under systemd when installed as docs/howto/shell.md describes.
 
-Method: systemd boots in a container over a copy-on-write view of this machine, runs the steps below
-and ends with their status. Nothing outside it is touched.
+systemd boots in a container on a copy-on-write overlay of the host, runs STEPS and exits with their
+status. The host is not modified.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ mount -t tmpfs -o mode=755 tmpfs "$where"
 mkdir -m 755 "$where/upper" "$where/work" "$where/root"
 mount -t overlay -o "lowerdir=/,upperdir=$where/upper,workdir=$where/work" overlay "$where/root"
 cd "$where/root"
-for folder; do # the interpreter may lie where only this user goes
+for folder; do # The interpreter may be in a directory that other users cannot enter.
     while [ "$folder" != / ]; do
         [ ! -d ".$folder" ] || chmod o+x ".$folder"
         folder=$(dirname "$folder")
@@ -37,7 +37,7 @@ exec systemd-nspawn --quiet --register=no --keep-unit --private-network --consol
     --bind="$TRIED:/tried" --bind-ro="$1" -D "$where/root" -b -- --unit=tried.service
 """
 
-ALONE = ["unshare", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
+UNSHARE = ["unshare", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
 
 UNIT = """
 [Unit]
@@ -74,7 +74,7 @@ systemctl stop mpqueue-logd@app
 """
 
 
-def test_the_units_serve_as_the_page_says(tmp_path: Path) -> None:
+def test_documented_units_run_under_systemd(tmp_path: Path) -> None:
     if os.geteuid() != 0:
         pytest.skip("this needs root")
     for tool in ("systemd-nspawn", "unshare"):
@@ -82,26 +82,37 @@ def test_the_units_serve_as_the_page_says(tmp_path: Path) -> None:
             pytest.skip(f"there is no {tool}")
     page = (DOCS / "howto/shell.md").read_text()
     shown = re.findall(r"^```console\n(.*?)^```$", page, re.DOTALL | re.MULTILINE)
-    (book,) = re.findall(r"^cat >book <<'END'\n(.*?)^END$", page, re.DOTALL | re.MULTILINE)
-    tried, where = tmp_path / "tried", tmp_path / "where"
+    (handler,) = re.findall(r"^cat >book <<'END'\n(.*?)^END$", page, re.DOTALL | re.MULTILINE)
+    shared, where = tmp_path / "tried", tmp_path / "where"
     where.mkdir()
-    shutil.copytree(DOCS / "examples", tried / "docs/examples")
-    (tried / "book").write_text(book)
-    (tried / "tried.service").write_text(UNIT)
+    shutil.copytree(DOCS / "examples", shared / "docs/examples")
+    (shared / "book").write_text(handler)
+    (shared / "tried.service").write_text(UNIT)
     commands = "".join(re.findall(r"^# (.*\n)", shown[-1], re.MULTILINE))
     assert "systemctl enable --now" in commands
-    (tried / "steps").write_text(f"trap 'journalctl -n 30' ERR\n{commands}{STEPS}")
+    (shared / "steps").write_text(f"trap 'journalctl -n 30' ERR\n{commands}{STEPS}")
     program = f'#!/bin/sh\nexec {shlex.quote(sys.executable)} -P -m mpqueue "$@"\n'
-    (tried / "mpqueue").write_text(program)
+    (shared / "mpqueue").write_text(program)
     for name in ("book", "mpqueue"):
-        (tried / name).chmod(0o755)
+        (shared / name).chmod(0o755)
     done = subprocess.run(
-        ["timeout", "110", *ALONE, "bash", "-c", BOOT, "boot", where, sys.prefix, sys.base_prefix],
-        env={**os.environ, "TRIED": str(tried)},
+        [
+            "timeout",
+            "110",
+            *UNSHARE,
+            "bash",
+            "-c",
+            BOOT,
+            "boot",
+            where,
+            sys.prefix,
+            sys.base_prefix,
+        ],
+        env={**os.environ, "TRIED": str(shared)},
         capture_output=True,
         text=True,
     )
-    said = tried / "said"
-    if not said.exists():
+    log = shared / "said"
+    if not log.exists():
         pytest.skip(f"systemd does not boot in a container here: {done.stdout}{done.stderr}")
-    assert done.returncode == 0, said.read_text()
+    assert done.returncode == 0, log.read_text()

@@ -1,7 +1,7 @@
-"""Goal: the command line moves the items of an encrypted queue with its key file, and without it
-neither shows one nor puts plaintext beside them.
+"""The CLI reads and writes an encrypted queue only with the correct key file.
 
-Method: real processes; files are searched for what was put.
+Without the key, it must neither reveal an item nor add a plaintext one. The tests run real
+processes and search the queue's files for plaintext.
 """
 
 from __future__ import annotations
@@ -32,16 +32,16 @@ def path(tmp_path: Path) -> str:
 @pytest.fixture
 def run(tmp_path: Path) -> Run:
     def run(
-        *words: str, stdin: bytes = b"", code: int = 0, **environment: str
+        *args: str, stdin: bytes = b"", code: int = 0, **environment: str
     ) -> subprocess.CompletedProcess[bytes]:
         done = subprocess.run(
-            [sys.executable, "-P", "-m", "mpqueue", *words],
+            [sys.executable, "-P", "-m", "mpqueue", *args],
             input=stdin,
             capture_output=True,
             cwd=tmp_path,
             env={**os.environ, **environment},
         )
-        assert done.returncode == code, (words, done.stdout, done.stderr)
+        assert done.returncode == code, (args, done.stdout, done.stderr)
         return done
 
     return run
@@ -59,16 +59,16 @@ def keys(tmp_path: Path) -> str:
     return str(file)
 
 
-def _nothing_shows(path: str, *words: bytes) -> None:
+def _assert_not_on_disk(path: str, *secrets: bytes) -> None:
     for file in Path(path).rglob("*"):
         data = file.read_bytes() if file.is_file() else b""
-        assert not [word for word in words if word in data], file
+        assert not [secret for secret in secrets if secret in data], file
 
 
-def test_lines_go_in_and_come_out_and_lie_there_encrypted(run: Run, path: str, keys: str) -> None:
+def test_items_round_trip_and_are_encrypted_on_disk(run: Run, path: str, keys: str) -> None:
     run("put", path, "--key-file", keys, stdin=b"first secret\nsecond secret\n")
     run("put", path, "--header", "k=v", stdin=b"third secret\n", MPQUEUE_KEY_FILE=keys)
-    _nothing_shows(path, b"secret")
+    _assert_not_on_disk(path, b"secret")
     with mpqueue.inspect(path) as view:
         assert view.options["codec"] == "bytes+aes"
     assert b"first secret" in run("peek", path, "--key-file", keys).stdout
@@ -84,7 +84,7 @@ def test_lines_go_in_and_come_out_and_lie_there_encrypted(run: Run, path: str, k
     assert items == [(b"second secret", {}), (b"third secret", {"k": "v"})]
 
 
-def test_without_the_key_nothing_is_put_beside_or_taken(
+def test_missing_or_wrong_key_prevents_reads_and_writes(
     run: Run, path: str, keys: str, tmp_path: Path
 ) -> None:
     run("put", path, "--key-file", keys, stdin=b"a secret\n")
@@ -110,18 +110,16 @@ def test_without_the_key_nothing_is_put_beside_or_taken(
     assert len(bodies(path)) == 1
 
 
-def test_a_key_file_for_a_queue_that_is_not_encrypted_puts_no_plaintext(
-    run: Run, path: str, keys: str
-) -> None:
+def test_key_file_is_rejected_for_an_unencrypted_queue(run: Run, path: str, keys: str) -> None:
     run("put", path, stdin=b"plain\n")
     done = run("put", path, "--key-file", keys, stdin=b"secret\n", code=7)
     assert b"is not encrypted" in done.stderr
     assert run("get", path).stdout == b"plain\n"
-    _nothing_shows(path, b"secret")
+    _assert_not_on_disk(path, b"secret")
 
 
 @pytest.mark.parametrize("subcommand", ["init", "put"])
-def test_the_codec_within_is_kept_and_a_bad_key_file_makes_no_queue(
+def test_inner_codec_is_kept_and_an_invalid_key_file_creates_no_queue(
     run: Run, path: str, keys: str, tmp_path: Path, subcommand: str
 ) -> None:
     (tmp_path / "empty").write_text("")
@@ -135,7 +133,7 @@ def test_the_codec_within_is_kept_and_a_bad_key_file_makes_no_queue(
 
 @pytest.fixture
 def broken(path: str, keys: str) -> str:
-    """Items 2 and 3 of 5 cannot be decrypted."""
+    """Create a queue of five items in which items 2 and 3 cannot be decrypted."""
     with mpqueue.Queue(path, codec=codecs.Aes(key_file=keys), segment_size=1 << 20) as queue:
         queue.put(b"1")
         with mpqueue.Queue(path, raw=True) as raw:
@@ -144,7 +142,7 @@ def broken(path: str, keys: str) -> str:
     return path
 
 
-def test_get_stops_at_what_cannot_be_decrypted_and_it_stays(
+def test_get_stops_at_an_undecryptable_item_and_leaves_it_queued(
     run: Run, broken: str, keys: str
 ) -> None:
     for taken in (b"1\n", b""):
@@ -155,16 +153,18 @@ def test_get_stops_at_what_cannot_be_decrypted_and_it_stays(
     assert len(bodies(broken)) == 4
 
 
-def test_get_goes_on_behind_what_it_keeps(run: Run, broken: str, keys: str) -> None:
-    words = ("get", broken, "--key-file", keys, "-n", "all", "--undecodable")
-    done = run(*words, "keep", code=8)
+def test_get_continues_past_undecodable_items_with_keep_or_skip(
+    run: Run, broken: str, keys: str
+) -> None:
+    args = ("get", broken, "--key-file", keys, "-n", "all", "--undecodable")
+    done = run(*args, "keep", code=8)
     assert done.stdout == b"1\n4\n5\n"
     assert b":2 cannot" in done.stderr
     assert b":3 cannot" in done.stderr
     assert bodies(broken) == [b"planted", b"x" * 100]
-    assert run(*words, "keep", code=8).stdout == b""
-    assert run(*words, "skip", code=8).stdout == b""
-    assert run(*words, "skip", code=1).stderr == b""
+    assert run(*args, "keep", code=8).stdout == b""
+    assert run(*args, "skip", code=8).stdout == b""
+    assert run(*args, "skip", code=1).stderr == b""
     with mpqueue.Queue(broken, raw=True) as queue:
         stats = queue.stats()
         assert (stats.lost_items, stats.items_acked) == (0, 5)
@@ -176,20 +176,20 @@ def test_skipping_never_drops_the_next_item(run: Run, broken: str, keys: str) ->
     assert done.stdout == b"1\n4\n5\n"
 
 
-def test_get_moves_it_to_the_dead_letters(run: Run, broken: str, keys: str) -> None:
-    words = ("get", broken, "--key-file", keys, "-n", "all", "--undecodable", "dead")
-    assert run(*words, code=8).stdout == b"1\n4\n5\n"
+def test_get_can_dead_letter_undecodable_items(run: Run, broken: str, keys: str) -> None:
+    args = ("get", broken, "--key-file", keys, "-n", "all", "--undecodable", "dead")
+    assert run(*args, code=8).stdout == b"1\n4\n5\n"
     with mpqueue.Queue(broken, raw=True) as queue:
         assert [letter.body for letter in queue.dead] == [b"planted", b"x" * 100]
         assert {letter.reason for letter in queue.dead} == {"cannot be decoded"}
         assert len(queue) == 0
 
 
-def test_peek_and_export_name_what_cannot_be_decrypted_and_go_on(
+def test_peek_and_export_report_undecryptable_items_and_continue(
     run: Run, broken: str, keys: str
 ) -> None:
-    for words in (("peek", broken, "--json"), ("export", broken)):
-        done = run(*words, "--key-file", keys, code=8)
+    for args in (("peek", broken, "--json"), ("export", broken)):
+        done = run(*args, "--key-file", keys, code=8)
         shown = [json.loads(line)["body"] for line in done.stdout.splitlines()]
         assert shown == ["1", "4", "5"]
         assert done.stderr.count(b"cannot be decrypted") == 2

@@ -1,4 +1,4 @@
-"""`mpqueue stats --html`: a page that stands alone, with the numbers that stats() has."""
+"""`mpqueue stats --html` writes a self-contained page with the same values as stats()."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ VOID = {"meta"}
 
 
 class Page(HTMLParser):
-    """Text, and whether every element is closed by its own end."""
+    """A parser that collects table rows and checks that the tags are balanced."""
 
     def __init__(self, text: str) -> None:
         super().__init__()
@@ -30,7 +30,7 @@ class Page(HTMLParser):
         assert self.open == []
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
-        """Opens."""
+        """Record an opening tag, rejecting scripts and external resources."""
         assert tag not in ("script", "link", "img", "iframe")
         assert not any(name in ("src", "href") or name.startswith("on") for name, _ in attrs)
         self.seen.append(tag)
@@ -40,25 +40,25 @@ class Page(HTMLParser):
             self.cells = []
 
     def handle_startendtag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
-        """Opens and closes."""
+        """Record a self-closing tag."""
         self.seen.append(tag)
 
     def handle_endtag(self, tag: str) -> None:
-        """Closes the one that was opened last."""
+        """Check that the tag closes the innermost open element."""
         assert self.open.pop() == tag
         if tag == "tr" and len(self.cells) == 2:
             self.rows[self.cells[0]] = self.cells[1]
 
     def handle_data(self, data: str) -> None:
-        """Text of a cell."""
+        """Record the text of a table cell."""
         if self.open and self.open[-1] == "td":
             self.cells.append(data)
 
 
-def written(path: Path, file: Path) -> subprocess.CompletedProcess[str]:
-    """Runs the command."""
-    words = [sys.executable, "-P", "-m", "mpqueue", "stats", str(path), "--html", str(file)]
-    return subprocess.run(words, capture_output=True, text=True)
+def write_page(path: Path, file: Path) -> subprocess.CompletedProcess[str]:
+    """Run `mpqueue stats PATH --html FILE`."""
+    args = [sys.executable, "-P", "-m", "mpqueue", "stats", str(path), "--html", str(file)]
+    return subprocess.run(args, capture_output=True, text=True)
 
 
 def test_the_page_has_every_number_and_escapes_names(tmp_path: Path) -> None:
@@ -69,7 +69,7 @@ def test_the_page_has_every_number_and_escapes_names(tmp_path: Path) -> None:
             c.take()
             c.skip()
             held = c.reserve_many(3)
-            done = written(path, file)
+            done = write_page(path, file)
             assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
             now = q.stats()
             c.ack_many(held)
@@ -87,40 +87,40 @@ def test_the_page_has_every_number_and_escapes_names(tmp_path: Path) -> None:
 def test_empty_and_closed_queues_have_a_page(tmp_path: Path) -> None:
     path, file = tmp_path / "spool", tmp_path / "page.html"
     mpqueue.Queue(path).close()
-    assert written(path, file).returncode == 0
+    assert write_page(path, file).returncode == 0
     Page(file.read_text())
 
 
-def test_what_cannot_be_read_makes_no_page(tmp_path: Path) -> None:
+def test_missing_queue_or_invalid_target_writes_no_page(tmp_path: Path) -> None:
     file = tmp_path / "page.html"
-    done = written(tmp_path / "none", file)
+    done = write_page(tmp_path / "none", file)
     assert done.returncode == 7
     assert "no queue here" in done.stderr
     assert not file.exists()
     mpqueue.Queue(tmp_path / "spool").close()
-    done = written(tmp_path / "spool", tmp_path)  # a directory cannot be replaced
+    done = write_page(tmp_path / "spool", tmp_path)  # a directory cannot be replaced
     assert done.returncode == 2
 
 
-def test_a_page_goes_on_with_the_graph_of_the_one_that_it_replaces(tmp_path: Path) -> None:
+def test_page_continues_the_history_of_the_page_it_replaces(tmp_path: Path) -> None:
     file = tmp_path / "page.html"
     with mpqueue.Queue(tmp_path / "spool") as q, mpqueue.Queue(tmp_path / "other") as other:
         for depth in (1, 2, 3):
             q.put(b"x")
-            assert written(tmp_path / "spool", file).returncode == 0
+            assert write_page(tmp_path / "spool", file).returncode == 0
             found = [sample[1:] for sample in history.read(str(file), q.uuid)]
             assert found == [(n, n) for n in range(1, depth + 1)]
             assert Page(file.read_text()).seen.count("polyline") == (depth > 1)
-        assert written(tmp_path / "other", file).returncode == 0
-        assert [s.depth for s in history.read(str(file), other.uuid)] == [0], "of its own"
+        assert write_page(tmp_path / "other", file).returncode == 0
+        assert [s.depth for s in history.read(str(file), other.uuid)] == [0], "history is per queue"
         samples = [history.Sample(1000 + n, n, n) for n in range(2000)]
         file.write_text(f"<p {history.attribute(q.uuid, samples)}>")
-        assert written(tmp_path / "spool", file).returncode == 0
+        assert write_page(tmp_path / "spool", file).returncode == 0
         kept = history.read(str(file), q.uuid)
         assert (len(kept), kept[-1].depth, kept[-2]) == (history.SAMPLES_MAX, 3, samples[-1])
 
 
-def test_what_was_lost_is_listed(tmp_path: Path) -> None:
+def test_page_lists_quarantined_files(tmp_path: Path) -> None:
     path, file = tmp_path / "spool", tmp_path / "page.html"
     with mpqueue.Queue(path) as q:
         q.put_many([b"one", b"two"])
@@ -132,7 +132,7 @@ def test_what_was_lost_is_listed(tmp_path: Path) -> None:
         with q.consumer() as consumer, pytest.raises(mpqueue.Corrupt):
             consumer.reserve(0)
     (path / "corrupt" / "notes of mine").touch()
-    assert written(path, file).returncode == 0
+    assert write_page(path, file).returncode == 0
     text = file.read_text()
     Page(text)
     assert "Quarantined files: 1<" in text

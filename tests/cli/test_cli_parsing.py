@@ -1,4 +1,4 @@
-"""The command line's own parts: units, formats on a pipe, the argument tree. No queue involved."""
+"""Unit tests for the CLI's value parsers, stream formats and argument parser."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_sizes(text: str, number: int) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "-1", "ten", "5 parsecs", "1e9"])
-def test_nonsense_is_refused(text: str) -> None:
+def test_invalid_values_are_rejected(text: str) -> None:
     for convert in (
         arguments.duration,
         arguments.size,
@@ -88,7 +88,7 @@ def test_exit_codes(error: Exception, code: int) -> None:
 
 
 def read(data: bytes, form: str) -> list[framing.Entry]:
-    """What comes out of a pipe into which `data` is written."""
+    """Write `data` to a pipe and return the entries parsed from the other end."""
     reading, writing = os.pipe()
 
     def write() -> None:
@@ -116,7 +116,7 @@ def test_a_line_longer_than_a_read_is_one_item() -> None:
     assert [len(entry.body) for entry in read(data, "lines")] == [3 * framing.CHUNK, 5]
 
 
-def test_a_lone_line_is_given_out_before_the_input_ends() -> None:
+def test_complete_line_is_yielded_before_end_of_input() -> None:
     reading, writing = os.pipe()
     batches = framing.read_batches(reading, "lines")
     os.write(writing, b"first\nsec")
@@ -133,7 +133,7 @@ ITEM = SimpleNamespace(seq=7, id="u:1:7", enqueued_at=1.5, attempts=1, headers={
 
 @pytest.mark.parametrize("body", [b"", b"text\nwith lines", "h\u00e9".encode(), b"\xff\xfe\x00"])
 @pytest.mark.parametrize("form", ["jsonl", "u32", "null"])
-def test_what_is_written_is_read_back(body: bytes, form: str) -> None:
+def test_formats_round_trip(body: bytes, form: str) -> None:
     if form == "null" and b"\0" in body:
         pytest.skip("the format cannot hold it")
     out = io.BytesIO()
@@ -153,7 +153,7 @@ def test_broken_frames_are_refused(data: bytes) -> None:
 @pytest.mark.parametrize(
     "line", [b"[]", b"{}", b'{"body": 5}', b"nonsense", b'{"body_base64":"?"}']
 )
-def test_broken_json_lines_are_refused_by_number(line: bytes) -> None:
+def test_invalid_json_is_rejected_with_its_line_number(line: bytes) -> None:
     with pytest.raises(exit_codes.UsageError, match="line 2"):
         read(b'{"body": "good"}\n' + line + b"\n", "jsonl")
 
@@ -171,8 +171,8 @@ def test_broken_json_lines_are_refused_by_number(line: bytes) -> None:
         (f'{{"k": "{"v" * 61440}"}}', "more than 61,440 bytes"),
     ],
 )
-def test_headers_that_are_no_strings_are_refused_by_number(headers: str, problem: str) -> None:
-    """They used to be put as their own text: 1 as "1", null as "None"."""
+def test_invalid_headers_are_rejected_with_their_line_number(headers: str, problem: str) -> None:
+    """Values such as 1 and null must not be converted to strings."""
     line = b'{"body": "x", "headers": %s}\n' % headers.encode()
     entries = []
     reading, writing = os.pipe()
@@ -193,10 +193,10 @@ def test_headers_that_are_no_strings_are_refused_by_number(headers: str, problem
         ("u32", b"\x01\0\0\0a\x05\0\0\0b", [b"a"]),
     ],
 )
-def test_what_is_good_before_the_bad_is_not_lost(
+def test_valid_entries_before_a_parse_error_are_yielded(
     form: str, data: bytes, before: list[bytes]
 ) -> None:
-    """Also when both came with one read."""
+    """The valid and invalid entries arrive in the same read."""
     reading, writing = os.pipe()
     os.write(writing, data)
     os.close(writing)
@@ -229,18 +229,18 @@ def test_help_imports_no_subcommand_and_nothing_heavy() -> None:
     assert done.returncode == 0, done.stderr
 
 
-def test_a_word_too_many_is_told_with_the_usage_of_its_subcommand(tmp_path: Path) -> None:
-    """`put` gets an item as a word from everybody once."""
+def test_extra_argument_prints_the_usage_of_the_subcommand(tmp_path: Path) -> None:
+    """Passing the item as an argument to `put` is a common mistake, so the error has a hint."""
     path = str(tmp_path / "spool")
-    for words, told in (
+    for args, expected in (
         (["put", path, "hello"], "echo hello | mpqueue put"),
         (["stats", path, "now"], "unrecognized arguments: now"),
         (["peek", path, "--now", "later"], "unrecognized arguments: --now later"),
     ):
         done = subprocess.run(
-            [sys.executable, "-P", "-m", "mpqueue", *words], capture_output=True, text=True
+            [sys.executable, "-P", "-m", "mpqueue", *args], capture_output=True, text=True
         )
         assert done.returncode == 2
-        assert told in done.stderr
-        assert done.stderr.startswith(f"usage: mpqueue {words[0]} ")
+        assert expected in done.stderr
+        assert done.stderr.startswith(f"usage: mpqueue {args[0]} ")
     assert not os.path.exists(path)

@@ -1,6 +1,6 @@
-"""Goal: docs/howto/shell.md is true, and the unit files that it names can be used as they are.
+"""The examples in docs/howto/shell.md work, and the unit files that it links to are valid.
 
-Method: run all that it shows, in its order, in one directory; read the units as systemd does.
+The examples run in page order in a single directory.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def _blocks(kind: str) -> list[str]:
 
 @pytest.fixture
 def home(tmp_path: Path) -> Iterator[Path]:
-    """With the command where a shell finds it."""
+    """Provide a home directory that contains an executable bin/mpqueue."""
     (tmp_path / "bin").mkdir()
     program = tmp_path / "bin/mpqueue"
     program.write_text(f'#!/bin/sh\nexec {shlex.quote(sys.executable)} -P -m mpqueue "$@"\n')
@@ -44,7 +44,7 @@ def home(tmp_path: Path) -> Iterator[Path]:
 
 
 def _shell(home: Path, script: str) -> str:
-    """What it prints."""
+    """Run a bash script in `home` and return its stdout."""
     done = subprocess.run(
         ["bash", "-euo", "pipefail", "-c", script],
         cwd=home,
@@ -57,7 +57,7 @@ def _shell(home: Path, script: str) -> str:
     return done.stdout
 
 
-def test_everything_that_is_shown_works(home: Path) -> None:
+def test_shell_examples_work(home: Path) -> None:
     pipe, worker, orders, batches = _blocks("sh")
     assert _shell(home, pipe).split() == ["one", "two", "three"]
     assert _shell(home, worker).splitlines() == ["1.jpg.gz", "2 of 3.jpg.gz"]
@@ -73,20 +73,20 @@ def test_everything_that_is_shown_works(home: Path) -> None:
     fields = line.split(maxsplit=5)
     assert "".join(fields[:5]) == "*/5****"
     with mpqueue.Queue(home / "orders") as q:
-        assert len(q) == 2, "put back"
+        assert len(q) == 2, "the dead letters must have been redriven"
         q.put(b"16\n")
     assert _shell(home, f"{fields[5].strip()} || echo $?") == "9\n"
     assert (home / "ledger").read_text().split() == ["12", "15", "16"]
 
 
-def test_the_page_names_all_that_a_command_is_told() -> None:
+def test_page_documents_every_environment_variable() -> None:
     names = [f"MPQUEUE_{name}" for name in process.VARIABLES]
     names += [process.TOKEN_VARIABLE.decode(), process.PREFIX.decode() + "NAME"]
     rows = "".join(re.findall(r"^\| (`.*?) \|", PAGE, re.MULTILINE))
     assert [name for name in names if f"`{name}`" not in rows] == []
 
 
-def test_there_are_units() -> None:
+def test_page_links_to_every_unit_file() -> None:
     assert [unit.name for unit in UNITS] == [
         f"mpqueue-{subcommand}@.service" for subcommand in ("exec", "forward", "logd")
     ]
@@ -94,22 +94,22 @@ def test_there_are_units() -> None:
 
 
 @pytest.mark.parametrize("unit", UNITS, ids=lambda unit: unit.name)
-def test_the_commands_of_a_unit_are_commands(unit: Path) -> None:
+def test_unit_file_command_lines_parse(unit: Path) -> None:
     parser = configparser.ConfigParser(interpolation=None, strict=False)
     parser.optionxform = str  # type: ignore[assignment,method-assign]
     parser.read(unit)
     service = parser["Service"]
     for name in ("ExecStartPre", "ExecStart"):
-        words = shlex.split(service[name])
-        assert words[:2] == ["/usr/bin/env", "mpqueue"]
-        options = [word for word in words if re.fullmatch(r"\$\w+", word)]
-        build_parser().parse_args([word for word in words[2:] if word not in options])
+        args = shlex.split(service[name])
+        assert args[:2] == ["/usr/bin/env", "mpqueue"]
+        options = [arg for arg in args if re.fullmatch(r"\$\w+", arg)]
+        build_parser().parse_args([arg for arg in args[2:] if arg not in options])
     (shown,) = re.findall(r"EXEC_OPTIONS=(.*?)\"", PAGE)
     build_parser().parse_args(["exec", "x", *shlex.split(shown), "--", "true"])
 
 
 @pytest.mark.parametrize("unit", UNITS, ids=lambda unit: unit.name)
-def test_systemd_takes_a_unit(unit: Path, tmp_path: Path) -> None:
+def test_systemd_analyze_accepts_the_unit_file(unit: Path, tmp_path: Path) -> None:
     program = shutil.which("systemd-analyze")
     if program is None and os.environ.get("CI") == "true":
         pytest.fail("CI=true, but there is no systemd-analyze")

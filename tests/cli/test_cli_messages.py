@@ -1,6 +1,6 @@
-"""Goal: what the command line says is true and whole, whoever reads it and through whatever pipe.
+"""The CLI's messages and help texts are accurate and complete.
 
-Method: its texts are compared with their subjects: bounds with the core's, names with the API's.
+The tests compare the limits, names and numbers in the output with those of the library.
 """
 
 from __future__ import annotations
@@ -31,25 +31,25 @@ def _stats(path: str, capsys: pytest.CaptureFixture[str]) -> dict[str, object]:
     return found
 
 
-def test_a_user_who_may_only_read_gets_the_same_numbers(
+def test_read_only_user_gets_the_same_stats(
     open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     q = open_queue(durability="none", capacity=10)
     q.put_many([b"a", b"b"])
-    joined = _stats(q.path, capsys)
+    as_member = _stats(q.path, capsys)
 
     def refuse(path: str) -> mpqueue.Queue:
         raise PermissionError(errno.EACCES, "not for you")
 
     monkeypatch.setattr(arguments, "open_queue", refuse)
-    looked = _stats(q.path, capsys)
-    assert list(joined) == list(looked)
-    assert joined["options"] == looked["options"]
+    read_only = _stats(q.path, capsys)
+    assert list(as_member) == list(read_only)
+    assert as_member["options"] == read_only["options"]
     changing = {"members", "oldest_ready_age_seconds", "waits", "lock_waits"}
-    assert {name for name in joined if joined[name] != looked[name]} <= changing
+    assert {name for name in as_member if as_member[name] != read_only[name]} <= changing
 
 
-def test_buckets_are_keyed_by_their_very_bounds() -> None:
+def test_histogram_keys_are_the_exact_bucket_bounds() -> None:
     histogram = mpqueue.Histogram(
         bounds=mpqueue._model.stats.SYNC_BOUNDS, counts=(0,) * 20, count=0, sum=0
     )
@@ -58,19 +58,19 @@ def test_buckets_are_keyed_by_their_very_bounds() -> None:
     assert "1.048576" in keys
 
 
-def test_nothing_is_cut_off_an_error_on_a_pipe(tmp_path: Path) -> None:
+def test_long_error_is_wrapped_rather_than_truncated(tmp_path: Path) -> None:
     path = tmp_path / ("long" * 40)
-    look = sampling.try_snapshot(str(path))
-    text = "\n".join(terminal.report([sampling.change(look, look)]))
+    snapshot = sampling.try_snapshot(str(path))
+    text = "\n".join(terminal.report([sampling.change(snapshot, snapshot)]))
     assert max(map(len, text.splitlines())) <= 100
     whole = re.sub(r"\s+", "", text)
-    assert re.sub(r"\s+", "", look.error) in whole
+    assert re.sub(r"\s+", "", snapshot.error) in whole
     assert whole.startswith(str(path))
 
 
 @pytest.mark.parametrize("subcommand", SUBCOMMANDS)
-def test_the_summary_keeps_its_names(subcommand: str) -> None:
-    """Prometheus and HTTP are not written in small letters."""
+def test_description_preserves_the_capitalization_of_the_summary(subcommand: str) -> None:
+    """Names such as Prometheus and HTTP must not be lowercased."""
     parser = build_parser([subcommand])
     choices = parser._subparsers._group_actions[0].choices  # type: ignore[union-attr]
     description = dict(choices or {})[subcommand].description  # type: ignore[arg-type]
@@ -99,7 +99,7 @@ BOUNDS: dict[str, tuple[object, ...]] = {
 
 
 @pytest.mark.parametrize("name", BOUNDS)
-def test_help_says_the_bounds_of_an_option(name: str, tmp_path: Path) -> None:
+def test_help_states_the_range_of_each_option(name: str, tmp_path: Path) -> None:
     text = arguments.OPTIONS[name][1]
     for entry in BOUNDS[name]:
         if isinstance(entry, str):
@@ -116,7 +116,7 @@ def test_help_says_the_bounds_of_an_option(name: str, tmp_path: Path) -> None:
         mpqueue.destroy(tmp_path / "queue")
 
 
-def test_set_names_the_options_that_can_be_changed(
+def test_set_lists_the_options_that_can_be_changed(
     open_queue: OpenQueue, capsys: pytest.CaptureFixture[str]
 ) -> None:
     q = open_queue()
@@ -127,21 +127,21 @@ def test_set_names_the_options_that_can_be_changed(
                 q.set_options(**{name: value})
         else:
             q.set_options(**{name: value})
-    for word in ("foo=1", "capacity"):
-        assert main(["set", q.path, word]) == exit_codes.USAGE
+    for arg in ("foo=1", "capacity"):
+        assert main(["set", q.path, arg]) == exit_codes.USAGE
         listed = capsys.readouterr().err.rpartition(": ")[2].strip().split(", ")
         assert sorted(listed) == sorted(set(now) - set(arguments.FIXED_OPTIONS))
 
 
 @pytest.mark.parametrize("key_window", [None, 100_000])
-def test_the_disk_space_of_a_queue_is_one_number(
+def test_doctor_and_stats_report_the_same_disk_usage(
     open_queue: OpenQueue, key_window: int | None
 ) -> None:
     q = open_queue(durability="none", key_window=key_window)
     q.put(b"x", key=None if key_window is None else b"key")
     with inspect(q.path) as view:
-        said = next(entry.text for entry in doctor._disk_space(view))
-    assert f"the queue uses {output.human_bytes(q.stats().disk_bytes)} " in said
+        message = next(entry.text for entry in doctor._disk_space(view))
+    assert f"the queue uses {output.human_bytes(q.stats().disk_bytes)} " in message
 
 
 def _advice(path: str) -> dict[str, tuple[str, str]]:
@@ -158,7 +158,7 @@ def test_doctor_does_not_blame_the_consumer_for_delayed_items(
         assert _advice(q.path)["consumer"][0] == "ok"
 
 
-def test_doctor_says_who_keeps_what_for_how_long(
+def test_doctor_reports_in_flight_items_and_a_slow_consumer(
     open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     q = open_queue(capacity=10)
@@ -182,31 +182,31 @@ def test_doctor_says_who_keeps_what_for_how_long(
 @pytest.mark.parametrize(
     ("number", "text"), [(0, "0 items were"), (1, "1 item was"), (2, "2 items were")]
 )
-def test_one_is_no_plural(number: int, text: str) -> None:
+def test_count_uses_the_singular_for_one(number: int, text: str) -> None:
     assert count(number, "item", "were") == text
     assert count(number, "item") == text.rpartition(" ")[0]
 
 
-def _of_one_or_many(text: str) -> list[str]:
-    """Where a plural follows a number that may be 1."""
+def _hard_coded_plurals(text: str) -> list[str]:
+    """Find format strings in which a plural noun follows a placeholder that could be 1."""
     return re.findall(r"\{[^{}]+\} (?:items|letters|segments|handles|records|findings)\b", text)
 
 
-def test_no_text_has_a_plural_behind_a_bare_number() -> None:
+def test_no_message_has_a_hard_coded_plural() -> None:
     root = Path(mpqueue.__file__).parent
-    assert _of_one_or_many('f"{lost} items were"')
+    assert _hard_coded_plurals('f"{lost} items were"')
     for path in root.rglob("*.py"):
-        assert not _of_one_or_many(path.read_text()), path
+        assert not _hard_coded_plurals(path.read_text()), path
 
 
-def test_an_error_of_the_system_names_what_the_user_gave(
+def test_os_error_names_the_path_given_by_the_user(
     tmp_path: Path, open_queue: OpenQueue, capfd: pytest.CaptureFixture[str]
 ) -> None:
     q = open_queue(durability="none")
     q.put(b"x")
     missing = str(tmp_path / "nodir" / "file")
-    for words in (["logd", q.path, "--file", missing], ["metrics", q.path, "--textfile", missing]):
-        assert main(words) == exit_codes.IO_ERROR
+    for args in (["logd", q.path, "--file", missing], ["metrics", q.path, "--textfile", missing]):
+        assert main(args) == exit_codes.IO_ERROR
         assert f"No such file or directory: '{missing}'" in capfd.readouterr().err
     with open("/dev/full", "wb") as full:
         done = subprocess.run(
@@ -218,7 +218,9 @@ def test_an_error_of_the_system_names_what_the_user_gave(
     assert len(q) == 1
 
 
-def test_a_line_that_is_too_long_is_told_the_way_out(open_queue: OpenQueue, tmp_path: Path) -> None:
+def test_error_for_an_oversized_line_suggests_remedies(
+    open_queue: OpenQueue, tmp_path: Path
+) -> None:
     q = open_queue(durability="none", max_item=1000)
     done = subprocess.run(
         [sys.executable, "-P", "-m", "mpqueue", "put", q.path],
@@ -226,12 +228,12 @@ def test_a_line_that_is_too_long_is_told_the_way_out(open_queue: OpenQueue, tmp_
         capture_output=True,
     )
     assert done.returncode == exit_codes.USAGE
-    for word in (b"max_item (1000)", b"--frame", b"--file", b"mpqueue set"):
-        assert word in done.stderr
+    for arg in (b"max_item (1000)", b"--frame", b"--file", b"mpqueue set"):
+        assert arg in done.stderr
 
 
 @pytest.mark.parametrize(
-    ("policy", "code", "said"),
+    ("policy", "code", "message"),
     [
         (["fail"], exit_codes.FULL, b"1 item was put before stopping"),
         (["drop"], exit_codes.OK, b"2 items were dropped"),
@@ -239,9 +241,11 @@ def test_a_line_that_is_too_long_is_told_the_way_out(open_queue: OpenQueue, tmp_
         (["fail", "--timeout", "1ms"], exit_codes.FULL, b"1 item was put before stopping"),
         (["drop", "--timeout", "1ms"], exit_codes.OK, b"2 items were dropped"),
     ],
-    ids=["fail", "drop", "block for a time", "fail in time", "drop in time"],
+    ids=["fail", "drop", "block with timeout", "fail with timeout", "drop with timeout"],
 )
-def test_what_fits_is_put(open_queue: OpenQueue, policy: list[str], code: int, said: bytes) -> None:
+def test_put_fills_the_remaining_capacity(
+    open_queue: OpenQueue, policy: list[str], code: int, message: bytes
+) -> None:
     q = open_queue(durability="none", capacity=3)
     q.put_many([b"a", b"b"])
     done = subprocess.run(
@@ -250,20 +254,20 @@ def test_what_fits_is_put(open_queue: OpenQueue, policy: list[str], code: int, s
         capture_output=True,
     )
     assert (done.returncode, len(q)) == (code, 3), done.stderr
-    assert said in done.stderr
+    assert message in done.stderr
 
 
 @pytest.mark.parametrize(
-    "words",
+    "args",
     [
         ["put", "PATH", "--file", __file__, "--lines"],
         ["put", "PATH", "--file", __file__, "--frame", "u32"],
         ["logd", "PATH", "--file", "log", "--backups", "3"],
         ["metrics", "PATH", "--listen", "0", "--openmetrics"],
     ],
-    ids=lambda words: " ".join([words[0], *words[-2:]]),
+    ids=lambda args: " ".join([args[0], *args[-2:]]),
 )
-def test_an_option_without_effect_is_refused(tmp_path: Path, words: list[str]) -> None:
+def test_an_option_without_effect_is_refused(tmp_path: Path, args: list[str]) -> None:
     path = tmp_path / "queue"
-    assert main([str(path) if word == "PATH" else word for word in words]) == exit_codes.USAGE
+    assert main([str(path) if arg == "PATH" else arg for arg in args]) == exit_codes.USAGE
     assert not path.exists()
