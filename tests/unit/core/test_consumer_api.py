@@ -1,7 +1,7 @@
-"""Goal: the consumer's side of the Python layer does what its docstrings say.
+"""Tests for the documented behavior of Consumer and Item.
 
-Method: one consumer over a small queue; damage is made by flipping bytes in the segment file, death
-by processes of their own, waiting ends by events in threads.
+Corruption is simulated by flipping bits in a segment file. Crash tests run in subprocesses, and
+blocking calls run in threads.
 """
 
 from __future__ import annotations
@@ -45,7 +45,9 @@ def _bodies(items: list[mpqueue.Item]) -> list[bytes]:
 # ---- reserving
 
 
-def test_reserve_tells_empty_from_an_empty_payload(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:
+def test_reserve_distinguishes_an_empty_queue_from_an_empty_body(
+    q: mpqueue.Queue, c: mpqueue.Consumer
+) -> None:
     assert c.reserve(timeout=0) is None
     assert c.reserve(0.001) is None
     assert c.peek() is None
@@ -61,7 +63,7 @@ def test_reserve_tells_empty_from_an_empty_payload(q: mpqueue.Queue, c: mpqueue.
     item.ack()
 
 
-def test_items_come_in_order_with_their_facts(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:
+def test_items_arrive_in_order_with_their_metadata(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:
     before = time.time()
     seqs = _put(q, 3)
     items = [c.reserve() for _ in range(3)]
@@ -129,7 +131,7 @@ def test_reserve_many_lingers_for_more(q: mpqueue.Queue, c: mpqueue.Consumer) ->
     assert got == [b"first", b"second"]
 
 
-def test_peek_and_wait_take_nothing(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:
+def test_peek_and_wait_do_not_reserve(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:
     q.put(b"x")
     for _ in range(3):
         seen = c.peek()
@@ -143,7 +145,7 @@ def test_peek_and_wait_take_nothing(q: mpqueue.Queue, c: mpqueue.Consumer) -> No
 # ---- settling
 
 
-def test_acks_in_any_order_and_repeats(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:
+def test_acks_are_idempotent_and_work_in_any_order(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:
     _put(q, 5)
     items = c.reserve_many(5)
     for at in (2, 4, 1, 3, 0):
@@ -158,14 +160,14 @@ def test_nack_returns_the_item_to_its_place(q: mpqueue.Queue, c: mpqueue.Consume
     _put(q, 3)
     first, second = c.reserve_many(2)
     first.nack()
-    again = c.reserve()
-    assert (again.body, again.attempts, again.id) == (b"0", 2, first.id)
+    redelivered = c.reserve()
+    assert (redelivered.body, redelivered.attempts, redelivered.id) == (b"0", 2, first.id)
     with pytest.raises(mpqueue.StaleItem):
         first.ack()
     with pytest.raises(mpqueue.StaleItem):
         c.ack_many([second, first])
-    assert len(q) == 2, "the good one of a batch stands"
-    c.nack(again)
+    assert len(q) == 2, "the valid item in the batch must still be acked"
+    c.nack(redelivered)
     assert c.take(0).body == b"0"
     assert c.take(0).body == b"2"
     assert len(q) == 0
@@ -216,8 +218,8 @@ def test_items_of_another_consumer_are_stale(q: mpqueue.Queue) -> None:
             second.ack_many([item])
         with pytest.raises(TypeError):
             second.ack(b"not an item")
-        with second.reserve() as again:
-            assert again.id == item.id
+        with second.reserve() as redelivered:
+            assert redelivered.id == item.id
 
 
 def test_rewind_skip_and_take(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:
@@ -233,10 +235,12 @@ def test_rewind_skip_and_take(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:
     assert len(q) == 2
 
 
-def test_collected_item_is_given_back_with_a_warning(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:
+def test_garbage_collected_item_is_returned_with_a_warning(
+    q: mpqueue.Queue, c: mpqueue.Consumer
+) -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
-        gc.collect()  # what other tests left behind is theirs
+        gc.collect()  # Collect garbage from earlier tests so that it cannot warn later.
     q.put(b"x")
     with pytest.warns(RuntimeWarning, match="without ack or nack"):
         c.reserve()
@@ -301,7 +305,7 @@ def test_views_outlive_ack_consumer_queue_and_files(open_queue: OpenQueue, spool
     assert bytes(view) == payload
 
 
-# ---- the role
+# ---- the consumer role
 
 
 def test_one_consumer_at_a_time(open_queue: OpenQueue) -> None:
@@ -344,7 +348,7 @@ def test_killed_consumer_loses_nothing(run_python: RunPython, spool: Path) -> No
         import os, signal, sys
         import mpqueue
         q = mpqueue.Queue(sys.argv[1], segment_size=65536)
-        q.put_many([b"acked", b"in hand", b"waiting"])
+        q.put_many([b"acked", b"in flight", b"waiting"])
         pid = os.fork()
         if pid == 0:
             c = q.consumer()
@@ -354,7 +358,7 @@ def test_killed_consumer_loses_nothing(run_python: RunPython, spool: Path) -> No
         os.waitpid(pid, 0)
         with q.consumer(wait=60) as c:
             bodies = [(item.body, item.attempts) for item in c.drain(ack="on_read")]
-        assert bodies == [(b"in hand", 2), (b"waiting", 1)], bodies
+        assert bodies == [(b"in flight", 2), (b"waiting", 1)], bodies
         """,
         spool,
     )
@@ -424,7 +428,7 @@ def test_sealed_ends_waits_and_loops(open_queue: OpenQueue) -> None:
         other.put(b"x")
         other.seal()
         item = c.reserve()
-        assert c.reserve(0) is None, "an item in hand may come back"
+        assert c.reserve(0) is None, "Sealed must not be raised while an item is in flight"
         item.ack()
         with pytest.raises(mpqueue.Sealed):
             c.take()
@@ -438,7 +442,7 @@ def test_consumer_and_item_refuse_to_pickle(q: mpqueue.Queue, c: mpqueue.Consume
                 pickle.dumps(thing)
 
 
-def test_items_can_be_of_a_subclass(q: mpqueue.Queue) -> None:
+def test_item_type_can_be_a_subclass(q: mpqueue.Queue) -> None:
     class Upper(mpqueue.Item):
         __slots__ = ()
 
@@ -457,16 +461,16 @@ def test_items_can_be_of_a_subclass(q: mpqueue.Queue) -> None:
     c.close()
 
 
-def test_items_are_not_made_by_hand() -> None:
+def test_item_cannot_be_instantiated_directly() -> None:
     with pytest.raises(TypeError):
         mpqueue.Item()
 
 
-# ---- damage
+# ---- corruption
 
 
-def _flip(spool: Path, payload: bytes) -> None:
-    """Flips a bit in the one place where the payload lies."""
+def _flip_bit(spool: Path, payload: bytes) -> None:
+    """Find `payload` in the segment files and flip one of its bits."""
     for path in spool.glob("segment-*"):
         data = path.read_bytes()
         at = data.find(payload)
@@ -478,12 +482,12 @@ def _flip(spool: Path, payload: bytes) -> None:
     raise AssertionError("payload not found")
 
 
-def test_damage_is_raised_once_and_passed(
+def test_corrupt_item_raises_once_and_is_skipped(
     open_queue: OpenQueue, spool: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     q = open_queue()
     q.put_many([b"whole one", b"damaged item", b"whole two"])
-    _flip(spool, b"damaged item")
+    _flip_bit(spool, b"damaged item")
     with q.consumer() as c:
         with c.reserve() as item:
             assert item.body == b"whole one"
@@ -500,12 +504,12 @@ def test_damage_is_raised_once_and_passed(
     assert any("corrupt data" in record.message for record in caplog.records)
 
 
-def test_damage_in_the_middle_of_reserve_many_comes_with_the_next_call(
+def test_corruption_during_reserve_many_is_raised_by_the_next_call(
     open_queue: OpenQueue, spool: Path
 ) -> None:
     q = open_queue()
     q.put_many([b"whole one", b"damaged item", b"whole two"])
-    _flip(spool, b"damaged item")
+    _flip_bit(spool, b"damaged item")
     with q.consumer() as c:
         got: list[bytes] = []
         losses = 0
@@ -520,11 +524,11 @@ def test_damage_in_the_middle_of_reserve_many_comes_with_the_next_call(
     assert (got, losses) == ([b"whole one", b"whole two"], 1)
 
 
-def test_on_loss_is_called_instead(open_queue: OpenQueue, spool: Path) -> None:
+def test_on_loss_is_called_instead_of_raising_corrupt(open_queue: OpenQueue, spool: Path) -> None:
     losses: list[mpqueue.Corrupt] = []
     q = open_queue()
     q.put_many([b"damaged item", b"whole"])
-    _flip(spool, b"damaged item")
+    _flip_bit(spool, b"damaged item")
     with q.consumer(on_loss=losses.append) as c:
         assert c.on_loss is not None
         assert [item.body for item in c.drain(ack="on_read")] == [b"whole"]
@@ -580,11 +584,10 @@ def test_a_linger_ends_with_the_timeout(q: mpqueue.Queue, c: mpqueue.Consumer) -
         c.reserve_many(9, linger=None)  # type: ignore[arg-type]
 
 
-def test_a_seal_before_ends_a_linger_at_once(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:
-    """Nothing more can come: what there is is returned, and the next call raises Sealed.
-
-    An item in other hands is no reason to wait: lingering is for what is new.
-    """
+def test_reserve_many_does_not_linger_on_a_sealed_queue(
+    q: mpqueue.Queue, c: mpqueue.Consumer
+) -> None:
+    """Lingering waits only for new items, so an item in flight is no reason to wait."""
     q.put_many([b"held", b"a", b"b"])
     held = c.reserve()
     q.seal()
@@ -595,7 +598,7 @@ def test_a_seal_before_ends_a_linger_at_once(q: mpqueue.Queue, c: mpqueue.Consum
         c.reserve_many(9, linger=3600)
 
 
-def test_a_seal_meanwhile_ends_a_linger(
+def test_seal_interrupts_a_linger(
     open_queue: OpenQueue, q: mpqueue.Queue, c: mpqueue.Consumer
 ) -> None:
     other = open_queue()
@@ -615,8 +618,9 @@ def test_a_seal_meanwhile_ends_a_linger(
     c.ack_many(items)
 
 
-def test_the_byte_bound_holds_for_empty_items_too(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:
-    """An item that fills the bound, or passes it as the first may, was followed by empty ones."""
+def test_reaching_max_bytes_ends_the_batch_even_before_empty_items(
+    q: mpqueue.Queue, c: mpqueue.Consumer
+) -> None:
     for body, bound in ((b"12345", 5), (b"12345", 3)):
         q.put_many([body, b"", b""])
         items = c.reserve_many(9, max_bytes=bound)
@@ -626,7 +630,9 @@ def test_the_byte_bound_holds_for_empty_items_too(q: mpqueue.Queue, c: mpqueue.C
         c.ack_many(items + rest)
 
 
-def test_a_peeked_item_tells_its_hand_outs_so_far(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:
+def test_peek_reports_the_number_of_previous_deliveries(
+    q: mpqueue.Queue, c: mpqueue.Consumer
+) -> None:
     q.put(b"x")
     for attempts in range(3):
         assert c.peek().attempts == attempts
@@ -635,27 +641,29 @@ def test_a_peeked_item_tells_its_hand_outs_so_far(q: mpqueue.Queue, c: mpqueue.C
         item.nack()
 
 
-def test_closing_the_consumer_inside_its_own_item_is_told(q: mpqueue.Queue) -> None:
-    """The item was given back, so the block must not end as if it had been acked."""
+def test_closing_the_consumer_inside_an_item_block_raises(q: mpqueue.Queue) -> None:
+    """Closing returns the item to the queue, so the block must not exit as if it were acked."""
     q.put_many([b"a", b"b"])
     c = q.consumer()
     with pytest.raises(mpqueue.Closed, match="delivered again"), c.reserve() as item:
         c.close()
     assert not item.settled
     c = q.consumer()
-    with pytest.raises(KeyError), c.reserve() as item:  # the block's own error matters more
+    with pytest.raises(KeyError), c.reserve() as item:  # This error takes precedence.
         assert (item.body, item.attempts) == (b"a", 2)
         c.close()
         raise KeyError
     c = q.consumer()
-    with c.reserve() as item:  # acked before: nothing to tell
+    with c.reserve() as item:  # Closing after the ack is not an error.
         item.ack()
         c.close()
     with q.consumer() as c, c.reserve() as item:
         assert item.body == b"b"
 
 
-def test_interrupted_linger_gives_its_items_back(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:
+def test_interrupted_linger_returns_its_items_to_the_queue(
+    q: mpqueue.Queue, c: mpqueue.Consumer
+) -> None:
     def handler(*_: object) -> None:
         if q.stats().reserved_items == 2:
             signal.setitimer(signal.ITIMER_REAL, 0)
@@ -715,8 +723,8 @@ def test_an_empty_item_has_an_empty_view(open_queue: OpenQueue) -> None:
         c.ack_many(items[:3])
 
 
-def test_ack_up_to_leaves_what_it_did_not_find_in_hand(open_queue: OpenQueue) -> None:
-    """An item that was given back before, and is handed out anew below that seq, is not acked."""
+def test_ack_up_to_affects_only_items_in_flight(open_queue: OpenQueue) -> None:
+    """An item that was nacked earlier stays unacked even if its sequence number is in range."""
     q = open_queue()
     q.put_many([b"a", b"b", b"c"])
     with q.consumer() as c:
@@ -724,16 +732,16 @@ def test_ack_up_to_leaves_what_it_did_not_find_in_hand(open_queue: OpenQueue) ->
         first.nack()
         assert c.ack_up_to(4) == 2
         assert [item.settled for item in others] == [True, True]
-        again = c.reserve(0)
-        assert (again.body, again.settled) == (b"a", False)
+        redelivered = c.reserve(0)
+        assert (redelivered.body, redelivered.settled) == (b"a", False)
         with pytest.warns(RuntimeWarning):
-            del again
+            del redelivered
         with c.reserve(0) as item:
             assert (item.body, item.attempts) == (b"a", 3)
         assert len(q) == q.stats().reserved_items == 0
 
 
-def test_settled_knows_a_rewind(open_queue: OpenQueue) -> None:
+def test_rewind_marks_items_as_settled(open_queue: OpenQueue) -> None:
     q = open_queue()
     q.put(b"a")
     with q.consumer() as c:
@@ -744,7 +752,7 @@ def test_settled_knows_a_rewind(open_queue: OpenQueue) -> None:
         c.reserve().ack()
 
 
-def test_an_ack_of_an_older_hand_out_is_stale_also_when_the_item_is_gone(
+def test_ack_of_an_old_delivery_is_stale_even_after_the_item_is_removed(
     open_queue: OpenQueue,
 ) -> None:
     q = open_queue()
@@ -755,9 +763,9 @@ def test_an_ack_of_an_older_hand_out_is_stale_also_when_the_item_is_gone(
         assert c.skip() == 1
         with pytest.raises(mpqueue.StaleItem):
             a.ack()
-        again = c.reserve()
-        again.ack()
-        again.ack()  # a repeat is harmless
+        redelivered = c.reserve()
+        redelivered.ack()
+        redelivered.ack()  # Acking twice is allowed.
         with pytest.raises(mpqueue.StaleItem):
             b.ack()
         now = q.stats()

@@ -1,8 +1,8 @@
-"""Goal: `disk_bytes` is what lies in the directory, also after producers were killed.
+"""`disk_bytes` equals the size of the queue's files, even after a producer is killed.
 
-Method: files as a killed preparer leaves them, unnamed, named twice or named and unknown to the
-ring, are put beside a living queue; both stats, from inside and from outside, must equal the sum
-over the directory. Broken once: such a file showed nowhere until somebody opened alone.
+A producer that dies while preparing a segment can leave the file under its temporary name, its
+final name or both. The tests create such files in an open queue and compare Queue.stats() and the
+read-only reader with the directory.
 """
 
 from __future__ import annotations
@@ -21,35 +21,37 @@ SEGMENT = 1 << 20
 
 
 def _on_disk(spool: Path) -> int:
-    """Bytes of all files, each counted once whatever its names."""
+    """Return the total size of the files, counting hard links once."""
     files = {entry.stat().st_ino: entry.stat().st_size for entry in os.scandir(spool)}
     return sum(files.values())
 
 
-def _agree(q: mpqueue.Queue, spool: Path) -> None:
+def _assert_disk_bytes_match(q: mpqueue.Queue, spool: Path) -> None:
     with inspect(spool) as view:
-        outside = read_stats(view)
-    assert outside is not None
-    assert q.stats().disk_bytes == outside.disk_bytes == _on_disk(spool)
+        reader_stats = read_stats(view)
+    assert reader_stats is not None
+    assert q.stats().disk_bytes == reader_stats.disk_bytes == _on_disk(spool)
 
 
 @pytest.mark.parametrize("names", [["preparing"], ["segment"], ["preparing", "segment"]])
-def test_what_a_dead_preparer_left_is_counted(
+def test_segment_left_by_a_killed_producer_is_counted(
     open_queue: OpenQueue, spool: Path, names: list[str]
 ) -> None:
     q = open_queue(segment_size=SEGMENT, durability="none")
     q.put(b"x")
-    _agree(q, spool)
+    _assert_disk_bytes_match(q, spool)
     before = q.stats().disk_bytes
     left = {"preparing": spool / "preparing-17-0", "segment": spool / "segment-000000000009"}
     left[names[0]].write_bytes(bytes(SEGMENT))
     for name in names[1:]:
         left[name].hardlink_to(left[names[0]])
     assert q.stats().disk_bytes == before + SEGMENT
-    _agree(q, spool)
+    _assert_disk_bytes_match(q, spool)
 
 
-def test_saved_bytes_and_strangers_are_not_counted(open_queue: OpenQueue, spool: Path) -> None:
+def test_quarantined_and_unrelated_files_are_not_counted(
+    open_queue: OpenQueue, spool: Path
+) -> None:
     q = open_queue(durability="none")
     before = q.stats().disk_bytes
     (spool / "notes.txt").write_bytes(b"mine")
@@ -57,19 +59,19 @@ def test_saved_bytes_and_strangers_are_not_counted(open_queue: OpenQueue, spool:
     (spool / "corrupt" / "saved").write_bytes(b"bytes")
     (spool / "segment-000000000009").mkdir()
     with inspect(spool) as view:
-        outside = read_stats(view)
-    assert outside is not None
-    assert q.stats().disk_bytes == outside.disk_bytes == before
+        reader_stats = read_stats(view)
+    assert reader_stats is not None
+    assert q.stats().disk_bytes == reader_stats.disk_bytes == before
 
 
-def test_a_killed_preparers_file_goes_with_the_next_segment(
+def test_leftover_file_is_removed_when_the_next_segment_is_prepared(
     open_queue: OpenQueue, spool: Path
 ) -> None:
-    """Whoever prepares next removes it, while others have the queue open all the time."""
+    """The cleanup must not require reopening the queue."""
     q = open_queue(segment_size=SEGMENT, durability="none")
     left = spool / "preparing-17-0"
     left.write_bytes(bytes(SEGMENT))
     for _ in range(SEGMENT // 1000):
         q.put(bytes(1000))
     assert not left.exists()
-    _agree(q, spool)
+    _assert_disk_bytes_match(q, spool)

@@ -1,7 +1,4 @@
-"""Goal: one tree of exceptions that says what it is and survives a process boundary.
-
-Method: compare the tree with its drawing and with the standard library's classes; pickle each.
-"""
+"""Exceptions form one documented hierarchy, extend the standard ones and can be pickled."""
 
 from __future__ import annotations
 
@@ -36,7 +33,7 @@ def test_exception_pickles_with_its_attributes(kind: type[BaseException]) -> Non
     assert getattr(copy, "errno", None) == getattr(error, "errno", None)
 
 
-def test_tree_is_drawn_completely_and_exported() -> None:
+def test_every_exception_is_documented_and_exported() -> None:
     drawing = exceptions.__doc__ or ""
     drawn = set(re.findall(r"^ +([A-Z]\w+) ", drawing, re.M)) | {"MpqueueError"}
     drawn |= set(re.findall(r"^ +([A-Z]\w+)$", drawing, re.M))
@@ -68,7 +65,7 @@ def test_tree_is_drawn_completely_and_exported() -> None:
     ],
     ids=lambda kind: kind.__name__,
 )
-def test_exception_is_caught_as_its_standard_kind(
+def test_exception_subclasses_its_standard_counterpart(
     kind: type[BaseException], base: type[BaseException]
 ) -> None:
     assert issubclass(kind, base)

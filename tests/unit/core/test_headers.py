@@ -1,8 +1,6 @@
-"""Goal: headers travel as they were given, and what cannot be one is refused by its name before a
-byte is written.
+"""Headers round-trip unchanged, and invalid headers are rejected before anything is written.
 
-Method: every way to put that takes them; the bytes of the segments before and after. Items are read
-back by the consumer and by the reader that shares no code with it.
+Each put method is tested. Items are read back by both the consumer and the independent reader.
 """
 
 from __future__ import annotations
@@ -19,23 +17,23 @@ from conftest import OpenQueue
 from mpqueue.aio import AsyncQueue
 
 Put = Callable[[mpqueue.Queue, Any], object]
-ROOM = 61_440 - 4 - 4  # beside the entry's own header and that of one pair
+MAX_PAIR_BYTES = 61_440 - 4 - 4  # Excludes the prefixes of the extension entry and the pair.
 
 
-def _awaited(q: mpqueue.Queue, headers: Any) -> int:
+def _put_async(q: mpqueue.Queue, headers: Any) -> int:
     return asyncio.run(AsyncQueue(q).put(b"x", headers=headers))
 
 
-WAYS: dict[str, Put] = {
+PUT_METHODS: dict[str, Put] = {
     "put": lambda q, headers: q.put(b"x", headers=headers),
     "put_nowait": lambda q, headers: q.put_nowait(b"x", headers=headers),
     "drop": lambda q, headers: q.put(b"x", on_full="drop", headers=headers),
-    "aio": _awaited,
+    "aio": _put_async,
 }
 
 
 class Mapping:
-    """Not a dict, with the one method that counts."""
+    """A minimal mapping that is not a dict and implements only items()."""
 
     def __init__(self, *pairs: Any) -> None:
         self._pairs = pairs
@@ -48,8 +46,8 @@ GOOD = [
     {},
     {"a": "1", "B": "2", "a ": ""},
     {"": "", "\0": "\n", "\u00fc": "\U0001f600"},
-    {"k": "v" * (ROOM - 1)},
-    {"k" * ROOM: ""},
+    {"k": "v" * (MAX_PAIR_BYTES - 1)},
+    {"k" * MAX_PAIR_BYTES: ""},
     {str(number): "x" for number in range(1000)},
 ]
 BAD: list[tuple[Any, type[Exception], str]] = [
@@ -59,7 +57,7 @@ BAD: list[tuple[Any, type[Exception], str]] = [
     ({"none": None}, TypeError, "header 'none'"),
     ({"half": "\ud800"}, ValueError, "header 'half'"),
     ({"\udfff": "x"}, ValueError, r"header '\\udfff'"),
-    ({"k": "v" * ROOM}, ValueError, "header 'k' .* 61,440"),
+    ({"k": "v" * MAX_PAIR_BYTES}, ValueError, "header 'k' .* 61,440"),
     ({"a": "v" * 40_000, "second": "v" * 40_000}, ValueError, "header 'second' .* 61,440"),
     ("text", TypeError, "mapping of str to str, not 'text'"),
     ([("a", "b")], TypeError, "must be a mapping"),
@@ -69,37 +67,37 @@ BAD: list[tuple[Any, type[Exception], str]] = [
 ]
 
 
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("way", PUT_METHODS)
 def test_headers_arrive_as_they_were_put(open_queue: OpenQueue, way: str) -> None:
     q = open_queue()
     for headers in GOOD:
-        WAYS[way](q, headers)
-    WAYS[way](q, Mapping(("a", "1")))
-    wanted = [*GOOD, {"a": "1"}]
+        PUT_METHODS[way](q, headers)
+    PUT_METHODS[way](q, Mapping(("a", "1")))
+    expected = [*GOOD, {"a": "1"}]
     with mpqueue.inspect(Path(q.path)) as view:
-        assert [record.headers for record in view.items()] == wanted
+        assert [record.headers for record in view.items()] == expected
     q.close()
-    with open_queue() as again, again.consumer() as consumer:
-        assert [item.headers for item in consumer.drain(ack="on_read")] == wanted
+    with open_queue() as reopened, reopened.consumer() as consumer:
+        assert [item.headers for item in consumer.drain(ack="on_read")] == expected
 
 
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("way", PUT_METHODS)
 @pytest.mark.parametrize("case", range(len(BAD)))
-def test_what_cannot_be_is_refused_by_name_and_writes_nothing(
+def test_invalid_header_is_reported_and_nothing_is_written(
     open_queue: OpenQueue, spool: Path, way: str, case: int
 ) -> None:
-    headers, kind, words = BAD[case]
+    headers, kind, pattern = BAD[case]
     q = open_queue(segment_size=1 << 16, max_members=16)
     q.put(b"first")
     before = {file: file.read_bytes() for file in spool.glob("segment-*")}
-    with pytest.raises(kind, match=words):
-        WAYS[way](q, headers)
+    with pytest.raises(kind, match=pattern):
+        PUT_METHODS[way](q, headers)
     assert {file: file.read_bytes() for file in spool.glob("segment-*")} == before
     assert q.stats().items_dropped == 0
     assert q.put(b"next") == 2
 
 
-def test_a_codec_leaves_headers_as_they_are(open_queue: OpenQueue) -> None:
+def test_codec_does_not_apply_to_headers(open_queue: OpenQueue) -> None:
     q = open_queue(codec="json+zstd")
     q.put({"a": 1}, headers={"k": "v"})
     with mpqueue.inspect(Path(q.path)) as view:

@@ -1,6 +1,6 @@
-"""Goal: importing and using mpqueue stays cheap.
+"""Importing and using mpqueue loads only the modules that are needed.
 
-Method: list sys.modules in a fresh interpreter.
+Each test runs in a fresh interpreter.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ def test_import_loads_nothing_before_the_cli_can_handle_signals(run_python: RunP
     )
 
 
-def test_every_public_name_comes_on_first_use(run_python: RunPython) -> None:
-    """Whichever comes first, by attribute, by `from`, by `*`; and wrong ones are errors."""
+def test_public_names_are_loaded_on_first_use(run_python: RunPython) -> None:
+    """Every import style works as the first access, and unknown names raise AttributeError."""
     for code in (
         "import mpqueue; [getattr(mpqueue, name) for name in mpqueue.__all__]",
         "from mpqueue import *; assert Queue.__name__ == 'Queue' and inspect and Full",
@@ -51,10 +51,10 @@ def test_every_public_name_comes_on_first_use(run_python: RunPython) -> None:
         "from mpqueue import _native",
     ],
 )
-def test_a_source_tree_takes_the_installed_core(
+def test_source_tree_uses_the_installed_c_extension(
     run_python: RunPython, tmp_path: Path, code: str, installed: bool
 ) -> None:
-    """Whichever way to the core comes first. Who installs a clone tries it right there."""
+    """After installing from a clone, users often run Python in the clone's directory."""
     source = Path(mpqueue.__file__).parent
     skipped = shutil.ignore_patterns("_native*", "native", "__pycache__")
     shutil.copytree(source, tmp_path / "mpqueue", ignore=skipped)
@@ -76,7 +76,7 @@ def test_a_source_tree_takes_the_installed_core(
             assert str(error).startswith(text) and "pip" in str(error), error
         else:
             assert installed == "True"
-            assert mpqueue.exceptions.__file__.startswith(tree), "Python's part is the tree's"
+            assert mpqueue.exceptions.__file__.startswith(tree), "expected the source tree"
         """,
         str(tmp_path),
         str(installed),

@@ -1,4 +1,4 @@
-"""Goal: under `interval` exposure stays bounded in items and in time. Method: the gauges."""
+"""The `interval` durability policy limits both the number and the age of unsynced items."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ import mpqueue
 from conftest import RunPython
 
 
-def test_exposure_never_passes_interval_items_after_a_put(spool: Path) -> None:
+def test_unsynced_items_never_exceed_interval_items_after_a_put(spool: Path) -> None:
     with mpqueue.Queue(spool, durability="interval", interval_items=10, interval=3600) as queue:
-        exposed = []
+        unsynced = []
         for number in range(100):
             queue.put(b"%d" % number)
-            exposed.append(queue.stats().unsynced_items)
-    assert max(exposed) <= 10
-    assert 0 in exposed
+            unsynced.append(queue.stats().unsynced_items)
+    assert max(unsynced) <= 10
+    assert 0 in unsynced
 
 
 def wait_until_flushed(queue: mpqueue.Queue) -> None:
@@ -135,11 +135,11 @@ def test_another_process_flushes_for_a_dead_producer(
         assert queue.stats().unsynced_items == 0
 
 
-def test_closing_leaves_nothing_exposed(spool: Path) -> None:
+def test_close_leaves_nothing_unsynced(spool: Path) -> None:
     queue = mpqueue.Queue(spool, durability="interval", interval_items=1000, interval=3600)
     queue.flush()
     queue.put(b"published only")
     assert queue.stats().unsynced_items == 1
     queue.close()
-    with mpqueue.Queue(spool) as again:
-        assert again.stats().unsynced_items == 0
+    with mpqueue.Queue(spool) as reopened:
+        assert reopened.stats().unsynced_items == 0

@@ -174,7 +174,7 @@ def test_an_acked_batch_cannot_be_used(open_queue: OpenQueue, call: str) -> None
             getattr(batch, call)()
 
 
-def test_ack_up_to_passes_over_items_of_a_lingering_reserve(filled: Filled) -> None:
+def test_ack_up_to_skips_items_held_by_a_lingering_reserve(filled: Filled) -> None:
     q, c = filled(1)
     with ThreadPoolExecutor(1) as pool:
         lingering = pool.submit(c.reserve_many, 2, linger=60)
@@ -185,7 +185,7 @@ def test_ack_up_to_passes_over_items_of_a_lingering_reserve(filled: Filled) -> N
     assert (acked, len(lingering.result()), c.ack_up_to(3)) == (0, 2, 2)
 
 
-def test_ack_up_to_passes_over_an_item_on_its_way_to_a_task(open_queue: OpenQueue) -> None:
+def test_ack_up_to_skips_an_item_not_yet_returned_to_an_async_task(open_queue: OpenQueue) -> None:
     async def main() -> None:
         async with AsyncQueue(open_queue()) as q, q.consumer() as c:
             waiting = asyncio.create_task(c.reserve())

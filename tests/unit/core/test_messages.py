@@ -1,6 +1,6 @@
-"""Goal: an error says what happened, not what mostly happens.
+"""Error messages state the specific cause of a failure.
 
-Method: the same exception brought about in different ways, told apart by its text.
+The tests trigger the same exception type in different ways and check its text.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from conftest import OpenQueue
 from mpqueue.reader import verify
 
 
-def test_a_nack_says_whether_the_item_was_acked_or_returned(open_queue: OpenQueue) -> None:
+def test_stale_nack_reports_whether_the_item_was_acked_or_returned(open_queue: OpenQueue) -> None:
     q = open_queue()
     q.put_many([b"1", b"2", b"3"])
     with q.consumer() as c:
@@ -37,7 +37,9 @@ def test_a_nack_says_whether_the_item_was_acked_or_returned(open_queue: OpenQueu
     ("name", "why"),
     [("nothing", "no such directory"), ("empty", "no file `meta`"), ("file", "not a directory")],
 )
-def test_what_is_no_queue_is_called_the_same_by_all(tmp_path: Path, name: str, why: str) -> None:
+def test_not_a_queue_message_is_the_same_for_every_entry_point(
+    tmp_path: Path, name: str, why: str
+) -> None:
     path = tmp_path / name
     (tmp_path / "empty").mkdir()
     (tmp_path / "file").touch()
@@ -48,21 +50,21 @@ def test_what_is_no_queue_is_called_the_same_by_all(tmp_path: Path, name: str, w
         lambda: mpqueue.inspect(path),
         lambda: verify(path),
     )
-    said = set()
+    messages = set()
     for call in calls:
         with pytest.raises(mpqueue.NotAQueue, match=why) as refused:
             call()
-        said.add(str(refused.value))
-    assert len(said) == 1, said
-    assert "check the path" in said.pop()
+        messages.add(str(refused.value))
+    assert len(messages) == 1, messages
+    assert "check the path" in messages.pop()
 
 
-def test_a_missing_parent_is_said(tmp_path: Path) -> None:
+def test_missing_parent_directory_is_reported(tmp_path: Path) -> None:
     with pytest.raises(FileNotFoundError, match="its parent does not exist"):
         mpqueue.Queue(tmp_path / "a" / "b")
 
 
-def test_a_queue_without_a_codec_has_the_codec_bytes(open_queue: OpenQueue) -> None:
+def test_codec_mismatch_names_the_default_codec_bytes(open_queue: OpenQueue) -> None:
     q = open_queue()
     with pytest.raises(mpqueue.OptionsMismatch, match="has codec = bytes, not json;"):
         mpqueue.Queue(q.path, codec="json")
@@ -74,7 +76,9 @@ def test_a_queue_without_a_codec_has_the_codec_bytes(open_queue: OpenQueue) -> N
 
 
 @pytest.mark.parametrize("keyed", [False, True])
-def test_a_put_in_parts_says_how_much_went_in(open_queue: OpenQueue, keyed: bool) -> None:
+def test_partial_put_reports_the_number_of_accepted_items(
+    open_queue: OpenQueue, keyed: bool
+) -> None:
     q = open_queue(capacity=6000, key_window=10_000, durability="none")
     keys = [b"%d" % number for number in range(9000)] if keyed else None
     with pytest.raises(mpqueue.Full, match="; 4096 of 9000 items were already put") as full:

@@ -1,7 +1,6 @@
-"""Goal: the producer's side of the Python layer does what its docstrings say.
+"""Tests for the documented behavior of Queue, mainly as used by producers.
 
-Method: one handle and its errors; signals by interval timers, other threads by events, forks and
-crashes in processes of their own.
+Signals come from interval timers. Tests that fork or exit run in subprocesses.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ class Interrupt(Exception):
 
 @pytest.fixture
 def interrupts() -> Iterator[Callable[[Callable[[], object]], None]]:
-    """Lets a timer signal call `action` again and again until the test ends."""
+    """Provide a function that makes a SIGALRM handler call `action` every 20 ms."""
     old = signal.getsignal(signal.SIGALRM)
 
     def start(action: Callable[[], object]) -> None:
@@ -51,7 +50,7 @@ def _raise() -> None:
 # ---- putting
 
 
-def test_put_returns_growing_seqs_and_push_is_the_same(open_queue: OpenQueue) -> None:
+def test_put_and_put_nowait_return_consecutive_sequence_numbers(open_queue: OpenQueue) -> None:
     q = open_queue()
     first = q.put(b"a")
     assert [q.put(b"b"), q.put_nowait(b"c"), q.put_nowait(b"d")] == [first + i for i in (1, 2, 3)]
@@ -82,7 +81,9 @@ def test_bytes_like_payloads_round_trip(open_queue: OpenQueue, item: bytes) -> N
 
 
 @pytest.mark.parametrize("item", ["text", None, 7, ["a"]], ids=repr)
-def test_other_payloads_are_refused_and_nothing_is_put(open_queue: OpenQueue, item: object) -> None:
+def test_non_bytes_bodies_are_rejected_and_nothing_is_put(
+    open_queue: OpenQueue, item: object
+) -> None:
     q = open_queue()
     text = f"an item must be a bytes-like object, not {type(item).__name__}; encode it"
     with pytest.raises(TypeError, match=text):
@@ -152,13 +153,13 @@ def test_full_carries_its_reason_and_drop_is_counted(open_queue: OpenQueue) -> N
         assert str(q.path) in str(full.value)
     assert q.put(b"c", timeout=0, on_full="drop") is None
     assert q.put_nowait(b"c", on_full="drop") is None
-    assert q.put(b"c", on_full="drop") is None  # to drop is not to wait
+    assert q.put(b"c", on_full="drop") is None  # With no timeout, "drop" does not block.
     assert q.put(b"c", True, None, on_full="drop") is None
     assert q.stats().items_dropped == 4
     assert len(q) == 2
 
 
-def test_put_waits_for_room(open_queue: OpenQueue) -> None:
+def test_put_waits_for_free_capacity(open_queue: OpenQueue) -> None:
     q = open_queue(capacity=1, durability="none")
     q.put(b"first")
     done = threading.Event()
@@ -218,7 +219,7 @@ def test_batch_commits_on_leaving_and_not_on_an_exception(open_queue: OpenQueue)
         c.ack_many(items)
 
 
-def test_a_batch_commits_as_often_as_asked(open_queue: OpenQueue) -> None:
+def test_batch_can_be_committed_repeatedly(open_queue: OpenQueue) -> None:
     q = open_queue(capacity=5)
     b = q.batch(timeout=0)
     assert b.commit() == range(0)
@@ -229,8 +230,8 @@ def test_a_batch_commits_as_often_as_asked(open_queue: OpenQueue) -> None:
     with b:
         b.append(b"3")
         second = b.commit()
-        assert len(q) == 3, "at once, not on leaving"
-    assert b.seqs == second, "nothing was left to put"
+        assert len(q) == 3, "commit() must put the items immediately"
+    assert b.seqs == second, "exiting with an empty batch must not change seqs"
     with pytest.raises(KeyError), b:
         b.append(b"4")
         b.commit()
@@ -241,7 +242,7 @@ def test_a_batch_commits_as_often_as_asked(open_queue: OpenQueue) -> None:
     b.append(b"6")
     with pytest.raises(mpqueue.Full):
         b.commit()
-    assert (len(b), len(q)) == (2, 4), "they wait for another try"
+    assert (len(b), len(q)) == (2, 4), "the batch must keep its items for a retry"
     with q.consumer() as c:
         assert [c.take().body for _ in range(4)] == [b"1", b"2", b"3", b"4"]
         assert len(b.commit()) == 2
@@ -250,20 +251,20 @@ def test_a_batch_commits_as_often_as_asked(open_queue: OpenQueue) -> None:
     b.append(bytes(500_000))
     with pytest.raises(mpqueue.TooLarge):
         b.commit()
-    assert len(b) == 0, "no other try can help"
+    assert len(b) == 0, "a batch that can never fit must be cleared"
 
 
-def test_a_batch_that_is_collected_with_items_says_so(open_queue: OpenQueue) -> None:
+def test_garbage_collected_batch_warns_about_uncommitted_items(open_queue: OpenQueue) -> None:
     q = open_queue()
     b = q.batch()
     b.append(b"1")
     b.append(b"2")
     with pytest.warns(ResourceWarning, match=f"{q.path}: .*2 appended items were not put"):
         b = q.batch()
-    with warnings.catch_warnings(record=True) as said:
+    with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         with pytest.raises(KeyError), q.batch() as b:
-            b.append(b"the exception said it")
+            b.append(b"discarded without a warning")
             raise KeyError
         del b
         b = q.batch()
@@ -271,10 +272,10 @@ def test_a_batch_that_is_collected_with_items_says_so(open_queue: OpenQueue) -> 
         b.commit()
         del b
         gc.collect()
-    assert (said, len(q)) == ([], 1)
+    assert (caught, len(q)) == ([], 1)
 
 
-def test_encode_hook_makes_the_bytes(open_queue: OpenQueue) -> None:
+def test_encode_hook_applies_to_every_put_method(open_queue: OpenQueue) -> None:
     q = open_queue()
     q._encode = lambda text: text.encode()
     q.put("a")
@@ -293,7 +294,7 @@ def test_encode_hook_makes_the_bytes(open_queue: OpenQueue) -> None:
 # ---- the handle
 
 
-def test_len_counts_unacked_and_truth_is_always_true(open_queue: OpenQueue) -> None:
+def test_len_counts_unacked_items_and_an_empty_queue_is_truthy(open_queue: OpenQueue) -> None:
     q = open_queue()
     assert bool(q)
     assert len(q) == 0
@@ -317,7 +318,7 @@ def test_paths_of_any_kind_are_made_absolute(
         mpqueue.Queue("a\0b")
 
 
-def test_missing_queue_is_not_made_without_create(spool: Path) -> None:
+def test_missing_queue_is_not_created_when_create_is_false(spool: Path) -> None:
     with pytest.raises(mpqueue.NotAQueue, match=str(spool)):
         mpqueue.Queue(spool, create=False)
     assert not spool.exists()
@@ -351,7 +352,9 @@ def test_options_are_kept_and_unsafe_differences_raise(open_queue: OpenQueue) ->
         ("ack_window", 33),
     ],
 )
-def test_bad_options_are_refused_and_nothing_is_made(spool: Path, name: str, value: object) -> None:
+def test_invalid_options_are_rejected_and_no_queue_is_created(
+    spool: Path, name: str, value: object
+) -> None:
     with pytest.raises(ValueError, match=name):
         mpqueue.Queue(spool, **{name: value})
     assert not (spool / "meta").exists()
@@ -370,7 +373,7 @@ def test_set_options_reaches_every_handle(open_queue: OpenQueue) -> None:
         q.set_options(colour="red")
 
 
-def test_closed_handle_raises_closed_and_keeps_its_numbers(open_queue: OpenQueue) -> None:
+def test_closed_handle_raises_closed_but_keeps_its_stats(open_queue: OpenQueue) -> None:
     q = open_queue()
     q.put_many([b"a", b"b"])
     q.close()
@@ -434,7 +437,7 @@ def test_queue_pickles_to_path_and_options(open_queue: OpenQueue) -> None:
     assert len(q) == 2
 
 
-def test_destroy_needs_the_queue_alone(open_queue: OpenQueue, spool: Path) -> None:
+def test_destroy_requires_exclusive_access(open_queue: OpenQueue, spool: Path) -> None:
     q = open_queue()
     name = q._semaphore_name
     with pytest.raises(mpqueue.QueueInUse) as busy:
@@ -450,7 +453,7 @@ def test_destroy_needs_the_queue_alone(open_queue: OpenQueue, spool: Path) -> No
         mpqueue.destroy(spool)
 
 
-def test_mode_is_kept_whatever_the_umask(spool: Path) -> None:
+def test_mode_is_applied_regardless_of_the_umask(spool: Path) -> None:
     old = os.umask(0o077)
     try:
         with mpqueue.Queue(spool, segment_size=65536, mode=0o660) as q:
@@ -484,7 +487,7 @@ def test_queue_works_without_a_semaphore(
     ]
 
 
-def test_stats_are_a_frozen_snapshot_under_the_metric_words(open_queue: OpenQueue) -> None:
+def test_stats_are_a_frozen_snapshot(open_queue: OpenQueue) -> None:
     q = open_queue()
     q.put_many([b"x"] * 10)
     with q.consumer() as c:
@@ -509,7 +512,7 @@ def test_stats_are_a_frozen_snapshot_under_the_metric_words(open_queue: OpenQueu
     assert set(_native.Queue._stats(q)) >= {"depth", "flush_histogram"}
 
 
-def test_members_show_who_is_attached(open_queue: OpenQueue) -> None:
+def test_members_lists_attached_handles(open_queue: OpenQueue) -> None:
     q = open_queue()
     q.put(b"x")
     with q.consumer():
@@ -518,7 +521,7 @@ def test_members_show_who_is_attached(open_queue: OpenQueue) -> None:
     assert me.joined_at > 1e9
 
 
-def test_checkpoint_works_with_and_without_the_role(open_queue: OpenQueue) -> None:
+def test_checkpoint_works_with_and_without_a_consumer(open_queue: OpenQueue) -> None:
     q, other = open_queue(), open_queue()
     q.put(b"x")
     q.checkpoint()
@@ -567,7 +570,9 @@ def test_handled_signal_does_not_end_a_wait(
     assert len(calls) == 3
 
 
-def test_forked_child_joins_anew_and_puts(run_python: RunPython, spool: Path) -> None:
+def test_forked_child_can_put_but_cannot_use_the_parents_consumer(
+    run_python: RunPython, spool: Path
+) -> None:
     printed = run_python(
         """
         import os, sys
@@ -608,7 +613,7 @@ def test_forked_child_joins_anew_and_puts(run_python: RunPython, spool: Path) ->
     assert printed.split() == ["child", "1", "1"]
 
 
-def test_handle_travels_to_spawned_processes(run_python: RunPython, spool: Path) -> None:
+def test_handle_can_be_passed_to_spawned_processes(run_python: RunPython, spool: Path) -> None:
     printed = run_python(
         """
         import multiprocessing, sys
@@ -650,10 +655,10 @@ def test_interpreter_exit_with_open_handles_is_clean(run_python: RunPython, spoo
 
 
 @pytest.mark.parametrize("durability", ["group", "sync"])
-def test_items_of_a_laxer_policy_are_visible_after_a_change(
+def test_unsynced_items_stay_visible_after_switching_to_stricter_durability(
     open_queue: OpenQueue, durability: str
 ) -> None:
-    """Broken once: reserve(0) said for ever that there was nothing; only a wait flushed them."""
+    """A non-blocking reserve must see the items without waiting for a later flush."""
     q = open_queue(durability="none")
     q.put_many([b"a", b"b"])
     with q.consumer() as c:

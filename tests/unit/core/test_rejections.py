@@ -1,6 +1,6 @@
-"""Goal: a rejected item is redelivered after its backoff and is never acked implicitly.
+"""A rejected item is redelivered after its backoff and is never acked implicitly.
 
-Method: reject items inside `with` blocks, make the call fail, and check what the queue holds.
+The tests make a rejection fail inside a `with` block, then check that the item is still queued.
 """
 
 from typing import Any

@@ -1,7 +1,7 @@
-"""Goal: many items in one object, as a buffer or as an array, are as safe as items one by one.
+"""reserve_buffer() and reserve_array() give the same guarantees as reserving single items.
 
-Method: one consumer over a small queue; what comes is compared with what was put, where it lies
-with /proc/self/maps, and hypothesis thinks of sizes and ways to take them.
+The tests use /proc/self/maps to check that arrays are zero-copy, and Hypothesis to generate item
+sizes and sequences of reserve calls.
 """
 
 from __future__ import annotations
@@ -42,8 +42,8 @@ def _records(count: int) -> np.ndarray[Any, np.dtype[Any]]:
     return made
 
 
-def _mapped(address: int) -> str:
-    """The file whose mapping an address lies in."""
+def _mapped_file(address: int) -> str:
+    """Return the path of the file that is mapped at `address`."""
     for line in Path("/proc/self/maps").read_text().splitlines():
         ends, *_, path = line.split(maxsplit=5)
         first, last = (int(end, 16) for end in ends.split("-"))
@@ -55,14 +55,16 @@ def _mapped(address: int) -> str:
 # ---- records
 
 
-def test_rows_are_items_and_come_back_as_one_view(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:
+def test_rows_are_put_as_items_and_reserved_as_one_view(
+    q: mpqueue.Queue, c: mpqueue.Consumer
+) -> None:
     records = _records(300)
     assert q.put_array(records) == range(1, 301)
     with c.reserve_array(200, RECORD) as taken:
         assert taken.array.dtype == RECORD
         assert (taken.array == records[:200]).all()
         assert not taken.array.flags.writeable
-        assert "/segment-" in _mapped(taken.array.ctypes.data)
+        assert "/segment-" in _mapped_file(taken.array.ctypes.data)
         assert taken.seqs == range(1, 201)
         assert taken[7] == records[7].tobytes()
         assert not taken.settled
@@ -85,30 +87,31 @@ def test_rows_may_have_a_shape(
         assert (taken.array == np.concatenate([whole[::2], whole])).all()
 
 
-def test_times_and_texts_are_plain_bytes_too(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:
+def test_datetime_and_string_dtypes_round_trip(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:
     for column in (np.array(["2026-12-24", "NaT"], "M8[s]"), np.array(["a", "xyz"])):
         q.put_array(column)
         with c.reserve_array(2, column.dtype) as taken:
             assert taken.array.tolist() == column.tolist()
 
 
-def test_more_rows_than_a_batch_holds(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:
+def test_array_larger_than_a_batch_requires_atomic_false(
+    q: mpqueue.Queue, c: mpqueue.Consumer
+) -> None:
     with pytest.raises(mpqueue.TooLarge):
         q.put_array(_records(5000))
     assert len(q) == 0
     ranges = q.put_array(_records(5000), atomic=False)
     assert [number for one in ranges for number in one] == list(range(1, 5001))
     times: list[int] = []
-    while len(taken := c.reserve_array(5000, RECORD, timeout=0)):  # a segment at a time
+    while len(taken := c.reserve_array(5000, RECORD, timeout=0)):  # One segment per call.
         times += taken.array["time"].tolist()
         taken.ack()
     assert times == list(range(5000))
 
 
-def test_a_run_ends_where_the_records_do(
+def test_array_ends_at_an_acked_differently_sized_or_corrupt_item(
     q: mpqueue.Queue, c: mpqueue.Consumer, spool: Path
 ) -> None:
-    """At what was settled before, at another length, at damage; and goes on behind it."""
     q.put_array(_records(10))
     q.put(b"text")
     marked = _records(6)
@@ -123,7 +126,7 @@ def test_a_run_ends_where_the_records_do(
         assert taken.array["time"].tolist() == [4, 5, 6, 7, 8, 9]
     with pytest.raises(ValueError, match=r"seq 11, has 4 bytes, not 64"):
         c.reserve_array(100, RECORD)
-    assert c.take().attempts == 1  # it was not taken before
+    assert c.take().attempts == 1  # The failed call did not count as a delivery.
 
     (path,) = spool.glob("segment-*1")
     at = path.read_bytes().index(b"HARM")
@@ -148,7 +151,7 @@ def test_an_array_outlives_ack_reclaim_consumer_queue_and_files(
         q.put_array(records)
         with c.reserve_array(400, RECORD) as taken:
             array = taken.array
-        for _ in range(20):  # through every file that is kept for reuse
+        for _ in range(20):  # Cycle through every segment file that is kept for reuse.
             q.put_array(np.zeros(400, RECORD))
             while len(other := c.reserve_array(400, RECORD, timeout=0)):
                 other.ack()
@@ -161,8 +164,8 @@ def test_an_array_outlives_ack_reclaim_consumer_queue_and_files(
     assert (array == records).all()
 
 
-def test_arrays_at_the_exit_of_the_process(run_python: RunPython, spool: Path) -> None:
-    """Held by a module that is torn down last, and in hand: no crash, and the items come again."""
+def test_interpreter_exit_with_live_arrays_is_clean(run_python: RunPython, spool: Path) -> None:
+    """Views that survive until interpreter shutdown are safe, and unacked items stay queued."""
     script = """
         import sys, numpy, mpqueue
         q = mpqueue.Queue(sys.argv[1])
@@ -180,7 +183,7 @@ def test_arrays_at_the_exit_of_the_process(run_python: RunPython, spool: Path) -
         assert len(q) == 49
 
 
-def test_what_is_no_record_is_refused(
+def test_unsupported_arrays_and_dtypes_are_rejected(
     open_queue: OpenQueue, q: mpqueue.Queue, c: mpqueue.Consumer, tmp_path: Path
 ) -> None:
     refused: list[tuple[type[Exception], Any]] = [
@@ -254,12 +257,14 @@ def test_a_batch_has_all_bodies_in_one_buffer(q: mpqueue.Queue, c: mpqueue.Consu
     assert (len(empty), len(empty.data), list(empty.offsets), list(empty.seqs)) == (0, 0, [0], [])
 
 
-def test_settling_singly_and_as_a_whole(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:
+def test_items_can_be_settled_individually_or_together(
+    q: mpqueue.Queue, c: mpqueue.Consumer
+) -> None:
     q.put_array(np.arange(20))
     for take in (c.reserve_buffer, lambda n: c.reserve_array(n, "i8")):
         taken = take(10)
         taken.ack(0)
-        taken.ack(0)  # a repeat is harmless
+        taken.ack(0)  # Acking twice is allowed.
         taken.ack(-1)
         taken.ack(slice(2, 4))
         taken.ack(np.flatnonzero(np.arange(10) == 5), durable=True)
@@ -280,7 +285,7 @@ def test_settling_singly_and_as_a_whole(q: mpqueue.Queue, c: mpqueue.Consumer) -
     assert len(q) == q.stats().reserved_items == 0
 
 
-def test_an_exception_gives_all_back_and_dead_letters_know_it(open_queue: OpenQueue) -> None:
+def test_exception_nacks_the_remaining_items_and_records_the_failure(open_queue: OpenQueue) -> None:
     q = open_queue(max_attempts=1)
     q.put_many([b"a", b"b", b"c"])
     with q.consumer() as c:
@@ -293,7 +298,7 @@ def test_an_exception_gives_all_back_and_dead_letters_know_it(open_queue: OpenQu
         assert letters == [(b"b", "RuntimeError: no room"), (b"c", "RuntimeError: no room")]
 
 
-def test_dropped_ones_are_ready_again_with_a_warning(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:
+def test_dropped_batch_is_returned_with_a_warning(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:
     q.put_array(np.arange(10))
     for take in (c.reserve_buffer, lambda n: c.reserve_array(n, "i8")):
         taken = take(10)
@@ -305,7 +310,7 @@ def test_dropped_ones_are_ready_again_with_a_warning(q: mpqueue.Queue, c: mpqueu
     c.rewind()
     with pytest.raises(mpqueue.StaleItem):
         taken.ack()
-    del taken  # in nobody's hands: no warning
+    del taken  # No warning is expected because the items are no longer in flight.
     taken = c.reserve_buffer(10)
     c.close()
     assert taken.settled
@@ -313,7 +318,7 @@ def test_dropped_ones_are_ready_again_with_a_warning(q: mpqueue.Queue, c: mpqueu
         taken.ack()
 
 
-def test_waits_for_the_first_and_ends_when_sealed(
+def test_batch_reserve_waits_for_an_item_and_raises_when_sealed(
     open_queue: OpenQueue, q: mpqueue.Queue, c: mpqueue.Consumer
 ) -> None:
     assert len(c.reserve_array(5, "i8", timeout=0.001)) == 0
@@ -338,7 +343,7 @@ def test_waits_for_the_first_and_ends_when_sealed(
     sizes=st.lists(st.sampled_from((0, 8, 8, 8, 600, 9_000)), min_size=1, max_size=60),
     takes=st.lists(st.tuples(st.integers(1, 40), st.sampled_from("abi")), min_size=1, max_size=9),
 )
-def test_every_way_to_take_finds_the_same_items(
+def test_all_reserve_methods_deliver_the_same_items(
     q: mpqueue.Queue, c: mpqueue.Consumer, sizes: list[int], takes: list[tuple[int, str]]
 ) -> None:
     bodies = [bytes([index]) * size for index, size in enumerate(sizes)]
@@ -361,13 +366,13 @@ def test_every_way_to_take_finds_the_same_items(
     assert len(q) == 0
 
 
-def test_limits_beyond_a_word_are_no_limits(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:
+def test_limits_larger_than_64_bits_are_accepted(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:
     q.put_many([b"one", b"two"])
     with c.reserve_buffer(2**70, max_bytes=2**70 + 1) as batch:
         assert [*batch] == [b"one", b"two"]
 
 
-def test_a_buffer_that_was_cut_short_is_not_read(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:
+def test_reading_a_truncated_buffer_raises(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:
     q.put_many([b"one", b"two"])
     with c.reserve_buffer(2) as batch:
         batch.data.obj.clear()
@@ -383,7 +388,7 @@ def test_nested_dimensions_of_a_dtype(q: mpqueue.Queue, c: mpqueue.Consumer) -> 
 
 
 @pytest.mark.parametrize("dtype", ["O", [("count", "i4"), ("what", "O")]])
-def test_addresses_of_objects_are_no_item(q: mpqueue.Queue, dtype: Any) -> None:
+def test_arrays_of_python_objects_are_rejected(q: mpqueue.Queue, dtype: Any) -> None:
     def in_a_batch(array: Any) -> None:
         with q.batch() as batch:
             batch.append(array)

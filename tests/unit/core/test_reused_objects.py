@@ -1,7 +1,4 @@
-"""Goal: put_many() stores each value as it was when the iterator yielded it.
-
-Method: put from a generator that mutates one object, then read the values back.
-"""
+"""put_many() stores each value as it was when the iterator yielded it."""
 
 from collections.abc import Iterator
 from typing import Any

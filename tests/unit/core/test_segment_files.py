@@ -1,7 +1,6 @@
-"""Goal: in steady use no file is made and no page mapped anew; what was deleted is not pinned.
+"""In steady state, segment files and mappings are reused, and deleted files are unmapped.
 
-Method: the segment files of a small ring, and the mappings of this process as the kernel lists
-them in /proc/self/maps.
+The tests use a small segment ring and read the process's mappings from /proc/self/maps.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ BODY = bytes(1000)
 
 
 def _mapped(path: str | bytes) -> dict[str, bool]:
-    """Address ranges of mapped segments of this queue, and whether the file was deleted."""
+    """Map the address range of each mapped segment to whether its file has been deleted."""
     found = {}
     for line in Path("/proc/self/maps").read_text().splitlines():
         if f"{os.fsdecode(path)}/segment-" in line or f"{os.fsdecode(path)}/preparing-" in line:
@@ -27,8 +26,8 @@ def _mapped(path: str | bytes) -> dict[str, bool]:
     return found
 
 
-def _pass_through(q: mpqueue.Queue, c: mpqueue.Consumer, segments: int) -> None:
-    """As many items as fill `segments` segments go in and out, some at a time."""
+def _put_and_consume(q: mpqueue.Queue, c: mpqueue.Consumer, segments: int) -> None:
+    """Put enough items to fill `segments` segments, consuming them in batches of 40."""
     for number in range(segments * SEGMENT // 1056):
         q.put(BODY)
         if number % 40 == 39:
@@ -39,20 +38,20 @@ def _pass_through(q: mpqueue.Queue, c: mpqueue.Consumer, segments: int) -> None:
 def test_a_ring_in_steady_use_keeps_its_files_and_mappings(open_queue: OpenQueue) -> None:
     q = open_queue(segment_size=SEGMENT, max_segments=4, keep_segments=4)
     with q.consumer() as c:
-        _pass_through(q, c, 12)
+        _put_and_consume(q, c, 12)
         made, mapped = q.stats().segments_made, _mapped(q.path)
-        _pass_through(q, c, 20)
+        _put_and_consume(q, c, 20)
         stats = q.stats()
         assert stats.segments_made == made <= 4
         assert stats.segments_reused >= 20
         assert stats.segments_removed == 0
-        # The mappings that were there take all generations; not one more is needed.
+        # New segment generations reuse the existing mappings.
         assert set(_mapped(q.path)) <= set(mapped)
         assert 1 < len(mapped) <= 4
 
 
-def test_a_full_ring_gives_its_freed_file_to_the_next_put(open_queue: OpenQueue) -> None:
-    """The bound on files counts the freed one once: it is reused, not deleted and made again."""
+def test_full_ring_reuses_a_freed_file_for_the_next_put(open_queue: OpenQueue) -> None:
+    """A freed file counts once toward max_segments, so it need not be deleted and recreated."""
     q = open_queue(segment_size=SEGMENT, max_segments=4, keep_segments=2)
     with q.consumer() as c:
         for _ in range(12):
@@ -60,7 +59,7 @@ def test_a_full_ring_gives_its_freed_file_to_the_next_put(open_queue: OpenQueue)
                 while True:
                     q.put_nowait(BODY)
             assert full.value.reason == "ring"
-            c.ack_many(c.reserve_many(63))  # the oldest segment, and a bit
+            c.ack_many(c.reserve_many(63))  # Slightly more than one segment.
             c.checkpoint()
         stats = q.stats()
         assert stats.segments_made <= 4
@@ -68,7 +67,7 @@ def test_a_full_ring_gives_its_freed_file_to_the_next_put(open_queue: OpenQueue)
         assert len(list(Path(os.fsdecode(q.path)).glob("segment-*"))) <= 4
 
 
-def test_deleted_files_are_not_pinned_by_mappings(open_queue: OpenQueue) -> None:
+def test_deleted_files_are_unmapped(open_queue: OpenQueue) -> None:
     q = open_queue(segment_size=SEGMENT, max_segments=64, keep_segments=0)
     with q.consumer() as c:
         for _ in range(10 * SEGMENT // 1056):
@@ -78,7 +77,7 @@ def test_deleted_files_are_not_pinned_by_mappings(open_queue: OpenQueue) -> None
         c.checkpoint()
         assert q.stats().segments_removed >= 8
         assert not [place for place, deleted in _mapped(q.path).items() if deleted]
-        _pass_through(q, c, 20)
+        _put_and_consume(q, c, 20)
         assert len(_mapped(q.path)) <= 4
         assert not [place for place, deleted in _mapped(q.path).items() if deleted]
 
@@ -93,10 +92,10 @@ def test_a_freed_segment_costs_one_write_of_each_cursor_slot(open_queue: OpenQue
     assert stats.cursor_writes <= 2 * (stats.segments_made + stats.segments_reused)
 
 
-def test_opening_reads_nothing_that_was_only_allocated(open_queue: OpenQueue, spool: Path) -> None:
+def test_open_does_not_read_preallocated_space(open_queue: OpenQueue, spool: Path) -> None:
     def stored() -> int:
         with next(spool.glob("segment-*")).open("rb") as file:
-            return file.seek(0, os.SEEK_HOLE)  # a page that was read counts as data
+            return file.seek(0, os.SEEK_HOLE)  # A page that has been read is no longer a hole.
 
     with open_queue(segment_size=16 << 20) as q:
         q.put(BODY)
@@ -105,9 +104,7 @@ def test_opening_reads_nothing_that_was_only_allocated(open_queue: OpenQueue, sp
     assert stored() <= before
 
 
-def test_an_item_behind_a_hole_shows_that_control_is_old(
-    open_queue: OpenQueue, spool: Path
-) -> None:
+def test_item_after_a_hole_reveals_a_stale_control_file(open_queue: OpenQueue, spool: Path) -> None:
     with open_queue() as q:
         q.put(b"first")
     old = (spool / "control").read_bytes()

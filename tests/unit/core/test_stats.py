@@ -1,7 +1,7 @@
-"""Goal: every field of Stats is exact, at any time, for anybody, also after deaths.
+"""Every field of Stats is exact in every process, including after a crash.
 
-Method: each field after each kind of operation, worked out by hand; producers and consumers killed
-with SIGKILL, compared with the independent recount of `verify`; warnings counted in the log.
+The effect of each operation is compared with hand-computed values. After SIGKILL, the counts are
+compared with the independent recount by `verify`. The last tests check logged warnings.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ from mpqueue.reader.stats import read_members
 SEGMENT = 1 << 16
 FRAME_100 = 160  # 48 bytes of header and 100 of payload, rounded up to 32
 
-# Lifetime counters that neither a reopen nor a reboot may turn back.
-LASTING = [
+# These counters must never decrease, even across a reopen or a reboot.
+LIFETIME_COUNTERS = [
     "items_enqueued",
     "bytes_enqueued",
     "items_delivered",
@@ -53,8 +53,8 @@ LASTING = [
     "full",
     "items_dropped",
 ]
-# Those that a reopen of the same boot must keep as well.
-OF_A_BOOT = [
+# These counters must survive a reopen, but a reboot may reset them.
+PER_BOOT_COUNTERS = [
     "lock_takeovers",
     "lock_waits",
     "lock_wait_max_seconds",
@@ -69,10 +69,10 @@ OF_A_BOOT = [
 ]
 
 
-class Watch:
-    """Says which fields an operation changed; all others must have stayed as they were."""
+class StatsTracker:
+    """Checks that an operation changes the expected Stats fields and no others."""
 
-    # Not part of what an operation means: they move with time, or with segments prepared ahead.
+    # These fields depend on timing or background work, so they are ignored.
     VOLATILE = {
         "oldest_ready_age_seconds",
         "waits",
@@ -86,8 +86,11 @@ class Watch:
         self.q = q
         self.last = q.stats()
 
-    def changed(self, **expected: object) -> None:
-        """The fields that changed since the last look are these, by so much (or to that)."""
+    def assert_changed(self, **expected: object) -> None:
+        """Assert that exactly the given fields changed since the previous check.
+
+        Integer fields are given as differences, and other fields as their new values.
+        """
         now = self.q.stats()
         found = {}
         for name in mpqueue.Stats.__annotations__:
@@ -99,92 +102,97 @@ class Watch:
         self.last = now
 
 
-def test_every_operation_moves_its_fields_and_no_other(open_queue: OpenQueue) -> None:
+def test_each_operation_changes_only_the_expected_fields(open_queue: OpenQueue) -> None:
     q = open_queue(durability="none", capacity=3)
-    watch = Watch(q)
+    tracker = StatsTracker(q)
     body = b"x" * 100
 
     q.put(body)
     one = {"items_enqueued": 1, "bytes_enqueued": FRAME_100, "depth": 1, "backlog_bytes": FRAME_100}
-    owed = {"next_seq": 1, "floor_lag_items": 1, "unsynced_items": 1, "unsynced_bytes": FRAME_100}
-    watch.last = mpqueue._model.stats.Stats(
-        **{name: getattr(watch.last, name) for name in mpqueue.Stats.__annotations__}
+    pending = {
+        "next_seq": 1,
+        "floor_lag_items": 1,
+        "unsynced_items": 1,
+        "unsynced_bytes": FRAME_100,
+    }
+    tracker.last = mpqueue._model.stats.Stats(
+        **{name: getattr(tracker.last, name) for name in mpqueue.Stats.__annotations__}
         | {name: getattr(q.stats(), name) for name in ("segments", "disk_bytes", "segments_made")}
-    )  # the first put makes the first segment
-    watch.changed(**one, **owed, ready_items=1)
+    )  # The first put creates the first segment.
+    tracker.assert_changed(**one, **pending, ready_items=1)
     q.put_many([body, body])
-    watch.changed(**{name: 2 * by for name, by in (one | owed).items()}, ready_items=2)
+    tracker.assert_changed(**{name: 2 * by for name, by in (one | pending).items()}, ready_items=2)
 
     with pytest.raises(mpqueue.Full):
         q.put(body, block=False)
-    watch.changed(full=1)
+    tracker.assert_changed(full=1)
     assert q.put(body, block=False, on_full="drop") is None
-    watch.changed(full=1, items_dropped=1)
+    tracker.assert_changed(full=1, items_dropped=1)
     for refused in (lambda: q.put(b"x" * (1 << 27)), lambda: q.put_many([body] * 4)):
         with pytest.raises(mpqueue.TooLarge):
             refused()
-        watch.changed()
+        tracker.assert_changed()
 
     q.flush()
-    watch.changed(unsynced_items=-3, unsynced_bytes=-3 * FRAME_100)
+    tracker.assert_changed(unsynced_items=-3, unsynced_bytes=-3 * FRAME_100)
 
     c = q.consumer()
-    watch.changed(consumer_attached=True, consumer_pid=os.getpid())
+    tracker.assert_changed(consumer_attached=True, consumer_pid=os.getpid())
     assert c.peek() is not None
-    watch.changed()
+    tracker.assert_changed()
     taken = {"reserved_items": 1, "reserved_bytes": FRAME_100, "ready_items": -1}
     first = c.reserve()
-    watch.changed(items_delivered=1, **taken, read_seq=1)
+    tracker.assert_changed(items_delivered=1, **taken, read_seq=1)
     first.nack()
-    watch.changed(items_nacked=1, **{name: -by for name, by in taken.items()})
+    tracker.assert_changed(items_nacked=1, **{name: -by for name, by in taken.items()})
     first = c.reserve()
-    watch.changed(items_delivered=1, items_redelivered=1, **taken)
+    tracker.assert_changed(items_delivered=1, items_redelivered=1, **taken)
     second = c.reserve()
-    watch.changed(items_delivered=1, **taken, read_seq=1)
+    tracker.assert_changed(items_delivered=1, **taken, read_seq=1)
 
-    less = {
+    settled = {
         "depth": -1,
         "backlog_bytes": -FRAME_100,
         "items_settled": 1,
         "bytes_settled": FRAME_100,
     }
-    given = {"items_acked": 1, "reserved_items": -1, "reserved_bytes": -FRAME_100}
+    acked = {"items_acked": 1, "reserved_items": -1, "reserved_bytes": -FRAME_100}
     second.ack()
-    watch.changed(**less, **given)
+    tracker.assert_changed(**settled, **acked)
     second.ack()
-    watch.changed()
+    tracker.assert_changed()
     first.ack()
-    watch.changed(**less, **given, floor=2, floor_lag_items=-2)
+    tracker.assert_changed(**settled, **acked, floor=2, floor_lag_items=-2)
     assert c.skip() == 3
     after = {"floor": 1, "floor_lag_items": -1, "read_seq": 1}
-    watch.changed(**less, items_skipped=1, ready_items=-1, **after)
+    tracker.assert_changed(**settled, items_skipped=1, ready_items=-1, **after)
     assert q.stats().oldest_ready_age_seconds == 0.0
 
     q.seal()
-    watch.changed(sealed=True)
+    tracker.assert_changed(sealed=True)
     q.unseal()
-    watch.changed(sealed=False)
+    tracker.assert_changed(sealed=False)
     c.close()
-    watch.changed(consumer_attached=False, consumer_pid=-os.getpid())
+    tracker.assert_changed(consumer_attached=False, consumer_pid=-os.getpid())
 
     other = open_queue()
-    watch.changed(members=1, members_alive=1)
+    tracker.assert_changed(members=1, members_alive=1)
     other.put(body)
-    watch.changed(**one, **owed, ready_items=1)
+    tracker.assert_changed(**one, **pending, ready_items=1)
     assert other.stats().items_enqueued == 4
     other.set_options(durability="interval", max_bytes=12345)
-    watch.changed(
+    tracker.assert_changed(
         durability="interval",
         unsynced_items=-1,
         unsynced_bytes=-160,
-        capacity_bytes=12345 - watch.last.capacity_bytes,
+        capacity_bytes=12345 - tracker.last.capacity_bytes,
     )
     other.close()
     now = q.stats()
     assert (now.members_alive, now.unsynced_items) == (1, 0)  # set_options flushed
     assert now.poisoned is now.fault is now.weak_liveness is False
     assert (now.scheduled_items, now.recoveries, now.unreclaimed) == (0, 0, 0)
-    assert now.epoch == watch.last.epoch
+    assert now.epoch == tracker.last.epoch
 
 
 def test_flushes_are_counted_and_timed(open_queue: OpenQueue) -> None:
@@ -215,7 +223,7 @@ def test_age_of_the_oldest_item_grows_until_it_is_acked(open_queue: OpenQueue) -
     assert 0.05 <= first < q.stats().oldest_ready_age_seconds
     with q.consumer() as c:
         held = c.reserve()
-        assert q.stats().oldest_ready_age_seconds > first  # in hand is not acked
+        assert q.stats().oldest_ready_age_seconds > first  # An item in flight still ages.
         held.ack()
         later = c.reserve()
         assert 0 < q.stats().oldest_ready_age_seconds <= time.time() - began + 1
@@ -249,12 +257,12 @@ def test_segments_and_their_bytes_agree_with_the_directory(
     assert q.stats().blocked_on_window is False
 
 
-def test_a_full_window_is_shown(open_queue: OpenQueue) -> None:
+def test_full_ack_window_is_reported(open_queue: OpenQueue) -> None:
     q = open_queue(durability="none", ack_window=64)
     q.put_many([b"x"] * 100)
     with q.consumer() as c:
         items = c.reserve_many(100, timeout=0)
-        assert [item.seq for item in items] == list(range(1, 64))  # two words of 32 seqs
+        assert [item.seq for item in items] == list(range(1, 64))  # Two 32-bit bitmap words.
         assert q.stats().blocked_on_window is True
         assert (q.stats().ready_items, q.stats().reserved_items) == (37, 63)
         c.ack_many(items[1:])
@@ -266,15 +274,15 @@ def test_a_full_window_is_shown(open_queue: OpenQueue) -> None:
         assert q.stats().blocked_on_window is False
 
 
-# ---- who may read them, and when
+# ---- persistence and access from other processes
 
 
-def _lasting(stats: mpqueue.Stats, *names: str) -> dict[str, object]:
-    return {name: getattr(stats, name) for name in (*LASTING, *names)}
+def _counters(stats: mpqueue.Stats, *names: str) -> dict[str, object]:
+    return {name: getattr(stats, name) for name in (*LIFETIME_COUNTERS, *names)}
 
 
-def _use(q: mpqueue.Queue) -> None:
-    """Moves every lasting counter but those of damage and gaps, over several segments."""
+def _exercise(q: mpqueue.Queue) -> None:
+    """Put, drop, nack, ack and skip items to advance the lifetime counters."""
     q.put_many([b"x" * 3000] * 10)
     q.set_options(capacity=len(q))
     assert q.put(b"x", block=False, on_full="drop") is None
@@ -293,51 +301,53 @@ def _use(q: mpqueue.Queue) -> None:
 
 
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
-def test_numbers_outlive_reclaim_reopen_and_reboot(
+def test_counters_survive_reclamation_reopen_and_reboot(
     open_queue: OpenQueue, spool: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("MPQ_BOOT_ID", "boot-0")
     monkeypatch.setattr(reader_control, "boot_id", lambda: os.environ["MPQ_BOOT_ID"])
     q = open_queue(segment_size=SEGMENT, durability="none")
-    epoch, last, freed = q.stats().epoch, _lasting(q.stats()), 0
+    epoch, last, freed = q.stats().epoch, _counters(q.stats()), 0
     for number in range(12):
-        _use(q)
+        _exercise(q)
         before = q.stats()
-        assert all(last[name] <= value for name, value in _lasting(before).items())
+        assert all(last[name] <= value for name, value in _counters(before).items())
         q.close()
-        assert _lasting(q.stats(), "depth", *OF_A_BOOT) == _lasting(before, "depth", *OF_A_BOOT)
+        assert _counters(q.stats(), "depth", *PER_BOOT_COUNTERS) == _counters(
+            before, "depth", *PER_BOOT_COUNTERS
+        )
         freed += before.segments_removed + before.segments_reused
         reboot = number % 3 == 2
         if reboot:
             monkeypatch.setenv("MPQ_BOOT_ID", f"boot-{number}")
         q = open_queue()
         after = q.stats()
-        names = ("depth",) if reboot else ("depth", "floor", "next_seq", *OF_A_BOOT)
-        assert _lasting(after, *names) == _lasting(before, *names)
+        names = ("depth",) if reboot else ("depth", "floor", "next_seq", *PER_BOOT_COUNTERS)
+        assert _counters(after, *names) == _counters(before, *names)
         assert (after.epoch > epoch) is reboot
         assert after.next_seq >= before.next_seq
-        epoch, last = after.epoch, _lasting(after)
+        epoch, last = after.epoch, _counters(after)
         with mpqueue.inspect(spool) as view:
             assert view.counts().depth == after.depth
             for name, value in view.counters.items():
                 kind, _, what = name.rpartition("_")
-                renamed = f"{what}_{kind}" if f"{what}_{kind}" in LASTING else name
-                if renamed in LASTING:
+                renamed = f"{what}_{kind}" if f"{what}_{kind}" in LIFETIME_COUNTERS else name
+                if renamed in LIFETIME_COUNTERS:
                     assert value == getattr(after, renamed), name
     assert freed
 
 
-def test_attempts_outlive_consumers_and_a_reboot(
+def test_attempt_counts_survive_new_consumers_and_a_reboot(
     open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also those of a consumer that met the item no more: a poisonous item stays known."""
+    """A consumer that never reserves an item must still preserve the item's attempt count."""
     monkeypatch.setenv("MPQ_BOOT_ID", "boot-0")
     q = open_queue(durability="none")
     q.put_many([b"poison", b"x"])
     with q.consumer() as c:
         for _ in range(3):
             c.reserve().nack()
-    for _ in range(2):  # both slots of the cursor are written again
+    for _ in range(2):  # Overwrite both cursor slots.
         with q.consumer() as c:
             c.checkpoint()
     q.close()
@@ -349,7 +359,7 @@ def test_attempts_outlive_consumers_and_a_reboot(
         c.ack_many(items)
 
 
-def test_another_process_reads_the_same(
+def test_another_process_sees_the_same_stats(
     open_queue: OpenQueue, run_python: RunPython, spool: Path
 ) -> None:
     q = open_queue(durability="none")
@@ -373,7 +383,7 @@ def test_another_process_reads_the_same(
         item.ack()
 
 
-# ---- deaths
+# ---- killed processes
 
 _PRODUCER = """
 import sys, mpqueue
@@ -435,7 +445,7 @@ def test_counts_are_exact_under_kills(open_queue: OpenQueue, spool: Path, durabi
         assert stats.items_redelivered <= stats.items_delivered
         assert (stats.lost_items, stats.torn_items, stats.fault) == (0, 0, False)
         assert (stats.members_alive, stats.consumer_attached, stats.consumer_pid) == (1, False, 0)
-        for name in (*LASTING, *OF_A_BOOT):
+        for name in (*LIFETIME_COUNTERS, *PER_BOOT_COUNTERS):
             assert getattr(before, name) <= getattr(stats, name), name
     dead = verify(spool).counts
     with q.consumer() as c:
@@ -453,8 +463,8 @@ def test_counts_are_exact_under_kills(open_queue: OpenQueue, spool: Path, durabi
 
 
 @pytest.mark.crash
-def test_members_show_what_each_of_them_did(open_queue: OpenQueue, spool: Path) -> None:
-    """The sum over all is what stats() says; the reader from outside and the CLI agree."""
+def test_members_report_their_own_counters(open_queue: OpenQueue, spool: Path) -> None:
+    """The members' counters add up to stats(), and the read-only reader agrees."""
     q, other = open_queue(capacity=2), open_queue()
     q.put(b"1")
     q.put(b"2")
@@ -476,13 +486,11 @@ def test_members_show_what_each_of_them_did(open_queue: OpenQueue, spool: Path) 
         assert read_members(view) == [mine, theirs]
 
 
-def test_what_a_power_cut_could_take_is_known_of_each_member(
-    open_queue: OpenQueue, spool: Path
-) -> None:
-    """unsynced_bytes of members: a flush by anybody covers what was put before it."""
+def test_unsynced_bytes_are_reported_per_member(open_queue: OpenQueue, spool: Path) -> None:
+    """A flush by any member covers the earlier puts of all members."""
     q, other = open_queue(durability="none"), open_queue()
 
-    def exposed() -> tuple[int, ...]:
+    def unsynced_bytes() -> tuple[int, ...]:
         with mpqueue.inspect(spool) as view:
             assert read_members(view) == q.members()
         found = tuple(member.unsynced_bytes for member in q.members())
@@ -491,18 +499,18 @@ def test_what_a_power_cut_could_take_is_known_of_each_member(
 
     q.put(b"x" * 100)
     other.put_many([b"x" * 100] * 3)
-    assert exposed() == (FRAME_100, 3 * FRAME_100)
+    assert unsynced_bytes() == (FRAME_100, 3 * FRAME_100)
     other.flush()
-    assert exposed() == (0, 0)
+    assert unsynced_bytes() == (0, 0)
     q.put(b"x" * 100, headers={"k": "v"})
-    assert exposed()[0] > FRAME_100
+    assert unsynced_bytes()[0] > FRAME_100
     q.set_options(durability="sync")
     other.put(b"y")
-    assert exposed() == (0, 0)
+    assert unsynced_bytes() == (0, 0)
 
 
 def test_dead_members_are_folded_into_the_totals(open_queue: OpenQueue) -> None:
-    """More processes than the table holds come and die; no count of theirs is lost."""
+    """No count is lost when more processes die than the member table can hold."""
     q = open_queue(capacity=1, max_members=16, durability="none")
     q.put(b"full")
     for number in range(1, 41):
@@ -521,7 +529,7 @@ def test_dead_members_are_folded_into_the_totals(open_queue: OpenQueue) -> None:
 # ---- warnings
 
 
-def _told(caplog: pytest.LogCaptureFixture) -> list[str]:
+def _pop_warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
     assert all(record.levelno == logging.WARNING for record in caplog.records)
     messages = [record.getMessage() for record in caplog.records]
     caplog.clear()
@@ -529,7 +537,7 @@ def _told(caplog: pytest.LogCaptureFixture) -> list[str]:
 
 
 @pytest.mark.parametrize("read", ["reserve", "on_loss"])
-def test_loss_is_told_once(
+def test_loss_is_logged_once(
     open_queue: OpenQueue, spool: Path, caplog: pytest.LogCaptureFixture, read: str
 ) -> None:
     q = open_queue(durability="none")
@@ -540,14 +548,14 @@ def test_loss_is_told_once(
         file.write(b"DAMAGED")
     with q.consumer(on_loss=None if read == "reserve" else lambda _: None) as c:
         c.take()
-        assert _told(caplog) == []
+        assert _pop_warnings(caplog) == []
         if read == "reserve":
             with pytest.raises(mpqueue.Corrupt):
                 c.reserve()
         c.take()
         c.reserve(timeout=0)
         q.flush()
-    (message,) = _told(caplog)
+    (message,) = _pop_warnings(caplog)
     assert "1 item," in message
     stats = q.stats()
     assert (stats.lost_items, stats.loss_events, stats.corrupt_saved) == (1, 1, 1)
@@ -557,8 +565,8 @@ def test_loss_is_told_once(
     q = open_queue()
     with q.consumer() as c:
         assert c.reserve(timeout=0) is None
-    assert _told(caplog) == []
-    assert _lasting(q.stats()) == _lasting(stats)
+    assert _pop_warnings(caplog) == []
+    assert _counters(q.stats()) == _counters(stats)
 
 
 @pytest.mark.crash
@@ -566,7 +574,7 @@ def test_loss_is_told_once(
 def test_lost_segments_are_counted(
     open_queue: OpenQueue, spool: Path, monkeypatch: pytest.MonkeyPatch, found_by: str
 ) -> None:
-    """Two files next to each other: each once, and for good."""
+    """Two adjacent missing files are each counted once, and the count survives a reboot."""
     monkeypatch.setenv("MPQ_BOOT_ID", "boot-0")
     monkeypatch.setattr(reader_control, "boot_id", lambda: os.environ["MPQ_BOOT_ID"])
     q = open_queue(segment_size=SEGMENT, keep_segments=0)
@@ -597,13 +605,13 @@ def test_lost_segments_are_counted(
 
 
 @pytest.mark.crash
-def test_recovery_with_torn_items_is_told_once(
+def test_recovery_with_torn_items_is_logged_once(
     open_queue: OpenQueue,
     spool: Path,
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The machine died before an item that nobody had flushed was written, under policy none."""
+    """Simulate a power failure that tears an unflushed item under durability="none"."""
     monkeypatch.setenv("MPQ_BOOT_ID", "boot-0")
     code = """
         import os, signal, sys, mpqueue
@@ -628,15 +636,15 @@ def test_recovery_with_torn_items_is_told_once(
     stats = q.stats()
     assert (stats.recoveries, stats.torn_items, stats.recovered_at_most) == (1, 1, 1)
     assert (stats.lost_items, stats.items_acked, stats.depth) == (0, 2, 0)
-    (message,) = _told(caplog)
+    (message,) = _pop_warnings(caplog)
     assert "recovered after a crash: 1 item was torn, at most 1 may be missing" in message
     q.close()
     q = open_queue()
-    assert _told(caplog) == []
+    assert _pop_warnings(caplog) == []
     assert q.stats().torn_items == 1
 
 
-def test_missing_semaphore_is_told_once(
+def test_missing_semaphore_is_logged_once(
     open_queue: OpenQueue, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(*_: object, **__: object) -> None:
@@ -649,15 +657,15 @@ def test_missing_semaphore_is_told_once(
         q = open_queue(durability="none")
         q.put(b"x")
         q.flush()
-    (message,) = _told(caplog)
+    (message,) = _pop_warnings(caplog)
     assert "no semaphore" in message
     assert "no /dev/shm here" in message
 
 
-def test_foreign_semaphore_is_told_once(
+def test_semaphore_removed_during_open_is_logged_once(
     open_queue: OpenQueue, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It was made, and is gone when the native half opens it."""
+    """The semaphore is created but disappears before the C extension opens it."""
     ensure = semaphore.ensure
 
     def ensure_and_lose(name: str, mode: int, directory: str) -> bool:
@@ -669,7 +677,7 @@ def test_foreign_semaphore_is_told_once(
         q.put(b"x")
         q.flush()
     q.close()
-    (message,) = _told(caplog)
+    (message,) = _pop_warnings(caplog)
     assert "the semaphore is missing" in message
 
 
@@ -679,13 +687,13 @@ def test_foreign_semaphore_is_told_once(
     [lambda c: c.reserve(timeout=3), lambda c: c.reserve_many(5, timeout=3), lambda c: c.wait(3)],
     ids=["reserve", "reserve_many", "wait"],
 )
-def test_idle_consumer_costs_next_to_nothing(
+def test_idle_consumer_uses_under_one_percent_of_a_core(
     open_queue: OpenQueue, call: Callable[[mpqueue.Consumer], object]
 ) -> None:
     q = open_queue()
     q.put(b"x")
     with q.consumer() as c:
-        c.take()  # the helper thread has run too
+        c.take()  # This also starts the cursor writer thread.
         cpu, wall = time.process_time(), time.monotonic()
         assert not call(c)
         share = (time.process_time() - cpu) / (time.monotonic() - wall)

@@ -1,7 +1,7 @@
-"""Goal: code written for queue.Queue works when the queue is swapped.
+"""mpqueue.Queue works in code that was written for queue.Queue.
 
-Method: compare signatures, call what has more parameters the way the standard library allows, and
-run the standard QueueListener over a Queue unchanged.
+The tests compare signatures, use the standard calling conventions and run the standard library's
+QueueListener on a Queue.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ STANDARD += ["shutdown"] if hasattr(queue.Queue, "shutdown") else []  # from 3.1
 
 
 @pytest.mark.parametrize("name", STANDARD)
-def test_parameters_are_those_of_the_standard_queue(name: str) -> None:
-    """And what is more comes behind them and has a default."""
+def test_parameters_match_the_standard_queue(name: str) -> None:
+    """Additional parameters must follow the standard ones and have defaults."""
     ours = list(inspect.signature(getattr(mpqueue.Queue, name)).parameters.values())
     theirs = list(inspect.signature(getattr(queue.Queue, name)).parameters.values())
     named, more = ours[1 : len(theirs)], ours[len(theirs) :]  # without self
@@ -40,7 +40,7 @@ def test_parameters_are_those_of_the_standard_queue(name: str) -> None:
 
 @pytest.mark.parametrize("kind", [mpqueue.Queue, mpqueue.Consumer, mpqueue.Item])
 def test_every_method_shows_its_signature(kind: type) -> None:
-    """help() and editors show it; a stub is not there at run time."""
+    """help() needs a runtime signature because it cannot use the type stubs."""
     for name in dir(kind):
         method = getattr(kind, name)
         if not name.startswith("_") and callable(method):
@@ -89,7 +89,7 @@ def test_get_task_done_and_join(open_queue: OpenQueue) -> None:
         q.task_done()
 
 
-def test_payload_without_task_done_comes_again_after_close(open_queue: OpenQueue) -> None:
+def test_item_without_task_done_is_redelivered_after_close(open_queue: OpenQueue) -> None:
     q = open_queue()
     q.put(b"kept")
     assert q.get() == b"kept"
@@ -131,8 +131,8 @@ def test_get_raises_shutdown_when_sealed_and_drained(open_queue: OpenQueue) -> N
         q.get()
 
 
-def test_shutdown_lets_workers_finish_and_the_next_run_begin(open_queue: OpenQueue) -> None:
-    """What 3.13 has for it, word by word; and where queue.Queue is gone then, this one is not."""
+def test_shutdown_lets_workers_finish_and_affects_only_its_handle(open_queue: OpenQueue) -> None:
+    """shutdown() behaves as in Python 3.13, but the queue remains usable by other handles."""
     q = open_queue(durability="none")
     seen: list[bytes] = []
 
@@ -159,21 +159,21 @@ def test_shutdown_lets_workers_finish_and_the_next_run_begin(open_queue: OpenQue
     for worker in workers:
         worker.join()
     assert sorted(seen) == sorted(bodies)
-    again = open_queue()
-    again.put(b"of another handle, which is not concerned")
+    other = open_queue()
+    other.put(b"from another handle")
     q.close()
-    assert again.get() == b"of another handle, which is not concerned"
+    assert other.get() == b"from another handle"
 
 
-def test_an_immediate_shutdown_ends_all_that_waits_and_drops_nothing(
+def test_immediate_shutdown_wakes_blocked_calls_and_drops_no_items(
     open_queue: OpenQueue,
 ) -> None:
     q = open_queue(capacity=3)
     ended: list[str] = []
-    q.put_many([b"in hand", b"left", b"left too"])
-    assert q.get() == b"in hand"
+    q.put_many([b"in flight", b"left", b"left too"])
+    assert q.get() == b"in flight"
 
-    def told(name: str, call: Callable[[], object]) -> None:
+    def expect_sealed(name: str, call: Callable[[], object]) -> None:
         with pytest.raises(mpqueue.Sealed):
             call()
         ended.append(name)
@@ -183,30 +183,30 @@ def test_an_immediate_shutdown_ends_all_that_waits_and_drops_nothing(
         ended.append("join")
 
     waiting = [
-        threading.Thread(target=told, args=("put", lambda: q.put(b"no room"))),
+        threading.Thread(target=expect_sealed, args=("put", lambda: q.put(b"no room"))),
         threading.Thread(target=joined),
     ]
     for thread in waiting:
         thread.start()
-    while q.stats().full < 1:  # put() waits for room
+    while q.stats().full < 1:  # Wait until put() blocks on the full queue.
         pass
     q.shutdown(immediate=True)
     waiting[0].join()
-    told("get", q.get)
-    told("get", lambda: q.get(timeout=0))
-    assert "join" not in ended, "one is in hand"
+    expect_sealed("get", q.get)
+    expect_sealed("get", lambda: q.get(timeout=0))
+    assert "join" not in ended, "join() must wait for the item in flight"
     q.task_done()
     waiting[1].join()
-    q.shutdown()  # takes nothing back
-    told("get", q.get)
+    q.shutdown()  # This does not undo the immediate shutdown.
+    expect_sealed("get", q.get)
     assert ended == ["put", "get", "get", "join", "get"]
     q.close()
     assert open_queue().get() == b"left"
 
 
 @pytest.mark.parametrize("immediate", [False, True])
-def test_a_getter_that_waits_hears_of_a_shutdown(open_queue: OpenQueue, immediate: bool) -> None:
-    """Also where a signal handler calls it in the middle of get(), as programs do to end."""
+def test_shutdown_wakes_a_blocked_get(open_queue: OpenQueue, immediate: bool) -> None:
+    """Programs commonly call shutdown() from a signal handler that interrupts get()."""
     q = open_queue()
     before = signal.signal(signal.SIGALRM, lambda *_: q.shutdown(immediate))
     try:
@@ -235,7 +235,7 @@ def test_join_ends_when_the_queue_is_closed(open_queue: OpenQueue) -> None:
 
 
 class _Channel:
-    """What QueueListener wants of a queue, over bytes: records travel pickled between threads."""
+    """Adapts a bytes queue for QueueListener by pickling the log records."""
 
     def __init__(self, q: mpqueue.Queue) -> None:
         self._q = q

@@ -1,4 +1,7 @@
-"""get() and task_done() never ack an unfinished item, stall silently or keep a dropped role."""
+"""get() and task_done() never ack an unfinished item or stall silently.
+
+A handle that is garbage collected must also release the consumer role.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +51,7 @@ def jobs(count: int) -> list[bytes]:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_exactly_the_certain_items_are_acked(opener: Open, seed: int) -> None:
+def test_only_items_known_to_be_finished_are_acked(opener: Open, seed: int) -> None:
     rng = random.Random(seed)
     unacked, running, deferred = set(jobs(60)), [], set()
     with opener() as q, ThreadPoolExecutor(1) as one, ThreadPoolExecutor(1) as two:
