@@ -21,7 +21,7 @@ EXCUSED = (
     # No package can bring these about, and no promise rests on them.
     "no IPv6 here",
     "systemd does not boot in a container here",
-    "needs the right to make networks",
+    "cannot create network namespaces",
 )
 # Removed from the environment so that nested pytest runs do not write to the file.
 _SKIPPED_FILE = os.environ.pop("MPQ_SKIPPED_FILE", None)

@@ -1,8 +1,8 @@
-"""What the tests of bad days share: fingerprints, children with a line protocol, mounts.
+"""Helpers for the environment fault tests: fingerprints, child processes and mounts.
 
-Nothing here sleeps to synchronise: children say on a pipe where they are, and `until` polls a
-condition that another process brings about. A rig that a machine cannot give (root, loop devices,
-namespaces) skips the test with its reason, or fails it where MPQ_REQUIRE_RIG=1 promises the rig.
+Tests synchronize with child processes through pipes or by polling a condition. A test is skipped if
+the machine lacks a prerequisite such as root, loop devices or namespaces. With MPQ_REQUIRE_RIG=1,
+it fails instead.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ import pytest
 import mpqueue
 
 PATIENCE = 60.0
-"""Seconds after which a child counts as hung; no test expects to come near it."""
+"""Seconds after which a child process is considered hung."""
 
 
 def fingerprint(path: Path) -> str:
-    """One hash over names, kinds, modes, sizes, inodes and bytes of everything under `path`."""
+    """Hash the name, type, mode, size, inode and contents of every file under `path`."""
     digest = hashlib.sha256()
     for entry in sorted([path, *path.rglob("*")]):
         found = entry.lstat()
@@ -46,27 +46,27 @@ def fingerprint(path: Path) -> str:
 
 @contextlib.contextmanager
 def untouched(path: Path) -> Iterator[None]:
-    """What happens inside must leave every byte, name and mode under `path` as it was."""
+    """Assert that the `with` block changes nothing under `path`."""
     before = fingerprint(path)
     yield
     assert fingerprint(path) == before
 
 
 def make(path: Path, bodies: list[bytes], **options: object) -> None:
-    """A closed queue with these items, in small segments unless told."""
+    """Create a queue that contains `bodies` and close it. Segments default to 64 KiB."""
     with mpqueue.Queue(path, **{"segment_size": 1 << 16, **options}) as q:
         for body in bodies:
             q.put(body)
 
 
 def drain(path: Path) -> list[bytes]:
-    """Opens the queue, takes and acks everything that is ready, and closes it."""
+    """Consume and ack all ready items of the queue at `path`, and return their bodies."""
     with mpqueue.Queue(path, create=False) as q, q.consumer() as c:
         return [item.body for item in c.drain(ack="on_read")]
 
 
 def advises(error: BaseException, path: Path | None, *words: str) -> None:
-    """The message names the path and says what to do, in these words (regular expressions)."""
+    """Assert that the error message contains `path` and matches each regular expression."""
     text = str(error)
     if path is not None:
         assert str(path) in text
@@ -75,55 +75,56 @@ def advises(error: BaseException, path: Path | None, *words: str) -> None:
 
 
 def until(condition: Callable[[], object]) -> None:
-    """Polls until the condition holds; fails after PATIENCE."""
+    """Poll until `condition` returns true. Fail after TIMEOUT seconds."""
     deadline = time.monotonic() + PATIENCE
     while not condition():
-        assert time.monotonic() < deadline, "the condition never came true"
+        assert time.monotonic() < deadline, "timed out waiting for the condition"
         time.sleep(0.001)
 
 
 def no_rig(reason: str) -> NoReturn:
-    """Skips, or fails where the machine promised the rig."""
+    """Skip the test because a prerequisite is missing, or fail it if MPQ_REQUIRE_RIG=1."""
     if os.environ.get("MPQ_REQUIRE_RIG") == "1":
         pytest.fail(f"MPQ_REQUIRE_RIG=1, but {reason}")
     pytest.skip(reason)
 
 
 def need_root() -> None:
-    """The test changes user, mounts or makes namespaces."""
+    """Skip the test unless it is running as root."""
     if os.geteuid() != 0:
-        no_rig("this needs root")
+        no_rig("this test requires root")
 
 
 def need_tool(name: str) -> str:
-    """The path of a system tool."""
+    """Return the path of a system tool, or skip the test if the tool is missing."""
     found = shutil.which(name, path=os.environ.get("PATH", "") + ":/usr/sbin:/sbin")
     if found is None:
-        no_rig(f"there is no {name} here")
+        no_rig(f"{name} is not installed")
     return found
 
 
 def in_other_shm(setup: str = "mount -t tmpfs t /dev/shm") -> tuple[str, ...]:
-    """Prefix of a command: runs it in a mount namespace whose /dev/shm is something else."""
+    """Return a command prefix that runs a program in a namespace with a separate /dev/shm."""
     need_root()
     return (need_tool("unshare"), "-m", "sh", "-c", f'{setup} && exec "$0" "$@"')
 
 
-# ---- children
+# ---- Child processes
 
 
 class Child:
-    """A Python process that runs a script and talks in lines: `say(...)` there, `hear()` here.
+    """A Python subprocess that runs a script and exchanges lines of text with the test.
 
-    The script finds `say`, `listen`, `mpqueue`, `os`, `sys`, `errno` and its arguments as `args`.
+    Both sides use `send()` and `receive()`. The script can also use `mpqueue`, `os`, `sys` and
+    `errno` without importing them, and finds its arguments, as bytes, in `args`.
     """
 
     _PRELUDE = """
 import errno, os, sys
 import mpqueue
-mpqueue.Queue  # loads the rest now, while there are descriptors and memory for it
+mpqueue.Queue  # Trigger lazy imports before the script lowers its resource limits.
 args = [os.fsencode(text) for text in sys.argv[1:]]
-def say(*words):  # whole or not at all, whenever it is killed
+def say(*words):  # A single write keeps the line intact if the process is killed.
     os.write(1, os.fsencode(" ".join(map(str, words))) + b"\\n")
 def listen():
     return sys.stdin.readline().strip()
@@ -150,7 +151,7 @@ def listen():
         return self.process.pid
 
     def hear(self) -> str:
-        """The next line it says; fails when it hangs, "" when it ended."""
+        """Return the next output line, or "" if the child exited or was killed after TIMEOUT."""
         assert self.process.stdout is not None
         watchdog = threading.Timer(PATIENCE, self.process.kill)
         watchdog.start()
@@ -161,7 +162,7 @@ def listen():
         return line.strip()
 
     def tell(self, line: str = "") -> None:
-        """Lets its listen() return."""
+        """Send a line, which the script reads with `receive()`."""
         assert self.process.stdin is not None
         self.process.stdin.write(line + "\n")
         self.process.stdin.flush()
@@ -170,18 +171,18 @@ def listen():
         self.process.send_signal(number)
 
     def kill(self) -> None:
-        """SIGKILL, and it is gone when this returns."""
+        """Send SIGKILL and wait for the child to exit."""
         self.process.kill()
         self.process.wait()
 
     def ends(self, status: int = 0) -> None:
-        """It ends by itself, with this status: not by a signal, not after a watchdog."""
+        """Wait for the child to exit, and assert that its exit status is `status`."""
         try:
             assert self.process.wait(PATIENCE) == status
         except subprocess.TimeoutExpired:
-            self.process.send_signal(signal.SIGABRT)  # the fault handler shows where it hangs
+            self.process.send_signal(signal.SIGABRT)  # Make faulthandler print a traceback.
             self.process.wait()
-            pytest.fail("a child hangs")
+            pytest.fail("timed out waiting for the child process to exit")
 
     def __enter__(self) -> Self:
         return self
@@ -209,7 +210,7 @@ def _word(argument: object) -> str:
 
 
 def run(script: str, *arguments: object, **how: object) -> list[str]:
-    """Runs a child to its end and returns the lines that it said."""
+    """Run a script in a child process, assert that it succeeds, and return its output lines."""
     with Child(script, *arguments, **how) as child:  # type: ignore[arg-type]
         lines = []
         while line := child.hear():
@@ -219,31 +220,31 @@ def run(script: str, *arguments: object, **how: object) -> list[str]:
 
 
 def remove(directory: Path) -> None:
-    """Deletes a queue from under whoever works in it, and comes and goes there with files."""
+    """Delete a queue directory, retrying while other processes create files in it."""
     while directory.exists():
         shutil.rmtree(directory, ignore_errors=True)
 
 
-# ---- mounts
+# ---- Mounts
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def mount(source: str, target: Path, kind: str, flags: int = 0, data: str = "") -> None:
-    """mount(2); a refusal of the kernel is a missing rig."""
+    """Call mount(2), and skip the test if the call fails."""
     names = (source.encode(), os.fsencode(target), kind.encode())
     if _libc.mount(*names, ctypes.c_ulong(flags), data.encode()) != 0:
         no_rig(f"cannot mount {kind}: {os.strerror(ctypes.get_errno())}")
 
 
 def unmount(target: Path) -> None:
-    """Takes it out of the tree at once, whoever still uses it."""
+    """Detach the filesystem immediately, even if it is in use."""
     _libc.umount2(os.fsencode(target), 2)  # MNT_DETACH
 
 
 @contextlib.contextmanager
 def tmpfs(target: Path, size: int) -> Iterator[Path]:
-    """A tmpfs of `size` bytes at `target`."""
+    """Mount a tmpfs of `size` bytes at `target`."""
     need_root()
     target.mkdir()
     mount("tmpfs", target, "tmpfs", data=f"size={size}")
@@ -255,7 +256,7 @@ def tmpfs(target: Path, size: int) -> Iterator[Path]:
 
 @contextlib.contextmanager
 def small_ext4(directory: Path, size: int, options: str = "loop") -> Iterator[Path]:
-    """An ext4 filesystem of `size` bytes in a file, mounted through a loop device."""
+    """Create an ext4 image of `size` bytes and mount it through a loop device."""
     need_root()
     image, target = directory / "image", directory / "small"
     with open(image, "wb") as file:
@@ -273,14 +274,14 @@ def small_ext4(directory: Path, size: int, options: str = "loop") -> Iterator[Pa
         subprocess.run([need_tool("umount"), "-l", str(target)], check=True)
 
 
-# ---- under the shim
+# ---- Fault injection with shim.c
 
 
 def load_shim(directory: Path) -> tuple[Path, dict[str, str]]:
-    """The file of shim.c's words, and the environment of children that load it."""
+    """Compile shim.c. Return its settings file and the environment variables that preload it."""
     compiler = shutil.which("cc")
     if compiler is None:
-        no_rig("there is no C compiler")
+        no_rig("no C compiler is installed")
     library, words = directory / "shim.so", directory / "words"
     source = Path(__file__).with_name("shim.c")
     subprocess.run([compiler, "-shared", "-fPIC", "-O1", "-o", library, source], check=True)

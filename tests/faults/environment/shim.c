@@ -1,8 +1,11 @@
-/* shim.c - loaded ahead of the C library (LD_PRELOAD) to bring about what a test cannot ask for.
+/* LD_PRELOAD library that shifts the wall clock and injects faults into msync().
  *
- * MPQ_SHIM names a file of four int64, mapped shared: what is added to the wall clock, in seconds;
- * how many more calls of msync go through before one stops its own process, and before one fails
- * (negative: none); with which errno. */
+ * MPQ_SHIM names a settings file that a test can change while the process runs. It holds four
+ * int64 values:
+ *   0. Seconds to add to the wall clock.
+ *   1. Number of msync() calls to allow before raising SIGSTOP (negative: never stop).
+ *   2. Number of msync() calls to allow before one call fails (negative: never fail).
+ *   3. The errno of that failure. */
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>

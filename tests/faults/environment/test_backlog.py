@@ -1,6 +1,6 @@
-"""Goal: a million waiting items cost who opens the queue no memory, and no walk but after a reboot.
+"""Opening a queue with a million items uses little memory and scans them only after a reboot.
 
-Method: a process tells what it has resident, of its own and of files, before and after.
+A child process measures its peak and anonymous resident memory before and after opening the queue.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ with mpqueue.Queue(args[0]) as q, q.consumer() as c:
 
 
 @pytest.mark.parametrize("reboot", [False, True])
-def test_opening_does_not_grow_with_the_backlog(spool: Path, reboot: bool) -> None:
+def test_memory_used_by_open_does_not_grow_with_the_backlog(spool: Path, reboot: bool) -> None:
     with mpqueue.Queue(spool, durability="none", segment_size=4 << 20) as q:
         for _ in range(ITEMS // 1000):
             q.put_many([b"item"] * 1000)

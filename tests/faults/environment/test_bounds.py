@@ -1,7 +1,6 @@
-"""Goal: what cannot fit is refused at once, what does not fit now waits for room and is woken.
+"""A put fails immediately if the item can never fit, and blocks while the queue is full.
 
-Method: one queue for each bound (items, bytes, ring); the put that waits is in another process, and
-says on a pipe what it got. Timeouts are lower bounds only: nothing asserts how soon.
+The tests cover each size limit: `capacity`, `max_bytes` and `max_segments` (the segment ring).
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ BOUNDS: dict[str, dict[str, object]] = {
 bound = pytest.mark.parametrize("reason", BOUNDS)
 BODY = bytes(1000)
 
-# ---- too large
+# ---- Oversized and invalid arguments
 
 
 def test_item_larger_than_max_item_is_too_large_even_when_blocking(open_queue: OpenQueue) -> None:
@@ -47,11 +46,13 @@ def test_item_larger_than_max_bytes_is_too_large(open_queue: OpenQueue) -> None:
     assert len(q) == 1
 
 
-def test_an_item_larger_than_the_ring_waits_for_acks_only(open_queue: OpenQueue) -> None:
-    """A segment of its own holds it once the ring is free; Full does not say that items fill all
-    segments when empty ones lie ahead."""
+def test_item_larger_than_the_ring_fits_after_earlier_items_are_acked(
+    open_queue: OpenQueue,
+) -> None:
+    """The item gets a dedicated segment. Until then, Full must not claim that all are in use."""
     q = open_queue(segment_size=1 << 16, max_segments=4, durability="none")
-    q.put_many([bytes(20_000), bytes(20_000)], atomic=False)  # the next segment is made ahead
+    # This preallocates the next segment.
+    q.put_many([bytes(20_000), bytes(20_000)], atomic=False)
     q.put(bytes(100_000))
     big = bytes(2_000_000)
     assert len(big) > q.stats().capacity_bytes
@@ -69,7 +70,7 @@ def test_an_item_larger_than_the_ring_waits_for_acks_only(open_queue: OpenQueue)
 
 
 @pytest.mark.parametrize("max_bytes", [1, 63])
-def test_a_bound_that_no_item_fits_is_refused_by_name(
+def test_max_bytes_below_the_smallest_frame_is_rejected(
     open_queue: OpenQueue, spool: Path, max_bytes: int
 ) -> None:
     with pytest.raises(ValueError, match="max_bytes must be at least 64"):
@@ -81,7 +82,7 @@ def test_a_bound_that_no_item_fits_is_refused_by_name(
         q.set_options(max_bytes=max_bytes)
 
 
-def test_batch_that_never_fits_puts_nothing(open_queue: OpenQueue) -> None:
+def test_oversized_batch_adds_no_items(open_queue: OpenQueue) -> None:
     q = open_queue(segment_size=1 << 16, capacity=6000)
     for bodies in ([b""] * 4097, [bytes(1000)] * 40):
         with pytest.raises(mpqueue.TooLarge) as refused:
@@ -102,7 +103,7 @@ def test_batch_larger_than_capacity_is_too_large(open_queue: OpenQueue) -> None:
     assert q.put_many([b"x"] * 5) == range(1, 6)
 
 
-def test_item_larger_than_a_segment_gets_its_own(open_queue: OpenQueue) -> None:
+def test_item_larger_than_a_segment_is_delivered_in_order(open_queue: OpenQueue) -> None:
     q = open_queue(segment_size=1 << 16)
     body = bytes(range(256)) * 1024
     q.put(b"before")
@@ -112,7 +113,7 @@ def test_item_larger_than_a_segment_gets_its_own(open_queue: OpenQueue) -> None:
         assert [item.body for item in c.drain(ack="on_read")] == [b"before", body, b"after"]
 
 
-def test_empty_item_is_an_item(open_queue: OpenQueue) -> None:
+def test_empty_item_counts_toward_capacity_and_is_delivered(open_queue: OpenQueue) -> None:
     q = open_queue(capacity=3)
     assert [q.put(b""), q.put(bytearray()), q.put(memoryview(b""))] == [1, 2, 3]
     with pytest.raises(mpqueue.Full):
@@ -127,7 +128,7 @@ def test_empty_item_is_an_item(open_queue: OpenQueue) -> None:
 
 
 @pytest.mark.parametrize("item", ["text", None, 7, [b"x"], object()])
-def test_what_is_not_bytes_is_a_type_error(open_queue: OpenQueue, item: object) -> None:
+def test_non_bytes_item_raises_type_error(open_queue: OpenQueue, item: object) -> None:
     q = open_queue()
     with pytest.raises(TypeError):
         q.put(item)
@@ -146,7 +147,7 @@ def test_timeout_out_of_range_is_a_value_error(open_queue: OpenQueue, timeout: f
     assert q.stats().items_enqueued == 0
 
 
-# ---- full
+# ---- Full queues
 
 
 def _fill(q: mpqueue.Queue) -> int:
@@ -166,14 +167,16 @@ def reason(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture
 def full(open_queue: OpenQueue, reason: str) -> mpqueue.Queue:
-    """A queue filled to one of its bounds."""
+    """Return a queue that is filled to the limit selected by `reason`."""
     q = open_queue(segment_size=1 << 16, durability="none", **BOUNDS[reason])
     count = _fill(q)
     assert count == 5 if reason != "ring" else count > 100
     return q
 
 
-def test_full_says_why_after_its_timeout_and_puts_nothing(full: mpqueue.Queue, reason: str) -> None:
+def test_put_on_a_full_queue_reports_the_reason_and_adds_no_items(
+    full: mpqueue.Queue, reason: str
+) -> None:
     depth, next_seq = len(full), full.stats().next_seq
     began = time.monotonic()
     with pytest.raises(mpqueue.Full) as refused:
@@ -198,7 +201,7 @@ def test_full_says_why_after_its_timeout_and_puts_nothing(full: mpqueue.Queue, r
 
 
 def _ack_room(q: mpqueue.Queue, c: mpqueue.Consumer, reason: str) -> int:
-    """Acks until there is room: one item, or for the ring a whole segment; says how many."""
+    """Ack enough items for another put to fit, and return how many were acked."""
     enough = 1 if reason != "ring" else 70
     c.ack_many(c.reserve_many(enough))
     if reason == "ring":
@@ -225,7 +228,7 @@ def test_ack_wakes_a_put_in_another_process(full: mpqueue.Queue, reason: str) ->
     with Child(script, full.path) as producer:
         assert producer.hear() == "open"
         before = full.stats().waits
-        until(lambda: full.stats().waits > before)  # it sleeps for room
+        until(lambda: full.stats().waits > before)  # The producer is now blocked.
         with full.consumer() as c:
             acked = _ack_room(full, c, reason)
             assert int(producer.hear()) == full.stats().next_seq - 1
@@ -280,8 +283,8 @@ def test_capacity_is_exact_under_four_producers(open_queue: OpenQueue) -> None:
     assert len(q) == 50
 
 
-def test_large_items_fill_the_ring_and_again_after_a_drain(tmp_path: Path) -> None:
-    """An item larger than a segment takes one place of the ring, not a small one beside it too."""
+def test_oversized_items_can_refill_the_ring_after_a_drain(tmp_path: Path) -> None:
+    """An item larger than a segment uses one ring slot and does not waste a second one."""
     path = tmp_path / "spool"
     with (
         mpqueue.Queue(path, segment_size=1 << 16, max_segments=8, durability="none") as q,

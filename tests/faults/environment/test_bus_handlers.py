@@ -1,8 +1,7 @@
-"""Goal: Python's own handler of SIGBUS and the queue's live together, whoever comes first.
+"""The SIGBUS handlers of mpqueue and faulthandler coexist in any installation order.
 
-Method: children in which faulthandler is enabled before, between and after the opens; then a file
-is truncated under a call, or the signal is sent.
-tests/native/shm/test_sigbus_handlers.c does the same in C.
+Each child process enables faulthandler before, between or after opening queues. It then truncates a
+mapped file or sends itself SIGBUS. The C equivalent is tests/native/shm/test_sigbus_handlers.c.
 """
 
 from __future__ import annotations
@@ -66,7 +65,9 @@ order = pytest.mark.parametrize("order", ORDERS)
 
 
 @order
-def test_a_signal_is_reported_once_and_ends_the_process(tmp_path: Path, order: str) -> None:
+def test_sigbus_from_kill_is_reported_once_and_terminates_the_process(
+    tmp_path: Path, order: str
+) -> None:
     act = "os.kill(os.getpid(), signal.SIGBUS); say('alive')"
     done = run(tmp_path, f"{textwrap.dedent(ORDERS[order])}\n{act}")
     assert (done.returncode, done.stdout) == (-signal.SIGBUS, "")
@@ -75,9 +76,9 @@ def test_a_signal_is_reported_once_and_ends_the_process(tmp_path: Path, order: s
 
 @pytest.mark.parametrize("order", ["between", "after"])
 @pytest.mark.parametrize("thread", [False, True])
-def test_a_truncated_segment_is_an_exception(tmp_path: Path, order: str, thread: bool) -> None:
+def test_truncated_segment_raises_an_exception(tmp_path: Path, order: str, thread: bool) -> None:
     act = "harm(q); say('told')"
-    if thread:  # it has no alternate stack, the main thread has faulthandler's
+    if thread:  # Only the main thread has faulthandler's alternate signal stack.
         act = "t = threading.Thread(target=lambda: (harm(q), say('told'))); t.start(); t.join()"
     done = run(tmp_path, f"{textwrap.dedent(ORDERS[order])}\n{act}\nsay('alive')")
     assert (done.returncode, done.stdout) == (0, "told\nalive\n"), done.stderr
@@ -85,7 +86,7 @@ def test_a_truncated_segment_is_an_exception(tmp_path: Path, order: str, thread:
 
 
 @order
-def test_a_truncated_control_is_an_exception(tmp_path: Path, order: str) -> None:
+def test_truncated_control_file_raises_an_exception(tmp_path: Path, order: str) -> None:
     act = "harm(q, file='control', refusal=mpqueue.QueueRemoved); say('alive')"
     done = run(tmp_path, f"{textwrap.dedent(ORDERS[order])}\n{act}")
     assert (done.returncode, done.stdout) == (0, "alive\n"), done.stderr
@@ -103,8 +104,8 @@ while q.stats().waits == before:
 
 
 @pytest.mark.parametrize("step", STEPS)
-def test_slow_calls_step_in_front_again(tmp_path: Path, step: str) -> None:
-    """Also read outside of calls' guarded parts, and without a report."""
+def test_slow_paths_reinstall_the_sigbus_handler(tmp_path: Path, step: str) -> None:
+    """Afterward, a fault in len() raises an exception without a report from faulthandler."""
     script = f"""
 q = open_one('1')
 c = q.consumer() if {step == "wait"} else None
@@ -120,7 +121,7 @@ except mpqueue.QueueRemoved:
     assert (done.returncode, done.stdout, reports(done)) == (0, "told\n", 0), done.stderr
 
 
-def test_a_fault_elsewhere_is_reported_once(tmp_path: Path) -> None:
+def test_fault_in_an_unrelated_mapping_is_reported_once(tmp_path: Path) -> None:
     script = """
 import mmap, tempfile
 q = open_one('1')
@@ -136,7 +137,7 @@ view[0]
     assert (done.returncode, reports(done)) == (-signal.SIGBUS, 1), done.stderr
 
 
-def test_other_interpreters_share_the_handler(tmp_path: Path) -> None:
+def test_subinterpreters_share_the_handler(tmp_path: Path) -> None:
     script = '''
 try:
     import _xxsubinterpreters as interpreters
@@ -151,7 +152,7 @@ run(one, """
 try:
     import faulthandler
     faulthandler.enable()
-except ImportError:  # it may refuse to
+except ImportError:  # Some versions do not support faulthandler in subinterpreters.
     pass
 """)
 r = open_one('2')

@@ -1,7 +1,7 @@
-"""Goal: a full disk is a clean error, the queue is as it was, acks go on, and room lets puts go on.
+"""On a full disk, puts raise NoSpace and leave the queue unchanged, while acks still work.
 
-Method: a small ext4 in a file behind a loop device and a small tmpfs, filled to the last byte at
-different points of a queue's life. Everything runs in a child, so that a SIGBUS would be seen.
+The tests fill a small ext4 or tmpfs filesystem completely. They use the queue from a child process,
+so that a SIGBUS fails the test instead of killing pytest.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ SIZE = 12 << 20
 
 FILL = """
 def fill(left=0):
-    "Takes every byte of the filesystem but `left`; large pieces first."
+    "Fill the filesystem until only `left` bytes are free."
     path = os.path.join(os.path.dirname(args[0]), b"filler")
     fd = os.open(path, os.O_WRONLY | os.O_CREAT, 0o600)
     size = os.fstat(fd).st_size
@@ -47,14 +47,14 @@ def no_space(act):
         text = str(error)
         assert os.fsdecode(args[0]) in text and "free space" in text and "unchanged" in text, text
         return
-    raise AssertionError("it found room")
+    raise AssertionError("NoSpace was not raised")
 
 """
 
 
 @pytest.fixture(params=["ext4", "tmpfs"])
 def disk(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Path]:
-    """A small filesystem of its own."""
+    """Mount a small filesystem for this test."""
     with contextlib.ExitStack() as stack:
         if request.param == "ext4":
             yield stack.enter_context(small_ext4(tmp_path, SIZE))
@@ -66,7 +66,7 @@ policy = pytest.mark.parametrize("durability", ["none", "interval", "group", "sy
 
 
 @policy
-def test_full_disk_refuses_puts_acks_and_recovers(disk: Path, durability: str) -> None:
+def test_full_disk_rejects_puts_allows_acks_and_recovers(disk: Path, durability: str) -> None:
     path = disk / "spool"
     script = (
         FILL
@@ -90,7 +90,7 @@ for _ in range(20):
     assert before == (len(q), q.stats().next_seq, sorted(os.listdir(args[0])))
 assert seqs == list(range(1, len(seqs) + 1))
 assert not q.stats().poisoned and not q.stats().fault
-# Acks work on the full disk, and are durable there.
+# Durable acks must work while the disk is full.
 for n in range(10):
     item = c.reserve(0)
     assert item.body == b"%d" % n * 100
@@ -121,8 +121,7 @@ q.close()
     assert drain(path) == []
 
 
-def test_draining_a_full_disk_makes_room_by_itself(disk: Path) -> None:
-    """Segments that the consumer frees are the room that the next puts need."""
+def test_draining_a_queue_on_a_full_disk_frees_space_for_puts(disk: Path) -> None:
     run(
         FILL
         + """
@@ -154,8 +153,8 @@ q.close()
     )
 
 
-def test_queue_is_not_half_made_on_a_full_disk(disk: Path) -> None:
-    """From no room at all upwards: nothing is left behind, or a whole queue that opens."""
+def test_creation_on_a_full_disk_is_atomic(disk: Path) -> None:
+    """With any amount of free space, creation either succeeds or can be retried cleanly."""
     run(
         FILL
         + """
@@ -204,7 +203,7 @@ OPENS: dict[str, tuple[str, bool]] = {
 def test_opening_on_a_full_disk_loses_nothing(
     disk: Path, case: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It opens, or refuses with NoSpace and has touched nothing; with room it has everything."""
+    """Opening either succeeds, or raises NoSpace without changing any file."""
     path = disk / "spool"
     boot, with_control = OPENS[case]
     options = "segment_size=65536, max_members=16, ack_window=1024"
@@ -249,8 +248,8 @@ free()
     assert drain(path) == [b"%d" % n * 100 for n in range(10, 200)]
 
 
-def test_damage_on_a_full_disk_is_passed_without_quarantine(disk: Path) -> None:
-    """The damaged bytes cannot be saved; that is counted, and the walk goes on."""
+def test_corruption_on_a_full_disk_is_skipped_without_quarantine(disk: Path) -> None:
+    """The consumer counts the corrupt region that it could not save, and continues."""
     path = disk / "spool"
     run(
         """
@@ -280,7 +279,7 @@ try:
 except mpqueue.Corrupt as error:
     assert error.lost_items == 1
 else:
-    raise AssertionError("damage was not told")
+    raise AssertionError("Corrupt was not raised")
 last = c.reserve(0)
 assert last.body == b"2" * 10_000
 c.ack_many([first, last])
@@ -332,6 +331,6 @@ while True:
                 if line.count(" ") == 1 and line.startswith("more "):
                     accepted = max(accepted, int(line.split()[1]))
     delivered = len(drain(path))
-    with mpqueue.Queue(path) as queue:  # a seq whose claimant was killed is a gap
+    with mpqueue.Queue(path) as queue:  # A producer killed during a put leaves a gap.
         assert delivered + queue.stats().claim_gaps >= accepted > 0
     assert not [name for name in os.listdir(path) if name.startswith("preparing")]

@@ -1,7 +1,7 @@
-"""Goal: what is ready is found by calls that do not wait, whoever died in the middle of a put.
+"""Non-blocking reserves find every ready item after a producer is killed during a put.
 
-Method: under sync and group the consumer reads up to the durable watermark, which stands at the
-first frame that is not settled; producers are killed there, and the next look must not stop short.
+With "sync" and "group" durability, the consumer reads only up to the durable watermark. A killed
+producer can leave an unpublished or unflushed frame there, which must not hide later items.
 """
 
 from __future__ import annotations
@@ -22,8 +22,7 @@ while True:
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("durability", ["group", "sync"])
-def test_drain_does_not_stop_at_the_claims_of_the_dead(tmp_path: Path, durability: str) -> None:
-    """Broken once: a claim without a claimant, or an item without a flusher, hid all behind it."""
+def test_drain_continues_past_the_claims_of_dead_producers(tmp_path: Path, durability: str) -> None:
     path = tmp_path / "spool"
     mpqueue.Queue(path, segment_size=1 << 20, durability=durability).close()
     for round_ in range(25):

@@ -1,8 +1,7 @@
-"""Goal: files deleted, replaced or truncated under live processes are exceptions, not deaths.
+"""Deleting, replacing or truncating the files of an open queue raises exceptions.
 
-Method: children hold the queue open and do everything that the API has, while the parent takes the
-directory, meta, control, the cursor or segments away. A child must end by itself with status 0: a
-SIGBUS, a hang or an exception of the wrong kind does not.
+Child processes call the API while the test tampers with the directory or its files. Each child must
+exit with status 0, which rules out a SIGBUS, a hang and an unexpected exception.
 """
 
 from __future__ import annotations
@@ -30,13 +29,13 @@ def kind(act):
 """
 
 
-# ---- deleted or replaced
+# ---- Deleted or replaced files
 
 
 @policy
 @pytest.mark.parametrize("how", ["directory", "meta", "replaced"])
-def test_deleted_queue_is_told_by_every_call(tmp_path: Path, durability: str, how: str) -> None:
-    """Calls that look at the disk raise QueueRemoved; puts that need none may go on for a while."""
+def test_deleted_queue_raises_queue_removed(tmp_path: Path, durability: str, how: str) -> None:
+    """Calls that access the disk raise. Puts that only write to memory may succeed at first."""
     path = tmp_path / "spool"
     script = (
         KINDS
@@ -54,9 +53,9 @@ except mpqueue.QueueRemoved as error:
     assert error.errno == errno.ENOENT and isinstance(error, FileNotFoundError)
     assert os.fsdecode(args[0]) in str(error) and "open it again" in str(error), error
 else:
-    raise AssertionError("a thousand puts into nothing")
+    raise AssertionError("1000 puts succeeded on a deleted queue")
 if args[1] in (b"group", b"sync"):
-    assert len(q) == 2  # the very first put raised
+    assert len(q) == 2  # The first put after the deletion raised.
 for act in (q.flush, q.seal, lambda: q.put_many([bytes(60_000)] * 3, atomic=False),
             lambda: q.set_options(capacity=5)):
     assert kind(act) == "QueueRemoved", act
@@ -89,10 +88,10 @@ say("closed")
 
 @policy
 @pytest.mark.parametrize("how", ["deleted", "replaced"])
-def test_deleted_segments_are_told_and_refuse_puts(
+def test_deleted_segments_are_reported_and_later_puts_are_rejected(
     tmp_path: Path, durability: str, how: str
 ) -> None:
-    """A file without its name is on no disk: whoever flushes says so; later puts count nowhere."""
+    """A flush detects the unlinked segment. Puts rejected after that do not count as lost."""
     path = tmp_path / "spool"
     with mpqueue.Queue(path, segment_size=1 << 16, durability=durability, interval=3600) as q:
         for n in range(100):
@@ -103,7 +102,7 @@ def test_deleted_segments_are_told_and_refuse_puts(
             file.unlink()
             if how == "replaced":
                 file.write_bytes(data)
-        if durability in ("none", "interval"):  # nothing looks at the disk yet
+        if durability in ("none", "interval"):  # These puts do not access the disk.
             q.put(b"unknown")
             with pytest.raises(mpqueue.QueueRemoved, match="open it again"):
                 q.flush()
@@ -129,8 +128,10 @@ def test_deleted_segments_are_told_and_refuse_puts(
 
 
 @pytest.mark.parametrize("durability", ["none", "interval"])
-def test_a_close_tells_what_no_call_has_told(tmp_path: Path, durability: str) -> None:
-    """What was put and not flushed is gone with the directory; unless it was drained before."""
+def test_close_reports_a_removal_that_no_earlier_call_detected(
+    tmp_path: Path, durability: str
+) -> None:
+    """close() raises if unflushed items were lost, but not if they were already consumed."""
     path = tmp_path / "spool"
     q = mpqueue.Queue(path, durability=durability, interval=3600)
     q.put(b"gone")
@@ -184,7 +185,7 @@ other.close()
         child.ends()
 
 
-def test_deleted_while_four_processes_work(tmp_path: Path) -> None:
+def test_deletion_is_reported_to_four_busy_processes(tmp_path: Path) -> None:
     path = tmp_path / "spool"
     script = """
 q = mpqueue.Queue(args[0], segment_size=65536)
@@ -216,8 +217,8 @@ q.close()
     assert not path.exists()
 
 
-def test_renamed_directory_goes_on(tmp_path: Path) -> None:
-    """The directory is held, not its name."""
+def test_open_queue_survives_a_directory_rename(tmp_path: Path) -> None:
+    """The handle refers to the directory by file descriptor."""
     with mpqueue.Queue(tmp_path / "a", segment_size=1 << 16) as q, q.consumer() as c:
         (tmp_path / "a").rename(tmp_path / "b")
         for _ in range(300):
@@ -228,7 +229,7 @@ def test_renamed_directory_goes_on(tmp_path: Path) -> None:
     assert drain(tmp_path / "b") == [b"x"]
 
 
-def test_control_deleted_while_open_is_refused_by_name(tmp_path: Path) -> None:
+def test_deleted_control_file_is_named_in_the_error(tmp_path: Path) -> None:
     path = tmp_path / "spool"
     make(path, [b"one"])
     with mpqueue.Queue(path) as q:
@@ -241,10 +242,10 @@ def test_control_deleted_while_open_is_refused_by_name(tmp_path: Path) -> None:
     assert drain(path)[:1] == [b"one"]
 
 
-# ---- truncated
+# ---- Truncated or overwritten files
 
 
-def test_a_fork_after_control_was_truncated_is_told_the_same(tmp_path: Path) -> None:
+def test_truncated_control_file_raises_in_a_forked_child_and_its_parent(tmp_path: Path) -> None:
     script = (
         KINDS
         + """
@@ -339,10 +340,10 @@ def _victims(path: Path, kind: str) -> list[Path]:
 @policy
 @pytest.mark.parametrize("size", [0, 4096, 20_000, -4096])
 @pytest.mark.parametrize("kind", ["segments", "control", "cursor", "meta"])
-def test_truncated_file_under_a_live_process(
+def test_process_survives_truncation_of_an_open_file(
     tmp_path: Path, kind: str, size: int, durability: str
 ) -> None:
-    """size: what is left of the file; a negative number is cut off its end."""
+    """`size` is the new file size or, if negative, the change in size."""
     path = tmp_path / "spool"
     with Child(EVERYTHING, path, durability) as child:
         assert child.hear() == "open"
@@ -357,8 +358,10 @@ def test_truncated_file_under_a_live_process(
 
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("garbage", ["zeros", "ones", "random", "random words"])
-def test_control_overwritten_under_a_live_process(tmp_path: Path, garbage: str, seed: int) -> None:
-    """No crash, no hang: puts and looks say that it was overwritten, and nothing of it lasts."""
+def test_process_survives_an_overwritten_control_file(
+    tmp_path: Path, garbage: str, seed: int
+) -> None:
+    """No call crashes or hangs, and the queue works again after it is reopened."""
     path = tmp_path / "spool"
     policies = ["none", "interval", "group", "sync"]
     with Child(EVERYTHING, path, policies[seed]) as child:
@@ -369,7 +372,7 @@ def test_control_overwritten_under_a_live_process(tmp_path: Path, garbage: str, 
         assert child.hear().split()[:1] == ["alive"]
         child.ends()
     with mpqueue.Queue(path) as q:
-        assert q.put(b"next") < 1 << 40, "a seq out of garbage"
+        assert q.put(b"next") < 1 << 40, "the sequence number came from corrupt data"
         with q.consumer() as c:
             assert [item.body for item in c.drain(ack="on_read")][-1] == b"next"
 
@@ -377,7 +380,7 @@ def test_control_overwritten_under_a_live_process(tmp_path: Path, garbage: str, 
 def _spoil(control: Path, garbage: str, dice: random.Random) -> None:
     size = control.stat().st_size
     with control.open("r+b", buffering=0) as file:
-        if garbage == "random words":  # mostly in the header page
+        if garbage == "random words":  # Most of the writes target the header page.
             for _ in range(200):
                 file.seek(dice.randrange(256, 2816 if dice.random() < 0.8 else size - 8) & ~7)
                 file.write(dice.randbytes(8))
@@ -388,7 +391,7 @@ def _spoil(control: Path, garbage: str, dice: random.Random) -> None:
 
 
 @pytest.mark.parametrize("act", ["checkpoint", "stats", "flush", "put", "close"])
-def test_control_overwritten_with_zeros_is_told_by_name(tmp_path: Path, act: str) -> None:
+def test_zeroed_control_file_is_reported_as_overwritten(tmp_path: Path, act: str) -> None:
     script = """
 q = mpqueue.Queue(args[0], segment_size=65536)
 for n in range(200):
@@ -412,8 +415,7 @@ for _ in range(2):
 
 
 @pytest.mark.parametrize("kind", ["segments", "control"])
-def test_truncated_file_under_load_of_four_processes(tmp_path: Path, kind: str) -> None:
-    """Everybody is told, nobody hangs or is killed by it, and everybody can close."""
+def test_four_busy_processes_survive_truncation(tmp_path: Path, kind: str) -> None:
     path = tmp_path / "spool"
     script = """
 q = mpqueue.Queue(args[0], segment_size=65536, durability="none", max_segments=8)
@@ -441,7 +443,8 @@ say("ended")
         for child in children:
             assert child.hear() == "open"
         assert children[0].hear() == "busy"
-        for child in children:  # a segment's file has its name for a millisecond only
+        # Pause the children, because they recycle segment files within milliseconds.
+        for child in children:
             os.kill(child.pid, signal.SIGSTOP)
         for child in children:
             os.waitid(os.P_PID, child.pid, os.WSTOPPED)
@@ -458,8 +461,8 @@ say("ended")
 
 
 @pytest.mark.parametrize("left", [0, 4096, 16384, 30_000, 65_535])
-def test_truncated_segment_keeps_its_survivors(tmp_path: Path, left: int) -> None:
-    """Closed and cut: what lies before the cut is delivered, the cut is counted, puts go on."""
+def test_truncated_segment_keeps_its_intact_items(tmp_path: Path, left: int) -> None:
+    """Items before the truncation point are delivered, and the others are counted as lost."""
     path = tmp_path / "spool"
     bodies = [b"%03d" % n * 300 for n in range(60)]
     make(path, bodies)

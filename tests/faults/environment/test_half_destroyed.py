@@ -1,7 +1,4 @@
-"""Goal: a destroy may be killed at any moment; the path is free for the next queue all the same.
-
-Method: directories as a killed destroyer leaves them, one that still works, and real races.
-"""
+"""A new queue can be created at a path where destroy() was killed or is still running."""
 
 from __future__ import annotations
 
@@ -20,7 +17,7 @@ from rig import Child, drain, make, until
 
 
 def _half_destroyed(path: Path, gone: int) -> None:
-    """As a destroyer leaves it that was killed before its (gone + 1)th removal."""
+    """Simulate a destroy() that was killed after processing `gone` directory entries."""
     make(path, [b"1", b"2"])
     (path / "corrupt").mkdir()
     (path / "corrupt" / "00000000000000000007-segment-000000000001").write_bytes(b"x")
@@ -32,7 +29,7 @@ def _half_destroyed(path: Path, gone: int) -> None:
 
 
 @pytest.mark.parametrize("gone", [0, 1, 2, 3])
-def test_a_killed_destroy_is_finished_by_the_next(tmp_path: Path, gone: int) -> None:
+def test_destroy_completes_an_interrupted_destroy(tmp_path: Path, gone: int) -> None:
     path = tmp_path / "spool"
     _half_destroyed(path, gone)
     with pytest.raises(mpqueue.NotAQueue):
@@ -44,7 +41,7 @@ def test_a_killed_destroy_is_finished_by_the_next(tmp_path: Path, gone: int) -> 
 
 
 @pytest.mark.parametrize("gone", [0, 1, 2, 3])
-def test_a_killed_destroy_is_in_nobodys_way(tmp_path: Path, gone: int) -> None:
+def test_queue_can_be_created_after_an_interrupted_destroy(tmp_path: Path, gone: int) -> None:
     path = tmp_path / "spool"
     _half_destroyed(path, gone)
     with mpqueue.Queue(path) as q:
@@ -56,7 +53,7 @@ def test_a_killed_destroy_is_in_nobodys_way(tmp_path: Path, gone: int) -> None:
     assert drain(path) == [b"new"]
 
 
-def test_a_new_queue_waits_for_a_living_destroyer(tmp_path: Path) -> None:
+def test_creation_waits_for_a_running_destroy(tmp_path: Path) -> None:
     path = tmp_path / "spool"
     _half_destroyed(path, 1)
     with (path / "destroyed").open("r+b") as gate:
@@ -75,7 +72,7 @@ def test_a_new_queue_waits_for_a_living_destroyer(tmp_path: Path) -> None:
     assert drain(path) == [b"new"]
 
 
-def test_opening_beside_destroying_makes_or_opens(tmp_path: Path) -> None:
+def test_open_succeeds_during_concurrent_destroys(tmp_path: Path) -> None:
     path = tmp_path / "spool"
     script = """
 for n in range(150):
@@ -84,7 +81,8 @@ for n in range(150):
 say("done")
 """
     with Child(script, path) as child:
-        while not select.select([child.process.stdout], [], [], 0.001)[0]:  # others want in, too
+        # The short pause gives the child a chance to take the open lock.
+        while not select.select([child.process.stdout], [], [], 0.001)[0]:
             with contextlib.suppress(mpqueue.QueueInUse, mpqueue.NotAQueue):
                 mpqueue.destroy(path)
         assert child.hear() == "done"

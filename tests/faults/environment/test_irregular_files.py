@@ -1,7 +1,6 @@
-"""Goal: what is no regular file in place of a queue's file is refused by whoever only looks.
+"""Read-only tools reject a FIFO, socket, directory or symlink in place of a queue file.
 
-Method: each kind of thing under each name. A FIFO once was waited for until somebody wrote to it;
-a symbolic link was followed out of the directory.
+Opening a FIFO could block forever, and following a symlink could leave the queue directory.
 """
 
 from __future__ import annotations
@@ -55,10 +54,10 @@ def _export(path: Path) -> None:
 @pytest.mark.timeout(60)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("name", ["meta", "control", "cursor", "keys"])
-def test_it_is_refused_and_named(
+def test_non_regular_file_is_rejected_with_its_name_and_type(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, kind: str
 ) -> None:
-    monkeypatch.chdir(tmp_path)  # names of sockets are short
+    monkeypatch.chdir(tmp_path)  # Unix socket paths have a length limit.
     spool = tmp_path / "spool"
     with mpqueue.Queue(spool, key_window=10) as q:
         q.put(b"x", key="1")
@@ -85,7 +84,7 @@ def test_it_is_refused_and_named(
 
 @pytest.mark.timeout(60)
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_segment_counts_as_missing(
+def test_non_regular_segment_counts_as_missing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
     monkeypatch.chdir(tmp_path)

@@ -1,7 +1,4 @@
-"""Goal: files of killed preparers do not pile up while others keep the queue open.
-
-Method: names as a dead and a living member would have left them, then puts into new segments.
-"""
+"""Temporary segment files of killed processes are removed while the queue remains open."""
 
 from __future__ import annotations
 
@@ -10,10 +7,10 @@ from pathlib import Path
 import mpqueue
 from conftest import OpenQueue
 
-NEVER_GIVEN = 1 << 54  # an incarnation that nobody has
+NEVER_GIVEN = 1 << 54  # No member has this incarnation number.
 
 
-def test_a_dead_preparers_file_goes_with_the_next_segment(
+def test_segment_creation_removes_only_the_temporary_files_of_dead_members(
     open_queue: OpenQueue, spool: Path
 ) -> None:
     queue = open_queue(segment_size=64 * 1024, durability="none")

@@ -1,8 +1,7 @@
-"""Goal: what is put in place of a queue's files leads nobody to a file elsewhere, nor to a wait.
+"""mpqueue never follows a symlink or blocks on a FIFO that replaces one of its files.
 
-Method: each name as a link to a file of value, as a link to the very file that was there, and as a
-pipe that nobody feeds; directories as links to directories of value. Calls fail by name, what is
-outside stays as it was, and when the file is back nothing was lost.
+The call must fail with a clear error and leave files outside the queue unchanged. All items must
+still be present after the original file is restored.
 """
 
 from __future__ import annotations
@@ -56,7 +55,7 @@ def _use(path: Path) -> None:
 @pytest.mark.parametrize("boot", ["this", "another"])
 @pytest.mark.parametrize("failure", FAILURES)
 @pytest.mark.parametrize("name", NAMES)
-def test_no_link_is_followed_and_no_pipe_waited_for(
+def test_symlinks_and_fifos_are_rejected(
     spool: Path,
     outside: Path,
     name: str,
@@ -75,7 +74,7 @@ def test_no_link_is_followed_and_no_pipe_waited_for(
         (spool / name).symlink_to(target)
     before = fingerprint(outside)
     if (name, boot) == ("keys", "this"):
-        _use(spool)  # it is not needed yet
+        _use(spool)  # Without a reboot, the deduplication file is not read.
     else:
         for _ in range(2):
             with pytest.raises(OSError, match="link") as refused:
@@ -87,8 +86,8 @@ def test_no_link_is_followed_and_no_pipe_waited_for(
     assert drain(spool)[:2] == [b"1", b"2"]
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file to somebody")
-def test_root_gives_away_what_it_made_and_nothing_else(spool: Path, outside: Path) -> None:
+@pytest.mark.skipif(os.geteuid() != 0, reason="changing file ownership requires root")
+def test_root_changes_the_owner_only_of_files_it_created(spool: Path, outside: Path) -> None:
     for entry in (spool, *spool.iterdir()):
         os.chown(entry, 65534, 65534)
     (spool / "cursor").unlink()
@@ -101,7 +100,7 @@ def test_root_gives_away_what_it_made_and_nothing_else(spool: Path, outside: Pat
     assert (spool / "cursor").stat().st_uid == 65534
 
 
-def test_destroy_leaves_what_is_not_the_queue_s(tmp_path: Path, spool: Path) -> None:
+def test_destroy_keeps_unrelated_files(tmp_path: Path, spool: Path) -> None:
     with mpqueue.Queue(spool) as q, q.consumer() as consumer:
         consumer.reserve().dead_letter("out of the way")
     (spool / "corrupt").mkdir()
@@ -116,7 +115,9 @@ def test_destroy_leaves_what_is_not_the_queue_s(tmp_path: Path, spool: Path) -> 
 
 
 @pytest.mark.parametrize("name", ["corrupt", "dead"])
-def test_destroy_follows_no_link(tmp_path: Path, spool: Path, outside: Path, name: str) -> None:
+def test_destroy_does_not_follow_symlinks(
+    tmp_path: Path, spool: Path, outside: Path, name: str
+) -> None:
     with mpqueue.Queue(outside / "queue") as q:
         q.put(b"of value")
     ours = "00000000000000000001-segment-000000000001-offset-0000016384"
@@ -129,7 +130,7 @@ def test_destroy_follows_no_link(tmp_path: Path, spool: Path, outside: Path, nam
     assert os.listdir(spool) == [name]
 
 
-def test_dead_letters_go_through_no_link(spool: Path, outside: Path) -> None:
+def test_dead_letter_does_not_follow_symlinks(spool: Path, outside: Path) -> None:
     with mpqueue.Queue(outside / "queue") as q:
         q.put(b"of value")
     (spool / "dead").symlink_to(outside / "queue")
@@ -142,7 +143,7 @@ def test_dead_letters_go_through_no_link(spool: Path, outside: Path) -> None:
     assert drain(spool) == [b"1", b"2"]
 
 
-def test_damage_is_saved_through_no_link(spool: Path, outside: Path) -> None:
+def test_quarantine_does_not_follow_symlinks(spool: Path, outside: Path) -> None:
     segment = spool / "segment-000000000001"
     data = bytearray(segment.read_bytes())
     at = data.rindex(b"key 2")

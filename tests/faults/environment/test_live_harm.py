@@ -1,7 +1,6 @@
-"""Goal: harm to the files of a running queue ends in a named error, also where nobody waits.
+"""Calls raise mpqueue exceptions when the files of an open queue are removed or overwritten.
 
-Method: control is deleted, overwritten with noise, or the whole directory is removed under a child
-that holds items; the child tells how each call ended. A call that does not end is the test's hang.
+A child process reserves items, tampers with the files, and reports the outcome of each call.
 """
 
 from __future__ import annotations
@@ -26,10 +25,7 @@ def how(act):
 
 @pytest.mark.parametrize("durability", ["group", "sync"])
 @pytest.mark.parametrize("harm", ["control", "meta", "directory"])
-def test_what_promises_durability_notices_removed_files(
-    tmp_path: Path, durability: str, harm: str
-) -> None:
-    """Broken once: control was deleted, and a thousand puts, flushes and acks returned."""
+def test_durable_calls_detect_removed_files(tmp_path: Path, durability: str, harm: str) -> None:
     told = run(
         NAMED
         + """
@@ -53,8 +49,10 @@ say(how(lambda: q.put(b"x")), how(lambda: item.ack(durable=True)), how(q.flush),
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_no_call_runs_away_on_an_overwritten_control(tmp_path: Path, seed: int) -> None:
-    """Broken once: reserve(0) walked through as many generations as the noise promised."""
+def test_every_call_terminates_when_the_control_file_is_overwritten(
+    tmp_path: Path, seed: int
+) -> None:
+    """For example, reserve(0) must not iterate up to a corrupt segment generation number."""
     told = run(
         NAMED
         + """

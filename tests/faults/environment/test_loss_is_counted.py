@@ -1,8 +1,7 @@
-"""Goal: files of items that are taken away while nobody looks are counted, told once, exactly.
+"""Items lost from a closed queue are counted exactly and reported once.
 
-Method: a closed queue loses all segments, the first, the middle, the last or parts of them; control
-is kept, of another boot, deleted, or also the cursor; then it is opened or repaired. What was put
-is what is delivered and what is counted as lost, together; the next opening finds nothing more.
+The tests delete or truncate segments and then open or repair the queue. The control file is intact,
+from an earlier boot, or missing. Every unacked item must be either delivered or counted as lost.
 """
 
 from __future__ import annotations
@@ -21,14 +20,14 @@ BODY = 900
 
 
 def _fill(path: Path, acked: int) -> None:
-    """COUNT durable items in about seven segments; some of the first ones acked."""
+    """Put COUNT durable items, which span several segments, and ack `acked` of them."""
     with mpqueue.Queue(path, segment_size=1 << 16, durability="none") as q, q.consumer() as c:
         for n in range(COUNT):
             q.put(b"%06d" % n * (BODY // 6))
         q.flush()
         if acked:
             items = c.reserve_many(acked + 5)
-            c.ack_many(items[5:])  # five returned ones stay at the floor
+            c.ack_many(items[5:])  # Leave five unacked items at the ack floor.
             c.checkpoint()
 
 
@@ -69,7 +68,7 @@ def _forget(path: Path, control: str, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def _take_all(path: Path) -> tuple[set[int], int, mpqueue.Stats]:
-    """What is delivered, how many losses were told, and the counters afterwards."""
+    """Drain the queue. Return the delivered items, the reported loss count and the stats."""
     told: list[mpqueue.Corrupt] = []
     with mpqueue.Queue(path, on_loss=told.append) as q, q.consumer() as c:
         got = {int(item.body[:6]) for item in c.drain(ack="on_read")}
@@ -81,7 +80,7 @@ def _take_all(path: Path) -> tuple[set[int], int, mpqueue.Stats]:
 @pytest.mark.parametrize("control", ["kept", "another boot", "missing"])
 @pytest.mark.parametrize("acked", [0, 100])
 @pytest.mark.parametrize("how", HARMS)
-def test_files_taken_away_are_counted_exactly_and_once(
+def test_lost_items_are_counted_exactly_and_reported_once(
     tmp_path: Path, how: str, acked: int, control: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = tmp_path / "spool"
@@ -108,7 +107,7 @@ def _take_more(path: Path) -> tuple[list[bytes], int, mpqueue.Stats]:
 
 @pytest.mark.parametrize("control", ["kept", "another boot", "missing"])
 @pytest.mark.parametrize("how", HARMS)
-def test_repair_counts_them_and_leaves_nothing_to_report(
+def test_losses_counted_by_repair_are_not_reported_again(
     tmp_path: Path, how: str, control: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = tmp_path / "spool"
@@ -131,7 +130,7 @@ def test_repair_counts_them_and_leaves_nothing_to_report(
 def test_loss_across_epochs_is_counted_exactly(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each reboot skips a million numbers; they are nobody's, whatever is missing."""
+    """The sequence numbers skipped at each reboot must not be counted as lost items."""
     path = tmp_path / "spool"
     for boot in range(4):
         monkeypatch.setenv("MPQ_BOOT_ID", f"boot {boot}")
@@ -150,8 +149,8 @@ def test_loss_across_epochs_is_counted_exactly(
     assert now.recoveries == 4
 
 
-def test_nothing_says_how_much_it_was(tmp_path: Path) -> None:
-    """Never a consumer, control gone with the segments: one item stands for the unknown number."""
+def test_loss_of_unknown_size_is_counted_as_one_item(tmp_path: Path) -> None:
+    """Without segments, a control file or any acks, the number of items is unknown."""
     path = tmp_path / "spool"
     with mpqueue.Queue(path, segment_size=1 << 16) as q:
         q.put_many(b"%06d" % n for n in range(COUNT))
@@ -164,7 +163,7 @@ def test_nothing_says_how_much_it_was(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("control", ["kept", "another boot", "missing"])
 @pytest.mark.parametrize("durability", ["none", "interval", "group", "sync"])
-def test_nothing_is_charged_when_all_was_acked(
+def test_deleting_fully_acked_segments_is_not_a_loss(
     tmp_path: Path, durability: str, control: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = tmp_path / "spool"
@@ -180,7 +179,7 @@ def test_nothing_is_charged_when_all_was_acked(
 
 
 def _killed(path: Path, durability: str) -> list[Path]:
-    """Accepted by a process that never flushed or closed. Returns the segments."""
+    """Put items from a process that is killed before it closes. Return the segment paths."""
     child = os.fork()
     if child == 0:
         try:
@@ -214,10 +213,10 @@ def _spoil(files: list[Path], how: str) -> None:
 @pytest.mark.parametrize("durability", ["none", "interval", "group"])
 @pytest.mark.parametrize("how", ["cut", "cut inside", "overwritten", "swapped", "doubled"])
 @pytest.mark.parametrize("repaired", [False, True])
-def test_harm_without_a_power_cut_is_loss_whatever_was_flushed(
+def test_corruption_without_a_reboot_counts_items_as_lost_not_torn(
     tmp_path: Path, repaired: bool, how: str, durability: str
 ) -> None:
-    """The machine stayed up: what control says was accepted was there, so nothing is `torn`."""
+    """Only a power failure can tear unflushed items, and the boot ID has not changed."""
     path = tmp_path / "spool"
     _spoil(_killed(path, durability), how)
     report = mpqueue.repair(path, dry_run=True)
@@ -232,7 +231,9 @@ def test_harm_without_a_power_cut_is_loss_whatever_was_flushed(
 
 
 @pytest.mark.parametrize("durability", ["none", "interval", "group"])
-def test_a_dry_run_knows_the_acks_of_a_killed_consumer(tmp_path: Path, durability: str) -> None:
+def test_repair_dry_run_includes_the_acks_of_a_killed_consumer(
+    tmp_path: Path, durability: str
+) -> None:
     path = tmp_path / "spool"
     child = os.fork()
     if child == 0:

@@ -1,7 +1,7 @@
-"""Goal: more processes than the table of members holds, and paths of any bytes, just work.
+"""Queues work with more processes than `max_members` and with unusual path names.
 
-Method: twelve processes on a table of four, some of them killed; paths with spaces, newlines and
-bytes that are not UTF-8, through the API and the command line.
+The paths contain spaces, control characters and invalid UTF-8. They are tested through both the
+Python API and the CLI.
 """
 
 from __future__ import annotations
@@ -43,12 +43,12 @@ q.close()
 
 
 def told(*words: object) -> str:
-    """What the command line prints."""
+    """Run the CLI and return its standard output."""
     command = [sys.executable, "-P", "-m", "mpqueue", *map(str, words)]
     return subprocess.run(command, capture_output=True, text=True, check=True).stdout
 
 
-def test_more_members_than_the_table_holds(tmp_path: Path) -> None:
+def test_queue_works_with_more_processes_than_max_members(tmp_path: Path) -> None:
     path = tmp_path / "spool"
     with (
         mpqueue.Queue(path, max_members=4, durability="none") as q,
@@ -60,7 +60,7 @@ def test_more_members_than_the_table_holds(tmp_path: Path) -> None:
         for child in children:
             assert child.hear() == "open"
         now = q.stats()
-        assert (now.members, now.members_alive) == (4, 4), "13 are attached, 4 have an entry"
+        assert (now.members, now.members_alive) == (4, 4), "only 4 of the 13 handles have an entry"
         named = {member.pid for member in q.members()}
         assert len(named) == 4
         children.sort(key=lambda child: child.pid not in named)
@@ -72,7 +72,7 @@ def test_more_members_than_the_table_holds(tmp_path: Path) -> None:
         for child in children:
             assert child.hear() == "done"
         assert len(q) == q.stats().items_enqueued == MEMBERS * ITEMS
-        # The consumer is a process that has no entry of its own; then it, too, is killed.
+        # Consume from a process that has no entry in the member table.
         assert not q.stats().consumer_attached
         children[-1].tell("consume")
         words = children[-1].hear().split()
@@ -85,7 +85,7 @@ def test_more_members_than_the_table_holds(tmp_path: Path) -> None:
         for child in children[1::2]:
             child.tell("put")
             assert child.hear() == "done"
-        # New processes take the entries of the dead.
+        # A new process reuses the entry of a dead one.
         late = stack.enter_context(Child(JOIN, path, b"late", ITEMS))
         assert late.hear() == "open"
         assert late.pid in [member.pid for member in q.members() if member.alive]
@@ -103,8 +103,8 @@ def test_more_members_than_the_table_holds(tmp_path: Path) -> None:
     assert len(drain(path)) == (MEMBERS // 2 + 1) * ITEMS
 
 
-def test_consumer_beyond_the_table_is_refused_and_named_busy(tmp_path: Path) -> None:
-    """A holder without an entry of its own is still the holder; its pid may be unknown."""
+def test_consumer_without_a_member_entry_excludes_other_consumers(tmp_path: Path) -> None:
+    """ConsumerBusy may be unable to report the pid of such a consumer."""
     path = tmp_path / "spool"
     with (
         mpqueue.Queue(path, max_members=1, durability="none") as q,
@@ -172,7 +172,7 @@ def test_any_path_works_on_the_command_line(tmp_path: Path, name: bytes) -> None
 
 
 def _obeyed(output: bytes) -> bytes:
-    """What a terminal would obey, or could not read, of some output: names must not get there."""
+    """Check that `output` is valid UTF-8, and return its control characters except newlines."""
     output.decode()
     return bytes(byte for byte in output if (byte < 32 and byte != 10) or byte == 127)
 
@@ -201,7 +201,7 @@ def test_relative_path_survives_a_change_of_directory(
     assert (tmp_path / "spool" / "meta").exists()
 
 
-def test_two_names_of_one_directory_are_one_queue(tmp_path: Path) -> None:
+def test_symlink_to_the_directory_opens_the_same_queue(tmp_path: Path) -> None:
     (tmp_path / "link").symlink_to(tmp_path / "spool", target_is_directory=True)
     with mpqueue.Queue(tmp_path / "spool") as one, mpqueue.Queue(tmp_path / "link") as two:
         one.put(b"x")

@@ -1,7 +1,6 @@
-"""Goal: what is not a queue, or not one that this version reads, is refused and left as it was.
+"""A path that does not contain a supported queue is rejected and left unchanged.
 
-Method: every kind of thing at the path; a refusal must leave the fingerprint of the directory equal
-(names, modes, inodes, bytes), and its message must say what to do.
+The tests compare directory fingerprints and check that the error message suggests a remedy.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from mpqueue._model import layout
 from mpqueue._native import xxh64
 from rig import advises, drain, make, untouched
 
-META_VERSION = 8  # offset in a meta slot
+META_VERSION = 8  # Byte offset within a meta slot.
 META_HASH = layout.PAGE - 8
 
 
@@ -59,7 +58,7 @@ def test_missing_path_is_not_a_queue_and_stays_missing(tmp_path: Path, act: Act)
     advises(refused.value, path)
 
 
-def test_missing_parent_is_the_systems_error(tmp_path: Path) -> None:
+def test_missing_parent_raises_file_not_found_error(tmp_path: Path) -> None:
     with untouched(tmp_path), pytest.raises(FileNotFoundError) as refused:
         _create(tmp_path / "no" / "parent")
     assert not isinstance(refused.value, mpqueue.QueueRemoved)
@@ -82,7 +81,7 @@ def test_foreign_files_are_not_a_queue(tmp_path: Path, act: Act) -> None:
         act(tmp_path)
 
 
-def test_queue_among_foreign_files_leaves_them_alone(tmp_path: Path) -> None:
+def test_queue_operations_keep_unrelated_files(tmp_path: Path) -> None:
     make(tmp_path, [b"x"] * 3)
     (tmp_path / "report.csv").write_text("1,2\n")
     (tmp_path / "segment-1").write_text("not ours")
@@ -95,7 +94,7 @@ def test_queue_among_foreign_files_leaves_them_alone(tmp_path: Path) -> None:
 
 @act
 @pytest.mark.parametrize("kind", ["file", "fifo", "device"])
-def test_something_else_at_the_path_is_not_a_queue(tmp_path: Path, act: Act, kind: str) -> None:
+def test_non_directory_is_not_a_queue(tmp_path: Path, act: Act, kind: str) -> None:
     path = tmp_path / "thing"
     if kind == "file":
         path.write_bytes(b"hello")
@@ -112,7 +111,7 @@ def test_something_else_at_the_path_is_not_a_queue(tmp_path: Path, act: Act, kin
 @pytest.mark.parametrize(
     "meta", [b"", b"x", bytes(8192), os.urandom(8192), b"\xff" * 100_000], ids=len
 )
-def test_meta_of_garbage_is_not_a_queue(tmp_path: Path, act: Act, meta: bytes) -> None:
+def test_invalid_meta_file_is_not_a_queue(tmp_path: Path, act: Act, meta: bytes) -> None:
     (tmp_path / "meta").write_bytes(meta)
     (tmp_path / "control").write_bytes(b"keep me")
     with untouched(tmp_path), pytest.raises(mpqueue.NotAQueue) as refused:
@@ -132,7 +131,7 @@ def test_meta_that_is_a_directory_is_refused(tmp_path: Path, act: Act) -> None:
 
 
 @act_except_repair
-def test_files_of_a_queue_without_meta_are_not_made_one(tmp_path: Path, act: Act) -> None:
+def test_queue_without_a_meta_file_is_rejected_unchanged(tmp_path: Path, act: Act) -> None:
     make(tmp_path, [b"precious"])
     (tmp_path / "meta").unlink()
     with untouched(tmp_path), pytest.raises(mpqueue.NotAQueue) as refused:
@@ -151,7 +150,7 @@ def _patch_slots(path: Path, change: Callable[[bytearray], None]) -> None:
 
 
 @act
-def test_newer_version_is_refused_untouched(tmp_path: Path, act: Act) -> None:
+def test_newer_format_version_is_rejected_unchanged(tmp_path: Path, act: Act) -> None:
     make(tmp_path, [b"precious"] * 10)
 
     def newer(slot: bytearray) -> None:
@@ -170,7 +169,7 @@ def test_newer_version_is_refused_untouched(tmp_path: Path, act: Act) -> None:
 
 
 @act_except_repair
-def test_both_meta_slots_damaged_is_refused_untouched(tmp_path: Path, act: Act) -> None:
+def test_queue_with_two_corrupt_meta_slots_is_rejected_unchanged(tmp_path: Path, act: Act) -> None:
     make(tmp_path, [b"precious"])
     whole = (tmp_path / "meta").read_bytes()
     damaged = bytearray(whole)
@@ -185,7 +184,7 @@ def test_both_meta_slots_damaged_is_refused_untouched(tmp_path: Path, act: Act) 
 
 
 @pytest.mark.parametrize("slot", [0, 1])
-def test_one_damaged_meta_slot_costs_nothing(tmp_path: Path, slot: int) -> None:
+def test_one_corrupt_meta_slot_loses_no_items(tmp_path: Path, slot: int) -> None:
     make(tmp_path, [b"precious"])
     with open(tmp_path / "meta", "r+b") as file:
         file.seek(slot * layout.PAGE)
@@ -195,7 +194,7 @@ def test_one_damaged_meta_slot_costs_nothing(tmp_path: Path, slot: int) -> None:
 
 @pytest.mark.parametrize("kind", ["segment", "control", "cursor"])
 def test_newer_version_in_one_file_loses_nothing(tmp_path: Path, kind: str) -> None:
-    """Only meta's version decides; another file's foreign version is damage of that copy."""
+    """The meta file defines the version. A different version elsewhere counts as corruption."""
     make(tmp_path, [b"precious"] * 3)
     (path,) = tmp_path.glob("segment-*1" if kind == "segment" else kind)
     data = bytearray(path.read_bytes())
@@ -224,7 +223,7 @@ def test_newer_version_in_one_file_loses_nothing(tmp_path: Path, kind: str) -> N
         ("capacity", "many"),
     ],
 )
-def test_option_out_of_range_makes_nothing(tmp_path: Path, name: str, value: object) -> None:
+def test_invalid_option_creates_no_files(tmp_path: Path, name: str, value: object) -> None:
     path = tmp_path / "spool"
     with untouched(tmp_path), pytest.raises(ValueError, match=name) as refused:
         mpqueue.Queue(path, **{name: value})

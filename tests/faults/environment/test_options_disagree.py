@@ -1,7 +1,7 @@
-"""Goal: stored options win with a warning, and an unsafe difference is refused without any change.
+"""Opening a queue with options that differ from the stored ones warns or fails.
 
-Method: each option with another value than the queue's, on a closed queue (also one that would be
-recovered) and on one that another process has open; the fingerprint stays equal.
+If the difference is safe, the stored value is used and a warning is issued. Otherwise, opening
+raises OptionsMismatch and changes no files, even if the queue needs recovery.
 """
 
 from __future__ import annotations
@@ -86,18 +86,18 @@ def _refused(path: Path, name: str) -> None:
     advises(refused.value, path, name, "leave the option out|has another", "set|another queue")
 
 
-def test_every_option_is_tried() -> None:
+def test_every_option_is_covered() -> None:
     assert set(MADE) == set(OTHER) == set(Options.__annotations__)
 
 
 @each
-def test_option_that_disagrees_is_refused_untouched(made: Path, name: str) -> None:
+def test_unsafe_mismatch_is_rejected_without_changes(made: Path, name: str) -> None:
     _refused(made, name)
     assert drain(made) == [b"precious"] * 3
 
 
 @each
-def test_option_that_disagrees_is_refused_before_any_recovery(
+def test_unsafe_mismatch_is_rejected_before_recovery(
     made: Path, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("MPQ_BOOT_ID", "another-boot")
@@ -106,7 +106,7 @@ def test_option_that_disagrees_is_refused_before_any_recovery(
 
 
 @each
-def test_option_that_disagrees_is_refused_beside_live_members(made: Path, name: str) -> None:
+def test_unsafe_mismatch_is_rejected_while_the_queue_is_in_use(made: Path, name: str) -> None:
     with Child("q = mpqueue.Queue(args[0]); say('open'); listen(); q.put(b'on')", made) as other:
         assert other.hear() == "open"
         _refused(made, name)
@@ -115,7 +115,7 @@ def test_option_that_disagrees_is_refused_beside_live_members(made: Path, name: 
     assert drain(made) == [b"precious"] * 3 + [b"on"]
 
 
-def test_options_that_agree_open_it(made: Path) -> None:
+def test_matching_options_are_accepted(made: Path) -> None:
     with mpqueue.Queue(made, **MADE) as q:
         assert {name: getattr(q.options, name) for name in MADE} == MADE
 

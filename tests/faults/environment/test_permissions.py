@@ -1,6 +1,6 @@
-"""Goal: a directory that may not be read or written is the system's error with advice, untouched.
+"""Permission errors suggest a remedy and change nothing, and several users can share a queue.
 
-Method: children that give up root for an ordinary user; a filesystem that is remounted read-only.
+The tests use child processes that drop root privileges, and a filesystem remounted read-only.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from rig import advises, drain, make, mount, need_root, run, tmpfs, untouched
 NOBODY = 65534
 MS_REMOUNT_RDONLY = 32 | 1
 
-# Imported while the interpreter's own files can be read.
+# Import modules before dropping root, because the new user may be unable to read them.
 DROP = """
 import fcntl, logging, posix_ipc
 import mpqueue.reader, mpqueue._model.stats
@@ -48,7 +48,7 @@ attempt(lambda: mpqueue.inspect(args[0]).close())
 
 @pytest.fixture
 def spool(tmp_path: Path) -> Path:
-    """A queue whose parents everybody may enter."""
+    """Create a queue whose parent directories are accessible to all users."""
     need_root()
     for parent in (tmp_path, *tmp_path.parents[:3]):
         if parent != Path("/tmp"):
@@ -67,7 +67,7 @@ def _check(lines: list[str], path: Path, expected: str, readable: bool) -> None:
     assert readable == (lines[4] == "fine")
 
 
-def test_no_permission_at_all_is_an_oserror(spool: Path) -> None:
+def test_inaccessible_queue_raises_permission_error(spool: Path) -> None:
     with untouched(spool):
         lines = run(ATTEMPTS, spool)
     _check(lines, spool, "PermissionError", readable=False)
@@ -76,7 +76,7 @@ def test_no_permission_at_all_is_an_oserror(spool: Path) -> None:
     assert drain(spool) == [b"precious"] * 3
 
 
-def test_files_that_may_only_be_read_can_be_inspected(spool: Path) -> None:
+def test_read_only_queue_can_be_inspected(spool: Path) -> None:
     spool.chmod(0o755)
     for file in spool.iterdir():
         file.chmod(0o644)
@@ -86,7 +86,7 @@ def test_files_that_may_only_be_read_can_be_inspected(spool: Path) -> None:
     assert drain(spool) == [b"precious"] * 3
 
 
-def test_directory_that_may_not_be_written_makes_no_queue(tmp_path: Path, spool: Path) -> None:
+def test_creation_fails_in_an_unwritable_directory(tmp_path: Path, spool: Path) -> None:
     path = tmp_path / "plain"
     path.mkdir(mode=0o755)
     script = DROP + "attempt(lambda: mpqueue.Queue(args[0]))"
@@ -97,8 +97,8 @@ def test_directory_that_may_not_be_written_makes_no_queue(tmp_path: Path, spool:
             assert "owner and mode" in line
 
 
-def test_one_unreadable_file_fails_the_open_and_costs_nothing(spool: Path) -> None:
-    """Unreadable is not damage: nothing is rebuilt, removed or counted as lost."""
+def test_unreadable_file_fails_the_open_without_data_loss(spool: Path) -> None:
+    """A permission error is not corruption, so it must not trigger a rebuild."""
     os.chown(spool, NOBODY, NOBODY)
     for file in spool.iterdir():
         os.chown(file, NOBODY, NOBODY)
@@ -115,7 +115,7 @@ def test_one_unreadable_file_fails_the_open_and_costs_nothing(spool: Path) -> No
 
 
 def test_segment_that_became_unreadable_is_not_lost(spool: Path) -> None:
-    """A consumer that cannot open a segment says so; nothing is skipped."""
+    """The consumer raises PermissionError instead of skipping the segment."""
     path = spool.parent / "several"
     make(path, [b"%d" % n * 1000 for n in range(100)], durability="none")
     os.chown(path, NOBODY, NOBODY)
@@ -146,7 +146,7 @@ q.close()
     assert drain(path) == [b"%d" % n * 1000 for n in range(100)] + [b"more"]
 
 
-def test_read_only_filesystem_refuses_and_can_be_inspected(tmp_path: Path) -> None:
+def test_read_only_filesystem_allows_only_inspection(tmp_path: Path) -> None:
     with tmpfs(tmp_path / "disk", 4 << 20) as disk:
         path = disk / "spool"
         make(path, [b"precious"] * 3)
@@ -177,10 +177,10 @@ with mpqueue.Queue(args[0], segment_size=65536) as q, q.consumer() as c:
 )
 
 
-def test_what_root_makes_in_a_queue_is_its_owners(
+def test_files_created_by_root_belong_to_the_queue_owner(
     spool: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Root looks after a reboot, puts, consumes and repairs; the owner goes on as before."""
+    """The owner can still use the queue after root recovers, uses or repairs it."""
     home = tmp_path / "home"
     home.mkdir()
     os.chown(home, NOBODY, NOBODY)
@@ -205,7 +205,7 @@ def test_what_root_makes_in_a_queue_is_its_owners(
         assert run(OWNER, path) == ["10"]
 
 
-# Makes every kind of file that a queue in use has, under a umask that would let nobody else in.
+# This script creates every kind of queue file under a umask that excludes other users.
 USER = """
 import fcntl, glob, logging, posix_ipc
 import mpqueue._core.forward_state, mpqueue._core.dead_letters, mpqueue.reader, mpqueue._model.stats
@@ -236,7 +236,7 @@ with mpqueue.Queue(args[0], segment_size=65536, key_window=8, mode=int(args[2]))
 @pytest.mark.parametrize(
     "existing", [None, (NOBODY, 0o755), (0, 0o777)], ids=["new", "own", "public"]
 )
-def test_two_users_take_turns_whatever_their_umask(
+def test_two_users_can_share_a_queue_regardless_of_umask(
     spool: Path, tmp_path: Path, other: int, mode: int, existing: tuple[int, int] | None
 ) -> None:
     home = tmp_path / "home"

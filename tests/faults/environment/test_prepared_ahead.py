@@ -1,8 +1,7 @@
-"""Goal: a segment that was prepared ahead and holds nothing can be harmed without stopping a put.
+"""Corruption of an empty, preallocated segment neither blocks puts nor loses items.
 
-Method: the file is cut, overwritten or replaced while nobody has the queue open, or under a living
-process that has not entered it. Every put goes on, every item comes out, nothing counts as lost,
-and `verify` says it as a warning. Broken once: `QueueRemoved` from every put until a repair.
+The tests truncate, overwrite or replace the segment before its first use, with the queue either
+closed or open. `verify` must report only a warning.
 """
 
 from __future__ import annotations
@@ -78,7 +77,7 @@ FLUSHED = [("short", "group"), ("directory", "group")]
 
 
 def _fill_half(path: Path, durability: Any) -> tuple[mpqueue.Queue, Path, int]:
-    """A queue that writes to its first segment, its second one, and how many items it holds."""
+    """Put items until segment 2 is preallocated. Return the queue, that path and the item count."""
     q = mpqueue.Queue(path, segment_size=SEGMENT, max_segments=8, durability=durability)
     ahead, count = path / "segment-000000000002", 0
     while not ahead.exists():
@@ -88,7 +87,7 @@ def _fill_half(path: Path, durability: Any) -> tuple[mpqueue.Queue, Path, int]:
 
 
 def _drain(q: mpqueue.Queue, lost: int = 0) -> int:
-    """How many items come out; none but `lost` may be lost so far."""
+    """Drain the queue, assert that `lost` items were lost, and return the number delivered."""
     count = 0
     with q.consumer() as consumer:
         while (item := consumer.reserve(0)) is not None:
@@ -102,7 +101,7 @@ def _drain(q: mpqueue.Queue, lost: int = 0) -> int:
 
 
 def _warned(path: Path, name: str) -> None:
-    """`verify` names the file in a warning, and in nothing worse."""
+    """Assert that `verify` reports only warnings for the named file."""
     findings = [finding for finding in verify(path).findings if finding.file == name]
     assert {finding.severity for finding in findings} == {"warning"}
     assert "contains no items" in findings[0].message
@@ -113,7 +112,9 @@ def _warned(path: Path, name: str) -> None:
 
 
 @pytest.mark.parametrize(("harm", "durability"), [*((harm, "none") for harm in HARMS), *FLUSHED])
-def test_the_next_open_makes_it_anew(tmp_path: Path, harm: str, durability: str) -> None:
+def test_open_recreates_a_corrupt_preallocated_segment(
+    tmp_path: Path, harm: str, durability: str
+) -> None:
     path = tmp_path / "spool"
     q, ahead, count = _fill_half(path, durability)
     q.close()
@@ -133,7 +134,9 @@ def test_the_next_open_makes_it_anew(tmp_path: Path, harm: str, durability: str)
 
 
 @pytest.mark.parametrize(("harm", "durability"), [*((harm, "none") for harm in HARMS), *FLUSHED])
-def test_living_producers_pass_it(tmp_path: Path, harm: str, durability: str) -> None:
+def test_running_producers_skip_a_corrupt_preallocated_segment(
+    tmp_path: Path, harm: str, durability: str
+) -> None:
     path = tmp_path / "spool"
     q, ahead, count = _fill_half(path, durability)
     HARMS[harm](ahead)
@@ -144,7 +147,7 @@ def test_living_producers_pass_it(tmp_path: Path, harm: str, durability: str) ->
             q.put(BODY, timeout=5)
         assert not verify(path).damage
         assert _drain(second) == count + 120
-        for _ in range(10):  # what was passed is reclaimed, and never used again
+        for _ in range(10):  # The skipped segment must be reclaimed and never reused.
             for _ in range(60):
                 q.put(BODY, timeout=5)
             assert _drain(second) == 60
@@ -154,7 +157,7 @@ def test_living_producers_pass_it(tmp_path: Path, harm: str, durability: str) ->
 
 
 @pytest.mark.parametrize("harm", ["empty", "short", "directory"])
-def test_a_rebuild_after_it_was_passed_finds_every_item(tmp_path: Path, harm: str) -> None:
+def test_rebuild_after_a_skipped_segment_finds_every_item(tmp_path: Path, harm: str) -> None:
     path = tmp_path / "spool"
     q, ahead, count = _fill_half(path, "group")
     HARMS[harm](ahead)
@@ -168,8 +171,8 @@ def test_a_rebuild_after_it_was_passed_finds_every_item(tmp_path: Path, harm: st
     mpqueue.destroy(path)
 
 
-def test_a_large_item_passes_what_is_broken_behind_what_is_too_small(tmp_path: Path) -> None:
-    """One claim rolls over a prepared segment and meets a broken one behind it."""
+def test_large_item_skips_a_small_segment_and_an_invalid_one(tmp_path: Path) -> None:
+    """A single claim skips segment 2, which is too small, and finds a directory at segment 3."""
     path = tmp_path / "spool"
     q, _, count = _fill_half(path, "none")
     behind = path / "segment-000000000003"
@@ -187,8 +190,8 @@ def test_a_large_item_passes_what_is_broken_behind_what_is_too_small(tmp_path: P
     mpqueue.destroy(path)
 
 
-def test_the_active_one_replaced_by_a_directory_costs_what_was_in_it(tmp_path: Path) -> None:
-    """Broken once: the open ended in IsADirectoryError, and so did verify."""
+def test_replacing_the_active_segment_with_a_directory_loses_only_its_items(tmp_path: Path) -> None:
+    """Neither opening nor verifying the queue may raise IsADirectoryError."""
     path = tmp_path / "spool"
     q, ahead, count = _fill_half(path, "group")
     for _ in range(60):

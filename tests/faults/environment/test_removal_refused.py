@@ -1,6 +1,7 @@
-"""Goal: a segment file that cannot be removed is counted while it is there, and goes when it can.
+"""Segments that cannot be deleted are counted as unreclaimed until deletion succeeds.
 
-Method: an ext4 of our own, whose directory is made append-only: files come, but none goes.
+The test makes the queue directory append-only on ext4, which allows creating files but not deleting
+them.
 """
 
 from __future__ import annotations
@@ -42,7 +43,9 @@ def test_unreclaimed_rises_while_unlink_fails_and_falls_after(tmp_path: Path) ->
             for _ in range(20):
                 c.take()
             c.checkpoint()
-            assert q.stats().unreclaimed > stuck.unreclaimed, "all that waits, not one"
+            assert q.stats().unreclaimed > stuck.unreclaimed, (
+                "every pending segment must be counted"
+            )
             q.put(b"goes on")
             subprocess.run([chattr, "-a", path], check=True)
             c.checkpoint()

@@ -1,6 +1,6 @@
-"""Goal: limits of the process (open files, file size) are errors of the call, and nothing is lost.
+"""Reaching RLIMIT_NOFILE or RLIMIT_FSIZE makes the call fail without losing items.
 
-Method: children that lower their own limits around each act and raise them again.
+Child processes lower their own limits for the duration of each operation.
 """
 
 from __future__ import annotations
@@ -51,8 +51,8 @@ def no_files(room):
 """
 
 
-def test_open_without_free_descriptors_fails_untouched(tmp_path: Path) -> None:
-    """Every number of free descriptors that is too small: nothing is touched, none leaks."""
+def test_open_without_free_descriptors_fails_without_changes(tmp_path: Path) -> None:
+    """However many descriptors are missing, the open changes no file and leaks no descriptor."""
     path = tmp_path / "spool"
     make(path, [b"precious"] * 3)
     script = (
@@ -80,7 +80,7 @@ assert os.listdir("/proc/self/fd") == before
 
 
 def test_attached_process_without_descriptors_loses_nothing(tmp_path: Path) -> None:
-    """Puts go on in the mapped segment, fail where a file must be opened, and go on afterwards."""
+    """Puts fail only when they need a new segment, and resume once descriptors are available."""
     path = tmp_path / "spool"
     script = (
         LIMITED
@@ -119,7 +119,7 @@ say(len(accepted), got[0].decode(), got[-1].decode(), q.stats().lost_items)
     assert drain(path) == []
 
 
-def test_consumer_without_descriptors_waits_and_skips_nothing(tmp_path: Path) -> None:
+def test_consumer_without_descriptors_raises_and_skips_no_items(tmp_path: Path) -> None:
     path = tmp_path / "spool"
     make(path, [b"%d" % n * 200 for n in range(300)])
     script = (
@@ -154,7 +154,7 @@ q.close()
     assert drain(path) == []
 
 
-def test_file_size_limit_makes_no_queue(tmp_path: Path) -> None:
+def test_creation_can_be_retried_after_exceeding_the_file_size_limit(tmp_path: Path) -> None:
     path = tmp_path / "spool"
     script = (
         LIMITED
@@ -173,7 +173,7 @@ q.close()
     assert drain(path) == [b"x"]
 
 
-def test_file_size_limit_leaves_the_queue_as_it_was(tmp_path: Path) -> None:
+def test_put_that_exceeds_the_file_size_limit_leaves_the_queue_unchanged(tmp_path: Path) -> None:
     path = tmp_path / "spool"
     make(path, [b"precious"] * 3, segment_size=1 << 20)
     script = (
@@ -208,8 +208,8 @@ q.close()
     assert len(bodies) == int(accepted)
 
 
-def test_file_size_limit_of_a_consumer_is_its_own_problem(tmp_path: Path) -> None:
-    """Its cursor could not be written, and nothing was: no other process is held up by that."""
+def test_file_size_limit_of_a_consumer_does_not_affect_other_processes(tmp_path: Path) -> None:
+    """The cursor write fails before it changes any data, so the queue remains usable."""
     path = tmp_path / "spool"
     with mpqueue.Queue(path) as q:
         q.put_many([b"1", b"2"])

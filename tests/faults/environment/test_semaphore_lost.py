@@ -1,8 +1,8 @@
-"""Goal: the named semaphore may be missing, foreign or abused: it costs latency, never an item.
+"""A missing, replaced or corrupt semaphore can add latency but never loses an item.
 
-Method: four producers contend for one queue under policy none while the parent does something to
-the semaphore again and again; every accepted item is delivered once, in order for each producer,
-and nobody hangs. /dev/shm itself is taken away in mount namespaces.
+Four producers contend for the header lock while the test repeatedly tampers with the semaphore.
+Every item must be delivered once and in per-producer order. Other tests use mount namespaces to
+make /dev/shm unusable.
 """
 
 from __future__ import annotations
@@ -104,7 +104,7 @@ def _check(bodies: list[bytes], count: int = PRODUCERS, items: int = ITEMS) -> N
 
 
 @pytest.mark.parametrize("abuse", ABUSES, ids=lambda abuse: abuse.__name__.strip("_"))
-def test_abused_semaphore_costs_no_item(
+def test_tampering_with_the_semaphore_loses_no_items(
     open_queue: OpenQueue, spool: Path, abuse: Callable[[str], None]
 ) -> None:
     q = open_queue(durability="none")
@@ -120,13 +120,13 @@ def test_abused_semaphore_costs_no_item(
             child.tell()
             child.ends()
     assert (len(q), q.stats().lost_items, q.stats().claim_gaps) == (0, 0, 0)
-    # Whoever opens it next gets one that works, or does without.
+    # A new handle must work even if the semaphore is unusable.
     with mpqueue.Queue(spool) as again:
         again.put(b"x")
     semaphore.unlink(name)
 
 
-def test_semaphore_is_made_again_by_the_next_open(open_queue: OpenQueue, spool: Path) -> None:
+def test_open_recreates_a_deleted_semaphore(open_queue: OpenQueue, spool: Path) -> None:
     q = open_queue()
     semaphore.unlink(q._semaphore_name)
     assert semaphore.inspect(q._semaphore_name) is None
@@ -147,7 +147,7 @@ SHMS = {
 
 
 @pytest.mark.parametrize("shm", SHMS)
-def test_missing_dev_shm_costs_no_item_and_is_said_once(tmp_path: Path, shm: str) -> None:
+def test_unusable_dev_shm_warns_once_and_loses_no_items(tmp_path: Path, shm: str) -> None:
     path = tmp_path / "spool"
     prefix = in_other_shm(SHMS[shm])
     lines = run(
@@ -183,8 +183,8 @@ for text in records:
     _check(bodies[3:], items=1000)
 
 
-def test_semaphores_of_two_dev_shm_exclude_each_other_all_the_same(tmp_path: Path) -> None:
-    """Half of the producers see another semaphore of the same name; the lock is still one lock."""
+def test_header_lock_is_exclusive_across_different_dev_shm_mounts(tmp_path: Path) -> None:
+    """Half of the producers open a different semaphore that has the same name."""
     path = tmp_path / "spool"
     make(path, [], durability="none", segment_size=1 << 20)
     prefix = in_other_shm()

@@ -1,7 +1,7 @@
-"""Goal: processes that do not sleep on one semaphore are told so, once, and what to do about it.
+"""A process that uses a different semaphore than the other members logs one warning.
 
-Method: children in mount namespaces with a /dev/shm of their own, and semaphores that are unlinked
-while they are used, before somebody opens the queue again. Each child counts what its handles log.
+This happens if the process has its own /dev/shm, or if the semaphore was unlinked and recreated
+while in use. Each child process records the messages that it logs.
 """
 
 from __future__ import annotations
@@ -88,12 +88,12 @@ def _advises(text: str, path: Path | None) -> None:
     assert path is None or str(path) in text
 
 
-def test_another_dev_shm_is_told_once_where_it_is_and_nowhere_else(tmp_path: Path) -> None:
+def test_only_the_process_with_a_different_dev_shm_warns(tmp_path: Path) -> None:
     path = tmp_path / "spool"
     with contextlib.ExitStack() as stack:
         first = _started(stack, path, "first")
         second = _started(stack, path, "second", *in_other_shm())
-        third = _started(stack, path, "third")  # of the first one's world
+        third = _started(stack, path, "third")  # It shares /dev/shm with `first`.
         for giver, name, taker in ((first, "first", second), (second, "second", first)):
             for _ in range(3):
                 assert _ask(giver, "put") == "put"
@@ -110,7 +110,9 @@ def test_another_dev_shm_is_told_once_where_it_is_and_nowhere_else(tmp_path: Pat
 
 
 @pytest.mark.parametrize("others", ["live", "are gone"])
-def test_a_semaphore_made_anew_is_told_while_others_live(tmp_path: Path, others: str) -> None:
+def test_recreated_semaphore_warns_only_while_other_members_are_alive(
+    tmp_path: Path, others: str
+) -> None:
     path = tmp_path / "spool"
     with contextlib.ExitStack() as stack:
         first = _started(stack, path, "first")
@@ -138,7 +140,7 @@ def test_a_semaphore_made_anew_is_told_while_others_live(tmp_path: Path, others:
             assert _told(third) == []
             _end(third)
         _end(second)
-        # The next to be alone begins anew.
+        # A process that opens an unused queue has no other semaphore to conflict with.
         last = _started(stack, path, "last")
         assert _told(last) == []
         _end(last)
@@ -167,8 +169,8 @@ os.wait()
 )
 
 
-def test_a_forked_child_finds_another_semaphore_than_it_inherited(tmp_path: Path) -> None:
-    """Before its first call it keeps nobody out: somebody was alone, and made one anew."""
+def test_forked_child_warns_if_its_inherited_semaphore_was_replaced(tmp_path: Path) -> None:
+    """The child is not a member until its first call, so the semaphore can change before then."""
     path = tmp_path / "spool"
     with Child(INHERIT, path) as heir:
         assert {heir.hear(), heir.hear()} == {"child", "parent"}
@@ -200,7 +202,7 @@ say_told()
 )
 
 
-def test_where_the_file_is_hidden_nothing_is_compared(tmp_path: Path) -> None:
+def test_no_warning_if_the_semaphore_file_cannot_be_located(tmp_path: Path) -> None:
     lines = run(HIDDEN, tmp_path / "spool")
     assert lines[0].startswith("ok")
     assert lines[1:] == ["0"]

@@ -1,8 +1,7 @@
-"""Goal: what the machine does around a queue costs none of its promises.
+"""The queue keeps its guarantees under unusual system conditions.
 
-Method: real processes in namespaces of their own, more of them than the table of members, a
-filesystem whose device is full behind its back, a wall clock that steps, and a flush leader that
-stands still (shim.c is loaded into children for the last two).
+The tests cover separate namespaces, over a thousand processes, a full thin-provisioned device, wall
+clock jumps and a stopped flush leader. The last two are injected with shim.c.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ import pytest
 import mpqueue
 from rig import Child, drain, load_shim, need_root, need_tool, no_rig, run, tmpfs, until
 
-# ---- namespaces
+# ---- Namespaces
 
 PRODUCE = """
 import itertools
@@ -34,7 +33,7 @@ for n in itertools.count():
 
 
 def test_processes_of_several_namespaces_share_a_queue(tmp_path: Path) -> None:
-    """Each is process 1 of its own world, with its own /dev/shm; two are killed in their puts."""
+    """Two of the three producers run as PID 1 with their own /dev/shm. All three are killed."""
     need_root()
     path = tmp_path / "spool"
     words = ("--pid", "--fork", "--kill-child", "--mount-proc", "--ipc", "--mount")
@@ -69,7 +68,7 @@ def test_processes_of_several_namespaces_share_a_queue(tmp_path: Path) -> None:
         assert q.stats().lost_items == 0
 
 
-# ---- many members
+# ---- Many members
 
 CROWD = """
 import signal
@@ -101,7 +100,7 @@ listen()
 
 
 @pytest.mark.exhaustive
-def test_a_thousand_members_and_more(tmp_path: Path) -> None:
+def test_queue_supports_over_a_thousand_processes(tmp_path: Path) -> None:
     path, crowd = tmp_path / "spool", 1100
     with mpqueue.Queue(path, durability="none") as q, Child(CROWD, path, crowd) as child:
         assert child.hear() == "all"
@@ -117,7 +116,7 @@ def test_a_thousand_members_and_more(tmp_path: Path) -> None:
     assert sorted(drain(path)) == sorted([b"next", *(b"%d" % n for n in range(crowd))])
 
 
-# ---- a device that is full behind the filesystem
+# ---- Full thin-provisioned device
 
 FILL = """
 q = mpqueue.Queue(args[0], segment_size=1 << 20, durability="sync")
@@ -147,7 +146,7 @@ with q.consumer() as c:
 
 @contextmanager
 def _thin(tmp_path: Path) -> Iterator[Path]:
-    """An ext4 of 64 MiB on a device that can keep 24 of them."""
+    """Mount a 64 MiB ext4 filesystem that has only 24 MiB of backing storage."""
     target = tmp_path / "thin"
     target.mkdir()
     with tmpfs(tmp_path / "store", 24 << 20) as store:
@@ -166,7 +165,7 @@ def _thin(tmp_path: Path) -> Iterator[Path]:
             subprocess.run([need_tool("umount"), "-l", str(target)], check=True)
 
 
-def test_a_device_that_takes_no_more_poisons_for_all_and_loses_nothing(tmp_path: Path) -> None:
+def test_full_device_poisons_the_queue_for_all_processes_without_data_loss(tmp_path: Path) -> None:
     with _thin(tmp_path) as place:
         path = place / "spool"
         with Child(FILL, path) as child:
@@ -185,12 +184,12 @@ def test_a_device_that_takes_no_more_poisons_for_all_and_loses_nothing(tmp_path:
         assert len(delivered) <= accepted + 1
 
 
-# ---- under the shim
+# ---- Fault injection with shim.c
 
 
 @pytest.fixture
 def shim(tmp_path: Path) -> tuple[Path, dict[str, str]]:
-    """The file of its words, and the environment that loads it."""
+    """Return the shim's settings file and the environment variables that preload it."""
     return load_shim(tmp_path)
 
 
@@ -226,7 +225,7 @@ say(all(got == [b"%d" % n for n in range(51)] for got in bodies), len(bodies))
 """
 
 
-def test_a_clock_that_steps_changes_no_order_no_wait_and_no_age(
+def test_clock_jumps_preserve_order_timeouts_and_nonnegative_ages(
     tmp_path: Path, shim: tuple[Path, dict[str, str]]
 ) -> None:
     words, environment = shim
@@ -247,7 +246,7 @@ while line := listen():
 
 
 @pytest.mark.parametrize("durability", ["sync", "group"])
-def test_a_flush_leader_that_stands_still_holds_nobody_up(
+def test_stopped_flush_leader_does_not_block_other_producers(
     tmp_path: Path, shim: tuple[Path, dict[str, str]], durability: str
 ) -> None:
     words, environment = shim

@@ -1,8 +1,10 @@
-"""Goal: a write-back that failed holds for everybody, a filesystem that turns read-only under live
-processes costs nothing that was promised, and a recovery that stands still is waited for.
+"""Tests for failed and stalled writeback.
 
-Method: shim.c lets one msync of one process fail, or stop it; ext4 is told to report an error, upon
-which it remounts itself read-only.
+A failed flush poisons the queue for all processes. Durable items survive when the filesystem
+becomes read-only. Opening waits for a recovery that is stalled in another process.
+
+shim.c makes one msync() call fail or stop its process. An injected ext4 error causes the read-only
+remount.
 """
 
 from __future__ import annotations
@@ -43,19 +45,19 @@ os.waitpid(pid, 0)
 
 @pytest.mark.parametrize("number", [errno.EIO, errno.ENOSPC])
 @pytest.mark.parametrize("durability", ["sync", "group", "interval"])
-def test_one_failed_write_back_holds_for_who_comes_later(
+def test_failed_writeback_poisons_existing_and_new_handles(
     tmp_path: Path, durability: str, number: int
 ) -> None:
     words, environment = load_shim(tmp_path)
     path = tmp_path / "spool"
-    if durability == "interval":  # every second put flushes, so the fourth does
+    if durability == "interval":  # Every second put flushes, including the fourth.
         mpqueue.Queue(path, durability=durability, interval_items=1, interval=3600).close()
     with Child(PUT, path, durability, env=environment) as child, Child(PUT, path, durability) as b:
         assert child.hear() == b.hear() == "open"
         for n, who in enumerate((child, b, b), 1):
             who.tell("kept")
             assert who.hear() == str(n)
-        with words.open("r+b") as file:  # one call; whatever comes after it succeeds
+        with words.open("r+b") as file:  # Fail only the next msync() call.
             file.write(struct.pack("<qqqq", 0, -1, 0, number))
         child.tell("unknown")
         told = [child.hear()]
@@ -75,7 +77,7 @@ def test_one_failed_write_back_holds_for_who_comes_later(
 
 
 @pytest.mark.parametrize("durability", ["group", "sync"])
-def test_a_forwarder_leaves_a_poisoned_queue(tmp_path: Path, durability: str) -> None:
+def test_forwarder_exits_when_the_queue_is_poisoned(tmp_path: Path, durability: str) -> None:
     words, environment = load_shim(tmp_path)
     with Child(PUT, tmp_path / "spool", durability, env=environment) as child:
         assert child.hear() == "open"
@@ -90,17 +92,17 @@ def test_a_forwarder_leaves_a_poisoned_queue(tmp_path: Path, durability: str) ->
 
 
 def _break(target: Path) -> None:
-    """ext4 meets an error, and mounts itself read-only."""
+    """Inject an ext4 error, which remounts the filesystem read-only."""
     device = os.stat(target).st_dev
     name = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}").resolve().name
     trigger = Path(f"/sys/fs/ext4/{name}/trigger_fs_error")
     try:
         trigger.write_text("test")
     except OSError as error:
-        no_rig(f"ext4 reports no error on demand: {error}")
+        no_rig(f"cannot inject an ext4 error: {error}")
 
 
-def test_a_filesystem_that_turns_read_only_keeps_what_was_promised(tmp_path: Path) -> None:
+def test_durable_items_survive_a_read_only_remount(tmp_path: Path) -> None:
     with small_ext4(tmp_path, 32 << 20, "loop,errors=remount-ro") as place:
         path = place / "spool"
         with mpqueue.Queue(path, durability="group") as q, Child(PUT, path, "group") as child:
@@ -144,7 +146,7 @@ with mpqueue.Queue(args[0]) as q:
 """
 
 
-def test_a_recovery_that_stands_still_is_waited_for(tmp_path: Path) -> None:
+def test_open_waits_for_a_stopped_recovery(tmp_path: Path) -> None:
     words, shim = load_shim(tmp_path)
     path = tmp_path / "spool"
     with Child(KILLED, path, env={"MPQ_BOOT_ID": "one"}) as child:

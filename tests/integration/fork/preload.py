@@ -1,4 +1,4 @@
-"""Opens the queue named in the environment when it is imported, before any worker exists."""
+"""Open the queue at $SPOOL on import, as a preloading server does before it forks workers."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ import os
 import mpqueue
 
 queue = mpqueue.Queue(os.environ["SPOOL"])
-queue.put(b"0:0")  # the handle has been used, mapped and flushed before the workers are forked
+queue.put(b"0:0")  # Use the handle before the fork, so that workers inherit its mappings.
 
 
 def work(index: int, count: int) -> None:
-    """One worker: its own items through the inherited handle."""
+    """Put `count` items for worker `index` through the inherited handle."""
     for number in range(count):
         queue.put(b"%d:%d" % (index + 1, number))

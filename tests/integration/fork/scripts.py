@@ -1,4 +1,4 @@
-"""Runs a script of a fork test in an interpreter of its own, without pytest's threads."""
+"""Run fork tests in a separate interpreter, away from pytest's threads."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ path = sys.argv[1]
 
 
 class Script:
-    """Call it with a script, which may import what lies in this directory, and its arguments."""
+    """A callable that runs a script. The script can import the modules in this directory."""
 
     def __init__(self, directory: Path, spool: Path) -> None:
-        self._file = directory / "script.py"  # a file: spawn imports it again
+        self._file = directory / "script.py"  # The spawn method needs a file to import.
         self._spool = spool
 
     def __call__(self, text: str, *arguments: object) -> str:
-        """Returns what it printed; any failure, warning or word on stderr fails the test."""
+        """Run the script and return its stdout. Errors, warnings and stderr output fail the test."""
         self._file.write_text(_HEAD + textwrap.dedent(text))
         environment = {
             **os.environ,
@@ -33,7 +33,7 @@ class Script:
             "SPOOL": os.fspath(self._spool),
         }
         command = [sys.executable, "-P", "-W", "error"]
-        # Forks under threads are the point here.
+        # These tests deliberately fork multithreaded processes.
         command += ["-W", "ignore:This process:DeprecationWarning"]
         done = subprocess.run(
             [*command, self._file, self._spool, *map(str, arguments)],

@@ -1,7 +1,7 @@
-"""Goal: a dead parent is dead, however many of its children live.
+"""The death of a process is detected even while its forked children are alive.
 
-Method: the parent is killed with SIGKILL while forked children, which inherited its handle, go on;
-its unfinished put must become a gap and its consumer role be free for somebody else.
+The tests kill a parent whose children inherited its handle. The parent's unfinished put must become
+a gap, and its consumer role must become available.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ if "consume" in sys.argv:
 for number in range(2):
     if os.fork() == 0:
         if number:
-            q.put(b"child")  # one joined, one never did
+            q.put(b"child")  # Only one of the two children becomes a member.
         os.write(1, b"%d\\n" % os.getpid())
         signal.pause()
         os._exit(0)
@@ -44,7 +44,7 @@ signal.pause()
 
 
 class Family:
-    """A parent and its two children."""
+    """A parent process and its two forked children."""
 
     def __init__(self, path: str, *what: str) -> None:
         self.parent = subprocess.Popen(
@@ -94,7 +94,7 @@ def test_consumer_role_of_a_dead_parent_is_free(
         assert (second.body, second.attempts) == (b"child", 1)
         c.ack_many([first, second])
         assert q.stats().consumer_pid == os.getpid()
-    assert q.stats().members_alive == 2  # this process and the child that joined
+    assert q.stats().members_alive == 2  # This process and the child that put an item.
 
 
 @pytest.mark.crash
@@ -130,7 +130,7 @@ def _drain(consumer: mpqueue.Consumer) -> None:
 
 
 def _stop_in_put(q: mpqueue.Queue, pid: int) -> None:
-    """Stops a process that puts large items in the middle of a copy: the tail has moved."""
+    """Stop the producer `pid` after it claims a frame but before it publishes the frame."""
     while True:
         before = q.stats().next_seq
         while q.stats().next_seq == before:
@@ -159,7 +159,7 @@ def test_unfinished_put_of_a_dead_parent_becomes_a_gap(
         while q.stats().blocked_on_claim != pid:
             assert not c.wait(0.001)
         assert (len(q), q.stats().claim_gaps) == (1, 0)
-        q.put(b"after")  # waits for nobody
+        q.put(b"after")  # The stopped producer must not block this put.
         assert c.reserve(timeout=0) is None
         families[0].kill_parent()
         with c.reserve() as item:
@@ -171,8 +171,8 @@ def test_unfinished_put_of_a_dead_parent_becomes_a_gap(
 
 
 @pytest.mark.crash
-def test_children_go_on_when_their_parent_is_killed(open_queue: OpenQueue, spool: Path) -> None:
-    """Blocked in put on a full queue, forked by multiprocessing; the parent dies meanwhile."""
+def test_children_continue_after_their_parent_is_killed(open_queue: OpenQueue, spool: Path) -> None:
+    """The parent is killed while its children are blocked in put() on a full queue."""
     q = open_queue(capacity=1)
     q.put(b"full")
     code = (
@@ -200,7 +200,8 @@ def test_children_go_on_when_their_parent_is_killed(open_queue: OpenQueue, spool
             with c.reserve() as item:
                 bodies.append(item.body)
     assert sorted(bodies) == [b"0", b"1", b"2", b"full"]
-    assert parent.stdout.read() == b""  # the children have ended
+    assert parent.stdout.read() == b""  # End of file means that all children exited.
     parent.stdout.close()
-    while q.stats().members_alive > 1:  # the kernel closes their pipe and frees their byte in turn
+    # The kernel may release their file locks after it closes the pipe.
+    while q.stats().members_alive > 1:
         pass

@@ -1,7 +1,7 @@
-"""Goal: a child that inherited a handle and has not used it keeps nobody out, and splits nothing.
+"""An inherited handle is rejected if the queue was rebuilt before the child first used it.
 
-Method: the parent ends, the queue is rebuilt while nobody is a member, then the child puts. It
-used to put into the control file of before, where nobody looks: its items were accepted and lost.
+The child is not yet a member, so it does not prevent the rebuild. If its put succeeded, it would
+update the obsolete control file and the item would be lost.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ SCRIPT = """
 """
 
 
-def test_child_of_a_rebuilt_queue_is_told_to_open_it_again(
+def test_inherited_handle_must_be_reopened_after_a_rebuild(
     run_python: RunPython, spool: Path
 ) -> None:
     said, *items = run_python(SCRIPT, spool).splitlines()

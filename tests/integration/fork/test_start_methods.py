@@ -1,7 +1,6 @@
-"""Goal: a handle works in every process that comes to have it, however it was started.
+"""Queue handles work in child processes with every start method.
 
-Method: each way to start processes, through real interpreters; every item must arrive, in order
-within its producer, and the counters must be exact.
+Every item must be delivered in per-producer order, and the counters must be exact.
 """
 
 from __future__ import annotations
@@ -37,8 +36,8 @@ def test_children_put_through_the_handle_of_their_parent(
     )
 
 
-def test_a_child_replaces_the_handle_of_its_parent(run_script: Script) -> None:
-    """What the parent had mapped for itself is a hole there, which the child's own handle fills."""
+def test_child_can_replace_its_inherited_handle(run_script: Script) -> None:
+    """The new handle may reuse the addresses of mappings that the child did not inherit."""
     run_script(
         """
         if __name__ == "__main__":
@@ -60,7 +59,7 @@ def test_a_child_replaces_the_handle_of_its_parent(run_script: Script) -> None:
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("method", ["os", "c", "fork", "forkserver"])
 def test_preloaded_handle_serves_eight_workers(run_script: Script, method: str) -> None:
-    """As under gunicorn --preload: opened at import in the parent, used after the fork."""
+    """The parent opens the queue on import and then forks, as with `gunicorn --preload`."""
     run_script(
         """
         if __name__ == "__main__":
@@ -90,7 +89,7 @@ def test_preloaded_handle_serves_eight_workers(run_script: Script, method: str) 
 
 
 @pytest.mark.parametrize("method", CONTEXTS)
-def test_pools_carry_handles_and_results(run_script: Script, method: str) -> None:
+def test_handles_work_in_process_pools(run_script: Script, method: str) -> None:
     run_script(
         """
         if __name__ == "__main__":
@@ -118,7 +117,9 @@ def test_pools_carry_handles_and_results(run_script: Script, method: str) -> Non
 
 
 @pytest.mark.parametrize("method", CONTEXTS)
-def test_exceptions_cross_pools_with_their_attributes(run_script: Script, method: str) -> None:
+def test_exceptions_from_pool_workers_keep_their_attributes(
+    run_script: Script, method: str
+) -> None:
     run_script(
         """
         if __name__ == "__main__":
@@ -154,7 +155,7 @@ def test_exceptions_cross_pools_with_their_attributes(run_script: Script, method
     )
 
 
-def test_consumers_say_how_to_travel(run_script: Script) -> None:
+def test_pickling_a_consumer_suggests_pickling_the_queue(run_script: Script) -> None:
     run_script(
         """
         if __name__ == "__main__":
@@ -170,7 +171,7 @@ def test_consumers_say_how_to_travel(run_script: Script) -> None:
     )
 
 
-def test_each_generation_of_a_family_joins_anew(run_script: Script) -> None:
+def test_each_nested_fork_gets_a_new_incarnation(run_script: Script) -> None:
     run_script(
         """
         def descend(depth):
@@ -196,8 +197,7 @@ def test_each_generation_of_a_family_joins_anew(run_script: Script) -> None:
     )
 
 
-def test_exec_leaves_the_queue(run_script: Script) -> None:
-    """The new program is another member; what the old one held is ready again."""
+def test_exec_releases_membership_and_in_flight_items(run_script: Script) -> None:
     run_script(
         """
         if len(sys.argv) == 2:

@@ -1,8 +1,8 @@
-"""Goal: a fork at any moment leaves child and parent with handles that work.
+"""Handles keep working in the parent and the child, regardless of when the fork happens.
 
-Method: forks while other threads of the parent are blocked or busy in every call, while it holds
-the consumer role and items, and inside a signal handler that runs in the middle of a call. Children
-exit through the interpreter's own end, so that what they inherited is torn down there too.
+The tests fork while other threads are inside queue calls, while items are in flight, and from
+signal handlers. Most children exit through normal interpreter shutdown, which also tests the
+cleanup of inherited handles.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ def run_script(tmp_path: Path, spool: Path) -> Script:
     return Script(tmp_path, spool)
 
 
-def test_fork_under_blocked_threads(run_script: Script) -> None:
+def test_fork_while_threads_are_blocked(run_script: Script) -> None:
     run_script(
         """
         q = Queue(path, segment_size=65536, capacity=2)
@@ -39,12 +39,12 @@ def test_fork_under_blocked_threads(run_script: Script) -> None:
         for thread in threads:
             thread.start()
         entered.wait()
-        while q.stats().waits < 3:  # all of them sleep
+        while q.stats().waits < 3:  # Wait for the threads to block.
             pass
         for number in range(6):
             pid = os.fork()
             if pid == 0:
-                if number % 3:  # the others tear down a handle that they never used
+                if number % 3:  # The other children exit without using the handle.
                     assert q.put(b"x", block=False, on_full="drop") is None
                     assert (len(q), q.stats().reserved_items) == (2, 2)
                     if number % 3 == 1:
@@ -67,15 +67,15 @@ def test_fork_under_blocked_threads(run_script: Script) -> None:
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("durability", ["none", "group", "sync"])
-def test_fork_under_busy_threads(run_script: Script, durability: str) -> None:
-    """Locks of the handle are taken by other threads at the instant of the fork."""
+def test_fork_while_threads_are_busy(run_script: Script, durability: str) -> None:
+    """Other threads may hold the handle's locks at the time of the fork."""
     run_script(
         """
         import gc
         q = Queue(path, segment_size=1 << 20, max_segments=100, durability=sys.argv[2])
         c = q.consumer()
         stop = threading.Event()
-        def put():  # a large batch is claimed and copied without the interpreter lock
+        def put():  # Large batches are claimed and copied with the GIL released.
             while not stop.is_set():
                 q.put(b"x" * 100_000)
                 q.put_many([b"y"] * 4000)
@@ -94,7 +94,7 @@ def test_fork_under_busy_threads(run_script: Script, durability: str) -> None:
                 q.put(b"child")
                 q.close()
             else:
-                del q, c  # unused, closed by the garbage collector
+                del q, c  # Let the garbage collector close the unused handles.
                 gc.collect()
         try:
             for number in range(100):
@@ -114,7 +114,7 @@ def test_fork_under_busy_threads(run_script: Script, durability: str) -> None:
     )
 
 
-def test_first_calls_of_a_child_in_several_threads(run_script: Script) -> None:
+def test_threads_of_a_child_can_make_their_first_calls_concurrently(run_script: Script) -> None:
     run_script(
         """
         q = Queue(path, segment_size=65536)
@@ -143,7 +143,7 @@ def test_first_calls_of_a_child_in_several_threads(run_script: Script) -> None:
 
 
 def test_consumer_and_its_items_stay_with_the_parent(run_script: Script) -> None:
-    """Neither the child's life nor its end lets go of them, nor says a word about them."""
+    """A child never releases the parent's consumer role or items, and never warns about them."""
     run_script(
         """
         import gc
@@ -194,10 +194,10 @@ def test_consumer_and_its_items_stay_with_the_parent(run_script: Script) -> None
 def test_fork_in_a_signal_handler_in_the_middle_of_a_call(
     run_script: Script, call: str, use: str
 ) -> None:
-    """The child goes on with the same call, as a process of its own, and can close.
+    """The child resumes the interrupted call as a separate member and can close its handles.
 
-    A child that had used the handle before it went on waited for ever to close it; one that stood
-    by got a consumer that was of use to nobody, and kept the role.
+    close() must not hang if the child used the handle inside the signal handler. A child that was
+    waiting for the consumer role must not end up holding it through an unusable consumer.
     """
     run_script(
         """
@@ -218,7 +218,7 @@ def test_fork_in_a_signal_handler_in_the_middle_of_a_call(
                 if sys.argv[3] == "used there":
                     assert len(q) + len(other) + len(standby) >= 0
                 return
-            item.ack()  # room for one of the two
+            item.ack()  # Free capacity for either the parent's put or the child's.
             os.write(write, b"1")
         signal.signal(signal.SIGALRM, fork)
         signal.setitimer(signal.ITIMER_REAL, 0.02, 0.02)
@@ -262,8 +262,8 @@ def test_fork_in_a_signal_handler_in_the_middle_of_a_call(
     )
 
 
-def test_a_child_of_a_handler_that_stands_by_can_consume(run_script: Script) -> None:
-    """Whichever of the two gets the role first, both get it, one after the other."""
+def test_child_forked_during_a_standby_wait_can_consume(run_script: Script) -> None:
+    """The parent and the child each acquire the consumer role, in either order."""
     run_script(
         """
         q, standby = Queue(path, segment_size=65536), Queue(path)
@@ -291,8 +291,8 @@ def test_a_child_of_a_handler_that_stands_by_can_consume(run_script: Script) -> 
 
 
 @pytest.mark.parametrize("call", ["len(q)", "q.stats()", "q.members()", "repr(q)"])
-def test_a_look_in_a_child_can_be_interrupted(run_script: Script, call: str) -> None:
-    """The first one joins, and waits while somebody opens the queue: here, for a plain lock."""
+def test_first_read_only_call_in_a_child_can_be_interrupted(run_script: Script, call: str) -> None:
+    """The first call joins the queue, so it blocks on the open lock that this test holds."""
     run_script(
         """
         import fcntl, struct

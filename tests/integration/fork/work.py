@@ -1,7 +1,4 @@
-"""What runs in the processes of the fork tests: a module of its own, so that spawn can import it.
-
-`preload` opens the queue when the module is imported, as a preloading server does.
-"""
+"""Worker functions for the fork tests, in a module that spawned processes can import."""
 
 from __future__ import annotations
 
@@ -19,12 +16,12 @@ CONTEXTS = ("fork", "spawn", "forkserver")
 
 
 def run(method: str, number: int, call: Callable[..., object], *arguments: object) -> None:
-    """Runs call(index, *arguments) in so many processes and waits for them to succeed.
+    """Run `call(index, *arguments)` in `number` processes and assert that they all succeed.
 
-    "c" is a fork that Python does not know of, so the parent may have no other thread.
+    The method "c" calls fork(2) without Python's fork hooks, so the parent must be single-threaded.
     """
     if method in ("os", "c"):
-        # PyDLL keeps the interpreter lock.
+        # PyDLL does not release the GIL.
         fork = os.fork if method == "os" else ctypes.PyDLL(None).fork
         pids = []
         for index in range(number):
@@ -49,19 +46,19 @@ def run(method: str, number: int, call: Callable[..., object], *arguments: objec
 
 
 def put_numbers(index: int, queue: mpqueue.Queue, count: int) -> None:
-    """Puts `index:0` ... one by one and in batches."""
+    """Put `count` items of the form `index:number`, alternating single puts and batches."""
     for start in range(0, count, 10):
         queue.put(b"%d:%d" % (index, start))
         queue.put_many(b"%d:%d" % (index, start + i) for i in range(1, 10))
 
 
 def check_numbers(queue: mpqueue.Queue, number: int, count: int) -> None:
-    """All of them are there, each process's in order, and the counters know it."""
+    """Assert that all items are delivered in per-producer order and that the counters match."""
     expected = [0] * number
     with queue.consumer() as consumer:
         for item in consumer.drain(ack="on_read"):
             index, value = map(int, item.body.split(b":"))
-            assert value == expected[index], f"process {index}: {value} came, {expected[index]} due"
+            assert value == expected[index], f"process {index}: got {value}, not {expected[index]}"
             assert item.attempts == 1
             expected[index] += 1
     assert expected == [count] * number
@@ -71,7 +68,7 @@ def check_numbers(queue: mpqueue.Queue, number: int, count: int) -> None:
 
 
 def put_one(queue: mpqueue.Queue, body: bytes) -> int:
-    """A task of a pool."""
+    """Put one item through a handle that was passed to the pool worker."""
     return queue.put(body, block=False)
 
 
@@ -79,16 +76,16 @@ _opened: mpqueue.Queue
 
 
 def open_here(path: str) -> None:
-    """Initializer of a pool."""
+    """Open the queue in a pool worker. This is used as the pool's initializer."""
     global _opened
     _opened = mpqueue.Queue(path)
 
 
 def put_opened(body: bytes) -> int:
-    """A task of a pool with that initializer."""
+    """Put one item through the handle that the pool's initializer opened."""
     return _opened.put(body)
 
 
 def executor(method: str, **options: Any) -> ProcessPoolExecutor:
-    """Two workers, started this way."""
+    """Return an executor with two workers that uses the given start method."""
     return ProcessPoolExecutor(2, multiprocessing.get_context(method), **options)

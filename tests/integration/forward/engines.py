@@ -1,7 +1,7 @@
-"""Engines for tests of forwarding: real servers on loopback, which can be killed and come back.
+"""Local Redis, PostgreSQL and NATS servers that the forwarding tests can kill and restart.
 
-Each lies in a directory of its own and ends with the process that started it. What it holds is read
-with its own client, not with the sink that is tested.
+Each server has its own directory and exits with the test process. Stored records are read with the
+broker's client library, independently of the sink under test.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ import databases
 
 
 class Stored(NamedTuple):
-    """A record as an engine holds it."""
+    """A record read back from a broker."""
 
     mark: tuple[int, int]
     body: bytes
@@ -36,7 +36,7 @@ class Stored(NamedTuple):
 
 
 def start(words: list[object], log: Path, **options: Any) -> subprocess.Popen[bytes]:
-    """A server that ends with this process, also when that is killed."""
+    """Start a server. If setpriv is available, the server is killed when this process dies."""
     setpriv = shutil.which("setpriv")
     before = [setpriv, "--pdeathsig", "KILL"] if setpriv else []
     with log.open("ab") as out:
@@ -46,17 +46,17 @@ def start(words: list[object], log: Path, **options: Any) -> subprocess.Popen[by
 
 
 class Engine:
-    """A server. Subclasses know one kind each."""
+    """Base class for a broker server that is controlled by a test."""
 
     kind = ""
     url = ""
-    """For the forwarder."""
+    """The URL to pass to the forwarder."""
     extra: tuple[str, ...] = ("--create",)
-    """Further words for the first command line."""
+    """Additional command-line arguments for the first run of the forwarder."""
     settles: tuple[bytes, ...] = ()
-    """What is in the request that makes a batch count, where that is a later one."""
+    """Bytes that identify the request that commits a batch, if it is separate from the data."""
     too_large = 0
-    """Bytes of a body that it never takes."""
+    """A body size, in bytes, that the broker always rejects."""
 
     def __init__(self) -> None:
         self.directory = Path(tempfile.mkdtemp(prefix="mpq-engine-", dir="/tmp"))
@@ -65,53 +65,53 @@ class Engine:
         self.begin()
 
     def begin(self) -> None:
-        """Starts it on what it has; returns when it answers."""
+        """Start the server with its existing data and wait until it is ready."""
         raise NotImplementedError
 
     def kill(self) -> None:
-        """SIGKILL; returns when it is gone."""
+        """Send SIGKILL and wait for the server to exit."""
         self.process.kill()
         self.process.wait()
 
     def halt(self) -> None:
-        """SIGSTOP: connections stay, answers do not come."""
+        """Send SIGSTOP, so that connections stay open but receive no responses."""
         self.process.send_signal(signal.SIGSTOP)
 
     def go_on(self) -> None:
-        """SIGCONT."""
+        """Resume a paused server."""
         self.process.send_signal(signal.SIGCONT)
 
     def stop(self) -> None:
-        """Ends it and removes its files."""
+        """Kill the server and remove its files."""
         self.kill()
         shutil.rmtree(self.directory, ignore_errors=True)
 
     def upstream(self) -> Callable[[], socket.socket]:
-        """Connects to it, for a proxy."""
+        """Return a function that opens a socket to the server, for use with Proxy."""
         raise NotImplementedError
 
     def through(self, port: int) -> str:
-        """The URL by way of a proxy on that port."""
+        """Return the URL that reaches the server through a proxy on `port`."""
         raise NotImplementedError
 
     def stored(self, uuid: str) -> list[Stored]:
-        """What it holds of a queue, in its own order."""
+        """Return the records forwarded from the queue `uuid`, in the broker's order."""
         raise NotImplementedError
 
     def snapshot(self) -> None:
-        """Keeps what it holds now."""
+        """Save a copy of the server's data."""
         raise NotImplementedError
 
     def roll_back(self) -> None:
-        """It goes on with what was kept."""
+        """Restore the data saved by `snapshot()`."""
         raise NotImplementedError
 
     def bound(self, bytes_more: int) -> None:
-        """From now on it has room for about so many bytes more; 0 lifts that."""
+        """Limit further storage to about `bytes_more` bytes. Zero removes the limit."""
         raise NotImplementedError
 
     def answers(self) -> bool:
-        """It does."""
+        """Return whether the server responds to requests."""
         raise NotImplementedError
 
     def _await(self) -> None:
@@ -182,7 +182,7 @@ class Redis(Engine):
 
 
 class Postgres(Engine):
-    """PostgreSQL on a unix socket. What bounds it is a trigger that says what a full disk says."""
+    """PostgreSQL on a Unix socket, with a trigger that can simulate a full disk."""
 
     kind = "postgres"
     settles = (b"c\0\0\0\4",)  # CopyDone
@@ -207,12 +207,12 @@ class Postgres(Engine):
 
     def kill(self) -> None:
         first = self.server.processes()[0]
-        os.kill(first, signal.SIGSTOP)  # so that it neither starts nor reaps the others
+        os.kill(first, signal.SIGSTOP)  # Keep the postmaster from starting or reaping backends.
         os.waitid(os.P_PID, first, os.WSTOPPED)
         ends = [os.pidfd_open(pid) for pid in self.server.processes()]
         for end in reversed(ends):
             signal.pidfd_send_signal(end, signal.SIGKILL)
-        for end in ends:  # a new server does not start beside a process of the old one
+        for end in ends:  # A new server cannot start until all old processes have exited.
             poll = select.poll()
             poll.register(end)
             poll.poll()
@@ -254,7 +254,7 @@ class Postgres(Engine):
                 client.execute(f"CREATE TABLE kept_{table} AS TABLE {table}")
 
     def roll_back(self) -> None:
-        """As a dump is restored."""
+        """Replace the table contents without a restart, as restoring a dump would."""
         with self.client() as client, client.transaction():
             for table in ("mpq_source", "mpq_message"):
                 client.execute(f"DELETE FROM {table}")
@@ -267,13 +267,13 @@ class Postgres(Engine):
 
 
 class Nats(Engine):
-    """nats-server with JetStream, on the port that it chose at first."""
+    """nats-server with JetStream. It picks a free port and keeps that port across restarts."""
 
     kind = "nats"
     too_large = 2 << 20
 
     words: tuple[str, ...] = ()
-    """Further ones of its command line."""
+    """Additional command-line arguments for the server."""
     credentials = ""
 
     def __init__(self) -> None:
@@ -298,13 +298,17 @@ class Nats(Engine):
             else:
                 return False
         try:
-            self.upstream()().close()  # the client would pause for seconds after a refusal
+            # Probe first, because the NATS client pauses for seconds after a refused connection.
+            self.upstream()().close()
             return self.ask(lambda js: js.account_info()) is not None
         except OSError:
             return False
 
     def ask(self, question: Callable[[Any], Any]) -> Any:
-        """What the coroutine gives that this makes of a JetStream context. OSError without one."""
+        """Call an async function with a JetStream context and return its result.
+
+        Raises OSError if the server or JetStream is unavailable.
+        """
         import nats
 
         async def answer() -> Any:
@@ -312,11 +316,11 @@ class Nats(Engine):
                 url = self.url.replace("//", f"//{self.credentials}@" if self.credentials else "//")
                 client = await nats.connect(url, allow_reconnect=False, error_cb=ignore)
             except (nats.errors.Error, OSError) as error:
-                raise OSError("it does not answer") from error
+                raise OSError("cannot connect to the NATS server") from error
             try:
                 return await question(client.jetstream())
             except (nats.errors.NoRespondersError, nats.js.errors.ServiceUnavailableError) as error:
-                raise OSError("no JetStream yet") from error
+                raise OSError("JetStream is not ready") from error
             finally:
                 await client.close()
 
@@ -382,11 +386,11 @@ CREATE FUNCTION take_room() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
 END $$;;
 CREATE TRIGGER take_room BEFORE INSERT ON mpq_message FOR EACH ROW EXECUTE FUNCTION take_room()
 """
-"""Beside the sink's own tables, one column more: the order in which rows came."""
+"""The sink's message table with an extra insertion-order column, and the disk-full trigger."""
 
 
 def unix(path: Path) -> Callable[[], socket.socket]:
-    """Connects to a unix socket."""
+    """Return a function that connects to the Unix socket at `path`."""
 
     def connect() -> socket.socket:
         found = socket.socket(socket.AF_UNIX)
@@ -401,25 +405,24 @@ ENGINES: dict[str, tuple[type[Engine], Callable[[], object], str, str]] = {
     "postgres": (Postgres, databases.binaries, "postgresql", "psycopg"),
     "redis": (Redis, partial(shutil.which, "redis-server"), "redis-server", "redis"),
 }
-"""Kind: its class, what finds its server, Debian's package of that, the client package."""
+"""For each broker: its class, a function that locates it, its Debian package and its client."""
 
 
 class Proxy:
-    """Passes bytes on between clients and an engine, until it is told to drop the answers."""
+    """A proxy between clients and a broker that can disconnect in place of a chosen response."""
 
     def __init__(self, connect: Callable[[], socket.socket]) -> None:
         self._connect = connect
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.port: int = self._listener.getsockname()[1]
         self.cut_after: list[bytes] = []
-        """Requests that hold these, one after the other, are passed on, but the connection ends
-        before any answer to the last of them."""
+        """Once the client has sent these byte strings in order, the next response is dropped."""
         self.cut = threading.Event()
-        """That has happened."""
+        """Set when the proxy has dropped a response."""
         threading.Thread(target=self._serve, daemon=True).start()
 
     def close(self) -> None:
-        """Takes no more connections."""
+        """Stop accepting connections."""
         self._listener.close()
 
     def _serve(self) -> None:
@@ -436,7 +439,8 @@ class Proxy:
             while True:
                 for one in select.select([client, server], [], [])[0]:
                     data = one.recv(1 << 16)
-                    if not data or (deaf and one is server):  # it has answered, so it has done it
+                    # A response shows that the server has executed the request.
+                    if not data or (deaf and one is server):
                         if deaf:
                             self.cut.set()
                         return

@@ -1,4 +1,4 @@
-"""Fixtures: an engine of each kind, one server for all tests of a module."""
+"""Fixtures and helpers that run brokers and `mpqueue forward`."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ Once = Callable[..., str]
 
 @pytest.fixture(params=sorted(ENGINES), scope="session")
 def engine(request: pytest.FixtureRequest) -> Iterator[Engine]:
-    """Each of them; skips, with the reason, where it is not installed."""
+    """Provide a shared server for each kind of broker."""
     yield from server_of(request.param)
 
 
 def server_of(kind: str) -> Iterator[Any]:
-    """A running one, stopped at the end."""
+    """Yield a running server and stop it afterward. Skip the test if it is not installed."""
     made, find, package, client = ENGINES[kind]
     if importlib.util.find_spec(client) is None:
-        absent(f"there is no {client}: pip install 'mpqueue[{kind}]'")
+        absent(f"{client} is not installed: pip install 'mpqueue[{kind}]'")
     if find() is None:
-        absent(f"there is no server: apt-get install {package}")
+        absent(f"the server is not installed: apt-get install {package}")
     running = made()
     yield running
     running.stop()
@@ -41,7 +41,7 @@ def server_of(kind: str) -> Iterator[Any]:
 
 @pytest.fixture
 def forward(spool: Path) -> Iterator[Forward]:
-    """Starts `mpqueue forward` on the queue, with a short time-out; kills what is left."""
+    """Provide a function that starts `mpqueue forward`. Teardown kills remaining processes."""
     started: list[subprocess.Popen[str]] = []
 
     def run(url: str, *words: object, path: Path = spool, **options: Any) -> subprocess.Popen[str]:
@@ -63,7 +63,7 @@ def forward(spool: Path) -> Iterator[Forward]:
 
 @pytest.fixture
 def once(spool: Path, capfd: pytest.CaptureFixture[str]) -> Once:
-    """Runs `mpqueue forward --once` in this process; returns what it said."""
+    """Provide a function that runs `mpqueue forward --once` in-process and returns its stderr."""
 
     def run(url: str, *words: object, code: int = 0, path: Path = spool) -> str:
         capfd.readouterr()
@@ -76,14 +76,14 @@ def once(spool: Path, capfd: pytest.CaptureFixture[str]) -> Once:
 
 
 def said(process: subprocess.Popen[str], code: int = 0) -> str:
-    """What it said by its end, which has to be with this code."""
+    """Wait for the process, assert that it exits with `code`, and return its stderr."""
     _, text = process.communicate()
     assert process.returncode == code, text
     return text
 
 
 def bodies(engine: Engine, queue: mpqueue.Queue) -> list[bytes]:
-    """Of all records that it holds of the queue, in its own order; their marks ascend."""
+    """Return the bodies forwarded from `queue`, asserting that their sink offsets increase."""
     found = engine.stored(queue.uuid)
     marks = [record.mark for record in found]
     assert marks == sorted(set(marks))

@@ -1,7 +1,7 @@
-"""Goal: each item once and in order in each engine, whatever happens to either side.
+"""Each broker receives every item once and in order, despite broker and forwarder failures.
 
-Method: real servers and the real program; what an engine holds in the end is compared with what was
-put. Nothing waits by the clock: a step follows when the one before it can be seen.
+The tests run `mpqueue forward` against real servers and compare the stored records with the items
+that were put.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ Forwarder(mpqueue.Queue(sys.argv[1]), sink, batch=10, wait=60).run()
 
 
 def until(true: Callable[[], bool]) -> None:
-    """Returns when it is."""
+    """Poll until the condition is true."""
     while not true():
         time.sleep(0.01)
 
@@ -56,7 +56,7 @@ def numbers(first: int, behind: int) -> list[bytes]:
     return [b"%d" % number for number in range(first, behind)]
 
 
-def test_order_bytes_and_headers_arrive_as_they_were_put(
+def test_forwarding_preserves_order_bodies_and_headers(
     engine: Engine, open_queue: OpenQueue, once: Once
 ) -> None:
     q = open_queue(segment_size=4 << 20)
@@ -73,10 +73,9 @@ def test_order_bytes_and_headers_arrive_as_they_were_put(
     assert [record.headers for record in engine.stored(q.uuid)] == [headers] * 5 + [{}]
 
 
-def test_a_forwarder_killed_between_the_two_acks_repeats_nothing(
+def test_forwarder_killed_between_write_and_ack_sends_no_duplicates(
     engine: Engine, open_queue: OpenQueue, once: Once, spool: Path
 ) -> None:
-    """The engine has the batch, the queue does not know it."""
     q = open_queue()
     q.put_many(numbers(0, 45))
     for batches in (1, 2):
@@ -86,13 +85,15 @@ def test_a_forwarder_killed_between_the_two_acks_repeats_nothing(
             [sys.executable, "-P", "-c", KILLED_BETWEEN, str(spool), engine.url, str(batches)],
         )
         assert child == -signal.SIGKILL
-    assert len(q) == 25  # acked: ten that were found there, and the next ten
+    assert len(q) == 25  # The second run acked ten skipped items and ten that it sent.
     assert bodies(engine, q) == numbers(0, 30)
     assert "15 sent, 10 skipped" in once(engine.url)
     assert bodies(engine, q) == numbers(0, 45)
 
 
-def test_an_outage_is_waited_for(engine: Engine, open_queue: OpenQueue, forward: Forward) -> None:
+def test_forwarding_resumes_after_an_outage(
+    engine: Engine, open_queue: OpenQueue, forward: Forward
+) -> None:
     q = open_queue()
     q.put(b"0")
     process = forward(engine.url, *engine.extra, "--timeout", "1s")
@@ -108,10 +109,10 @@ def test_an_outage_is_waited_for(engine: Engine, open_queue: OpenQueue, forward:
     assert bodies(engine, q) == numbers(0, 2000)
 
 
-def test_a_server_that_stands_still_is_left_and_found_again(
+def test_forwarder_reconnects_to_a_stalled_server(
     engine: Engine, open_queue: OpenQueue, forward: Forward
 ) -> None:
-    """Requests of the connection that was given up are done after all, when it goes on."""
+    """When the server resumes, it still executes requests from the abandoned connection."""
     q = open_queue()
     q.put(b"0")
     words = ["--batch", 100, "--patience", "60s"]
@@ -128,13 +129,13 @@ def test_a_server_that_stands_still_is_left_and_found_again(
     assert bodies(engine, q) == numbers(0, 1000)
 
 
-def test_the_time_limit_holds_for_more_than_the_network_buffers(
+def test_timeout_applies_to_writes_larger_than_the_socket_buffers(
     engine: Engine, open_queue: OpenQueue
 ) -> None:
     sink = open_sink(engine.url, create=True, timeout=0.3)
     source = Source(open_queue().uuid, "spool", "host", None)
     while True:
-        with contextlib.suppress(SinkUnavailable):  # a busy machine
+        with contextlib.suppress(SinkUnavailable):  # Connecting can time out on a busy machine.
             sink.open(source)
             sink.high_water()
             break
@@ -147,7 +148,7 @@ def test_the_time_limit_holds_for_more_than_the_network_buffers(
         engine.go_on()
 
 
-def test_an_answer_that_is_lost_repeats_nothing(
+def test_lost_response_causes_no_duplicates(
     engine: Engine, open_queue: OpenQueue, forward: Forward
 ) -> None:
     q = open_queue()
@@ -172,10 +173,10 @@ def test_an_answer_that_is_lost_repeats_nothing(
 
 
 @pytest.mark.parametrize("retained", [True, False])
-def test_what_a_rolled_back_engine_has_lost_is_sent_again_or_counted(
+def test_items_lost_in_a_broker_rollback_are_resent_or_counted(
     engine: Engine, open_queue: OpenQueue, once: Once, retained: bool
 ) -> None:
-    """Segments of 128 KiB hold 28 items; without retention only the last one or two are left."""
+    """A 128 KiB segment holds 28 items. Without retention, at most two segments remain."""
     q = open_queue(segment_size=1 << 17, keep_segments=0, retain=3600 if retained else 0)
     items = [b"%04d" % number + b"." * 4000 for number in range(150)]
     q.put_many(items[:10])
@@ -205,14 +206,14 @@ def test_what_a_rolled_back_engine_has_lost_is_sent_again_or_counted(
 
 
 @pytest.mark.parametrize("more", [[], [b"3"]], ids=["idle", "busy"])
-def test_a_loss_between_two_batches_is_noticed(
+def test_rollback_between_batches_is_detected(
     engine: Engine,
     open_queue: OpenQueue,
     once: Once,
     monkeypatch: pytest.MonkeyPatch,
     more: list[bytes],
 ) -> None:
-    """No request is under way that could fail."""
+    """No request is in progress during the rollback, so no failed request reveals it."""
     monkeypatch.setattr(forwarder, "_IDLE_CHECK_S", 0.01)
     q = open_queue()
     q.put(b"1")
@@ -235,10 +236,10 @@ def test_a_loss_between_two_batches_is_noticed(
     assert bodies(engine, q) == [b"1", b"2", *more]
 
 
-def test_after_a_power_cut_nothing_new_is_taken_for_old(
+def test_new_items_after_a_power_failure_are_not_skipped_as_duplicates(
     engine: Engine, open_queue: OpenQueue, once: Once, spool: Path, tmp_path: Path
 ) -> None:
-    """The engine has items that the disk of the queue never had."""
+    """The broker has received items that were never flushed to the queue's disk."""
     q = open_queue(durability="none")
     q.put_many(numbers(0, 10))
     q.flush()
@@ -248,7 +249,7 @@ def test_after_a_power_cut_nothing_new_is_taken_for_old(
     q.put_many(numbers(10, 20))
     once(engine.url, *engine.extra)
     q.close()
-    for path in spool.iterdir():  # the same files, with what the disk had
+    for path in spool.iterdir():  # Revert each file in place to its flushed contents.
         if (tmp_path / "disk" / path.name).exists():
             path.write_bytes((tmp_path / "disk" / path.name).read_bytes())
         else:
@@ -263,7 +264,7 @@ def test_after_a_power_cut_nothing_new_is_taken_for_old(
     assert bodies(engine, q) == [*numbers(0, 30), b"later"]
 
 
-def test_of_a_queue_and_its_copy_one_is_refused(
+def test_original_queue_is_refused_after_its_copy_was_forwarded(
     engine: Engine, open_queue: OpenQueue, once: Once, spool: Path, tmp_path: Path
 ) -> None:
     q = open_queue()
@@ -283,7 +284,7 @@ def test_of_a_queue_and_its_copy_one_is_refused(
     assert bodies(engine, q) == [*numbers(0, 20), b"of the copy"]
 
 
-def test_a_restored_backup_is_another_source_and_repeats_nothing(
+def test_restored_backup_is_a_separate_source_and_sends_no_duplicates(
     engine: Engine, open_queue: OpenQueue, once: Once, tmp_path: Path
 ) -> None:
     q = open_queue()
@@ -299,7 +300,7 @@ def test_a_restored_backup_is_another_source_and_repeats_nothing(
     assert bodies(engine, q) == [b"1", b"2", b"3"]
 
 
-def test_a_record_that_is_too_large_is_a_dead_letter_and_holds_up_nothing(
+def test_oversized_record_is_dead_lettered_without_blocking_others(
     engine: Engine, open_queue: OpenQueue, once: Once
 ) -> None:
     q = open_queue()
@@ -312,10 +313,10 @@ def test_a_record_that_is_too_large_is_a_dead_letter_and_holds_up_nothing(
     assert [len(letter.body) for letter in q.dead] == [engine.too_large]
 
 
-def test_a_full_engine_holds_the_queue_and_counts_no_attempt(
+def test_full_broker_pauses_forwarding_without_counting_attempts(
     engine: Engine, open_queue: OpenQueue, forward: Forward, once: Once
 ) -> None:
-    """Of unlike items a small one may still fit where a larger one did not: it must not pass it."""
+    """A small item that still fits must not overtake a larger item that was rejected."""
     q = open_queue(max_attempts=2)
     q.put(b"first")
     once(engine.url, *engine.extra)
@@ -337,9 +338,7 @@ def test_a_full_engine_holds_the_queue_and_counts_no_attempt(
     assert len(q.dead) == 0
 
 
-def test_a_second_forwarder_is_turned_away(
-    open_queue: OpenQueue, forward: Forward, once: Once
-) -> None:
+def test_second_forwarder_is_rejected(open_queue: OpenQueue, forward: Forward, once: Once) -> None:
     q = open_queue()
     q.put(b"1")
     first = forward("exec:cat")
@@ -349,7 +348,7 @@ def test_a_second_forwarder_is_turned_away(
     said(first)
 
 
-def test_another_name_saves_the_items_of_a_queue_that_was_written_over(
+def test_rolled_back_queue_can_be_forwarded_under_a_new_name(
     engine: Engine, open_queue: OpenQueue, once: Once, spool: Path, tmp_path: Path
 ) -> None:
     with open_queue() as q:
@@ -368,7 +367,7 @@ def test_another_name_saves_the_items_of_a_queue_that_was_written_over(
     assert sorted(record.body for record in engine.stored(q.uuid)) == [b"1", b"2", b"A", b"B"]
 
 
-def test_under_another_name_all_of_a_backup_is_sent(
+def test_backup_forwarded_under_a_new_name_is_sent_in_full(
     engine: Engine, open_queue: OpenQueue, once: Once, tmp_path: Path
 ) -> None:
     q = open_queue()
@@ -381,7 +380,7 @@ def test_under_another_name_all_of_a_backup_is_sent(
     assert "0 resent" in once(engine.url)
 
 
-def test_a_replica_at_another_address_gets_what_it_lacks(
+def test_replica_at_another_address_receives_its_missing_items(
     engine: Engine, open_queue: OpenQueue, once: Once
 ) -> None:
     q = open_queue()

@@ -1,4 +1,4 @@
-"""Goal: the example of several machines does what its page shows. Method: run it, compare."""
+"""The multi-machine example, docs/examples/fleet.py, prints the output shown in the docs."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ def may_have_networks() -> bool:
 
 
 @pytest.mark.parametrize("words", [[], ["--network"]], ids=["names", "networks"])
-def test_the_page_shows_what_the_example_says(words: list[str]) -> None:
+def test_example_output_matches_the_documentation(words: list[str]) -> None:
     if words and not may_have_networks():
-        pytest.skip("needs the right to make networks, and iproute2")
+        pytest.skip("cannot create network namespaces (requires root and iproute2)")
     for name in ("redis", "gunicorn"):
         if importlib.util.find_spec(name) is None:
-            absent(f"there is no {name}")
+            absent(f"{name} is not installed")
     if shutil.which("redis-server") is None:
-        absent("there is no redis-server: apt-get install redis-server")
+        absent("redis-server is not installed: apt-get install redis-server")
     done = subprocess.run(
         [sys.executable, "-P", DOCS / "examples/fleet.py", "50", *words],
         capture_output=True,

@@ -1,7 +1,4 @@
-"""Goal: what the loop promises whatever the engine is, and what it refuses.
-
-Method: a sink in memory that keeps the contract of `Sink`, and fails when it is told.
-"""
+"""Tests of the Forwarder behavior that is common to all brokers, using an in-memory sink."""
 
 from __future__ import annotations
 
@@ -20,7 +17,7 @@ from mpqueue.cli import main
 
 
 class Memory:
-    """A sink."""
+    """An in-memory sink. Each write raises the next exception in `errors`, if there is one."""
 
     name = "memory"
 
@@ -62,11 +59,11 @@ def run(q: mpqueue.Queue, sink: Memory, **options: object) -> forward.Forwarder:
 
 
 @pytest.mark.usefixtures("no_pauses")
-def test_a_part_that_was_taken_is_acked_and_the_rest_goes_on(open_queue: OpenQueue) -> None:
+def test_partial_write_acks_the_accepted_items_and_retries_the_rest(open_queue: OpenQueue) -> None:
     q, sink = open_queue(max_attempts=2), Memory()
     q.put_many([b"%d" % n for n in range(10)])
     sink.at_once = 3
-    sink.errors = [forward.SinkUnavailable("not now")] * 5  # more than max_attempts
+    sink.errors = [forward.SinkUnavailable("not now")] * 5  # This exceeds max_attempts.
     assert run(q, sink, patience=60).sent == 10
     assert sink.bodies() == [b"%d" % n for n in range(10)]
     assert len(q) == len(q.dead) == 0
@@ -74,7 +71,7 @@ def test_a_part_that_was_taken_is_acked_and_the_rest_goes_on(open_queue: OpenQue
 
 
 @pytest.mark.usefixtures("no_pauses")
-def test_a_batch_that_was_made_ahead_does_not_pass_one_that_failed(open_queue: OpenQueue) -> None:
+def test_prefetched_batch_does_not_overtake_a_failed_batch(open_queue: OpenQueue) -> None:
     class Waits(Memory):
         meanwhile = staticmethod(lambda: None)
 
@@ -92,7 +89,7 @@ def test_a_batch_that_was_made_ahead_does_not_pass_one_that_failed(open_queue: O
 
 
 @pytest.mark.parametrize("end", [forward.SinkRefused, KeyboardInterrupt])
-def test_an_end_in_the_middle_of_a_batch_is_no_attempt(open_queue: OpenQueue, end: type) -> None:
+def test_exit_during_a_batch_does_not_count_as_an_attempt(open_queue: OpenQueue, end: type) -> None:
     q, sink = open_queue(max_attempts=1), Memory()
     q.put(b"1")
     sink.errors = [end("now")]
@@ -102,7 +99,7 @@ def test_an_end_in_the_middle_of_a_batch_is_no_attempt(open_queue: OpenQueue, en
     assert sink.bodies() == [b"1"]
 
 
-def test_no_lease_runs_out_while_the_sink_works(open_queue: OpenQueue) -> None:
+def test_leases_do_not_expire_during_a_slow_write(open_queue: OpenQueue) -> None:
     class Slow(Memory):
         def write(self, batch: Sequence[forward.Record]) -> int:
             time.sleep(0.1)
@@ -114,7 +111,7 @@ def test_no_lease_runs_out_while_the_sink_works(open_queue: OpenQueue) -> None:
     assert (found.sent, found.skipped, len(q)) == (1, 0, 0)
 
 
-def test_without_patience_the_first_connection_has_to_work(open_queue: OpenQueue) -> None:
+def test_initial_connection_failure_is_raised(open_queue: OpenQueue) -> None:
     q, sink = open_queue(), Memory()
     q.put(b"1")
     sink.high_water = lambda: (_ for _ in ()).throw(forward.SinkUnavailable("no such host"))
@@ -125,8 +122,10 @@ def test_without_patience_the_first_connection_has_to_work(open_queue: OpenQueue
     assert len(q) == 1
 
 
-def test_items_that_were_moved_keep_their_identity_and_the_order(open_queue: OpenQueue) -> None:
-    """A letter that is put back lies in a new frame, and that one's mark counts."""
+def test_redriven_items_keep_their_identity_and_are_sent_in_queue_order(
+    open_queue: OpenQueue,
+) -> None:
+    """A redriven dead letter is stored in a new frame, which determines its sink offset."""
     q, sink = open_queue(), Memory()
     q.put_many([b"1", b"2"])
     with q.consumer() as consumer:
@@ -145,10 +144,10 @@ def test_items_that_were_moved_keep_their_identity_and_the_order(open_queue: Ope
     assert [record.headers for record in sink.records] == [{}, {"once-id": name}, {}]
 
 
-def test_a_delayed_item_goes_when_it_is_due_behind_what_went_before(
+def test_delayed_item_is_sent_with_a_new_offset_when_it_is_due(
     open_queue: OpenQueue,
 ) -> None:
-    """Its old place would pass for one that the sink has."""
+    """With its original offset, the item would be skipped as already sent."""
     q, sink = open_queue(), Memory()
     q.put(b"1")
     q.put(b"later", delay=0.3, headers={"a": "b"})
@@ -160,10 +159,10 @@ def test_a_delayed_item_goes_when_it_is_due_behind_what_went_before(
     assert sum("once-id" in record.headers for record in sink.records) == 1
     sent, sink.records = sink.bodies(), []
     run(q, sink)
-    assert sink.bodies() == sent, "once, also when all is sent again"
+    assert sink.bodies() == sent, "a full resend must include the delayed item only once"
 
 
-def test_what_another_consumer_took_is_no_loss(open_queue: OpenQueue) -> None:
+def test_items_acked_by_another_consumer_are_not_counted_as_lost(open_queue: OpenQueue) -> None:
     q, sink = open_queue(), Memory()
     q.put_many([b"1", b"2"])
     run(q, sink)
@@ -178,7 +177,7 @@ def test_what_another_consumer_took_is_no_loss(open_queue: OpenQueue) -> None:
 
 
 @pytest.mark.usefixtures("no_pauses")
-def test_what_was_found_there_is_missed_when_it_is_lost(open_queue: OpenQueue) -> None:
+def test_skipped_items_are_resent_if_the_sink_loses_them(open_queue: OpenQueue) -> None:
     class Mute(Memory):
         def write(self, batch: Sequence[forward.Record]) -> int:
             super().write(batch)
@@ -190,7 +189,9 @@ def test_what_was_found_there_is_missed_when_it_is_lost(open_queue: OpenQueue) -
     assert run(q, Memory()).resent == 2
 
 
-def test_a_look_elsewhere_or_a_wrong_url_costs_neither_mark_nor_name(open_queue: OpenQueue) -> None:
+def test_checking_another_sink_or_using_a_wrong_url_keeps_the_offset_and_name(
+    open_queue: OpenQueue,
+) -> None:
     q, emptied = open_queue(), Memory()
     q.put(b"1")
     run(q, Memory(), name="orders")
@@ -201,7 +202,9 @@ def test_a_look_elsewhere_or_a_wrong_url_costs_neither_mark_nor_name(open_queue:
     assert emptied.opened[0].name == "orders"
 
 
-def test_a_directory_may_be_renamed(open_queue: OpenQueue, spool: Path, tmp_path: Path) -> None:
+def test_renaming_the_directory_keeps_the_source_name(
+    open_queue: OpenQueue, spool: Path, tmp_path: Path
+) -> None:
     q, sink = open_queue(), Memory()
     q.put(b"1")
     run(q, sink)
@@ -218,7 +221,7 @@ def test_a_directory_may_be_renamed(open_queue: OpenQueue, spool: Path, tmp_path
 
 
 class Streams(Memory):
-    """A sink that keeps the records of each queue apart, as engines do."""
+    """A sink that stores each queue's records separately, as real brokers do."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -229,9 +232,14 @@ class Streams(Memory):
         self.records = self.streams.setdefault(source.uuid, [])
 
 
-def test_a_backup_goes_on_where_the_queue_was(open_queue: OpenQueue, tmp_path: Path) -> None:
-    """Under its old name, as a queue of its own. What the original has sent, before the backup and
-    after it, is not sent again; what it has not, says which item it is."""
+def test_restored_backup_resumes_from_the_offset_of_the_original(
+    open_queue: OpenQueue, tmp_path: Path
+) -> None:
+    """The backup is forwarded as a separate queue under the original's name.
+
+    Items that the original sent are skipped. The other items from the original carry their original
+    ID in a header.
+    """
     q, sink = open_queue(), Streams()
     q.put(b"1")
     run(q, sink)
@@ -244,7 +252,7 @@ def test_a_backup_goes_on_where_the_queue_was(open_queue: OpenQueue, tmp_path: P
         if len(sink.records) == 2:
             raise KeyboardInterrupt
 
-    with pytest.raises(KeyboardInterrupt):  # between the two
+    with pytest.raises(KeyboardInterrupt):  # Interrupt between items 2 and 3.
         forward.Forwarder(q, sink, batch=1).run(once=True, alive=stop)
     with mpqueue.Queue(tmp_path / "monday") as restored:
         assert restored.uuid != q.uuid
@@ -258,7 +266,7 @@ def test_a_backup_goes_on_where_the_queue_was(open_queue: OpenQueue, tmp_path: P
         restored.put(b"5")
         assert run(restored, sink).sent == 1
     assert {source.name for source in sink.opened} == {"spool"}
-    assert run(q, sink).sent == 1, "the original is not disturbed"
+    assert run(q, sink).sent == 1, "the backup must not affect the original"
 
 
 def test_a_sink_ahead_of_the_queue_is_refused(open_queue: OpenQueue) -> None:
@@ -274,10 +282,10 @@ def test_a_sink_ahead_of_the_queue_is_refused(open_queue: OpenQueue) -> None:
 
 
 @pytest.mark.parametrize("forwarded", [True, False], ids=["mark put back", "mark left"])
-def test_a_directory_that_was_put_back_in_place_is_refused(
+def test_queue_rolled_back_in_place_is_refused(
     open_queue: OpenQueue, spool: Path, tmp_path: Path, forwarded: bool
 ) -> None:
-    """It has the same epoch, and gives seqs that the sink has to other items."""
+    """The epoch is unchanged, so new items reuse sequence numbers that the sink already has."""
     sink = Memory()
     with open_queue() as q:
         q.put(b"1")
@@ -318,7 +326,7 @@ def test_items_put_after_a_restore_are_forwarded(
         shutil.copytree(tmp_path / "copy", spool, dirs_exist_ok=True)
 
 
-def test_it_goes_on_without_its_file_where_nothing_is_in_doubt(
+def test_forwarding_continues_without_the_state_file_if_the_offset_is_unambiguous(
     open_queue: OpenQueue, spool: Path
 ) -> None:
     q, sink = open_queue(), Memory()
@@ -330,7 +338,7 @@ def test_it_goes_on_without_its_file_where_nothing_is_in_doubt(
     assert sink.bodies() == [b"1", b"2"]
 
 
-def test_its_numbers_are_among_the_metrics(open_queue: OpenQueue, spool: Path) -> None:
+def test_metrics_include_forwarding_counters(open_queue: OpenQueue, spool: Path) -> None:
     q, sink = open_queue(segment_size=1 << 16, keep_segments=0), Memory()
     assert "mpqueue_forward" not in metrics.render([spool])
     for _ in range(20):
@@ -350,7 +358,7 @@ def test_its_numbers_are_among_the_metrics(open_queue: OpenQueue, spool: Path) -
     assert found["forward_sink_lost"] == lost.lost == 19 - lost.resent > 0
 
 
-def test_destroy_takes_its_file_along(open_queue: OpenQueue, spool: Path) -> None:
+def test_destroy_removes_the_forwarding_state_file(open_queue: OpenQueue, spool: Path) -> None:
     q = open_queue()
     q.put(b"1")
     run(q, Memory())
@@ -364,17 +372,17 @@ def test_destroy_takes_its_file_along(open_queue: OpenQueue, spool: Path) -> Non
 @pytest.mark.parametrize(
     "options", [{"batch": 0}, {"batch_bytes": 0}, {"name": "a:b"}, {"name": ""}], ids=str
 )
-def test_options_that_cannot_be(open_queue: OpenQueue, options: dict[str, object]) -> None:
+def test_invalid_options_are_rejected(open_queue: OpenQueue, options: dict[str, object]) -> None:
     with pytest.raises(ValueError, match=r"batch|name"):
         forward.Forwarder(open_queue(), Memory(), **options)
 
 
-def test_objects_are_not_forwarded(open_queue: OpenQueue) -> None:
+def test_queue_with_a_codec_must_be_opened_raw(open_queue: OpenQueue) -> None:
     with pytest.raises(ValueError, match="raw=True"):
         forward.Forwarder(open_queue(codec="json"), Memory())
 
 
-def test_pauses_double_up_to_a_bound_and_are_spread(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backoff_doubles_up_to_its_limit_and_can_be_reset(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backoff.random, "uniform", lambda least, most: most)
     pauses = backoff.Backoff(0.1, 1.0)
     assert [pauses.next() for _ in range(6)] == [0.1, 0.2, 0.4, 0.8, 1.0, 1.0]
@@ -382,7 +390,7 @@ def test_pauses_double_up_to_a_bound_and_are_spread(monkeypatch: pytest.MonkeyPa
     assert pauses.next() == 0.1
 
 
-def test_urls_that_lead_nowhere(spool: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_urls_are_usage_errors(spool: Path, capsys: pytest.CaptureFixture[str]) -> None:
     mpqueue.Queue(spool).close()
     for url, text in (
         ("redis", "is not a URL"),
@@ -396,7 +404,7 @@ def test_urls_that_lead_nowhere(spool: Path, capsys: pytest.CaptureFixture[str])
         assert text in capsys.readouterr().err
 
 
-def test_sinks_of_other_packages_are_found_by_their_entry_points(
+def test_third_party_sinks_are_loaded_from_entry_points(
     run_python: RunPython, tmp_path: Path, spool: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     info = tmp_path / "paper-1.dist-info"

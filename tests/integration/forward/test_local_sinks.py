@@ -1,6 +1,7 @@
-"""Goal: a file has each record once, through deaths and rotation; a command decides by its status.
+"""Tests of the `file:` and `exec:` sinks.
 
-Method: the program itself; a file's lines are read back, a command writes down what it was given.
+A file receives each record once, despite kills and rotation. A command accepts or rejects a batch
+through its exit status.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ def lines(*paths: Path) -> list[dict[str, object]]:
     return [json.loads(line) for path in paths for line in path.read_text().splitlines()]
 
 
-def test_a_file_can_be_put_again(
+def test_file_output_is_valid_input_for_put_jsonl(
     open_queue: OpenQueue, once: Once, tmp_path: Path, spool: Path
 ) -> None:
     q = open_queue()
@@ -51,7 +52,7 @@ def test_a_file_can_be_put_again(
         consumer.ack_many(items)
 
 
-def test_a_file_has_each_record_once_through_kills_and_rotation(
+def test_file_receives_each_record_once_despite_kills_and_rotation(
     open_queue: OpenQueue, forward: Forward, once: Once, tmp_path: Path
 ) -> None:
     q = open_queue(segment_size=1 << 20)
@@ -99,7 +100,7 @@ cat batch >>got; rm batch
 """
 
 
-def test_a_command_decides_by_its_exit_status(
+def test_command_exit_status_determines_the_outcome(
     open_queue: OpenQueue, once: Once, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -125,7 +126,7 @@ def test_a_command_decides_by_its_exit_status(
     assert len(q) == 1
 
 
-def test_a_command_does_not_outlive_its_time(
+def test_command_is_killed_after_the_timeout(
     open_queue: OpenQueue, once: Once, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -141,19 +142,20 @@ def test_a_command_does_not_outlive_its_time(
 def test_a_command_does_not_outlive_a_killed_forwarder(
     open_queue: OpenQueue, forward: Forward
 ) -> None:
-    """It would deliver its batch behind those of the next one."""
+    """A surviving command could deliver its batch after the batches of the next forwarder."""
     open_queue().put(b"1")
     process = forward("exec:sleep 1000 & echo $$; wait", "--timeout", "1h", stdout=subprocess.PIPE)
     assert process.stdout is not None
     with process.stdout as output:
         group = int(output.readline())
         process.kill()
-        if not select.select([output], [], [], 30)[0]:  # it ends with the last who has it open
+        # The pipe reaches end of file when the last process in the group exits.
+        if not select.select([output], [], [], 30)[0]:
             os.killpg(group, signal.SIGKILL)
-            pytest.fail("the command goes on")
+            pytest.fail("the command is still running")
 
 
-def test_a_check_neither_changes_nor_makes_a_file(open_queue: OpenQueue, tmp_path: Path) -> None:
+def test_check_does_not_modify_or_create_files(open_queue: OpenQueue, tmp_path: Path) -> None:
     q = open_queue()
     (tmp_path / "out").write_text("no line end")
     for name, code in (("out", 0), ("out-new", 0), ("out-none/file", 74), ("out/file", 74)):
@@ -161,7 +163,7 @@ def test_a_check_neither_changes_nor_makes_a_file(open_queue: OpenQueue, tmp_pat
     assert [path.read_text() for path in tmp_path.glob("out*")] == ["no line end"]
 
 
-def test_an_empty_place_is_told_of_or_gets_all(
+def test_empty_sink_causes_a_warning_or_a_resend_in_strict_mode(
     open_queue: OpenQueue, once: Once, tmp_path: Path
 ) -> None:
     q = open_queue()
@@ -173,7 +175,7 @@ def test_an_empty_place_is_told_of_or_gets_all(
     assert [line["body"] for line in lines(tmp_path / "third")] == ["2"]
 
 
-def test_a_backup_takes_the_file_over_whatever_the_name(
+def test_backup_takes_over_the_file_only_under_the_original_name(
     open_queue: OpenQueue, once: Once, tmp_path: Path
 ) -> None:
     q, url, copy = open_queue(), f"file:{tmp_path}/out", tmp_path / "copy"

@@ -1,6 +1,6 @@
-"""Goal: what readers and limits remove from a stream is told from what the stream has lost.
+"""The NATS sink distinguishes data loss from messages removed by consumers or stream limits.
 
-Method: one server; a stream for each test, which is read, trimmed, set back or made anew.
+The tests share one server. Each creates a stream and consumes, trims, rolls back or recreates it.
 """
 
 from __future__ import annotations
@@ -33,14 +33,14 @@ def nats(server: Nats) -> Iterator[Nats]:
 
 
 def make(nats: Nats, others: int = 0, **config: Any) -> None:
-    """The stream, and so many more messages of somebody else."""
+    """Create the stream and publish `others` messages on an unrelated subject."""
     nats.ask(lambda js: js.add_stream(name="mpq", subjects=["mpq.>"], **config))
     for _ in range(others):
         nats.ask(lambda js: js.publish("mpq.other", b""))
 
 
 @pytest.mark.parametrize("others", [0, 1], ids=["own", "of another queue"])
-def test_what_is_acked_behind_a_slow_job_is_not_lost(
+def test_messages_acked_out_of_order_are_not_counted_as_lost(
     nats: Nats, open_queue: OpenQueue, once: Once, others: int
 ) -> None:
     async def work(js: Any) -> None:
@@ -62,7 +62,7 @@ def test_what_is_acked_behind_a_slow_job_is_not_lost(
 
 
 @pytest.mark.parametrize("others", [0, 3], ids=["quiet", "written by others since"])
-def test_a_trimmed_stream_that_was_set_back(
+def test_rollback_of_a_trimmed_stream_causes_a_resend(
     nats: Nats, open_queue: OpenQueue, once: Once, others: int
 ) -> None:
     make(nats, 2)
@@ -77,7 +77,9 @@ def test_a_trimmed_stream_that_was_set_back(
     assert bodies(nats, q) == [b"1", b"2"]
 
 
-def test_a_stream_that_is_made_anew_under_a_connection(nats: Nats, open_queue: OpenQueue) -> None:
+def test_recreating_the_stream_while_connected_causes_a_resend(
+    nats: Nats, open_queue: OpenQueue
+) -> None:
     def between() -> None:
         if running.sent == 1 and not len(q):
             nats.ask(lambda js: js.delete_stream("mpq"))
@@ -92,7 +94,7 @@ def test_a_stream_that_is_made_anew_under_a_connection(nats: Nats, open_queue: O
 
 
 @pytest.mark.parametrize("before", [[], [b"0"]], ids=["never forwarded", "forwarded"])
-def test_a_backup_repeats_nothing_of_a_trimmed_subject(
+def test_backup_sends_no_duplicates_to_a_trimmed_subject(
     nats: Nats, open_queue: OpenQueue, once: Once, tmp_path: Path, before: list[bytes]
 ) -> None:
     q = open_queue()
@@ -107,10 +109,10 @@ def test_a_backup_repeats_nothing_of_a_trimmed_subject(
     assert "0 resent, 0 lost" in once(nats.url, path=tmp_path / "copy")
 
 
-def test_another_item_of_the_same_number_is_no_repetition(
+def test_different_item_with_a_reused_sequence_number_is_not_deduplicated(
     nats: Nats, open_queue: OpenQueue, once: Once, spool: Path, tmp_path: Path
 ) -> None:
-    """No message is left to show that the queue was written over; the server knows their ids."""
+    """No stored message reveals the queue's rollback, but NATS remembers the old message IDs."""
     with open_queue() as q:
         q.put(b"first")
         once(nats.url, "--create")
@@ -126,7 +128,7 @@ def test_another_item_of_the_same_number_is_no_repetition(
     assert nats.ask(lambda js: js.get_msg("mpq", 3)).data == b"new"
 
 
-def test_a_stream_that_would_drop_all_gets_nothing(
+def test_interest_stream_without_consumers_is_refused(
     nats: Nats, open_queue: OpenQueue, once: Once
 ) -> None:
     make(nats, retention="interest")
@@ -136,7 +138,7 @@ def test_a_stream_that_would_drop_all_gets_nothing(
     assert "0 resent" in once(nats.url, "--allow-weak")
 
 
-def test_ids_without_a_hash_and_marks_without_a_receipt(nats: Nats) -> None:
+def test_offset_is_found_without_id_hashes_or_a_saved_receipt(nats: Nats) -> None:
     async def fill(js: Any) -> None:
         for mark, after in (("1:1", "0:0"), ("1:2", "1:1"), ("1:4", "1:3")):
             headers = {"Nats-Msg-Id": f"uuid:{mark}", "Mpq-After": after}
@@ -156,7 +158,9 @@ def test_ids_without_a_hash_and_marks_without_a_receipt(nats: Nats) -> None:
     assert last((1, 2)) == (1, 2)
 
 
-def test_a_cut_ends_the_look_before_a_batch(nats: Nats, open_queue: OpenQueue) -> None:
+def test_disconnect_during_the_check_before_a_batch_raises(
+    nats: Nats, open_queue: OpenQueue
+) -> None:
     def between() -> None:
         proxy.cut_after = [b"MSG.GET"]
 

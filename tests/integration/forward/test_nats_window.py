@@ -1,7 +1,6 @@
-"""Goal: an outage that is longer than the time in which NATS knows an id again repeats nothing.
+"""The NATS sink handles gaps in a stream and outages longer than the deduplication window.
 
-Method: a stream that forgets ids at once; a forwarder that dies before its ack; a gap, as a cluster
-leaves one, made by hand.
+The tests simulate lost responses, and the dropped messages that can occur in a NATS cluster.
 """
 
 from __future__ import annotations
@@ -20,14 +19,14 @@ from mpqueue.forward import Forwarder, SinkUnavailable, open_sink
 
 @pytest.fixture
 def nats() -> Iterator[Nats]:
-    """Its stream knows ids for 100 ms, the least that there is."""
+    """Provide a server whose stream has the minimum deduplication window, 100 ms."""
     for server in server_of("nats"):
         server.ask(lambda js: js.add_stream(name="mpq", subjects=["mpq.>"], duplicate_window=0.1))
         yield server
 
 
 def forget(server: Nats) -> None:
-    """Returns when ids of before are no longer known."""
+    """Wait until all earlier message IDs have left the deduplication window."""
 
     async def repeat(js: Any) -> None:
         headers = {"Nats-Msg-Id": "probe"}
@@ -38,7 +37,9 @@ def forget(server: Nats) -> None:
     server.ask(repeat)
 
 
-def test_an_outage_longer_than_the_window(nats: Nats, open_queue: OpenQueue) -> None:
+def test_outage_longer_than_the_deduplication_window_causes_no_duplicates(
+    nats: Nats, open_queue: OpenQueue
+) -> None:
     q = open_queue()
     q.put_many([b"%d" % n for n in range(30)])
     sink = open_sink(nats.url)
@@ -59,8 +60,10 @@ def test_an_outage_longer_than_the_window(nats: Nats, open_queue: OpenQueue) -> 
     assert bodies(nats, q) == [b"%d" % n for n in range(30)]
 
 
-def test_what_is_missing_among_others_is_sent_again(nats: Nats, open_queue: OpenQueue) -> None:
-    """The last message alone would stand for the one that a cluster dropped."""
+def test_message_dropped_from_the_middle_of_a_batch_is_resent(
+    nats: Nats, open_queue: OpenQueue
+) -> None:
+    """Checking only the last stored message would not reveal the gap."""
     q = open_queue()
     q.put_many([b"%d" % n for n in range(3)])
     Forwarder(q, open_sink(nats.url)).run(once=True)
@@ -89,8 +92,8 @@ def test_what_is_missing_among_others_is_sent_again(nats: Nats, open_queue: Open
     assert {record.body for record in nats.stored(q.uuid)} == {b"%d" % n for n in range(9)}
 
 
-def test_what_the_server_never_takes_is_a_dead_letter(nats: Nats, open_queue: OpenQueue) -> None:
-    """Whether that can be foreseen, or it says so in the middle of a batch."""
+def test_permanently_rejected_items_are_dead_lettered(nats: Nats, open_queue: OpenQueue) -> None:
+    """The sink may detect the problem in advance, or the server may report it during a batch."""
 
     def narrow() -> None:
         nats.ask(lambda js: js.update_stream(name="mpq", subjects=["mpq.>"], max_msg_size=4096))
@@ -109,7 +112,7 @@ def test_what_the_server_never_takes_is_a_dead_letter(nats: Nats, open_queue: Op
 @pytest.mark.parametrize(
     ("before", "refused"), [("nothing", b"1"), ("expired", b"1"), ("lost", b"1"), ("lost", b"2")]
 )
-def test_later_messages_do_not_stand_for_one_that_was_refused(
+def test_rejected_message_is_resent_even_if_later_messages_were_stored(
     nats: Nats, open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, before: str, refused: bytes
 ) -> None:
     from nats.aio.client import Client

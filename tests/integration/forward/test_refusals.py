@@ -1,6 +1,7 @@
-"""Goal: an engine that is the wrong one, or would lose records, is refused with its reason.
+"""The forwarder refuses brokers that are misconfigured or could lose records.
 
-Method: real servers, set up wrongly; the exit code, what is said, and that nothing was acked.
+The tests use real servers and check the exit code, the error message and the items left in the
+queue.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ def redis() -> Iterator[Redis]:
 
 @pytest.fixture
 def q(open_queue: OpenQueue) -> Iterator[mpqueue.Queue]:
-    """Has one item, which stays."""
+    """Provide a queue with one item, and assert that it has one item after the test."""
     queue = open_queue()
     queue.put(b"stays")
     yield queue
@@ -62,13 +63,15 @@ def q(open_queue: OpenQueue) -> Iterator[mpqueue.Queue]:
         *[(f"{scheme}://a..b", "invalid host") for scheme in ("redis", "nats", "postgres")],
     ],
 )
-def test_a_url_that_cannot_be(q: mpqueue.Queue, once: Once, url: str, why: str) -> None:
+def test_invalid_url_is_rejected_without_revealing_the_password(
+    q: mpqueue.Queue, once: Once, url: str, why: str
+) -> None:
     text = once(url, code=2)
     assert why in text
     assert "secret" not in text
 
 
-def test_urls_that_can_be() -> None:
+def test_sink_name_does_not_reveal_secrets() -> None:
     for url in (
         "postgresql://me:secret?@h1:5433,h2/db?sslmode=verify-full",
         "rediss://h/0?password=secret@1&socket_timeout=0.5&ssl_cert_reqs=none",
@@ -80,23 +83,25 @@ def test_urls_that_can_be() -> None:
         assert "secret" not in open_sink(url).name
 
 
-def test_redis_that_cannot_be_reached(q: mpqueue.Queue, once: Once) -> None:
+def test_unreachable_redis_is_reported(q: mpqueue.Queue, once: Once) -> None:
     assert "refused" in once("redis://:secret@127.0.0.1:1/0", code=74).lower()
 
 
-def test_redis_with_a_wrong_password(redis: Redis, q: mpqueue.Queue, once: Once) -> None:
+def test_wrong_redis_password_is_reported(redis: Redis, q: mpqueue.Queue, once: Once) -> None:
     text = once(redis.url.replace("//", "//nobody:secret@"), code=7)
     assert "invalid username-password" in text
     assert "secret" not in text
 
 
-def test_redis_with_something_else_in_the_place(redis: Redis, q: mpqueue.Queue, once: Once) -> None:
+def test_redis_key_of_the_wrong_type_is_refused(redis: Redis, q: mpqueue.Queue, once: Once) -> None:
     with redis.client() as client:
         client.set(f"mpq:spool:{q.uuid}", "no stream")
     assert "WRONGTYPE" in once(redis.url, code=7)
 
 
-def test_redis_that_hides_its_settings(redis: Redis, q: mpqueue.Queue, once: Once) -> None:
+def test_redis_settings_are_checked_without_the_config_command(
+    redis: Redis, q: mpqueue.Queue, once: Once
+) -> None:
     url = redis.url.replace("//", "//limited:word@")
     with redis.client() as client:
         client.execute_command("ACL SETUSER limited on >word ~* +@all -config")
@@ -117,7 +122,9 @@ def test_check_fails_on_a_redis_replica(redis: Redis, q: mpqueue.Queue) -> None:
     assert code == 74
 
 
-def test_redis_that_evicts(redis: Redis, q: mpqueue.Queue, once: Once) -> None:
+def test_redis_with_an_eviction_policy_is_refused(
+    redis: Redis, q: mpqueue.Queue, once: Once
+) -> None:
     with redis.client() as client:
         client.config_set("maxmemory-policy", "allkeys-lru")
         assert "noeviction" in once(redis.url, code=7)
@@ -131,7 +138,9 @@ def postgres() -> Iterator[Postgres]:
     yield from server_of("postgres")
 
 
-def test_redis_that_keeps_nothing_on_disk(redis: Redis, q: mpqueue.Queue, once: Once) -> None:
+def test_redis_without_persistence_causes_a_warning(
+    redis: Redis, q: mpqueue.Queue, once: Once
+) -> None:
     with redis.client() as client:
         client.config_set("appendonly", "no")
         assert "no append-only file" in once(redis.url)
@@ -139,13 +148,13 @@ def test_redis_that_keeps_nothing_on_disk(redis: Redis, q: mpqueue.Queue, once: 
     q.put(b"stays")
 
 
-def test_postgres_that_cannot_be_reached(q: mpqueue.Queue, once: Once) -> None:
+def test_unreachable_postgres_is_reported(q: mpqueue.Queue, once: Once) -> None:
     text = once("postgresql://me:secret@127.0.0.1:1/x", code=74)
     assert "refused" in text
     assert "secret" not in text
 
 
-def test_postgres_without_its_tables_user_or_database(
+def test_missing_postgres_tables_user_or_database_are_reported(
     postgres: Postgres, q: mpqueue.Queue, once: Once
 ) -> None:
     assert "--create to create the tables" in once(postgres.url, code=7)
@@ -154,7 +163,9 @@ def test_postgres_without_its_tables_user_or_database(
     assert "invalid" in once("postgresql://127.0.0.1/?nonsense=1", code=2)
 
 
-def test_postgres_with_a_wrong_password(postgres: Postgres, q: mpqueue.Queue, once: Once) -> None:
+def test_wrong_postgres_password_is_reported(
+    postgres: Postgres, q: mpqueue.Queue, once: Once
+) -> None:
     with postgres.client() as client:
         client.execute("CREATE ROLE guarded LOGIN PASSWORD 'right'")
         rules = Path(client.execute("SHOW hba_file").fetchone()[0])
@@ -170,7 +181,7 @@ def test_postgres_with_a_wrong_password(postgres: Postgres, q: mpqueue.Queue, on
         assert "secret" not in text
 
 
-def test_postgres_that_does_not_wait_for_its_disk(
+def test_postgres_without_synchronous_commit_is_refused(
     postgres: Postgres, q: mpqueue.Queue, once: Once
 ) -> None:
     url = postgres.url + "&options=-csynchronous_commit%3Doff"
@@ -179,7 +190,7 @@ def test_postgres_that_does_not_wait_for_its_disk(
     assert "--allow-weak" in text
 
 
-def test_postgres_with_something_else_in_the_place(
+def test_incompatible_postgres_table_is_refused(
     postgres: Postgres, q: mpqueue.Queue, once: Once
 ) -> None:
     with postgres.client() as client:
@@ -188,7 +199,7 @@ def test_postgres_with_something_else_in_the_place(
     assert 'column "queue"' in once(url, "--create", code=7)
 
 
-def test_nats_that_cannot_be_reached(q: mpqueue.Queue, once: Once) -> None:
+def test_unreachable_nats_is_reported(q: mpqueue.Queue, once: Once) -> None:
     assert "Connect call failed" in once("nats://me:secret@127.0.0.1:1", code=74)
 
 
@@ -200,7 +211,7 @@ def test_nats_that_cannot_be_reached(q: mpqueue.Queue, once: Once) -> None:
     ],
     ids=["password", "token"],
 )
-def test_nats_with_wrong_credentials(
+def test_wrong_nats_credentials_are_reported(
     q: mpqueue.Queue, once: Once, words: list[str], wrong: str, right: str
 ) -> None:
     for server in server_of("nats"):
@@ -215,12 +226,12 @@ def test_nats_with_wrong_credentials(
     q.put(b"stays")
 
 
-def test_nats_without_a_stream(q: mpqueue.Queue, once: Once) -> None:
+def test_missing_nats_stream_is_reported(q: mpqueue.Queue, once: Once) -> None:
     for server in server_of("nats"):
         assert "--create to create one" in once(server.url, code=74)
 
 
-def test_nats_with_something_else_in_the_place(q: mpqueue.Queue, once: Once) -> None:
+def test_nats_subject_used_by_another_publisher_is_refused(q: mpqueue.Queue, once: Once) -> None:
     async def disturb(js: Any) -> None:
         await js.add_stream(name="mpq", subjects=["mpq.>"])
         await js.publish(f"mpq.spool.{q.uuid}", b"of somebody else")
@@ -230,7 +241,9 @@ def test_nats_with_something_else_in_the_place(q: mpqueue.Queue, once: Once) -> 
         assert "messages from another publisher" in once(server.url, code=7)
 
 
-def test_postgres_tells_who_listens(postgres: Postgres, open_queue: OpenQueue, once: Once) -> None:
+def test_postgres_sink_notifies_listeners(
+    postgres: Postgres, open_queue: OpenQueue, once: Once
+) -> None:
     open_queue().put(b"1")
     with postgres.client() as client:
         client.execute("LISTEN mpqueue")
@@ -240,10 +253,10 @@ def test_postgres_tells_who_listens(postgres: Postgres, open_queue: OpenQueue, o
 
 
 @pytest.mark.parametrize("kind", ["redis", "postgres"])
-def test_a_writer_that_was_overtaken_writes_nothing(
+def test_writer_with_a_stale_offset_writes_nothing(
     kind: str, request: pytest.FixtureRequest
 ) -> None:
-    """As a connection that was given up, whose requests are done late."""
+    """This simulates the server executing a late request from an abandoned connection."""
     server = request.getfixturevalue(kind)
     uuid = secrets.token_hex(16)
     first, second = (open_sink(server.url, create=True) for _ in range(2))
@@ -273,7 +286,7 @@ Schema = tuple[mpqueue.Queue, str, Any]
 
 @pytest.fixture
 def schema(postgres: Postgres, open_queue: OpenQueue, once: Once) -> Iterator[Schema]:
-    """A queue, the URL of tables of its own, and a client for these."""
+    """Provide a queue, the URL of a dedicated schema, and a client that uses the schema."""
     q = open_queue()
     url = f"{postgres.url}&options=-csearch_path%3Dof_{q.uuid}"
     with postgres.client() as client:
@@ -295,7 +308,7 @@ def schema(postgres: Postgres, open_queue: OpenQueue, once: Once) -> Iterator[Sc
     ],
     ids=["index", "deferred", "too large", "trigger", "own code", "assert"],
 )
-def test_a_row_that_a_rule_of_the_user_refuses_is_a_dead_letter(
+def test_row_rejected_by_a_constraint_or_trigger_is_dead_lettered(
     schema: Schema, once: Once, rule: str
 ) -> None:
     q, url, client = schema
@@ -304,12 +317,12 @@ def test_a_row_that_a_rule_of_the_user_refuses_is_a_dead_letter(
     q.put_many([same, same, b"other"])
     once(url, "--patience", "0s", code=9)
     assert [letter.body for letter in q.dead] == [same]
-    client.execute("DELETE FROM mpq_source")  # all is sent again, and meets itself
+    client.execute("DELETE FROM mpq_source")  # Force a resend of rows that already exist.
     once(url)
     assert client.execute("SELECT seq FROM mpq_message ORDER BY 1").fetchall() == [(1,), (3,)]
 
 
-def test_what_fails_without_a_row_makes_no_dead_letter(schema: Schema, once: Once) -> None:
+def test_statement_level_failure_does_not_dead_letter_items(schema: Schema, once: Once) -> None:
     q, url, client = schema
     client.execute(trigger("RAISE 'closed today'", "STATEMENT"))
     q.put(b"1")
@@ -317,14 +330,14 @@ def test_what_fails_without_a_row_makes_no_dead_letter(schema: Schema, once: Onc
     assert len(q) == 1
 
 
-def test_rows_that_a_trigger_takes_away_are_told_of(schema: Schema, once: Once) -> None:
+def test_rows_discarded_by_a_trigger_are_reported(schema: Schema, once: Once) -> None:
     q, url, client = schema
     client.execute(trigger("RETURN NULL"))
     q.put_many([b"1", b"2", b"3"])
     assert "keeps rows out of mpq_message (1 so far)" in once(url)
 
 
-def test_another_row_of_the_same_number_does_not_stand_for_an_item(
+def test_different_row_with_the_same_offset_is_not_treated_as_a_duplicate(
     schema: Schema, once: Once
 ) -> None:
     q, url, client = schema
@@ -336,7 +349,7 @@ def test_another_row_of_the_same_number_does_not_stand_for_an_item(
     assert "1 sent" in once(url)
 
 
-def test_what_is_too_large_for_its_stream_is_a_dead_letter(
+def test_item_larger_than_the_stream_limit_is_dead_lettered(
     open_queue: OpenQueue, once: Once
 ) -> None:
     q = open_queue()
@@ -348,7 +361,7 @@ def test_what_is_too_large_for_its_stream_is_a_dead_letter(
     assert len(q.dead) == 1
 
 
-def test_readers_of_postgres_take_turns_as_the_page_says(
+def test_documented_postgres_query_gives_concurrent_readers_distinct_rows(
     postgres: Postgres, open_queue: OpenQueue, once: Once
 ) -> None:
     page = (Path(__file__).resolve().parents[3] / "docs/howto/forward.md").read_text()

@@ -1,9 +1,8 @@
-"""Goal: every accepted item is in the engine exactly once and in order, whoever is killed when.
+"""Every accepted item reaches the broker exactly once and in order, despite random kills.
 
-Method: two producers put while the engine and the forwarder are killed in turn, each time after the
-engine has got on, in the middle of whatever is going on then. MPQ_FORWARD_KILLS sets how often the
-engine dies, and the forwarder three times as often; what chance decides is printed as a seed, and
-MPQ_FORWARD_SEED repeats it.
+Two producers put items while the test repeatedly kills the broker and the forwarder.
+MPQ_FORWARD_KILLS sets the number of broker kills, and the forwarder is killed three times as often.
+To repeat a run, set MPQ_FORWARD_SEED to the printed seed.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ except mpqueue.Sealed:
     print(number)
 """
 
-# Forks a forwarder for each line, which spares all but the first the import of the engine's client.
+# This script forks a forwarder for each input line, so the client library is imported only once.
 SUPERVISOR = """
 import os, sys
 import mpqueue.cli.commands.forward
@@ -54,20 +53,22 @@ for _ in sys.stdin:
 
 @pytest.fixture(params=sorted(ENGINES))
 def engine(request: pytest.FixtureRequest) -> Iterator[Engine]:
-    """A server that no other test uses."""
+    """Provide a server that no other test uses."""
     yield from server_of(request.param)
 
 
 def await_progress(q: mpqueue.Queue, items: int, forwarder: int) -> None:
-    """So many more have been acked."""
+    """Wait until the forwarder has acked `items` more items."""
     wanted = q.stats().items_acked + items
     while q.stats().items_acked < wanted:
-        assert os.path.exists(f"/proc/{forwarder}"), "the forwarder has ended by itself"
+        assert os.path.exists(f"/proc/{forwarder}"), "the forwarder exited unexpectedly"
         time.sleep(0.002)
 
 
 @pytest.mark.exhaustive
-def test_a_storm_of_kills(engine: Engine, open_queue: OpenQueue, spool: Path) -> None:
+def test_random_kills_cause_no_loss_duplication_or_reordering(
+    engine: Engine, open_queue: OpenQueue, spool: Path
+) -> None:
     kills = int(os.environ.get("MPQ_FORWARD_KILLS", 5))
     seed = int(os.environ.get("MPQ_FORWARD_SEED", random.randrange(1 << 32)))
     print(f"MPQ_FORWARD_SEED={seed}")
@@ -75,7 +76,7 @@ def test_a_storm_of_kills(engine: Engine, open_queue: OpenQueue, spool: Path) ->
     q = open_queue(capacity=1000)
     words = [*engine.extra, "--batch", "50", "--timeout", "5s", "--patience", "60s"]
     if isinstance(engine, Postgres):
-        # It would sync its thousand files at each start. No machine dies here, so nothing is lost.
+        # Disabling fsync speeds up restarts. It is safe because only processes are killed.
         with engine.client() as client:
             client.execute("ALTER SYSTEM SET fsync = off")
         words.append("--allow-weak")
@@ -96,7 +97,7 @@ def test_a_storm_of_kills(engine: Engine, open_queue: OpenQueue, spool: Path) ->
             forwarder = start()
             for turn in range(4 * kills):
                 await_progress(q, chance.randrange(1, 200), forwarder)
-                time.sleep(chance.random() / 100)  # somewhere in the middle
+                time.sleep(chance.random() / 100)  # Vary the timing of the kill.
                 if turn % 4 == 0:
                     engine.kill()
                     engine.begin()
@@ -106,7 +107,7 @@ def test_a_storm_of_kills(engine: Engine, open_queue: OpenQueue, spool: Path) ->
                     forwarder = start()
         finally:
             q.seal()
-        assert int(supervisor.stdout.readline()) == 0  # it ends when all is there
+        assert int(supervisor.stdout.readline()) == 0  # It exits once the sealed queue is empty.
     accepted = {
         name: int(each.communicate()[0]) for name, each in zip("ab", producers, strict=True)
     }

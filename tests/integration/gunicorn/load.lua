@@ -1,4 +1,4 @@
--- For wrk: every request puts a body of its own; the numbers that were answered go to a file.
+-- wrk script that posts unique bodies and records the sequence number in each 200 response.
 local threads = 0
 
 function setup(thread)

@@ -1,11 +1,10 @@
-"""Goal: what a web server answered with 200 is delivered, whatever happens to its workers.
+"""Every request that a web server answers with status 200 is delivered, despite worker failures.
 
-Method: the applications of docs/examples in a real gunicorn (sync, gthread, gevent workers, handle
-opened before or after the fork) and a real uvicorn, under wrk. Meanwhile workers are killed, one
-stands still until the master kills it, the master reloads, and the consumer is killed and started
-again. Then the server stops gracefully, the rest is drained, and every number that was answered
-must have come out. MPQ_PROOF=1 keeps it up for longer. Skipped, with the reason, without gunicorn
-or wrk; with CI=true that is a failure.
+The tests run the applications in docs/examples under gunicorn and uvicorn, with load from wrk. They
+randomly kill or stop workers, reload the server and restart the consumer. After a graceful
+shutdown, every sequence number returned to a client must have been delivered.
+
+MPQ_PROOF=1 extends the run. A missing server or wrk skips the test, or fails it if CI=true.
 """
 
 from __future__ import annotations
@@ -42,13 +41,13 @@ def _need(*modules: str) -> None:
     if shutil.which("wrk") is None:
         missing.append("wrk")
     if missing and os.environ.get("CI") == "true":
-        pytest.fail(f"CI=true, but there is no {', '.join(missing)}")
+        pytest.fail(f"required with CI=true but not installed: {', '.join(missing)}")
     if missing:
-        pytest.skip(f"there is no {', '.join(missing)}")
+        pytest.skip(f"not installed: {', '.join(missing)}")
 
 
 class Server:
-    """A running server; its log says where it listens and who its workers are."""
+    """A running web server, whose address is read from its log."""
 
     def __init__(self, words: list[str], path: Path, log: Path) -> None:
         self._log = log
@@ -65,7 +64,7 @@ class Server:
         while not (found := re.search(r"http://127\.0\.0\.1:(\d+)", log.read_text())):
             self._poll()
         self.url = found[0]
-        while True:  # until a worker listens
+        while True:  # Wait until the server accepts connections.
             with suppress(ConnectionRefusedError):
                 socket.create_connection(("127.0.0.1", int(found[1]))).close()
                 return
@@ -76,25 +75,25 @@ class Server:
         time.sleep(0.01)
 
     def workers(self) -> list[int]:
-        """Processes whose parent is the server."""
+        """Return the pids of the server's child processes."""
         listed = Path(f"/proc/{self.process.pid}/task/{self.process.pid}/children").read_text()
         return [int(pid) for pid in listed.split()]
 
     def stop(self) -> None:
-        """Graceful; fails when it was not. A worker that stands still could not take part."""
+        """Resume any stopped workers and assert that the server shuts down gracefully."""
         os.killpg(self.process.pid, signal.SIGCONT)
         self.process.send_signal(signal.SIGTERM)
         assert self.process.wait(60) in (0, -signal.SIGTERM), self._log.read_text()
 
     def end(self) -> None:
-        """Kills what is left of it, orphans too."""
+        """Kill the server's process group, including orphaned workers."""
         with suppress(ProcessLookupError):
             os.killpg(self.process.pid, signal.SIGKILL)
         self.process.wait()
 
 
 class Drain:
-    """The consumer service: `mpqueue get --follow`, its output appended to a file."""
+    """A consumer process that runs `mpqueue get --follow` and appends its output to a file."""
 
     def __init__(self, path: Path, out: Path) -> None:
         self._words = [*CLI, "get", str(path), "--follow", "--jsonl", "--wait", "60"]
@@ -103,19 +102,19 @@ class Drain:
         self.again()
 
     def again(self) -> None:
-        """Kills it, if it runs, and starts it."""
+        """Start the consumer, first killing the previous one if it is running."""
         self.end()
         with self._out.open("ab") as out:
             self._process = subprocess.Popen(self._words, stdout=out)
 
     def end(self) -> None:
-        """Kills it."""
+        """Kill the consumer."""
         if self._process is not None:
             self._process.kill()
             self._process.wait()
 
     def delivered(self) -> set[int]:
-        """Seqs in the file; a line that a kill has cut is no delivery."""
+        """Return the sequence numbers in the output, ignoring lines truncated by a kill."""
         seqs = set()
         for line in self._out.read_bytes().splitlines():
             with suppress(ValueError):
@@ -142,7 +141,7 @@ def _answered(answers: Path) -> set[int]:
 def _trouble(
     server: Server, drain: Drain, load: subprocess.Popen[bytes], dice: random.Random, pace: int
 ) -> int:
-    """Until the load ends. Returns how many processes were killed."""
+    """Inject random faults until the load ends, and return the number of processes killed."""
     killed = 0
     while load.poll() is None:
         with suppress(subprocess.TimeoutExpired):
@@ -168,7 +167,8 @@ def _everything_arrives(server: Server, path: Path, tmp_path: Path, seed: int) -
     dice, killed, pace = random.Random(seed), 0, 1
     answered: set[int] = set()
     try:
-        while not (answered and killed):  # on a crowded machine workers die before they can answer
+        # On a busy machine, workers may be killed before they respond. Retry at a slower pace.
+        while not (answered and killed):
             answers = tmp_path / f"answers-{pace}"
             with _load(server.url, answers) as load:
                 killed += _trouble(server, drain, load, dice, pace)
@@ -189,7 +189,9 @@ def _everything_arrives(server: Server, path: Path, tmp_path: Path, seed: int) -
 
 @pytest.mark.parametrize("preload", [False, True], ids=["own handle", "inherited handle"])
 @pytest.mark.parametrize("kind", ["sync", "gthread", "gevent"])
-def test_answered_by_gunicorn_is_delivered(tmp_path: Path, kind: str, preload: bool) -> None:
+def test_requests_accepted_by_gunicorn_are_delivered(
+    tmp_path: Path, kind: str, preload: bool
+) -> None:
     _need("gunicorn", *(["gevent"] if kind == "gevent" else []))
     path = tmp_path / "spool"
     words = ["-m", "gunicorn", "wsgi_app:app", "--workers", "3", "--worker-class", kind]
@@ -201,7 +203,7 @@ def test_answered_by_gunicorn_is_delivered(tmp_path: Path, kind: str, preload: b
     _everything_arrives(server, path, tmp_path, seed=len(kind) * 2 + preload)
 
 
-def test_answered_by_uvicorn_is_delivered(tmp_path: Path) -> None:
+def test_requests_accepted_by_uvicorn_are_delivered(tmp_path: Path) -> None:
     _need("uvicorn")
     path = tmp_path / "spool"
     words = ["-m", "uvicorn", "asgi_app:app", "--workers", "3", "--host", "127.0.0.1"]
@@ -209,7 +211,7 @@ def test_answered_by_uvicorn_is_delivered(tmp_path: Path) -> None:
     _everything_arrives(server, path, tmp_path, seed=1)
 
 
-def test_the_access_log_of_all_workers_is_one_file(tmp_path: Path) -> None:
+def test_access_logs_of_all_workers_are_merged_into_one_file(tmp_path: Path) -> None:
     _need("gunicorn")
     port, log, count = _free_port(), tmp_path / "weblog", 200
     words = ["-m", "gunicorn", "--config", "gunicorn_log.py", "wsgi_app:app", "--workers", "3"]
@@ -238,8 +240,8 @@ def test_the_access_log_of_all_workers_is_one_file(tmp_path: Path) -> None:
     assert "Shutting down" in text
 
 
-def test_the_server_of_the_page_and_its_consumer_mean_the_same_queue(tmp_path: Path) -> None:
-    """gunicorn had changed its directory before it opened the relative path that was shown."""
+def test_documented_server_and_consumer_commands_use_the_same_queue(tmp_path: Path) -> None:
+    """gunicorn changes its working directory, which would break a relative queue path."""
     _need("gunicorn")
     page = (EXAMPLES.parent / "howto/web.md").read_text()
     (line,) = re.findall(r"^\S+ gunicorn .*$", page, re.MULTILINE)

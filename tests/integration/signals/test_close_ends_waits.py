@@ -1,7 +1,7 @@
-"""Goal: close() ends every blocking call of its handle with Closed, and waits for none of them.
+"""close() makes every blocked call on the same handle raise Closed.
 
-Method: a thread makes the call; the counters (or, where the call polls, the kernel) show that it
-sleeps; then another thread closes the handle. Nothing would ever end these calls by itself.
+Each test starts a call in a thread, waits until the call blocks, and closes the handle from another
+thread.
 """
 
 from __future__ import annotations
@@ -21,7 +21,8 @@ def _batch(q: mpqueue.Queue) -> None:
         b.append(b"victim")
 
 
-# Queue of capacity 1 that is full or empty, or one whose consumer role another handle has.
+# Each entry has the state in which the call blocks, and the call. The queue's capacity is 1. In the
+# state "busy", another handle holds the consumer role.
 CALLS: dict[str, tuple[str, Callable[[mpqueue.Queue, mpqueue.Consumer | None], object]]] = {
     "put": ("full", lambda q, c: q.put(b"victim")),
     "put with timeout": ("full", lambda q, c: q.put(b"victim", timeout=3600)),
@@ -47,7 +48,7 @@ CALLS: dict[str, tuple[str, Callable[[mpqueue.Queue, mpqueue.Consumer | None], o
 
 
 class Blocked:
-    """A thread inside one call of a handle."""
+    """A thread that is blocked in a queue call."""
 
     def __init__(self, q: mpqueue.Queue, call: Callable[[], object], polls: bool) -> None:
         self.outcome: object = None
@@ -68,14 +69,13 @@ class Blocked:
             self.outcome = error
 
     def end(self) -> object:
-        """What it returned or raised, in the end."""
+        """Join the thread and return the call's result or exception."""
         self._thread.join()
         return self.outcome
 
 
 @pytest.mark.parametrize("call", CALLS)
 def test_close_ends_a_blocked_call(open_queue: OpenQueue, call: str) -> None:
-    """Standing by for the consumer role once went on until its own time was up."""
     state, act = CALLS[call]
     other = open_queue(capacity=1)
     q = open_queue()
@@ -88,7 +88,7 @@ def test_close_ends_a_blocked_call(open_queue: OpenQueue, call: str) -> None:
     assert isinstance(blocked.end(), mpqueue.Closed)
     if keep is not None:
         keep.close()
-    with other.consumer() as after:  # nothing kept the role or an item
+    with other.consumer() as after:  # The consumer role and all items must have been released.
         items = after.reserve_many(9, timeout=0)
         assert len(items) == (state in ("full", "one item"))
         after.ack_many(items)
@@ -104,8 +104,8 @@ def test_closing_the_consumer_ends_a_blocked_call(open_queue: OpenQueue, call: s
     assert isinstance(blocked.end(), mpqueue.Closed)
 
 
-def test_close_ends_many_at_once(open_queue: OpenQueue) -> None:
-    """Several that stand by and several that wait for room, in one handle."""
+def test_close_ends_several_blocked_calls(open_queue: OpenQueue) -> None:
+    """Three threads wait for the consumer role, and three wait for capacity."""
     other = open_queue(capacity=1)
     other.put(b"first")
     q = open_queue()
@@ -116,8 +116,7 @@ def test_close_ends_many_at_once(open_queue: OpenQueue) -> None:
         assert [type(thread.end()) for thread in threads] == [mpqueue.Closed] * 6
 
 
-def test_a_role_taken_while_the_handle_is_closed_is_given_back(open_queue: OpenQueue) -> None:
-    """Closing and taking the role at the same time: whoever wins, the next handle gets the role."""
+def test_consumer_role_acquired_during_close_is_released(open_queue: OpenQueue) -> None:
     other = open_queue()
     for _ in range(200):
         q = open_queue()

@@ -1,4 +1,4 @@
-"""Threads of one process that open, flush and close at the same time."""
+"""Threads of one process can open, flush and close handles concurrently."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import mpqueue
 
 
 def _together(*acts: Callable[[], object]) -> list[BaseException]:
-    """Runs each in a thread of its own, begun at the same moment; what they raised."""
+    """Run the functions in threads that start simultaneously, and return their exceptions."""
     gate, errors = threading.Barrier(len(acts)), []
 
     def run(act: Callable[[], object]) -> None:
@@ -33,7 +33,7 @@ def _together(*acts: Callable[[], object]) -> list[BaseException]:
     return errors
 
 
-def test_flush_beside_consumers_that_come_and_go(tmp_path: Path) -> None:
+def test_flush_works_while_consumers_open_and_close(tmp_path: Path) -> None:
     q, over = mpqueue.Queue(tmp_path / "spool", segment_size=1 << 16), threading.Event()
 
     def flush() -> None:
@@ -57,7 +57,7 @@ def test_flush_beside_consumers_that_come_and_go(tmp_path: Path) -> None:
 
 @pytest.mark.crash
 @pytest.mark.parametrize("how", ["consumer and queue", "queue twice", "consumer twice"])
-def test_an_ack_is_durable_when_any_of_two_closes_returns(
+def test_ack_is_durable_when_either_concurrent_close_returns(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, how: str
 ) -> None:
     for number in range(25):
@@ -76,7 +76,7 @@ def test_an_ack_is_durable_when_any_of_two_closes_returns(
 
         def close(act: Callable[[], object], path: Path = path, floors: list[int] = floors) -> None:
             act()
-            with mpqueue.inspect(path) as view:  # what the file says, whatever control knows
+            with mpqueue.inspect(path) as view:  # Read the cursor file, not the shared state.
                 assert view.cursor is not None
                 floors.append(view.cursor.floor)
 
@@ -88,7 +88,7 @@ def test_an_ack_is_durable_when_any_of_two_closes_returns(
             assert len(again) == 0
 
 
-def test_a_put_beside_a_close_returns_or_is_absent(tmp_path: Path) -> None:
+def test_put_during_close_either_succeeds_or_adds_no_item(tmp_path: Path) -> None:
     absent = present = 0
     for number in range(20):
         q = mpqueue.Queue(tmp_path / str(number), segment_size=1 << 16)
@@ -112,7 +112,7 @@ def test_a_put_beside_a_close_returns_or_is_absent(tmp_path: Path) -> None:
     assert absent == 40 and present >= 20
 
 
-def test_a_consumer_waits_for_another_one_of_its_own_handle(tmp_path: Path) -> None:
+def test_consumer_can_wait_for_another_consumer_of_the_same_handle(tmp_path: Path) -> None:
     with mpqueue.Queue(tmp_path / "spool") as q:
         held = q.consumer()
         with pytest.raises(mpqueue.ConsumerBusy) as refused:
@@ -141,11 +141,8 @@ c.close()
 
 @pytest.mark.parametrize("durability", ["none", "group", "sync"])
 @pytest.mark.parametrize("end", ["kill", "close"])
-def test_a_ring_that_was_drained_takes_puts_again(
-    tmp_path: Path, durability: str, end: str
-) -> None:
-    """Whoever drained it ended before its segments were freed: at the latest the next consumer,
-    which has nothing to ack, frees them."""
+def test_drained_ring_accepts_puts_again(tmp_path: Path, durability: str, end: str) -> None:
+    """If a consumer exits before reclaiming its segments, the next consumer reclaims them."""
     path = tmp_path / "spool"
     with mpqueue.Queue(
         path, segment_size=1 << 16, max_segments=8, durability=durability, ack_linger=1000.0
@@ -165,8 +162,8 @@ def test_a_ring_that_was_drained_takes_puts_again(
             reader.join()
 
 
-def test_what_a_killed_consumer_had_in_hand_is_ready(tmp_path: Path) -> None:
-    """Also while nobody has the role, and others stay attached."""
+def test_in_flight_items_of_a_killed_consumer_are_counted_as_ready(tmp_path: Path) -> None:
+    """The counts must be correct before a new consumer attaches, without reopening the queue."""
     kill = """
 import os, sys, mpqueue
 items = mpqueue.Queue(sys.argv[1]).consumer().reserve_many(3)
@@ -183,7 +180,7 @@ os.kill(os.getpid(), 9)
         assert q.get() == b"x"
 
 
-def test_checkpoint_beside_consumers_that_come_and_go(tmp_path: Path) -> None:
+def test_checkpoint_works_while_consumers_open_and_close(tmp_path: Path) -> None:
     q = mpqueue.Queue(tmp_path / "spool", segment_size=1 << 16)
 
     def checkpoint() -> None:

@@ -1,8 +1,8 @@
-"""Goal: who holds a lock and does not go on is waited for, named, and never overrun.
+"""A stopped process keeps its locks. Other processes wait and report its pid on timeout.
 
-Method: a process is stopped with SIGSTOP at an instant at which it holds the header lock, as the
-owner word in control shows; and a lock byte of meta is held by this test where only an open file
-description lock can stand for a process in the middle of opening.
+The tests send SIGSTOP to a producer while the owner word in the control file shows that it holds
+the header lock. To simulate a process that is stopped while opening the queue, they take the open
+lock directly.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _OWNER = """
 import sys, mpqueue
 q = mpqueue.Queue(sys.argv[1], create=False)
 print(q._incarnation, flush=True)
-batch = [b""] * 4000  # claimed in one hold of the lock
+batch = [b""] * 4000  # The whole batch is claimed in one critical section.
 while True:
     q.put_many(batch)
 """
@@ -79,7 +79,7 @@ def processes() -> Iterator[list[subprocess.Popen[str]]]:
 
 @pytest.fixture
 def owner(q: mpqueue.Queue, processes: list[subprocess.Popen[str]]) -> subprocess.Popen[str]:
-    """A process that is stopped and holds the header lock."""
+    """Return a process that is stopped while it holds the header lock."""
     process = _start(_OWNER, q.path)
     processes.append(process)
     incarnation = int(_hear(process))
@@ -117,7 +117,7 @@ def test_lock_timeout_names_the_stopped_owner(
     assert q.stats().lock_waits > 0
     assert q.stats().lock_wait_max_seconds > 0
     assert q.stats().lock_takeovers == 0
-    if depth:  # who consumes needs no lock
+    if depth:  # The consumer does not need the header lock.
         with q.consumer() as c, c.reserve() as item:
             assert item.body == b""
     os.kill(owner.pid, signal.SIGCONT)
@@ -138,17 +138,17 @@ def test_lock_timeout_names_the_stopped_owner(
         "q.put_many([b'now'], timeout=0, atomic=False)",
     ],
 )
-def test_a_call_that_must_not_wait_lets_a_slow_owner_finish(
+def test_non_blocking_put_waits_briefly_for_a_slow_lock_owner(
     q: mpqueue.Queue,
     owner: subprocess.Popen[str],
     processes: list[subprocess.Popen[str]],
     call: str,
 ) -> None:
-    """Broken once: four busy producers met LockTimeout from put_nowait, and nobody was stopped."""
+    """Ordinary contention between producers must not make put_nowait() raise LockTimeout."""
     waits = q.stats().lock_waits
     caller = _start(f"import sys, mpqueue\nq = mpqueue.Queue(sys.argv[1])\n{call}", q.path)
     processes.append(caller)
-    while q.stats().lock_waits < waits + 2:  # it has looked again after its first sleep
+    while q.stats().lock_waits < waits + 2:  # Wait until the caller has retried.
         assert caller.poll() is None
     owner.send_signal(signal.SIGCONT)
     assert caller.wait() == 0
@@ -158,7 +158,7 @@ def test_a_call_that_must_not_wait_lets_a_slow_owner_finish(
 
 
 @pytest.mark.crash
-def test_ctrl_c_and_sigcont_while_the_lock_is_held(
+def test_lock_wait_ends_on_ctrl_c_or_when_the_owner_resumes(
     q: mpqueue.Queue, owner: subprocess.Popen[str], processes: list[subprocess.Popen[str]]
 ) -> None:
     for number in (signal.SIGINT, signal.SIGCONT):
@@ -173,7 +173,7 @@ def test_ctrl_c_and_sigcont_while_the_lock_is_held(
             assert _hear(victim) == "interrupted"
         else:
             owner.send_signal(signal.SIGCONT)
-            owner.kill()  # or the disk fills up
+            owner.kill()  # Otherwise the owner would fill the disk.
             assert victim.stdin is not None
             victim.stdin.close()
             assert _hear(victim) == ""
@@ -185,7 +185,7 @@ def test_ctrl_c_and_sigcont_while_the_lock_is_held(
 
 
 @pytest.mark.crash
-def test_lock_of_a_killed_owner_is_taken_over_and_told_once(
+def test_lock_takeover_from_a_killed_owner_is_logged_once(
     q: mpqueue.Queue, owner: subprocess.Popen[str], caplog: pytest.LogCaptureFixture
 ) -> None:
     owner.kill()
@@ -204,7 +204,7 @@ def test_lock_of_a_killed_owner_is_taken_over_and_told_once(
 
 @pytest.mark.crash
 @pytest.mark.exhaustive
-def test_long_wait_for_the_lock_is_told_once_and_names_the_owner(
+def test_long_lock_wait_is_logged_once_with_the_owner_pid(
     q: mpqueue.Queue, owner: subprocess.Popen[str], caplog: pytest.LogCaptureFixture
 ) -> None:
     with pytest.raises(mpqueue.LockTimeout):
@@ -215,7 +215,7 @@ def test_long_wait_for_the_lock_is_told_once_and_names_the_owner(
     assert q.stats().lock_wait_max_seconds > 10
 
 
-# ---- opening
+# ---- The open lock
 
 
 def _lock_gate(file: int, kind: int) -> None:
@@ -239,7 +239,7 @@ sys.stdin.read()
 
 
 @pytest.mark.parametrize("storm", [(), ("storm",)], ids=["quiet", "storm"])
-def test_open_waits_at_the_gate_and_can_be_interrupted(
+def test_open_waits_for_the_open_lock_and_can_be_interrupted(
     q: mpqueue.Queue, processes: list[subprocess.Popen[str]], storm: tuple[str, ...]
 ) -> None:
     members = q.stats().members_alive

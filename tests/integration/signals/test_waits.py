@@ -1,8 +1,7 @@
-"""Goal: a signal ends or does not end a blocking call exactly as Python says, and costs nothing.
+"""Blocking calls follow Python's signal semantics and lose no items when interrupted.
 
-Method: a victim process makes one blocking call under a handler; this process waits until the
-counters show that it sleeps, sends the signal, and sees how it ends. Afterwards the victim still
-lives and holds nothing: this process goes on at once and finds every item.
+A child process installs a handler and makes a blocking call. The test waits until the call blocks,
+sends the signal and checks the outcome. Afterward, the child must hold no lock and no item.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ import pytest
 import mpqueue
 from conftest import OpenQueue
 
-# Ways to be woken: what the victim does about the signal, and what it must say afterwards.
+# Each entry has the signal, the code that installs its handler, and the expected exception.
 HANDLERS = {
     "ctrl-c": ("SIGINT", "", "KeyboardInterrupt"),
     "exit": ("SIGTERM", "signal.signal(signal.SIGTERM, lambda *_: sys.exit(3))", "SystemExit"),
@@ -29,7 +28,7 @@ HANDLERS = {
     "storm": ("SIGUSR1", "signal.signal(signal.SIGUSR1, raise_it); storm()", "Interrupt"),
 }
 
-# Blocking calls on a queue of capacity 2 that this process has filled, or emptied.
+# Each entry has the state in which the call blocks, and the call. The queue's capacity is 2.
 CALLS = {
     "put": ("full", "q.put(b'victim')"),
     "put with timeout": ("full", "q.put(b'victim', timeout=3600)"),
@@ -59,7 +58,7 @@ def raise_it(*_):
     raise Interrupt
 
 def divert():
-    # The kernel gives the signal to a thread that runs no Python.
+    # Make the kernel deliver the signal to an idle thread instead of the main thread.
     ready = threading.Barrier(2)
     def other():
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGUSR1])
@@ -70,7 +69,7 @@ def divert():
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
 
 def storm():
-    # Harmless signals all the time: EINTR in every system call.
+    # Send a harmless signal every millisecond, so that blocking system calls fail with EINTR.
     signal.signal(signal.SIGALRM, lambda *_: None)
     signal.setitimer(signal.ITIMER_REAL, 0.001, 0.001)
 
@@ -94,7 +93,7 @@ sys.stdin.read()
 
 
 class Victim:
-    """A process that makes one call and then lives until it is told to end."""
+    """A process that makes one blocking call and then stays alive until the test ends it."""
 
     def __init__(self, path: str, call: str, handler: str) -> None:
         self.process = subprocess.Popen(
@@ -110,13 +109,13 @@ class Victim:
         self.waits = int(waits)
 
     def hear(self) -> list[str]:
-        """The next line that it printed."""
+        """Return the words of the next output line."""
         assert self.process.stdout is not None
         return self.process.stdout.readline().split()
 
     def until_it_sleeps(self, q: mpqueue.Queue) -> None:
-        """The counter of finished sleeps moves: it is in the call, and between slices or in one."""
-        if self.joins:  # polls the counters, so it counts no sleeps; only the kernel knows
+        """Wait until the process is blocked in its call, as shown by the `waits` counter."""
+        if self.joins:  # join() does not update the counter, so check the process state.
             while Path(f"/proc/{self.pid}/stat").read_text().split()[2] != "S":
                 pass
             return
@@ -124,7 +123,7 @@ class Victim:
             assert self.process.poll() is None
 
     def end(self) -> None:
-        """Lets it go, whatever it does."""
+        """Close the pipes and kill the process."""
         assert self.process.stdin is not None
         assert self.process.stdout is not None
         self.process.stdin.close()
@@ -148,7 +147,7 @@ def victims() -> Iterator[Callable[..., Victim]]:
 
 @pytest.mark.parametrize("handler", HANDLERS)
 @pytest.mark.parametrize("call", CALLS)
-def test_signal_ends_a_wait_and_nothing_is_held(
+def test_signal_interrupts_a_wait_without_leaking_locks_or_items(
     open_queue: OpenQueue, victims: Callable[..., Victim], call: str, handler: str
 ) -> None:
     number, setup, expected = HANDLERS[handler]
@@ -162,7 +161,7 @@ def test_signal_ends_a_wait_and_nothing_is_held(
     os.kill(victim.pid, getattr(signal, number))
     assert victim.hear() == [expected, "0"]
 
-    # It lives and holds nothing that is not its own.
+    # The process is still alive, but must not hold any item or claim.
     stats = q.stats()
     assert (stats.reserved_items, stats.claim_gaps, stats.fault) == (0, 0, False)
     if keep is not None:
@@ -190,7 +189,7 @@ def test_signal_ends_a_wait_and_nothing_is_held(
 def test_handled_signals_do_not_end_a_wait(
     open_queue: OpenQueue, victims: Callable[..., Victim], call: str
 ) -> None:
-    """A storm of them neither ends the call nor makes it miss what it waits for."""
+    """Frequent signals must neither end the call nor make it miss a wakeup."""
     state, code = CALLS[call]
     q = open_queue(capacity=2)
     keep = q.consumer() if state == "busy" else None
@@ -210,7 +209,7 @@ def test_handled_signals_do_not_end_a_wait(
 
 
 def test_a_handler_may_use_the_queue(open_queue: OpenQueue, victims: Callable[..., Victim]) -> None:
-    """It runs between two slices of the call, with nothing held."""
+    """The handler runs between two wait intervals, when the call holds no lock."""
     q = open_queue(capacity=2)
     q.put_many([b"a", b"b"])
     handler = """
@@ -233,10 +232,10 @@ signal.signal(signal.SIGUSR1, use)
 @pytest.mark.crash
 @pytest.mark.parametrize("number", ["SIGINT", "SIGTERM"])
 def test_signals_under_load_lose_nothing(open_queue: OpenQueue, spool: Path, number: str) -> None:
-    """Interrupted at any point of put under group commit, reserve, ack and flush.
+    """Interrupt put, reserve, ack and flush at arbitrary points, with "group" durability.
 
-    An interrupted put may have been accepted (its outcome is unknown), a returned one must be. An
-    interrupted take of the consumer gives the item back.
+    A put that returned must be delivered, while the outcome of an interrupted put is unknown. An
+    item whose processing was interrupted must return to the queue.
     """
     q = open_queue(durability="group", segment_size=1 << 16)
     code = """
@@ -282,7 +281,7 @@ while True:
         break
     except Stop:
         pass
-signal.pthread_sigmask(signal.SIG_BLOCK, [name])  # the end of the interpreter resets handlers
+signal.pthread_sigmask(signal.SIG_BLOCK, [name])  # Interpreter shutdown resets the handlers.
 q.close()
 """
     command = [sys.executable, "-P", "-W", "ignore::RuntimeWarning", "-c", code, q.path, number]
@@ -319,10 +318,10 @@ q.close()
 
 
 @pytest.mark.parametrize("call", CALLS)
-def test_a_handler_may_close_what_the_call_works_on(
+def test_handler_may_close_the_handle_of_the_interrupted_call(
     open_queue: OpenQueue, victims: Callable[..., Victim], call: str
 ) -> None:
-    """The call ends with Closed instead of waiting for the handler that waits for it."""
+    """The call raises Closed instead of deadlocking with close()."""
     state, code = CALLS[call]
     q = open_queue(capacity=2)
     keep = q.consumer() if state == "busy" else None
@@ -342,7 +341,7 @@ def test_a_handler_may_close_what_the_call_works_on(
         )
 
 
-def test_a_handler_may_get_while_its_thread_takes_the_role(tmp_path: Path) -> None:
+def test_handler_may_call_get_while_its_thread_acquires_the_consumer_role(tmp_path: Path) -> None:
     class Interrupted(mpqueue.Queue):
         first = True
 

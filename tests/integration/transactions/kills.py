@@ -1,12 +1,14 @@
-"""Dies at each call that a step of effect, mark, commit and ack makes, and goes on after it.
+"""Kill a transactional worker at every step, and check that each effect is applied exactly once.
 
 Usage: python kills.py SCENARIO DIRECTORY DATABASE [every]
 
-SCENARIO is inbox, outbox or pipeline. DATABASE is a file of SQLite or a conninfo of PostgreSQL. A
-forked child works and is killed at its K-th call, for every K until one lives to the
-end; a second child finishes the work. Whatever K is, each effect has to be there once. Prints, as
-JSON, how many died and in what state. The deaths are before each call that reaches a file or the
-database; with `every` before and after all calls that the watched modules make.
+SCENARIO is inbox, outbox or pipeline. DATABASE is a SQLite path or a PostgreSQL connection string.
+
+For K = 1, 2, ..., a forked worker is killed at its K-th call, and a second worker finishes the job.
+The loop ends when a worker survives. By default, the kill points precede the calls that access a
+file or the database. With `every`, they precede and follow all calls from the watched modules.
+
+The script prints the number of kills and the states they left behind as JSON.
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ ITEMS = 2
 
 
 def die_at(number: int) -> None:
-    """From now on calls are counted; the one of this number is not made."""
+    """Make this process kill itself at kill point `number`, counting from now."""
     seen = 0
 
     def count(frame: FrameType, event: str, callee: Any) -> None:
@@ -51,7 +53,7 @@ def die_at(number: int) -> None:
 
 
 def in_child(work: Callable[[], None], number: int = 0) -> bool:
-    """Runs it in a process of its own; True when that lived."""
+    """Run `work` in a child that dies at kill point `number`. Return whether it survived."""
     pid = os.fork()
     if pid == 0:
         if number:
@@ -78,7 +80,7 @@ class Rig:
         self.connection.commit()
 
     def connect(self) -> Any:
-        """A connection, in the modes that the libraries have by default."""
+        """Open a database connection in the driver's default transaction mode."""
         if "=" in self.database:
             import psycopg
 
@@ -88,18 +90,18 @@ class Rig:
         return connection
 
     def numbers(self, table: str) -> list[int]:
-        """What is committed there."""
+        """Return the committed values of column `n` in `table`, sorted."""
         if "=" in self.database:
             rows = self.connection.execute(f"SELECT n FROM {table}").fetchall()
             self.connection.rollback()
-        else:  # not one that a child has inherited
+        else:  # A SQLite connection must not be used across a fork.
             connection = self.connect()
             rows = connection.execute(f"SELECT n FROM {table}").fetchall()
             connection.close()
         return sorted(row[0] for row in rows)
 
     def consume(self, name: str) -> None:
-        """The effects of all items of a queue."""
+        """Consume a queue through an inbox, inserting each item into `effects`."""
         connection = self.connect()
         queue = mpqueue.Queue(f"{self.directory}/{name}")
         with queue.consumer(wait=60) as consumer, inbox.Inbox(connection, consumer) as marks:
@@ -110,7 +112,7 @@ class Rig:
         connection.close()
 
     def forward(self) -> None:
-        """All items of the first queue into the second."""
+        """Forward all items from the first queue to the second."""
         first = mpqueue.Queue(f"{self.directory}/a")
         second = mpqueue.Queue(f"{self.directory}/b")
         with first.consumer(wait=60) as consumer:
@@ -118,7 +120,7 @@ class Rig:
                 pipeline.forward(item, second)
 
     def order(self, numbers: list[int]) -> None:
-        """One transaction with an order and its row for the queue for each, and one aborted."""
+        """Commit an order and an outbox row for each number, then roll back one more row."""
         connection = self.connect()
         box = outbox.Outbox(connection)
         for number in numbers:
@@ -130,7 +132,7 @@ class Rig:
         connection.close()
 
     def relay(self) -> None:
-        """The rows of the outbox into the first queue."""
+        """Relay all outbox rows to the first queue."""
         connection = self.connect()
         queue = mpqueue.Queue(f"{self.directory}/a")
         with outbox.Relay(connection, queue, wait=60) as relay:
@@ -139,7 +141,7 @@ class Rig:
 
 
 def inbox_run(rig: Rig, number: int, numbers: list[int]) -> tuple[bool, str]:
-    """Dies in the consumer."""
+    """Kill the consumer, then recover. Return whether it survived and the state it left."""
     rig.a.put_many([b"%d" % n for n in numbers])
     lived = in_child(lambda: rig.consume("a"), number)
     state = f"{sum(n in numbers for n in rig.numbers('effects'))} done, {len(rig.a)} there"
@@ -148,7 +150,7 @@ def inbox_run(rig: Rig, number: int, numbers: list[int]) -> tuple[bool, str]:
 
 
 def outbox_run(rig: Rig, number: int, numbers: list[int]) -> tuple[bool, str]:
-    """Dies in the writer or in the relay."""
+    """Like `inbox_run`, but kill the process that writes and relays the outbox."""
 
     def work() -> None:
         rig.order(numbers)
@@ -163,7 +165,7 @@ def outbox_run(rig: Rig, number: int, numbers: list[int]) -> tuple[bool, str]:
 
 
 def pipeline_run(rig: Rig, number: int, numbers: list[int]) -> tuple[bool, str]:
-    """Dies between two queues."""
+    """Like `inbox_run`, but kill the process that forwards between the two queues."""
     rig.a.put_many([b"%d" % n for n in numbers])
     lived = in_child(rig.forward, number)
     state = f"{len(rig.a)} in the first, {len(rig.b)} in the second"
@@ -173,11 +175,11 @@ def pipeline_run(rig: Rig, number: int, numbers: list[int]) -> tuple[bool, str]:
 
 
 def main() -> None:
-    """Every K."""
+    """Run the scenario once for each kill point."""
     scenario, directory, database = sys.argv[1:4]
     run = {"inbox": inbox_run, "outbox": outbox_run, "pipeline": pipeline_run}[scenario]
     rig = Rig(directory, database)
-    in_child(lambda: rig.order([]))  # makes the tables, as a first start would
+    in_child(lambda: rig.order([]))  # Create the outbox table.
     wanted: list[int] = []
     states: collections.Counter[str] = collections.Counter()
     number = 0
@@ -187,7 +189,7 @@ def main() -> None:
         lived, state = run(rig, number, numbers)
         states[state] += 1
         wanted += numbers
-        if scenario == "outbox":  # what was not committed is not wanted
+        if scenario == "outbox":  # Only committed orders may have an effect.
             wanted = rig.numbers("orders")
         effects = rig.numbers("effects")
         assert effects == wanted, f"{scenario}, call {number}: {state}, then {effects[-9:]}"

@@ -1,6 +1,7 @@
-"""Goal: settings under which a power cut takes a commit back are reported and refused.
+"""Inbox and Outbox reject database settings under which a power failure can undo a commit.
 
-Method: every journal mode with every level in SQLite; in PostgreSQL each setting switched off.
+The tests cover every SQLite journal mode and synchronous level, and each relevant PostgreSQL
+setting.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ def q(open_queue: OpenQueue) -> mpqueue.Queue:
 
 
 def _both(connection: Any, consumer: mpqueue.Consumer, strong: bool) -> dict[str, str]:
-    """What both say; checks that they refuse what is weak, before they make a table."""
+    """Return the settings that Inbox and Outbox report, checking that both reject weak ones."""
     if not strong:
         for make in (lambda: Inbox(connection, consumer), lambda: Outbox(connection)):
             with pytest.raises(WeakDurability, match="in a power failure") as caught:
@@ -48,7 +49,9 @@ def _both(connection: Any, consumer: mpqueue.Consumer, strong: bool) -> dict[str
 
 
 @pytest.mark.parametrize("journal", ["delete", "truncate", "persist", "memory", "off", "wal"])
-def test_each_setting_of_sqlite(tmp_path: Path, q: mpqueue.Queue, journal: str) -> None:
+def test_only_durable_sqlite_settings_are_accepted(
+    tmp_path: Path, q: mpqueue.Queue, journal: str
+) -> None:
     with q.consumer() as c:
         for level, number in LEVELS.items():
             path = tmp_path / f"{journal}-{level}"
@@ -61,7 +64,7 @@ def test_each_setting_of_sqlite(tmp_path: Path, q: mpqueue.Queue, journal: str) 
 
 
 @pytest.mark.parametrize("name", [":memory:", ""])
-def test_a_database_without_a_file(q: mpqueue.Queue, name: str) -> None:
+def test_in_memory_and_temporary_databases_are_rejected(q: mpqueue.Queue, name: str) -> None:
     with q.consumer() as c:
         connection = sqlite3.connect(name)
         assert _both(connection, c, False)["file"] == ""
@@ -69,7 +72,9 @@ def test_a_database_without_a_file(q: mpqueue.Queue, name: str) -> None:
 
 
 @pytest.mark.parametrize("value", ["on", "local", "remote_write", "remote_apply", "off"])
-def test_synchronous_commit(postgres: Backend, q: mpqueue.Queue, value: str) -> None:
+def test_synchronous_commit_must_not_be_off(
+    postgres: Backend, q: mpqueue.Queue, value: str
+) -> None:
     connection = postgres.connect(autocommit=True)
     connection.execute(f"SET synchronous_commit = {value}")
     with q.consumer() as c:
@@ -78,7 +83,9 @@ def test_synchronous_commit(postgres: Backend, q: mpqueue.Queue, value: str) -> 
 
 
 @pytest.mark.parametrize("kind", ["UNLOGGED", "TEMPORARY"])
-def test_a_table_that_a_crash_empties(postgres: Backend, q: mpqueue.Queue, kind: str) -> None:
+def test_unlogged_and_temporary_tables_are_rejected(
+    postgres: Backend, q: mpqueue.Queue, kind: str
+) -> None:
     connection = postgres.connect(autocommit=True)
     connection.execute(f"CREATE {kind} TABLE marks (id TEXT)")
     with q.consumer() as c:
@@ -91,7 +98,9 @@ def test_a_table_that_a_crash_empties(postgres: Backend, q: mpqueue.Queue, kind:
 
 
 @pytest.mark.parametrize("name", ["fsync", "full_page_writes"])
-def test_settings_of_the_server(postgres: Backend, q: mpqueue.Queue, name: str) -> None:
+def test_unsafe_postgres_server_settings_are_rejected(
+    postgres: Backend, q: mpqueue.Queue, name: str
+) -> None:
     connection = postgres.connect(autocommit=True)
 
     def switch(value: str) -> None:

@@ -1,6 +1,7 @@
-"""Goal: effect, mark and ack hold together, and what would part them is refused.
+"""Inbox applies each item's effect once, and rejects usage that would break this guarantee.
 
-Method: real databases, each mode of their connections; marks counted from another connection.
+The effect commits together with an inbox row, which records that the item was processed. The item
+is acked afterward. The tests use real databases and check the results from a separate connection.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ SQLITE_MODES: list[dict[str, Any]] = [
 
 @pytest.fixture
 def q(open_queue: OpenQueue) -> mpqueue.Queue:
-    """Its puts do not wait for the disk."""
+    """Return a queue whose puts do not wait for a flush."""
     return open_queue(durability="none")
 
 
@@ -63,7 +64,9 @@ def _used(backend: Backend, q: mpqueue.Queue, connection: Any) -> None:
 
 
 @pytest.mark.parametrize("mode", SQLITE_MODES, ids=str)
-def test_modes_of_sqlite3(sqlite: Backend, q: mpqueue.Queue, mode: dict[str, Any]) -> None:
+def test_inbox_works_in_every_sqlite3_transaction_mode(
+    sqlite: Backend, q: mpqueue.Queue, mode: dict[str, Any]
+) -> None:
     connection = sqlite.connect(**mode)
     connection.row_factory = sqlite3.Row
     connection.text_factory = bytes
@@ -71,7 +74,9 @@ def test_modes_of_sqlite3(sqlite: Backend, q: mpqueue.Queue, mode: dict[str, Any
 
 
 @pytest.mark.parametrize("autocommit", [False, True])
-def test_modes_of_psycopg(postgres: Backend, q: mpqueue.Queue, autocommit: bool) -> None:
+def test_inbox_works_in_every_psycopg_transaction_mode(
+    postgres: Backend, q: mpqueue.Queue, autocommit: bool
+) -> None:
     import psycopg
 
     connection = postgres.connect(
@@ -82,7 +87,7 @@ def test_modes_of_psycopg(postgres: Backend, q: mpqueue.Queue, autocommit: bool)
     _used(postgres, q, connection)
 
 
-def test_an_exception_undoes_the_effect_and_gives_the_item_back(
+def test_exception_rolls_back_the_effect_and_nacks_the_item(
     backend: Backend, q: mpqueue.Queue
 ) -> None:
     connection = backend.connect()
@@ -117,9 +122,7 @@ def test_several_items_in_one_transaction(backend: Backend, q: mpqueue.Queue) ->
     assert backend.effects() == [1, 2, 3]
 
 
-def test_a_transaction_of_others_is_refused_and_left_alone(
-    backend: Backend, q: mpqueue.Queue
-) -> None:
+def test_existing_transaction_is_rejected_and_left_open(backend: Backend, q: mpqueue.Queue) -> None:
     connection = backend.connect()
     q.put(b"1")
     with q.consumer() as c, Inbox(connection, c) as inbox:
@@ -128,17 +131,17 @@ def test_a_transaction_of_others_is_refused_and_left_alone(
             pytest.raises(TransactionError, match="already in a transaction"),
             inbox.once(c.reserve(0)),
         ):
-            pytest.fail("it was entered")
+            pytest.fail("the block must not run")
         connection.commit()
         assert _drain(connection, c, inbox) == [True]
     assert backend.effects() == [1, 7]
 
 
 @pytest.mark.parametrize("end", ["commit", "rollback", "ROLLBACK", "again"])
-def test_a_transaction_that_is_ended_inside_is_noticed(
+def test_ending_the_transaction_inside_the_block_is_detected(
     backend: Backend, q: mpqueue.Queue, end: str
 ) -> None:
-    """Also when another one was begun since. What was committed with its mark is not repeated."""
+    """Detection must work even if the block starts another transaction."""
     connection = backend.connect()
     q.put(b"1")
     with q.consumer() as c, Inbox(connection, c) as inbox:
@@ -159,7 +162,7 @@ def test_a_transaction_that_is_ended_inside_is_noticed(
         assert _drain(connection, c, inbox) == [True] * committed
 
 
-def test_an_item_that_is_settled_inside_is_noticed(backend: Backend, q: mpqueue.Queue) -> None:
+def test_settling_the_item_inside_the_block_is_detected(backend: Backend, q: mpqueue.Queue) -> None:
     connection = backend.connect()
     q.put(b"1")
     with q.consumer() as c, Inbox(connection, c) as inbox:
@@ -170,13 +173,13 @@ def test_an_item_that_is_settled_inside_is_noticed(backend: Backend, q: mpqueue.
             item.ack()
         assert backend.effects() == [1]
         with pytest.raises(TransactionError, match="already settled"), inbox.once(item):
-            pytest.fail("it was entered")
+            pytest.fail("the block must not run")
 
 
-def test_an_error_of_the_database_that_was_swallowed_is_no_commit(
+def test_swallowed_database_error_does_not_ack_the_item(
     postgres: Backend, q: mpqueue.Queue
 ) -> None:
-    """PostgreSQL turns the commit of a failed transaction into a rollback without a word."""
+    """PostgreSQL silently turns the commit of a failed transaction into a rollback."""
     import psycopg
 
     connection = postgres.connect()
@@ -193,11 +196,11 @@ def test_an_error_of_the_database_that_was_swallowed_is_no_commit(
     assert postgres.effects() == [1]
 
 
-def test_two_threads_with_one_item_do_its_effect_once(backend: Backend, q: mpqueue.Queue) -> None:
-    """The second hand-out waits for the first one's transaction, then finds the mark."""
+def test_item_delivered_to_two_threads_is_applied_once(backend: Backend, q: mpqueue.Queue) -> None:
+    """The second delivery waits for the first transaction and then finds its inbox row."""
     q.put(b"1")
     seen: list[bool] = []
-    with q.consumer() as c, Inbox(backend.connect(), c):  # makes the table
+    with q.consumer() as c, Inbox(backend.connect(), c):  # This creates the table.
 
         def second() -> None:
             connection = backend.connect(**extra)
@@ -225,7 +228,9 @@ def test_two_threads_with_one_item_do_its_effect_once(backend: Backend, q: mpque
     assert len(q) == 0
 
 
-def test_marks_go_when_nothing_that_was_there_is_left(backend: Backend, q: mpqueue.Queue) -> None:
+def test_inbox_rows_are_pruned_after_all_items_queued_at_the_time_are_acked(
+    backend: Backend, q: mpqueue.Queue
+) -> None:
     connection = backend.connect()
     for body in (b"1", b"2", b"3", b"4"):
         q.put(body)
@@ -237,20 +242,20 @@ def test_marks_go_when_nothing_that_was_there_is_left(backend: Backend, q: mpque
             with inbox.once(item):
                 _effect(connection, item)
         inbox.prune()
-        assert backend.count("mpqueue_inbox") == 2, "an item before them is still there"
+        assert backend.count("mpqueue_inbox") == 2, "an earlier item is still unacked"
         assert held is not None
         held.ack()
         inbox.prune()
-        assert backend.count("mpqueue_inbox") == 2, "so is one behind them"
+        assert backend.count("mpqueue_inbox") == 2, "a later item is still unacked"
         assert _drain(connection, c, inbox) == [True]
     assert backend.count("mpqueue_inbox") == 0
     assert inbox.pruned == 3
 
 
-def test_marks_stay_when_the_checkpoint_failed(
+def test_inbox_rows_are_kept_if_the_checkpoint_fails(
     sqlite: Backend, q: mpqueue.Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A power cut could bring their items back."""
+    """The acks are not durable, so the items could be redelivered after a power failure."""
 
     def fail(self: object) -> None:
         raise mpqueue.Poisoned(5, "no disk")
@@ -269,7 +274,7 @@ def test_marks_stay_when_the_checkpoint_failed(
         assert sqlite.count("mpqueue_inbox") == 0
 
 
-def test_a_poisoned_queue_is_drained_though_no_mark_can_go(
+def test_poisoned_queue_can_be_drained_although_pruning_fails(
     sqlite: Backend, q: mpqueue.Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(self: object) -> None:
@@ -289,8 +294,9 @@ def test_a_poisoned_queue_is_drained_though_no_mark_can_go(
     assert sqlite.count("mpqueue_inbox") == 0
 
 
-def test_the_error_of_a_block_is_the_one_that_is_raised(sqlite: Backend, q: mpqueue.Queue) -> None:
-    """Also when the item cannot be given back any more."""
+def test_exception_from_the_block_propagates_even_if_the_nack_fails(
+    sqlite: Backend, q: mpqueue.Queue
+) -> None:
     q.put(b"1")
     c = q.consumer()
     inbox = Inbox(sqlite.connect(), c)
@@ -301,10 +307,10 @@ def test_the_error_of_a_block_is_the_one_that_is_raised(sqlite: Backend, q: mpqu
         raise ZeroDivisionError
 
 
-def test_marks_of_which_nothing_is_known_stay_for_a_time(
+def test_inbox_rows_that_may_still_be_needed_are_kept_for_the_keep_period(
     backend: Backend, q: mpqueue.Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Those of keys that may be put again; those of a process that died; never a pending item's."""
+    """The row for an explicit ID expires after `keep`. The row for an unacked item does not."""
     now = 1e10
     monkeypatch.setattr(module.time, "time", lambda: now)
     connection = backend.connect()
@@ -323,13 +329,13 @@ def test_marks_of_which_nothing_is_known_stay_for_a_time(
         assert backend.count("mpqueue_inbox") == 2
         now += 2
         inbox.prune()
-        assert backend.count("mpqueue_inbox") == 1, "the second item is still to be acked"
+        assert backend.count("mpqueue_inbox") == 1, "the second item is still unacked"
         second.nack()
         assert _drain(connection, c, inbox) == [False]
     assert backend.count("mpqueue_inbox") == 0
 
 
-def test_pruning_comes_by_itself(
+def test_pruning_is_automatic(
     sqlite: Backend, q: mpqueue.Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "_PRUNE_EVERY", 3)
@@ -344,7 +350,7 @@ def test_pruning_comes_by_itself(
     assert sqlite.effects() == list(range(11))
 
 
-def test_what_cannot_be_is_refused(sqlite: Backend, q: mpqueue.Queue) -> None:
+def test_invalid_arguments_are_rejected(sqlite: Backend, q: mpqueue.Queue) -> None:
     connection = sqlite.connect()
     with q.consumer() as c:
         for table in ("a-b", "", "x" * 32, 'x"', "a.b", 5):
@@ -357,7 +363,7 @@ def test_what_cannot_be_is_refused(sqlite: Backend, q: mpqueue.Queue) -> None:
     assert sqlite.admin.execute("SELECT name FROM sqlite_master").fetchall() == [("effects",)]
 
 
-def test_a_table_in_a_schema(postgres: Backend, q: mpqueue.Queue) -> None:
+def test_table_name_may_include_a_schema(postgres: Backend, q: mpqueue.Queue) -> None:
     connection = postgres.connect()
     schema = connection.execute("SELECT current_schema()").fetchone()[0]
     connection.rollback()
@@ -409,7 +415,9 @@ def test_an_id_reused_after_a_rollback_is_fresh(backend: Backend, spool: Path) -
     assert backend.effects() == [1, 2]
 
 
-def test_a_redriven_item_that_was_applied_is_a_repeat(backend: Backend, q: mpqueue.Queue) -> None:
+def test_redriven_item_that_was_already_applied_is_a_duplicate(
+    backend: Backend, q: mpqueue.Queue
+) -> None:
     connection = backend.connect()
     q.put(b"1")
     with q.consumer() as c, Inbox(connection, c) as inbox:

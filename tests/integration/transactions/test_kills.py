@@ -1,7 +1,7 @@
-"""Goal: wherever a process dies among effect, mark, commit, put and ack, each effect is there once.
+"""Each effect is applied exactly once, wherever an inbox, outbox or pipeline worker is killed.
 
-Method: kills.py dies at each call that reaches a file or the database, with MPQ_PROOF=1 before and
-after each call at all. There is nothing for a disk to prove, so the files lie in memory.
+kills.py kills the worker before each call that accesses a file or the database. With MPQ_PROOF=1,
+it does so before and after every call. Only processes fail here, so the files are kept in memory.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from databases import Backend
 
 SCRIPT = Path(__file__).with_name("kills.py")
 EVERY = ["every"] if os.environ.get("MPQ_PROOF") == "1" else []
-# Both sides of each boundary have to have been met, else the deaths prove nothing.
+# The kills must produce these states, which shows that they hit both sides of each commit and ack.
 STATES = {
     "inbox": {"0 done, 2 there", "1 done, 2 there", "1 done, 1 there", "2 done, 0 there"},
     "outbox": {"2 to relay, 0 there", "2 to relay, 2 there", "0 to relay, 2 there"},
@@ -54,14 +54,16 @@ def _each_effect_once(scenario: str, directory: str, database: str) -> None:
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("scenario", ["inbox", "outbox", "pipeline"])
-def test_sqlite(scenario: str, memory: str) -> None:
+def test_effects_are_applied_once_with_sqlite(scenario: str, memory: str) -> None:
     _each_effect_once(scenario, memory, f"{memory}/database")
 
 
 @pytest.mark.exhaustive
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("scenario", ["inbox", "outbox"])
-def test_postgres(scenario: str, memory: str, postgres: Backend) -> None:
+def test_effects_are_applied_once_with_postgres(
+    scenario: str, memory: str, postgres: Backend
+) -> None:
     postgres.admin.execute("DROP TABLE effects")
     postgres.admin.commit()
     _each_effect_once(scenario, memory, postgres.place)

@@ -1,6 +1,7 @@
-"""Goal: what was committed is relayed, what was aborted is not, and no late commit is passed by.
+"""The relay delivers every committed outbox row, even a late one, and no rolled-back row.
 
-Method: real databases, connections that overlap, and relays that fail between put and delete.
+The tests use real databases, overlapping transactions, and relays that fail between putting an item
+and deleting its row.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from mpqueue.outbox import Outbox, Relay, TransactionError
 
 @pytest.fixture
 def q(open_queue: OpenQueue) -> mpqueue.Queue:
-    """Its puts do not wait for the disk."""
+    """Return a queue whose puts do not wait for a flush."""
     return open_queue(durability="none")
 
 
@@ -39,7 +40,7 @@ def _relayed(backend: Backend, q: mpqueue.Queue, **options: Any) -> list[bytes]:
     return _taken(q)
 
 
-def test_only_what_was_committed_is_relayed(backend: Backend, q: mpqueue.Queue) -> None:
+def test_only_committed_rows_are_relayed(backend: Backend, q: mpqueue.Queue) -> None:
     connection = backend.connect()
     box = Outbox(connection)
     box.add(b"aborted")
@@ -51,7 +52,7 @@ def test_only_what_was_committed_is_relayed(backend: Backend, q: mpqueue.Queue) 
         assert relay.step() == 0
         connection.commit()
         assert relay.step() == 3
-        assert q.stats().unsynced_items == 0, "deleted there, and not on the disk here"
+        assert q.stats().unsynced_items == 0, "rows were deleted before their items were durable"
         assert relay.step() == 0
         assert (relay.relayed, relay.skipped, relay.refused) == (3, 0, 0)
     with q.consumer() as c:
@@ -63,7 +64,7 @@ def test_only_what_was_committed_is_relayed(backend: Backend, q: mpqueue.Queue) 
         assert headers == [{}, {}, {"kind": "x"}]
 
 
-def test_a_row_of_its_own_transaction_is_refused(sqlite: Backend) -> None:
+def test_add_outside_a_transaction_is_rejected_with_sqlite(sqlite: Backend) -> None:
     modes: list[dict[str, Any]] = [{"isolation_level": None}]
     if sys.version_info >= (3, 12):
         modes.append({"autocommit": True})
@@ -78,7 +79,7 @@ def test_a_row_of_its_own_transaction_is_refused(sqlite: Backend) -> None:
     assert sqlite.count("mpqueue_outbox") == 0
 
 
-def test_a_row_of_its_own_transaction_is_refused_by_postgres(postgres: Backend) -> None:
+def test_add_outside_a_transaction_is_rejected_with_postgres(postgres: Backend) -> None:
     connection = postgres.connect(autocommit=True)
     box = Outbox(connection)
     with pytest.raises(TransactionError, match="not in a transaction"):
@@ -89,8 +90,8 @@ def test_a_row_of_its_own_transaction_is_refused_by_postgres(postgres: Backend) 
 
 
 @pytest.mark.skipif(sys.version_info < (3, 12), reason="sqlite3 has autocommit from 3.12 on")
-def test_a_connection_that_is_always_in_a_transaction(sqlite: Backend, q: mpqueue.Queue) -> None:
-    """A relay on one sees what is committed later."""
+def test_relay_sees_new_commits_with_autocommit_disabled(sqlite: Backend, q: mpqueue.Queue) -> None:
+    """Such a connection is always in a transaction, so it could keep reading an old snapshot."""
     writer = sqlite.connect(autocommit=False)
     box = Outbox(writer)
     with Relay(sqlite.connect(autocommit=False), q) as relay:
@@ -102,7 +103,7 @@ def test_a_connection_that_is_always_in_a_transaction(sqlite: Backend, q: mpqueu
     assert _taken(q) == [b"1", b"2"]
 
 
-def test_order_is_that_of_the_commits_in_sqlite(sqlite: Backend, q: mpqueue.Queue) -> None:
+def test_sqlite_rows_are_relayed_in_commit_order(sqlite: Backend, q: mpqueue.Queue) -> None:
     connections = [sqlite.connect() for _ in range(3)]
     boxes = [Outbox(connection) for connection in connections]
     wanted = []
@@ -132,10 +133,10 @@ def test_a_lower_id_that_is_committed_later_is_not_lost(
     assert _taken(q) == [b"higher id", b"lower id"]
 
 
-def test_what_was_put_but_not_deleted_is_skipped(
+def test_rows_that_were_put_but_not_deleted_are_deduplicated(
     backend: Backend, q: mpqueue.Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """By the relay that lives; the inbox drops it when another relay puts it again."""
+    """The same relay skips the rows. If a new relay puts them again, the inbox skips them."""
     writer, connection = backend.connect(), backend.connect()
     box = Outbox(writer)
     box.add(b"1")
@@ -154,7 +155,7 @@ def test_what_was_put_but_not_deleted_is_skipped(
                 relay.step()
     assert (relay.relayed, relay.skipped, relay.pending()) == (2, 2, 2)
     relay.close()
-    with Relay(backend.connect(), q) as again:  # knows nothing of it
+    with Relay(backend.connect(), q) as again:  # This relay is unaware of the earlier puts.
         assert again.step() == 2
         assert again.relayed == 2
     assert relay.step() == 0
@@ -167,7 +168,7 @@ def test_what_was_put_but_not_deleted_is_skipped(
     assert seen == [(b"1", True), (b"2", True), (b"1", False), (b"2", False)]
 
 
-def test_a_row_that_can_never_be_put_does_not_hold_up_the_others(
+def test_oversized_row_does_not_block_other_rows(
     backend: Backend, open_queue: OpenQueue, caplog: pytest.LogCaptureFixture
 ) -> None:
     q = open_queue(durability="none", max_item=10)
@@ -187,7 +188,9 @@ def test_a_row_that_can_never_be_put_does_not_hold_up_the_others(
     assert "61,440" in rows[1][0]
 
 
-def test_a_full_queue_is_waited_for(sqlite: Backend, open_queue: OpenQueue) -> None:
+def test_relay_resumes_when_a_full_queue_has_capacity(
+    sqlite: Backend, open_queue: OpenQueue
+) -> None:
     q = open_queue(durability="none", capacity=2)
     writer = sqlite.connect()
     box = Outbox(writer)
@@ -202,7 +205,7 @@ def test_a_full_queue_is_waited_for(sqlite: Backend, open_queue: OpenQueue) -> N
     assert got == [b"0", b"1", b"2", b"3", b"4"]
 
 
-def test_a_queue_that_ends_ends_the_relay_and_nothing_is_lost(
+def test_sealed_queue_stops_the_relay_without_losing_rows(
     sqlite: Backend, q: mpqueue.Queue
 ) -> None:
     writer = sqlite.connect()
@@ -227,20 +230,20 @@ def test_one_relay_at_a_time(backend: Backend, q: mpqueue.Queue) -> None:
                 Relay(backend.connect(), q)
 
 
-def test_run_ends_when_it_is_told(sqlite: Backend, q: mpqueue.Queue) -> None:
+def test_run_returns_when_the_stop_callback_is_true(sqlite: Backend, q: mpqueue.Queue) -> None:
     asked = []
     with Relay(sqlite.connect(), q) as relay:
         relay.run(interval=0, stop=lambda: asked.append(1) or len(asked) == 3)
     assert len(asked) == 3
 
 
-def test_a_trigger_writes_for_everybody(backend: Backend, q: mpqueue.Queue) -> None:
+def test_watch_captures_changes_from_other_connections(backend: Backend, q: mpqueue.Queue) -> None:
     connection = backend.connect()
     blob = "BLOB" if backend.kind == "sqlite" else "BYTEA"
     connection.execute(f"CREATE TABLE orders (id BIGINT PRIMARY KEY, name TEXT, raw {blob})")
     connection.commit()
     box = Outbox(connection)
-    for _ in range(2):  # twice is once
+    for _ in range(2):  # watch() is idempotent.
         box.watch("orders")
     other = backend.connect()
     for statement in (
@@ -260,7 +263,7 @@ def test_a_trigger_writes_for_everybody(backend: Backend, q: mpqueue.Queue) -> N
     ]
 
 
-def test_a_trigger_of_odd_columns_and_blobs(sqlite: Backend, q: mpqueue.Queue) -> None:
+def test_watch_handles_quoted_column_names_and_blobs(sqlite: Backend, q: mpqueue.Queue) -> None:
     connection = sqlite.connect()
     connection.execute("""CREATE TABLE odd ("a ""b'" BLOB)""")
     connection.commit()
@@ -287,8 +290,8 @@ def test_a_trigger_finds_the_outbox_from_any_schema(postgres: Backend, q: mpqueu
 
 
 @pytest.mark.parametrize("bad", [-1, float("nan")])
-def test_what_is_no_time_is_refused(sqlite: Backend, q: mpqueue.Queue, bad: float) -> None:
-    """nan once waited for ever, and a timeout that is none was taken for the fault of each row."""
+def test_invalid_durations_are_rejected(sqlite: Backend, q: mpqueue.Queue, bad: float) -> None:
+    """NaN must not cause an endless wait, and an invalid timeout must not mark rows as refused."""
     connection = sqlite.connect()
     Outbox(connection).add(b"row")
     connection.commit()
@@ -302,7 +305,7 @@ def test_what_is_no_time_is_refused(sqlite: Backend, q: mpqueue.Queue, bad: floa
         assert (relay.refused, relay.step()) == (0, 1)
 
 
-def test_what_cannot_be_is_refused(sqlite: Backend, q: mpqueue.Queue, spool: Any) -> None:
+def test_invalid_arguments_are_rejected(sqlite: Backend, q: mpqueue.Queue, spool: Any) -> None:
     connection = sqlite.connect()
     with pytest.raises(ValueError, match="batch"):
         Relay(connection, q, batch=0)
@@ -324,7 +327,9 @@ def test_what_cannot_be_is_refused(sqlite: Backend, q: mpqueue.Queue, spool: Any
     mpqueue.destroy(other)
 
 
-def test_text_that_a_hand_has_written(sqlite: Backend, q: mpqueue.Queue) -> None:
+def test_manually_inserted_rows_are_relayed_if_their_headers_are_valid(
+    sqlite: Backend, q: mpqueue.Queue
+) -> None:
     Outbox(sqlite.connect())
     hand = sqlite3.connect(sqlite.place)
     hand.execute("INSERT INTO mpqueue_outbox (body, headers) VALUES ('text', 'no json')")

@@ -1,4 +1,4 @@
-"""Goal: docs/howto/transactions.md is true. Method: run its examples in its order; look for each name."""
+"""The examples in docs/howto/transactions.md work, and the page mentions every public name."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ BLOCKS = re.findall(r"^```(\w*)\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
 
 @pytest.fixture
 def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, Any]]:
-    """The names of the examples, which work in a directory of their own."""
+    """Provide a global namespace and a temporary working directory for the examples."""
     monkeypatch.chdir(tmp_path)
     found: dict[str, Any] = {}
     yield found
@@ -45,7 +45,7 @@ def _bodies(queue: mpqueue.Queue) -> list[bytes]:
 
 
 @pytest.mark.filterwarnings("ignore:unclosed database:ResourceWarning")
-def test_the_examples_for_sqlite(here: dict[str, Any]) -> None:
+def test_sqlite_examples_work(here: dict[str, Any]) -> None:
     _run(here)
     rows = here["connection"].execute("SELECT what FROM sold").fetchall()
     assert rows == [("apples",), ("plums",), ("cherries",)]
@@ -57,7 +57,7 @@ def test_the_examples_for_sqlite(here: dict[str, Any]) -> None:
 
 
 @pytest.mark.filterwarnings("ignore:unclosed database:ResourceWarning")
-def test_the_examples_for_postgres(
+def test_postgres_examples_work(
     here: dict[str, Any], postgres: Backend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     parts = dict(part.split("=", 1) for part in postgres.place.split(" ", 3))
@@ -71,7 +71,7 @@ def test_the_examples_for_postgres(
 
 
 @pytest.mark.filterwarnings("ignore:unclosed database:ResourceWarning")
-def test_the_example_for_the_shell(here: dict[str, Any], tmp_path: Path) -> None:
+def test_shell_example_works(here: dict[str, Any], tmp_path: Path) -> None:
     _run(here)
     here["outbox"].add(b"figs")
     here["connection"].commit()
@@ -85,7 +85,7 @@ def test_the_example_for_the_shell(here: dict[str, Any], tmp_path: Path) -> None
     assert _bodies(here["spool"])[-1] == b"figs"
 
 
-def test_the_page_names_everything_public() -> None:
+def test_page_mentions_every_public_name() -> None:
     names = [name for module in (inbox, outbox, pipeline) for name in module.__all__]
     for kind in (inbox.Inbox, outbox.Outbox, outbox.Relay):
         names += [name for name in vars(kind) if not name.startswith("_")]

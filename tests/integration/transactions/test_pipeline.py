@@ -1,7 +1,4 @@
-"""Goal: a step between two queues names what its output was made of, and acks last.
-
-Method: look at the header, at repetitions, and at the disk of the second queue when the first acks.
-"""
+"""A pipeline step derives its output's ID from its input, and acks after the output is durable."""
 
 from __future__ import annotations
 
@@ -22,7 +19,7 @@ Pair = tuple[mpqueue.Consumer, mpqueue.Consumer]
 
 @pytest.fixture
 def pair(tmp_path: Path) -> Iterator[Pair]:
-    """The consumers of two queues."""
+    """Provide the consumers of two separate queues."""
     options = {"segment_size": 1 << 20, "durability": "none"}
     with (
         mpqueue.Queue(tmp_path / "a", **options) as a,  # type: ignore[arg-type]
@@ -59,7 +56,7 @@ def test_forward_carries_identity_and_headers(pair: Pair) -> None:
     again.ack()
 
 
-def test_parts_of_an_item_are_told_apart(pair: Pair) -> None:
+def test_parts_of_an_item_have_distinct_identities(pair: Pair) -> None:
     a, b = pair
     a.queue.put(b"1 2")
     item = _one(a)
@@ -84,7 +81,7 @@ def test_a_failed_put_acks_nothing(pair: Pair) -> None:
     item.nack()
 
 
-def test_what_was_forwarded_twice_is_done_once(pair: Pair, sqlite: Backend) -> None:
+def test_item_forwarded_twice_is_applied_once(pair: Pair, sqlite: Backend) -> None:
     a, b = pair
     a.queue.put(b"1")
     item = _one(a)
@@ -101,7 +98,7 @@ def test_what_was_forwarded_twice_is_done_once(pair: Pair, sqlite: Backend) -> N
     assert sqlite.effects() == [1]
 
 
-def test_each_step_has_its_own_effect_though_they_share_a_table(
+def test_steps_that_share_an_inbox_table_each_apply_their_effect(
     pair: Pair, sqlite: Backend
 ) -> None:
     a, b = pair

@@ -1,7 +1,4 @@
-"""Goal: `mpqueue relay` does what Relay does, and ends with the code that its page says.
-
-Method: the program, over a database that a writer has filled.
-"""
+"""`mpqueue relay` moves outbox rows to a queue and exits with the documented codes."""
 
 from __future__ import annotations
 
@@ -22,7 +19,7 @@ CLI = [sys.executable, "-P", "-m", "mpqueue", "relay"]
 
 @pytest.fixture
 def q(open_queue: OpenQueue) -> mpqueue.Queue:
-    """Its puts do not wait for the disk."""
+    """Return a queue whose puts do not wait for a flush."""
     return open_queue(durability="none")
 
 
@@ -39,7 +36,7 @@ def _fill(backend: Backend, count: int) -> None:
     writer.commit()
 
 
-def test_until_empty(backend: Backend, q: mpqueue.Queue) -> None:
+def test_until_empty_relays_all_rows_and_exits(backend: Backend, q: mpqueue.Queue) -> None:
     _fill(backend, 3)
     place = f"--{backend.kind}", backend.place
     assert _relay(q.path, *place, "--until-empty", "--batch", 2) == (
@@ -51,7 +48,7 @@ def test_until_empty(backend: Backend, q: mpqueue.Queue) -> None:
         assert [item.body for item in c.drain(ack="on_read")] == [b"0", b"1", b"2"]
 
 
-def test_it_goes_on_until_a_signal(sqlite: Backend, q: mpqueue.Queue) -> None:
+def test_relay_runs_until_it_receives_a_signal(sqlite: Backend, q: mpqueue.Queue) -> None:
     words = [*CLI, q.path, "--sqlite", sqlite.place, "--interval", "1ms"]
     with subprocess.Popen(words, stderr=subprocess.PIPE, text=True) as process:
         with q.consumer() as c:
@@ -85,7 +82,9 @@ def test_exit_codes(sqlite: Backend, q: mpqueue.Queue, tmp_path: Path) -> None:
     assert (code, "not a database" in said, "Traceback" in said) == (74, True, False)
 
 
-def test_a_server_that_is_not_there(postgres: Backend, q: mpqueue.Queue, tmp_path: Path) -> None:
+def test_unreachable_server_is_reported_without_a_traceback(
+    postgres: Backend, q: mpqueue.Queue, tmp_path: Path
+) -> None:
     code, _, said = _relay(q.path, "--postgres", f"host={tmp_path}")
     assert (code, "PostgreSQL: " in said, "Traceback" in said) == (74, True, False)
 
