@@ -146,9 +146,9 @@ class _Nats(systems.System):
 
 def _servers(running: contextlib.ExitStack) -> Iterator[tuple[str, _Forward, systems.System]]:
     """Start each installed broker and yield its name, its forwarder and its direct client."""
-    engines, databases = load("engines"), load("databases")
+    brokers, databases = load("brokers"), load("databases")
     if shutil.which("redis-server") is not None:
-        redis = engines.Redis()
+        redis = brokers.Redis()
         running.callback(redis.stop)
         yield "redis", _Forward("redis", redis.url), _Redis(redis)
     if databases.binaries() is not None:
@@ -157,9 +157,9 @@ def _servers(running: contextlib.ExitStack) -> Iterator[tuple[str, _Forward, sys
         url = f"postgresql:///postgres?host={postgres.data.parent}&user=tester"
         yield "postgres", _ForwardToPostgres("postgres", url), _Postgres(postgres)
     if shutil.which("nats-server") is not None:
-        nats = engines.Nats()
+        nats = brokers.Nats()
         running.callback(nats.stop)
-        nats.ask(lambda stream: stream.add_stream(name="mpq", subjects=["mpq.>"]))
+        nats.call(lambda stream: stream.add_stream(name="mpq", subjects=["mpq.>"]))
         yield "nats", _Forward("nats", nats.url), _Nats(nats)
 
 

@@ -29,7 +29,7 @@ import pytest
 
 import mpqueue
 
-PATIENCE = 60.0
+TIMEOUT = 60.0
 """Seconds after which a child process is considered hung."""
 
 
@@ -45,14 +45,14 @@ def fingerprint(path: Path) -> str:
 
 
 @contextlib.contextmanager
-def untouched(path: Path) -> Iterator[None]:
+def assert_unchanged(path: Path) -> Iterator[None]:
     """Assert that the `with` block changes nothing under `path`."""
     before = fingerprint(path)
     yield
     assert fingerprint(path) == before
 
 
-def make(path: Path, bodies: list[bytes], **options: object) -> None:
+def create_queue(path: Path, bodies: list[bytes], **options: object) -> None:
     """Create a queue that contains `bodies` and close it. Segments default to 64 KiB."""
     with mpqueue.Queue(path, **{"segment_size": 1 << 16, **options}) as q:
         for body in bodies:
@@ -65,24 +65,24 @@ def drain(path: Path) -> list[bytes]:
         return [item.body for item in c.drain(ack="on_read")]
 
 
-def advises(error: BaseException, path: Path | None, *words: str) -> None:
+def assert_message(error: BaseException, path: Path | None, *patterns: str) -> None:
     """Assert that the error message contains `path` and matches each regular expression."""
     text = str(error)
     if path is not None:
         assert str(path) in text
-    for word in words:
-        assert re.search(word, text), f"{word!r} is not in {text!r}"
+    for pattern in patterns:
+        assert re.search(pattern, text), f"{pattern!r} is not in {text!r}"
 
 
-def until(condition: Callable[[], object]) -> None:
+def wait_until(condition: Callable[[], object]) -> None:
     """Poll until `condition` returns true. Fail after TIMEOUT seconds."""
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + TIMEOUT
     while not condition():
         assert time.monotonic() < deadline, "timed out waiting for the condition"
         time.sleep(0.001)
 
 
-def no_rig(reason: str) -> NoReturn:
+def skip_unsupported(reason: str) -> NoReturn:
     """Skip the test because a prerequisite is missing, or fail it if MPQ_REQUIRE_RIG=1."""
     if os.environ.get("MPQ_REQUIRE_RIG") == "1":
         pytest.fail(f"MPQ_REQUIRE_RIG=1, but {reason}")
@@ -92,18 +92,18 @@ def no_rig(reason: str) -> NoReturn:
 def need_root() -> None:
     """Skip the test unless it is running as root."""
     if os.geteuid() != 0:
-        no_rig("this test requires root")
+        skip_unsupported("this test requires root")
 
 
 def need_tool(name: str) -> str:
     """Return the path of a system tool, or skip the test if the tool is missing."""
     found = shutil.which(name, path=os.environ.get("PATH", "") + ":/usr/sbin:/sbin")
     if found is None:
-        no_rig(f"{name} is not installed")
+        skip_unsupported(f"{name} is not installed")
     return found
 
 
-def in_other_shm(setup: str = "mount -t tmpfs t /dev/shm") -> tuple[str, ...]:
+def separate_shm_prefix(setup: str = "mount -t tmpfs t /dev/shm") -> tuple[str, ...]:
     """Return a command prefix that runs a program in a namespace with a separate /dev/shm."""
     need_root()
     return (need_tool("unshare"), "-m", "sh", "-c", f'{setup} && exec "$0" "$@"')
@@ -124,9 +124,9 @@ import errno, os, sys
 import mpqueue
 mpqueue.Queue  # Trigger lazy imports before the script lowers its resource limits.
 args = [os.fsencode(text) for text in sys.argv[1:]]
-def say(*words):  # A single write keeps the line intact if the process is killed.
+def send(*words):  # A single write keeps the line intact if the process is killed.
     os.write(1, os.fsencode(" ".join(map(str, words))) + b"\\n")
-def listen():
+def receive():
     return sys.stdin.readline().strip()
 """
 
@@ -139,7 +139,11 @@ def listen():
     ) -> None:
         command = [*prefix, sys.executable, "-P", "-W", "error", "-c"]
         self.process = subprocess.Popen(
-            [*command, self._PRELUDE + textwrap.dedent(script), *(_word(a) for a in arguments)],
+            [
+                *command,
+                self._PRELUDE + textwrap.dedent(script),
+                *(_to_argument(a) for a in arguments),
+            ],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
@@ -150,10 +154,10 @@ def listen():
     def pid(self) -> int:
         return self.process.pid
 
-    def hear(self) -> str:
+    def receive(self) -> str:
         """Return the next output line, or "" if the child exited or was killed after TIMEOUT."""
         assert self.process.stdout is not None
-        watchdog = threading.Timer(PATIENCE, self.process.kill)
+        watchdog = threading.Timer(TIMEOUT, self.process.kill)
         watchdog.start()
         try:
             line = self.process.stdout.readline()
@@ -161,7 +165,7 @@ def listen():
             watchdog.cancel()
         return line.strip()
 
-    def tell(self, line: str = "") -> None:
+    def send(self, line: str = "") -> None:
         """Send a line, which the script reads with `receive()`."""
         assert self.process.stdin is not None
         self.process.stdin.write(line + "\n")
@@ -175,10 +179,10 @@ def listen():
         self.process.kill()
         self.process.wait()
 
-    def ends(self, status: int = 0) -> None:
+    def expect_exit(self, status: int = 0) -> None:
         """Wait for the child to exit, and assert that its exit status is `status`."""
         try:
-            assert self.process.wait(PATIENCE) == status
+            assert self.process.wait(TIMEOUT) == status
         except subprocess.TimeoutExpired:
             self.process.send_signal(signal.SIGABRT)  # Make faulthandler print a traceback.
             self.process.wait()
@@ -203,19 +207,19 @@ def listen():
                     pipe.close()
 
 
-def _word(argument: object) -> str:
+def _to_argument(argument: object) -> str:
     if isinstance(argument, (bytes, os.PathLike)):
         return os.fsdecode(argument)
     return str(argument)
 
 
-def run(script: str, *arguments: object, **how: object) -> list[str]:
+def run(script: str, *arguments: object, **options: object) -> list[str]:
     """Run a script in a child process, assert that it succeeds, and return its output lines."""
-    with Child(script, *arguments, **how) as child:  # type: ignore[arg-type]
+    with Child(script, *arguments, **options) as child:  # type: ignore[arg-type]
         lines = []
-        while line := child.hear():
+        while line := child.receive():
             lines.append(line)
-        child.ends()
+        child.expect_exit()
     return lines
 
 
@@ -234,7 +238,7 @@ def mount(source: str, target: Path, kind: str, flags: int = 0, data: str = "") 
     """Call mount(2), and skip the test if the call fails."""
     names = (source.encode(), os.fsencode(target), kind.encode())
     if _libc.mount(*names, ctypes.c_ulong(flags), data.encode()) != 0:
-        no_rig(f"cannot mount {kind}: {os.strerror(ctypes.get_errno())}")
+        skip_unsupported(f"cannot mount {kind}: {os.strerror(ctypes.get_errno())}")
 
 
 def unmount(target: Path) -> None:
@@ -267,7 +271,7 @@ def small_ext4(directory: Path, size: int, options: str = "loop") -> Iterator[Pa
         [need_tool("mount"), "-o", options, str(image), str(target)], capture_output=True, text=True
     )
     if done.returncode != 0:
-        no_rig(f"cannot mount through a loop device: {done.stderr.strip()}")
+        skip_unsupported(f"cannot mount through a loop device: {done.stderr.strip()}")
     try:
         yield target
     finally:
@@ -281,9 +285,9 @@ def load_shim(directory: Path) -> tuple[Path, dict[str, str]]:
     """Compile shim.c. Return its settings file and the environment variables that preload it."""
     compiler = shutil.which("cc")
     if compiler is None:
-        no_rig("no C compiler is installed")
-    library, words = directory / "shim.so", directory / "words"
+        skip_unsupported("no C compiler is installed")
+    library, settings = directory / "shim.so", directory / "settings"
     source = Path(__file__).with_name("shim.c")
     subprocess.run([compiler, "-shared", "-fPIC", "-O1", "-o", library, source], check=True)
-    words.write_bytes(struct.pack("<qqqq", 0, -1, -1, 0))
-    return words, {"LD_PRELOAD": str(library), "MPQ_SHIM": str(words)}
+    settings.write_bytes(struct.pack("<qqqq", 0, -1, -1, 0))
+    return settings, {"LD_PRELOAD": str(library), "MPQ_SHIM": str(settings)}

@@ -17,7 +17,7 @@
 #include <time.h>
 #include <unistd.h>
 
-static _Atomic int64_t *words(void)
+static _Atomic int64_t *settings(void)
 {
     static _Atomic int64_t *mapped;
     if (mapped == NULL) {
@@ -35,16 +35,16 @@ int clock_gettime(clockid_t clock, struct timespec *now)
 {
     long rc = syscall(SYS_clock_gettime, clock, now);
     if (rc == 0 && clock == CLOCK_REALTIME)
-        now->tv_sec += words()[0];
+        now->tv_sec += settings()[0];
     return (int)rc;
 }
 
 int msync(void *base, size_t bytes, int flags)
 {
-    if (words()[1] >= 0 && words()[1]-- == 0)
+    if (settings()[1] >= 0 && settings()[1]-- == 0)
         raise(SIGSTOP);
-    if (words()[2] >= 0 && words()[2]-- == 0) {
-        errno = (int)words()[3];
+    if (settings()[2] >= 0 && settings()[2]-- == 0) {
+        errno = (int)settings()[3];
         return -1;
     }
     return (int)syscall(SYS_msync, base, bytes, flags);

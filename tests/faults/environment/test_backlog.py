@@ -22,7 +22,7 @@ before = resident()
 with mpqueue.Queue(args[0]) as q, q.consumer() as c:
     q.put(b"next")
     c.take()
-    say(len(q), *((now - then) * 1024 for now, then in zip(resident(), before)))
+    send(len(q), *((now - then) * 1024 for now, then in zip(resident(), before)))
 """
 
 
@@ -33,8 +33,8 @@ def test_memory_used_by_open_does_not_grow_with_the_backlog(spool: Path, reboot:
             q.put_many([b"item"] * 1000)
         q.checkpoint()
         backlog = sum(file.stat().st_size for file in spool.glob("segment-*"))
-    (said,) = run(OPEN, spool, env={"MPQ_BOOT_ID": "another"} if reboot else {})
-    depth, peak, own = map(int, said.split())
+    (output,) = run(OPEN, spool, env={"MPQ_BOOT_ID": "another"} if reboot else {})
+    depth, peak, own = map(int, output.split())
     assert depth == ITEMS
     assert own < 4 * ITEMS
     assert reboot or peak < backlog / 3

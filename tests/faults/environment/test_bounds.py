@@ -13,7 +13,7 @@ import pytest
 
 import mpqueue
 from conftest import OpenQueue
-from rig import Child, advises, until
+from rig import Child, assert_message, wait_until
 
 BOUNDS: dict[str, dict[str, object]] = {
     "capacity": {"capacity": 5},
@@ -33,7 +33,7 @@ def test_item_larger_than_max_item_is_too_large_even_when_blocking(open_queue: O
         with pytest.raises(mpqueue.TooLarge) as refused:
             put(bytes(1001))
         assert isinstance(refused.value, ValueError)
-        advises(refused.value, Path(q.path), "1001", "max_item", "split|raise")
+        assert_message(refused.value, Path(q.path), "1001", "max_item", "split|raise")
     assert (len(q), q.stats().items_enqueued, q.stats().full) == (1, 1, 0)
 
 
@@ -41,7 +41,7 @@ def test_item_larger_than_max_bytes_is_too_large(open_queue: OpenQueue) -> None:
     q = open_queue(max_bytes=4096)
     with pytest.raises(mpqueue.TooLarge) as refused:
         q.put(bytes(4096))
-    advises(refused.value, Path(q.path), "max_bytes", "never")
+    assert_message(refused.value, Path(q.path), "max_bytes", "never")
     q.put(bytes(4096 - 48))
     assert len(q) == 1
 
@@ -59,7 +59,9 @@ def test_item_larger_than_the_ring_fits_after_earlier_items_are_acked(
     with pytest.raises(mpqueue.Full) as refused:
         q.put(big, timeout=0)
     assert refused.value.reason == "ring"
-    advises(refused.value, Path(q.path), "max_segments is 4", "its own segment", "ack", "raise")
+    assert_message(
+        refused.value, Path(q.path), "max_segments is 4", "its own segment", "ack", "raise"
+    )
     assert "all 4 segments hold items" not in str(refused.value)
     with q.consumer() as c:
         c.ack_many(c.reserve_many(3))
@@ -87,7 +89,7 @@ def test_oversized_batch_adds_no_items(open_queue: OpenQueue) -> None:
     for bodies in ([b""] * 4097, [bytes(1000)] * 40):
         with pytest.raises(mpqueue.TooLarge) as refused:
             q.put_many(bodies)
-        advises(refused.value, Path(q.path), "atomic=False")
+        assert_message(refused.value, Path(q.path), "atomic=False")
     with pytest.raises(mpqueue.TooLarge), q.batch() as batch:
         for _ in range(40):
             batch.append(bytes(1000))
@@ -178,13 +180,13 @@ def test_put_on_a_full_queue_reports_the_reason_and_adds_no_items(
     full: mpqueue.Queue, reason: str
 ) -> None:
     depth, next_seq = len(full), full.stats().next_seq
-    began = time.monotonic()
+    started = time.monotonic()
     with pytest.raises(mpqueue.Full) as refused:
         full.put(BODY, timeout=0.05)
-    assert time.monotonic() - began >= 0.05
+    assert time.monotonic() - started >= 0.05
     assert isinstance(refused.value, stdlib_queue.Full)
     assert refused.value.reason == reason
-    advises(refused.value, Path(full.path), "consume and ack", "raise")
+    assert_message(refused.value, Path(full.path), "consume and ack", "raise")
     for put in (
         lambda: full.put(BODY, block=False),
         lambda: full.put(BODY, timeout=0),
@@ -200,7 +202,7 @@ def test_put_on_a_full_queue_reports_the_reason_and_adds_no_items(
     assert now.full >= 6
 
 
-def _ack_room(q: mpqueue.Queue, c: mpqueue.Consumer, reason: str) -> int:
+def _free_capacity(q: mpqueue.Queue, c: mpqueue.Consumer, reason: str) -> int:
     """Ack enough items for another put to fit, and return how many were acked."""
     enough = 1 if reason != "ring" else 70
     c.ack_many(c.reserve_many(enough))
@@ -212,7 +214,7 @@ def _ack_room(q: mpqueue.Queue, c: mpqueue.Consumer, reason: str) -> int:
 def test_put_works_after_ack(full: mpqueue.Queue, reason: str) -> None:
     depth = len(full)
     with full.consumer() as c:
-        acked = _ack_room(full, c, reason)
+        acked = _free_capacity(full, c, reason)
         full.put_nowait(BODY)
     assert len(full) == depth - acked + 1
 
@@ -221,33 +223,33 @@ def test_ack_wakes_a_put_in_another_process(full: mpqueue.Queue, reason: str) ->
     depth = len(full)
     script = """
         q = mpqueue.Queue(args[0])
-        say("open")
-        say(q.put(b"late" * 250))
+        send("open")
+        send(q.put(b"late" * 250))
         q.close()
     """
     with Child(script, full.path) as producer:
-        assert producer.hear() == "open"
+        assert producer.receive() == "open"
         before = full.stats().waits
-        until(lambda: full.stats().waits > before)  # The producer is now blocked.
+        wait_until(lambda: full.stats().waits > before)  # The producer is now blocked.
         with full.consumer() as c:
-            acked = _ack_room(full, c, reason)
-            assert int(producer.hear()) == full.stats().next_seq - 1
-            producer.ends()
+            acked = _free_capacity(full, c, reason)
+            assert int(producer.receive()) == full.stats().next_seq - 1
+            producer.expect_exit()
     assert len(full) == depth - acked + 1
 
 
 def test_raising_the_bound_wakes_a_put_in_another_process(full: mpqueue.Queue, reason: str) -> None:
-    script = "q = mpqueue.Queue(args[0]); say('open'); say(q.put(b'x' * 1000)); q.close()"
+    script = "q = mpqueue.Queue(args[0]); send('open'); send(q.put(b'x' * 1000)); q.close()"
     depth = len(full)
     raised = {"capacity": 6, "bytes": 6 * 1056, "ring": 5}[reason]
     with Child(script, full.path) as producer:
-        assert producer.hear() == "open"
+        assert producer.receive() == "open"
         before = full.stats().waits
-        until(lambda: full.stats().waits > before)
+        wait_until(lambda: full.stats().waits > before)
         name = {"bytes": "max_bytes", "ring": "max_segments"}.get(reason, reason)
         full.set_options(**{name: raised})
-        assert int(producer.hear()) == depth + 1
-        producer.ends()
+        assert int(producer.receive()) == depth + 1
+        producer.expect_exit()
     assert len(full) == depth + 1
 
 
@@ -255,8 +257,8 @@ def test_capacity_is_exact_under_four_producers(open_queue: OpenQueue) -> None:
     q = open_queue(capacity=50, durability="none")
     script = """
         q = mpqueue.Queue(args[0])
-        say("open")
-        listen()
+        send("open")
+        receive()
         accepted = 0
         for _ in range(200):
             try:
@@ -265,18 +267,18 @@ def test_capacity_is_exact_under_four_producers(open_queue: OpenQueue) -> None:
                 assert error.reason == "capacity"
             else:
                 accepted += 1
-        say(accepted)
+        send(accepted)
         q.close()
     """
     children = [Child(script, q.path) for _ in range(4)]
     try:
         for child in children:
-            assert child.hear() == "open"
+            assert child.receive() == "open"
         for child in children:
-            child.tell()
-        assert sum(int(child.hear()) for child in children) == 50
+            child.send()
+        assert sum(int(child.receive()) for child in children) == 50
         for child in children:
-            child.ends()
+            child.expect_exit()
     finally:
         for child in children:
             child.__exit__(None, None, None)

@@ -15,7 +15,7 @@ path = os.fsdecode(args[0])
 os.dup2(1, 200)
 sys.stderr = open(200, "w", closefd=False)
 
-def say(*words):
+def send(*words):
     print(*words, file=sys.stderr, flush=True)
 
 def reuse_descriptors():
@@ -49,9 +49,9 @@ with q.consumer() as consumer:
     consumer.reserve().dead_letter()
     consumer.ack_many(consumer.reserve_many(15))
 q.seal()
-say(len(q), len(q.dead))
+send(len(q), len(q.dead))
 q.close()
-say(intact(files))
+send(intact(files))
 """
     assert run(PRELUDE + script, spool) == ["5 1", "True"]
     assert {file.stat().st_mode & 0o077 for file in spool.rglob("*")} == {0}
@@ -64,11 +64,11 @@ with mpqueue.Queue(path) as q, q.consumer() as consumer:
     files = reuse_descriptors()
     q.put_many([b"a", b"b"])
     consumer.reserve().ack(durable=True)
-    say(select.select([consumer.fileno()], [], [])[0][0] in files)
+    send(select.select([consumer.fileno()], [], [])[0][0] in files)
 del q, consumer
 os.environ["MPQ_BOOT_ID"] = "after a reboot"
 with mpqueue.Queue(path) as q:
-    say(len(q), intact(files))
+    send(len(q), intact(files))
 """
     assert run(PRELUDE + script, spool) == ["False", "1 True"]
 
@@ -79,7 +79,7 @@ q = mpqueue.Queue(path)
 os.closerange(3, 200)
 files = [os.open(path, os.O_RDONLY) for _ in range(30)]
 q.close()
-say(all(os.fstat(fd) for fd in files))
+send(all(os.fstat(fd) for fd in files))
 """
     assert run(PRELUDE + script, spool) == ["True"]
 
@@ -93,7 +93,7 @@ with mpqueue.Queue(path) as other:
     try:
         q.seal()
     except OSError as error:
-        say("closed a descriptor" in str(error), other.put(b"x"))
+        send("closed a descriptor" in str(error), other.put(b"x"))
 with contextlib.suppress(OSError):
     q.close()
 """
@@ -126,16 +126,16 @@ def test_python_writer_never_uses_a_reused_descriptor(spool: Path, kind: str) ->
     script = f"""
 os.closerange(0, 3)
 {create}
-say(*(os.readlink(f"/proc/self/fd/{{fd}}") for fd in range(3)))
+send(*(os.readlink(f"/proc/self/fd/{{fd}}") for fd in range(3)))
 {use}
 files = reuse_descriptors()
 try:
     {use}
 except OSError as error:
-    say(errno.errorcode[error.errno])
+    send(errno.errorcode[error.errno])
 handle.close()
 del handle
-say(intact(files))
+send(intact(files))
 """
     assert run(PRELUDE + script, spool) == ["/dev/null /dev/null /dev/null", "EBADF", "True"]
 
@@ -145,7 +145,7 @@ def test_core_never_takes_the_number_of_a_standard_stream(spool: Path) -> None:
 def without_streams(create):
     os.closerange(0, 3)
     result = create()
-    say(*{os.readlink(f"/proc/self/fd/{fd}") for fd in range(3)})
+    send(*{os.readlink(f"/proc/self/fd/{fd}") for fd in range(3)})
     return result
 
 with without_streams(lambda: mpqueue.Queue(path)) as q, without_streams(q.consumer) as consumer:

@@ -39,9 +39,9 @@ def fill(left=0):
 def free():
     os.unlink(os.path.join(os.path.dirname(args[0]), b"filler"))
 
-def no_space(act):
+def no_space(action):
     try:
-        act()
+        action()
     except mpqueue.NoSpace as error:
         assert error.errno == errno.ENOSPC
         text = str(error)
@@ -98,8 +98,8 @@ for n in range(10):
 q.flush()
 c.checkpoint()
 assert len(q) == len(seqs) - 10
-say("full")
-listen()
+send("full")
+receive()
 free()
 for _ in range(200):
     seqs.append(q.put(bytes(1000)))
@@ -115,9 +115,9 @@ q.close()
 """
     )
     with Child(script, path, durability) as child:
-        assert child.hear() == "full"
-        child.tell()
-        child.ends()
+        assert child.receive() == "full"
+        child.send()
+        child.expect_exit()
     assert drain(path) == []
 
 
@@ -159,7 +159,7 @@ def test_creation_on_a_full_disk_is_atomic(disk: Path) -> None:
         FILL
         + """
 import shutil
-made = failed = 0
+created = failed = 0
 for left in range(0, 1_300_000, 1 << 15):
     fill(left)
     try:
@@ -174,7 +174,7 @@ for left in range(0, 1_300_000, 1 << 15):
         free()
         q = mpqueue.Queue(args[0], segment_size=65536, max_members=16, ack_window=1024)
     else:
-        made += 1
+        created += 1
         try:
             q.put(b"x" * 30)
         except mpqueue.NoSpace:
@@ -186,7 +186,7 @@ for left in range(0, 1_300_000, 1 << 15):
     assert got[-1] == b"works" and len(got) <= 2
     q.close()
     mpqueue.destroy(args[0])
-assert made >= 2 and failed >= 2, (made, failed)
+assert created >= 2 and failed >= 2, (created, failed)
 """,
         disk / "spool",
     )
@@ -229,9 +229,9 @@ fill()
 try:
     q = mpqueue.Queue(args[0])
 except mpqueue.NoSpace as error:
-    say("refused", error.strerror)
+    send("refused", error.strerror)
 else:
-    say("opened", len(q))
+    send("opened", len(q))
     c = q.consumer()
     assert c.reserve(0).body == b"10" * 100
     q.close()
@@ -306,11 +306,11 @@ try:
     while True:
         n = q.put(bytes(1000))
 except mpqueue.NoSpace:
-    say("full", n)
+    send("full", n)
 while True:
     try:
         n = q.put(bytes(1000))
-        say("more", n)
+        send("more", n)
     except mpqueue.NoSpace:
         pass
 """
@@ -318,11 +318,11 @@ while True:
     accepted = 0
     for _ in range(kills):
         with Child(script, path) as child:
-            word, number = child.hear().split()
+            word, number = child.receive().split()
             assert word == "full"
             accepted = max(accepted, int(number))
             (disk / "filler").unlink()
-            word, number = child.hear().split()
+            word, number = child.receive().split()
             accepted = max(accepted, int(number))
             child.kill()
             rest = child.process.stdout

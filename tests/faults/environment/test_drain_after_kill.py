@@ -16,7 +16,7 @@ from rig import Child
 SCRIPT = """
 q = mpqueue.Queue(args[0], segment_size=1 << 20, durability=args[1].decode())
 while True:
-    say(q.put(bytes(100_000)))
+    send(q.put(bytes(100_000)))
 """
 
 
@@ -28,7 +28,7 @@ def test_drain_continues_past_the_claims_of_dead_producers(tmp_path: Path, durab
     for round_ in range(25):
         with Child(SCRIPT, path, durability) as child:
             for _ in range(round_ % 5 + 1):
-                accepted = int(child.hear())
+                accepted = int(child.receive())
             child.kill()
             assert child.process.stdout is not None
             for line in child.process.stdout.read().splitlines():

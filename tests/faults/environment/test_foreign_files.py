@@ -10,7 +10,7 @@ import pytest
 import mpqueue
 from mpqueue._sinks.rotating_file import MarkedFile
 from mpqueue.cli.support.output import replace_file
-from rig import make, untouched
+from rig import assert_unchanged, create_queue
 
 SIMILAR = [
     "making-of.mp4",
@@ -27,7 +27,7 @@ SIMILAR = [
 def test_directory_with_another_file_is_refused(tmp_path: Path, name: str) -> None:
     (tmp_path / name).write_bytes(b"precious" * 2000)
     for operation in (mpqueue.Queue, mpqueue.destroy, mpqueue.repair):
-        with untouched(tmp_path), pytest.raises(mpqueue.NotAQueue):
+        with assert_unchanged(tmp_path), pytest.raises(mpqueue.NotAQueue):
             operation(tmp_path)
 
 
@@ -35,19 +35,19 @@ def test_creation_ignores_hidden_files_and_a_crashed_creation(tmp_path: Path) ->
     (tmp_path / "lost+found").mkdir()
     (tmp_path / ".gitkeep").touch()
     (tmp_path / "making-0123456789abcdef").touch()
-    make(tmp_path, [b"item"])
+    create_queue(tmp_path, [b"item"])
     mpqueue.destroy(tmp_path)
     assert sorted(os.listdir(tmp_path)) == [".gitkeep", "lost+found"]
 
 
 def test_similar_names_outlive_the_queue(spool: Path) -> None:
-    make(spool, [])
+    create_queue(spool, [])
     saved = f"corrupt/{7:020}-segment-{1:012}-offset-{0:010}.notes"
     files = [spool / name for name in (*SIMILAR, saved, "../copy.unfinished/keys")]
     for file in files:
         file.parent.mkdir(exist_ok=True)
         file.write_text("precious")
-    make(spool, [bytes(30_000)] * 5)
+    create_queue(spool, [bytes(30_000)] * 5)
     mpqueue.repair(spool)
     mpqueue.backup(spool, spool.parent / "copy")
     mpqueue.destroy(spool)
@@ -56,13 +56,13 @@ def test_similar_names_outlive_the_queue(spool: Path) -> None:
 
 def test_log_writer_keeps_an_unrelated_mark_file(tmp_path: Path) -> None:
     (tmp_path / "notes.mark").write_text("precious")
-    with untouched(tmp_path), pytest.raises(FileExistsError):
+    with assert_unchanged(tmp_path), pytest.raises(FileExistsError):
         MarkedFile(tmp_path / "notes", "queue", synced=False)
 
 
 def test_output_cannot_replace_a_queue_file(spool: Path) -> None:
-    make(spool, [b"item"])
-    with untouched(spool):
+    create_queue(spool, [b"item"])
+    with assert_unchanged(spool):
         with pytest.raises(FileExistsError):
             replace_file(str(spool / "meta"), "metrics")
         with pytest.raises(FileExistsError):
@@ -74,5 +74,5 @@ def test_rocksdb_refuses_a_directory_with_other_files(tmp_path: Path) -> None:
     from mpqueue.stores import RocksdbStore
 
     (tmp_path / "000001.sst").write_text("precious")
-    with untouched(tmp_path), pytest.raises(mpqueue.NotAQueue, match=r"000001\.sst"):
+    with assert_unchanged(tmp_path), pytest.raises(mpqueue.NotAQueue, match=r"000001\.sst"):
         RocksdbStore(tmp_path)

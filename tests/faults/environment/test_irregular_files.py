@@ -21,8 +21,8 @@ from mpqueue.reader import verify
 
 
 def _socket(path: Path) -> None:
-    with socket.socket(socket.AF_UNIX) as made:
-        made.bind(os.path.relpath(path))
+    with socket.socket(socket.AF_UNIX) as sock:
+        sock.bind(os.path.relpath(path))
 
 
 def _link(path: Path) -> None:
@@ -63,12 +63,12 @@ def test_non_regular_file_is_rejected_with_its_name_and_type(
         q.put(b"x", key="1")
         q.consumer().close()
     shutil.move(spool / name, tmp_path / "elsewhere")
-    text, make = KINDS[kind]
-    make(spool / name)
-    looks: list[Callable[[Path], object]] = [verify, _export, _examine, _top]
-    for look in looks if name != "keys" else [verify]:
+    text, create = KINDS[kind]
+    create(spool / name)
+    readers: list[Callable[[Path], object]] = [verify, _export, _examine, _top]
+    for read in readers if name != "keys" else [verify]:
         with pytest.raises(mpqueue.FormatError, match=text) as refused:
-            look(spool)
+            read(spool)
         assert str(refused.value).startswith(f"{spool / name}: ")
     if name != "keys":
         (reading,) = metrics.read_all([spool])

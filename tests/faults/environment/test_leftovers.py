@@ -7,7 +7,7 @@ from pathlib import Path
 import mpqueue
 from conftest import OpenQueue
 
-NEVER_GIVEN = 1 << 54  # No member has this incarnation number.
+UNUSED_INCARNATION = 1 << 54  # No member has this incarnation number.
 
 
 def test_segment_creation_removes_only_the_temporary_files_of_dead_members(
@@ -16,12 +16,12 @@ def test_segment_creation_removes_only_the_temporary_files_of_dead_members(
     queue = open_queue(segment_size=64 * 1024, durability="none")
     with mpqueue.inspect(spool) as view:
         (member,) = view.members
-    dead = spool / f"preparing-{NEVER_GIVEN}-0"
-    living = spool / f"preparing-{member.incarnation}-1000"
+    dead = spool / f"preparing-{UNUSED_INCARNATION}-0"
+    live = spool / f"preparing-{member.incarnation}-1000"
     dead.write_bytes(bytes(64 * 1024))
-    living.write_bytes(b"in preparation")
+    live.write_bytes(b"in preparation")
     for _ in range(5):
         queue.put(bytes(30_000))
     assert len(list(spool.glob("segment-*"))) > 1
     assert not dead.exists()
-    assert living.exists()
+    assert live.exists()

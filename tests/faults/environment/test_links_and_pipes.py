@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 
 import mpqueue
-from rig import advises, drain, fingerprint, untouched
+from rig import assert_message, assert_unchanged, drain, fingerprint
 
 NAMES = ["meta", "control", "cursor", "keys", "segment-000000000001"]
-FAILURES = ["a few bytes of value", "what was there", "nothing", "a pipe"]
+REPLACEMENTS = ["unrelated file", "original file", "dangling link", "a pipe"]
 
 
 @pytest.fixture
@@ -34,10 +34,10 @@ def spool(tmp_path: Path) -> Path:
 def outside(tmp_path: Path) -> Path:
     path = tmp_path / "outside"
     path.mkdir()
-    (path / "precious").write_bytes(b"of value")
+    (path / "precious").write_bytes(b"precious")
     (path / "precious").chmod(0o640)
     for number in range(80):
-        (path / f"{number:020}-file").write_bytes(b"of value")
+        (path / f"{number:020}-file").write_bytes(b"precious")
     return path
 
 
@@ -53,13 +53,13 @@ def _use(path: Path) -> None:
 
 
 @pytest.mark.parametrize("boot", ["this", "another"])
-@pytest.mark.parametrize("failure", FAILURES)
+@pytest.mark.parametrize("replacement", REPLACEMENTS)
 @pytest.mark.parametrize("name", NAMES)
 def test_symlinks_and_fifos_are_rejected(
     spool: Path,
     outside: Path,
     name: str,
-    failure: str,
+    replacement: str,
     boot: str,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -67,8 +67,10 @@ def test_symlinks_and_fifos_are_rejected(
         monkeypatch.setenv("MPQ_BOOT_ID", "another-boot")
     kept = outside / "kept"
     (spool / name).rename(kept)
-    target = {"what was there": kept, "nothing": outside / "new"}.get(failure, outside / "precious")
-    if failure == "a pipe":
+    target = {"original file": kept, "dangling link": outside / "new"}.get(
+        replacement, outside / "precious"
+    )
+    if replacement == "a pipe":
         os.mkfifo(spool / name)
     else:
         (spool / name).symlink_to(target)
@@ -79,7 +81,7 @@ def test_symlinks_and_fifos_are_rejected(
         for _ in range(2):
             with pytest.raises(OSError, match="link") as refused:
                 _use(spool)
-            advises(refused.value, spool, "not symbolic links or special files")
+            assert_message(refused.value, spool, "not symbolic links or special files")
     assert fingerprint(outside) == before
     (spool / name).unlink()
     kept.rename(spool / name)
@@ -92,7 +94,7 @@ def test_root_changes_the_owner_only_of_files_it_created(spool: Path, outside: P
         os.chown(entry, 65534, 65534)
     (spool / "cursor").unlink()
     (spool / "cursor").symlink_to(outside / "precious")
-    with untouched(outside), pytest.raises(OSError, match="link"):
+    with assert_unchanged(outside), pytest.raises(OSError, match="link"):
         _use(spool)
     assert (outside / "precious").stat().st_uid == 0
     (spool / "cursor").unlink()
@@ -106,9 +108,9 @@ def test_destroy_keeps_unrelated_files(tmp_path: Path, spool: Path) -> None:
     (spool / "corrupt").mkdir()
     ours = "00000000000000000001-segment-000000000001-offset-0000016384"
     for name in (ours, ours.partition("-offset")[0], "notes", f"notes-{ours}"):
-        (spool / "corrupt" / name).write_text("of value")
-    (spool / "dead" / "notes").write_text("of value")
-    (spool / "notes").write_text("of value")
+        (spool / "corrupt" / name).write_text("precious")
+    (spool / "dead" / "notes").write_text("precious")
+    (spool / "notes").write_text("precious")
     mpqueue.destroy(spool)
     left = {str(entry.relative_to(spool)) for entry in spool.rglob("*") if entry.is_file()}
     assert left == {"notes", "dead/notes", "corrupt/notes", f"corrupt/notes-{ours}"}
@@ -119,22 +121,22 @@ def test_destroy_does_not_follow_symlinks(
     tmp_path: Path, spool: Path, outside: Path, name: str
 ) -> None:
     with mpqueue.Queue(outside / "queue") as q:
-        q.put(b"of value")
+        q.put(b"precious")
     ours = "00000000000000000001-segment-000000000001-offset-0000016384"
-    (outside / ours).write_text("of value")
+    (outside / ours).write_text("precious")
     target = outside / "queue" if name == "dead" else outside
     (spool / name).symlink_to(target)
-    with untouched(outside):
+    with assert_unchanged(outside):
         mpqueue.destroy(spool)
-    assert drain(outside / "queue") == [b"of value"]
+    assert drain(outside / "queue") == [b"precious"]
     assert os.listdir(spool) == [name]
 
 
 def test_dead_letter_does_not_follow_symlinks(spool: Path, outside: Path) -> None:
     with mpqueue.Queue(outside / "queue") as q:
-        q.put(b"of value")
+        q.put(b"precious")
     (spool / "dead").symlink_to(outside / "queue")
-    with mpqueue.Queue(spool) as q, q.consumer() as consumer, untouched(outside):
+    with mpqueue.Queue(spool) as q, q.consumer() as consumer, assert_unchanged(outside):
         item = consumer.reserve()
         with pytest.raises(mpqueue.NotAQueue, match="links are not followed"):
             item.dead_letter("no place for it")

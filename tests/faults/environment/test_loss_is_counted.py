@@ -32,13 +32,13 @@ def _fill(path: Path, acked: int) -> None:
 
 
 MISSING = ["all removed", "all empty", "first", "middle", "two in the middle", "last"]
-HARMS = [*MISSING, "cut", "cut end"]
+FAULTS = [*MISSING, "cut", "cut end"]
 
 
-def _harm(path: Path, how: str) -> None:
+def _remove_data(path: Path, how: str) -> None:
     files = sorted(path.glob("segment-*"))
     assert len(files) > 5
-    held = [file for file in files if file.read_bytes()[16384:].strip(b"\0")]
+    nonempty = [file for file in files if file.read_bytes()[16384:].strip(b"\0")]
     if how == "all removed":
         for file in files:
             file.unlink()
@@ -46,21 +46,21 @@ def _harm(path: Path, how: str) -> None:
         for file in files:
             os.truncate(file, 0)
     elif how == "first":
-        held[0].unlink()
+        nonempty[0].unlink()
     elif how == "middle":
-        held[3].unlink()
+        nonempty[3].unlink()
     elif how == "two in the middle":
-        held[3].unlink()
-        os.truncate(held[4], 0)
+        nonempty[3].unlink()
+        os.truncate(nonempty[4], 0)
     elif how == "last":
-        held[-1].unlink()
+        nonempty[-1].unlink()
     elif how == "cut":
-        os.truncate(held[2], 30_000)
+        os.truncate(nonempty[2], 30_000)
     else:
-        os.truncate(held[-1], 20_000)
+        os.truncate(nonempty[-1], 20_000)
 
 
-def _forget(path: Path, control: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def _invalidate_control(path: Path, control: str, monkeypatch: pytest.MonkeyPatch) -> None:
     if control == "another boot":
         monkeypatch.setenv("MPQ_BOOT_ID", "another boot")
     elif control == "missing":
@@ -69,61 +69,61 @@ def _forget(path: Path, control: str, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def _take_all(path: Path) -> tuple[set[int], int, mpqueue.Stats]:
     """Drain the queue. Return the delivered items, the reported loss count and the stats."""
-    told: list[mpqueue.Corrupt] = []
-    with mpqueue.Queue(path, on_loss=told.append) as q, q.consumer() as c:
+    reported: list[mpqueue.Corrupt] = []
+    with mpqueue.Queue(path, on_loss=reported.append) as q, q.consumer() as c:
         got = {int(item.body[:6]) for item in c.drain(ack="on_read")}
         now = q.stats()
         assert len(q) == 0
-    return got, sum(loss.lost_items for loss in told), now
+    return got, sum(loss.lost_items for loss in reported), now
 
 
 @pytest.mark.parametrize("control", ["kept", "another boot", "missing"])
 @pytest.mark.parametrize("acked", [0, 100])
-@pytest.mark.parametrize("how", HARMS)
+@pytest.mark.parametrize("how", FAULTS)
 def test_lost_items_are_counted_exactly_and_reported_once(
     tmp_path: Path, how: str, acked: int, control: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = tmp_path / "spool"
     _fill(path, acked)
-    _harm(path, how)
-    _forget(path, control, monkeypatch)
-    looked = verify(path)
-    got, told, now = _take_all(path)
-    assert looked.damage and looked.counts.lost == now.lost_items
+    _remove_data(path, how)
+    _invalidate_control(path, control, monkeypatch)
+    verified = verify(path)
+    got, reported, now = _take_all(path)
+    assert verified.damage and verified.counts.lost == now.lost_items
     assert got <= set(range(COUNT)) - set(range(5, 5 + acked))
-    assert now.lost_items == told == COUNT - acked - len(got) > 0
+    assert now.lost_items == reported == COUNT - acked - len(got) > 0
     with mpqueue.Queue(path) as q:
         q.put(b"next")
-    again, told, later = _take_more(path)
-    assert again == [b"next"] and told == 0 and later.lost_items == now.lost_items
+    again, reported, later = _take_more(path)
+    assert again == [b"next"] and reported == 0 and later.lost_items == now.lost_items
 
 
 def _take_more(path: Path) -> tuple[list[bytes], int, mpqueue.Stats]:
-    told: list[mpqueue.Corrupt] = []
-    with mpqueue.Queue(path, on_loss=told.append) as q, q.consumer() as c:
+    reported: list[mpqueue.Corrupt] = []
+    with mpqueue.Queue(path, on_loss=reported.append) as q, q.consumer() as c:
         got = [item.body for item in c.drain(ack="on_read")]
-        return got, sum(loss.lost_items for loss in told), q.stats()
+        return got, sum(loss.lost_items for loss in reported), q.stats()
 
 
 @pytest.mark.parametrize("control", ["kept", "another boot", "missing"])
-@pytest.mark.parametrize("how", HARMS)
+@pytest.mark.parametrize("how", FAULTS)
 def test_losses_counted_by_repair_are_not_reported_again(
     tmp_path: Path, how: str, control: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = tmp_path / "spool"
     _fill(path, 100)
-    _harm(path, how)
-    _forget(path, control, monkeypatch)
+    _remove_data(path, how)
+    _invalidate_control(path, control, monkeypatch)
     dry = mpqueue.repair(path, dry_run=True)
     report = mpqueue.repair(path)
-    got, told, now = _take_all(path)
+    got, reported, now = _take_all(path)
     lost = COUNT - 100 - len(got)
     assert report.lost_items == dry.lost_items == now.lost_items == lost
-    assert told == 0
+    assert reported == 0
     with mpqueue.Queue(path) as q:
         q.put(b"next")
-    again, told, later = _take_more(path)
-    assert again == [b"next"] and told == 0 and later.lost_items == lost
+    again, reported, later = _take_more(path)
+    assert again == [b"next"] and reported == 0 and later.lost_items == lost
     assert mpqueue.repair(path).lost_items == 0
 
 
@@ -143,8 +143,8 @@ def test_loss_across_epochs_is_counted_exactly(
     for file in sorted(path.glob("segment-*"))[2:]:
         file.unlink()
     monkeypatch.setenv("MPQ_BOOT_ID", "the last boot")
-    got, told, now = _take_all(path)
-    assert len(got) + told == 160 and told == now.lost_items == 100
+    got, reported, now = _take_all(path)
+    assert len(got) + reported == 160 and reported == now.lost_items == 100
     assert now.items_enqueued == 200
     assert now.recoveries == 4
 
@@ -156,8 +156,8 @@ def test_loss_of_unknown_size_is_counted_as_one_item(tmp_path: Path) -> None:
         q.put_many(b"%06d" % n for n in range(COUNT))
     for file in [*path.glob("segment-*"), path / "control"]:
         file.unlink()
-    got, told, now = _take_all(path)
-    assert (got, told, now.lost_items) == (set(), 1, 1)
+    got, reported, now = _take_all(path)
+    assert (got, reported, now.lost_items) == (set(), 1, 1)
     assert _take_all(path)[1] == 0
 
 
@@ -173,12 +173,12 @@ def test_deleting_fully_acked_segments_is_not_a_loss(
         c.checkpoint()
     for file in path.glob("segment-*"):
         file.unlink()
-    _forget(path, control, monkeypatch)
-    got, told, now = _take_all(path)
-    assert (got, told, now.lost_items) == (set(), 0, 0)
+    _invalidate_control(path, control, monkeypatch)
+    got, reported, now = _take_all(path)
+    assert (got, reported, now.lost_items) == (set(), 0, 0)
 
 
-def _killed(path: Path, durability: str) -> list[Path]:
+def _put_and_kill(path: Path, durability: str) -> list[Path]:
     """Put items from a process that is killed before it closes. Return the segment paths."""
     child = os.fork()
     if child == 0:
@@ -192,7 +192,7 @@ def _killed(path: Path, durability: str) -> list[Path]:
     return sorted(path.glob("segment-*"))
 
 
-def _spoil(files: list[Path], how: str) -> None:
+def _corrupt(files: list[Path], how: str) -> None:
     first, middle, last = files[0], files[1], files[-2]
     if how == "cut":
         os.truncate(last, 100)
@@ -218,16 +218,16 @@ def test_corruption_without_a_reboot_counts_items_as_lost_not_torn(
 ) -> None:
     """Only a power failure can tear unflushed items, and the boot ID has not changed."""
     path = tmp_path / "spool"
-    _spoil(_killed(path, durability), how)
+    _corrupt(_put_and_kill(path, durability), how)
     report = mpqueue.repair(path, dry_run=True)
     if repaired:
         assert mpqueue.repair(path).lost_items == report.lost_items
-    got, told, now = _take_all(path)
+    got, reported, now = _take_all(path)
     lost = 30 - len(got)
     assert lost > 0
     assert (now.lost_items, now.torn_items) == (lost, 0)
     assert (report.lost_items, report.torn_items) == (lost, 0)
-    assert told == (0 if repaired else lost)
+    assert reported == (0 if repaired else lost)
 
 
 @pytest.mark.parametrize("durability", ["none", "interval", "group"])

@@ -25,24 +25,24 @@ ITEMS = 200
 
 JOIN = """
 q = mpqueue.Queue(args[0])
-say("open")
+send("open")
 while True:
-    word = listen()
+    word = receive()
     if word == "put":
         for n in range(int(args[2])):
             q.put(args[1] + b" %d" % n)
-        say("done")
+        send("done")
     elif word == "consume":
         with q.consumer() as c:
-            say(*(item.body.split()[0].decode() for item in c.drain(ack="on_read")))
-            listen()
+            send(*(item.body.split()[0].decode() for item in c.drain(ack="on_read")))
+            receive()
     else:
         break
 q.close()
 """
 
 
-def told(*words: object) -> str:
+def run_cli(*words: object) -> str:
     """Run the CLI and return its standard output."""
     command = [sys.executable, "-P", "-m", "mpqueue", *map(str, words)]
     return subprocess.run(command, capture_output=True, text=True, check=True).stdout
@@ -58,46 +58,46 @@ def test_queue_works_with_more_processes_than_max_members(tmp_path: Path) -> Non
             stack.enter_context(Child(JOIN, path, b"p%d" % p, ITEMS)) for p in range(MEMBERS)
         ]
         for child in children:
-            assert child.hear() == "open"
+            assert child.receive() == "open"
         now = q.stats()
         assert (now.members, now.members_alive) == (4, 4), "only 4 of the 13 handles have an entry"
         named = {member.pid for member in q.members()}
         assert len(named) == 4
         children.sort(key=lambda child: child.pid not in named)
         assert metrics.read(path).values["members_alive"] == 4
-        assert "4 handles or more" in told("doctor", path)
-        assert json.loads(told("stats", path, "--json"))["members_alive"] == 4
+        assert "4 handles or more" in run_cli("doctor", path)
+        assert json.loads(run_cli("stats", path, "--json"))["members_alive"] == 4
         for child in children:
-            child.tell("put")
+            child.send("put")
         for child in children:
-            assert child.hear() == "done"
+            assert child.receive() == "done"
         assert len(q) == q.stats().items_enqueued == MEMBERS * ITEMS
         # Consume from a process that has no entry in the member table.
         assert not q.stats().consumer_attached
-        children[-1].tell("consume")
-        words = children[-1].hear().split()
+        children[-1].send("consume")
+        words = children[-1].receive().split()
         for now in (vars(q.stats()), metrics.read(path).values):
             assert (now["consumer_attached"], now["consumer_pid"]) == (True, 0)
-        children[-1].tell("go on")
+        children[-1].send("go on")
         assert sorted(words) == sorted(f"p{p}" for p in range(MEMBERS) for _ in range(ITEMS))
         for child in children[::2]:
             child.kill()
         for child in children[1::2]:
-            child.tell("put")
-            assert child.hear() == "done"
+            child.send("put")
+            assert child.receive() == "done"
         # A new process reuses the entry of a dead one.
         late = stack.enter_context(Child(JOIN, path, b"late", ITEMS))
-        assert late.hear() == "open"
+        assert late.receive() == "open"
         assert late.pid in [member.pid for member in q.members() if member.alive]
-        late.tell("put")
-        assert late.hear() == "done"
+        late.send("put")
+        assert late.receive() == "done"
         assert len(q) == (MEMBERS // 2 + 1) * ITEMS
         assert q.stats().items_enqueued == MEMBERS * ITEMS + (MEMBERS // 2 + 1) * ITEMS
         with pytest.raises(mpqueue.QueueInUse):
             mpqueue.destroy(path)
         for child in [*children[1::2], late]:
-            child.tell("end")
-            child.ends()
+            child.send("end")
+            child.expect_exit()
         now = q.stats()
         assert now.claim_gaps == now.lost_items == 0
     assert len(drain(path)) == (MEMBERS // 2 + 1) * ITEMS
@@ -109,10 +109,10 @@ def test_consumer_without_a_member_entry_excludes_other_consumers(tmp_path: Path
     with (
         mpqueue.Queue(path, max_members=1, durability="none") as q,
         Child(
-            "q = mpqueue.Queue(args[0]); c = q.consumer(); say('has'); listen(); q.close()", path
+            "q = mpqueue.Queue(args[0]); c = q.consumer(); send('has'); receive(); q.close()", path
         ) as child,
     ):
-        assert child.hear() == "has"
+        assert child.receive() == "has"
         with pytest.raises(mpqueue.ConsumerBusy) as busy:
             q.consumer()
         assert busy.value.pid in (-1, child.pid)
@@ -158,7 +158,7 @@ def test_any_path_works_on_the_command_line(tmp_path: Path, name: bytes) -> None
     path = os.fsencode(tmp_path) + b"/" + name
     command = [sys.executable, "-P", "-m", "mpqueue"]
     done = subprocess.run([*command, "put", path], input=b"one\ntwo\n", capture_output=True)
-    assert (done.returncode, _obeyed(done.stderr)) == (0, b""), done.stderr
+    assert (done.returncode, _control_characters(done.stderr)) == (0, b""), done.stderr
     done = subprocess.run([*command, "get", path, "-n", "2"], capture_output=True)
     assert (done.returncode, done.stdout) == (0, b"one\ntwo\n"), done.stderr
     for subcommand in ("init", "stats", "verify", "doctor", "top", "repair"):
@@ -166,12 +166,12 @@ def test_any_path_works_on_the_command_line(tmp_path: Path, name: bytes) -> None
         done = subprocess.run([*command, subcommand, path, *once], capture_output=True)
         assert done.returncode == 0, (subcommand, done.stdout, done.stderr)
         assert b"Traceback" not in done.stderr
-        assert _obeyed(done.stdout + done.stderr) == b"", subcommand
+        assert _control_characters(done.stdout + done.stderr) == b"", subcommand
     done = subprocess.run([*command, "peek", path + b"-"], capture_output=True)
-    assert (done.returncode, _obeyed(done.stderr)) == (7, b""), done.stderr
+    assert (done.returncode, _control_characters(done.stderr)) == (7, b""), done.stderr
 
 
-def _obeyed(output: bytes) -> bytes:
+def _control_characters(output: bytes) -> bytes:
     """Check that `output` is valid UTF-8, and return its control characters except newlines."""
     output.decode()
     return bytes(byte for byte in output if (byte < 32 and byte != 10) or byte == 127)

@@ -15,7 +15,7 @@ import pytest
 import mpqueue
 from mpqueue._model import layout
 from mpqueue._native import xxh64
-from rig import advises, drain, make, untouched
+from rig import assert_message, assert_unchanged, create_queue, drain
 
 META_VERSION = 8  # Byte offset within a meta slot.
 META_HASH = layout.PAGE - 8
@@ -41,48 +41,50 @@ def _inspect(path: Path) -> None:
     mpqueue.inspect(path).close()
 
 
-ACTS = [_open, _create, _destroy, _repair, _inspect]
-act_except_repair = pytest.mark.parametrize("act", [_open, _create, _destroy, _inspect])
-act = pytest.mark.parametrize("act", ACTS, ids=lambda act: act.__name__.strip("_"))
-LOOKS = [_open, _destroy, _repair, _inspect]
-look = pytest.mark.parametrize("act", LOOKS, ids=lambda act: act.__name__.strip("_"))
+ACTIONS = [_open, _create, _destroy, _repair, _inspect]
+action_except_repair = pytest.mark.parametrize("action", [_open, _create, _destroy, _inspect])
+action = pytest.mark.parametrize("action", ACTIONS, ids=lambda action: action.__name__.strip("_"))
+NON_CREATING_ACTIONS = [_open, _destroy, _repair, _inspect]
+action_except_create = pytest.mark.parametrize(
+    "action", NON_CREATING_ACTIONS, ids=lambda action: action.__name__.strip("_")
+)
 
-Act = Callable[[Path], None]
+Action = Callable[[Path], None]
 
 
-@look
-def test_missing_path_is_not_a_queue_and_stays_missing(tmp_path: Path, act: Act) -> None:
+@action_except_create
+def test_missing_path_is_not_a_queue_and_stays_missing(tmp_path: Path, action: Action) -> None:
     path = tmp_path / "nowhere"
-    with untouched(tmp_path), pytest.raises(mpqueue.NotAQueue) as refused:
-        act(path)
-    advises(refused.value, path)
+    with assert_unchanged(tmp_path), pytest.raises(mpqueue.NotAQueue) as refused:
+        action(path)
+    assert_message(refused.value, path)
 
 
 def test_missing_parent_raises_file_not_found_error(tmp_path: Path) -> None:
-    with untouched(tmp_path), pytest.raises(FileNotFoundError) as refused:
+    with assert_unchanged(tmp_path), pytest.raises(FileNotFoundError) as refused:
         _create(tmp_path / "no" / "parent")
     assert not isinstance(refused.value, mpqueue.QueueRemoved)
-    advises(refused.value, tmp_path / "no" / "parent", "directory")
+    assert_message(refused.value, tmp_path / "no" / "parent", "directory")
 
 
-@look
-def test_empty_directory_is_not_a_queue(tmp_path: Path, act: Act) -> None:
-    with untouched(tmp_path), pytest.raises(mpqueue.NotAQueue) as refused:
-        act(tmp_path)
-    advises(refused.value, tmp_path, "meta")
+@action_except_create
+def test_empty_directory_is_not_a_queue(tmp_path: Path, action: Action) -> None:
+    with assert_unchanged(tmp_path), pytest.raises(mpqueue.NotAQueue) as refused:
+        action(tmp_path)
+    assert_message(refused.value, tmp_path, "meta")
 
 
-@act
-def test_foreign_files_are_not_a_queue(tmp_path: Path, act: Act) -> None:
+@action
+def test_foreign_files_are_not_a_queue(tmp_path: Path, action: Action) -> None:
     (tmp_path / "report.csv").write_text("1,2\n")
     (tmp_path / "sub").mkdir()
     (tmp_path / "segment-1").write_text("not ours: too few digits")
-    with untouched(tmp_path), pytest.raises(mpqueue.NotAQueue):
-        act(tmp_path)
+    with assert_unchanged(tmp_path), pytest.raises(mpqueue.NotAQueue):
+        action(tmp_path)
 
 
 def test_queue_operations_keep_unrelated_files(tmp_path: Path) -> None:
-    make(tmp_path, [b"x"] * 3)
+    create_queue(tmp_path, [b"x"] * 3)
     (tmp_path / "report.csv").write_text("1,2\n")
     (tmp_path / "segment-1").write_text("not ours")
     (tmp_path / "data.7").symlink_to("report.csv")
@@ -92,9 +94,9 @@ def test_queue_operations_keep_unrelated_files(tmp_path: Path) -> None:
     assert (tmp_path / "report.csv").read_text() == "1,2\n"
 
 
-@act
+@action
 @pytest.mark.parametrize("kind", ["file", "fifo", "device"])
-def test_non_directory_is_not_a_queue(tmp_path: Path, act: Act, kind: str) -> None:
+def test_non_directory_is_not_a_queue(tmp_path: Path, action: Action, kind: str) -> None:
     path = tmp_path / "thing"
     if kind == "file":
         path.write_bytes(b"hello")
@@ -102,41 +104,41 @@ def test_non_directory_is_not_a_queue(tmp_path: Path, act: Act, kind: str) -> No
         os.mkfifo(path)
     else:
         path = Path("/dev/null")
-    with untouched(tmp_path), pytest.raises(mpqueue.NotAQueue) as refused:
-        act(path)
-    advises(refused.value, path, "directory")
+    with assert_unchanged(tmp_path), pytest.raises(mpqueue.NotAQueue) as refused:
+        action(path)
+    assert_message(refused.value, path, "directory")
 
 
-@act
+@action
 @pytest.mark.parametrize(
     "meta", [b"", b"x", bytes(8192), os.urandom(8192), b"\xff" * 100_000], ids=len
 )
-def test_invalid_meta_file_is_not_a_queue(tmp_path: Path, act: Act, meta: bytes) -> None:
+def test_invalid_meta_file_is_not_a_queue(tmp_path: Path, action: Action, meta: bytes) -> None:
     (tmp_path / "meta").write_bytes(meta)
     (tmp_path / "control").write_bytes(b"keep me")
-    with untouched(tmp_path), pytest.raises(mpqueue.NotAQueue) as refused:
-        act(tmp_path)
-    advises(refused.value, tmp_path, "meta", "choose another|check the path")
+    with assert_unchanged(tmp_path), pytest.raises(mpqueue.NotAQueue) as refused:
+        action(tmp_path)
+    assert_message(refused.value, tmp_path, "meta", "choose another|check the path")
 
 
-@act
-def test_meta_that_is_a_directory_is_refused(tmp_path: Path, act: Act) -> None:
+@action
+def test_meta_that_is_a_directory_is_refused(tmp_path: Path, action: Action) -> None:
     (tmp_path / "meta").mkdir()
     with (
-        untouched(tmp_path),
+        assert_unchanged(tmp_path),
         pytest.raises((mpqueue.FormatError, mpqueue.NotAQueue, OSError)) as refused,
     ):
-        act(tmp_path)
-    advises(refused.value, tmp_path, "meta")
+        action(tmp_path)
+    assert_message(refused.value, tmp_path, "meta")
 
 
-@act_except_repair
-def test_queue_without_a_meta_file_is_rejected_unchanged(tmp_path: Path, act: Act) -> None:
-    make(tmp_path, [b"precious"])
+@action_except_repair
+def test_queue_without_a_meta_file_is_rejected_unchanged(tmp_path: Path, action: Action) -> None:
+    create_queue(tmp_path, [b"precious"])
     (tmp_path / "meta").unlink()
-    with untouched(tmp_path), pytest.raises(mpqueue.NotAQueue) as refused:
-        act(tmp_path)
-    advises(refused.value, tmp_path, "meta")
+    with assert_unchanged(tmp_path), pytest.raises(mpqueue.NotAQueue) as refused:
+        action(tmp_path)
+    assert_message(refused.value, tmp_path, "meta")
 
 
 def _patch_slots(path: Path, change: Callable[[bytearray], None]) -> None:
@@ -149,9 +151,9 @@ def _patch_slots(path: Path, change: Callable[[bytearray], None]) -> None:
     (path / "meta").write_bytes(meta)
 
 
-@act
-def test_newer_format_version_is_rejected_unchanged(tmp_path: Path, act: Act) -> None:
-    make(tmp_path, [b"precious"] * 10)
+@action
+def test_newer_format_version_is_rejected_unchanged(tmp_path: Path, action: Action) -> None:
+    create_queue(tmp_path, [b"precious"] * 10)
 
     def newer(slot: bytearray) -> None:
         assert struct.unpack_from("<I", slot, META_VERSION) == (layout.FORMAT_VERSION,)
@@ -161,31 +163,33 @@ def test_newer_format_version_is_rejected_unchanged(tmp_path: Path, act: Act) ->
         struct.pack_into("<I", slot, META_VERSION, layout.FORMAT_VERSION)
 
     _patch_slots(tmp_path, newer)
-    with untouched(tmp_path), pytest.raises(mpqueue.FormatError) as refused:
-        act(tmp_path)
-    advises(refused.value, tmp_path, "format 2|version 2", "[Uu]se|newer")
+    with assert_unchanged(tmp_path), pytest.raises(mpqueue.FormatError) as refused:
+        action(tmp_path)
+    assert_message(refused.value, tmp_path, "format 2|version 2", "[Uu]se|newer")
     _patch_slots(tmp_path, older)
     assert drain(tmp_path) == [b"precious"] * 10
 
 
-@act_except_repair
-def test_queue_with_two_corrupt_meta_slots_is_rejected_unchanged(tmp_path: Path, act: Act) -> None:
-    make(tmp_path, [b"precious"])
-    whole = (tmp_path / "meta").read_bytes()
-    damaged = bytearray(whole)
+@action_except_repair
+def test_queue_with_two_corrupt_meta_slots_is_rejected_unchanged(
+    tmp_path: Path, action: Action
+) -> None:
+    create_queue(tmp_path, [b"precious"])
+    intact = (tmp_path / "meta").read_bytes()
+    corrupt = bytearray(intact)
     for at in (100, layout.PAGE + 100):
-        damaged[at] ^= 1
-    (tmp_path / "meta").write_bytes(damaged)
-    with untouched(tmp_path), pytest.raises(mpqueue.FormatError) as refused:
-        act(tmp_path)
-    advises(refused.value, tmp_path, "damaged|neither", "backup|export|repair")
-    (tmp_path / "meta").write_bytes(whole)
+        corrupt[at] ^= 1
+    (tmp_path / "meta").write_bytes(corrupt)
+    with assert_unchanged(tmp_path), pytest.raises(mpqueue.FormatError) as refused:
+        action(tmp_path)
+    assert_message(refused.value, tmp_path, "damaged|neither", "backup|export|repair")
+    (tmp_path / "meta").write_bytes(intact)
     assert drain(tmp_path) == [b"precious"]
 
 
 @pytest.mark.parametrize("slot", [0, 1])
 def test_one_corrupt_meta_slot_loses_no_items(tmp_path: Path, slot: int) -> None:
-    make(tmp_path, [b"precious"])
+    create_queue(tmp_path, [b"precious"])
     with open(tmp_path / "meta", "r+b") as file:
         file.seek(slot * layout.PAGE)
         file.write(bytes(layout.PAGE))
@@ -195,7 +199,7 @@ def test_one_corrupt_meta_slot_loses_no_items(tmp_path: Path, slot: int) -> None
 @pytest.mark.parametrize("kind", ["segment", "control", "cursor"])
 def test_newer_version_in_one_file_loses_nothing(tmp_path: Path, kind: str) -> None:
     """The meta file defines the version. A different version elsewhere counts as corruption."""
-    make(tmp_path, [b"precious"] * 3)
+    create_queue(tmp_path, [b"precious"] * 3)
     (path,) = tmp_path.glob("segment-*1" if kind == "segment" else kind)
     data = bytearray(path.read_bytes())
     struct.pack_into("<I", data, 8, 99)
@@ -225,6 +229,6 @@ def test_newer_version_in_one_file_loses_nothing(tmp_path: Path, kind: str) -> N
 )
 def test_invalid_option_creates_no_files(tmp_path: Path, name: str, value: object) -> None:
     path = tmp_path / "spool"
-    with untouched(tmp_path), pytest.raises(ValueError, match=name) as refused:
+    with assert_unchanged(tmp_path), pytest.raises(ValueError, match=name) as refused:
         mpqueue.Queue(path, **{name: value})
     assert type(refused.value) is ValueError

@@ -15,27 +15,27 @@ import pytest
 
 import mpqueue
 from mpqueue._core import semaphore
-from rig import advises, drain, make, mount, need_root, run, tmpfs, untouched
+from rig import assert_message, assert_unchanged, create_queue, drain, mount, need_root, run, tmpfs
 
 NOBODY = 65534
 MS_REMOUNT_RDONLY = 32 | 1
 
 # Import modules before dropping root, because the new user may be unable to read them.
-DROP = """
+DROP_ROOT = """
 import fcntl, logging, posix_ipc
 import mpqueue.reader, mpqueue._model.stats
 os.setgid(65534)
 os.setuid(65534)
-def attempt(act):
+def attempt(action):
     try:
-        act()
+        action()
     except Exception as error:
-        say(type(error).__name__, getattr(error, "errno", None), str(error).partition("] ")[2])
+        send(type(error).__name__, getattr(error, "errno", None), str(error).partition("] ")[2])
     else:
-        say("fine")
+        send("ok")
 """
 ATTEMPTS = (
-    DROP
+    DROP_ROOT
     + """
 attempt(lambda: mpqueue.Queue(args[0]))
 attempt(lambda: mpqueue.Queue(args[0], create=False))
@@ -54,7 +54,7 @@ def spool(tmp_path: Path) -> Path:
         if parent != Path("/tmp"):
             parent.chmod(parent.stat().st_mode | 0o055)
     path = tmp_path / "spool"
-    make(path, [b"precious"] * 3, durability="none")
+    create_queue(path, [b"precious"] * 3, durability="none")
     return path
 
 
@@ -64,11 +64,11 @@ def _check(lines: list[str], path: Path, expected: str, readable: bool) -> None:
         kind, number, text = line.split(" ", 2)
         assert (kind, number) == (expected, str(errno.EACCES))
         assert str(path) in text
-    assert readable == (lines[4] == "fine")
+    assert readable == (lines[4] == "ok")
 
 
 def test_inaccessible_queue_raises_permission_error(spool: Path) -> None:
-    with untouched(spool):
+    with assert_unchanged(spool):
         lines = run(ATTEMPTS, spool)
     _check(lines, spool, "PermissionError", readable=False)
     for line in lines:
@@ -80,7 +80,7 @@ def test_read_only_queue_can_be_inspected(spool: Path) -> None:
     spool.chmod(0o755)
     for file in spool.iterdir():
         file.chmod(0o644)
-    with untouched(spool):
+    with assert_unchanged(spool):
         lines = run(ATTEMPTS, spool)
     _check(lines, spool, "PermissionError", readable=True)
     assert drain(spool) == [b"precious"] * 3
@@ -89,8 +89,8 @@ def test_read_only_queue_can_be_inspected(spool: Path) -> None:
 def test_creation_fails_in_an_unwritable_directory(tmp_path: Path, spool: Path) -> None:
     path = tmp_path / "plain"
     path.mkdir(mode=0o755)
-    script = DROP + "attempt(lambda: mpqueue.Queue(args[0]))"
-    with untouched(tmp_path):
+    script = DROP_ROOT + "attempt(lambda: mpqueue.Queue(args[0]))"
+    with assert_unchanged(tmp_path):
         for target in (path, tmp_path / "new"):
             (line,) = run(script, target)
             assert line.startswith(f"PermissionError {errno.EACCES} {target}")
@@ -102,11 +102,11 @@ def test_unreadable_file_fails_the_open_without_data_loss(spool: Path) -> None:
     os.chown(spool, NOBODY, NOBODY)
     for file in spool.iterdir():
         os.chown(file, NOBODY, NOBODY)
-    script = DROP + "attempt(lambda: mpqueue.Queue(args[0], create=False))"
+    script = DROP_ROOT + "attempt(lambda: mpqueue.Queue(args[0], create=False))"
     for name in ("meta", "control", "cursor", "segment-000000000001"):
         (spool / name).chmod(0)
         env = {"MPQ_BOOT_ID": "another"} if name.startswith("segment") else {}
-        with untouched(spool):
+        with assert_unchanged(spool):
             (line,) = run(script, spool, env=env)
         assert line.startswith(f"PermissionError {errno.EACCES} {spool}"), name
         assert "owner and mode" in line
@@ -117,12 +117,12 @@ def test_unreadable_file_fails_the_open_without_data_loss(spool: Path) -> None:
 def test_segment_that_became_unreadable_is_not_lost(spool: Path) -> None:
     """The consumer raises PermissionError instead of skipping the segment."""
     path = spool.parent / "several"
-    make(path, [b"%d" % n * 1000 for n in range(100)], durability="none")
+    create_queue(path, [b"%d" % n * 1000 for n in range(100)], durability="none")
     os.chown(path, NOBODY, NOBODY)
     for file in path.iterdir():
         os.chown(file, NOBODY, NOBODY)
     script = (
-        DROP
+        DROP_ROOT
         + """
 q = mpqueue.Queue(args[0])
 c = q.consumer()
@@ -132,7 +132,7 @@ for _ in range(3):
 q.put(b"more")
 os.chmod(args[1], 0o600)
 item = c.reserve(0)
-say(item.body == b"0" * 1000, item.seq, q.stats().lost_items)
+send(item.body == b"0" * 1000, item.seq, q.stats().lost_items)
 c.close()
 q.close()
 """
@@ -149,14 +149,14 @@ q.close()
 def test_read_only_filesystem_allows_only_inspection(tmp_path: Path) -> None:
     with tmpfs(tmp_path / "disk", 4 << 20) as disk:
         path = disk / "spool"
-        make(path, [b"precious"] * 3)
+        create_queue(path, [b"precious"] * 3)
         mount("tmpfs", disk, "tmpfs", MS_REMOUNT_RDONLY)
-        with untouched(disk):
-            for act in (mpqueue.Queue, mpqueue.destroy, mpqueue.repair):
+        with assert_unchanged(disk):
+            for action in (mpqueue.Queue, mpqueue.destroy, mpqueue.repair):
                 with pytest.raises(OSError, match="read-only") as refused:
-                    act(path)
+                    action(path)
                 assert refused.value.errno == errno.EROFS
-                advises(refused.value, path, "inspect")
+                assert_message(refused.value, path, "inspect")
             with pytest.raises(OSError, match="read-only") as refused:
                 mpqueue.Queue(disk / "new")
             assert refused.value.errno == errno.EROFS
@@ -167,12 +167,12 @@ def test_read_only_filesystem_allows_only_inspection(tmp_path: Path) -> None:
 
 
 OWNER = (
-    DROP
+    DROP_ROOT
     + """
 with mpqueue.Queue(args[0], segment_size=65536) as q, q.consumer() as c:
     for n in range(20):
         q.put(bytes(9000))
-    say(len([c.take() for n in range(10)]))
+    send(len([c.take() for n in range(10)]))
 """
 )
 
@@ -186,21 +186,21 @@ def test_files_created_by_root_belong_to_the_queue_owner(
     os.chown(home, NOBODY, NOBODY)
     path = home / "spool"
     assert run(OWNER, path) == ["10"]
-    for boot, act in enumerate(("stats", "work", "repair")):
+    for boot, action in enumerate(("stats", "work", "repair")):
         monkeypatch.setenv("MPQ_BOOT_ID", f"boot {boot}")
-        if act == "repair":
+        if action == "repair":
             mpqueue.repair(path)
         else:
             with mpqueue.Queue(path) as q:
-                gate = q._semaphore_name
+                semaphore_name = q._semaphore_name
                 q.stats()
-                if act == "work":
+                if action == "work":
                     q.put_many([bytes(9000)] * 20, atomic=False)
                     with q.consumer() as c:
                         c.ack_many(c.reserve_many(15))
                         c.checkpoint()
         assert {file.stat().st_uid for file in path.rglob("*")} == {NOBODY}
-        found = semaphore.inspect(gate)
+        found = semaphore.inspect(semaphore_name)
         assert found is None or found.uid in (-1, NOBODY)
         assert run(OWNER, path) == ["10"]
 
@@ -219,13 +219,13 @@ with mpqueue.Queue(args[0], segment_size=65536, key_window=8, mode=int(args[2]))
         with q.consumer(on_loss=lambda loss: None) as c:
             for n in range(20):
                 q.put(bytes(9000), key=os.urandom(8))
-            q.put(spoiled := os.urandom(16))
+            q.put(corrupted := os.urandom(16))
             for name in glob.glob(q.path + "/segment-*"):
                 with open(name, "r+b") as file:
-                    if (at := file.read().find(spoiled)) >= 0:
+                    if (at := file.read().find(corrupted)) >= 0:
                         os.pwrite(file.fileno(), bytes(16), at)
             c.reserve().dead_letter("no use")
-            say(len(list(c.drain(ack="on_read"))), len(q.dead))
+            send(len(list(c.drain(ack="on_read"))), len(q.dead))
             c.checkpoint()
 """
 
@@ -277,7 +277,7 @@ def test_queue_and_backup_created_by_root_belong_to_the_service_user(spool: Path
     work = (
         "for _ in range(20): q.put(bytes(9000))\nq.consumer().reserve().dead_letter()\nsay(len(q))"
     )
-    script = "q = mpqueue.Queue(args[0], segment_size=65536)" + DROP + work
+    script = "q = mpqueue.Queue(args[0], segment_size=65536)" + DROP_ROOT + work
     assert run(script, home / "spool") == ["19"]
     mpqueue.backup(home / "spool", backup)
     assert {file.stat().st_uid for file in (backup, *backup.rglob("*"))} == {NOBODY}

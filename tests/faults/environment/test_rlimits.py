@@ -9,7 +9,7 @@ import errno
 from pathlib import Path
 
 import mpqueue
-from rig import drain, fingerprint, make, run
+from rig import create_queue, drain, fingerprint, run
 
 LIMITED = """
 import contextlib, resource
@@ -24,25 +24,25 @@ def limit(kind, soft):
     finally:
         resource.setrlimit(kind, was)
 
-def attempt(act):
+def attempt(action):
     try:
-        act()
+        action()
     except OSError as error:
-        say(type(error).__name__, error.errno, error.strerror)
+        send(type(error).__name__, error.errno, error.strerror)
     else:
-        say("fine")
+        send("ok")
 
 @contextlib.contextmanager
-def no_files(room):
+def limit_descriptors(free_fds):
     fillers = []
-    with limit(resource.RLIMIT_NOFILE, max(map(int, os.listdir("/proc/self/fd"))) + room):
+    with limit(resource.RLIMIT_NOFILE, max(map(int, os.listdir("/proc/self/fd"))) + free_fds):
         try:
             while True:
                 fillers.append(os.dup(0))
         except OSError:
-            for fd in fillers[len(fillers) - room :]:
+            for fd in fillers[len(fillers) - free_fds :]:
                 os.close(fd)
-            del fillers[len(fillers) - room :]
+            del fillers[len(fillers) - free_fds :]
         try:
             yield
         finally:
@@ -54,28 +54,28 @@ def no_files(room):
 def test_open_without_free_descriptors_fails_without_changes(tmp_path: Path) -> None:
     """However many descriptors are missing, the open changes no file and leaks no descriptor."""
     path = tmp_path / "spool"
-    make(path, [b"precious"] * 3)
+    create_queue(path, [b"precious"] * 3)
     script = (
         LIMITED
         + """
 before = os.listdir("/proc/self/fd")
 try:
-    with no_files(int(args[1])):
+    with limit_descriptors(int(args[1])):
         mpqueue.Queue(args[0], create=False)
 except OSError as error:
-    say(error.errno, error.strerror)
+    send(error.errno, error.strerror)
 assert os.listdir("/proc/self/fd") == before
 """
     )
-    for room in range(10):
+    for free_fds in range(10):
         before = fingerprint(path)
-        lines = run(script, path, room)
+        lines = run(script, path, free_fds)
         if not lines:
             break
         assert lines[0].startswith(f"{errno.EMFILE} {path}")
         assert "ulimit -n" in lines[0]
         assert fingerprint(path) == before
-    assert 2 < room < 9
+    assert 2 < free_fds < 9
     assert drain(path) == [b"precious"] * 3
 
 
@@ -87,16 +87,16 @@ def test_attached_process_without_descriptors_loses_nothing(tmp_path: Path) -> N
         + """
 q = mpqueue.Queue(args[0], segment_size=65536, durability="none")
 accepted = [q.put(b"first")]
-with no_files(0):
+with limit_descriptors(0):
     try:
         while True:
             accepted.append(q.put(bytes(1000)))
     except OSError as error:
-        say(error.errno, error.strerror)
+        send(error.errno, error.strerror)
 accepted.append(q.put(b"last"))
 assert accepted == list(range(1, len(accepted) + 1))
 with q.consumer() as c:
-    with no_files(0):
+    with limit_descriptors(0):
         attempt(lambda: mpqueue.Queue(args[0]))
         attempt(q.seal)
         got = [c.reserve(0).body]
@@ -105,7 +105,7 @@ with q.consumer() as c:
 c = None
 assert not q.stats().sealed
 q.close()
-say(len(accepted), got[0].decode(), got[-1].decode(), q.stats().lost_items)
+send(len(accepted), got[0].decode(), got[-1].decode(), q.stats().lost_items)
 """
     )
     refused, opened, sealed, totals = run(script, path)
@@ -121,7 +121,7 @@ say(len(accepted), got[0].decode(), got[-1].decode(), q.stats().lost_items)
 
 def test_consumer_without_descriptors_raises_and_skips_no_items(tmp_path: Path) -> None:
     path = tmp_path / "spool"
-    make(path, [b"%d" % n * 200 for n in range(300)])
+    create_queue(path, [b"%d" % n * 200 for n in range(300)])
     script = (
         LIMITED
         + """
@@ -130,7 +130,7 @@ c = q.consumer()
 got = []
 failed = 0
 while (item := None) is None:
-    with no_files(0):
+    with limit_descriptors(0):
         try:
             item = c.reserve(0)
         except OSError as error:
@@ -144,7 +144,7 @@ while (item := None) is None:
     got.append(item.body)
     item.ack()
 assert got == [b"%d" % n * 200 for n in range(300)], len(got)
-say(failed, q.stats().lost_items)
+send(failed, q.stats().lost_items)
 q.close()
 """
     )
@@ -175,7 +175,7 @@ q.close()
 
 def test_put_that_exceeds_the_file_size_limit_leaves_the_queue_unchanged(tmp_path: Path) -> None:
     path = tmp_path / "spool"
-    make(path, [b"precious"] * 3, segment_size=1 << 20)
+    create_queue(path, [b"precious"] * 3, segment_size=1 << 20)
     script = (
         LIMITED
         + """
@@ -188,12 +188,12 @@ with limit(resource.RLIMIT_FSIZE, 1 << 19):
                 q.put(bytes(50_000))
                 accepted += 1
         except OSError as error:
-            say(error.errno, error.strerror)
+            send(error.errno, error.strerror)
     assert len(q) == accepted
     with q.consumer() as c:
         c.take()
 assert q.put(b"after") == accepted + 1
-say(accepted)
+send(accepted)
 q.close()
 """
     )
@@ -223,7 +223,7 @@ with q.consumer() as c:
         try:
             item.ack(durable=True)
         except OSError as error:
-            say(error.errno, error.strerror)
+            send(error.errno, error.strerror)
     c.checkpoint()
 q.close()
 """

@@ -17,7 +17,7 @@ import pytest
 import mpqueue
 from conftest import OpenQueue
 from mpqueue._core import semaphore
-from rig import Child, drain, in_other_shm, make, run
+from rig import Child, create_queue, drain, run, separate_shm_prefix
 
 posix_ipc = pytest.importorskip("posix_ipc")
 
@@ -26,14 +26,14 @@ ITEMS = 4000
 
 PRODUCE = """
 q = mpqueue.Queue(args[0])
-say("open")
-listen()
+send("open")
+receive()
 for n in range(int(args[2])):
     q.put(args[1] + b" %d" % n)
     if n % 500 == 0:
-        say("at", n)
-say("done")
-listen()
+        send("at", n)
+send("done")
+receive()
 q.close()
 """
 
@@ -77,7 +77,7 @@ def _garbage(name: str) -> None:
             file.write(os.urandom(4))
 
 
-ABUSES: list[Callable[[str], None]] = [_unlink, _replace, _drain, _over_post, _chmod, _garbage]
+FAULTS: list[Callable[[str], None]] = [_unlink, _replace, _drain, _over_post, _chmod, _garbage]
 
 
 @contextlib.contextmanager
@@ -90,9 +90,9 @@ def _producers(
             for p in range(count)
         ]
         for child in children:
-            assert child.hear() == "open"
+            assert child.receive() == "open"
         for child in children:
-            child.tell()
+            child.send()
         yield children
 
 
@@ -103,26 +103,26 @@ def _check(bodies: list[bytes], count: int = PRODUCERS, items: int = ITEMS) -> N
     assert len(bodies) == count * items
 
 
-@pytest.mark.parametrize("abuse", ABUSES, ids=lambda abuse: abuse.__name__.strip("_"))
+@pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.__name__.strip("_"))
 def test_tampering_with_the_semaphore_loses_no_items(
-    open_queue: OpenQueue, spool: Path, abuse: Callable[[str], None]
+    open_queue: OpenQueue, spool: Path, fault: Callable[[str], None]
 ) -> None:
     q = open_queue(durability="none")
     name = q._semaphore_name
     with _producers(spool) as children:
-        abuse(name)
+        fault(name)
         for child in children:
-            while child.hear() != "done":
-                abuse(name)
+            while child.receive() != "done":
+                fault(name)
         with q.consumer() as c:
             _check([item.body for item in c.drain(ack="on_read")])
         for child in children:
-            child.tell()
-            child.ends()
+            child.send()
+            child.expect_exit()
     assert (len(q), q.stats().lost_items, q.stats().claim_gaps) == (0, 0, 0)
     # A new handle must work even if the semaphore is unusable.
-    with mpqueue.Queue(spool) as again:
-        again.put(b"x")
+    with mpqueue.Queue(spool) as reopened:
+        reopened.put(b"x")
     semaphore.unlink(name)
 
 
@@ -149,7 +149,7 @@ SHMS = {
 @pytest.mark.parametrize("shm", SHMS)
 def test_unusable_dev_shm_warns_once_and_loses_no_items(tmp_path: Path, shm: str) -> None:
     path = tmp_path / "spool"
-    prefix = in_other_shm(SHMS[shm])
+    prefix = separate_shm_prefix(SHMS[shm])
     lines = run(
         """
 import logging
@@ -162,7 +162,7 @@ for _ in range(3):
     with mpqueue.Queue(args[0], durability="none") as q:
         q.put(b"x")
 for text in records:
-    say(text)
+    send(text)
 """,
         path,
         prefix=prefix,
@@ -173,11 +173,11 @@ for text in records:
     assert "mounted and writable" in warnings[0]
     with _producers(path, prefix, items=1000) as children:
         for child in children:
-            while child.hear() != "done":
+            while child.receive() != "done":
                 pass
         for child in children:
-            child.tell()
-            child.ends()
+            child.send()
+            child.expect_exit()
     bodies = drain(path)
     assert bodies[:3] == [b"x"] * 3
     _check(bodies[3:], items=1000)
@@ -186,8 +186,8 @@ for text in records:
 def test_header_lock_is_exclusive_across_different_dev_shm_mounts(tmp_path: Path) -> None:
     """Half of the producers open a different semaphore that has the same name."""
     path = tmp_path / "spool"
-    make(path, [], durability="none", segment_size=1 << 20)
-    prefix = in_other_shm()
+    create_queue(path, [], durability="none", segment_size=1 << 20)
+    prefix = separate_shm_prefix()
     with contextlib.ExitStack() as stack:
         children = [
             stack.enter_context(
@@ -196,12 +196,12 @@ def test_header_lock_is_exclusive_across_different_dev_shm_mounts(tmp_path: Path
             for p in range(PRODUCERS)
         ]
         for child in children:
-            assert child.hear() == "open"
+            assert child.receive() == "open"
         for child in children:
-            child.tell()
+            child.send()
         for child in children:
-            while child.hear() != "done":
+            while child.receive() != "done":
                 pass
-            child.tell()
-            child.ends()
+            child.send()
+            child.expect_exit()
     _check(drain(path))

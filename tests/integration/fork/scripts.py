@@ -24,7 +24,7 @@ class Script:
         self._spool = spool
 
     def __call__(self, text: str, *arguments: object) -> str:
-        """Run the script and return its stdout. Errors, warnings and stderr output fail the test."""
+        """Run the script and return its stdout. Any error or stderr output fails the test."""
         self._file.write_text(_HEAD + textwrap.dedent(text))
         environment = {
             **os.environ,

@@ -46,9 +46,9 @@ signal.pause()
 class Family:
     """A parent process and its two forked children."""
 
-    def __init__(self, path: str, *what: str) -> None:
+    def __init__(self, path: str, *modes: str) -> None:
         self.parent = subprocess.Popen(
-            [sys.executable, "-P", "-c", _PARENT, path, *what], stdout=subprocess.PIPE
+            [sys.executable, "-P", "-c", _PARENT, path, *modes], stdout=subprocess.PIPE
         )
         assert self.parent.stdout is not None
         pids = {int(self.parent.stdout.readline()) for _ in range(3)}
@@ -71,9 +71,9 @@ class Family:
 
 @pytest.fixture
 def families() -> Iterator[list[Family]]:
-    made: list[Family] = []
-    yield made
-    for family in made:
+    started: list[Family] = []
+    yield started
+    for family in started:
         family.end()
 
 

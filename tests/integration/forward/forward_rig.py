@@ -13,28 +13,28 @@ from typing import Any
 import pytest
 
 import mpqueue
+from brokers import BROKERS, Broker
 from databases import absent
-from engines import ENGINES, Engine
 from mpqueue.cli import main
 
 Forward = Callable[..., "subprocess.Popen[str]"]
 Once = Callable[..., str]
 
 
-@pytest.fixture(params=sorted(ENGINES), scope="session")
-def engine(request: pytest.FixtureRequest) -> Iterator[Engine]:
+@pytest.fixture(params=sorted(BROKERS), scope="session")
+def broker(request: pytest.FixtureRequest) -> Iterator[Broker]:
     """Provide a shared server for each kind of broker."""
-    yield from server_of(request.param)
+    yield from run_server(request.param)
 
 
-def server_of(kind: str) -> Iterator[Any]:
+def run_server(kind: str) -> Iterator[Any]:
     """Yield a running server and stop it afterward. Skip the test if it is not installed."""
-    made, find, package, client = ENGINES[kind]
+    broker_class, find, package, client = BROKERS[kind]
     if importlib.util.find_spec(client) is None:
         absent(f"{client} is not installed: pip install 'mpqueue[{kind}]'")
     if find() is None:
         absent(f"the server is not installed: apt-get install {package}")
-    running = made()
+    running = broker_class()
     yield running
     running.stop()
 
@@ -44,9 +44,11 @@ def forward(spool: Path) -> Iterator[Forward]:
     """Provide a function that starts `mpqueue forward`. Teardown kills remaining processes."""
     started: list[subprocess.Popen[str]] = []
 
-    def run(url: str, *words: object, path: Path = spool, **options: Any) -> subprocess.Popen[str]:
+    def run(
+        url: str, *arguments: object, path: Path = spool, **options: Any
+    ) -> subprocess.Popen[str]:
         command = [sys.executable, "-P", "-m", "mpqueue", "forward", path, url]
-        command += ["--wait", "60s", *words]
+        command += ["--wait", "60s", *arguments]
         started.append(
             subprocess.Popen(list(map(str, command)), stderr=subprocess.PIPE, text=True, **options)
         )
@@ -65,9 +67,9 @@ def forward(spool: Path) -> Iterator[Forward]:
 def once(spool: Path, capfd: pytest.CaptureFixture[str]) -> Once:
     """Provide a function that runs `mpqueue forward --once` in-process and returns its stderr."""
 
-    def run(url: str, *words: object, code: int = 0, path: Path = spool) -> str:
+    def run(url: str, *arguments: object, code: int = 0, path: Path = spool) -> str:
         capfd.readouterr()
-        found = main(["forward", str(path), url, "--once", *map(str, words)])
+        found = main(["forward", str(path), url, "--once", *map(str, arguments)])
         text = capfd.readouterr().err
         assert found == code, text
         return text
@@ -75,16 +77,16 @@ def once(spool: Path, capfd: pytest.CaptureFixture[str]) -> Once:
     return run
 
 
-def said(process: subprocess.Popen[str], code: int = 0) -> str:
+def wait_for_exit(process: subprocess.Popen[str], code: int = 0) -> str:
     """Wait for the process, assert that it exits with `code`, and return its stderr."""
     _, text = process.communicate()
     assert process.returncode == code, text
     return text
 
 
-def bodies(engine: Engine, queue: mpqueue.Queue) -> list[bytes]:
+def bodies(broker: Broker, queue: mpqueue.Queue) -> list[bytes]:
     """Return the bodies forwarded from `queue`, asserting that their sink offsets increase."""
-    found = engine.stored(queue.uuid)
-    marks = [record.mark for record in found]
-    assert marks == sorted(set(marks))
+    found = broker.stored(queue.uuid)
+    offsets = [record.offset for record in found]
+    assert offsets == sorted(set(offsets))
     return [record.body for record in found]

@@ -17,16 +17,16 @@ from databases import absent
 DOCS = Path(__file__).resolve().parents[3] / "docs"
 
 
-def may_have_networks() -> bool:
+def can_create_networks() -> bool:
     if os.geteuid() != 0 or shutil.which("ip") is None or shutil.which("unshare") is None:
         return False
     command = ["unshare", "--net", "--mount", "ip", "link", "add", "one", "type", "veth"]
     return subprocess.run(command, capture_output=True).returncode == 0
 
 
-@pytest.mark.parametrize("words", [[], ["--network"]], ids=["names", "networks"])
-def test_example_output_matches_the_documentation(words: list[str]) -> None:
-    if words and not may_have_networks():
+@pytest.mark.parametrize("arguments", [[], ["--network"]], ids=["names", "networks"])
+def test_example_output_matches_the_documentation(arguments: list[str]) -> None:
+    if arguments and not can_create_networks():
         pytest.skip("cannot create network namespaces (requires root and iproute2)")
     for name in ("redis", "gunicorn"):
         if importlib.util.find_spec(name) is None:
@@ -34,7 +34,7 @@ def test_example_output_matches_the_documentation(words: list[str]) -> None:
     if shutil.which("redis-server") is None:
         absent("redis-server is not installed: apt-get install redis-server")
     done = subprocess.run(
-        [sys.executable, "-P", DOCS / "examples/fleet.py", "50", *words],
+        [sys.executable, "-P", DOCS / "examples/fleet.py", "50", *arguments],
         capture_output=True,
         text=True,
     )

@@ -16,7 +16,7 @@ from mpqueue._util import backoff
 from mpqueue.cli import main
 
 
-class Memory:
+class MemorySink:
     """An in-memory sink. Each write raises the next exception in `errors`, if there is one."""
 
     name = "memory"
@@ -25,7 +25,7 @@ class Memory:
         self.records: list[forward.Record] = []
         self.errors: list[Exception] = []
         self.opened: list[forward.Source] = []
-        self.at_once = 1 << 30
+        self.max_per_write = 1 << 30
 
     def open(self, source: forward.Source) -> None:
         self.opened.append(source)
@@ -37,8 +37,8 @@ class Memory:
         if self.errors:
             raise self.errors.pop(0)
         assert not self.records or batch[0].mark > self.records[-1].mark
-        self.records += batch[: self.at_once]
-        return min(len(batch), self.at_once)
+        self.records += batch[: self.max_per_write]
+        return min(len(batch), self.max_per_write)
 
     def close(self) -> None:
         pass
@@ -48,21 +48,21 @@ class Memory:
 
 
 @pytest.fixture
-def no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+def no_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backoff.Backoff, "next", lambda self: 0)
 
 
-def run(q: mpqueue.Queue, sink: Memory, **options: object) -> forward.Forwarder:
+def run(q: mpqueue.Queue, sink: MemorySink, **options: object) -> forward.Forwarder:
     forwarder = forward.Forwarder(q, sink, say=lambda text: None, **options)
     forwarder.run(once=True)
     return forwarder
 
 
-@pytest.mark.usefixtures("no_pauses")
+@pytest.mark.usefixtures("no_backoff")
 def test_partial_write_acks_the_accepted_items_and_retries_the_rest(open_queue: OpenQueue) -> None:
-    q, sink = open_queue(max_attempts=2), Memory()
+    q, sink = open_queue(max_attempts=2), MemorySink()
     q.put_many([b"%d" % n for n in range(10)])
-    sink.at_once = 3
+    sink.max_per_write = 3
     sink.errors = [forward.SinkUnavailable("not now")] * 5  # This exceeds max_attempts.
     assert run(q, sink, patience=60).sent == 10
     assert sink.bodies() == [b"%d" % n for n in range(10)]
@@ -70,27 +70,27 @@ def test_partial_write_acks_the_accepted_items_and_retries_the_rest(open_queue: 
     assert len(sink.opened) == 6
 
 
-@pytest.mark.usefixtures("no_pauses")
+@pytest.mark.usefixtures("no_backoff")
 def test_prefetched_batch_does_not_overtake_a_failed_batch(open_queue: OpenQueue) -> None:
-    class Waits(Memory):
+    class PrefetchingSink(MemorySink):
         meanwhile = staticmethod(lambda: None)
 
         def write(self, batch: Sequence[forward.Record]) -> int:
             self.meanwhile()
-            in_hand.append(len(q) - q.qsize())
+            in_flight.append(len(q) - q.qsize())
             return super().write(batch)
 
-    q, sink, in_hand = open_queue(max_attempts=1), Waits(), []
+    q, sink, in_flight = open_queue(max_attempts=1), PrefetchingSink(), []
     q.put_many([b"%d" % n for n in range(10)])
-    sink.at_once, sink.errors = 2, [forward.SinkUnavailable("not now")]
+    sink.max_per_write, sink.errors = 2, [forward.SinkUnavailable("not now")]
     run(q, sink, batch=3)
     assert sink.bodies() == [b"%d" % n for n in range(10)]
-    assert max(in_hand) == 6
+    assert max(in_flight) == 6
 
 
 @pytest.mark.parametrize("end", [forward.SinkRefused, KeyboardInterrupt])
 def test_exit_during_a_batch_does_not_count_as_an_attempt(open_queue: OpenQueue, end: type) -> None:
-    q, sink = open_queue(max_attempts=1), Memory()
+    q, sink = open_queue(max_attempts=1), MemorySink()
     q.put(b"1")
     sink.errors = [end("now")]
     with pytest.raises(end):
@@ -100,7 +100,7 @@ def test_exit_during_a_batch_does_not_count_as_an_attempt(open_queue: OpenQueue,
 
 
 def test_leases_do_not_expire_during_a_slow_write(open_queue: OpenQueue) -> None:
-    class Slow(Memory):
+    class Slow(MemorySink):
         def write(self, batch: Sequence[forward.Record]) -> int:
             time.sleep(0.1)
             return super().write(batch)
@@ -112,7 +112,7 @@ def test_leases_do_not_expire_during_a_slow_write(open_queue: OpenQueue) -> None
 
 
 def test_initial_connection_failure_is_raised(open_queue: OpenQueue) -> None:
-    q, sink = open_queue(), Memory()
+    q, sink = open_queue(), MemorySink()
     q.put(b"1")
     sink.high_water = lambda: (_ for _ in ()).throw(forward.SinkUnavailable("no such host"))
     with pytest.raises(forward.SinkUnavailable, match="no such host"):
@@ -126,7 +126,7 @@ def test_redriven_items_keep_their_identity_and_are_sent_in_queue_order(
     open_queue: OpenQueue,
 ) -> None:
     """A redriven dead letter is stored in a new frame, which determines its sink offset."""
-    q, sink = open_queue(), Memory()
+    q, sink = open_queue(), MemorySink()
     q.put_many([b"1", b"2"])
     with q.consumer() as consumer:
         item = consumer.reserve()
@@ -148,7 +148,7 @@ def test_delayed_item_is_sent_with_a_new_offset_when_it_is_due(
     open_queue: OpenQueue,
 ) -> None:
     """With its original offset, the item would be skipped as already sent."""
-    q, sink = open_queue(), Memory()
+    q, sink = open_queue(), MemorySink()
     q.put(b"1")
     q.put(b"later", delay=0.3, headers={"a": "b"})
     q.put(b"2")
@@ -163,7 +163,7 @@ def test_delayed_item_is_sent_with_a_new_offset_when_it_is_due(
 
 
 def test_items_acked_by_another_consumer_are_not_counted_as_lost(open_queue: OpenQueue) -> None:
-    q, sink = open_queue(), Memory()
+    q, sink = open_queue(), MemorySink()
     q.put_many([b"1", b"2"])
     run(q, sink)
     q.put_many([b"3", b"4"])
@@ -176,25 +176,25 @@ def test_items_acked_by_another_consumer_are_not_counted_as_lost(open_queue: Ope
     assert sink.bodies() == [b"1", b"2", b"4"]
 
 
-@pytest.mark.usefixtures("no_pauses")
+@pytest.mark.usefixtures("no_backoff")
 def test_skipped_items_are_resent_if_the_sink_loses_them(open_queue: OpenQueue) -> None:
-    class Mute(Memory):
+    class LostResponseSink(MemorySink):
         def write(self, batch: Sequence[forward.Record]) -> int:
             super().write(batch)
             raise forward.SinkUnavailable("the answer was lost")
 
     q = open_queue()
     q.put_many([b"1", b"2"])
-    assert run(q, Mute()).skipped == 2
-    assert run(q, Memory()).resent == 2
+    assert run(q, LostResponseSink()).skipped == 2
+    assert run(q, MemorySink()).resent == 2
 
 
 def test_checking_another_sink_or_using_a_wrong_url_keeps_the_offset_and_name(
     open_queue: OpenQueue,
 ) -> None:
-    q, emptied = open_queue(), Memory()
+    q, emptied = open_queue(), MemorySink()
     q.put(b"1")
-    run(q, Memory(), name="orders")
+    run(q, MemorySink(), name="orders")
     forward.Forwarder(q, forward.open_sink("exec:cat")).check()
     with pytest.raises(forward.SinkRefused):
         run(q, forward.open_sink(f"file:{q.path}"))
@@ -205,7 +205,7 @@ def test_checking_another_sink_or_using_a_wrong_url_keeps_the_offset_and_name(
 def test_renaming_the_directory_keeps_the_source_name(
     open_queue: OpenQueue, spool: Path, tmp_path: Path
 ) -> None:
-    q, sink = open_queue(), Memory()
+    q, sink = open_queue(), MemorySink()
     q.put(b"1")
     run(q, sink)
     q.close()
@@ -220,7 +220,7 @@ def test_renaming_the_directory_keeps_the_source_name(
     (tmp_path / "other name").rename(spool)
 
 
-class Streams(Memory):
+class PerQueueSink(MemorySink):
     """A sink that stores each queue's records separately, as real brokers do."""
 
     def __init__(self) -> None:
@@ -240,7 +240,7 @@ def test_restored_backup_resumes_from_the_offset_of_the_original(
     Items that the original sent are skipped. The other items from the original carry their original
     ID in a header.
     """
-    q, sink = open_queue(), Streams()
+    q, sink = open_queue(), PerQueueSink()
     q.put(b"1")
     run(q, sink)
     q.put_many([b"2", b"3"])
@@ -274,19 +274,19 @@ def test_a_sink_ahead_of_the_queue_is_refused(open_queue: OpenQueue) -> None:
     q.put(b"1")
     epoch = q.stats().epoch
     for mark, why in (((epoch, 2), "beyond the newest"), ((epoch + 1, 1), "later epoch")):
-        sink = Memory()
+        sink = MemorySink()
         sink.records = [forward.Record(mark, b"", {}, 0.0)]
         with pytest.raises(forward.SinkRefused, match=why):
             run(q, sink)
         assert len(q) == 1
 
 
-@pytest.mark.parametrize("forwarded", [True, False], ids=["mark put back", "mark left"])
+@pytest.mark.parametrize("forwarded", [True, False], ids=["offset restored", "offset kept"])
 def test_queue_rolled_back_in_place_is_refused(
     open_queue: OpenQueue, spool: Path, tmp_path: Path, forwarded: bool
 ) -> None:
     """The epoch is unchanged, so new items reuse sequence numbers that the sink already has."""
-    sink = Memory()
+    sink = MemorySink()
     with open_queue() as q:
         q.put(b"1")
         if forwarded:
@@ -300,7 +300,7 @@ def test_queue_rolled_back_in_place_is_refused(
     q.put_many([b"A", b"B", b"C"])
     with pytest.raises(forward.SinkRefused, match="never sent"):
         run(q, sink)
-    run(q, elsewhere := Memory(), name="anew")
+    run(q, elsewhere := MemorySink(), name="anew")
     assert elsewhere.bodies()[-3:] == [b"A", b"B", b"C"]
 
 
@@ -308,7 +308,7 @@ def test_queue_rolled_back_in_place_is_refused(
 def test_items_put_after_a_restore_are_forwarded(
     open_queue: OpenQueue, spool: Path, tmp_path: Path, forwarded: bool
 ) -> None:
-    sink = Memory()
+    sink = MemorySink()
     with open_queue() as q:
         q.put(b"1")
         if forwarded:
@@ -329,7 +329,7 @@ def test_items_put_after_a_restore_are_forwarded(
 def test_forwarding_continues_without_the_state_file_if_the_offset_is_unambiguous(
     open_queue: OpenQueue, spool: Path
 ) -> None:
-    q, sink = open_queue(), Memory()
+    q, sink = open_queue(), MemorySink()
     q.put(b"1")
     run(q, sink)
     (spool / "forward").unlink()
@@ -339,7 +339,7 @@ def test_forwarding_continues_without_the_state_file_if_the_offset_is_unambiguou
 
 
 def test_metrics_include_forwarding_counters(open_queue: OpenQueue, spool: Path) -> None:
-    q, sink = open_queue(segment_size=1 << 16, keep_segments=0), Memory()
+    q, sink = open_queue(segment_size=1 << 16, keep_segments=0), MemorySink()
     assert "mpqueue_forward" not in metrics.render([spool])
     for _ in range(20):
         q.put(b"." * 20_000)
@@ -361,7 +361,7 @@ def test_metrics_include_forwarding_counters(open_queue: OpenQueue, spool: Path)
 def test_destroy_removes_the_forwarding_state_file(open_queue: OpenQueue, spool: Path) -> None:
     q = open_queue()
     q.put(b"1")
-    run(q, Memory())
+    run(q, MemorySink())
     q.close()
     assert (spool / "forward").exists()
     assert main(["verify", str(spool)]) == 0
@@ -374,12 +374,12 @@ def test_destroy_removes_the_forwarding_state_file(open_queue: OpenQueue, spool:
 )
 def test_invalid_options_are_rejected(open_queue: OpenQueue, options: dict[str, object]) -> None:
     with pytest.raises(ValueError, match=r"batch|name"):
-        forward.Forwarder(open_queue(), Memory(), **options)
+        forward.Forwarder(open_queue(), MemorySink(), **options)
 
 
 def test_queue_with_a_codec_must_be_opened_raw(open_queue: OpenQueue) -> None:
     with pytest.raises(ValueError, match="raw=True"):
-        forward.Forwarder(open_queue(codec="json"), Memory())
+        forward.Forwarder(open_queue(codec="json"), MemorySink())
 
 
 def test_backoff_doubles_up_to_its_limit_and_can_be_reset(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -429,8 +429,8 @@ class Paper:
     with mpqueue.Queue(spool) as q:
         q.put_many([b"one", b"two"])
     script = "import sys; from mpqueue.cli import main; sys.exit(main(sys.argv[1:]))"
-    said = run_python(script, "forward", spool, "paper://desk", "--create", "--once")
-    assert said == "paper://desk True\none two\n"
+    output = run_python(script, "forward", spool, "paper://desk", "--create", "--once")
+    assert output == "paper://desk True\none two\n"
 
 
 @pytest.mark.parametrize(
@@ -460,7 +460,7 @@ def test_a_missing_client_package_is_named_with_its_extra(
 
 @pytest.mark.parametrize("reboot", [False, True])
 def test_losses_after_spare_segments_are_counted(open_queue: OpenQueue, reboot: bool) -> None:
-    q, sink = open_queue(segment_size=1 << 18), Memory()
+    q, sink = open_queue(segment_size=1 << 18), MemorySink()
     for _ in range(20):
         q.put_many([bytes(20_000)] * 5)
     run(q, sink)

@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 
 import mpqueue
+from brokers import Nats, Proxy
 from conftest import OpenQueue, roll_back
-from engines import Nats, Proxy
-from forward_rig import Once, bodies, once, server_of
+from forward_rig import Once, bodies, once, run_server
 from mpqueue.forward import Forwarder, SinkUnavailable, Source, open_sink
 
 __all__ = ["once"]  # a fixture
@@ -23,20 +23,20 @@ __all__ = ["once"]  # a fixture
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[Nats]:
-    yield from server_of("nats")
+    yield from run_server("nats")
 
 
 @pytest.fixture
 def nats(server: Nats) -> Iterator[Nats]:
     yield server
-    server.ask(lambda js: js.delete_stream("mpq"))
+    server.call(lambda js: js.delete_stream("mpq"))
 
 
-def make(nats: Nats, others: int = 0, **config: Any) -> None:
+def create_stream(nats: Nats, others: int = 0, **config: Any) -> None:
     """Create the stream and publish `others` messages on an unrelated subject."""
-    nats.ask(lambda js: js.add_stream(name="mpq", subjects=["mpq.>"], **config))
+    nats.call(lambda js: js.add_stream(name="mpq", subjects=["mpq.>"], **config))
     for _ in range(others):
-        nats.ask(lambda js: js.publish("mpq.other", b""))
+        nats.call(lambda js: js.publish("mpq.other", b""))
 
 
 @pytest.mark.parametrize("others", [0, 1], ids=["own", "of another queue"])
@@ -52,11 +52,11 @@ def test_messages_acked_out_of_order_are_not_counted_as_lost(
         while (await js.stream_info("mpq")).state.messages > 1:
             pass
 
-    make(nats, others, retention="workqueue")
+    create_stream(nats, others, retention="workqueue")
     q = open_queue()
     q.put_many([b"1", b"2", b"3"])
     once(nats.url)
-    nats.ask(work)
+    nats.call(work)
     q.put(b"4")
     assert "1 sent, 0 skipped, 0 resent, 0 lost" in once(nats.url)
 
@@ -65,14 +65,14 @@ def test_messages_acked_out_of_order_are_not_counted_as_lost(
 def test_rollback_of_a_trimmed_stream_causes_a_resend(
     nats: Nats, open_queue: OpenQueue, once: Once, others: int
 ) -> None:
-    make(nats, 2)
-    nats.ask(lambda js: js.purge_stream("mpq", keep=1))
+    create_stream(nats, 2)
+    nats.call(lambda js: js.purge_stream("mpq", keep=1))
     nats.snapshot()
     q = open_queue()
     q.put_many([b"1", b"2"])
     once(nats.url)
     nats.roll_back()
-    make(nats, others)
+    create_stream(nats, others)
     assert "2 resent" in once(nats.url)
     assert bodies(nats, q) == [b"1", b"2"]
 
@@ -82,8 +82,8 @@ def test_recreating_the_stream_while_connected_causes_a_resend(
 ) -> None:
     def between() -> None:
         if running.sent == 1 and not len(q):
-            nats.ask(lambda js: js.delete_stream("mpq"))
-            make(nats)
+            nats.call(lambda js: js.delete_stream("mpq"))
+            create_stream(nats)
             q.put(b"2")
 
     q = open_queue()
@@ -103,9 +103,9 @@ def test_backup_sends_no_duplicates_to_a_trimmed_subject(
     q.put_many([b"1", b"2", b"3"])
     mpqueue.backup(q.path, tmp_path / "copy")
     once(nats.url)
-    nats.ask(lambda js: js.purge_stream("mpq", keep=1))
+    nats.call(lambda js: js.purge_stream("mpq", keep=1))
     assert "0 sent, 3 skipped" in once(nats.url, path=tmp_path / "copy")
-    nats.ask(lambda js: js.purge_stream("mpq"))
+    nats.call(lambda js: js.purge_stream("mpq"))
     assert "0 resent, 0 lost" in once(nats.url, path=tmp_path / "copy")
 
 
@@ -120,18 +120,18 @@ def test_different_item_with_a_reused_sequence_number_is_not_deduplicated(
     with open_queue() as q:
         q.put(b"old")
         once(nats.url)
-    nats.ask(lambda js: js.delete_msg("mpq", 1))
-    nats.ask(lambda js: js.delete_msg("mpq", 2))
+    nats.call(lambda js: js.delete_msg("mpq", 1))
+    nats.call(lambda js: js.delete_msg("mpq", 2))
     roll_back(tmp_path / "copy", spool)
     open_queue().put(b"new")
     once(nats.url)
-    assert nats.ask(lambda js: js.get_msg("mpq", 3)).data == b"new"
+    assert nats.call(lambda js: js.get_msg("mpq", 3)).data == b"new"
 
 
 def test_interest_stream_without_consumers_is_refused(
     nats: Nats, open_queue: OpenQueue, once: Once
 ) -> None:
-    make(nats, retention="interest")
+    create_stream(nats, retention="interest")
     open_queue().put(b"1")
     assert "no consumers" in once(nats.url, code=74)
     assert "1 sent" in once(nats.url, "--allow-weak")
@@ -151,10 +151,10 @@ def test_offset_is_found_without_id_hashes_or_a_saved_receipt(nats: Nats) -> Non
         sink.close()
         return found
 
-    make(nats)
-    nats.ask(fill)
+    create_stream(nats)
+    nats.call(fill)
     assert last(None) == last((1, 1)) == last((1, 5)) == (1, 2)
-    nats.ask(lambda js: js.purge_stream("mpq"))
+    nats.call(lambda js: js.purge_stream("mpq"))
     assert last((1, 2)) == (1, 2)
 
 
@@ -162,11 +162,11 @@ def test_disconnect_during_the_check_before_a_batch_raises(
     nats: Nats, open_queue: OpenQueue
 ) -> None:
     def between() -> None:
-        proxy.cut_after = [b"MSG.GET"]
+        proxy.drop_after = [b"MSG.GET"]
 
     q, proxy = open_queue(), Proxy(nats.upstream())
     q.put_many([b"1", b"2"])
-    sink = open_sink(nats.through(proxy.port), create=True, timeout=60)
+    sink = open_sink(nats.proxy_url(proxy.port), create=True, timeout=60)
     with pytest.raises(SinkUnavailable, match="was closed"):
         Forwarder(q, sink, batch=1, patience=0).run(once=True, alive=between)
     proxy.close()
@@ -176,7 +176,7 @@ def test_disconnect_during_the_check_before_a_batch_raises(
 def test_a_stream_that_discards_old_messages_is_refused(
     nats: Nats, open_queue: OpenQueue, once: Once, limit: str
 ) -> None:
-    make(nats, **{limit: 10_000})
+    create_stream(nats, **{limit: 10_000})
     open_queue().put(b"1")
     assert f"{limit}=10000" in once(nats.url, code=7)
     assert "1 sent" in once(nats.url, "--allow-weak")

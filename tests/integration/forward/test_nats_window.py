@@ -11,21 +11,21 @@ from typing import Any
 
 import pytest
 
+from brokers import Nats
 from conftest import OpenQueue
-from engines import Nats
-from forward_rig import bodies, server_of
+from forward_rig import bodies, run_server
 from mpqueue.forward import Forwarder, SinkUnavailable, open_sink
 
 
 @pytest.fixture
 def nats() -> Iterator[Nats]:
     """Provide a server whose stream has the minimum deduplication window, 100 ms."""
-    for server in server_of("nats"):
-        server.ask(lambda js: js.add_stream(name="mpq", subjects=["mpq.>"], duplicate_window=0.1))
+    for server in run_server("nats"):
+        server.call(lambda js: js.add_stream(name="mpq", subjects=["mpq.>"], duplicate_window=0.1))
         yield server
 
 
-def forget(server: Nats) -> None:
+def wait_for_id_expiry(server: Nats) -> None:
     """Wait until all earlier message IDs have left the deduplication window."""
 
     async def repeat(js: Any) -> None:
@@ -34,7 +34,7 @@ def forget(server: Nats) -> None:
         while (await js.publish("mpq.probe", b"", headers=headers)).duplicate:
             await asyncio.sleep(0.01)
 
-    server.ask(repeat)
+    server.call(repeat)
 
 
 def test_outage_longer_than_the_deduplication_window_causes_no_duplicates(
@@ -45,15 +45,15 @@ def test_outage_longer_than_the_deduplication_window_causes_no_duplicates(
     sink = open_sink(nats.url)
     write = sink.write
 
-    def lose_the_answer(batch: Any) -> int:
+    def drop_response(batch: Any) -> int:
         write(batch)
         raise SinkUnavailable("the answer was lost")
 
-    sink.write = lose_the_answer  # type: ignore[method-assign]
+    sink.write = drop_response  # type: ignore[method-assign]
     with pytest.raises(SinkUnavailable):
         Forwarder(q, sink, batch=10, patience=0, say=lambda text: None).run(once=True)
     assert len(q) == 30
-    forget(nats)
+    wait_for_id_expiry(nats)
     forwarder = Forwarder(q, open_sink(nats.url), batch=10)
     forwarder.run(once=True)
     assert (forwarder.skipped, forwarder.sent) == (10, 20)
@@ -96,7 +96,7 @@ def test_permanently_rejected_items_are_dead_lettered(nats: Nats, open_queue: Op
     """The sink may detect the problem in advance, or the server may report it during a batch."""
 
     def narrow() -> None:
-        nats.ask(lambda js: js.update_stream(name="mpq", subjects=["mpq.>"], max_msg_size=4096))
+        nats.call(lambda js: js.update_stream(name="mpq", subjects=["mpq.>"], max_msg_size=4096))
 
     q = open_queue()
     for body in (b"1", b"2"):
@@ -120,7 +120,7 @@ def test_rejected_message_is_resent_even_if_later_messages_were_stored(
     def run() -> None:
         Forwarder(q, open_sink(nats.url, create=True), patience=0).run(once=True)
 
-    async def spoil(client: Any, subject: str, body: bytes, **options: Any) -> None:
+    async def force_rejection(client: Any, subject: str, body: bytes, **options: Any) -> None:
         if body == refused:
             options["headers"]["Nats-Expected-Stream"] = "another"
         await publish(client, subject, body, **options)
@@ -129,13 +129,13 @@ def test_rejected_message_is_resent_even_if_later_messages_were_stored(
     if before == "expired":
         q.put(b"0")
         run()
-        nats.ask(lambda js: js.purge_stream("mpq"))
+        nats.call(lambda js: js.purge_stream("mpq"))
     q.put_many([b"1", b"2", b"3"])
     if before == "lost":
         run()
-        nats.ask(lambda js: js.delete_stream("mpq"))
+        nats.call(lambda js: js.delete_stream("mpq"))
     with monkeypatch.context() as patch, pytest.raises(SinkUnavailable, match="expected stream"):
-        patch.setattr(Client, "publish", spoil)
+        patch.setattr(Client, "publish", force_rejection)
         run()
     run()
     assert {record.body for record in nats.stored(q.uuid)} == {b"1", b"2", b"3"}

@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 
 import mpqueue
+from brokers import Postgres, Redis
 from conftest import OpenQueue
-from engines import Postgres, Redis
-from forward_rig import Once, once, server_of
+from forward_rig import Once, once, run_server
 from mpqueue.cli import main
 from mpqueue.forward import Record, SinkUnavailable, Source, open_sink
 
@@ -25,7 +25,7 @@ __all__ = ["once"]  # a fixture
 
 @pytest.fixture(scope="module")
 def redis() -> Iterator[Redis]:
-    yield from server_of("redis")
+    yield from run_server("redis")
 
 
 @pytest.fixture
@@ -135,7 +135,7 @@ def test_redis_with_an_eviction_policy_is_refused(
 
 @pytest.fixture(scope="module")
 def postgres() -> Iterator[Postgres]:
-    yield from server_of("postgres")
+    yield from run_server("postgres")
 
 
 def test_redis_without_persistence_causes_a_warning(
@@ -204,7 +204,7 @@ def test_unreachable_nats_is_reported(q: mpqueue.Queue, once: Once) -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "wrong", "right"),
+    ("arguments", "wrong", "right"),
     [
         (["--user", "me", "--pass", "right"], "me:secret", "me:right"),
         (["--auth", "t"], "secret", "t"),
@@ -212,12 +212,12 @@ def test_unreachable_nats_is_reported(q: mpqueue.Queue, once: Once) -> None:
     ids=["password", "token"],
 )
 def test_wrong_nats_credentials_are_reported(
-    q: mpqueue.Queue, once: Once, words: list[str], wrong: str, right: str
+    q: mpqueue.Queue, once: Once, arguments: list[str], wrong: str, right: str
 ) -> None:
-    for server in server_of("nats"):
+    for server in run_server("nats"):
         server.kill()
-        server.credentials, server.words = right, words
-        server.begin()
+        server.credentials, server.arguments = right, arguments
+        server.start()
         for who in ("", f"{wrong}@"):
             text = once(server.url.replace("//", f"//{who}"), "--create", code=7)
             assert "Authorization" in text
@@ -227,7 +227,7 @@ def test_wrong_nats_credentials_are_reported(
 
 
 def test_missing_nats_stream_is_reported(q: mpqueue.Queue, once: Once) -> None:
-    for server in server_of("nats"):
+    for server in run_server("nats"):
         assert "--create to create one" in once(server.url, code=74)
 
 
@@ -236,8 +236,8 @@ def test_nats_subject_used_by_another_publisher_is_refused(q: mpqueue.Queue, onc
         await js.add_stream(name="mpq", subjects=["mpq.>"])
         await js.publish(f"mpq.spool.{q.uuid}", b"of somebody else")
 
-    for server in server_of("nats"):
-        server.ask(disturb)
+    for server in run_server("nats"):
+        server.call(disturb)
         assert "messages from another publisher" in once(server.url, code=7)
 
 
@@ -354,8 +354,8 @@ def test_item_larger_than_the_stream_limit_is_dead_lettered(
 ) -> None:
     q = open_queue()
     q.put_many([b"1", bytes(5000), b"2"])
-    for server in server_of("nats"):
-        server.ask(lambda js: js.add_stream(name="mpq", subjects=["mpq.>"], max_msg_size=4096))
+    for server in run_server("nats"):
+        server.call(lambda js: js.add_stream(name="mpq", subjects=["mpq.>"], max_msg_size=4096))
         assert "max_msg_size" in once(server.url, "--patience", "0s", code=9)
         assert [record.body for record in server.stored(q.uuid)] == [b"1", b"2"]
     assert len(q.dead) == 1

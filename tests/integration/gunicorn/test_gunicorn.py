@@ -49,12 +49,12 @@ def _need(*modules: str) -> None:
 class Server:
     """A running web server, whose address is read from its log."""
 
-    def __init__(self, words: list[str], path: Path, log: Path) -> None:
+    def __init__(self, arguments: list[str], path: Path, log: Path) -> None:
         self._log = log
         environment = {**os.environ, "MPQUEUE_PATH": str(path), "PYTHONUNBUFFERED": "1"}
         with log.open("wb") as out:
             self.process = subprocess.Popen(
-                [sys.executable, *words],
+                [sys.executable, *arguments],
                 stdout=out,
                 stderr=out,
                 env=environment,
@@ -96,16 +96,16 @@ class Drain:
     """A consumer process that runs `mpqueue get --follow` and appends its output to a file."""
 
     def __init__(self, path: Path, out: Path) -> None:
-        self._words = [*CLI, "get", str(path), "--follow", "--jsonl", "--wait", "60"]
+        self._arguments = [*CLI, "get", str(path), "--follow", "--jsonl", "--wait", "60"]
         self._out = out
         self._process: subprocess.Popen[bytes] | None = None
-        self.again()
+        self.restart()
 
-    def again(self) -> None:
+    def restart(self) -> None:
         """Start the consumer, first killing the previous one if it is running."""
         self.end()
         with self._out.open("ab") as out:
-            self._process = subprocess.Popen(self._words, stdout=out)
+            self._process = subprocess.Popen(self._arguments, stdout=out)
 
     def end(self) -> None:
         """Kill the consumer."""
@@ -125,8 +125,17 @@ class Drain:
 @contextmanager
 def _load(url: str, answers: Path) -> Iterator[subprocess.Popen[bytes]]:
     answers.mkdir()
-    words = ["wrk", "-t2", "-c8", f"-d{SECONDS}s", "--timeout", "30s", "-s", str(HERE / "load.lua")]
-    process = subprocess.Popen([*words, url, str(answers)], stdout=subprocess.DEVNULL)
+    arguments = [
+        "wrk",
+        "-t2",
+        "-c8",
+        f"-d{SECONDS}s",
+        "--timeout",
+        "30s",
+        "-s",
+        str(HERE / "load.lua"),
+    ]
+    process = subprocess.Popen([*arguments, url, str(answers)], stdout=subprocess.DEVNULL)
     try:
         yield process
     finally:
@@ -138,46 +147,46 @@ def _answered(answers: Path) -> set[int]:
     return {int(line) for file in answers.iterdir() for line in file.read_text().split()}
 
 
-def _trouble(
-    server: Server, drain: Drain, load: subprocess.Popen[bytes], dice: random.Random, pace: int
+def _inject_faults(
+    server: Server, drain: Drain, load: subprocess.Popen[bytes], rng: random.Random, pace: int
 ) -> int:
     """Inject random faults until the load ends, and return the number of processes killed."""
     killed = 0
     while load.poll() is None:
         with suppress(subprocess.TimeoutExpired):
-            load.wait(dice.uniform(0.05, 0.3) * pace)
+            load.wait(rng.uniform(0.05, 0.3) * pace)
         victims = server.workers()
-        chance = dice.random()
+        chance = rng.random()
         if chance < 0.2:
-            drain.again()
+            drain.restart()
         elif chance < 0.3:
             server.process.send_signal(signal.SIGHUP)
         elif victims:
             number = signal.SIGSTOP if chance < 0.4 else signal.SIGKILL
             with suppress(ProcessLookupError):
-                os.kill(dice.choice(victims), number)
+                os.kill(rng.choice(victims), number)
         killed += chance < 0.2 or chance >= 0.4
     return killed
 
 
-def _everything_arrives(server: Server, path: Path, tmp_path: Path, seed: int) -> None:
+def _assert_all_delivered(server: Server, path: Path, tmp_path: Path, seed: int) -> None:
     print(f"seed {seed}")
     mpqueue.Queue(path).close()
     drain = Drain(path, tmp_path / "delivered")
-    dice, killed, pace = random.Random(seed), 0, 1
+    rng, killed, pace = random.Random(seed), 0, 1
     answered: set[int] = set()
     try:
         # On a busy machine, workers may be killed before they respond. Retry at a slower pace.
         while not (answered and killed):
             answers = tmp_path / f"answers-{pace}"
             with _load(server.url, answers) as load:
-                killed += _trouble(server, drain, load, dice, pace)
+                killed += _inject_faults(server, drain, load, rng, pace)
             answered |= _answered(answers)
             pace *= 2
         server.stop()
         with mpqueue.Queue(path) as queue:
             queue.seal()
-            drain.again()
+            drain.restart()
             queue.join()
         drain.end()
     finally:
@@ -194,30 +203,30 @@ def test_requests_accepted_by_gunicorn_are_delivered(
 ) -> None:
     _need("gunicorn", *(["gevent"] if kind == "gevent" else []))
     path = tmp_path / "spool"
-    words = ["-m", "gunicorn", "wsgi_app:app", "--workers", "3", "--worker-class", kind]
-    words += ["--bind", "127.0.0.1:0", "--timeout", "2", "--graceful-timeout", "5"]
-    words += ["--max-requests", "300", "--max-requests-jitter", "100"]
-    words += ["--threads", "4"] if kind == "gthread" else []
-    words += ["--preload"] if preload else []
-    server = Server(words, path, tmp_path / "log")
-    _everything_arrives(server, path, tmp_path, seed=len(kind) * 2 + preload)
+    arguments = ["-m", "gunicorn", "wsgi_app:app", "--workers", "3", "--worker-class", kind]
+    arguments += ["--bind", "127.0.0.1:0", "--timeout", "2", "--graceful-timeout", "5"]
+    arguments += ["--max-requests", "300", "--max-requests-jitter", "100"]
+    arguments += ["--threads", "4"] if kind == "gthread" else []
+    arguments += ["--preload"] if preload else []
+    server = Server(arguments, path, tmp_path / "log")
+    _assert_all_delivered(server, path, tmp_path, seed=len(kind) * 2 + preload)
 
 
 def test_requests_accepted_by_uvicorn_are_delivered(tmp_path: Path) -> None:
     _need("uvicorn")
     path = tmp_path / "spool"
-    words = ["-m", "uvicorn", "asgi_app:app", "--workers", "3", "--host", "127.0.0.1"]
-    server = Server([*words, "--port", str(_free_port())], path, tmp_path / "log")
-    _everything_arrives(server, path, tmp_path, seed=1)
+    arguments = ["-m", "uvicorn", "asgi_app:app", "--workers", "3", "--host", "127.0.0.1"]
+    server = Server([*arguments, "--port", str(_free_port())], path, tmp_path / "log")
+    _assert_all_delivered(server, path, tmp_path, seed=1)
 
 
 def test_access_logs_of_all_workers_are_merged_into_one_file(tmp_path: Path) -> None:
     _need("gunicorn")
     port, log, count = _free_port(), tmp_path / "weblog", 200
-    words = ["-m", "gunicorn", "--config", "gunicorn_log.py", "wsgi_app:app", "--workers", "3"]
-    words += ["--bind", f"127.0.0.1:{port}", "--max-requests", "20"]
+    arguments = ["-m", "gunicorn", "--config", "gunicorn_log.py", "wsgi_app:app", "--workers", "3"]
+    arguments += ["--bind", f"127.0.0.1:{port}", "--max-requests", "20"]
     environment = {**os.environ, "MPQUEUE_PATH": str(tmp_path / "spool"), "MPQUEUE_LOG": str(log)}
-    server = subprocess.Popen([sys.executable, *words], env=environment, cwd=EXAMPLES)
+    server = subprocess.Popen([sys.executable, *arguments], env=environment, cwd=EXAMPLES)
     try:
         answered = 0
         while answered < count:

@@ -76,14 +76,14 @@ class Blocked:
 
 @pytest.mark.parametrize("call", CALLS)
 def test_close_ends_a_blocked_call(open_queue: OpenQueue, call: str) -> None:
-    state, act = CALLS[call]
+    state, action = CALLS[call]
     other = open_queue(capacity=1)
     q = open_queue()
     keep = other.consumer() if state == "busy" else None
     c = q.consumer() if state in ("consumer", "one item") else None
     if state in ("full", "one item"):
         other.put(b"first")
-    blocked = Blocked(q, lambda: act(q, c), polls="join" in call)
+    blocked = Blocked(q, lambda: action(q, c), polls="join" in call)
     q.close()
     assert isinstance(blocked.end(), mpqueue.Closed)
     if keep is not None:

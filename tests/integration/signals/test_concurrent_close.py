@@ -14,18 +14,18 @@ import pytest
 import mpqueue
 
 
-def _together(*acts: Callable[[], object]) -> list[BaseException]:
+def _run_concurrently(*actions: Callable[[], object]) -> list[BaseException]:
     """Run the functions in threads that start simultaneously, and return their exceptions."""
-    gate, errors = threading.Barrier(len(acts)), []
+    barrier, errors = threading.Barrier(len(actions)), []
 
-    def run(act: Callable[[], object]) -> None:
-        gate.wait()
+    def run(action: Callable[[], object]) -> None:
+        barrier.wait()
         try:
-            act()
+            action()
         except BaseException as error:
             errors.append(error)
 
-    threads = [threading.Thread(target=run, args=(act,)) for act in acts]
+    threads = [threading.Thread(target=run, args=(action,)) for action in actions]
     for thread in threads:
         thread.start()
     for thread in threads:
@@ -34,10 +34,10 @@ def _together(*acts: Callable[[], object]) -> list[BaseException]:
 
 
 def test_flush_works_while_consumers_open_and_close(tmp_path: Path) -> None:
-    q, over = mpqueue.Queue(tmp_path / "spool", segment_size=1 << 16), threading.Event()
+    q, done = mpqueue.Queue(tmp_path / "spool", segment_size=1 << 16), threading.Event()
 
     def flush() -> None:
-        while not over.is_set():
+        while not done.is_set():
             q.flush()
 
     def consume() -> None:
@@ -48,9 +48,9 @@ def test_flush_works_while_consumers_open_and_close(tmp_path: Path) -> None:
                     assert c.take().seq == number + 1
                 del c
         finally:
-            over.set()
+            done.set()
 
-    assert _together(flush, flush, consume) == []
+    assert _run_concurrently(flush, flush, consume) == []
     assert len(q) == 0
     q.close()
 
@@ -74,18 +74,20 @@ def test_ack_is_durable_when_either_concurrent_close_returns(
         }[how]
         floors = []
 
-        def close(act: Callable[[], object], path: Path = path, floors: list[int] = floors) -> None:
-            act()
+        def close(
+            action: Callable[[], object], path: Path = path, floors: list[int] = floors
+        ) -> None:
+            action()
             with mpqueue.inspect(path) as view:  # Read the cursor file, not the shared state.
                 assert view.cursor is not None
                 floors.append(view.cursor.floor)
 
-        assert _together(*(lambda act=act: close(act) for act in closes)) == []
+        assert _run_concurrently(*(lambda action=action: close(action) for action in closes)) == []
         assert floors == [2, 2], number
         q.close()
         monkeypatch.setenv("MPQ_BOOT_ID", f"after-{number}")
-        with mpqueue.Queue(path) as again:
-            assert len(again) == 0
+        with mpqueue.Queue(path) as reopened:
+            assert len(reopened) == 0
 
 
 def test_put_during_close_either_succeeds_or_adds_no_item(tmp_path: Path) -> None:
@@ -103,10 +105,10 @@ def test_put_during_close_either_succeeds_or_adds_no_item(tmp_path: Path) -> Non
                 pass
             q.close()
 
-        errors = _together(put, put, close)
+        errors = _run_concurrently(put, put, close)
         assert [type(error) for error in errors] == [mpqueue.Closed] * 2
         absent += len(errors)
-        with mpqueue.Queue(tmp_path / str(number)) as again, again.consumer() as c:
+        with mpqueue.Queue(tmp_path / str(number)) as reopened, reopened.consumer() as c:
             assert [item.seq for item in c.drain(ack="on_read")] == sorted(seqs)
         present += len(seqs)
     assert absent == 40 and present >= 20
@@ -193,5 +195,5 @@ def test_checkpoint_works_while_consumers_open_and_close(tmp_path: Path) -> None
             with q.consumer(wait=60) as c:
                 assert c.take().seq == number + 1
 
-    assert _together(checkpoint, consume) == []
+    assert _run_concurrently(checkpoint, consume) == []
     q.close()

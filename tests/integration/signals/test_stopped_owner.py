@@ -54,7 +54,7 @@ def _start(code: str, *arguments: str) -> subprocess.Popen[str]:
     )
 
 
-def _hear(process: subprocess.Popen[str]) -> str:
+def _receive(process: subprocess.Popen[str]) -> str:
     assert process.stdout is not None
     return process.stdout.readline().strip()
 
@@ -82,7 +82,7 @@ def owner(q: mpqueue.Queue, processes: list[subprocess.Popen[str]]) -> subproces
     """Return a process that is stopped while it holds the header lock."""
     process = _start(_OWNER, q.path)
     processes.append(process)
-    incarnation = int(_hear(process))
+    incarnation = int(_receive(process))
     with (
         open(Path(q.path) / "control", "rb") as file,
         mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as control,
@@ -164,19 +164,19 @@ def test_lock_wait_ends_on_ctrl_c_or_when_the_owner_resumes(
     for number in (signal.SIGINT, signal.SIGCONT):
         victim = _start(_VICTIM, q.path)
         processes.append(victim)
-        assert _hear(victim) == "ready"
+        assert _receive(victim) == "ready"
         waits = q.stats().lock_waits
         while q.stats().lock_waits < waits + 3:
             assert victim.poll() is None
         if number == signal.SIGINT:
             victim.send_signal(signal.SIGINT)
-            assert _hear(victim) == "interrupted"
+            assert _receive(victim) == "interrupted"
         else:
             owner.send_signal(signal.SIGCONT)
             owner.kill()  # Otherwise the owner would fill the disk.
             assert victim.stdin is not None
             victim.stdin.close()
-            assert _hear(victim) == ""
+            assert _receive(victim) == ""
             assert victim.wait() == 0
     q.put(b"end")
     with q.consumer() as c:
@@ -194,8 +194,8 @@ def test_lock_takeover_from_a_killed_owner_is_logged_once(
     q.put(b"y")
     q.flush()
     assert q.stats().lock_takeovers == 1
-    told = [record.getMessage() for record in caplog.records]
-    assert told == [f"{q.path}: the header lock was taken over from a dead process"]
+    messages = [record.getMessage() for record in caplog.records]
+    assert messages == [f"{q.path}: the header lock was taken over from a dead process"]
     assert [record.levelname for record in caplog.records] == ["WARNING"]
     with q.consumer() as c:
         assert [item.body for item in c.drain(ack="on_read") if item.body] == [b"x", b"y"]
@@ -218,9 +218,9 @@ def test_long_lock_wait_is_logged_once_with_the_owner_pid(
 # ---- The open lock
 
 
-def _lock_gate(file: int, kind: int) -> None:
-    gate = struct.pack("hhqqi4x", kind, os.SEEK_SET, layout.BYTE_OPEN, 1, 0)
-    fcntl.fcntl(file, 37, gate)  # F_OFD_SETLK
+def _set_open_lock(file: int, kind: int) -> None:
+    lock = struct.pack("hhqqi4x", kind, os.SEEK_SET, layout.BYTE_OPEN, 1, 0)
+    fcntl.fcntl(file, 37, lock)  # F_OFD_SETLK
 
 
 _OPENER = """
@@ -244,18 +244,18 @@ def test_open_waits_for_the_open_lock_and_can_be_interrupted(
 ) -> None:
     members = q.stats().members_alive
     with open(Path(q.path) / "meta", "r+b") as meta:
-        _lock_gate(meta.fileno(), fcntl.F_WRLCK)
+        _set_open_lock(meta.fileno(), fcntl.F_WRLCK)
         for _ in range(2):
             processes.append(_start(_OPENER, q.path, *storm))
-            assert _hear(processes[-1]) == "ready"
+            assert _receive(processes[-1]) == "ready"
         first, second = processes
         while Path(f"/proc/{first.pid}/stat").read_text().split()[2] != "S":
             assert first.poll() is None
         first.send_signal(signal.SIGINT)
-        assert _hear(first) == "interrupted"
+        assert _receive(first) == "interrupted"
         assert q.stats().members_alive == members
-        _lock_gate(meta.fileno(), fcntl.F_UNLCK)
-        assert _hear(second) == "opened 1"
+        _set_open_lock(meta.fileno(), fcntl.F_UNLCK)
+        assert _receive(second) == "opened 1"
     assert first.poll() is None
     assert q.put(b"y") == 2
 

@@ -104,16 +104,16 @@ class Victim:
         )
         self.pid = self.process.pid
         self.joins = "join" in call
-        word, waits = self.hear()
+        word, waits = self.receive()
         assert word == "ready"
         self.waits = int(waits)
 
-    def hear(self) -> list[str]:
+    def receive(self) -> list[str]:
         """Return the words of the next output line."""
         assert self.process.stdout is not None
         return self.process.stdout.readline().split()
 
-    def until_it_sleeps(self, q: mpqueue.Queue) -> None:
+    def wait_until_blocked(self, q: mpqueue.Queue) -> None:
         """Wait until the process is blocked in its call, as shown by the `waits` counter."""
         if self.joins:  # join() does not update the counter, so check the process state.
             while Path(f"/proc/{self.pid}/stat").read_text().split()[2] != "S":
@@ -134,14 +134,14 @@ class Victim:
 
 @pytest.fixture
 def victims() -> Iterator[Callable[..., Victim]]:
-    made: list[Victim] = []
+    started: list[Victim] = []
 
     def maker(*arguments: str) -> Victim:
-        made.append(Victim(*arguments))
-        return made[-1]
+        started.append(Victim(*arguments))
+        return started[-1]
 
     yield maker
-    for victim in made:
+    for victim in started:
         victim.end()
 
 
@@ -157,9 +157,9 @@ def test_signal_interrupts_a_wait_without_leaking_locks_or_items(
     if state == "full":
         q.put_many([b"a", b"b"])
     victim = victims(q.path, code, setup)
-    victim.until_it_sleeps(q)
+    victim.wait_until_blocked(q)
     os.kill(victim.pid, getattr(signal, number))
-    assert victim.hear() == [expected, "0"]
+    assert victim.receive() == [expected, "0"]
 
     # The process is still alive, but must not hold any item or claim.
     stats = q.stats()
@@ -196,7 +196,7 @@ def test_handled_signals_do_not_end_a_wait(
     if state == "full":
         q.put_many([b"a", b"b"])
     victim = victims(q.path, f"print('done', bool({code}), flush=True)", "storm()")
-    victim.until_it_sleeps(q)
+    victim.wait_until_blocked(q)
     if state == "empty":
         q.put(b"a")
     elif state == "busy":
@@ -205,7 +205,7 @@ def test_handled_signals_do_not_end_a_wait(
     else:
         with q.consumer() as c:
             c.ack_many(c.reserve_many(2))
-    assert victim.hear() == ["done", "True"]
+    assert victim.receive() == ["done", "True"]
 
 
 def test_a_handler_may_use_the_queue(open_queue: OpenQueue, victims: Callable[..., Victim]) -> None:
@@ -219,10 +219,10 @@ def use(*_):
 signal.signal(signal.SIGUSR1, use)
 """
     victim = victims(q.path, "print('put', q.put(b'c'), flush=True)", handler)
-    victim.until_it_sleeps(q)
+    victim.wait_until_blocked(q)
     os.kill(victim.pid, signal.SIGUSR1)
-    assert victim.hear() == ["b'a'", "2"]
-    assert victim.hear() == ["put", "3"]
+    assert victim.receive() == ["b'a'", "2"]
+    assert victim.receive() == ["put", "3"]
     with q.consumer() as c:
         items = c.reserve_many(2)
         assert [item.body for item in items] == [b"b", b"c"]
@@ -328,9 +328,9 @@ def test_handler_may_close_the_handle_of_the_interrupted_call(
     if state == "full":
         q.put_many([b"a", b"b"])
     victim = victims(q.path, code, "signal.signal(signal.SIGUSR1, lambda *_: q.close())")
-    victim.until_it_sleeps(q)
+    victim.wait_until_blocked(q)
     os.kill(victim.pid, signal.SIGUSR1)
-    assert victim.hear() == ["Closed", "0"]
+    assert victim.receive() == ["Closed", "0"]
     assert q.stats().members_alive == 1
     assert victim.process.poll() is None
     if keep is not None:

@@ -29,7 +29,7 @@ from mpqueue._sinks import database as _database
 
 inbox._PRUNE_EVERY = 1
 WATCHED = {module.__file__ for module in (_database, inbox, outbox, pipeline)} | {__file__}
-REACHING = {"execute", "executemany", "commit", "put", "_claim", "flush", "ack", "checkpoint"}
+IO_CALLS = {"execute", "executemany", "commit", "put", "_claim", "flush", "ack", "checkpoint"}
 EVERY = sys.argv[4:] == ["every"]
 ITEMS = 2
 
@@ -44,7 +44,7 @@ def die_at(number: int) -> None:
         caller, name = (frame, callee.__name__) if native else (frame.f_back, frame.f_code.co_name)
         if caller is None or caller.f_code.co_filename not in WATCHED:
             return
-        if EVERY or (event in ("call", "c_call") and name in REACHING):
+        if EVERY or (event in ("call", "c_call") and name in IO_CALLS):
             seen += 1
             if seen == number:
                 os.kill(os.getpid(), signal.SIGKILL)
@@ -143,10 +143,10 @@ class Rig:
 def inbox_run(rig: Rig, number: int, numbers: list[int]) -> tuple[bool, str]:
     """Kill the consumer, then recover. Return whether it survived and the state it left."""
     rig.a.put_many([b"%d" % n for n in numbers])
-    lived = in_child(lambda: rig.consume("a"), number)
-    state = f"{sum(n in numbers for n in rig.numbers('effects'))} done, {len(rig.a)} there"
+    survived = in_child(lambda: rig.consume("a"), number)
+    state = f"{sum(n in numbers for n in rig.numbers('effects'))} done, {len(rig.a)} queued"
     in_child(lambda: rig.consume("a"))
-    return lived, state
+    return survived, state
 
 
 def outbox_run(rig: Rig, number: int, numbers: list[int]) -> tuple[bool, str]:
@@ -156,22 +156,22 @@ def outbox_run(rig: Rig, number: int, numbers: list[int]) -> tuple[bool, str]:
         rig.order(numbers)
         rig.relay()
 
-    lived = in_child(work, number)
+    survived = in_child(work, number)
     left = len(rig.numbers("(SELECT id AS n FROM mpqueue_outbox) AS rows"))
-    state = f"{left} to relay, {len(rig.a)} there"
+    state = f"{left} to relay, {len(rig.a)} queued"
     in_child(rig.relay)
     in_child(lambda: rig.consume("a"))
-    return lived, state
+    return survived, state
 
 
 def pipeline_run(rig: Rig, number: int, numbers: list[int]) -> tuple[bool, str]:
     """Like `inbox_run`, but kill the process that forwards between the two queues."""
     rig.a.put_many([b"%d" % n for n in numbers])
-    lived = in_child(rig.forward, number)
+    survived = in_child(rig.forward, number)
     state = f"{len(rig.a)} in the first, {len(rig.b)} in the second"
     in_child(rig.forward)
     in_child(lambda: rig.consume("b"))
-    return lived, state
+    return survived, state
 
 
 def main() -> None:
@@ -186,7 +186,7 @@ def main() -> None:
     while True:
         number += 1
         numbers = [number * ITEMS + n for n in range(ITEMS)]
-        lived, state = run(rig, number, numbers)
+        survived, state = run(rig, number, numbers)
         states[state] += 1
         wanted += numbers
         if scenario == "outbox":  # Only committed orders may have an effect.
@@ -194,7 +194,7 @@ def main() -> None:
         effects = rig.numbers("effects")
         assert effects == wanted, f"{scenario}, call {number}: {state}, then {effects[-9:]}"
         assert len(rig.a) == len(rig.b) == 0
-        if lived:
+        if survived:
             break
     print(json.dumps({"deaths": number - 1, "states": states}))
     for queue in (rig.a, rig.b):

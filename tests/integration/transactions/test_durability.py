@@ -33,7 +33,7 @@ def q(open_queue: OpenQueue) -> mpqueue.Queue:
     return open_queue(durability="none")
 
 
-def _both(connection: Any, consumer: mpqueue.Consumer, strong: bool) -> dict[str, str]:
+def _check_durability(connection: Any, consumer: mpqueue.Consumer, strong: bool) -> dict[str, str]:
     """Return the settings that Inbox and Outbox report, checking that both reject weak ones."""
     if not strong:
         for make in (lambda: Inbox(connection, consumer), lambda: Outbox(connection)):
@@ -58,7 +58,7 @@ def test_only_durable_sqlite_settings_are_accepted(
             connection = sqlite3.connect(path)
             connection.execute(f"PRAGMA journal_mode={journal}").fetchall()
             connection.execute(f"PRAGMA synchronous={number}")
-            found = _both(connection, c, (journal, level) in STRONG)
+            found = _check_durability(connection, c, (journal, level) in STRONG)
             assert found == {"file": str(path), "journal_mode": journal, "synchronous": level}
             connection.close()
 
@@ -67,7 +67,7 @@ def test_only_durable_sqlite_settings_are_accepted(
 def test_in_memory_and_temporary_databases_are_rejected(q: mpqueue.Queue, name: str) -> None:
     with q.consumer() as c:
         connection = sqlite3.connect(name)
-        assert _both(connection, c, False)["file"] == ""
+        assert _check_durability(connection, c, False)["file"] == ""
         connection.close()
 
 
@@ -78,7 +78,7 @@ def test_synchronous_commit_must_not_be_off(
     connection = postgres.connect(autocommit=True)
     connection.execute(f"SET synchronous_commit = {value}")
     with q.consumer() as c:
-        found = _both(connection, c, value != "off")
+        found = _check_durability(connection, c, value != "off")
     assert found == {"synchronous_commit": value, "fsync": "on", "full_page_writes": "on"}
 
 
@@ -112,6 +112,6 @@ def test_unsafe_postgres_server_settings_are_rejected(
     switch("off")
     try:
         with q.consumer() as c:
-            assert _both(connection, c, False)[name] == "off"
+            assert _check_durability(connection, c, False)[name] == "off"
     finally:
         switch("on")

@@ -54,7 +54,7 @@ def _put_twice(q: mpqueue.Queue) -> None:
         q.put(body, headers={"once-id": f"key of {body.decode()}"})
 
 
-def _used(backend: Backend, q: mpqueue.Queue, connection: Any) -> None:
+def _check_deduplication(backend: Backend, q: mpqueue.Queue, connection: Any) -> None:
     _put_twice(q)
     with q.consumer() as c, Inbox(connection, c) as inbox:
         assert _drain(connection, c, inbox) == [True, True, False]
@@ -70,7 +70,7 @@ def test_inbox_works_in_every_sqlite3_transaction_mode(
     connection = sqlite.connect(**mode)
     connection.row_factory = sqlite3.Row
     connection.text_factory = bytes
-    _used(sqlite, q, connection)
+    _check_deduplication(sqlite, q, connection)
 
 
 @pytest.mark.parametrize("autocommit", [False, True])
@@ -84,7 +84,7 @@ def test_inbox_works_in_every_psycopg_transaction_mode(
         row_factory=psycopg.rows.dict_row,
         cursor_factory=psycopg.ClientCursor,
     )
-    _used(postgres, q, connection)
+    _check_deduplication(postgres, q, connection)
 
 
 def test_exception_rolls_back_the_effect_and_nacks_the_item(

@@ -22,8 +22,8 @@ SCRIPT = Path(__file__).with_name("kills.py")
 EVERY = ["every"] if os.environ.get("MPQ_PROOF") == "1" else []
 # The kills must produce these states, which shows that they hit both sides of each commit and ack.
 STATES = {
-    "inbox": {"0 done, 2 there", "1 done, 2 there", "1 done, 1 there", "2 done, 0 there"},
-    "outbox": {"2 to relay, 0 there", "2 to relay, 2 there", "0 to relay, 2 there"},
+    "inbox": {"0 done, 2 queued", "1 done, 2 queued", "1 done, 1 queued", "2 done, 0 queued"},
+    "outbox": {"2 to relay, 0 queued", "2 to relay, 2 queued", "0 to relay, 2 queued"},
     "pipeline": {
         "2 in the first, 0 in the second",
         "2 in the first, 1 in the second",

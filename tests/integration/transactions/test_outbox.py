@@ -331,11 +331,11 @@ def test_manually_inserted_rows_are_relayed_if_their_headers_are_valid(
     sqlite: Backend, q: mpqueue.Queue
 ) -> None:
     Outbox(sqlite.connect())
-    hand = sqlite3.connect(sqlite.place)
-    hand.execute("INSERT INTO mpqueue_outbox (body, headers) VALUES ('text', 'no json')")
-    hand.execute("INSERT INTO mpqueue_outbox (body, headers) VALUES ('text', '{\"a\": \"b\"}')")
-    hand.commit()
-    hand.close()
+    manual = sqlite3.connect(sqlite.place)
+    manual.execute("INSERT INTO mpqueue_outbox (body, headers) VALUES ('text', 'no json')")
+    manual.execute("INSERT INTO mpqueue_outbox (body, headers) VALUES ('text', '{\"a\": \"b\"}')")
+    manual.commit()
+    manual.close()
     with Relay(sqlite.connect(), q) as relay:
         relay.run(until_empty=True)
         assert (relay.relayed, relay.refused) == (1, 1)

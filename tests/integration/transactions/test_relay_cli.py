@@ -23,8 +23,8 @@ def q(open_queue: OpenQueue) -> mpqueue.Queue:
     return open_queue(durability="none")
 
 
-def _relay(*words: object) -> tuple[int, str, str]:
-    done = subprocess.run([*CLI, *map(str, words)], capture_output=True, text=True)
+def _relay(*arguments: object) -> tuple[int, str, str]:
+    done = subprocess.run([*CLI, *map(str, arguments)], capture_output=True, text=True)
     return done.returncode, done.stdout, done.stderr
 
 
@@ -49,44 +49,44 @@ def test_until_empty_relays_all_rows_and_exits(backend: Backend, q: mpqueue.Queu
 
 
 def test_relay_runs_until_it_receives_a_signal(sqlite: Backend, q: mpqueue.Queue) -> None:
-    words = [*CLI, q.path, "--sqlite", sqlite.place, "--interval", "1ms"]
-    with subprocess.Popen(words, stderr=subprocess.PIPE, text=True) as process:
+    arguments = [*CLI, q.path, "--sqlite", sqlite.place, "--interval", "1ms"]
+    with subprocess.Popen(arguments, stderr=subprocess.PIPE, text=True) as process:
         with q.consumer() as c:
             for count in (1, 2):
                 _fill(sqlite, count)
                 for _ in range(count):
                     assert c.take(60) is not None
         process.send_signal(signal.SIGTERM)
-        _, said = process.communicate()
+        _, stderr = process.communicate()
         assert process.returncode == 143
-        assert said == "mpqueue: 3 relayed, 0 skipped, 0 refused\n"
+        assert stderr == "mpqueue: 3 relayed, 0 skipped, 0 refused\n"
 
 
 def test_exit_codes(sqlite: Backend, q: mpqueue.Queue, tmp_path: Path) -> None:
     until = "--sqlite", sqlite.place, "--until-empty"
-    code, _, said = _relay(q.path, "--sqlite", tmp_path / "absent")
-    assert (code, "there is no such file" in said) == (2, True)
-    code, _, said = _relay(q.path, *until, "--table", "a b")
-    assert (code, "invalid table name" in said) == (2, True)
+    code, _, stderr = _relay(q.path, "--sqlite", tmp_path / "absent")
+    assert (code, "there is no such file" in stderr) == (2, True)
+    code, _, stderr = _relay(q.path, *until, "--table", "a b")
+    assert (code, "invalid table name" in stderr) == (2, True)
     assert _relay(q.path)[0] == 2
     assert _relay(tmp_path / "nowhere", *until)[0] == 7
     with Relay(sqlite.connect(), q):
-        code, _, said = _relay(q.path, *until)
-        assert (code, "another relay" in said) == (4, True)
+        code, _, stderr = _relay(q.path, *until)
+        assert (code, "another relay" in stderr) == (4, True)
     _fill(sqlite, 1)
     q.seal()
     assert _relay(q.path, *until)[0] == 3
-    rubbish = tmp_path / "rubbish"
-    rubbish.write_bytes(b"no database, " * 100)
-    code, _, said = _relay(q.path, "--sqlite", rubbish)
-    assert (code, "not a database" in said, "Traceback" in said) == (74, True, False)
+    garbage = tmp_path / "rubbish"
+    garbage.write_bytes(b"no database, " * 100)
+    code, _, stderr = _relay(q.path, "--sqlite", garbage)
+    assert (code, "not a database" in stderr, "Traceback" in stderr) == (74, True, False)
 
 
 def test_unreachable_server_is_reported_without_a_traceback(
     postgres: Backend, q: mpqueue.Queue, tmp_path: Path
 ) -> None:
-    code, _, said = _relay(q.path, "--postgres", f"host={tmp_path}")
-    assert (code, "PostgreSQL: " in said, "Traceback" in said) == (74, True, False)
+    code, _, stderr = _relay(q.path, "--postgres", f"host={tmp_path}")
+    assert (code, "PostgreSQL: " in stderr, "Traceback" in stderr) == (74, True, False)
 
 
 def test_a_refused_row_is_a_failure(sqlite: Backend, open_queue: OpenQueue) -> None:

@@ -18,9 +18,9 @@ import pytest
 import mpqueue
 from mpqueue._model.options import Options
 from mpqueue.logging import QueueHandler
-from rig import Child, advises, drain, make, untouched
+from rig import Child, assert_message, assert_unchanged, create_queue, drain
 
-MADE: dict[str, object] = {
+STORED: dict[str, object] = {
     "segment_size": 1 << 16,
     "max_segments": 8,
     "keep_segments": 1,
@@ -69,104 +69,110 @@ OTHER: dict[str, object] = {
 UNSAFE = ("codec", "durability", "key_window")
 SAFE = {**OTHER, "durability": "none", "key_window": 50}
 del SAFE["codec"]
-each = pytest.mark.parametrize("name", UNSAFE)
+each_unsafe_option = pytest.mark.parametrize("name", UNSAFE)
 
 
 @pytest.fixture
-def made(tmp_path: Path) -> Path:
+def queue_path(tmp_path: Path) -> Path:
     path = tmp_path / "spool"
-    make(path, [b"precious"] * 3, **MADE)
+    create_queue(path, [b"precious"] * 3, **STORED)
     return path
 
 
-def _refused(path: Path, name: str) -> None:
-    with untouched(path), pytest.raises(mpqueue.OptionsMismatch) as refused:
+def _assert_mismatch(path: Path, name: str) -> None:
+    with assert_unchanged(path), pytest.raises(mpqueue.OptionsMismatch) as refused:
         mpqueue.Queue(path, **{name: OTHER[name]})
     assert isinstance(refused.value, ValueError)
-    advises(refused.value, path, name, "leave the option out|has another", "set|another queue")
+    assert_message(
+        refused.value, path, name, "leave the option out|has another", "set|another queue"
+    )
 
 
 def test_every_option_is_covered() -> None:
-    assert set(MADE) == set(OTHER) == set(Options.__annotations__)
+    assert set(STORED) == set(OTHER) == set(Options.__annotations__)
 
 
-@each
-def test_unsafe_mismatch_is_rejected_without_changes(made: Path, name: str) -> None:
-    _refused(made, name)
-    assert drain(made) == [b"precious"] * 3
+@each_unsafe_option
+def test_unsafe_mismatch_is_rejected_without_changes(queue_path: Path, name: str) -> None:
+    _assert_mismatch(queue_path, name)
+    assert drain(queue_path) == [b"precious"] * 3
 
 
-@each
+@each_unsafe_option
 def test_unsafe_mismatch_is_rejected_before_recovery(
-    made: Path, name: str, monkeypatch: pytest.MonkeyPatch
+    queue_path: Path, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("MPQ_BOOT_ID", "another-boot")
-    _refused(made, name)
-    assert drain(made) == [b"precious"] * 3
+    _assert_mismatch(queue_path, name)
+    assert drain(queue_path) == [b"precious"] * 3
 
 
-@each
-def test_unsafe_mismatch_is_rejected_while_the_queue_is_in_use(made: Path, name: str) -> None:
-    with Child("q = mpqueue.Queue(args[0]); say('open'); listen(); q.put(b'on')", made) as other:
-        assert other.hear() == "open"
-        _refused(made, name)
-        other.tell()
-        other.ends()
-    assert drain(made) == [b"precious"] * 3 + [b"on"]
+@each_unsafe_option
+def test_unsafe_mismatch_is_rejected_while_the_queue_is_in_use(queue_path: Path, name: str) -> None:
+    with Child(
+        "q = mpqueue.Queue(args[0]); send('open'); receive(); q.put(b'on')", queue_path
+    ) as other:
+        assert other.receive() == "open"
+        _assert_mismatch(queue_path, name)
+        other.send()
+        other.expect_exit()
+    assert drain(queue_path) == [b"precious"] * 3 + [b"on"]
 
 
-def test_matching_options_are_accepted(made: Path) -> None:
-    with mpqueue.Queue(made, **MADE) as q:
-        assert {name: getattr(q.options, name) for name in MADE} == MADE
+def test_matching_options_are_accepted(queue_path: Path) -> None:
+    with mpqueue.Queue(queue_path, **STORED) as q:
+        assert {name: getattr(q.options, name) for name in STORED} == STORED
 
 
-def test_options_fixed_at_creation_cannot_be_set(made: Path) -> None:
-    with mpqueue.Queue(made) as q:
+def test_options_fixed_at_creation_cannot_be_set(queue_path: Path) -> None:
+    with mpqueue.Queue(queue_path) as q:
         for name in ("segment_size", "ack_window", "max_members", "mode"):
             with pytest.raises(ValueError, match=name) as refused:
                 q.set_options(**{name: OTHER[name]})
-            advises(refused.value, made, "another queue")
+            assert_message(refused.value, queue_path, "another queue")
         q.set_options(capacity=101)
         with pytest.raises(ValueError, match="max_segments"):
             q.set_options(max_segments=1)
         assert (q.options.capacity, q.options.max_segments) == (101, 8)
-    mpqueue.Queue(made, capacity=101).close()
+    mpqueue.Queue(queue_path, capacity=101).close()
 
 
 @pytest.mark.parametrize("name", SAFE)
-def test_stored_option_wins_with_a_warning(made: Path, name: str) -> None:
+def test_stored_option_wins_with_a_warning(queue_path: Path, name: str) -> None:
     with pytest.warns(RuntimeWarning, match=f"stored {name}=") as caught:
-        q = mpqueue.Queue(made, **{**MADE, name: SAFE[name]})
+        q = mpqueue.Queue(queue_path, **{**STORED, name: SAFE[name]})
     with q:
-        assert getattr(q.options, name) == MADE[name]
+        assert getattr(q.options, name) == STORED[name]
     assert [warning.filename for warning in caught] == [__file__]
 
 
-def test_the_command_in_the_warning_applies_the_options(made: Path) -> None:
+def test_the_command_in_the_warning_applies_the_options(queue_path: Path) -> None:
     with pytest.warns(RuntimeWarning) as caught:
-        mpqueue.Queue(made, **SAFE).close()
+        mpqueue.Queue(queue_path, **SAFE).close()
     (warning,) = caught
     _, command, fixed = str(warning.message).split("`")
     subprocess.run([sys.executable, "-m", *shlex.split(command)], check=True)
-    with mpqueue.Queue(made) as q:
+    with mpqueue.Queue(queue_path) as q:
         for name in SAFE:
-            assert getattr(q.options, name) == (MADE if name in fixed else SAFE)[name]
+            assert getattr(q.options, name) == (STORED if name in fixed else SAFE)[name]
 
 
-def test_the_cli_reports_ignored_options_in_one_line(made: Path) -> None:
-    command = [sys.executable, "-m", "mpqueue", "init", str(made), "--capacity", "5"]
+def test_the_cli_reports_ignored_options_in_one_line(queue_path: Path) -> None:
+    command = [sys.executable, "-m", "mpqueue", "init", str(queue_path), "--capacity", "5"]
     warning, _ = subprocess.run(command, check=True, capture_output=True).stderr.splitlines()
-    assert warning.startswith(f"mpqueue: warning: {made}: using the stored capacity=100".encode())
+    assert warning.startswith(
+        f"mpqueue: warning: {queue_path}: using the stored capacity=100".encode()
+    )
 
 
-def test_copied_and_reopened_handles_follow_option_changes(made: Path) -> None:
-    handler = QueueHandler(made, **MADE)
+def test_copied_and_reopened_handles_follow_option_changes(queue_path: Path) -> None:
+    handler = QueueHandler(queue_path, **STORED)
     handler.queue.set_options(capacity=500, durability="none")
     handler.close()
     handler.handle(logging.makeLogRecord({"msg": "reopens the queue"}))
     with pickle.loads(pickle.dumps(handler.queue)) as copy:
         assert (copy.options.capacity, len(copy)) == (500, 4)
     handler.close()
-    mpqueue.destroy(made)
+    mpqueue.destroy(queue_path)
     with pickle.loads(pickle.dumps(copy)) as created:
-        assert created.options.capacity == MADE["capacity"]
+        assert created.options.capacity == STORED["capacity"]

@@ -21,7 +21,7 @@ BLOCKS = re.findall(r"^```(\w*)\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
 
 
 @pytest.fixture
-def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, Any]]:
+def namespace(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, Any]]:
     """Provide a global namespace and a temporary working directory for the examples."""
     monkeypatch.chdir(tmp_path)
     found: dict[str, Any] = {}
@@ -33,9 +33,9 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, 
     found["connection"].close()
 
 
-def _run(found: dict[str, Any], of_postgres: bool = False) -> None:
+def _run(found: dict[str, Any], with_postgres: bool = False) -> None:
     for kind, block in BLOCKS:
-        if kind == "python" and (of_postgres or "psycopg" not in block):
+        if kind == "python" and (with_postgres or "psycopg" not in block):
             exec(block, found)
 
 
@@ -45,12 +45,12 @@ def _bodies(queue: mpqueue.Queue) -> list[bytes]:
 
 
 @pytest.mark.filterwarnings("ignore:unclosed database:ResourceWarning")
-def test_sqlite_examples_work(here: dict[str, Any]) -> None:
-    _run(here)
-    rows = here["connection"].execute("SELECT what FROM sold").fetchall()
+def test_sqlite_examples_work(namespace: dict[str, Any]) -> None:
+    _run(namespace)
+    rows = namespace["connection"].execute("SELECT what FROM sold").fetchall()
     assert rows == [("apples",), ("plums",), ("cherries",)]
-    assert _bodies(here["bills"]) == [b"bill for pears"]
-    assert _bodies(here["spool"]) == [
+    assert _bodies(namespace["bills"]) == [b"bill for pears"]
+    assert _bodies(namespace["spool"]) == [
         b"plums",
         b'{"op":"insert","table":"sold","row":{"what":"cherries"}}',
     ]
@@ -58,31 +58,31 @@ def test_sqlite_examples_work(here: dict[str, Any]) -> None:
 
 @pytest.mark.filterwarnings("ignore:unclosed database:ResourceWarning")
 def test_postgres_examples_work(
-    here: dict[str, Any], postgres: Backend, monkeypatch: pytest.MonkeyPatch
+    namespace: dict[str, Any], postgres: Backend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     parts = dict(part.split("=", 1) for part in postgres.place.split(" ", 3))
     monkeypatch.setenv("PGHOST", parts["host"])
     monkeypatch.setenv("PGUSER", parts["user"])
     monkeypatch.setenv("PGDATABASE", parts["dbname"])
     monkeypatch.setenv("PGOPTIONS", parts["options"].strip("'"))
-    _run(here, of_postgres=True)
-    assert _bodies(here["spool"])[-1] == b"grapes"
+    _run(namespace, with_postgres=True)
+    assert _bodies(namespace["spool"])[-1] == b"grapes"
     assert postgres.count("sold") == 1
 
 
 @pytest.mark.filterwarnings("ignore:unclosed database:ResourceWarning")
-def test_shell_example_works(here: dict[str, Any], tmp_path: Path) -> None:
-    _run(here)
-    here["outbox"].add(b"figs")
-    here["connection"].commit()
+def test_shell_example_works(namespace: dict[str, Any], tmp_path: Path) -> None:
+    _run(namespace)
+    namespace["outbox"].add(b"figs")
+    namespace["connection"].commit()
     lines = [line for kind, block in BLOCKS if not kind for line in block.splitlines()]
     for line in lines:
         assert line.startswith("mpqueue ")
         if "--postgres" not in line:
-            words = line.split()[1:] + (["--until-empty"] if "relay" in line else [])
-            command = [sys.executable, "-P", "-m", "mpqueue", *words]
+            arguments = line.split()[1:] + (["--until-empty"] if "relay" in line else [])
+            command = [sys.executable, "-P", "-m", "mpqueue", *arguments]
             subprocess.run(command, check=True, cwd=tmp_path, env=dict(os.environ))
-    assert _bodies(here["spool"])[-1] == b"figs"
+    assert _bodies(namespace["spool"])[-1] == b"figs"
 
 
 def test_page_mentions_every_public_name() -> None:

@@ -11,10 +11,10 @@ import pytest
 
 from rig import run
 
-NAMED = """
-def how(act):
+PRELUDE = """
+def outcome(action):
     try:
-        act()
+        action()
     except Exception as error:
         assert isinstance(error, mpqueue.MpqueueError), repr(error)
         return type(error).__name__
@@ -24,10 +24,10 @@ def how(act):
 
 
 @pytest.mark.parametrize("durability", ["group", "sync"])
-@pytest.mark.parametrize("harm", ["control", "meta", "directory"])
-def test_durable_calls_detect_removed_files(tmp_path: Path, durability: str, harm: str) -> None:
-    told = run(
-        NAMED
+@pytest.mark.parametrize("removed", ["control", "meta", "directory"])
+def test_durable_calls_detect_removed_files(tmp_path: Path, durability: str, removed: str) -> None:
+    reported = run(
+        PRELUDE
         + """
 import shutil
 q = mpqueue.Queue(args[0], segment_size=65536, durability=args[1].decode())
@@ -39,13 +39,14 @@ if args[2] == b"directory":
     shutil.rmtree(args[0])
 else:
     os.unlink(os.path.join(args[0], args[2]))
-say(how(lambda: q.put(b"x")), how(lambda: item.ack(durable=True)), how(q.flush), how(q.close))
+send(outcome(lambda: q.put(b"x")), outcome(lambda: item.ack(durable=True)),
+    outcome(q.flush), outcome(q.close))
 """,
         tmp_path / "spool",
         durability,
-        harm,
+        removed,
     )
-    assert told == ["QueueRemoved QueueRemoved QueueRemoved ok"]
+    assert reported == ["QueueRemoved QueueRemoved QueueRemoved ok"]
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -53,8 +54,8 @@ def test_every_call_terminates_when_the_control_file_is_overwritten(
     tmp_path: Path, seed: int
 ) -> None:
     """For example, reserve(0) must not iterate up to a corrupt segment generation number."""
-    told = run(
-        NAMED
+    reported = run(
+        PRELUDE
         + """
 import random
 random.seed(int(args[1]))
@@ -80,11 +81,11 @@ calls = {
     "close": q.close,
 }
 for name, call in calls.items():
-    say(name, how(call))
+    send(name, outcome(call))
 """,
         tmp_path / "spool",
         str(seed),
     )
-    ends = dict(line.split() for line in told)
-    assert len(ends) == 12
-    assert ends["put"] != "ok" and ends["durable"] != "ok"
+    outcomes = dict(line.split() for line in reported)
+    assert len(outcomes) == 12
+    assert outcomes["put"] != "ok" and outcomes["durable"] != "ok"

@@ -151,10 +151,10 @@ def test_consumer_and_its_items_stay_with_the_parent(run_script: Script) -> None
         q.put_many([b"a", b"b", b"c"])
         c = q.consumer()
         held = c.reserve_many(2)
-        for act in ("nothing", "use", "close", "drop", "consume"):
+        for action in ("nothing", "use", "close", "drop", "consume"):
             pid = os.fork()
             if pid == 0:
-                if act in ("use", "close"):
+                if action in ("use", "close"):
                     for call in (held[0].ack, held[1].nack, c.reserve, c.rewind, c.checkpoint):
                         try:
                             call()
@@ -162,14 +162,14 @@ def test_consumer_and_its_items_stay_with_the_parent(run_script: Script) -> None
                             assert "parent" in str(error)
                         else:
                             os._exit(1)
-                if act == "close":
+                if action == "close":
                     c.close()
                     q.close()
                     c.close()
-                if act == "drop":
+                if action == "drop":
                     del held, c
                     gc.collect()
-                if act == "consume":
+                if action == "consume":
                     try:
                         q.consumer()
                     except mpqueue.ConsumerBusy as busy:
@@ -177,9 +177,9 @@ def test_consumer_and_its_items_stay_with_the_parent(run_script: Script) -> None
                     else:
                         os._exit(2)
                 sys.exit(0)
-            assert os.waitpid(pid, 0)[1] == 0, act
+            assert os.waitpid(pid, 0)[1] == 0, action
             stats = q.stats()
-            assert (stats.reserved_items, stats.consumer_pid) == (2, os.getpid()), act
+            assert (stats.reserved_items, stats.consumer_pid) == (2, os.getpid()), action
         with c.reserve() as item:
             assert (item.body, item.attempts) == (b"c", 1)
         c.ack_many(held)
@@ -298,20 +298,20 @@ def test_first_read_only_call_in_a_child_can_be_interrupted(run_script: Script, 
         import fcntl, struct
         q = Queue(path, segment_size=65536)
         meta = os.open(os.path.join(path, "meta"), os.O_RDWR)
-        gate = struct.pack("hhqqi4x", fcntl.F_WRLCK, os.SEEK_SET, 1 << 61, 1, 0)
-        fcntl.fcntl(meta, fcntl.F_OFD_SETLK, gate)
+        open_lock = struct.pack("hhqqi4x", fcntl.F_WRLCK, os.SEEK_SET, 1 << 61, 1, 0)
+        fcntl.fcntl(meta, fcntl.F_OFD_SETLK, open_lock)
         child = os.fork()
         if child == 0:
             os.close(meta)
-            class Enough(Exception):
+            class Interrupted(Exception):
                 pass
-            def enough(*_):
-                raise Enough
-            signal.signal(signal.SIGALRM, enough)
+            def interrupt(*_):
+                raise Interrupted
+            signal.signal(signal.SIGALRM, interrupt)
             signal.setitimer(signal.ITIMER_REAL, 0.05)
             try:
                 eval(sys.argv[2])
-            except Enough:
+            except Interrupted:
                 os._exit(0)
             os._exit(1)
         assert os.waitpid(child, 0)[1] == 0

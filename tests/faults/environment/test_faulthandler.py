@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from rig import PATIENCE
+from rig import TIMEOUT
 
 PRELUDE = """
 import faulthandler, os, signal, sys, threading
@@ -23,16 +23,16 @@ import mpqueue
 path = sys.argv[1]
 def open_one(name):
     return mpqueue.Queue(path + name, segment_size=65536, max_segments=8, durability="none")
-def harm(queue, *, file="segment-000000000001", refusal=OSError):
+def truncate_and_put(queue, *, file="segment-000000000001", expected=OSError):
     queue.put(b"before")
     os.truncate(os.path.join(queue.path, file), 0)
     for _ in range(3):
         try:
             queue.put(b"after")
-        except refusal:
+        except expected:
             continue
         sys.exit("nothing was raised")
-def say(word):
+def send(word):
     os.write(1, word.encode() + b"\\n")
 """
 
@@ -40,7 +40,7 @@ def say(word):
 def run(path: Path, script: str) -> subprocess.CompletedProcess[str]:
     env = {name: value for name, value in os.environ.items() if name != "PYTHONFAULTHANDLER"}
     command = [sys.executable, "-P", "-c", PRELUDE + textwrap.dedent(script), str(path / "spool")]
-    return subprocess.run(command, capture_output=True, text=True, env=env, timeout=PATIENCE)
+    return subprocess.run(command, capture_output=True, text=True, env=env, timeout=TIMEOUT)
 
 
 def reports(done: subprocess.CompletedProcess[str]) -> int:
@@ -68,8 +68,8 @@ order = pytest.mark.parametrize("order", ORDERS)
 def test_sigbus_from_kill_is_reported_once_and_terminates_the_process(
     tmp_path: Path, order: str
 ) -> None:
-    act = "os.kill(os.getpid(), signal.SIGBUS); say('alive')"
-    done = run(tmp_path, f"{textwrap.dedent(ORDERS[order])}\n{act}")
+    action = "os.kill(os.getpid(), signal.SIGBUS); send('alive')"
+    done = run(tmp_path, f"{textwrap.dedent(ORDERS[order])}\n{action}")
     assert (done.returncode, done.stdout) == (-signal.SIGBUS, "")
     assert reports(done) == 1, done.stderr
 
@@ -77,18 +77,19 @@ def test_sigbus_from_kill_is_reported_once_and_terminates_the_process(
 @pytest.mark.parametrize("order", ["between", "after"])
 @pytest.mark.parametrize("thread", [False, True])
 def test_truncated_segment_raises_an_exception(tmp_path: Path, order: str, thread: bool) -> None:
-    act = "harm(q); say('told')"
+    action = "truncate_and_put(q); send('reported')"
     if thread:  # Only the main thread has faulthandler's alternate signal stack.
-        act = "t = threading.Thread(target=lambda: (harm(q), say('told'))); t.start(); t.join()"
-    done = run(tmp_path, f"{textwrap.dedent(ORDERS[order])}\n{act}\nsay('alive')")
-    assert (done.returncode, done.stdout) == (0, "told\nalive\n"), done.stderr
+        action = "t = threading.Thread(target=lambda: (truncate_and_put(q), send('reported')))"
+        action += "; t.start(); t.join()"
+    done = run(tmp_path, f"{textwrap.dedent(ORDERS[order])}\n{action}\nsay('alive')")
+    assert (done.returncode, done.stdout) == (0, "reported\nalive\n"), done.stderr
     assert reports(done) == (order == "after")
 
 
 @order
 def test_truncated_control_file_raises_an_exception(tmp_path: Path, order: str) -> None:
-    act = "harm(q, file='control', refusal=mpqueue.QueueRemoved); say('alive')"
-    done = run(tmp_path, f"{textwrap.dedent(ORDERS[order])}\n{act}")
+    action = "truncate_and_put(q, file='control', expected=mpqueue.QueueRemoved); send('alive')"
+    done = run(tmp_path, f"{textwrap.dedent(ORDERS[order])}\n{action}")
     assert (done.returncode, done.stdout) == (0, "alive\n"), done.stderr
 
 
@@ -115,10 +116,10 @@ os.truncate(os.path.join(q.path, "control"), 0)
 try:
     len(q)
 except mpqueue.QueueRemoved:
-    say("told")
+    send("reported")
 """
     done = run(tmp_path, script)
-    assert (done.returncode, done.stdout, reports(done)) == (0, "told\n", 0), done.stderr
+    assert (done.returncode, done.stdout, reports(done)) == (0, "reported\n", 0), done.stderr
 
 
 def test_fault_in_an_unrelated_mapping_is_reported_once(tmp_path: Path) -> None:
@@ -157,8 +158,8 @@ except ImportError:  # Some versions do not support faulthandler in subinterpret
 """)
 r = open_one('2')
 interpreters.destroy(one)
-harm(q)
-say("alive")
+truncate_and_put(q)
+send("alive")
 '''
     done = run(tmp_path, script)
     assert (done.returncode, done.stdout) == (0, "alive\n"), done.stderr

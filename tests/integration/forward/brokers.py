@@ -30,22 +30,26 @@ import databases
 class Stored(NamedTuple):
     """A record read back from a broker."""
 
-    mark: tuple[int, int]
+    offset: tuple[int, int]
     body: bytes
     headers: dict[str, str]
 
 
-def start(words: list[object], log: Path, **options: Any) -> subprocess.Popen[bytes]:
+def spawn_server(arguments: list[object], log: Path, **options: Any) -> subprocess.Popen[bytes]:
     """Start a server. If setpriv is available, the server is killed when this process dies."""
     setpriv = shutil.which("setpriv")
     before = [setpriv, "--pdeathsig", "KILL"] if setpriv else []
     with log.open("ab") as out:
         return subprocess.Popen(
-            [*before, *map(str, words)], stdin=subprocess.DEVNULL, stdout=out, stderr=out, **options
+            [*before, *map(str, arguments)],
+            stdin=subprocess.DEVNULL,
+            stdout=out,
+            stderr=out,
+            **options,
         )
 
 
-class Engine:
+class Broker:
     """Base class for a broker server that is controlled by a test."""
 
     kind = ""
@@ -53,18 +57,18 @@ class Engine:
     """The URL to pass to the forwarder."""
     extra: tuple[str, ...] = ("--create",)
     """Additional command-line arguments for the first run of the forwarder."""
-    settles: tuple[bytes, ...] = ()
+    commit_markers: tuple[bytes, ...] = ()
     """Bytes that identify the request that commits a batch, if it is separate from the data."""
     too_large = 0
     """A body size, in bytes, that the broker always rejects."""
 
     def __init__(self) -> None:
-        self.directory = Path(tempfile.mkdtemp(prefix="mpq-engine-", dir="/tmp"))
+        self.directory = Path(tempfile.mkdtemp(prefix="mpq-broker-", dir="/tmp"))
         self.log = self.directory / "log"
         self.process: subprocess.Popen[bytes]
-        self.begin()
+        self.start()
 
-    def begin(self) -> None:
+    def start(self) -> None:
         """Start the server with its existing data and wait until it is ready."""
         raise NotImplementedError
 
@@ -73,11 +77,11 @@ class Engine:
         self.process.kill()
         self.process.wait()
 
-    def halt(self) -> None:
+    def pause(self) -> None:
         """Send SIGSTOP, so that connections stay open but receive no responses."""
         self.process.send_signal(signal.SIGSTOP)
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Resume a paused server."""
         self.process.send_signal(signal.SIGCONT)
 
@@ -90,7 +94,7 @@ class Engine:
         """Return a function that opens a socket to the server, for use with Proxy."""
         raise NotImplementedError
 
-    def through(self, port: int) -> str:
+    def proxy_url(self, port: int) -> str:
         """Return the URL that reaches the server through a proxy on `port`."""
         raise NotImplementedError
 
@@ -106,41 +110,41 @@ class Engine:
         """Restore the data saved by `snapshot()`."""
         raise NotImplementedError
 
-    def bound(self, bytes_more: int) -> None:
+    def limit_space(self, bytes_more: int) -> None:
         """Limit further storage to about `bytes_more` bytes. Zero removes the limit."""
         raise NotImplementedError
 
-    def answers(self) -> bool:
+    def is_ready(self) -> bool:
         """Return whether the server responds to requests."""
         raise NotImplementedError
 
-    def _await(self) -> None:
-        while not self.answers():
+    def _wait_until_ready(self) -> None:
+        while not self.is_ready():
             assert self.process.poll() is None, self.log.read_text()
             time.sleep(0.01)
 
 
-class Redis(Engine):
+class Redis(Broker):
     """redis-server on a unix socket, with an append-only file."""
 
     kind = "redis"
     too_large = 2 << 20
 
-    def begin(self) -> None:
+    def start(self) -> None:
         path = self.directory / "socket"
         self.url = f"redis+unix://{path}"
         settings = "--port 0 --save '' --appendonly yes --proto-max-bulk-len 2mb"
-        words: list[object] = ["redis-server", "--unixsocket", path, "--dir", self.directory]
-        self.process = start([*words, *settings.replace("''", "").split(" ")], self.log)
-        self._await()
+        arguments: list[object] = ["redis-server", "--unixsocket", path, "--dir", self.directory]
+        self.process = spawn_server([*arguments, *settings.replace("''", "").split(" ")], self.log)
+        self._wait_until_ready()
 
     def client(self) -> Any:
         import redis
 
-        at_once = redis.retry.Retry(redis.backoff.NoBackoff(), 0)
-        return redis.Redis(unix_socket_path=str(self.directory / "socket"), retry=at_once)
+        no_retry = redis.retry.Retry(redis.backoff.NoBackoff(), 0)
+        return redis.Redis(unix_socket_path=str(self.directory / "socket"), retry=no_retry)
 
-    def answers(self) -> bool:
+    def is_ready(self) -> bool:
         import redis
 
         with self.client() as client:
@@ -152,7 +156,7 @@ class Redis(Engine):
     def upstream(self) -> Callable[[], socket.socket]:
         return unix(self.directory / "socket")
 
-    def through(self, port: int) -> str:
+    def proxy_url(self, port: int) -> str:
         return f"redis://127.0.0.1:{port}/0"
 
     def stored(self, uuid: str) -> list[Stored]:
@@ -173,19 +177,19 @@ class Redis(Engine):
         self.kill()
         shutil.rmtree(self.directory / "appendonlydir")
         shutil.copytree(self.directory / "kept", self.directory / "appendonlydir")
-        self.begin()
+        self.start()
 
-    def bound(self, bytes_more: int) -> None:
+    def limit_space(self, bytes_more: int) -> None:
         with self.client() as client:
             used = client.info("memory")["used_memory"]
             client.config_set("maxmemory", used + bytes_more if bytes_more else 0)
 
 
-class Postgres(Engine):
+class Postgres(Broker):
     """PostgreSQL on a Unix socket, with a trigger that can simulate a full disk."""
 
     kind = "postgres"
-    settles = (b"c\0\0\0\4",)  # CopyDone
+    commit_markers = (b"c\0\0\0\4",)  # CopyDone
     too_large = 2 << 20
 
     def __init__(self) -> None:
@@ -202,38 +206,38 @@ class Postgres(Engine):
 
         return psycopg.connect(self.server.conninfo, autocommit=True)
 
-    def begin(self) -> None:
-        self.server.start()
+    def start(self) -> None:
+        self.server.spawn_server()
 
     def kill(self) -> None:
         first = self.server.processes()[0]
         os.kill(first, signal.SIGSTOP)  # Keep the postmaster from starting or reaping backends.
         os.waitid(os.P_PID, first, os.WSTOPPED)
-        ends = [os.pidfd_open(pid) for pid in self.server.processes()]
-        for end in reversed(ends):
-            signal.pidfd_send_signal(end, signal.SIGKILL)
-        for end in ends:  # A new server cannot start until all old processes have exited.
+        pidfds = [os.pidfd_open(pid) for pid in self.server.processes()]
+        for pidfd in reversed(pidfds):
+            signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+        for pidfd in pidfds:  # A new server cannot start until all old processes have exited.
             poll = select.poll()
-            poll.register(end)
+            poll.register(pidfd)
             poll.poll()
-            os.close(end)
+            os.close(pidfd)
         self.server.kill()
 
     def stop(self) -> None:
         self.server.stop()
 
-    def halt(self) -> None:
+    def pause(self) -> None:
         for pid in self.server.processes():
             os.kill(pid, signal.SIGSTOP)
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         for pid in self.server.processes():
             os.kill(pid, signal.SIGCONT)
 
     def upstream(self) -> Callable[[], socket.socket]:
         return unix(self.server.data.parent / ".s.PGSQL.5432")
 
-    def through(self, port: int) -> str:
+    def proxy_url(self, port: int) -> str:
         return f"postgresql://tester@127.0.0.1:{port}/postgres?sslmode=disable&gssencmode=disable"
 
     def stored(self, uuid: str) -> list[Stored]:
@@ -261,18 +265,18 @@ class Postgres(Engine):
                 client.execute(f"INSERT INTO {table} TABLE kept_{table}")
                 client.execute(f"DROP TABLE kept_{table}")
 
-    def bound(self, bytes_more: int) -> None:
+    def limit_space(self, bytes_more: int) -> None:
         with self.client() as client:
-            client.execute("UPDATE room SET left_over = %s", [bytes_more or None])
+            client.execute("UPDATE quota SET remaining = %s", [bytes_more or None])
 
 
-class Nats(Engine):
+class Nats(Broker):
     """nats-server with JetStream. It picks a free port and keeps that port across restarts."""
 
     kind = "nats"
     too_large = 2 << 20
 
-    words: tuple[str, ...] = ()
+    arguments: tuple[str, ...] = ()
     """Additional command-line arguments for the server."""
     credentials = ""
 
@@ -280,15 +284,21 @@ class Nats(Engine):
         self._port = -1
         super().__init__()
 
-    def begin(self) -> None:
-        words: list[object] = ["nats-server", "-a", "127.0.0.1", "-p", self._port, "-js"]
-        words += ["-sd", self.directory / "data", "--ports_file_dir", self.directory, *self.words]
+    def start(self) -> None:
+        arguments: list[object] = ["nats-server", "-a", "127.0.0.1", "-p", self._port, "-js"]
+        arguments += [
+            "-sd",
+            self.directory / "data",
+            "--ports_file_dir",
+            self.directory,
+            *self.arguments,
+        ]
         settings = self.directory / "settings"
         settings.write_text(f"max_payload: {self.too_large}\n")
-        self.process = start([*words, "-c", settings], self.log)
-        self._await()
+        self.process = spawn_server([*arguments, "-c", settings], self.log)
+        self._wait_until_ready()
 
-    def answers(self) -> bool:
+    def is_ready(self) -> bool:
         if self._port < 0:
             for path in self.directory.glob("*.ports"):
                 with contextlib.suppress(ValueError):
@@ -300,25 +310,25 @@ class Nats(Engine):
         try:
             # Probe first, because the NATS client pauses for seconds after a refused connection.
             self.upstream()().close()
-            return self.ask(lambda js: js.account_info()) is not None
+            return self.call(lambda js: js.account_info()) is not None
         except OSError:
             return False
 
-    def ask(self, question: Callable[[Any], Any]) -> Any:
+    def call(self, function: Callable[[Any], Any]) -> Any:
         """Call an async function with a JetStream context and return its result.
 
         Raises OSError if the server or JetStream is unavailable.
         """
         import nats
 
-        async def answer() -> Any:
+        async def run() -> Any:
             try:
                 url = self.url.replace("//", f"//{self.credentials}@" if self.credentials else "//")
                 client = await nats.connect(url, allow_reconnect=False, error_cb=ignore)
             except (nats.errors.Error, OSError) as error:
                 raise OSError("cannot connect to the NATS server") from error
             try:
-                return await question(client.jetstream())
+                return await function(client.jetstream())
             except (nats.errors.NoRespondersError, nats.js.errors.ServiceUnavailableError) as error:
                 raise OSError("JetStream is not ready") from error
             finally:
@@ -327,12 +337,12 @@ class Nats(Engine):
         async def ignore(error: Exception) -> None:
             pass
 
-        return asyncio.run(answer())
+        return asyncio.run(run())
 
     def upstream(self) -> Callable[[], socket.socket]:
         return lambda: socket.create_connection(("127.0.0.1", self._port))
 
-    def through(self, port: int) -> str:
+    def proxy_url(self, port: int) -> str:
         return f"nats://127.0.0.1:{port}"
 
     def stored(self, uuid: str) -> list[Stored]:
@@ -348,43 +358,43 @@ class Nats(Engine):
                 left = message.metadata.num_pending
             return found
 
-        return self.ask(read)  # type: ignore[no-any-return]
+        return self.call(read)  # type: ignore[no-any-return]
 
     def snapshot(self) -> None:
         self.kill()
         shutil.copytree(self.directory / "data", self.directory / "kept")
-        self.begin()
+        self.start()
 
     def roll_back(self) -> None:
         self.kill()
         shutil.rmtree(self.directory / "data")
         os.rename(self.directory / "kept", self.directory / "data")
-        self.begin()
+        self.start()
 
-    def bound(self, bytes_more: int) -> None:
+    def limit_space(self, bytes_more: int) -> None:
         async def change(js: Any) -> None:
             found = await js.stream_info("mpq")
             found.config.max_bytes = found.state.bytes + bytes_more if bytes_more else -1
             await js.update_stream(found.config)
 
-        self.ask(change)
+        self.call(change)
 
 
 SQL = """
-CREATE TABLE room (left_over bigint);;
-INSERT INTO room VALUES (NULL);;
+CREATE TABLE quota (remaining bigint);;
+INSERT INTO quota VALUES (NULL);;
 CREATE TABLE mpq_message (
     queue uuid, epoch bigint, seq bigint, payload bytea NOT NULL CHECK (length(payload) < 2 << 20),
     headers json, enqueued_at timestamptz NOT NULL, n bigserial, PRIMARY KEY (queue, epoch, seq)
 );;
-CREATE FUNCTION take_room() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
-    UPDATE room SET left_over = left_over - length(NEW.payload) WHERE left_over IS NOT NULL;
-    IF (SELECT left_over < 0 FROM room) THEN
+CREATE FUNCTION use_quota() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+    UPDATE quota SET remaining = remaining - length(NEW.payload) WHERE remaining IS NOT NULL;
+    IF (SELECT remaining < 0 FROM quota) THEN
         RAISE 'could not extend file: No space left on device' USING ERRCODE = 'disk_full';
     END IF;
     RETURN NEW;
 END $$;;
-CREATE TRIGGER take_room BEFORE INSERT ON mpq_message FOR EACH ROW EXECUTE FUNCTION take_room()
+CREATE TRIGGER use_quota BEFORE INSERT ON mpq_message FOR EACH ROW EXECUTE FUNCTION use_quota()
 """
 """The sink's message table with an extra insertion-order column, and the disk-full trigger."""
 
@@ -400,7 +410,7 @@ def unix(path: Path) -> Callable[[], socket.socket]:
     return connect
 
 
-ENGINES: dict[str, tuple[type[Engine], Callable[[], object], str, str]] = {
+BROKERS: dict[str, tuple[type[Broker], Callable[[], object], str, str]] = {
     "nats": (Nats, partial(shutil.which, "nats-server"), "nats-server", "nats"),
     "postgres": (Postgres, databases.binaries, "postgresql", "psycopg"),
     "redis": (Redis, partial(shutil.which, "redis-server"), "redis-server", "redis"),
@@ -415,11 +425,11 @@ class Proxy:
         self._connect = connect
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.port: int = self._listener.getsockname()[1]
-        self.cut_after: list[bytes] = []
+        self.drop_after: list[bytes] = []
         """Once the client has sent these byte strings in order, the next response is dropped."""
-        self.cut = threading.Event()
+        self.dropped = threading.Event()
         """Set when the proxy has dropped a response."""
-        threading.Thread(target=self._serve, daemon=True).start()
+        threading.Thread(target=self._serve, daemon=True).spawn_server()
 
     def close(self) -> None:
         """Stop accepting connections."""
@@ -431,22 +441,22 @@ class Proxy:
                 client, _ = self._listener.accept()
             except OSError:
                 return
-            threading.Thread(target=self._pass, args=(client,), daemon=True).start()
+            threading.Thread(target=self._relay, args=(client,), daemon=True).spawn_server()
 
-    def _pass(self, client: socket.socket) -> None:
-        asked, deaf = b"", False
+    def _relay(self, client: socket.socket) -> None:
+        received, dropping = b"", False
         with client, self._connect() as server, contextlib.suppress(OSError):
             while True:
-                for one in select.select([client, server], [], [])[0]:
-                    data = one.recv(1 << 16)
+                for sock in select.select([client, server], [], [])[0]:
+                    data = sock.recv(1 << 16)
                     # A response shows that the server has executed the request.
-                    if not data or (deaf and one is server):
-                        if deaf:
-                            self.cut.set()
+                    if not data or (dropping and sock is server):
+                        if dropping:
+                            self.dropped.set()
                         return
-                    if one is client and self.cut_after:
-                        asked += data
-                        while self.cut_after and self.cut_after[0] in asked:
-                            asked = asked.partition(self.cut_after.pop(0))[2]
-                            deaf = not self.cut_after
-                    (server if one is client else client).sendall(data)
+                    if sock is client and self.drop_after:
+                        received += data
+                        while self.drop_after and self.drop_after[0] in received:
+                            received = received.partition(self.drop_after.pop(0))[2]
+                            dropping = not self.drop_after
+                    (server if sock is client else client).sendall(data)

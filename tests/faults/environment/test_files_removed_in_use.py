@@ -14,18 +14,18 @@ from pathlib import Path
 import pytest
 
 import mpqueue
-from rig import Child, advises, drain, make, remove, until
+from rig import Child, assert_message, create_queue, drain, remove, wait_until
 
 policy = pytest.mark.parametrize("durability", ["none", "interval", "group", "sync"])
 
 KINDS = """
 import threading
-def kind(act):
+def kind(action):
     try:
-        act()
+        action()
     except Exception as error:
         return type(error).__name__
-    return "fine"
+    return "ok"
 """
 
 
@@ -44,8 +44,8 @@ q = mpqueue.Queue(args[0], segment_size=65536, durability=args[1].decode())
 c = q.consumer()
 q.put(b"x")
 item = c.reserve()
-say("open")
-listen()
+send("open")
+receive()
 try:
     for _ in range(1000):
         q.put(bytes(1000))
@@ -56,32 +56,32 @@ else:
     raise AssertionError("1000 puts succeeded on a deleted queue")
 if args[1] in (b"group", b"sync"):
     assert len(q) == 2  # The first put after the deletion raised.
-for act in (q.flush, q.seal, lambda: q.put_many([bytes(60_000)] * 3, atomic=False),
+for action in (q.flush, q.seal, lambda: q.put_many([bytes(60_000)] * 3, atomic=False),
             lambda: q.set_options(capacity=5)):
-    assert kind(act) == "QueueRemoved", act
-while (got := kind(lambda: c.take(timeout=10))) == "fine":
+    assert kind(action) == "QueueRemoved", action
+while (got := kind(lambda: c.take(timeout=10))) == "ok":
     pass
 assert got == "QueueRemoved", got
-assert kind(item.ack) in ("fine", "QueueRemoved")
+assert kind(item.ack) in ("ok", "QueueRemoved")
 assert kind(c.checkpoint) == "QueueRemoved"
-assert kind(q.stats) == kind(q.members) == kind(lambda: len(q)) == "fine"
+assert kind(q.stats) == kind(q.members) == kind(lambda: len(q)) == "ok"
 c.close()
 q.close()
-say("closed")
+send("closed")
 """
     )
     with Child(script, path, durability) as child:
-        assert child.hear() == "open"
+        assert child.receive() == "open"
         if how == "directory":
             remove(path)
         elif how == "meta":
             (path / "meta").unlink()
         else:
             remove(path)
-            make(path, [b"new"])
-        child.tell()
-        assert child.hear() == "closed"
-        child.ends()
+            create_queue(path, [b"new"])
+        child.send()
+        assert child.receive() == "closed"
+        child.expect_exit()
     if how == "replaced":
         assert drain(path) == [b"new"]
 
@@ -116,11 +116,11 @@ def test_deleted_segments_are_reported_and_later_puts_are_rejected(
             with pytest.raises(mpqueue.QueueRemoved, match="open it again"):
                 q.put_many([b"refused"] * 3)
         assert len(q) == 101
-    told: list[mpqueue.Corrupt] = []
-    with mpqueue.Queue(path, on_loss=told.append) as q, q.consumer() as c:
+    reported: list[mpqueue.Corrupt] = []
+    with mpqueue.Queue(path, on_loss=reported.append) as q, q.consumer() as c:
         got = [item.body for item in c.drain(ack="on_read")]
         lost = q.stats().lost_items
-        assert lost == sum(loss.lost_items for loss in told) == 101 - len(got)
+        assert lost == sum(loss.lost_items for loss in reported) == 101 - len(got)
         assert lost == (101 if how == "deleted" else 1)
         q.put(b"next")
         item = c.take()
@@ -169,27 +169,27 @@ q = mpqueue.Queue(args[0], capacity=1, durability="none")
 other = mpqueue.Queue(args[0])
 c = q.consumer()
 q.put(b"full")
-say("open")
-say(kind({BLOCKED[call]}))
+send("open")
+send(kind({BLOCKED[call]}))
 q.close()
 other.close()
 """
     )
     with mpqueue.Queue(path, capacity=1, durability="none") as watch, Child(script, path) as child:
-        assert child.hear() == "open"
+        assert child.receive() == "open"
         before = watch.stats().waits
         if call != "join":
-            until(lambda: watch.stats().waits > before + 2)
+            wait_until(lambda: watch.stats().waits > before + 2)
         remove(path)
-        assert child.hear() == "QueueRemoved"
-        child.ends()
+        assert child.receive() == "QueueRemoved"
+        child.expect_exit()
 
 
 def test_deletion_is_reported_to_four_busy_processes(tmp_path: Path) -> None:
     path = tmp_path / "spool"
     script = """
 q = mpqueue.Queue(args[0], segment_size=65536)
-say("open")
+send("open")
 try:
     if args[1] == b"0":
         with q.consumer() as c:
@@ -198,19 +198,19 @@ try:
     while True:
         q.put(bytes(1000))
 except mpqueue.QueueRemoved:
-    say("removed")
+    send("removed")
 q.close()
 """
     children = [Child(script, path, n) for n in range(4)]
     try:
         for child in children:
-            assert child.hear() == "open"
+            assert child.receive() == "open"
         with mpqueue.Queue(path) as q:
-            until(lambda: q.stats().items_acked > 100)
+            wait_until(lambda: q.stats().items_acked > 100)
             remove(path)
         for child in children:
-            assert child.hear() == "removed"
-            child.ends()
+            assert child.receive() == "removed"
+            child.expect_exit()
     finally:
         for child in children:
             child.__exit__(None, None, None)
@@ -225,18 +225,18 @@ def test_open_queue_survives_a_directory_rename(tmp_path: Path) -> None:
             q.put(bytes(1000))
         assert len(list(c.drain(ack="on_read"))) == 300
         c.checkpoint()
-    make(tmp_path / "b", [b"x"])
+    create_queue(tmp_path / "b", [b"x"])
     assert drain(tmp_path / "b") == [b"x"]
 
 
 def test_deleted_control_file_is_named_in_the_error(tmp_path: Path) -> None:
     path = tmp_path / "spool"
-    make(path, [b"one"])
+    create_queue(path, [b"one"])
     with mpqueue.Queue(path) as q:
         (path / "control").unlink()
         with pytest.raises(mpqueue.QueueRemoved) as refused:
             mpqueue.Queue(path)
-        advises(refused.value, path, "control", "in every process", "open it again")
+        assert_message(refused.value, path, "control", "in every process", "open it again")
         with pytest.raises(mpqueue.QueueRemoved, match="control"):
             q.put(b"two")
     assert drain(path)[:1] == [b"one"]
@@ -257,18 +257,18 @@ if pid == 0:
     os._exit(0 if kind(lambda: q.put(b"after")) == "QueueRemoved" else 1)
 assert os.waitpid(pid, 0)[1] == 0
 assert kind(lambda: q.put(b"after")) == "QueueRemoved"
-say("told")
+send("reported")
 """
     )
     with Child(script, tmp_path / "spool") as child:
-        assert child.hear() == "told"
-        child.ends()
+        assert child.receive() == "reported"
+        child.expect_exit()
 
 
-EVERYTHING = (
+ALL_CALLS = (
     KINDS
     + """
-ALLOWED = {"fine", "OSError", "Corrupt", "InternalError", "QueueRemoved", "Closed", "Poisoned",
+ALLOWED = {"ok", "OSError", "Corrupt", "InternalError", "QueueRemoved", "Closed", "Poisoned",
            "FlushFailed", "Full", "StaleItem", "NoSpace", "ConsumerBusy",
            "FormatError", "NotAQueue"}
 import warnings
@@ -280,11 +280,11 @@ for n in range(150):
     q.put(b"%d" % n * 100)
 items = c.reserve_many(40)
 c.ack_many(items[:10])
-say("open")
-listen()
+send("open")
+receive()
 seen = set()
-def attempt(act):
-    seen.add(kind(act))
+def attempt(action):
+    seen.add(kind(action))
 for _ in range(3):
     attempt(lambda: q.put(bytes(1000)))
     attempt(lambda: q.put_nowait(bytes(1000)))
@@ -327,12 +327,12 @@ attempt(c.close)
 attempt(other.close)
 attempt(q.close)
 assert seen <= ALLOWED, seen
-say("alive", *sorted(seen))
+send("alive", *sorted(seen))
 """
 )
 
 
-def _victims(path: Path, kind: str) -> list[Path]:
+def _target_files(path: Path, kind: str) -> list[Path]:
     return sorted(path.glob("segment-*")) if kind == "segments" else [path / kind]
 
 
@@ -345,15 +345,15 @@ def test_process_survives_truncation_of_an_open_file(
 ) -> None:
     """`size` is the new file size or, if negative, the change in size."""
     path = tmp_path / "spool"
-    with Child(EVERYTHING, path, durability) as child:
-        assert child.hear() == "open"
-        for victim in _victims(path, kind):
-            whole = victim.stat().st_size
-            os.truncate(victim, min(whole, size if size >= 0 else whole + size))
-        child.tell()
-        words = child.hear().split()
+    with Child(ALL_CALLS, path, durability) as child:
+        assert child.receive() == "open"
+        for victim in _target_files(path, kind):
+            intact = victim.stat().st_size
+            os.truncate(victim, min(intact, size if size >= 0 else intact + size))
+        child.send()
+        words = child.receive().split()
         assert words[:1] == ["alive"]
-        child.ends()
+        child.expect_exit()
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -364,34 +364,34 @@ def test_process_survives_an_overwritten_control_file(
     """No call crashes or hangs, and the queue works again after it is reopened."""
     path = tmp_path / "spool"
     policies = ["none", "interval", "group", "sync"]
-    with Child(EVERYTHING, path, policies[seed]) as child:
-        assert child.hear() == "open"
+    with Child(ALL_CALLS, path, policies[seed]) as child:
+        assert child.receive() == "open"
         control = path / "control"
-        _spoil(control, garbage, random.Random(seed))
-        child.tell()
-        assert child.hear().split()[:1] == ["alive"]
-        child.ends()
+        _corrupt(control, garbage, random.Random(seed))
+        child.send()
+        assert child.receive().split()[:1] == ["alive"]
+        child.expect_exit()
     with mpqueue.Queue(path) as q:
         assert q.put(b"next") < 1 << 40, "the sequence number came from corrupt data"
         with q.consumer() as c:
             assert [item.body for item in c.drain(ack="on_read")][-1] == b"next"
 
 
-def _spoil(control: Path, garbage: str, dice: random.Random) -> None:
+def _corrupt(control: Path, garbage: str, rng: random.Random) -> None:
     size = control.stat().st_size
     with control.open("r+b", buffering=0) as file:
         if garbage == "random words":  # Most of the writes target the header page.
             for _ in range(200):
-                file.seek(dice.randrange(256, 2816 if dice.random() < 0.8 else size - 8) & ~7)
-                file.write(dice.randbytes(8))
+                file.seek(rng.randrange(256, 2816 if rng.random() < 0.8 else size - 8) & ~7)
+                file.write(rng.randbytes(8))
         elif garbage == "random":
-            file.write(dice.randbytes(size))
+            file.write(rng.randbytes(size))
         else:
             file.write((b"\0" if garbage == "zeros" else b"\xff") * size)
 
 
-@pytest.mark.parametrize("act", ["checkpoint", "stats", "flush", "put", "close"])
-def test_zeroed_control_file_is_reported_as_overwritten(tmp_path: Path, act: str) -> None:
+@pytest.mark.parametrize("action", ["checkpoint", "stats", "flush", "put", "close"])
+def test_zeroed_control_file_is_reported_as_overwritten(tmp_path: Path, action: str) -> None:
     script = """
 q = mpqueue.Queue(args[0], segment_size=65536)
 for n in range(200):
@@ -404,14 +404,14 @@ for _ in range(2):
         q.put(b"x") if args[1] == b"put" else getattr(q, args[1].decode())()
     except mpqueue.InternalError as error:
         assert "overwritten" in str(error) and "open it again" in str(error), error
-        say("told")
+        send("reported")
     else:
-        say("fine")
+        send("ok")
 """
-    with Child(script, tmp_path / "spool", act) as child:
-        assert child.hear() == "told"
-        assert child.hear() == ("fine" if act == "close" else "told")
-        child.ends()
+    with Child(script, tmp_path / "spool", action) as child:
+        assert child.receive() == "reported"
+        assert child.receive() == ("ok" if action == "close" else "reported")
+        child.expect_exit()
 
 
 @pytest.mark.parametrize("kind", ["segments", "control"])
@@ -419,7 +419,7 @@ def test_four_busy_processes_survive_truncation(tmp_path: Path, kind: str) -> No
     path = tmp_path / "spool"
     script = """
 q = mpqueue.Queue(args[0], segment_size=65536, durability="none", max_segments=8)
-say("open")
+send("open")
 try:
     if args[1] == b"0":
         with q.consumer() as c:
@@ -427,7 +427,7 @@ try:
                 if c.take(timeout=1) is None:
                     break
                 if n == 1000:
-                    say("busy")
+                    send("busy")
     while True:
         q.put(bytes(1000), timeout=1)
 except (OSError, mpqueue.MpqueueError, TimeoutError):
@@ -436,25 +436,25 @@ try:
     q.close()
 except (OSError, mpqueue.MpqueueError):
     pass
-say("ended")
+send("ended")
 """
     children = [Child(script, path, n) for n in range(4)]
     try:
         for child in children:
-            assert child.hear() == "open"
-        assert children[0].hear() == "busy"
+            assert child.receive() == "open"
+        assert children[0].receive() == "busy"
         # Pause the children, because they recycle segment files within milliseconds.
         for child in children:
             os.kill(child.pid, signal.SIGSTOP)
         for child in children:
             os.waitid(os.P_PID, child.pid, os.WSTOPPED)
-        for victim in _victims(path, kind):
+        for victim in _target_files(path, kind):
             os.truncate(victim, 0)
         for child in children:
             os.kill(child.pid, signal.SIGCONT)
         for child in children:
-            assert child.hear() == "ended"
-            child.ends()
+            assert child.receive() == "ended"
+            child.expect_exit()
     finally:
         for child in children:
             child.__exit__(None, None, None)
@@ -465,7 +465,7 @@ def test_truncated_segment_keeps_its_intact_items(tmp_path: Path, left: int) -> 
     """Items before the truncation point are delivered, and the others are counted as lost."""
     path = tmp_path / "spool"
     bodies = [b"%03d" % n * 300 for n in range(60)]
-    make(path, bodies)
+    create_queue(path, bodies)
     os.truncate(path / "segment-000000000001", left)
     losses: list[mpqueue.Corrupt] = []
     with mpqueue.Queue(path, on_loss=losses.append) as q:
@@ -474,7 +474,7 @@ def test_truncated_segment_keeps_its_intact_items(tmp_path: Path, left: int) -> 
             got = [item.body for item in c.drain(ack="on_read")]
         now = q.stats()
         assert len(q) == 0
-    whole = max(0, min(51, (left - 16384) // 960))
-    assert got == [*bodies[:whole], *bodies[51:], b"after"]
-    assert now.lost_items == 51 - whole
-    assert bool(losses) == (whole < 51)
+    intact = max(0, min(51, (left - 16384) // 960))
+    assert got == [*bodies[:intact], *bodies[51:], b"after"]
+    assert now.lost_items == 51 - intact
+    assert bool(losses) == (intact < 51)

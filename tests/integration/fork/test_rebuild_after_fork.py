@@ -16,30 +16,30 @@ SCRIPT = """
     import mpqueue
 
     path = sys.argv[1]
-    go, let_go = os.pipe()
-    ready, tell = os.pipe()
+    start_read, start_write = os.pipe()
+    result_read, result_write = os.pipe()
     parent = os.fork()
     if parent == 0:
         queue = mpqueue.Queue(path, segment_size=1 << 20)
         queue.put(b"before")
         if os.fork() == 0:
-            os.read(go, 1)
+            os.read(start_read, 1)
             try:
                 queue.put(b"of the child")
-                said = b"accepted"
+                outcome = b"accepted"
             except mpqueue.QueueRemoved as refused:
-                said = b"refused: " + str(refused).encode()
+                outcome = b"refused: " + str(refused).encode()
             with mpqueue.Queue(path) as again:
                 again.put(b"after")
-            os.write(tell, said)
+            os.write(result_write, outcome)
         os._exit(0)
     os.waitpid(parent, 0)
     repair = [sys.executable, "-P", "-m", "mpqueue", "repair", path]
     subprocess.run(repair, check=True, stdout=subprocess.DEVNULL)
     with mpqueue.Queue(path) as queue:
         queue.put(b"meanwhile")
-        os.write(let_go, b"x")
-        print(os.read(ready, 500).decode())
+        os.write(start_write, b"x")
+        print(os.read(result_read, 500).decode())
         with queue.consumer() as consumer:
             for _ in range(3):
                 item = consumer.reserve(timeout=10)
@@ -52,7 +52,7 @@ SCRIPT = """
 def test_inherited_handle_must_be_reopened_after_a_rebuild(
     run_python: RunPython, spool: Path
 ) -> None:
-    said, *items = run_python(SCRIPT, spool).splitlines()
-    assert said.startswith("refused: ")
-    assert "open it again" in said
+    outcome, *items = run_python(SCRIPT, spool).splitlines()
+    assert outcome.startswith("refused: ")
+    assert "open it again" in outcome
     assert items == ["before", "meanwhile", "after", "0"]

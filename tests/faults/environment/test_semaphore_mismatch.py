@@ -13,46 +13,46 @@ import pytest
 
 import mpqueue
 from mpqueue._core import semaphore
-from rig import Child, in_other_shm, run
+from rig import Child, run, separate_shm_prefix
 
 pytest.importorskip("posix_ipc")
 
-WARNED = """
+PRELUDE = """
 import logging
 from mpqueue.cli.commands import doctor
-told = []
+reported = []
 class Keep(logging.Handler):
     def emit(self, record):
-        told.append(record.getMessage())
+        reported.append(record.getMessage())
 logging.getLogger("mpqueue").addHandler(Keep())
-def say_told():
-    say(len(told))
-    for text in told:
-        say(text)
-def say_advice():
+def send_log():
+    send(len(reported))
+    for text in reported:
+        send(text)
+def send_advice():
     (found,) = [advice for advice in doctor.examine(os.fsdecode(args[0]))
                 if advice.topic == "semaphore"]
-    say(found.level, found.text)
+    send(found.level, found.text)
 """
 
-TALK = (
-    WARNED
+WORKER = (
+    PRELUDE
     + """
 q = mpqueue.Queue(args[0], durability="none")
-say("open")
-while word := listen():
+send("open")
+while word := receive():
     if word == "put":
         q.put(args[1])
         q.flush()
-        say("put")
+        send("put")
     elif word == "get":
         with q.consumer() as c, c.reserve(timeout=60) as item:
             body = item.body.decode()
-        say(body)
-    elif word == "told":
-        say_told()
+        send(body)
+    elif word == "reported":
+        send_log()
     else:
-        say_advice()
+        send_advice()
 q.close()
 """
 )
@@ -62,27 +62,27 @@ ADVICE = ("same /dev/shm", "--ipc=container:NAME", "64 ms")
 
 def _ask(child: Child, *words: str) -> str:
     for word in words:
-        child.tell(word)
-    return child.hear()
+        child.send(word)
+    return child.receive()
 
 
-def _told(child: Child) -> list[str]:
-    return [child.hear() for _ in range(int(_ask(child, "told")))]
+def _logged(child: Child) -> list[str]:
+    return [child.receive() for _ in range(int(_ask(child, "reported")))]
 
 
-def _started(stack: contextlib.ExitStack, path: Path, name: str, *prefix: str) -> Child:
-    child = stack.enter_context(Child(TALK, path, name, prefix=prefix))
-    assert child.hear() == "open"
+def _start(stack: contextlib.ExitStack, path: Path, name: str, *prefix: str) -> Child:
+    child = stack.enter_context(Child(WORKER, path, name, prefix=prefix))
+    assert child.receive() == "open"
     return child
 
 
 def _end(*children: Child) -> None:
     for child in children:
-        child.tell()
-        child.ends()
+        child.send()
+        child.expect_exit()
 
 
-def _advises(text: str, path: Path | None) -> None:
+def _assert_advice(text: str, path: Path | None) -> None:
     for word in ADVICE:
         assert word in text
     assert path is None or str(path) in text
@@ -91,20 +91,20 @@ def _advises(text: str, path: Path | None) -> None:
 def test_only_the_process_with_a_different_dev_shm_warns(tmp_path: Path) -> None:
     path = tmp_path / "spool"
     with contextlib.ExitStack() as stack:
-        first = _started(stack, path, "first")
-        second = _started(stack, path, "second", *in_other_shm())
-        third = _started(stack, path, "third")  # It shares /dev/shm with `first`.
-        for giver, name, taker in ((first, "first", second), (second, "second", first)):
+        first = _start(stack, path, "first")
+        second = _start(stack, path, "second", *separate_shm_prefix())
+        third = _start(stack, path, "third")  # It shares /dev/shm with `first`.
+        for producer, name, consumer in ((first, "first", second), (second, "second", first)):
             for _ in range(3):
-                assert _ask(giver, "put") == "put"
-            assert [_ask(taker, "get") for _ in range(3)] == [name] * 3
-        (text,) = _told(second)
-        _advises(text, path)
-        assert _told(first) == _told(third) == []
+                assert _ask(producer, "put") == "put"
+            assert [_ask(consumer, "get") for _ in range(3)] == [name] * 3
+        (text,) = _logged(second)
+        _assert_advice(text, path)
+        assert _logged(first) == _logged(third) == []
         assert _ask(first, "doctor").startswith("ok /mpq-")
         advice = _ask(second, "doctor")
         assert advice.startswith("warning /mpq-")
-        _advises(advice, None)
+        _assert_advice(advice, None)
         _end(first, second, third)
     mpqueue.destroy(path)
 
@@ -115,55 +115,55 @@ def test_recreated_semaphore_warns_only_while_other_members_are_alive(
 ) -> None:
     path = tmp_path / "spool"
     with contextlib.ExitStack() as stack:
-        first = _started(stack, path, "first")
+        first = _start(stack, path, "first")
         assert _ask(first, "put") == "put"
         with mpqueue.Queue(path) as q:
             name = q._semaphore_name
         if others == "are gone":
             _end(first)
         assert semaphore.unlink(name)
-        second = _started(stack, path, "second")
+        second = _start(stack, path, "second")
         assert _ask(second, "get") == "first"
         if others == "live":
-            (text,) = _told(second)
-            _advises(text, path)
+            (text,) = _logged(second)
+            _assert_advice(text, path)
             assert "removed" in text
             assert _ask(second, "doctor").startswith("warning")
-            assert _told(first) == []
+            assert _logged(first) == []
             assert _ask(first, "put") == "put"
             assert _ask(second, "get") == "first"
             _end(first)
         else:
-            assert _told(second) == []
+            assert _logged(second) == []
             assert _ask(second, "doctor").startswith("ok")
-            third = _started(stack, path, "third")
-            assert _told(third) == []
+            third = _start(stack, path, "third")
+            assert _logged(third) == []
             _end(third)
         _end(second)
         # A process that opens an unused queue has no other semaphore to conflict with.
-        last = _started(stack, path, "last")
-        assert _told(last) == []
+        last = _start(stack, path, "last")
+        assert _logged(last) == []
         _end(last)
     mpqueue.destroy(path)
 
 
 INHERIT = (
-    WARNED
+    PRELUDE
     + """
 q = mpqueue.Queue(args[0], durability="none")
 if os.fork() == 0:
     try:
-        say("child")
-        listen()
+        send("child")
+        receive()
         for _ in range(2):
             q.put(b"from the child")
             q.flush()
-        say_told()
+        send_log()
         q.close()
     finally:
         os._exit(0)
 q.close()
-say("parent")
+send("parent")
 os.wait()
 """
 )
@@ -172,22 +172,22 @@ os.wait()
 def test_forked_child_warns_if_its_inherited_semaphore_was_replaced(tmp_path: Path) -> None:
     """The child is not a member until its first call, so the semaphore can change before then."""
     path = tmp_path / "spool"
-    with Child(INHERIT, path) as heir:
-        assert {heir.hear(), heir.hear()} == {"child", "parent"}
+    with Child(INHERIT, path) as child:
+        assert {child.receive(), child.receive()} == {"child", "parent"}
         with mpqueue.Queue(path) as q:
             name = q._semaphore_name
         assert semaphore.unlink(name)
         with mpqueue.Queue(path) as q:
-            heir.tell()
-            assert heir.hear() == "1"
-            _advises(heir.hear(), path)
+            child.send()
+            assert child.receive() == "1"
+            _assert_advice(child.receive(), path)
             assert len(q) == 2
-        heir.ends()
+        child.expect_exit()
     mpqueue.destroy(path)
 
 
 HIDDEN = (
-    WARNED
+    PRELUDE
     + """
 from mpqueue._core import semaphore
 semaphore._file = lambda name: ""
@@ -196,8 +196,8 @@ with mpqueue.Queue(args[0]) as a:
     with mpqueue.Queue(args[0]) as b:
         b.put(b"x")
         b.flush()
-        say_advice()
-say_told()
+        send_advice()
+send_log()
 """
 )
 

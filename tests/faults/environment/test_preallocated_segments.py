@@ -28,12 +28,12 @@ def _cut(length: int) -> Callable[[Path], None]:
 
 
 def _overwrite(start: int, length: int) -> Callable[[Path], None]:
-    def harm(path: Path) -> None:
+    def fault(path: Path) -> None:
         with open(path, "r+b") as file:
             file.seek(start)
             file.write(b"\xa5" * length)
 
-    return harm
+    return fault
 
 
 def _lengthen(path: Path) -> None:
@@ -57,11 +57,11 @@ def _pipe(path: Path) -> None:
     os.mkfifo(path)
 
 
-def _another(path: Path) -> None:
+def _copy_first_segment(path: Path) -> None:
     shutil.copy(path.with_name("segment-000000000001"), path)
 
 
-HARMS: dict[str, Callable[[Path], None]] = {
+FAULTS: dict[str, Callable[[Path], None]] = {
     "empty": _cut(0),
     "short": _cut(8192),
     "half": _cut(SEGMENT // 2),
@@ -71,7 +71,7 @@ HARMS: dict[str, Callable[[Path], None]] = {
     "directory": _directory,
     "symlink": _dangling,
     "pipe": _pipe,
-    "another": _another,
+    "another": _copy_first_segment,
 }
 FLUSHED = [("short", "group"), ("directory", "group")]
 
@@ -79,11 +79,11 @@ FLUSHED = [("short", "group"), ("directory", "group")]
 def _fill_half(path: Path, durability: Any) -> tuple[mpqueue.Queue, Path, int]:
     """Put items until segment 2 is preallocated. Return the queue, that path and the item count."""
     q = mpqueue.Queue(path, segment_size=SEGMENT, max_segments=8, durability=durability)
-    ahead, count = path / "segment-000000000002", 0
-    while not ahead.exists():
+    preallocated, count = path / "segment-000000000002", 0
+    while not preallocated.exists():
         q.put(BODY)
         count += 1
-    return q, ahead, count
+    return q, preallocated, count
 
 
 def _drain(q: mpqueue.Queue, lost: int = 0) -> int:
@@ -100,7 +100,7 @@ def _drain(q: mpqueue.Queue, lost: int = 0) -> int:
     return count
 
 
-def _warned(path: Path, name: str) -> None:
+def _assert_warning(path: Path, name: str) -> None:
     """Assert that `verify` reports only warnings for the named file."""
     findings = [finding for finding in verify(path).findings if finding.file == name]
     assert {finding.severity for finding in findings} == {"warning"}
@@ -111,15 +111,17 @@ def _warned(path: Path, name: str) -> None:
     assert "intact, with warnings" in shown.stdout
 
 
-@pytest.mark.parametrize(("harm", "durability"), [*((harm, "none") for harm in HARMS), *FLUSHED])
+@pytest.mark.parametrize(
+    ("fault", "durability"), [*((fault, "none") for fault in FAULTS), *FLUSHED]
+)
 def test_open_recreates_a_corrupt_preallocated_segment(
-    tmp_path: Path, harm: str, durability: str
+    tmp_path: Path, fault: str, durability: str
 ) -> None:
     path = tmp_path / "spool"
-    q, ahead, count = _fill_half(path, durability)
+    q, preallocated, count = _fill_half(path, durability)
     q.close()
-    HARMS[harm](ahead)
-    _warned(path, ahead.name)
+    FAULTS[fault](preallocated)
+    _assert_warning(path, preallocated.name)
     with mpqueue.Queue(path) as q:
         for _ in range(100):
             q.put(BODY, timeout=5)
@@ -127,20 +129,22 @@ def test_open_recreates_a_corrupt_preallocated_segment(
         assert _drain(q) == count + 100
         q.put(BODY, timeout=5)
     kept = sorted((path / "corrupt").iterdir()) if (path / "corrupt").exists() else []
-    assert len(kept) == (0 if harm == "empty" else 1)
-    if harm == "directory":
+    assert len(kept) == (0 if fault == "empty" else 1)
+    if fault == "directory":
         assert (kept[0] / "somebody's").read_bytes() == b"file"
     mpqueue.destroy(path)
 
 
-@pytest.mark.parametrize(("harm", "durability"), [*((harm, "none") for harm in HARMS), *FLUSHED])
+@pytest.mark.parametrize(
+    ("fault", "durability"), [*((fault, "none") for fault in FAULTS), *FLUSHED]
+)
 def test_running_producers_skip_a_corrupt_preallocated_segment(
-    tmp_path: Path, harm: str, durability: str
+    tmp_path: Path, fault: str, durability: str
 ) -> None:
     path = tmp_path / "spool"
-    q, ahead, count = _fill_half(path, durability)
-    HARMS[harm](ahead)
-    _warned(path, ahead.name)
+    q, preallocated, count = _fill_half(path, durability)
+    FAULTS[fault](preallocated)
+    _assert_warning(path, preallocated.name)
     with mpqueue.Queue(path) as second:
         for _ in range(60):
             second.put(BODY, timeout=5)
@@ -151,16 +155,16 @@ def test_running_producers_skip_a_corrupt_preallocated_segment(
             for _ in range(60):
                 q.put(BODY, timeout=5)
             assert _drain(second) == 60
-        assert not os.path.lexists(ahead)
+        assert not os.path.lexists(preallocated)
     q.close()
     mpqueue.destroy(path)
 
 
-@pytest.mark.parametrize("harm", ["empty", "short", "directory"])
-def test_rebuild_after_a_skipped_segment_finds_every_item(tmp_path: Path, harm: str) -> None:
+@pytest.mark.parametrize("fault", ["empty", "short", "directory"])
+def test_rebuild_after_a_skipped_segment_finds_every_item(tmp_path: Path, fault: str) -> None:
     path = tmp_path / "spool"
-    q, ahead, count = _fill_half(path, "group")
-    HARMS[harm](ahead)
+    q, preallocated, count = _fill_half(path, "group")
+    FAULTS[fault](preallocated)
     for _ in range(100):
         q.put(BODY, timeout=5)
     q.close()
@@ -175,8 +179,8 @@ def test_large_item_skips_a_small_segment_and_an_invalid_one(tmp_path: Path) -> 
     """A single claim skips segment 2, which is too small, and finds a directory at segment 3."""
     path = tmp_path / "spool"
     q, _, count = _fill_half(path, "none")
-    behind = path / "segment-000000000003"
-    behind.mkdir()
+    third = path / "segment-000000000003"
+    third.mkdir()
     q.put(b"L" * 100_000, timeout=5)
     q.put(BODY, timeout=5)
     bodies = []
@@ -193,11 +197,11 @@ def test_large_item_skips_a_small_segment_and_an_invalid_one(tmp_path: Path) -> 
 def test_replacing_the_active_segment_with_a_directory_loses_only_its_items(tmp_path: Path) -> None:
     """Neither opening nor verifying the queue may raise IsADirectoryError."""
     path = tmp_path / "spool"
-    q, ahead, count = _fill_half(path, "group")
+    q, preallocated, count = _fill_half(path, "group")
     for _ in range(60):
         q.put(BODY, timeout=5)
     q.close()
-    _directory(ahead)
+    _directory(preallocated)
     report = verify(path)
     assert report.damage
     assert report.counts.lost + report.counts.ready == count + 60
@@ -214,5 +218,5 @@ def test_replacing_the_active_segment_with_a_directory_loses_only_its_items(tmp_
         for _ in range(100):
             q.put(BODY, timeout=5)
         assert _drain(q, lost=report.counts.lost) == 100
-        assert not os.path.lexists(ahead)
+        assert not os.path.lexists(preallocated)
     mpqueue.destroy(path)

@@ -18,17 +18,27 @@ from pathlib import Path
 import pytest
 
 import mpqueue
-from rig import Child, drain, load_shim, need_root, need_tool, no_rig, run, tmpfs, until
+from rig import (
+    Child,
+    drain,
+    load_shim,
+    need_root,
+    need_tool,
+    run,
+    skip_unsupported,
+    tmpfs,
+    wait_until,
+)
 
 # ---- Namespaces
 
 PRODUCE = """
 import itertools
 q = mpqueue.Queue(args[0], segment_size=65536, durability="none")
-say("open", os.getpid())
+send("open", os.getpid())
 for n in itertools.count():
     q.put(args[1] + b" %d" % n)
-    say(n)
+    send(n)
 """
 
 
@@ -37,7 +47,7 @@ def test_processes_of_several_namespaces_share_a_queue(tmp_path: Path) -> None:
     need_root()
     path = tmp_path / "spool"
     words = ("--pid", "--fork", "--kill-child", "--mount-proc", "--ipc", "--mount")
-    apart = (
+    isolated = (
         need_tool("unshare"),
         *words,
         "sh",
@@ -45,16 +55,16 @@ def test_processes_of_several_namespaces_share_a_queue(tmp_path: Path) -> None:
         'mount -t tmpfs t /dev/shm && exec "$0" "$@"',
     )
     with mpqueue.Queue(path, segment_size=1 << 16, durability="none") as q, q.consumer() as c:
-        with Child(PRODUCE, path, b"a", prefix=apart) as a, Child(PRODUCE, path, b"b") as b:
-            with Child(PRODUCE, path, b"c", prefix=apart) as other:
-                assert a.hear() == other.hear() == "open 1"
-                assert b.hear() == f"open {b.pid}"
+        with Child(PRODUCE, path, b"a", prefix=isolated) as a, Child(PRODUCE, path, b"b") as b:
+            with Child(PRODUCE, path, b"c", prefix=isolated) as other:
+                assert a.receive() == other.receive() == "open 1"
+                assert b.receive() == f"open {b.pid}"
                 children = {b"a": a, b"b": b, b"c": other}
                 for child in children.values():
-                    while int(child.hear()) < 200:
+                    while int(child.receive()) < 200:
                         pass
                 other.kill()
-            heard = {name: int(child.hear()) for name, child in list(children.items())[:2]}
+            last_put = {name: int(child.receive()) for name, child in list(children.items())[:2]}
             a.kill()
             b.kill()
         got: dict[bytes, list[int]] = {b"a": [], b"b": [], b"c": []}
@@ -63,14 +73,14 @@ def test_processes_of_several_namespaces_share_a_queue(tmp_path: Path) -> None:
             got[name].append(int(number))
         for name, numbers in got.items():
             assert numbers == list(range(len(numbers))), name
-            assert len(numbers) > heard.get(name, 200)
-        until(lambda: q.stats().members_alive == 1)
+            assert len(numbers) > last_put.get(name, 200)
+        wait_until(lambda: q.stats().members_alive == 1)
         assert q.stats().lost_items == 0
 
 
 # ---- Many members
 
-CROWD = """
+MANY_MEMBERS = """
 import signal
 q = mpqueue.Queue(args[0], durability="none")
 reading, writing = os.pipe()
@@ -88,32 +98,32 @@ for n in range(int(args[1])):
 seen = 0
 while seen < len(pids):
     seen += len(os.read(reading, 4096))
-say("all")
-listen()
+send("all")
+receive()
 for pid in pids:
     os.kill(pid, signal.SIGKILL)
 for pid in pids:
     os.waitpid(pid, 0)
-say("dead")
-listen()
+send("dead")
+receive()
 """
 
 
 @pytest.mark.exhaustive
 def test_queue_supports_over_a_thousand_processes(tmp_path: Path) -> None:
-    path, crowd = tmp_path / "spool", 1100
-    with mpqueue.Queue(path, durability="none") as q, Child(CROWD, path, crowd) as child:
-        assert child.hear() == "all"
+    path, count = tmp_path / "spool", 1100
+    with mpqueue.Queue(path, durability="none") as q, Child(MANY_MEMBERS, path, count) as child:
+        assert child.receive() == "all"
         now = q.stats()
-        assert now.depth == crowd
+        assert now.depth == count
         assert len(q.members()) == q.options.max_members == 1024
-        child.tell()
-        assert child.hear() == "dead"
-        until(lambda: q.stats().members_alive == 2)
+        child.send()
+        assert child.receive() == "dead"
+        wait_until(lambda: q.stats().members_alive == 2)
         run("mpqueue.Queue(args[0]).put(b'next')", path)
-        child.tell()
-        child.ends()
-    assert sorted(drain(path)) == sorted([b"next", *(b"%d" % n for n in range(crowd))])
+        child.send()
+        child.expect_exit()
+    assert sorted(drain(path)) == sorted([b"next", *(b"%d" % n for n in range(count))])
 
 
 # ---- Full thin-provisioned device
@@ -126,21 +136,21 @@ try:
         q.put(b"%08d" % accepted + bytes(32760))
         accepted += 1
 except mpqueue.FlushFailed as error:
-    say("refused", accepted, error.errno)
+    send("refused", accepted, error.errno)
 try:
     q.put(b"after")
 except mpqueue.Poisoned:
-    say("poisoned")
-listen()
+    send("poisoned")
+receive()
 """
 LATER = """
 q = mpqueue.Queue(args[0])
 try:
     q.put(b"later")
 except mpqueue.Poisoned:
-    say("poisoned")
+    send("poisoned")
 with q.consumer() as c:
-    say(*(int(item.body[:8]) for item in c.reserve_many(100_000, timeout=0)))
+    send(*(int(item.body[:8]) for item in c.reserve_many(100_000, timeout=0)))
 """
 
 
@@ -158,7 +168,7 @@ def _thin(tmp_path: Path) -> Iterator[Path]:
         words = [need_tool("mount"), "-o", "loop,errors=continue", str(image), str(target)]
         done = subprocess.run(words, capture_output=True, text=True)
         if done.returncode != 0:
-            no_rig(f"cannot mount through a loop device: {done.stderr.strip()}")
+            skip_unsupported(f"cannot mount through a loop device: {done.stderr.strip()}")
         try:
             yield target
         finally:
@@ -169,15 +179,15 @@ def test_full_device_poisons_the_queue_for_all_processes_without_data_loss(tmp_p
     with _thin(tmp_path) as place:
         path = place / "spool"
         with Child(FILL, path) as child:
-            words = child.hear().split()
+            words = child.receive().split()
             assert words[0] == "refused"
             assert int(words[2]) in (errno.EIO, errno.ENOSPC)
             accepted = int(words[1])
             assert accepted > 100
-            assert child.hear() == "poisoned"
+            assert child.receive() == "poisoned"
             lines = run(LATER, path)
-            child.tell()
-            child.ends()
+            child.send()
+            child.expect_exit()
         assert lines[0] == "poisoned"
         delivered = [int(word) for word in lines[1].split()]
         assert delivered[:accepted] == list(range(accepted))
@@ -221,16 +231,16 @@ for days in (0, 3, -3, 1, -30, 0):
                 assert c.reserve(timeout=0.01) is None
                 step(days)
             q.set_options(durability="group")
-say(all(got == [b"%d" % n for n in range(51)] for got in bodies), len(bodies))
+send(all(got == [b"%d" % n for n in range(51)] for got in bodies), len(bodies))
 """
 
 
 def test_clock_jumps_preserve_order_timeouts_and_nonnegative_ages(
     tmp_path: Path, shim: tuple[Path, dict[str, str]]
 ) -> None:
-    words, environment = shim
+    settings, environment = shim
     path = tmp_path / "spool"
-    assert run(STEPS, path, words, env=environment) == ["True 12"]
+    assert run(STEPS, path, settings, env=environment) == ["True 12"]
     with mpqueue.Queue(path) as q:
         now = q.stats()
         assert (now.depth, now.lost_items, now.items_acked) == (0, 0, 12 * 51)
@@ -238,10 +248,10 @@ def test_clock_jumps_preserve_order_timeouts_and_nonnegative_ages(
 
 PUT = """
 q = mpqueue.Queue(args[0], segment_size=65536, durability=args[2].decode())
-say("open")
-while line := listen():
+send("open")
+while line := receive():
     q.put(line.encode())
-    say("put")
+    send("put")
 """
 
 
@@ -249,23 +259,23 @@ while line := listen():
 def test_stopped_flush_leader_does_not_block_other_producers(
     tmp_path: Path, shim: tuple[Path, dict[str, str]], durability: str
 ) -> None:
-    words, environment = shim
+    settings, environment = shim
     path = tmp_path / "spool"
-    arguments = (path, words, durability)
+    arguments = (path, settings, durability)
     with Child(PUT, *arguments, env=environment) as leader, Child(PUT, *arguments) as other:
-        assert leader.hear() == other.hear() == "open"
-        leader.tell("first")
-        assert leader.hear() == "put"
-        with words.open("r+b") as file:
+        assert leader.receive() == other.receive() == "open"
+        leader.send("first")
+        assert leader.receive() == "put"
+        with settings.open("r+b") as file:
             file.write(struct.pack("<qq", 0, 0))
-        leader.tell("second")
+        leader.send("second")
         _, status = os.waitpid(leader.pid, os.WUNTRACED)
         assert os.WIFSTOPPED(status)
-        other.tell("third")
-        assert other.hear() == "put"
+        other.send("third")
+        assert other.receive() == "put"
         leader.signal(signal.SIGCONT)
-        assert leader.hear() == "put"
+        assert leader.receive() == "put"
         for child in (leader, other):
-            child.tell()
-            child.ends()
+            child.send()
+            child.expect_exit()
     assert drain(path) == [b"first", b"second", b"third"]

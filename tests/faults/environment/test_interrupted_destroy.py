@@ -13,12 +13,12 @@ import pytest
 
 import mpqueue
 from mpqueue._model import layout
-from rig import Child, drain, make, until
+from rig import Child, create_queue, drain, wait_until
 
 
 def _half_destroyed(path: Path, gone: int) -> None:
     """Simulate a destroy() that was killed after processing `gone` directory entries."""
-    make(path, [b"1", b"2"])
+    create_queue(path, [b"1", b"2"])
     (path / "corrupt").mkdir()
     (path / "corrupt" / "00000000000000000007-segment-000000000001").write_bytes(b"x")
     (path / ".foreign").write_bytes(b"somebody's")
@@ -56,19 +56,19 @@ def test_queue_can_be_created_after_an_interrupted_destroy(tmp_path: Path, gone:
 def test_creation_waits_for_a_running_destroy(tmp_path: Path) -> None:
     path = tmp_path / "spool"
     _half_destroyed(path, 1)
-    with (path / "destroyed").open("r+b") as gate:
-        fcntl.lockf(gate, fcntl.LOCK_EX, 1, layout.BYTE_OPEN)
-        with Child("say('here'); q = mpqueue.Queue(args[0]); say(q.put(b'new'))", path) as child:
-            assert child.hear() == "here"
-            until(lambda: Path(f"/proc/{child.pid}/stat").read_text().split()[2] == "S")
+    with (path / "destroyed").open("r+b") as lock_file:
+        fcntl.lockf(lock_file, fcntl.LOCK_EX, 1, layout.BYTE_OPEN)
+        with Child("send('here'); q = mpqueue.Queue(args[0]); send(q.put(b'new'))", path) as child:
+            assert child.receive() == "here"
+            wait_until(lambda: Path(f"/proc/{child.pid}/stat").read_text().split()[2] == "S")
             shutil.rmtree(path / "corrupt")
             for file in sorted(path.iterdir(), key=lambda file: file.name == "destroyed"):
                 assert file.name != "meta"
                 if file.is_file():
                     file.unlink()
-            fcntl.lockf(gate, fcntl.LOCK_UN, 1, layout.BYTE_OPEN)
-            assert child.hear() == "1"
-            child.ends()
+            fcntl.lockf(lock_file, fcntl.LOCK_UN, 1, layout.BYTE_OPEN)
+            assert child.receive() == "1"
+            child.expect_exit()
     assert drain(path) == [b"new"]
 
 
@@ -78,12 +78,12 @@ def test_open_succeeds_during_concurrent_destroys(tmp_path: Path) -> None:
 for n in range(150):
     with mpqueue.Queue(args[0], segment_size=65536, durability="none") as q:
         q.put(b"%d" % n)
-say("done")
+send("done")
 """
     with Child(script, path) as child:
         # The short pause gives the child a chance to take the open lock.
         while not select.select([child.process.stdout], [], [], 0.001)[0]:
             with contextlib.suppress(mpqueue.QueueInUse, mpqueue.NotAQueue):
                 mpqueue.destroy(path)
-        assert child.hear() == "done"
-        child.ends()
+        assert child.receive() == "done"
+        child.expect_exit()

@@ -19,9 +19,9 @@ from pathlib import Path
 import pytest
 
 import mpqueue
+from brokers import BROKERS, Broker, Postgres
 from conftest import OpenQueue
-from engines import ENGINES, Engine, Postgres
-from forward_rig import bodies, server_of
+from forward_rig import bodies, run_server
 
 PRODUCER = """
 import sys
@@ -51,10 +51,10 @@ for _ in sys.stdin:
 """
 
 
-@pytest.fixture(params=sorted(ENGINES))
-def engine(request: pytest.FixtureRequest) -> Iterator[Engine]:
+@pytest.fixture(params=sorted(BROKERS))
+def broker(request: pytest.FixtureRequest) -> Iterator[Broker]:
     """Provide a server that no other test uses."""
-    yield from server_of(request.param)
+    yield from run_server(request.param)
 
 
 def await_progress(q: mpqueue.Queue, items: int, forwarder: int) -> None:
@@ -67,26 +67,26 @@ def await_progress(q: mpqueue.Queue, items: int, forwarder: int) -> None:
 
 @pytest.mark.exhaustive
 def test_random_kills_cause_no_loss_duplication_or_reordering(
-    engine: Engine, open_queue: OpenQueue, spool: Path
+    broker: Broker, open_queue: OpenQueue, spool: Path
 ) -> None:
     kills = int(os.environ.get("MPQ_FORWARD_KILLS", 5))
     seed = int(os.environ.get("MPQ_FORWARD_SEED", random.randrange(1 << 32)))
     print(f"MPQ_FORWARD_SEED={seed}")
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     q = open_queue(capacity=1000)
-    words = [*engine.extra, "--batch", "50", "--timeout", "5s", "--patience", "60s"]
-    if isinstance(engine, Postgres):
+    arguments = [*broker.extra, "--batch", "50", "--timeout", "5s", "--patience", "60s"]
+    if isinstance(broker, Postgres):
         # Disabling fsync speeds up restarts. It is safe because only processes are killed.
-        with engine.client() as client:
+        with broker.client() as client:
             client.execute("ALTER SYSTEM SET fsync = off")
-        words.append("--allow-weak")
+        arguments.append("--allow-weak")
     producers = [
         subprocess.Popen(
             [sys.executable, "-P", "-c", PRODUCER, str(spool), name], stdout=subprocess.PIPE
         )
         for name in "ab"
     ]
-    command = [sys.executable, "-P", "-c", SUPERVISOR, spool, engine.url, *words]
+    command = [sys.executable, "-P", "-c", SUPERVISOR, spool, broker.url, *arguments]
     with subprocess.Popen(command, 0, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as supervisor:
 
         def start() -> int:
@@ -96,11 +96,11 @@ def test_random_kills_cause_no_loss_duplication_or_reordering(
         try:
             forwarder = start()
             for turn in range(4 * kills):
-                await_progress(q, chance.randrange(1, 200), forwarder)
-                time.sleep(chance.random() / 100)  # Vary the timing of the kill.
+                await_progress(q, rng.randrange(1, 200), forwarder)
+                time.sleep(rng.random() / 100)  # Vary the timing of the kill.
                 if turn % 4 == 0:
-                    engine.kill()
-                    engine.begin()
+                    broker.kill()
+                    broker.start()
                 else:
                     os.kill(forwarder, signal.SIGKILL)
                     assert int(supervisor.stdout.readline()) == -signal.SIGKILL
@@ -112,9 +112,9 @@ def test_random_kills_cause_no_loss_duplication_or_reordering(
         name: int(each.communicate()[0]) for name, each in zip("ab", producers, strict=True)
     }
     assert len(q) == 0
-    there = bodies(engine, q)
+    stored = bodies(broker, q)
     for name, number in accepted.items():
-        own = [body for body in there if body.startswith(name.encode())]
+        own = [body for body in stored if body.startswith(name.encode())]
         assert own == [b"%s %d" % (name.encode(), n) for n in range(number)]
-    assert len(there) == sum(accepted.values()) > 0
-    print(f"{kills} + {3 * kills} kills, {len(there)} items, each once and in order")
+    assert len(stored) == sum(accepted.values()) > 0
+    print(f"{kills} + {3 * kills} kills, {len(stored)} items, each once and in order")

@@ -18,12 +18,12 @@ from pathlib import Path
 import pytest
 
 import mpqueue
+from brokers import Broker, Proxy
 from conftest import OpenQueue, roll_back
-from engines import Engine, Proxy
-from forward_rig import Forward, Once, bodies, engine, forward, once, said
+from forward_rig import Forward, Once, bodies, broker, forward, once, wait_for_exit
 from mpqueue.forward import Forwarder, Record, SinkUnavailable, Source, forwarder, open_sink
 
-__all__ = ["engine", "forward", "once"]  # fixtures
+__all__ = ["broker", "forward", "once"]  # fixtures
 
 KILLED_BETWEEN = """
 import os, signal, sys
@@ -46,18 +46,18 @@ Forwarder(mpqueue.Queue(sys.argv[1]), sink, batch=10, wait=60).run()
 """
 
 
-def until(true: Callable[[], bool]) -> None:
+def wait_until(condition: Callable[[], bool]) -> None:
     """Poll until the condition is true."""
-    while not true():
+    while not condition():
         time.sleep(0.01)
 
 
-def numbers(first: int, behind: int) -> list[bytes]:
-    return [b"%d" % number for number in range(first, behind)]
+def numbers(first: int, stop: int) -> list[bytes]:
+    return [b"%d" % number for number in range(first, stop)]
 
 
 def test_forwarding_preserves_order_bodies_and_headers(
-    engine: Engine, open_queue: OpenQueue, once: Once
+    broker: Broker, open_queue: OpenQueue, once: Once
 ) -> None:
     q = open_queue(segment_size=4 << 20)
     every = bytes(range(256))
@@ -66,15 +66,15 @@ def test_forwarding_preserves_order_bodies_and_headers(
     for body in given:
         q.put(body, headers=headers)
     q.put(b"none")
-    text = once(engine.url, *engine.extra)
+    text = once(broker.url, *broker.extra)
     assert "6 sent, 0 skipped" in text
     assert len(q) == 0
-    assert bodies(engine, q) == [*given, b"none"]
-    assert [record.headers for record in engine.stored(q.uuid)] == [headers] * 5 + [{}]
+    assert bodies(broker, q) == [*given, b"none"]
+    assert [record.headers for record in broker.stored(q.uuid)] == [headers] * 5 + [{}]
 
 
 def test_forwarder_killed_between_write_and_ack_sends_no_duplicates(
-    engine: Engine, open_queue: OpenQueue, once: Once, spool: Path
+    broker: Broker, open_queue: OpenQueue, once: Once, spool: Path
 ) -> None:
     q = open_queue()
     q.put_many(numbers(0, 45))
@@ -82,132 +82,132 @@ def test_forwarder_killed_between_write_and_ack_sends_no_duplicates(
         child = os.spawnv(
             os.P_WAIT,
             sys.executable,
-            [sys.executable, "-P", "-c", KILLED_BETWEEN, str(spool), engine.url, str(batches)],
+            [sys.executable, "-P", "-c", KILLED_BETWEEN, str(spool), broker.url, str(batches)],
         )
         assert child == -signal.SIGKILL
     assert len(q) == 25  # The second run acked ten skipped items and ten that it sent.
-    assert bodies(engine, q) == numbers(0, 30)
-    assert "15 sent, 10 skipped" in once(engine.url)
-    assert bodies(engine, q) == numbers(0, 45)
+    assert bodies(broker, q) == numbers(0, 30)
+    assert "15 sent, 10 skipped" in once(broker.url)
+    assert bodies(broker, q) == numbers(0, 45)
 
 
 def test_forwarding_resumes_after_an_outage(
-    engine: Engine, open_queue: OpenQueue, forward: Forward
+    broker: Broker, open_queue: OpenQueue, forward: Forward
 ) -> None:
     q = open_queue()
     q.put(b"0")
-    process = forward(engine.url, *engine.extra, "--timeout", "1s")
-    until(lambda: len(q) == 0)
-    engine.kill()
+    process = forward(broker.url, *broker.extra, "--timeout", "1s")
+    wait_until(lambda: len(q) == 0)
+    broker.kill()
     q.put_many(numbers(1, 2000))
     assert process.stderr is not None
     assert "retrying" in process.stderr.readline()
-    engine.begin()
-    until(lambda: len(q) == 0)
+    broker.start()
+    wait_until(lambda: len(q) == 0)
     process.send_signal(signal.SIGTERM)
-    assert "forwarding resumed" in said(process)
-    assert bodies(engine, q) == numbers(0, 2000)
+    assert "forwarding resumed" in wait_for_exit(process)
+    assert bodies(broker, q) == numbers(0, 2000)
 
 
 def test_forwarder_reconnects_to_a_stalled_server(
-    engine: Engine, open_queue: OpenQueue, forward: Forward
+    broker: Broker, open_queue: OpenQueue, forward: Forward
 ) -> None:
     """When the server resumes, it still executes requests from the abandoned connection."""
     q = open_queue()
     q.put(b"0")
-    words = ["--batch", 100, "--patience", "60s"]
-    process = forward(engine.url, *engine.extra, "--timeout", "200ms", *words)
-    until(lambda: len(q) == 0)
-    engine.halt()
+    arguments = ["--batch", 100, "--patience", "60s"]
+    process = forward(broker.url, *broker.extra, "--timeout", "200ms", *arguments)
+    wait_until(lambda: len(q) == 0)
+    broker.pause()
     q.put_many(numbers(1, 1000))
     assert process.stderr is not None
     assert "retrying" in process.stderr.readline()
-    engine.go_on()
-    until(lambda: len(q) == 0)
+    broker.resume()
+    wait_until(lambda: len(q) == 0)
     process.send_signal(signal.SIGTERM)
-    said(process)
-    assert bodies(engine, q) == numbers(0, 1000)
+    wait_for_exit(process)
+    assert bodies(broker, q) == numbers(0, 1000)
 
 
 def test_timeout_applies_to_writes_larger_than_the_socket_buffers(
-    engine: Engine, open_queue: OpenQueue
+    broker: Broker, open_queue: OpenQueue
 ) -> None:
-    sink = open_sink(engine.url, create=True, timeout=0.3)
+    sink = open_sink(broker.url, create=True, timeout=0.3)
     source = Source(open_queue().uuid, "spool", "host", None)
     while True:
         with contextlib.suppress(SinkUnavailable):  # Connecting can time out on a busy machine.
             sink.open(source)
             sink.high_water()
             break
-    engine.halt()
+    broker.pause()
     try:
         with pytest.raises(SinkUnavailable):
             sink.write([Record((1, seq), bytes(1 << 20), {}, 1e9) for seq in range(1, 13)])
         sink.close()
     finally:
-        engine.go_on()
+        broker.resume()
 
 
 def test_lost_response_causes_no_duplicates(
-    engine: Engine, open_queue: OpenQueue, forward: Forward
+    broker: Broker, open_queue: OpenQueue, forward: Forward
 ) -> None:
     q = open_queue()
-    proxy = Proxy(engine.upstream())
-    process = forward(engine.through(proxy.port), *engine.extra, "--linger", "0s")
+    proxy = Proxy(broker.upstream())
+    process = forward(broker.proxy_url(proxy.port), *broker.extra, "--linger", "0s")
     q.put(b"before")
-    until(lambda: len(q) == 0)
+    wait_until(lambda: len(q) == 0)
     for number in range(3):
-        proxy.cut.clear()
-        proxy.cut_after = [b"cut here %d" % number, *engine.settles]
+        proxy.dropped.clear()
+        proxy.drop_after = [b"cut here %d" % number, *broker.commit_markers]
         q.put(b"cut here %d" % number)
-        assert proxy.cut.wait(60)
+        assert proxy.dropped.wait(60)
         q.put(b"behind")
-        until(lambda: len(q) == 0)
+        wait_until(lambda: len(q) == 0)
     process.send_signal(signal.SIGTERM)
-    assert "3 skipped" in said(process)
+    assert "3 skipped" in wait_for_exit(process)
     proxy.close()
     wanted = [b"before"]
     for number in range(3):
         wanted += [b"cut here %d" % number, b"behind"]
-    assert bodies(engine, q) == wanted
+    assert bodies(broker, q) == wanted
 
 
 @pytest.mark.parametrize("retained", [True, False])
 def test_items_lost_in_a_broker_rollback_are_resent_or_counted(
-    engine: Engine, open_queue: OpenQueue, once: Once, retained: bool
+    broker: Broker, open_queue: OpenQueue, once: Once, retained: bool
 ) -> None:
     """A 128 KiB segment holds 28 items. Without retention, at most two segments remain."""
     q = open_queue(segment_size=1 << 17, keep_segments=0, retain=3600 if retained else 0)
     items = [b"%04d" % number + b"." * 4000 for number in range(150)]
     q.put_many(items[:10])
-    once(engine.url, *engine.extra)
-    engine.snapshot()
+    once(broker.url, *broker.extra)
+    broker.snapshot()
     for at in range(10, 150, 35):
         q.put_many(items[at : at + 35], atomic=False)
-        once(engine.url)
+        once(broker.url)
     q.checkpoint()
-    assert bodies(engine, q) == items
-    engine.roll_back()
-    assert bodies(engine, q) == items[:10]
+    assert bodies(broker, q) == items
+    broker.roll_back()
+    assert bodies(broker, q) == items[:10]
     q.put(b"next")
     if retained:
-        assert "140 resent, 0 lost by the sink" in once(engine.url, "--strict")
-        assert bodies(engine, q) == [*items, b"next"]
+        assert "140 resent, 0 lost by the sink" in once(broker.url, "--strict")
+        assert bodies(broker, q) == [*items, b"next"]
         return
-    assert "lost at most" in once(engine.url, "--strict", code=5)
+    assert "lost at most" in once(broker.url, "--strict", code=5)
     assert len(q) == 1
-    text = once(engine.url)
-    there = bodies(engine, q)
-    again = len(there) - 11
+    text = once(broker.url)
+    stored = bodies(broker, q)
+    again = len(stored) - 11
     assert 0 < again < 60
-    assert there == [*items[:10], *items[150 - again :], b"next"]
+    assert stored == [*items[:10], *items[150 - again :], b"next"]
     assert f"{again} resent, {140 - again} lost by the sink" in text
-    assert "0 sent, 0 skipped, 0 resent, 0 lost" in once(engine.url)
+    assert "0 sent, 0 skipped, 0 resent, 0 lost" in once(broker.url)
 
 
 @pytest.mark.parametrize("more", [[], [b"3"]], ids=["idle", "busy"])
 def test_rollback_between_batches_is_detected(
-    engine: Engine,
+    broker: Broker,
     open_queue: OpenQueue,
     once: Once,
     monkeypatch: pytest.MonkeyPatch,
@@ -217,27 +217,27 @@ def test_rollback_between_batches_is_detected(
     monkeypatch.setattr(forwarder, "_IDLE_CHECK_S", 0.01)
     q = open_queue()
     q.put(b"1")
-    once(engine.url, *engine.extra)
-    engine.snapshot()
+    once(broker.url, *broker.extra)
+    broker.snapshot()
     q.put(b"2")
-    running = Forwarder(q, open_sink(engine.url), say=lambda text: None)
+    running = Forwarder(q, open_sink(broker.url), say=lambda text: None)
     lost = False
 
     def between() -> None:
         nonlocal lost
         if running.sent and not lost:
             lost = True
-            engine.roll_back()
+            broker.roll_back()
             q.put_many(more)
         if running.resent or running.sent > 1:
             q.seal()
 
     running.run(alive=between)
-    assert bodies(engine, q) == [b"1", b"2", *more]
+    assert bodies(broker, q) == [b"1", b"2", *more]
 
 
 def test_new_items_after_a_power_failure_are_not_skipped_as_duplicates(
-    engine: Engine, open_queue: OpenQueue, once: Once, spool: Path, tmp_path: Path
+    broker: Broker, open_queue: OpenQueue, once: Once, spool: Path, tmp_path: Path
 ) -> None:
     """The broker has received items that were never flushed to the queue's disk."""
     q = open_queue(durability="none")
@@ -247,7 +247,7 @@ def test_new_items_after_a_power_failure_are_not_skipped_as_duplicates(
     shutil.copytree(spool, tmp_path / "disk")
     q = open_queue()
     q.put_many(numbers(10, 20))
-    once(engine.url, *engine.extra)
+    once(broker.url, *broker.extra)
     q.close()
     for path in spool.iterdir():  # Revert each file in place to its flushed contents.
         if (tmp_path / "disk" / path.name).exists():
@@ -257,19 +257,19 @@ def test_new_items_after_a_power_failure_are_not_skipped_as_duplicates(
     (spool / "control").unlink()
     q = open_queue()
     q.put_many(numbers(20, 30))
-    assert "10 sent, 10 skipped" in once(engine.url)
-    assert bodies(engine, q) == numbers(0, 30)
+    assert "10 sent, 10 skipped" in once(broker.url)
+    assert bodies(broker, q) == numbers(0, 30)
     q.put(b"later")
-    once(engine.url)
-    assert bodies(engine, q) == [*numbers(0, 30), b"later"]
+    once(broker.url)
+    assert bodies(broker, q) == [*numbers(0, 30), b"later"]
 
 
 def test_original_queue_is_refused_after_its_copy_was_forwarded(
-    engine: Engine, open_queue: OpenQueue, once: Once, spool: Path, tmp_path: Path
+    broker: Broker, open_queue: OpenQueue, once: Once, spool: Path, tmp_path: Path
 ) -> None:
     q = open_queue()
     q.put_many(numbers(0, 10))
-    once(engine.url, *engine.extra)
+    once(broker.url, *broker.extra)
     q.put_many(numbers(10, 20))
     q.flush()
     copy = tmp_path / "copy"
@@ -277,64 +277,64 @@ def test_original_queue_is_refused_after_its_copy_was_forwarded(
     with mpqueue.Queue(copy) as other:
         other.put(b"of the copy")
         assert other.stats().epoch > q.stats().epoch
-    assert "11 sent" in once(engine.url, path=copy)
+    assert "11 sent" in once(broker.url, path=copy)
     q.put(b"of the first")
-    assert "later epoch" in once(engine.url, code=7)
+    assert "later epoch" in once(broker.url, code=7)
     assert len(q) == 11
-    assert bodies(engine, q) == [*numbers(0, 20), b"of the copy"]
+    assert bodies(broker, q) == [*numbers(0, 20), b"of the copy"]
 
 
 def test_restored_backup_is_a_separate_source_and_sends_no_duplicates(
-    engine: Engine, open_queue: OpenQueue, once: Once, tmp_path: Path
+    broker: Broker, open_queue: OpenQueue, once: Once, tmp_path: Path
 ) -> None:
     q = open_queue()
     q.put_many([b"1", b"2"])
     mpqueue.backup(q.path, tmp_path / "copy")
-    once(engine.url, *engine.extra)
+    once(broker.url, *broker.extra)
     q.put(b"3")
     with mpqueue.Queue(tmp_path / "copy") as restored:
         restored.put(b"new")
-        assert "1 sent, 2 skipped" in once(engine.url, path=tmp_path / "copy")
-        assert "1 sent, 0 skipped" in once(engine.url)
-        assert bodies(engine, restored) == [b"new"]
-    assert bodies(engine, q) == [b"1", b"2", b"3"]
+        assert "1 sent, 2 skipped" in once(broker.url, path=tmp_path / "copy")
+        assert "1 sent, 0 skipped" in once(broker.url)
+        assert bodies(broker, restored) == [b"new"]
+    assert bodies(broker, q) == [b"1", b"2", b"3"]
 
 
 def test_oversized_record_is_dead_lettered_without_blocking_others(
-    engine: Engine, open_queue: OpenQueue, once: Once
+    broker: Broker, open_queue: OpenQueue, once: Once
 ) -> None:
     q = open_queue()
     q.put_many([b"1", b"2"])
-    q.put(b"." * engine.too_large)
+    q.put(b"." * broker.too_large)
     q.put(b"3")
-    assert "3 sent" in once(engine.url, *engine.extra, code=9)
-    assert bodies(engine, q) == [b"1", b"2", b"3"]
+    assert "3 sent" in once(broker.url, *broker.extra, code=9)
+    assert bodies(broker, q) == [b"1", b"2", b"3"]
     assert len(q) == 0
-    assert [len(letter.body) for letter in q.dead] == [engine.too_large]
+    assert [len(letter.body) for letter in q.dead] == [broker.too_large]
 
 
 def test_full_broker_pauses_forwarding_without_counting_attempts(
-    engine: Engine, open_queue: OpenQueue, forward: Forward, once: Once
+    broker: Broker, open_queue: OpenQueue, forward: Forward, once: Once
 ) -> None:
     """A small item that still fits must not overtake a larger item that was rejected."""
     q = open_queue(max_attempts=2)
     q.put(b"first")
-    once(engine.url, *engine.extra)
-    engine.bound(3 << 20)
+    once(broker.url, *broker.extra)
+    broker.limit_space(3 << 20)
     items = [b"%d" % n + b"." * (1 if n % 2 else 400_000) for n in range(40)]
     for item in items:
         q.put(item)
-    process = forward(engine.url, "--batch", 8)
+    process = forward(broker.url, "--batch", 8)
     assert process.stderr is not None
     assert "retrying" in process.stderr.readline()
-    there = bodies(engine, q)
-    assert there == [b"first", *items][: len(there)]
+    stored = bodies(broker, q)
+    assert stored == [b"first", *items][: len(stored)]
     assert 0 < len(q) < 41
-    engine.bound(0)
-    until(lambda: len(q) == 0)
+    broker.limit_space(0)
+    wait_until(lambda: len(q) == 0)
     process.send_signal(signal.SIGTERM)
-    said(process)
-    assert bodies(engine, q) == [b"first", *items]
+    wait_for_exit(process)
+    assert bodies(broker, q) == [b"first", *items]
     assert len(q.dead) == 0
 
 
@@ -342,55 +342,55 @@ def test_second_forwarder_is_rejected(open_queue: OpenQueue, forward: Forward, o
     q = open_queue()
     q.put(b"1")
     first = forward("exec:cat")
-    until(lambda: len(q) == 0)
+    wait_until(lambda: len(q) == 0)
     once("exec:cat", code=4)
     first.send_signal(signal.SIGTERM)
-    said(first)
+    wait_for_exit(first)
 
 
 def test_rolled_back_queue_can_be_forwarded_under_a_new_name(
-    engine: Engine, open_queue: OpenQueue, once: Once, spool: Path, tmp_path: Path
+    broker: Broker, open_queue: OpenQueue, once: Once, spool: Path, tmp_path: Path
 ) -> None:
     with open_queue() as q:
         q.put(b"1")
-        once(engine.url, *engine.extra)
+        once(broker.url, *broker.extra)
     shutil.copytree(spool, tmp_path / "copy")
     with open_queue() as q:
         q.put(b"2")
-        once(engine.url)
+        once(broker.url)
     roll_back(tmp_path / "copy", spool)
     q = open_queue()
     q.put_many([b"A", b"B"])
-    assert "another --name" in once(engine.url, code=7)
-    once(engine.url, "--name", "other")
-    assert "0 resent" in once(engine.url)
-    assert sorted(record.body for record in engine.stored(q.uuid)) == [b"1", b"2", b"A", b"B"]
+    assert "another --name" in once(broker.url, code=7)
+    once(broker.url, "--name", "other")
+    assert "0 resent" in once(broker.url)
+    assert sorted(record.body for record in broker.stored(q.uuid)) == [b"1", b"2", b"A", b"B"]
 
 
 def test_backup_forwarded_under_a_new_name_is_sent_in_full(
-    engine: Engine, open_queue: OpenQueue, once: Once, tmp_path: Path
+    broker: Broker, open_queue: OpenQueue, once: Once, tmp_path: Path
 ) -> None:
     q = open_queue()
     q.put_many([b"1", b"2"])
     mpqueue.backup(q.path, tmp_path / "copy")
-    once(engine.url, *engine.extra)
-    once(engine.url, "--name", "other", path=tmp_path / "copy")
+    once(broker.url, *broker.extra)
+    once(broker.url, "--name", "other", path=tmp_path / "copy")
     with mpqueue.Queue(tmp_path / "copy") as restored:
-        assert bodies(engine, restored) == [b"1", b"2"]
-    assert "0 resent" in once(engine.url)
+        assert bodies(broker, restored) == [b"1", b"2"]
+    assert "0 resent" in once(broker.url)
 
 
 def test_replica_at_another_address_receives_its_missing_items(
-    engine: Engine, open_queue: OpenQueue, once: Once
+    broker: Broker, open_queue: OpenQueue, once: Once
 ) -> None:
     q = open_queue()
     q.put(b"1")
-    once(engine.url, *engine.extra, "--name", "orders")
-    engine.snapshot()
+    once(broker.url, *broker.extra, "--name", "orders")
+    broker.snapshot()
     q.put(b"2")
-    once(engine.url)
-    engine.roll_back()
+    once(broker.url)
+    broker.roll_back()
     q.put(b"3")
-    with contextlib.closing(Proxy(engine.upstream())) as proxy:
-        assert "1 resent" in once(engine.through(proxy.port))
-    assert bodies(engine, q) == [b"1", b"2", b"3"]
+    with contextlib.closing(Proxy(broker.upstream())) as proxy:
+        assert "1 resent" in once(broker.proxy_url(proxy.port))
+    assert bodies(broker, q) == [b"1", b"2", b"3"]
