@@ -1,7 +1,7 @@
-"""The processes of a storm: starting, killing, stopping and burying them.
+"""Start, kill and reap the processes of a storm.
 
-Every child is a fork of this program, which has imported mpqueue and opened nothing, in a process
-group of its own. The storm is the reaper of orphans, so it knows when really all are dead.
+Each child is forked from the controller, which has no queue open, and gets its own process group.
+The controller is a subreaper, so it can also wait for orphaned grandchildren.
 """
 
 from __future__ import annotations
@@ -32,25 +32,25 @@ class Child:
 
 
 class Children:
-    """All living children, and what was wrong with the dead ones."""
+    """Tracks the running children and collects the errors of those that have exited."""
 
     def __init__(self, directory: Path, *, full_disk: bool = False) -> None:
         ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
         self._full_disk = full_disk
         self._directory = directory
-        self.living: dict[int, Child] = {}
-        self.complaints: list[str] = []
+        self.running: dict[int, Child] = {}
+        self.errors: list[str] = []
         self.kills: dict[str, int] = {}
 
     def start(self, kind: str, name: str, body: Callable[[], object]) -> Child:
-        """Forks a child that runs `body`; its stderr goes to a file and has to stay empty."""
+        """Fork a child that runs `body`. Any output on its stderr counts as an error."""
         stderr = self._directory / f"{name}.err"
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
         pid = os.fork()
         if pid == 0:
             status = 0
             try:
-                signal.signal(signal.SIGINT, signal.SIG_IGN)  # until it is ready for one
+                signal.signal(signal.SIGINT, signal.SIG_IGN)  # until `body` installs a handler
                 signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
                 os.setpgid(0, 0)
                 os.dup2(os.open(stderr, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600), 2)
@@ -60,15 +60,15 @@ class Children:
                 status = 1
             os._exit(status)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
-        child = self.living[pid] = Child(pid, kind, name, stderr)
+        child = self.running[pid] = Child(pid, kind, name, stderr)
         return child
 
     def of(self, *kinds: str) -> list[Child]:
-        """The living children of these kinds."""
-        return [child for child in self.living.values() if child.kind in kinds]
+        """Return the running children of the given kinds."""
+        return [child for child in self.running.values() if child.kind in kinds]
 
     def kill(self, child: Child) -> None:
-        """SIGKILL to the child alone: its own forked children live on."""
+        """Send SIGKILL to a child, but not to the processes that it forked."""
         if child.killed:
             return
         child.killed = True
@@ -76,30 +76,30 @@ class Children:
         self.kills[child.kind] = self.kills.get(child.kind, 0) + 1
 
     def kill_all(self) -> None:
-        """SIGKILL to everybody, orphans included; returns when they are buried."""
-        for child in list(self.living.values()):
+        """Kill all children and orphans, and wait for them to exit."""
+        for child in list(self.running.values()):
             self.kill(child)
             self._signal_group(child.pid)
         for pid in self._orphans():
             os.kill(pid, signal.SIGKILL)
-        while self._bury(os.WEXITED):
+        while self._reap_one(os.WEXITED):
             pass
 
     @staticmethod
     def _signal_group(pid: int) -> None:
-        with contextlib.suppress(ProcessLookupError):  # it may not yet have made its group
+        with contextlib.suppress(ProcessLookupError):  # The group may not exist yet.
             os.killpg(pid, signal.SIGKILL)
 
     def _orphans(self) -> list[int]:
         text = Path(f"/proc/self/task/{os.getpid()}/children").read_text()
-        return [int(pid) for pid in text.split() if int(pid) not in self.living]
+        return [int(pid) for pid in text.split() if int(pid) not in self.running]
 
-    def bury(self) -> None:
-        """Takes notice of the dead without waiting."""
-        while self._bury(os.WEXITED | os.WNOHANG):
+    def reap(self) -> None:
+        """Reap the children that have exited, without blocking."""
+        while self._reap_one(os.WEXITED | os.WNOHANG):
             pass
 
-    def _bury(self, how: int) -> bool:
+    def _reap_one(self, how: int) -> bool:
         try:
             dead = os.waitid(os.P_ALL, 0, how)
         except ChildProcessError:
@@ -107,21 +107,22 @@ class Children:
         if dead is None:
             return False
         by_signal = dead.si_code != os.CLD_EXITED
-        asked = by_signal and dead.si_status == signal.SIGTERM  # before it could handle that
-        child = self.living.pop(dead.si_pid, None)
+        # SIGTERM can arrive before the child has installed its handler.
+        terminated = by_signal and dead.si_status == signal.SIGTERM
+        child = self.running.pop(dead.si_pid, None)
         if child is None:
             if not by_signal and dead.si_status:
-                self.complaints.append(f"an orphan ended with status {dead.si_status}")
+                self.errors.append(f"an orphan exited with status {dead.si_status}")
             return True
         if child.kind == "cli" and self._hit_full_disk(child):
             return True
         if child.kind == "cli" and dead.si_status in (0, 128 + signal.SIGKILL, signal.SIGKILL):
             if dead.si_status and not child.killed:  # by timeout -s KILL
                 self.kills["cli"] = self.kills.get("cli", 0) + 1
-        elif not child.killed and dead.si_status and not asked:
-            self.complaints.append(f"{child.name} ended with {dead.si_status}")
+        elif not child.killed and dead.si_status and not terminated:
+            self.errors.append(f"{child.name} exited with status {dead.si_status}")
         if child.stderr.exists() and child.stderr.stat().st_size:
-            self.complaints.append(f"{child.name} said: {child.stderr.read_text()[-2000:]}")
+            self.errors.append(f"{child.name} stderr: {child.stderr.read_text()[-2000:]}")
         return True
 
     def _hit_full_disk(self, child: Child) -> bool:
@@ -129,19 +130,19 @@ class Children:
         return self._full_disk and os.strerror(errno.ENOSPC) in message
 
     def wait_for(self, kinds: tuple[str, ...], seconds: float) -> bool:
-        """True when no child of these kinds is left; False when the watchdog's time is over."""
+        """Wait for all children of the given kinds to exit. Return False on timeout."""
         deadline = time.monotonic() + seconds
         while self.of(*kinds):
-            self.bury()
+            self.reap()
             if time.monotonic() > deadline:
                 return False
             time.sleep(0.005)
         return True
 
     def describe(self) -> str:
-        """Where each child is, for the report of a hang."""
+        """Describe where each child is blocked in the kernel, to help diagnose a hang."""
         lines = []
-        for child in self.living.values():
+        for child in self.running.values():
             lines.append(f"{child.name} pid {child.pid}")
             for fact in ("wchan", "syscall"):
                 try:

@@ -1,9 +1,8 @@
-"""A consumer of the storm: waits for the role, then reserves, records, acks in any order.
+"""A storm consumer, which reserves items, records each delivery and acks in random order.
 
-It ends when the queue is sealed and drained, on SIGTERM between two hand-outs, or on SIGINT out of
-a wait. Now and then it
-forks a child that outlives a killed parent for a moment: the child must neither keep the role nor
-settle what its parent reserved.
+It exits when the queue is sealed and empty, on SIGTERM between deliveries, or on SIGINT during a
+wait. It occasionally forks a child that can briefly outlive it. That child must neither keep the
+consumer role nor be able to settle its parent's items.
 """
 
 from __future__ import annotations
@@ -28,21 +27,25 @@ _expiring: list[Any] = []  # dropping these items would nack them before their l
 
 
 class _Stop(Exception):
-    """SIGTERM while waiting for the role, SIGINT while waiting for that or for items."""
+    """Raised by the signal handler to interrupt a wait."""
 
 
 class _Signals:
-    """Break off the wait for the role; later SIGTERM only asks, so that no record is torn."""
+    """Handles SIGTERM and SIGINT without interrupting a ledger update.
+
+    Both signals set a flag and interrupt the wait for the consumer role. Only SIGINT also
+    interrupts the wait for items.
+    """
 
     def __init__(self) -> None:
-        self.asked = False
+        self.stop_requested = False
         self.waiting = False  # for the role
         self.reserving = False
         signal.signal(signal.SIGTERM, self._handle)
         signal.signal(signal.SIGINT, self._handle)
 
     def _handle(self, number: int, frame: object) -> None:
-        self.asked = True
+        self.stop_requested = True
         if self.waiting or (self.reserving and number == signal.SIGINT):
             # The exception can discard items that reserve() has just returned.
             warnings.filterwarnings("ignore", ".*dropped without ack", RuntimeWarning)
@@ -50,7 +53,7 @@ class _Signals:
 
 
 def _fork_child(q: Any, held: list[Any]) -> None:
-    """A child that checks what it must not inherit, joins as itself, and lingers."""
+    """Fork a child that checks that it cannot ack inherited items, uses the queue and sleeps."""
     if os.fork():
         return
     status = 0
@@ -102,9 +105,9 @@ def _settle(
     done = held[len(keep) :]
     held[:] = keep
     if choices.random() < 0.2:
-        back = done[: choices.randint(0, 3)]
-        done = done[len(back) :]
-        for item in back:
+        failed = done[: choices.randint(0, 3)]
+        done = done[len(failed) :]
+        for item in failed:
             record("n", item)
             _fail(consumer, item, choices, scenario)
     # ack_many() does not report which leases had expired, and the oracle needs to know.
@@ -126,7 +129,7 @@ def _settle(
 
 
 def run(queue: str, ledger_path: Path, number: int, scenario: Scenario) -> None:
-    """Consumes until the queue is sealed and drained."""
+    """Consume until the queue is sealed and empty, or until a signal requests a stop."""
     signals = _Signals()
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     ledger = Ledger(ledger_path)
@@ -138,7 +141,7 @@ def run(queue: str, ledger_path: Path, number: int, scenario: Scenario) -> None:
         consumer = q.consumer(wait=ROLE_WAIT)
         signals.waiting = False
         ledger.write(f"r {time.monotonic_ns()}\n")
-        while not signals.asked:
+        while not signals.stop_requested:
             signals.reserving = True
             if choices.random() < 0.5:
                 one = consumer.reserve(timeout=0.2)

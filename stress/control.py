@@ -1,4 +1,4 @@
-"""A look into the shared memory of the queue: who holds the header lock at this instant."""
+"""Read a queue's shared memory to find the current owner of the header lock."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ _WORD = struct.Struct("<Q")
 
 
 class Control:
-    """The control file as it is now, mapped read-only; a lost boot replaces the file."""
+    """A read-only mapping of the control file. It becomes stale after a simulated reboot."""
 
     def __init__(self, queue: Path) -> None:
         with open(queue / "control", "rb") as file:
             self._map = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
 
     def close(self) -> None:
-        """Unmaps."""
+        """Unmap the file."""
         self._map.close()
 
     def _word(self, offset: int) -> int:
@@ -31,11 +31,11 @@ class Control:
 
     @property
     def takeovers(self) -> int:
-        """How often the lock was taken over from the dead since the file was made."""
+        """The number of lock takeovers from dead owners since the file was created."""
         return self._word(_TAKEOVERS)
 
     def incarnations(self) -> dict[int, int]:
-        """incarnation -> pid of the members."""
+        """Return the pid of each member, keyed by incarnation."""
         found = {}
         start = self._word(_MEMBERS)
         (count,) = struct.unpack_from("<I", self._map, _MAX_MEMBERS)
@@ -46,5 +46,5 @@ class Control:
         return found
 
     def owner(self) -> int:
-        """The incarnation that holds the header lock, 0 when nobody does."""
+        """Return the incarnation that holds the header lock, or 0 if the lock is free."""
         return self._word(_OWNER) >> 1

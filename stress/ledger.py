@@ -1,7 +1,7 @@
-"""Append-only text files in which processes record what they were told, one fact a line.
+"""Append-only text files in which processes record queue operations, one per line.
 
-A line is written by one system call, so a SIGKILL leaves whole lines, at worst one cut short at
-the end, which readers drop: a fact that was not recorded is not claimed.
+Each line is written by one system call, so SIGKILL can truncate only the last line of a file.
+Readers ignore a truncated line.
 
     producer-<id>    a <n> <count> <first seq>     put of n .. n+count-1 returned
                      x <n> <count> 0               that put was refused
@@ -10,7 +10,7 @@ the end, which readers drop: a fact that was not recorded is not claimed.
     cli-<id>         <seq>                         from `mpqueue put --print-seq`, in order of n
     consumer-<id>    r <ns>                        got the consumer role
                      d <ns> <seq> <attempts> <producer> <n> [<original seq>]
-                                                   delivered (producer -1: altered)
+                                                   delivered (producer -1: corrupt body)
                      n <ns> <seq>                  about to be nacked, requeued or dead-lettered
                      t <ns> <seq>                  about to be acked
                      k <ns> <seq>                  its ack returned
@@ -28,18 +28,18 @@ from pathlib import Path
 
 
 class Ledger:
-    """The writer's side."""
+    """Appends records to a ledger file."""
 
     def __init__(self, path: Path) -> None:
         self._fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
 
     def write(self, lines: str) -> None:
-        """Appends whole lines, each with its newline."""
+        """Append newline-terminated lines in one system call."""
         os.write(self._fd, lines.encode())
 
 
 def read(path: Path) -> Iterator[list[str]]:
-    """The fields of each whole line."""
+    """Yield the fields of each complete line."""
     text = path.read_text()
     for line in text[: text.rfind("\n") + 1].splitlines():
         yield line.split()

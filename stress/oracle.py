@@ -1,4 +1,4 @@
-"""Judges a storm from its ledgers alone: what was promised, what was delivered, what came twice.
+"""Check the ledgers of a storm for lost, corrupt, duplicated and reordered items.
 
 An accepted item is lost unless a consumer acked it. Delivery alone is not enough: an item that was
 nacked, dead-lettered or in flight during a kill must be delivered again. No feature relaxes this.
@@ -25,7 +25,7 @@ CLOCK_SLACK_NS = 5_000_000  # delays are stored as wall-clock times
 
 @dataclass
 class Delivery:
-    """One hand-out, and what its consumer did with it."""
+    """One delivery of an item, and how the consumer settled it."""
 
     at: int
     seq: int
@@ -41,18 +41,18 @@ class Delivery:
 
 @dataclass
 class Verdict:
-    """Violations in words, and counts."""
+    """The violations and statistics of a storm."""
 
     violations: list[str] = field(default_factory=list)
     counts: dict[str, int] = field(default_factory=dict)
 
-    def bad(self, text: str) -> None:
+    def report(self, text: str) -> None:
         self.violations.append(text)
 
 
 @dataclass
 class Puts:
-    """What the producers recorded, by (producer, n)."""
+    """The puts that the producers recorded, keyed by (producer, n)."""
 
     accepted: dict[tuple[int, int], int] = field(default_factory=dict)  # the seq
     due: dict[tuple[int, int], int] = field(default_factory=dict)
@@ -77,7 +77,7 @@ def _puts(directory: Path, verdict: Verdict) -> Puts:
                 else:
                     verdict.counts["deduplicated"] += (SHARED, n) in puts.accepted
                     if puts.accepted.setdefault((SHARED, n), value) != value:
-                        verdict.bad(f"key {n}: accepted twice")
+                        verdict.report(f"key {n}: accepted twice")
     for path in directory.glob("cli-*"):
         producer = int(path.name.rpartition("-")[2])
         for index, (printed,) in enumerate(ledger.read(path)):
@@ -86,7 +86,7 @@ def _puts(directory: Path, verdict: Verdict) -> Puts:
 
 
 def _deliveries(directory: Path, scenario: Scenario, verdict: Verdict) -> list[Delivery]:
-    """All hand-outs in the order of time; checks that roles did not overlap."""
+    """Return all deliveries in time order, and check that no two consumers overlapped."""
     found: list[Delivery] = []
     roles: list[tuple[int, int, int]] = []  # from, until, consumer
     for path in directory.glob("consumer-*"):
@@ -102,7 +102,7 @@ def _deliveries(directory: Path, scenario: Scenario, verdict: Verdict) -> list[D
                 origin = int(rest[4]) if rest[4:] else seq
                 held = open_.get(seq)
                 if held is not None and not held.nacked and not scenario.uses("leases"):
-                    verdict.bad(f"seq {seq}: twice to consumer {consumer} without a nack")
+                    verdict.report(f"seq {seq}: redelivered to consumer {consumer} without a nack")
                 open_[seq] = Delivery(last, seq, attempts, producer, n, consumer, origin)
                 found.append(open_[seq])
             elif kind == "n":
@@ -116,15 +116,15 @@ def _deliveries(directory: Path, scenario: Scenario, verdict: Verdict) -> list[D
     roles.sort()
     for (_, until, one), (began, _, other) in pairwise(roles):
         if until > began:
-            verdict.bad(f"consumers {one} and {other} had the role at the same time")
-    verdict.counts["takeovers of the role"] = max(0, len(roles) - 1)
+            verdict.report(f"consumers {one} and {other} had the role at the same time")
+    verdict.counts["consumer changes"] = max(0, len(roles) - 1)
     return sorted(found, key=lambda delivery: (delivery.at, delivery.seq))
 
 
-def _check_repeats(
+def _check_redeliveries(
     deliveries: list[Delivery], boots: list[int], scenario: Scenario, verdict: Verdict
 ) -> None:
-    """A second hand-out needs a cause: a nack, the end of the consumer, for acks a lost boot."""
+    """Check that redeliveries increase `attempts`, and that only a reboot can undo an ack."""
     previous: dict[int, Delivery] = {}
     repeats = 0
     durable_acks = scenario.durability == "sync" and not scenario.uses("option_changes")
@@ -136,9 +136,9 @@ def _check_repeats(
         repeats += 1
         same_boot = bisect_right(boots, before.at) == bisect_right(boots, delivery.at)
         if before.acked_at is not None and (same_boot or durable_acks):
-            verdict.bad(f"seq {delivery.seq}: delivered again after its ack returned")
+            verdict.report(f"seq {delivery.seq}: delivered again after its ack returned")
         if same_boot and delivery.attempts <= before.attempts:
-            verdict.bad(f"seq {delivery.seq}: attempts {delivery.attempts} did not grow")
+            verdict.report(f"seq {delivery.seq}: attempts {delivery.attempts} did not grow")
     verdict.counts["redeliveries"] = repeats
 
 
@@ -150,54 +150,56 @@ def _check_order(deliveries: list[Delivery], puts: Puts, verdict: Verdict) -> No
     for delivery in deliveries:
         due = puts.due.get((delivery.producer, delivery.n))
         if due is not None and delivery.at < due - CLOCK_SLACK_NS:
-            verdict.bad(f"seq {delivery.seq}: delivered before it was due")
+            verdict.report(f"seq {delivery.seq}: delivered before it was due")
         if due is not None or delivery.seq != delivery.origin or delivery.seq in seen:
             continue
         seen.add(delivery.seq)
         if delivery.seq < highest:
-            verdict.bad(f"seq {delivery.seq}: first delivered after seq {highest}")
+            verdict.report(f"seq {delivery.seq}: first delivered after seq {highest}")
         highest = max(highest, delivery.seq)
         if delivery.producer != SHARED and delivery.n <= newest.get(delivery.producer, -1):
-            verdict.bad(f"producer {delivery.producer}: item {delivery.n} out of order")
+            verdict.report(f"producer {delivery.producer}: item {delivery.n} out of order")
         newest[delivery.producer] = delivery.n
 
 
 def judge(directory: Path, scenario: Scenario) -> Verdict:
-    """Reads all ledgers of one storm and applies every rule."""
+    """Read all ledgers of one storm and run every check."""
     verdict = Verdict()
     puts = _puts(directory, verdict)
-    acknowledged = puts.accepted
+    accepted = puts.accepted
     deliveries = _deliveries(directory, scenario, verdict)
     boots = [int(at) for _, at in ledger.read(directory / "boots")]
     where: dict[tuple[int, int], int] = {}
     for delivery in deliveries:
         if delivery.producer < 0:
-            verdict.bad(f"seq {delivery.seq}: its bytes are not what any producer put")
+            verdict.report(f"seq {delivery.seq}: the body is corrupt")
             continue
         known = where.setdefault((delivery.producer, delivery.n), delivery.origin)
         if known != (delivery.origin if scenario.uses(*COPYING) else delivery.seq):
-            verdict.bad(f"producer {delivery.producer} item {delivery.n}: two seqs")
+            verdict.report(f"producer {delivery.producer} item {delivery.n}: two seqs")
     # A redelivery shows that an earlier ack of the same seq did not take effect.
     last = {delivery.seq: delivery for delivery in deliveries}.values()
     acked = {(delivery.producer, delivery.n) for delivery in last if delivery.maybe_acked}
     for producer, n in sorted(where.keys() - acked):
-        verdict.bad(f"LOST: producer {producer} item {n} was delivered but never acked")
+        verdict.report(f"LOST: producer {producer} item {n} was delivered but never acked")
     for producer, n in sorted(where.keys() & puts.refused):
-        verdict.bad(f"producer {producer} item {n}: delivered although its put was refused")
-    for (producer, n), seq in acknowledged.items():
+        verdict.report(f"producer {producer} item {n}: delivered although its put was refused")
+    for (producer, n), seq in accepted.items():
         got = where.get((producer, n))
         if got is None:
-            verdict.bad(f"LOST: producer {producer} item {n} seq {seq} was acknowledged")
+            verdict.report(f"LOST: producer {producer} item {n} seq {seq} was never delivered")
         elif got != seq:
-            verdict.bad(f"producer {producer} item {n}: put said seq {seq}, delivered as {got}")
-    _check_repeats(deliveries, boots, scenario, verdict)
+            verdict.report(
+                f"producer {producer} item {n}: put returned seq {seq}, delivered as {got}"
+            )
+    _check_redeliveries(deliveries, boots, scenario, verdict)
     _check_order(deliveries, puts, verdict)
     verdict.counts["delayed"] = len(puts.due)
     verdict.counts["refused"] = len(puts.refused)
     verdict.counts["copies"] = sum(delivery.seq != delivery.origin for delivery in last)
-    verdict.counts["acknowledged"] = len(acknowledged)
+    verdict.counts["accepted"] = len(accepted)
     verdict.counts["delivered"] = len(where)
-    verdict.counts["delivered, put unanswered"] = len(where.keys() - acknowledged.keys())
+    verdict.counts["delivered, put outcome unknown"] = len(where.keys() - accepted.keys())
     return verdict
 
 

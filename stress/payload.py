@@ -1,22 +1,22 @@
-"""The bytes of item n of a producer: anybody can compute them, so anybody can check them.
+"""Deterministic item bodies, which any process can recompute and verify.
 
-A payload is ``producer SPACE n SPACE filler``. It holds every byte value but the newline, so that
-it also passes through ``mpqueue put --lines``.
+A body has the form ``producer SPACE n SPACE filler``. It can contain any byte except a newline, so
+it can also be sent through ``mpqueue put --lines``.
 """
 
 from __future__ import annotations
 
 import random
 
-# Percent of items, bytes at most; by what a producer is good at.
+# One size distribution per kind of producer, as (cumulative percentage, size limit in bytes).
 _SIZES = (
-    ((60, 100), (90, 2_000), (98, 8_000), (100, 24_000)),  # a bit of everything
+    ((60, 100), (90, 2_000), (98, 8_000), (100, 24_000)),  # mixed sizes
     ((100, 1),),  # long batches: many headers are written under the header lock
     ((50, 100), (100, 40_000)),  # long copies between claim and publication
 )
 KINDS = len(_SIZES)
 SHARED = 0  # the producer id of items that all producers put, with deduplication keys
-OVERSIZED = 150_000  # does not fit a segment of the storm, gets one of its own
+OVERSIZED = 150_000  # exceeds the small segment size, so the item needs a dedicated segment
 _NOISE = random.Random(0).randbytes(1 << 20).replace(b"\n", b"\0")
 
 
@@ -27,23 +27,23 @@ def _mix(producer: int, n: int) -> int:
 
 
 def make(producer: int, n: int) -> bytes:
-    """The payload; now and then larger than a whole segment.
+    """Return the body of a producer's item `n`. Every 997th body is oversized.
 
-    The filler is a slice of noise from a place of its own: made fast, so that a producer spends
-    its time in `put`, where it is to be killed.
+    The filler is sliced from precomputed random bytes. This is fast, so the producer spends most of
+    its time in `put` and is likely to be killed there.
     """
     draw = _mix(producer, n)
     size = OVERSIZED
     if n % 997 != 996:
         sizes = _SIZES[producer % KINDS]
-        most = next(most for percent, most in sizes if draw % 100 < percent)
-        size = (draw >> 8) % most
+        limit = next(limit for percent, limit in sizes if draw % 100 < percent)
+        size = (draw >> 8) % limit
     start = (draw >> 24) % (len(_NOISE) - OVERSIZED)
     return b"%d %d " % (producer, n) + _NOISE[start : start + size]
 
 
 def identify(body: bytes) -> tuple[int, int] | None:
-    """(producer, n) of a payload that is exactly what make() gives for them, else None."""
+    """Return (producer, n) for an intact body, or None for a corrupt one."""
     head = body.split(b" ", 2)
     if len(head) != 3 or not head[0].isdigit() or not head[1].isdigit() or len(body) > 1 << 20:
         return None

@@ -1,8 +1,8 @@
-"""A producer of the storm: puts its items in order and records each put that returned.
+"""A storm producer, which puts items in order and records each put that returns.
 
-SIGTERM ends it after the put in hand. SIGINT breaks a put off, whose outcome is then unknown; the
-handle goes on. Now and then it forks a child that puts a few items as another producer, through
-the handle that it inherited, and outlives a killed parent.
+SIGTERM stops it after the current put. SIGINT interrupts a put, leaving its outcome unknown, and
+the producer continues with the same handle. It occasionally forks a child that puts a few items
+through the inherited handle, using a different producer id.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ from disk import retry_while_full
 from ledger import Ledger
 from scenario import Scenario
 
-BATCH_ITEM = 3_000  # items above are put alone, so that a batch stays within half a segment
+BATCH_ITEM = 3_000  # Larger items are not batched, so that a batch fits in half a segment.
 LONG_BATCH = 330
-CHILDREN = 10**9  # ids of forked children follow id * CHILDREN: no other process has them
+CHILDREN = 10**9  # A child's id is parent id * CHILDREN + a counter, which is unique.
 CHILD_ITEMS = 10
 BACKLOG = 5_000  # producers pause above this depth, which keeps the final drain short
 KEY_NS = 5_000_000  # one new key per interval, so the deduplication window lasts for minutes
 
 
 def _fork_child(q: Any, ledgers: Path, number: int) -> None:
-    """A child that joins as itself and puts; a queue that is sealed meanwhile is its end."""
+    """Fork a child that puts a few items. It stops if the queue is sealed or the disk is full."""
     if os.fork():
         return
     status = 0
@@ -59,15 +59,15 @@ def _put_shared(q: Any, ledger: Ledger, choices: random.Random) -> None:
 
 
 def run(queue: str, ledger_path: Path, producer: int, scenario: Scenario) -> None:
-    """Puts until SIGTERM: single items, and batches of consecutive small ones."""
-    stop = breakable = False
+    """Put single items and batches of small items until SIGTERM arrives."""
+    stop = interruptible = False
 
     def on_sigterm(number: int, frame: FrameType | None) -> None:
         nonlocal stop
         stop = True
 
     def on_sigint(number: int, frame: FrameType | None) -> None:
-        if breakable:
+        if interruptible:
             raise KeyboardInterrupt
 
     signal.signal(signal.SIGTERM, on_sigterm)
@@ -97,16 +97,16 @@ def run(queue: str, ledger_path: Path, producer: int, scenario: Scenario) -> Non
             ledger.write(f"w {n} {len(bodies)} {time.monotonic_ns() + int(delay * 1e9)}\n")
         try:
             try:
-                breakable = True
+                interruptible = True
                 if len(bodies) == 1:
                     first = q.put(bodies[0], delay=delay)
                 else:
                     first = q.put_many(bodies, delay=delay)[0]
             finally:
-                breakable = False
+                interruptible = False
             ledger.write(f"a {n} {len(bodies)} {first}\n")
         except KeyboardInterrupt:
-            breakable = False
+            interruptible = False
         except mpqueue.NoSpace:
             if not scenario.uses("full_disk"):
                 raise

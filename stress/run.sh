@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# SIGKILL storm on real processes: see storm.py. PYTHON names the interpreter that has mpqueue.
+# Run the SIGKILL stress test (see storm.py). Set PYTHON to an interpreter that has mpqueue.
 #
 #   stress/run.sh [--kills N | --seconds S] [--seed S] [--storms N]
 #
-# Exit code 0: no promise was broken. Otherwise the output ends in one line that repeats the storm.
+# The exit status is 0 if no guarantee was violated. A failed storm prints a command to replay it.
 set -euo pipefail
 exec "${PYTHON:-python3}" "$(dirname "$0")/storm.py" "$@"

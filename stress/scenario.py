@@ -35,7 +35,7 @@ _UNSTEADY = {"reboots", "no_consumer", "option_changes", "dead_letters", "max_at
 
 @dataclass(frozen=True)
 class Scenario:
-    """What a storm exercises. In a steady storm, one producer and one consumer are never killed."""
+    """The configuration of a storm. A steady storm never kills one producer and one consumer."""
 
     features: frozenset[str] = frozenset()
     durability: str = "group"

@@ -1,9 +1,9 @@
-"""A soak: many items through one queue, and nothing may grow.
+"""Pass many items through one queue and check for resource leaks.
 
 Usage: python stress/soak.py [ITEMS]      default 10,000,000
 
-A producer and a consumer live from the first item to the last; both, and the queue's directory, are
-sampled on the way (flat.py). Every item is checked to arrive once and in order.
+One producer and one consumer run for the entire test while leaks.py monitors them and the queue
+directory. The consumer checks that each item arrives exactly once and in order.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import time
 from pathlib import Path
 
 import mpqueue
-from flat import Flatness, sample, sample_queue
+from leaks import LeakMonitor, sample, sample_queue
 
 BATCH = 1_000
 ITEMS = 10_000_000
@@ -65,33 +65,33 @@ def _start(name: str, path: Path, items: int) -> int:
 
 
 def main(items: int) -> int:
-    """0 when all items passed and nothing grew."""
+    """Run the test and return 0 if all items arrived and no resource leaked."""
     directory = Path(tempfile.mkdtemp(prefix="mpqueue-soak-"))
     path = directory / "queue"
-    begun = time.monotonic()
+    started_at = time.monotonic()
     mpqueue.Queue(path, segment_size=1 << 20, durability="interval").close()
-    living = {_start(name, path, items): Flatness(name) for name in ("producer", "consumer")}
-    flat = [*living.values(), Flatness("queue")]
+    running = {_start(name, path, items): LeakMonitor(name) for name in ("producer", "consumer")}
+    monitors = [*running.values(), LeakMonitor("queue")]
     failed = False
-    while living:
-        for pid, flatness in living.items():
-            flatness.add(sample(pid))
-        flat[-1].add(sample_queue(path))
+    while running:
+        for pid, monitor in running.items():
+            monitor.add(sample(pid))
+        monitors[-1].add(sample_queue(path))
         pid, status = os.waitpid(-1, os.WNOHANG)
         if pid:
             failed |= status != 0
-            del living[pid]
-            for other in living if failed else ():  # it would wait for ever
+            del running[pid]
+            for other in running if failed else ():  # The other process would block forever.
                 os.kill(other, signal.SIGKILL)
         time.sleep(0.01)
-    complaints = [text for sampled in flat for text in sampled.complaints()]
-    print("\n".join(f"  {sampled}" for sampled in flat))
-    for text in complaints:
+    errors = [text for sampled in monitors for text in sampled.errors()]
+    print("\n".join(f"  {sampled}" for sampled in monitors))
+    for text in errors:
         print(f"  VIOLATION: {text}")
     mpqueue.destroy(path)
     shutil.rmtree(directory)
-    failed = failed or bool(complaints)
-    seconds = time.monotonic() - begun
+    failed = failed or bool(errors)
+    seconds = time.monotonic() - started_at
     if failed:
         print(f"replay: python stress/soak.py {items}")
     if items < ITEMS:

@@ -1,9 +1,11 @@
-"""SIGKILL storm: real producers, consumers and command lines on one queue, killed at random.
+"""Stress-test a queue by killing its processes at random.
 
-Entry point: stress/run.sh. The promise under test: a kill loses nothing that was accepted, under
-any durability policy; nobody hangs; nothing is delivered altered, or twice without a cause. A lost
-boot is simulated too: everybody is killed, the boot id changes (MPQ_BOOT_ID), and those who then
-recover the queue are killed as well. The page cache survives, so even `none` loses nothing.
+Run this with stress/run.sh. A "storm" runs producers, consumers and CLI commands on one queue and
+sends them SIGKILL and other signals. Under every durability policy, no accepted item may be lost,
+corrupted or redelivered without cause, and no process may hang.
+
+To simulate a reboot, the storm kills all processes, changes the boot id (MPQ_BOOT_ID) and then
+kills some processes during recovery. The page cache survives, so even `none` must lose nothing.
 
 A run consists of several storms with consecutive seeds. Each seed selects the features, faults and
 options of its storm (scenario.py).
@@ -39,27 +41,27 @@ import producer
 from children import Child, Children
 from control import Control
 from disk import Disk, retry_while_full
-from flat import Flatness, sample, sample_queue
+from leaks import LeakMonitor, sample, sample_queue
 from ledger import Ledger
 from scenario import CYCLE, Scenario
 
 PRODUCERS = 4
 CONSUMERS = 2  # one of them waits for the role
-KILLS_A_BOOT = 40
+KILLS_PER_BOOT = 40
 FULL_KILLS = 2000
 # The disk is full, or no consumer runs, during the last quarter of every so many kills. The
 # periods are coprime, so the faults overlap with each other and with reboots in varying ways.
 OUTAGE_KILLS = {"full_disk": 53, "no_consumer": 67}
 WATCH_SECONDS = 0.02
 STOPPED_SECONDS = 0.2
-PAUSE_SECONDS = (0.001, 0.012)  # between two cruelties
+PAUSE_SECONDS = (0.001, 0.012)  # between injected faults
 JOBS = 2  # storms at a time
 META_UUID = slice(24, 40)
 
 
 @dataclass(frozen=True)
 class Plan:
-    """What one storm is to do."""
+    """The length, seed and watchdog timeout of one storm."""
 
     kills: int
     seconds: float
@@ -68,11 +70,11 @@ class Plan:
 
 
 class Hang(Exception):
-    """The watchdog's verdict, with where everybody was."""
+    """The storm stopped making progress. The message shows where each process was blocked."""
 
 
 class Storm:
-    """One queue, one policy, one seed."""
+    """Runs the scenario of one seed against a new queue."""
 
     def __init__(self, plan: Plan, directory: Path) -> None:
         self.plan = plan
@@ -86,19 +88,19 @@ class Storm:
         self.children = Children(directory, full_disk=self.disk is not None)
         self.number = 0
         self.boots = Ledger(self.ledgers / "boots")
-        self.counts = {"lost boots": 0, "stops": 0, "interrupts": 0, "semaphores removed": 0}
-        self.counts |= {"aimed at the lock": 0, "lock takeovers": 0}
+        self.counts = {"reboots": 0, "stops": 0, "interrupts": 0, "semaphores removed": 0}
+        self.counts |= {"lock holders killed": 0, "lock takeovers": 0}
         self.stopped: tuple[Child, float] | None = None
-        self.moved_at = time.monotonic()
+        self.progress_at = time.monotonic()
         self.seen_bytes = 0
         self.stall_max = 0.0
         os.environ.pop("MPQ_BOOT_ID", None)
         mpqueue.Queue(self.queue, **self.scenario.options(self.choices)).close()
         with open(self.queue / "meta", "rb") as meta:
             self.semaphore = Path("/dev/shm/sem.mpq-" + meta.read(4096)[META_UUID].hex())
-        self.flatness = {"steady-producer": Flatness("producer")}
-        self.flatness["steady-consumer"] = Flatness("consumer")
-        self.flatness["queue"] = Flatness("queue")
+        self.monitors = {"steady-producer": LeakMonitor("producer")}
+        self.monitors["steady-consumer"] = LeakMonitor("consumer")
+        self.monitors["queue"] = LeakMonitor("queue")
 
     def _mount(self) -> Disk | None:
         try:
@@ -112,14 +114,14 @@ class Storm:
 
     @staticmethod
     def cli(*words: object) -> str:
-        """Runs the command line to its end; any failure is the storm's failure."""
+        """Run an mpqueue subcommand and return its output. Raise RuntimeError if it fails."""
         command = [sys.executable, "-P", "-m", "mpqueue", *map(str, words)]
         done = subprocess.run(command, capture_output=True, text=True)
         if done.returncode:
-            raise RuntimeError(f"mpqueue {words[0]} ended with {done.returncode}: {done.stderr}")
+            raise RuntimeError(f"mpqueue {words[0]} exited with {done.returncode}: {done.stderr}")
         return done.stdout
 
-    # ---- who takes part ----------------------------------------------------------------------
+    # ---- Starting processes
 
     def _start(self, kind: str, scenario: Scenario | None = None) -> Child:
         scenario = scenario or self.scenario
@@ -139,7 +141,7 @@ class Storm:
         return self.children.start(kind, name, bodies[role])
 
     def _put_by_cli(self, number: int, path: Path) -> None:
-        """Becomes `timeout -s KILL ... mpqueue put` with lines on stdin."""
+        """Replace this process with `timeout -s KILL ... mpqueue put`, with items on stdin."""
         choices = random.Random(number)
         lines = b"".join(payload.make(number, n) + b"\n" for n in range(choices.randint(1, 150)))
         with tempfile.TemporaryFile(dir=self.ledgers.parent) as source:
@@ -152,23 +154,23 @@ class Storm:
         command = [sys.executable, "-P", "-m", "mpqueue", "put", str(self.queue), "--lines"]
         os.execvp("timeout", ["timeout", "-s", "KILL", seconds, *command, "--print-seq"])
 
-    def _fill_up(self) -> None:
-        """Replaces the dead."""
-        if self.scenario.steady and not self.flatness["queue"].samples:
+    def _respawn(self) -> None:
+        """Start processes to replace those that have exited."""
+        if self.scenario.steady and not self.monitors["queue"].samples:
             self._start("steady-producer")
             self._start("steady-consumer")
             self._sample()
-        self._fill_up_with("producer", PRODUCERS)
+        self._respawn_kind("producer", PRODUCERS)
         if self.scenario.uses("dead_letters", "max_attempts", "option_changes"):
-            self._fill_up_with("admin", 1)
+            self._respawn_kind("admin", 1)
         if not self._in_outage("no_consumer"):
-            self._fill_up_with("consumer", CONSUMERS)
+            self._respawn_kind("consumer", CONSUMERS)
 
-    def _fill_up_with(self, kind: str, wanted: int) -> None:
+    def _respawn_kind(self, kind: str, wanted: int) -> None:
         for _ in range(wanted - len(self.children.of(kind))):
             self._start(kind)
 
-    # ---- what happens to them ----------------------------------------------------------------
+    # ---- Fault injection
 
     def _in_outage(self, fault: str) -> bool:
         period = OUTAGE_KILLS[fault]
@@ -185,7 +187,7 @@ class Storm:
             else:
                 self.disk.free()
 
-    def _kill_somebody(self) -> None:
+    def _kill_random(self) -> None:
         kind = self.choices.choices(("producer", "consumer", "opener", "admin"), (5, 3, 2, 1))[0]
         if kind == "opener" or not self.children.of(kind):
             self._kill_an_opener()
@@ -208,26 +210,26 @@ class Storm:
             os.waitid(os.P_PID, child.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
             if control.owner() == owner:
                 victim = child
-                self.counts["aimed at the lock"] += 1
+                self.counts["lock holders killed"] += 1
                 break
             os.kill(child.pid, signal.SIGCONT)
         self.children.kill(victim)
         control.close()
 
     def _kill_an_opener(self) -> None:
-        """Somebody who opens, or recovers, and dies of it a few milliseconds later."""
+        """Start a process and try to kill it while it opens or recovers the queue."""
         child = self._start("opener")
         time.sleep(self.choices.uniform(0, 0.008))
         self.children.kill(child)
 
-    def _ask_somebody_to_end(self) -> None:
+    def _terminate_random(self) -> None:
         os.kill(self.choices.choice(self.children.of("producer", "consumer")).pid, signal.SIGTERM)
 
-    def _interrupt_somebody(self) -> None:
+    def _interrupt_random(self) -> None:
         os.kill(self.choices.choice(self.children.of("producer", "consumer")).pid, signal.SIGINT)
         self.counts["interrupts"] += 1
 
-    def _stop_somebody(self) -> None:
+    def _stop_random(self) -> None:
         if self.stopped is None:
             child = self.choices.choice(self.children.of("producer", "consumer"))
             os.kill(child.pid, signal.SIGSTOP)
@@ -236,63 +238,63 @@ class Storm:
 
     def _continue(self, *, now: bool = False) -> None:
         if self.stopped is not None and (now or time.monotonic() > self.stopped[1]):
-            if self.stopped[0].pid in self.children.living:
+            if self.stopped[0].pid in self.children.running:
                 os.kill(self.stopped[0].pid, signal.SIGCONT)
             self.stopped = None
-            self.moved_at = time.monotonic()
+            self.progress_at = time.monotonic()
 
     def _remove_semaphore(self) -> None:
         self.semaphore.unlink(missing_ok=True)
         self.counts["semaphores removed"] += 1
 
     def _count_takeovers(self) -> None:
-        """Adds those of the control file that is about to be replaced."""
+        """Add the control file's takeover count to the total before the file is replaced."""
         control = Control(self.queue)
         self.counts["lock takeovers"] += control.takeovers
         control.close()
 
-    def _lose_the_boot(self) -> None:
-        """All die; another boot id; some of those who recover die too; then all come back."""
+    def _simulate_reboot(self) -> None:
+        """Kill all processes, change the boot id, interrupt a few recoveries and restart."""
         self.children.kill_all()
         self._count_takeovers()
         self.stopped = None
         self.boots.write(f"b {time.monotonic_ns()}\n")
         os.environ["MPQ_BOOT_ID"] = str(uuid.UUID(int=self.choices.getrandbits(128)))
-        self.counts["lost boots"] += 1
+        self.counts["reboots"] += 1
         for _ in range(self.choices.randint(0, 3)):
             self._kill_an_opener()
             self.children.wait_for(("opener",), self.plan.watchdog)
-        self._fill_up()
-        self.moved_at = time.monotonic()
+        self._respawn()
+        self.progress_at = time.monotonic()
 
-    # ---- is it alive -------------------------------------------------------------------------
+    # ---- Monitoring
 
-    def _watch(self) -> None:
-        """Measures how long nothing was delivered; too long is a hang."""
+    def _check_progress(self) -> None:
+        """Track the time since the last delivery, and raise Hang if it exceeds the limit."""
         consumers = self.children.of("consumer", "steady-consumer")
         paths = [self.ledgers / child.name for child in consumers]
         seen = sum(path.stat().st_size for path in paths if path.exists())
         now = time.monotonic()
         if seen != self.seen_bytes:
             if self.stopped is None:
-                self.stall_max = max(self.stall_max, now - self.moved_at)
-            self.seen_bytes, self.moved_at = seen, now
-        elif now - self.moved_at > self.plan.watchdog:
+                self.stall_max = max(self.stall_max, now - self.progress_at)
+            self.seen_bytes, self.progress_at = seen, now
+        elif now - self.progress_at > self.plan.watchdog:
             raise Hang(f"nothing delivered for {self.plan.watchdog} s\n{self.children.describe()}")
 
     def _sample(self) -> None:
-        """Of those who live through the storm, and of what lies outside of processes."""
+        """Sample the resource usage of the long-lived processes and the queue directory."""
         for child in self.children.of("steady-producer", "steady-consumer"):
-            self.flatness[child.kind].add(sample(child.pid))
-        self.flatness["queue"].add(sample_queue(self.queue))
+            self.monitors[child.kind].add(sample(child.pid))
+        self.monitors["queue"].add(sample_queue(self.queue))
 
-    def _rage(self) -> None:
-        begun = self.moved_at = time.monotonic()
+    def _inject_faults(self) -> None:
+        started_at = self.progress_at = time.monotonic()
         actions: dict[Callable[[], object], int] = {
-            self._kill_somebody: 80,
-            self._stop_somebody: 6,
-            self._ask_somebody_to_end: 4,
-            self._interrupt_somebody: 6,
+            self._kill_random: 80,
+            self._stop_random: 6,
+            self._terminate_random: 4,
+            self._interrupt_random: 6,
             self._remove_semaphore: 2,
             self._kill_a_lock_holder: 50,
             lambda: self._start("cli"): 5,
@@ -300,43 +302,41 @@ class Storm:
         while True:
             kills = sum(self.children.kills.values())
             if (self.plan.kills and kills >= self.plan.kills) or (
-                self.plan.seconds and time.monotonic() - begun >= self.plan.seconds
+                self.plan.seconds and time.monotonic() - started_at >= self.plan.seconds
             ):
                 return
-            self.children.bury()
-            if self.children.complaints:
+            self.children.reap()
+            if self.children.errors:
                 return
             self._apply_outages()
-            self._fill_up()
-            self._watch()
+            self._respawn()
+            self._check_progress()
             time.sleep(self.choices.uniform(*PAUSE_SECONDS))
             self._continue()
             if self.scenario.steady:
                 self._sample()
-            elif (
-                self.scenario.uses("reboots") and kills // KILLS_A_BOOT > self.counts["lost boots"]
-            ):
-                self._lose_the_boot()
+            elif self.scenario.uses("reboots") and kills // KILLS_PER_BOOT > self.counts["reboots"]:
+                self._simulate_reboot()
             self.choices.choices(list(actions), list(actions.values()))[0]()
 
     def _drain(self) -> None:
-        """No more kills: producers end, the queue is sealed, the consumers drain it and end."""
+        """Stop the producers, seal the queue and wait for the consumers to empty it."""
         self._continue(now=True)
         if self.disk is not None:
             self.disk.free()
         for child in self.children.of("admin"):
             self.children.kill(child)
-        self._fill_up_with("consumer", CONSUMERS)
+        self._respawn_kind("consumer", CONSUMERS)
         producers = ("producer", "steady-producer")
         for child in self.children.of(*producers):
             os.kill(child.pid, signal.SIGTERM)
         deadline = time.monotonic() + self.plan.watchdog
         while not self.children.wait_for((*producers, "cli", "opener", "admin"), 0.2):
             if time.monotonic() > deadline:
-                raise Hang("producers did not end\n" + self.children.describe())
-            # Those that lived when the rage ended may have been asked to end: a put waits for room.
-            self._fill_up_with("consumer", CONSUMERS)
-        self._start("consumer")  # the others may have been killed or asked to end a moment ago
+                raise Hang("producers did not exit\n" + self.children.describe())
+            # Replace consumers that exit, because a producer may be blocked on a full queue.
+            self._respawn_kind("consumer", CONSUMERS)
+        self._start("consumer")  # The others may be about to exit because of an earlier signal.
         self.cli("seal", self.queue)
         self._wait_for("consumer", "steady-consumer")
         if self.scenario.uses("dead_letters", "max_attempts"):
@@ -347,21 +347,21 @@ class Storm:
 
     def _wait_for(self, *kinds: str) -> None:
         """Wait for children to exit, for as long as deliveries continue."""
-        self.moved_at = time.monotonic()
+        self.progress_at = time.monotonic()
         while not self.children.wait_for(kinds, 0.2):
-            self._watch()
+            self._check_progress()
 
-    # ---- the whole ---------------------------------------------------------------------------
+    # ---- Running the storm
 
     def run(self) -> tuple[list[str], dict[str, Any]]:
-        """Violations, and counts for people."""
-        begun = time.monotonic()
+        """Run the storm and return its violations and statistics."""
+        started_at = time.monotonic()
         violations: list[str] = []
         stats: dict[str, Any] = {}
         try:
-            self._fill_up()
-            self._rage()
-            if not self.children.complaints:
+            self._respawn()
+            self._inject_faults()
+            if not self.children.errors:
                 self._drain()
                 self.cli("verify", self.queue, "--json")
                 stats = json.loads(self.cli("stats", self.queue, "--json"))
@@ -369,7 +369,7 @@ class Storm:
                     if stats[name]:
                         violations.append(f"stats: {name} is {stats[name]}, expected 0")
                 self._count_takeovers()
-                if not violations:  # else the files are evidence
+                if not violations:  # Otherwise, keep the files for debugging.
                     self.cli("destroy", self.queue, "--yes")
                     if self.semaphore.exists():
                         violations.append("destroy left the semaphore behind")
@@ -379,12 +379,12 @@ class Storm:
             self.children.kill_all()
             if self.disk is not None:
                 self.disk.unmount()
-        violations += self.children.complaints
+        violations += self.children.errors
         if self.scenario.steady:
-            for flatness in self.flatness.values():
-                violations += flatness.complaints()
+            for monitor in self.monitors.values():
+                violations += monitor.errors()
         verdict = oracle.judge(self.ledgers, self.scenario)
-        if stats:  # a storm that broke off has not drained: only then is "missing" not a loss
+        if stats:  # Missing items count as lost only if the queue was drained.
             violations += verdict.violations
         else:
             violations += [text for text in verdict.violations if not text.startswith("LOST")]
@@ -395,13 +395,13 @@ class Storm:
         for name in ("claim_gaps", "torn_items", "dead_items", "leases_expired"):
             counts[f"stats: {name}"] = stats.get(name, "?")
         if self.scenario.steady:
-            counts["flat"] = "; ".join(map(str, self.flatness.values()))
+            counts["resource usage"] = "; ".join(map(str, self.monitors.values()))
         counts["longest stall, s"] = round(self.stall_max, 2)
-        counts["seconds"] = round(time.monotonic() - begun, 1)
+        counts["seconds"] = round(time.monotonic() - started_at, 1)
         return violations, counts
 
 
-def one(plan: Plan, arguments: argparse.Namespace) -> int:
+def run_storm(plan: Plan, arguments: argparse.Namespace) -> int:
     """Run one storm in this process."""
     directory = Path(tempfile.mkdtemp(prefix="mpqueue-storm-", dir=arguments.dir))
     storm = Storm(plan, directory)
@@ -419,7 +419,7 @@ def one(plan: Plan, arguments: argparse.Namespace) -> int:
     return 1 if violations else 0
 
 
-def several(total: int, seed: int, arguments: argparse.Namespace) -> int:
+def run_storms(total: int, seed: int, arguments: argparse.Namespace) -> int:
     """Run storms with consecutive seeds, each in its own process, a few at a time."""
     share = (
         ("--seconds", str(arguments.seconds / arguments.storms * JOBS))
@@ -452,7 +452,7 @@ def several(total: int, seed: int, arguments: argparse.Namespace) -> int:
         print(f"  VIOLATION: {kills} kills, not {total}")
         failed = True
     if kills >= FULL_KILLS and not failed and not takeovers:
-        print("  VIOLATION: nobody was killed inside the header lock: this storm proved too little")
+        print("  VIOLATION: no process died holding the header lock, so takeover was not tested")
         failed = True
     if kills < FULL_KILLS:
         print(f"a short run: {kills} kills, a full check has {FULL_KILLS}")
@@ -466,22 +466,26 @@ def several(total: int, seed: int, arguments: argparse.Namespace) -> int:
 
 
 def main() -> int:
-    """0 when every storm kept every promise."""
-    parser = argparse.ArgumentParser(prog="stress/run.sh", description=(__doc__ or "")[:80])
-    parser.add_argument("--kills", type=int, default=0, help="kills in all (default 500)")
-    parser.add_argument("--seconds", type=float, default=0, help="seconds in all, instead of kills")
-    parser.add_argument("--seed", type=int, help="repeats the choices of an earlier storm")
+    """Run the storms and return 0 if none violated a guarantee."""
+    parser = argparse.ArgumentParser(
+        prog="stress/run.sh", description=(__doc__ or "").partition("\n")[0]
+    )
+    parser.add_argument("--kills", type=int, default=0, help="total number of kills (default 500)")
+    parser.add_argument(
+        "--seconds", type=float, default=0, help="total duration, instead of --kills"
+    )
+    parser.add_argument("--seed", type=int, help="random seed, to replay an earlier storm")
     parser.add_argument("--storms", type=int, default=CYCLE, help="number of seeds (default 8)")
-    parser.add_argument("--watchdog", type=float, default=30.0, help="seconds that are a hang")
-    parser.add_argument("--dir", type=Path, help="where to work (default: the temporary directory)")
-    parser.add_argument("--keep", action="store_true", help="keep the files of a good storm too")
+    parser.add_argument("--watchdog", type=float, default=30.0, help="hang timeout in seconds")
+    parser.add_argument("--dir", type=Path, help="working directory (default: a temporary one)")
+    parser.add_argument("--keep", action="store_true", help="keep the files even on success")
     arguments = parser.parse_args()
     seed = arguments.seed if arguments.seed is not None else random.SystemRandom().getrandbits(32)
     total = arguments.kills or (0 if arguments.seconds else 500)
     if arguments.storms > 1:
-        return several(total, seed, arguments)
+        return run_storms(total, seed, arguments)
     watchdog = arguments.watchdog
-    return one(Plan(total, arguments.seconds, seed, watchdog), arguments)
+    return run_storm(Plan(total, arguments.seconds, seed, watchdog), arguments)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Goal: the oracle itself bites. Method: small ledgers by hand, one lie in each."""
+"""Test that the oracle detects each kind of violation in hand-written ledgers."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ def test_a_good_storm_has_no_violations(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("changed", "complaint"),
+    ("changed", "message"),
     [
         ({"producer-1": "a 0 1 10\na 1 3 11\n"}, "LOST: producer 1 item 3 seq 13"),
         ({"cli-2": "13\n14\n"}, "LOST: producer 2 item 1 seq 14"),
-        ({"producer-1": "a 0 1 10\na 1 2 12\n"}, "put said seq 12, delivered as 11"),
-        ({"consumer-3": "r 100\nd 101 10 1 -1 -1\n"}, "not what any producer put"),
+        ({"producer-1": "a 0 1 10\na 1 2 12\n"}, "put returned seq 12, delivered as 11"),
+        ({"consumer-3": "r 100\nd 101 10 1 -1 -1\n"}, "the body is corrupt"),
         ({"consumer-3": GOOD["consumer-3"] + "d 104 11 2 1 1\n"}, "without a nack"),
         ({"consumer-3": GOOD["consumer-3"] + "k 104 11\n"}, "delivered again after its ack"),
         ({"consumer-3": GOOD["consumer-3"] + "d 300 14 1 1 3\n"}, "at the same time"),
@@ -51,11 +51,11 @@ def test_a_good_storm_has_no_violations(tmp_path: Path) -> None:
         ({"producer-5": "s 7 1 20\n", "producer-6": "s 7 1 21\n"}, "key 7: accepted twice"),
     ],
 )
-def test_a_lie_is_found(tmp_path: Path, changed: dict[str, str], complaint: str) -> None:
-    assert any(complaint in text for text in _judge(tmp_path, **changed))
+def test_violation_is_detected(tmp_path: Path, changed: dict[str, str], message: str) -> None:
+    assert any(message in text for text in _judge(tmp_path, **changed))
 
 
-def test_a_lost_boot_excuses_a_lost_ack_but_not_under_sync(tmp_path: Path) -> None:
+def test_reboot_may_undo_an_ack_except_under_sync(tmp_path: Path) -> None:
     acked = {"consumer-3": GOOD["consumer-3"] + "k 104 11\n", "boots": "b 150\n"}
     assert _judge(tmp_path, **acked) == []
     assert _judge(tmp_path, Scenario(durability="sync"), **acked) != []

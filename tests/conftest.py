@@ -1,4 +1,4 @@
-"""Fixtures of all tests. Nothing here sleeps; queues live on a real disk under tmp_path."""
+"""Fixtures shared by all tests. Queues are created under tmp_path, on a real disk."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ import mpqueue
 from mpqueue._core import semaphore
 from mpqueue._model import layout
 
-# A shell that runs this in the background has interrupts ignored, and children inherit that.
+# Shells start background jobs with SIGINT ignored, and subprocesses would inherit that setting.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
@@ -38,7 +38,7 @@ def roll_back(copy: Path, queue: Path) -> None:
 
 @pytest.fixture
 def tmp_path(tmp_path: Path) -> Iterator[Path]:
-    """That of pytest. The semaphores of queues in it, which lie outside, go when the test ends."""
+    """Extend pytest's tmp_path to unlink the semaphores of the queues in it after the test."""
     yield tmp_path
     for folder, _, files in os.walk(tmp_path):
         meta = Path(folder, "meta")
@@ -51,13 +51,16 @@ def tmp_path(tmp_path: Path) -> Iterator[Path]:
 
 @pytest.fixture
 def spool(tmp_path: Path) -> Path:
-    """A path for a queue in a fresh directory; the queue itself is the test's to make."""
+    """Return a path for a queue that does not exist yet."""
     return tmp_path / "spool"
 
 
 @pytest.fixture
 def open_queue(spool: Path) -> Iterator[OpenQueue]:
-    """Opens handles on the same queue (small segments unless told) and closes them at the end."""
+    """Yield a function that opens `spool`, with 1 MiB segments by default.
+
+    All handles are closed after the test.
+    """
     handles: list[mpqueue.Queue] = []
 
     def opener(**options: object) -> mpqueue.Queue:
@@ -73,7 +76,7 @@ def open_queue(spool: Path) -> Iterator[OpenQueue]:
 
 @pytest.fixture
 def run_python() -> RunPython:
-    """Runs a script in a process of its own with warnings as errors; returns what it printed."""
+    """Return a function that runs a script with `python -W error` and returns its stdout."""
 
     def runner(script: str, *arguments: object) -> str:
         done = subprocess.run(

@@ -2,7 +2,7 @@
 #
 #   make check            every test under AddressSanitizer and UBSan, threads under TSan
 #   make check-asan       make check-tsan
-#   make check-memcheck   the same under valgrind: also reads and writes of what was never set
+#   make check-memcheck   the tests under Valgrind, which also detects uninitialized memory
 #   make binding          the extension module under AddressSanitizer and UBSan, for PYTHON
 #   make objects CC=...   compiles the core alone, for cross compilers
 BUILD ?= ../../build/native
@@ -29,8 +29,8 @@ $(eval $(call rules,asan,$(ASAN)))
 $(eval $(call rules,tsan,$(TSAN)))
 $(eval $(call rules,fast,$(FAST)))
 
-# command, words: it has to fail with them
-reports = ! said=$$($(1) 2>&1) && echo "$$said" | grep -q '$(2)'
+# $(call reports,COMMAND,TEXT) succeeds if COMMAND fails and its output contains TEXT.
+reports = ! output=$$($(1) 2>&1) && echo "$$output" | grep -q '$(2)'
 VALGRIND := valgrind -q --error-exitcode=9 --leak-check=full --track-origins=yes
 
 check-asan: $(TESTS:%=$(BUILD)/asan/test_%) | $(BUILD)/asan/canary
@@ -46,7 +46,8 @@ check-tsan: $(BUILD)/tsan/test_threads $(BUILD)/tsan/test_notify_fd $(BUILD)/tsa
 	TSAN_OPTIONS="halt_on_error=1 suppressions=$(CURDIR)/fresh.supp" $(BUILD)/tsan/test_notify_fd
 	TSAN_OPTIONS="halt_on_error=1" $(BUILD)/tsan/test_flush_timer
 
-# valgrind takes too long for threads, and does not go on exactly where a load had faulted (dedup)
+# Valgrind is too slow for the concurrency tests, and it cannot resume a faulting load exactly,
+# which test_dedup requires.
 NO_VALGRIND := %/test_threads %/test_notify_fd %/test_wake %/test_dedup
 check-memcheck: $(TESTS:%=$(BUILD)/fast/test_%) | $(BUILD)/fast/canary
 	$(call reports,$(VALGRIND) $| stray,Invalid read)

@@ -1,4 +1,4 @@
-/* canary.c - faults that a sanitizer has to report: one that misses them proves nothing.
+/* canary.c - Deliberate bugs that verify that the sanitizers are working.
  *
  * usage: canary stray | overflow | race */
 #include <limits.h>
@@ -11,10 +11,10 @@
 static volatile _Alignas(64) int plain;
 static _Alignas(64) atomic_int written;
 
-static void *write_it(void *unused)
+static void *racy_write(void *unused)
 {
     plain = 1;
-    atomic_store_explicit(&written, 1, memory_order_relaxed); /* orders nothing */
+    atomic_store_explicit(&written, 1, memory_order_relaxed); /* Relaxed, to preserve the race. */
     return unused;
 }
 
@@ -30,7 +30,7 @@ int main(int argc, char **argv)
     } else if (strcmp(argv[1], "overflow") == 0) {
         plain = INT_MAX;
         plain = plain + 1;
-    } else if (pthread_create(&thread, NULL, write_it, NULL) == 0) {
+    } else if (pthread_create(&thread, NULL, racy_write, NULL) == 0) {
         while (atomic_load_explicit(&written, memory_order_relaxed) == 0)
             sched_yield();
         plain = 2;

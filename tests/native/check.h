@@ -1,4 +1,4 @@
-/* check.h - the smallest test harness: a failed check says where and ends the program. */
+/* check.h - A minimal test harness. A failed check prints its location and aborts. */
 #ifndef MPQ_TEST_CHECK_H
 #define MPQ_TEST_CHECK_H
 
@@ -25,12 +25,12 @@
         }                                                                                          \
     } while (0)
 
-/* A status of the core together with the error that it filled. */
+/* Check the status of a core call, and print its error message on a mismatch. */
 #define CHECK_STATUS(call, want, error)                                                            \
     do {                                                                                           \
         mpq_status status_ = (call);                                                               \
         if (status_ != (want)) {                                                                   \
-            fprintf(stderr, "%s:%d: %s gave %s, expected %s: %s\n", __FILE__, __LINE__, #call,     \
+            fprintf(stderr, "%s:%d: %s returned %s, expected %s: %s\n", __FILE__, __LINE__, #call, \
                     mpq_status_name(status_), mpq_status_name(want),                               \
                     status_ == MPQ_OK ? "" : (error).message);                                     \
             abort();                                                                               \

@@ -1,4 +1,4 @@
-/* fixture.h - a queue in a directory of its own, and the calls of mpq.h as a binding makes them. */
+/* fixture.h - Temporary queues, and wrappers that call mpq.h as the C extension does. */
 #ifndef MPQ_TEST_FIXTURE_H
 #define MPQ_TEST_FIXTURE_H
 
@@ -35,7 +35,7 @@ static inline void fixture_remove(struct fixture *fixture)
     CHECK(nftw(fixture->directory, fixture_remove_one, 16, FTW_DEPTH | FTW_PHYS) == 0);
 }
 
-/* Small segments, so that a test meets their ends. */
+/* Use small segments so that tests cross segment boundaries. */
 static inline struct mpq_open_args fixture_args(const struct fixture *fixture, uint32_t durability)
 {
     struct mpq_open_args args = {.path = fixture->path, .create = true};
@@ -64,7 +64,7 @@ static inline void close_queue(struct mpq_queue *queue)
     mpq_free(queue);
 }
 
-/* One put as a binding does it: try, wait if told to, flush if told to. */
+/* Try a non-blocking put, then block or flush if the returned status requires it. */
 static inline mpq_status put(struct mpq_queue *queue, const void *body, uint32_t length,
                              uint64_t *seq, struct mpq_error *error)
 {
@@ -103,7 +103,7 @@ static inline void close_consumer(struct mpq_consumer *consumer)
     mpq_consumer_free(consumer);
 }
 
-/* The next item, however long it takes; MPQ_SEALED and MPQ_CORRUPT are passed on. */
+/* Block until the next item arrives, or return an error such as MPQ_SEALED or MPQ_CORRUPT. */
 static inline mpq_status reserve(struct mpq_consumer *consumer, struct mpq_item *item,
                                  struct mpq_error *error)
 {
@@ -133,7 +133,7 @@ static inline void ack_ok(struct mpq_consumer *consumer, const struct mpq_item *
     mpq_segment_release(item->segment);
 }
 
-/* True when nothing is ready although everything that could make it ready was done. */
+/* Return true if no item can be reserved within 50 ms. */
 static inline bool nothing_ready(struct mpq_consumer *consumer)
 {
     struct mpq_error error;

@@ -1,8 +1,7 @@
-/* shared_io.h - the system's table with one writable mapping a file for the whole process.
+/* shared_io.h - An I/O table that shares one writable mapping per file across all handles.
  *
- * ThreadSanitizer knows memory by address: two mappings of one file are two memories to it, and a
- * race between them goes unseen. Here every handle of the process that maps the same file for
- * writing gets the same addresses. Read-only mappings stay apart: they pin lock bytes. */
+ * ThreadSanitizer identifies memory by address, so it misses races between two mappings of one
+ * file. Read-only mappings are not shared, because each one keeps a handle's file locks alive. */
 #ifndef MPQ_TEST_SHARED_IO_H
 #define MPQ_TEST_SHARED_IO_H
 

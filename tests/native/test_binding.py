@@ -1,7 +1,7 @@
-"""Goal: the binding makes no stray access and does nothing undefined.
+"""Check the C extension for invalid memory accesses and undefined behavior.
 
-Method: tests of the API run on a copy of the package whose extension module is sanitized, with
-Python's objects from malloc, where the sanitizer sees them.
+The API tests run against a copy of the package that is built with sanitizers. Python allocates its
+objects with malloc so that AddressSanitizer can track them.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def test_the_api_under_sanitizers(build: Path, tmp_path: Path) -> None:
         *(sys.executable, "-P"),
     )
     if run(*python, "-c", "import mpqueue._native as m; print(m.__file__)").strip() != module:
-        pytest.skip("an editable installation comes before the copy")
-    # A report ends the process: captured by descriptor, it would be lost.
+        pytest.skip("an editable installation shadows the sanitized copy")
+    # A sanitizer error kills the process, so pytest's fd-level capture would lose the report.
     options = ("-q", "-n0", "--capture=sys", "--assert=plain", "-p", "no:cacheprovider")
     run(*python, "-m", "pytest", *options, *(TESTS / suite for suite in SUITES))

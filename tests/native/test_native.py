@@ -1,4 +1,4 @@
-"""Goal: the C core's own tests pass, under sanitizers and valgrind. Method: make."""
+"""Build and run the C tests under the sanitizers and Valgrind."""
 
 from __future__ import annotations
 

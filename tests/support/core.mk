@@ -1,8 +1,8 @@
-# The core as the C tests and the instruments link it: optimised, and under each sanitizer.
+# Rules that compile the C core for test programs, both optimized and with each sanitizer.
 #
-# NDEBUG is never defined here, so the locking assertions are enabled.
-# NATIVE names its sources (another tree: a seeded bug), BUILD what is built. Makefiles that are
-# given the same BUILD share the objects.
+# NDEBUG is never defined here, so the locking assertions are enabled. NATIVE is the source
+# directory, which seeded.py overrides with a modified copy. BUILD is the output directory.
+# Makefiles that use the same BUILD share object files.
 NATIVE := $(abspath $(dir $(lastword $(MAKEFILE_LIST)))../../mpqueue/native)
 WERROR ?= -Werror
 CORE := $(filter-out $(NATIVE)/python/%,$(wildcard $(NATIVE)/*/*.c))

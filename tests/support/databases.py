@@ -1,7 +1,7 @@
-"""Databases for tests: a file of SQLite, and a PostgreSQL server of their own.
+"""Fixtures that provide a SQLite database and a private PostgreSQL server.
 
-The server lies in a temporary directory, listens on a unix socket only, and is run by an
-unprivileged user when the tests are run by root, which it refuses.
+The server uses a temporary directory and listens only on a Unix socket. PostgreSQL refuses to run
+as root, so tests run by root start it as an unprivileged user.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _SCHEMAS = itertools.count(1)
 
 
 def binaries() -> Path | None:
-    """Where initdb and postgres are: Debian keeps them out of PATH."""
+    """Find the directory of initdb and postgres, which is not on PATH in Debian."""
     found = shutil.which("initdb")
     places = [Path(found).resolve().parent] if found else []
     places += sorted(Path("/usr/lib/postgresql").glob("*/bin"), reverse=True)
@@ -34,7 +34,7 @@ def binaries() -> Path | None:
 
 
 def absent(reason: str) -> None:
-    """Skips; fails where servers were promised."""
+    """Skip the test because a dependency is missing, or fail if the environment requires it."""
     for name, value in (("MPQ_REQUIRE_RIG", "1"), ("MPQ_PROOF", "1"), ("CI", "true")):
         if os.environ.get(name) == value:
             pytest.fail(f"{name}={value}, but {reason}")
@@ -42,11 +42,11 @@ def absent(reason: str) -> None:
 
 
 class Server:
-    """Runs until stop(); `kill` and `start` are a crash and what follows it."""
+    """A PostgreSQL server. Call kill() and then start() to simulate a crash and recovery."""
 
-    def __init__(self, where: Path) -> None:
-        self._where = where
-        # The path of a socket has room for 107 bytes, and another user has to get there.
+    def __init__(self, bin_dir: Path) -> None:
+        self._bin_dir = bin_dir
+        # Use /tmp because socket paths are limited to 107 bytes and another user needs access.
         self._directory = Path(tempfile.mkdtemp(prefix="mpq-pg-", dir="/tmp"))
         self._user: dict[str, Any] = {}
         if os.geteuid() == 0:
@@ -57,7 +57,7 @@ class Server:
         self.data = self._directory / "data"
         words = ["-A", "trust", "-U", "tester", "--no-sync", "--no-locale", "-E", "UTF8"]
         made = subprocess.run(
-            [where / "initdb", "-D", self.data, *words],
+            [bin_dir / "initdb", "-D", self.data, *words],
             cwd=self._directory,
             capture_output=True,
             text=True,
@@ -69,27 +69,27 @@ class Server:
         self.start()
 
     def start(self) -> None:
-        """Runs it on what it has; returns when it answers."""
+        """Start the server and wait until it accepts connections."""
         settings = {
             "listen_addresses": "",
             "unix_socket_directories": str(self._directory),
             "shared_buffers": "16MB",
             "max_connections": "20",
         }
-        # A run of tests that is killed, or whose time is up, does not leave it behind.
+        # Stop the server automatically if the test process is killed.
         setpriv = shutil.which("setpriv")
-        end_with_us = [setpriv, "--pdeathsig", "QUIT"] if setpriv else []
+        launcher = [setpriv, "--pdeathsig", "QUIT"] if setpriv else []
         self._process = subprocess.Popen(
-            [*end_with_us, self._where / "postgres", "-D", self.data]
+            [*launcher, self._bin_dir / "postgres", "-D", self.data]
             + [word for name, value in settings.items() for word in ("-c", f"{name}={value}")],
             cwd=self._directory,
             stdout=self._log,
             stderr=self._log,
             **self._user,
         )
-        self._await()
+        self._wait_until_ready()
 
-    def _await(self) -> None:
+    def _wait_until_ready(self) -> None:
         import psycopg
 
         while True:
@@ -101,24 +101,24 @@ class Server:
                 time.sleep(0.02)
 
     def kill(self) -> None:
-        """Ends it at once, without a last checkpoint."""
+        """Stop the server immediately, without a final checkpoint."""
         self._process.send_signal(signal.SIGQUIT)
         self._process.wait()
 
     def processes(self) -> list[int]:
-        """All of them."""
+        """Return the pids of the server and its children."""
         pid = self._process.pid
         return [pid, *map(int, Path(f"/proc/{pid}/task/{pid}/children").read_text().split())]
 
     def stop(self) -> None:
-        """kill(), and removes its files."""
+        """Kill the server and remove its files."""
         self.kill()
         self._log.close()
         shutil.rmtree(self._directory)
 
 
 class Backend:
-    """A database with an empty table `effects (n)`; connections are closed with the test."""
+    """A test database with an initially empty table `effects (n)`."""
 
     def __init__(self, kind: str, place: str) -> None:
         self.kind = kind
@@ -129,7 +129,7 @@ class Backend:
         self.admin.commit()
 
     def connect(self, **options: Any) -> Any:
-        """A connection as a user would make it."""
+        """Open a connection that is closed when the test ends."""
         if self.kind == "sqlite":
             connection: Any = sqlite3.connect(self.place, timeout=30, **options)
             connection.execute("PRAGMA journal_mode=WAL").fetchall()
@@ -143,40 +143,40 @@ class Backend:
         return connection
 
     def effects(self) -> list[int]:
-        """All of them, sorted."""
+        """Return the sorted values in the `effects` table."""
         rows = self.admin.execute("SELECT n FROM effects ORDER BY n").fetchall()
         self.admin.rollback()
         return [row[0] for row in rows]
 
     def count(self, table: str) -> int:
-        """Rows of a table."""
+        """Return the number of rows in a table."""
         number = self.admin.execute(f"SELECT count(*) FROM {table}").fetchone()[0]
         self.admin.rollback()
         return int(number)
 
     def close(self) -> None:
-        """Closes all connections."""
+        """Close all connections."""
         for connection in self._open:
             connection.close()
 
 
 @pytest.fixture(scope="session")
 def server() -> Iterator[Server]:
-    """A running PostgreSQL; skips, with the reason, where there is none."""
+    """Yield a running PostgreSQL server, or skip the test if PostgreSQL is not installed."""
     if importlib.util.find_spec("psycopg") is None:
-        absent("there is no psycopg: pip install 'mpqueue[postgres]'")
-    where = binaries()
-    if where is None:
-        absent("there is no PostgreSQL server: apt-get install postgresql")
-    assert where is not None
-    running = Server(where)
+        absent("psycopg is not installed: pip install 'mpqueue[postgres]'")
+    bin_dir = binaries()
+    if bin_dir is None:
+        absent("PostgreSQL is not installed: apt-get install postgresql")
+    assert bin_dir is not None
+    running = Server(bin_dir)
     yield running
     running.stop()
 
 
 @pytest.fixture
 def sqlite(tmp_path: Path) -> Iterator[Backend]:
-    """A database file."""
+    """Yield a backend that uses a new SQLite database."""
     backend = Backend("sqlite", str(tmp_path / "database"))
     yield backend
     backend.close()
@@ -184,7 +184,7 @@ def sqlite(tmp_path: Path) -> Iterator[Backend]:
 
 @pytest.fixture
 def postgres(server: Server) -> Iterator[Backend]:
-    """A schema of its own."""
+    """Yield a backend that uses a new PostgreSQL schema."""
     import psycopg
 
     schema = f"test_{next(_SCHEMAS)}"
@@ -197,6 +197,6 @@ def postgres(server: Server) -> Iterator[Backend]:
 
 @pytest.fixture(params=["sqlite", "postgres"])
 def backend(request: pytest.FixtureRequest) -> Backend:
-    """Each of them."""
+    """Run the test once with SQLite and once with PostgreSQL."""
     found: Backend = request.getfixturevalue(request.param)
     return found

@@ -1,6 +1,6 @@
-"""Builds and runs the programs in C that test the core; in one directory they share its objects.
+"""Build and run the C test programs, which share the core's object files.
 
-MPQ_BUILD names a directory that several runs of pytest share.
+Set MPQ_BUILD to reuse one build directory across pytest runs.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ TESTS = Path(__file__).resolve().parents[1]
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """What a test prints is not shown when it passes; that it proved less than it could is."""
+    """Show notices about shortened runs, which pytest would hide for passing tests."""
     for report in terminalreporter.getreports("passed"):
         for line in report.capstdout.splitlines():
             if line.startswith("a short run: "):
@@ -24,14 +24,14 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 
 
 def need(*tools: str) -> None:
-    """Skips the test without them."""
+    """Skip the test unless all of the tools are on PATH."""
     missing = [tool for tool in tools if shutil.which(tool) is None]
     if missing:
         pytest.skip(f"needs {' and '.join(missing)}")
 
 
 def need_sanitizer(name: str, build: Path) -> None:
-    """Skips the test where the compiler lacks its library, or the kernel does not suit it."""
+    """Skip the test if the compiler or kernel does not support the sanitizer."""
     probe = 'echo "int main(void) { return 0; }" | cc -fsanitize="$1" -x c -o "$0" - && "$0"'
     program = build / f"probe-{os.getpid()}"
     done = subprocess.run(["sh", "-c", probe, program, name], capture_output=True, text=True)
@@ -42,7 +42,7 @@ def need_sanitizer(name: str, build: Path) -> None:
 
 @pytest.fixture(scope="session")
 def build(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Where programs are built."""
+    """Return the build directory for C test programs."""
     need("cc", "make")
     directory = Path(os.environ.get("MPQ_BUILD") or tmp_path_factory.mktemp("build"))
     directory.mkdir(parents=True, exist_ok=True)
@@ -50,7 +50,7 @@ def build(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def run(*command: object) -> str:
-    """What a program printed, which has to succeed."""
+    """Run a command, assert success and return its stdout. Skip if it lacks permission."""
     done = subprocess.run(list(map(str, command)), capture_output=True, text=True)
     for line in done.stderr.splitlines():
         if "is not permitted here" in line:
@@ -61,6 +61,6 @@ def run(*command: object) -> str:
 
 
 def make(folder: str, build: Path, *targets: str) -> str:
-    """Runs the Makefile of a folder of the tests."""
+    """Run make in a subdirectory of tests/ and return its stdout."""
     jobs = f"-j{os.cpu_count() or 1}"
     return run("make", "-s", jobs, "-C", TESTS / folder, f"BUILD={build}", *targets)

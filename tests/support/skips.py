@@ -17,8 +17,8 @@ import pytest
 EXCUSED = (
     "3.12 on",  # the newest interpreter runs these
     "the format cannot hold it",
-    "basedpyright is not installed",  # a second opinion beside mypy's
-    # No package can bring these about, and no promise rests on them.
+    "basedpyright is not installed",  # mypy checks the same file
+    # These depend on the host rather than on a package, and no guarantee relies on them.
     "no IPv6 here",
     "systemd does not boot in a container here",
     "cannot create network namespaces",
@@ -28,12 +28,12 @@ _SKIPPED_FILE = os.environ.pop("MPQ_SKIPPED_FILE", None)
 Report = TypeVar("Report", pytest.TestReport, pytest.CollectReport)
 
 
-def _promised() -> bool:
+def _skips_forbidden() -> bool:
     return os.environ.get("MPQ_REQUIRE_RIG") == "1"
 
 
-def _judged(report: Report) -> Report:
-    if report.skipped and _promised():
+def _fail_unexcused_skip(report: Report) -> Report:
+    if report.skipped and _skips_forbidden():
         reason = str(vars(report).pop("wasxfail", report.longrepr))
         if not any(excuse in reason for excuse in EXCUSED):
             report.outcome = "failed"
@@ -43,21 +43,21 @@ def _judged(report: Report) -> Report:
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    return _judged((yield))
+    return _fail_unexcused_skip((yield))
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_make_collect_report() -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
-    return _judged((yield))
+    return _fail_unexcused_skip((yield))
 
 
 @pytest.fixture(scope="session", autouse=True)
-def _on_a_disk(tmp_path_factory: pytest.TempPathFactory) -> None:
-    """In memory a flush does nothing: every test of one would be skipped without a word."""
-    if _promised():
+def _require_disk(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """In CI, require a disk-backed temporary directory, because tmpfs ignores flushes."""
+    if _skips_forbidden():
         where = tmp_path_factory.getbasetemp()
         kind = subprocess.check_output(["stat", "-f", "-c", "%T", where], text=True).strip()
-        assert kind not in ("tmpfs", "ramfs"), f"{where} is no disk: name one in TMPDIR"
+        assert kind not in ("tmpfs", "ramfs"), f"{where} is on {kind}; set TMPDIR to a path on disk"
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

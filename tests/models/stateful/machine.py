@@ -1,4 +1,4 @@
-"""The first process of the model test: every call of the API, and what the model says of it."""
+"""State machine rules that call the API in this process and compare results with the model."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ FEW = st.integers(1, 60)
 
 
 class Machine(RuleBasedStateMachine):
-    """One queue, this process, at times a second one."""
+    """Drives one queue from this process. test_model.py adds rules for a peer process."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -43,8 +43,11 @@ class Machine(RuleBasedStateMachine):
         self.peer: subprocess.Popen[str] | None = None
         self.peer_consumes = False
         self.peer_held: list[int] = []
-        self.unsure = False  # a kill may have left what only a flush of the consumer makes visible
-        self.blurred = False  # a consumer was killed, so counts may be newer than the cursor file
+        # After a producer is killed, its items may stay invisible until the consumer flushes.
+        self.may_need_flush = False
+        self.counts_uncertain = (
+            False  # a consumer was killed, so counts may be newer than the cursor file
+        )
         self.dirty = False  # this consumer settled something since its last cursor write
         self.streams = 0
         self.numbers = 0
@@ -72,7 +75,7 @@ class Machine(RuleBasedStateMachine):
         return self.consumer
 
     def put(self, call: Callable[[], int], bodies: list[bytes], atomic: bool = True) -> None:
-        """A put that does not wait, against what the model expects of it."""
+        """Run a non-blocking put and check its outcome against the model."""
         refusal = self.model.refusal([len(body) for body in bodies])
         try:
             first = call()
@@ -81,12 +84,12 @@ class Machine(RuleBasedStateMachine):
         except mpqueue.Sealed:
             assert refusal == "Sealed"
         except mpqueue.Full as full:
-            self.is_full(full.reason, refusal)
+            self.check_full(full.reason, refusal)
         else:
-            assert refusal is None, f"accepted, though refused by {refusal}"
+            assert refusal is None, f"the put succeeded, but the model expected {refusal}"
             self.model.accept(first, bodies)
 
-    def is_full(self, reason: str, refusal: str | None) -> None:
+    def check_full(self, reason: str, refusal: str | None) -> None:
         if reason != "ring":
             assert reason == refusal
             return
@@ -95,7 +98,7 @@ class Machine(RuleBasedStateMachine):
         assert stats.segments >= self.q.options.max_segments - 1 - 2  # a batch may need two more
 
     def received(self, item: mpqueue.Item) -> None:
-        self.model.hand_out(item.seq, item.body, item.attempts)
+        self.model.deliver(item.seq, item.body, item.attempts)
         assert item.id.split(":")[0] == self.q.uuid
         assert item.headers == {}
         self.held[item.seq] = item
@@ -116,7 +119,7 @@ class Machine(RuleBasedStateMachine):
             self.model.volatile.clear()
         self.dirty = False
 
-    # ---- the queue
+    # ---- Queue lifecycle
 
     @initialize(
         durability=st.sampled_from(["none", "interval", "group", "sync"]),
@@ -151,7 +154,7 @@ class Machine(RuleBasedStateMachine):
 
     def forget_consumer(self) -> None:
         if self.consumer is not None:
-            self.model.give_back(list(self.held), nacked=False)
+            self.model.make_ready(list(self.held), nacked=False)
             self.held.clear()
             self.stale.clear()
             self.persisted()
@@ -160,25 +163,27 @@ class Machine(RuleBasedStateMachine):
     @precondition(lambda self: self.queue is None and self.peer is None)
     @rule()
     def reboot(self) -> None:
-        """Everybody is gone and the next open sees another boot: control is not believed."""
+        """Reopen the queue with a new boot id, which forces a rebuild of the control file."""
         self.boots += 1
         os.environ["MPQ_BOOT_ID"] = f"boot-{self.boots}"
         with mpqueue.inspect(self.path) as view:
-            owed = {record.seq for record in view.items()}
+            pending = {record.seq for record in view.items()}
         self.open(create=False)
         stats, model = self.q.stats(), self.model
-        model.power_cut(owed, stats.depth - len(owed), stats.claim_gaps, self.blurred)
+        model.power_cut(
+            pending, stats.depth - len(pending), stats.claim_gaps, self.counts_uncertain
+        )
         assert stats.next_seq >= model.next_seq
         model.next_seq = stats.next_seq
         for name in (
             "delivered",
             "redelivered",
             "nacked",
-        ):  # as of the last cursor write
+        ):  # These counters revert to the last cursor write.
             now = getattr(stats, f"items_{name}")
-            assert now == model.count[name] or (self.blurred and now < model.count[name])
+            assert now == model.count[name] or (self.counts_uncertain and now < model.count[name])
             model.count[name] = now
-        self.blurred = False
+        self.counts_uncertain = False
 
     # ---- putting
 
@@ -222,7 +227,7 @@ class Machine(RuleBasedStateMachine):
             refusal = self.model.refusal([len(body) for body in bodies[:fit]])
             if accepted == 0 and why is not None:
                 if isinstance(why, mpqueue.Full):
-                    self.is_full(why.reason, refusal)
+                    self.check_full(why.reason, refusal)
                 else:
                     assert type(why).__name__ == refusal
                 break
@@ -276,14 +281,14 @@ class Machine(RuleBasedStateMachine):
                 item.ack()
 
     def timeout(self, due: list[int]) -> float | None:
-        """What is due must come; after a kill the consumer may have to make it visible first."""
-        return None if due and self.unsure else 0
+        """Block only if an item is due that may still be invisible after a producer's death."""
+        return None if due and self.may_need_flush else 0
 
     @precondition(lambda self: self.consumer is not None)
     @rule(how=st.sampled_from(["reserve", "reserve", "take", "skip", "peek", "wait"]))
     def next_one(self, how: str) -> None:
         due = self.model.deliverable()
-        if how in ("skip", "peek", "wait") and due and self.unsure:
+        if how in ("skip", "peek", "wait") and due and self.may_need_flush:
             assert self.c.wait()
         try:
             if how in ("reserve", "take"):
@@ -330,7 +335,7 @@ class Machine(RuleBasedStateMachine):
         seqs = [item.seq for item in items]
         for item in items:
             self.received(item)
-        assert seqs == (expected[: max(len(seqs), 1)] if self.unsure else expected)
+        assert seqs == (expected[: max(len(seqs), 1)] if self.may_need_flush else expected)
 
     @precondition(lambda self: self.held)
     @rule(data=st.data(), durable=st.booleans())
@@ -384,7 +389,7 @@ class Machine(RuleBasedStateMachine):
             with pytest.raises(KeyError), item:
                 raise KeyError
             self.stale.append(item)
-        self.model.give_back([item.seq])
+        self.model.make_ready([item.seq])
         del self.held[item.seq]
         if how == "drop":
             with pytest.warns(RuntimeWarning, match="dropped without ack"):
@@ -395,8 +400,8 @@ class Machine(RuleBasedStateMachine):
     def act_on_stale(self, data: st.DataObject) -> None:
         item = data.draw(st.sampled_from(self.stale))
         if self.model.entries[item.seq].state == SETTLED:
-            # By a later hand-out or a skip; below what ack_up_to() was given, whose it was is
-            # forgotten when the floor has passed it.
+            # A later delivery or a skip settled the item. The ack may succeed, because the consumer
+            # no longer tracks deliveries below both the ack floor and an ack_up_to() bound.
             with contextlib.suppress(mpqueue.StaleItem):
                 item.ack()
         else:
@@ -410,11 +415,11 @@ class Machine(RuleBasedStateMachine):
     def rewind(self) -> None:
         number, _ = self.c.rewind()
         assert number == len(self.held)
-        self.model.give_back(list(self.held))
+        self.model.make_ready(list(self.held))
         self.stale += self.held.values()
         self.held.clear()
 
-    # ---- keeping
+    # ---- Administration
 
     @precondition(lambda self: self.queue is not None)
     @rule()

@@ -1,7 +1,7 @@
-"""The queue as a dictionary: what an implementation owes its users, without any of the machinery.
+"""A reference model of the queue, implemented as a dictionary.
 
-Every seq that was ever claimed has an entry. The model knows exactly what is owed except right
-after a SIGKILL, when the machine asks the independent reader and tells the model what it found.
+Every claimed sequence number has an entry. The model is exact, except that SIGKILL can leave the
+outcome of an operation unknown. The state machine then resolves it with mpqueue.reader.
 """
 
 from __future__ import annotations
@@ -12,28 +12,28 @@ from typing import Literal
 
 READY, HELD, SETTLED, GAP = "ready", "held", "settled", "gap"
 FRAME = 48
-BATCH_MOST = 4096
+MAX_BATCH = 4096
 
 
 def extent(size: int) -> int:
-    """Bytes of the frame of a payload without headers."""
+    """Return the frame size in bytes for a body of `size` bytes with no headers."""
     return (FRAME + size + 31) & ~31
 
 
 @dataclass
 class Entry:
-    """One seq. Attempts are known exactly (low == high) unless a kill blurred them."""
+    """One item or gap. `low` and `high` bound its attempt count, which a crash makes uncertain."""
 
     body: bytes
     state: Literal["ready", "held", "settled", "gap"] = READY
     low: int = 0
     high: int = 0
-    how: str = ""  # it was settled: acked, skipped or gaps
+    how: str = ""  # how the entry was settled: "acked", "skipped" or "gaps"
 
 
 @dataclass
 class Model:
-    """Obligations and counters. Methods raise AssertionError when the queue broke one."""
+    """The expected items and counters. Methods raise AssertionError if the queue deviates."""
 
     segment_size: int
     ack_window: int
@@ -42,29 +42,29 @@ class Model:
     sealed: bool = False
     entries: dict[int, Entry] = field(default_factory=dict)
     next_seq: int = 1
-    volatile: set[int] = field(default_factory=set)  # settled, but a power cut may take that back
+    volatile: set[int] = field(default_factory=set)  # settled, but not yet durably
     count: dict[str, int] = field(
         default_factory=lambda: dict.fromkeys(
             ("delivered", "redelivered", "acked", "nacked", "skipped", "gaps", "bytes"), 0
         )
     )
 
-    # ---- what is owed
+    # ---- queries
 
     def seqs(self, *states: str) -> list[int]:
-        """Seqs in any of these states, in order."""
+        """Return the sorted sequence numbers of the entries in any of the given states."""
         return [seq for seq, entry in sorted(self.entries.items()) if entry.state in states]
 
     def unsettled(self) -> list[int]:
-        """What depth counts."""
+        """Return the sequence numbers that count toward the queue depth."""
         return self.seqs(READY, HELD, GAP)
 
     def backlog(self) -> int:
-        """Bytes of the frames that are not settled."""
+        """Return the total size in bytes of the unsettled frames."""
         return sum(extent(len(self.entries[seq].body)) for seq in self.unsettled())
 
     def deliverable(self) -> list[int]:
-        """What reserve would hand out now, one after the other, if nothing is acked meanwhile."""
+        """Return the sequence numbers that reserve() would deliver, in order, with no acks."""
         floor = min(self.unsettled(), default=self.next_seq)
         words = self.ack_window // 32
         return [seq for seq in self.seqs(READY) if seq // 32 - floor // 32 < words]
@@ -72,12 +72,12 @@ class Model:
     # ---- putting
 
     def refusal(self, sizes: Sequence[int]) -> str | None:
-        """Why an atomic put of these payloads is refused, apart from the ring: None, or a name."""
+        """Return why an atomic put would fail, or None. The segment limit is not modeled."""
         total = sum(extent(size) for size in sizes)
         if self.max_bytes is not None and total > self.max_bytes:
             return "TooLarge"
         if len(sizes) > 1 and (
-            len(sizes) > BATCH_MOST
+            len(sizes) > MAX_BATCH
             or total > self.segment_size // 2
             or (self.capacity is not None and len(sizes) > self.capacity)
         ):
@@ -91,19 +91,19 @@ class Model:
         return None
 
     def fit(self, sizes: Sequence[int]) -> int:
-        """How many of these a non-atomic put puts together."""
-        most = min(self.segment_size // 2, self.max_bytes or self.segment_size)
+        """Return how many leading items a non-atomic put would group into one batch."""
+        limit = min(self.segment_size // 2, self.max_bytes or self.segment_size)
         number, total = 0, 0
-        for size in sizes[: min(BATCH_MOST, self.capacity or BATCH_MOST)]:
+        for size in sizes[: min(MAX_BATCH, self.capacity or MAX_BATCH)]:
             total += extent(size)
-            if total > most:
+            if total > limit:
                 break
             number += 1
         return max(number, 1)
 
     def accept(self, first: int, bodies: Sequence[bytes]) -> None:
-        """A put returned, or was found whole after its producer died."""
-        assert first == self.next_seq, f"seq {first} was given, {self.next_seq} was due"
+        """Record a put that returned, or that was discovered after its producer died."""
+        assert first == self.next_seq, f"put returned seq {first}, expected {self.next_seq}"
         for body in bodies:
             self.entries[self.next_seq] = Entry(body)
             self.count["bytes"] += extent(len(body))
@@ -111,13 +111,13 @@ class Model:
 
     # ---- consuming
 
-    def hand_out(self, seq: int, body: bytes, attempts: int) -> None:
-        """reserve returned this."""
+    def deliver(self, seq: int, body: bytes, attempts: int) -> None:
+        """Check and record a delivery."""
         due = self.deliverable()
-        assert due, f"seq {seq} came, nothing was due"
-        assert seq == due[0], f"seq {seq} came, {due[0]} was due"
+        assert due, f"received seq {seq}, expected no item"
+        assert seq == due[0], f"received seq {seq}, expected {due[0]}"
         entry = self.entries[seq]
-        assert body == entry.body, f"seq {seq} is altered"
+        assert body == entry.body, f"seq {seq} has the wrong body"
         assert entry.low < attempts <= entry.high + 1, (
             f"seq {seq} has attempts={attempts}, {entry.low + 1}..{entry.high + 1} expected"
         )
@@ -126,57 +126,63 @@ class Model:
         self.count["redelivered"] += attempts > 1
 
     def settle(self, seq: int, how: Literal["acked", "skipped", "gaps"] = "acked") -> None:
-        """It is gone for good, unless a power cut takes the ack back."""
+        """Settle an entry. A power cut can undo this until the cursor is written."""
         entry = self.entries[seq]
         assert entry.state != SETTLED
         entry.state, entry.how = SETTLED, how
         self.volatile.add(seq)
         self.count[how] += 1
 
-    def give_back(self, seqs: Iterable[int], nacked: bool = True) -> None:
-        """nack, rewind, or the end of their consumer."""
+    def make_ready(self, seqs: Iterable[int], nacked: bool = True) -> None:
+        """Make in-flight items ready again after a nack, a rewind or the consumer's exit."""
         for seq in seqs:
             assert self.entries[seq].state == HELD
             self.entries[seq].state = READY
             self.count["nacked"] += nacked
 
     def gaps_settled(self, number: int) -> None:
-        """The queue counts this many gaps as passed: the lowest ones, and all below hand-outs."""
+        """Settle the oldest gaps until `number` are settled in total.
+
+        No unsettled gap may precede an in-flight item.
+        """
         new = self.seqs(GAP)[: number - self.count["gaps"]]
-        assert number == self.count["gaps"] + len(new), f"{number} gaps counted, too many or few"
+        assert number == self.count["gaps"] + len(new), f"unexpected gap count: {number}"
         for seq in new:
             self.settle(seq, "gaps")
         gaps, held = self.seqs(GAP), self.seqs(HELD)
-        assert not (gaps and held and gaps[0] < held[-1]), "an item came before a lower seq settled"
+        assert not (gaps and held and gaps[0] < held[-1]), "a delivery skipped an unsettled gap"
 
-    def power_cut(self, owed: set[int], gaps: int, gaps_counted: int, blurred: bool) -> None:
-        """Control is lost: what is owed now, how many gaps are, and how many count as passed.
+    def power_cut(
+        self, pending: set[int], gaps: int, gaps_counted: int, counts_uncertain: bool
+    ) -> None:
+        """Check and adopt the state that recovery found after rebuilding the control file.
 
-        Attempts above 1 outlive it unless a killed consumer made them.
+        `pending` holds the recovered items. `gaps` and `gaps_counted` are the numbers of unsettled
+        and settled gaps. Attempt counts above 1 must survive unless a consumer was killed.
         """
         ready = set(self.seqs(READY))
-        assert ready <= owed, f"{ready - owed} are lost"
-        for seq in owed - ready:
-            assert seq in self.volatile, f"the ack of {seq} was durable"
+        assert ready <= pending, f"{ready - pending} are lost"
+        for seq in pending - ready:
+            assert seq in self.volatile, f"the durable ack of {seq} was undone"
             self.unsettle(seq, READY)
         passed = [seq for seq in self.volatile if self.entries[seq].how == "gaps"]
         for seq in sorted(passed, reverse=True)[: self.count["gaps"] - gaps_counted]:
             self.unsettle(seq, GAP)
-        for seq in self.seqs(GAP)[gaps:]:  # claims behind the last item leave no trace
+        for seq in self.seqs(GAP)[gaps:]:  # Recovery discards claims after the last item.
             self.count["bytes"] -= extent(len(self.entries.pop(seq).body))
         assert (len(self.seqs(GAP)), self.count["gaps"]) == (gaps, gaps_counted)
         for entry in self.entries.values():
-            if entry.low <= 1 or blurred:
+            if entry.low <= 1 or counts_uncertain:
                 entry.low = 0
 
     def unsettle(self, seq: int, state: Literal["ready", "gap"]) -> None:
-        """A power cut took the ack back."""
+        """Undo a settlement that was lost in a power cut."""
         self.volatile.remove(seq)
         self.count[self.entries[seq].how] -= 1
         self.entries[seq].state = state
 
     def stats(self) -> dict[str, int]:
-        """What Stats has to say, field by field."""
+        """Return the expected value of each Stats field."""
         depth, held = len(self.unsettled()), len(self.seqs(HELD))
         settled = len(self.entries) - depth
         return {

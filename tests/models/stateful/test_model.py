@@ -1,13 +1,12 @@
-"""Goal: whatever a user does, in whatever order, the queue keeps what `model.py` says it owes.
+"""Test that random sequences of API calls behave as model.py predicts.
 
-Method: a hypothesis state machine drives the whole Python API over tiny segments and a tiny ack
-window, with a second process that is killed with SIGKILL while it holds items or in the middle of
-streams of puts and hand-outs, and with restarts under another boot id, after which control is not
-believed. Answers and every counter are compared after each step; after a kill the independent
-reader says which of the things in flight happened.
+A Hypothesis state machine drives a queue with small segments and a small ack window. It simulates
+reboots and kills a peer process that is putting, consuming or holding items. Results and counters
+are compared after every step. After a kill, mpqueue.reader determines whether the interrupted put
+took effect.
 
-Each round prints its seed. MPQ_SEED=n replays one round; where a kill lands is up to the kernel.
-MPQ_MODEL_SECONDS bounds the time in which new rounds start (default 35).
+Each round prints its seed. MPQ_SEED=n replays a round, although the timing of kills can differ. No
+new round starts after MPQ_MODEL_SECONDS (default 35).
 """
 
 from __future__ import annotations
@@ -38,27 +37,27 @@ from mpqueue.reader import control as reader_control
 from peer import body_of
 
 SECONDS = float(os.environ.get("MPQ_MODEL_SECONDS", "35"))
-EXAMPLES, STEPS = 8, 45  # of a round
+EXAMPLES, STEPS = 8, 45  # per round
 
 
 class TwoProcesses(Machine):
-    """And what a second process does to it, alive and killed."""
+    """Adds rules that start, drive and kill a peer process."""
 
     # ---- the second process
 
-    def tell(self, name: str, *arguments: object) -> None:
+    def send(self, name: str, *arguments: object) -> None:
         assert self.peer is not None
         assert self.peer.stdin is not None
         self.peer.stdin.write(json.dumps([name, arguments]) + "\n")
         self.peer.stdin.flush()
 
-    def hear(self) -> list[Any]:
+    def receive(self) -> list[Any]:
         assert self.peer is not None
         assert self.peer.stdout is not None
         line = self.peer.stdout.readline()
         assert line, "the second process died"
-        fact: list[Any] = json.loads(line)
-        return fact
+        message: list[Any] = json.loads(line)
+        return message
 
     @precondition(lambda self: self.peer is None and self.queue is not None)
     @rule()
@@ -69,15 +68,15 @@ class TwoProcesses(Machine):
             stdout=subprocess.PIPE,
             text=True,
         )
-        assert self.hear() == ["ok"]
+        assert self.receive() == ["ok"]
 
     @precondition(lambda self: self.peer is not None)
     @rule(sizes=MANY)
     def peer_puts(self, sizes: list[int]) -> None:
         bodies = [body_of(self.numbers, i, size) for i, size in enumerate(sizes)]
         self.numbers += 1
-        self.tell("put", [body.decode() for body in bodies])
-        answer = self.hear()
+        self.send("put", [body.decode() for body in bodies])
+        answer = self.receive()
         refusal = self.model.refusal([len(body) for body in bodies])
         if answer[0] == "ok":
             assert refusal is None
@@ -88,33 +87,33 @@ class TwoProcesses(Machine):
     @precondition(lambda self: self.peer is not None and not self.peer_consumes)
     @rule()
     def peer_takes_role(self) -> None:
-        self.tell("take_role")
+        self.send("take_role")
         if self.consumer is not None:
-            assert self.hear()[:2] == ["error", "ConsumerBusy"]
+            assert self.receive()[:2] == ["error", "ConsumerBusy"]
         else:
-            assert self.hear() == ["ok"]
+            assert self.receive() == ["ok"]
             self.peer_consumes = True
 
     @precondition(lambda self: self.peer_consumes)
     @rule(number=FEW)
     def peer_reserves(self, number: int) -> None:
-        self.tell("reserve", number)
-        answer = self.hear()
+        self.send("reserve", number)
+        answer = self.receive()
         if answer[0] == "error":
             assert self.model.sealed
             assert not self.model.seqs(READY, HELD)
             return
         for seq, body, attempts in answer[1]:
-            self.model.hand_out(seq, body.encode(), attempts)
+            self.model.deliver(seq, body.encode(), attempts)
             self.peer_held.append(seq)
-        assert self.unsure or len(answer[1]) == number or not self.model.deliverable()
+        assert self.may_need_flush or len(answer[1]) == number or not self.model.deliverable()
 
     @precondition(lambda self: self.peer_held)
     @rule(data=st.data())
     def peer_acks(self, data: st.DataObject) -> None:
         chosen = data.draw(st.lists(st.sampled_from(self.peer_held), unique=True, min_size=1))
-        self.tell("ack", chosen)
-        assert self.hear() == ["ok"]
+        self.send("ack", chosen)
+        assert self.receive() == ["ok"]
         for seq in chosen:
             self.model.settle(seq)
             self.peer_held.remove(seq)
@@ -132,28 +131,28 @@ class TwoProcesses(Machine):
         self.peer_is_gone()
 
     def reap(self) -> list[list[Any]]:
-        """SIGKILL; what it had reported."""
+        """Kill the peer and return its unread messages."""
         assert self.peer is not None
         self.peer.kill()
-        facts, code = self.end_peer()
+        messages, code = self.end_peer()
         assert code == -signal.SIGKILL
-        return facts
+        return messages
 
     def end_peer(self) -> tuple[list[list[Any]], int]:
-        """Closes the pipe; what else it reported, and its exit status."""
+        """Close the peer's stdin, and return its unread messages and exit status."""
         assert self.peer is not None
         assert self.peer.stdin is not None
         assert self.peer.stdout is not None
         self.peer.stdin.close()
         with self.peer.stdout as pipe:  # communicate() would miss what readline() read ahead
             out = pipe.read()
-        facts = [json.loads(line) for line in out[: out.rfind("\n") + 1].splitlines()]
-        return facts, self.peer.wait()
+        messages = [json.loads(line) for line in out[: out.rfind("\n") + 1].splitlines()]
+        return messages, self.peer.wait()
 
     def peer_is_gone(self) -> None:
-        self.model.give_back(self.peer_held, nacked=False)
+        self.model.make_ready(self.peer_held, nacked=False)
         self.peer_held.clear()
-        self.blurred |= self.peer_consumes
+        self.counts_uncertain |= self.peer_consumes
         self.peer_consumes = False
         self.peer = None
 
@@ -164,14 +163,14 @@ class TwoProcesses(Machine):
     )
     def kill_peer_in_puts(self, sizes: list[int], after: int) -> None:
         self.streams += 1
-        self.tell("stream_put", self.streams, sizes)
-        facts: list[list[Any]] = []
-        while len(facts) < after and (not facts or facts[-1][0] != "end"):
-            facts.append(self.hear())
-        facts += self.reap()
+        self.send("stream_put", self.streams, sizes)
+        messages: list[list[Any]] = []
+        while len(messages) < after and (not messages or messages[-1][0] != "end"):
+            messages.append(self.receive())
+        messages += self.reap()
         number = 0
         ended = False
-        for name, value in facts:
+        for name, value in messages:
             if name == "end":
                 ended = True
                 continue
@@ -182,12 +181,14 @@ class TwoProcesses(Machine):
         claimed = self.q.stats().next_seq - self.model.next_seq
         assert claimed in ((0,) if ended else (0, len(sizes)))
         if claimed:
-            self.in_flight([body_of(self.streams, number + i, n) for i, n in enumerate(sizes)])
+            self.resolve_interrupted_put(
+                [body_of(self.streams, number + i, n) for i, n in enumerate(sizes)]
+            )
         self.peer_is_gone()
-        self.unsure = True
+        self.may_need_flush = True
 
-    def in_flight(self, bodies: list[bytes]) -> None:
-        """A batch was claimed and not reported: the reader says what became of it."""
+    def resolve_interrupted_put(self, bodies: list[bytes]) -> None:
+        """Check that an interrupted batch is either complete or absent, and update the model."""
         first = self.model.next_seq
         with mpqueue.inspect(self.path) as view:
             found = {record.seq: record.body for record in view.items(first)}
@@ -200,27 +201,28 @@ class TwoProcesses(Machine):
 
     @precondition(lambda self: self.peer_consumes and self.queue is not None)
     @rule(after=FEW)
-    def kill_peer_in_hand_outs(self, after: int) -> None:
-        self.tell("stream_take")
-        facts: list[list[Any]] = []
-        while len(facts) < after and (not facts or facts[-1][0] in "dk"):
-            facts.append(self.hear())
-        facts += self.reap()
-        for fact in facts:
-            if fact[0] == "d":
-                self.model.hand_out(fact[1], fact[2].encode(), fact[3])
-                self.peer_held.append(fact[1])
-            elif fact[0] == "k":
-                self.model.settle(fact[1])
-                self.peer_held.remove(fact[1])
-        ended = facts[-1][0] not in ("d", "k")
+    def kill_peer_in_deliveries(self, after: int) -> None:
+        self.send("stream_take")
+        messages: list[list[Any]] = []
+        while len(messages) < after and (not messages or messages[-1][0] in "dk"):
+            messages.append(self.receive())
+        messages += self.reap()
+        for message in messages:
+            if message[0] == "d":
+                self.model.deliver(message[1], message[2].encode(), message[3])
+                self.peer_held.append(message[1])
+            elif message[0] == "k":
+                self.model.settle(message[1])
+                self.peer_held.remove(message[1])
+        ended = messages[-1][0] not in ("d", "k")
         stats, count = self.q.stats(), self.model.count
         acked = stats.items_acked - count["acked"]
-        assert acked in ((0, 1) if facts[-1][0] == "d" else (0,))
+        assert acked in ((0, 1) if messages[-1][0] == "d" else (0,))
         if acked:
-            self.model.settle(facts[-1][1])
-            self.peer_held.remove(facts[-1][1])
-        # The next hand-out may have been counted, in this order: attempt, delivered, redelivered.
+            self.model.settle(messages[-1][1])
+            self.peer_held.remove(messages[-1][1])
+        # The peer may have died partway through counting a delivery. It updates the counters in the
+        # order attempts, delivered, redelivered.
         due = self.model.deliverable()
         more = stats.items_delivered - count["delivered"]
         assert more in ((0,) if ended or not due else (0, 1))
@@ -234,10 +236,10 @@ class TwoProcesses(Machine):
             count["redelivered"] = stats.items_redelivered
         self.peer_is_gone()
 
-    # ---- always
+    # ---- invariants
 
     @invariant()
-    def numbers_agree(self) -> None:
+    def stats_match_model(self) -> None:
         if self.queue is None:
             return
         stats = self.q.stats()
@@ -245,7 +247,7 @@ class TwoProcesses(Machine):
         found = {name: getattr(stats, name) for name in self.model.stats()}
         expected = self.model.stats()
         if self.peer_consumes is False and self.consumer is None:
-            # A killed consumer's count stays until the next one begins.
+            # A killed consumer's in-flight count remains until another consumer opens.
             found["reserved_items"] = expected["reserved_items"]
             found["ready_items"] = expected["ready_items"]
         assert found == expected
@@ -256,13 +258,14 @@ class TwoProcesses(Machine):
         try:
             error = sys.exc_info()[1]
             if isinstance(error, Exception):
-                traceback.print_exc()  # a replay in which the kill lands elsewhere may pass
+                # Print it now, because a replay with different timing may pass.
+                traceback.print_exc()
             elif error is None and hasattr(self, "model"):
-                self.everything_comes_out()
+                self.drain_and_verify()
         finally:
             self.clean_up()
 
-    def everything_comes_out(self) -> None:
+    def drain_and_verify(self) -> None:
         if self.peer is not None:
             self.kill_peer()
         if self.queue is None:
@@ -281,10 +284,10 @@ class TwoProcesses(Machine):
             item.ack()
             self.settled([item.seq])
         assert self.c.reserve(0) is None
-        while self.model.seqs(GAP):  # the last ones are passed once they are durable
+        while self.model.seqs(GAP):  # Trailing gaps are settled once they are durable.
             self.c.wait(0.001)
             self.model.gaps_settled(self.q.stats().claim_gaps)
-        self.numbers_agree()
+        self.stats_match_model()
         self.checkpoint()
         self.put_one(100, "nowait")
         assert self.model.seqs(READY), "an empty queue must take an item"
@@ -314,7 +317,7 @@ class TwoProcesses(Machine):
 
 
 def rounds() -> Iterator[int]:
-    """Seeds, until the time is used up; the one of MPQ_SEED alone."""
+    """Yield MPQ_SEED if it is set, or else new seeds until the time limit."""
     if "MPQ_SEED" in os.environ:
         yield int(os.environ["MPQ_SEED"])
         return
@@ -330,7 +333,7 @@ def rounds() -> Iterator[int]:
 @pytest.mark.crash
 @pytest.mark.exhaustive
 @pytest.mark.timeout(600)
-def test_the_queue_keeps_its_obligations(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_queue_matches_the_model(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MPQ_BOOT_ID", "boot-0")
     monkeypatch.setattr(reader_control, "boot_id", lambda: os.environ["MPQ_BOOT_ID"])
     profile = settings(
@@ -339,7 +342,7 @@ def test_the_queue_keeps_its_obligations(monkeypatch: pytest.MonkeyPatch) -> Non
         deadline=None,
         database=None,
         print_blob=True,
-        phases=[Phase.generate],  # kills do not land twice in the same place: no shrinking
+        phases=[Phase.generate],  # Shrinking is off because kill timing is not reproducible.
         suppress_health_check=list(HealthCheck),
     )
     for number in rounds():

@@ -1,6 +1,5 @@
-/* test_forked_consumer.c - what a child may do with a consumer of its parent, whatever thread held
- * at the fork.
- */
+/* test_forked_consumer.c - A forked child can inspect inherited items without deadlocking, even
+ * if the consumer mutex was locked at the time of the fork. */
 #include <sys/wait.h>
 #include <unistd.h>
 
@@ -21,12 +20,12 @@ int main(void)
     struct mpq_item item = reserve_ok(consumer);
     CHECK(mpq_is_in_flight(consumer, item.seq, item.token));
 
-    mpq_mutex_lock(&consumer->mutex); /* as the helper's thread may have it */
+    mpq_mutex_lock(&consumer->mutex); /* The cursor writer thread could hold it during a fork. */
     const pid_t child = fork();
     if (child == 0) {
         alarm(60);
         const uint8_t *body;
-        CHECK(mpq_is_in_flight(consumer, item.seq, item.token)); /* as far as a child can know */
+        CHECK(mpq_is_in_flight(consumer, item.seq, item.token));
         CHECK_STATUS(mpq_check_item_settled(consumer, &error), MPQ_OK, error);
         struct mpq_segment *view = mpq_item_view(consumer, &item, &body);
         CHECK(view != NULL && memcmp(body, "item", 4) == 0);

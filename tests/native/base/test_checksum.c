@@ -1,6 +1,6 @@
-/* test_checksum.c - XXH64 (and SipHash) against vectors of the reference implementation.
+/* test_checksum.c - Test XXH64 and SipHash against vectors from the reference implementations.
  *
- * The data is byte i = 131 * i + 7; every tail length of the algorithm (32, 8, 4, 1) occurs. */
+ * Byte i of the XXH64 input is 131 * i + 7. The lengths cover every step size (32, 8, 4 and 1). */
 #include "shm/handle.h"
 #include "producer/dedup.h"
 
@@ -66,7 +66,7 @@ static const struct vector vectors[] = {
 };
 /* clang-format on */
 
-static void every_vector_holds_at_every_alignment(void)
+static void xxh64_matches_at_every_alignment(void)
 {
     static uint8_t memory[5000 + 8];
     for (size_t shift = 0; shift < 8; shift++) {
@@ -85,8 +85,8 @@ static void every_vector_holds_at_every_alignment(void)
     }
 }
 
-/* SipHash-2-4-128 of byte i = i, under the key 00 01 .. 0f; the reference's own vectors. */
-static void siphash_holds(void)
+/* The SipHash-2-4-128 reference vectors use the bytes 0, 1, 2, ... as both key and input. */
+static void siphash_matches(void)
 {
     static const struct {
         size_t bytes;
@@ -111,7 +111,7 @@ static void siphash_holds(void)
 
 int main(void)
 {
-    RUN(every_vector_holds_at_every_alignment);
-    RUN(siphash_holds);
+    RUN(xxh64_matches_at_every_alignment);
+    RUN(siphash_matches);
     return 0;
 }

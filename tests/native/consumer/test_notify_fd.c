@@ -1,7 +1,7 @@
-/* test_notify_fd.c - the descriptor of a consumer: set and cleared by whom, under ThreadSanitizer.
+/* test_notify_fd.c - Test when the consumer's notification fd is signaled and cleared.
  *
- * Whole slices of the core's sleeps end by a wake only, never by their time: what they would heal
- * hangs here. Shorter ones are the core's answer to a claim that it met before its publication. */
+ * The core's periodic wait timeout would hide a lost wakeup, so these tests extend it and hang
+ * instead. They keep the shorter timeouts, which the core uses to poll an unpublished claim. */
 #include <fcntl.h>
 #include <poll.h>
 #include <pthread.h>
@@ -53,7 +53,7 @@ static int descriptor(struct mpq_consumer *consumer)
     return fd;
 }
 
-/* What an event loop does: reserve until nothing is there, then poll. */
+/* Get the next item as an event loop would, polling the fd while no item is ready. */
 static struct mpq_item next(struct mpq_consumer *consumer, int fd)
 {
     struct mpq_error error;
@@ -75,7 +75,8 @@ static void *produce(void *arg)
     const bool one_by_one = arg != NULL;
     for (uint32_t n = 0; n < PUTS; n++) {
         while (one_by_one && atomic_load(&consumed) != n)
-            sched_yield(); /* else each item costs a time slice where processors are few */
+            /* Spinning would cost a time slice per item on a machine with few CPUs. */
+            sched_yield();
         for (volatile uint32_t spin = 0; spin < n * 7 % 500; spin = spin + 1)
             ;
         put_ok(queue, &n, sizeof n);
@@ -96,7 +97,7 @@ static void run(uint32_t durability, bool one_by_one)
     for (uint32_t n = 0; n < PUTS; n++) {
         struct mpq_item item = next(consumer, fd);
         CHECK(memcmp(item.body, &n, sizeof n) == 0);
-        if (n % 3 == 0) { /* rings in its own process */
+        if (n % 3 == 0) { /* Returning an item must also signal the fd. */
             struct mpq_error error;
             mpq_status (*back)(struct mpq_consumer *, uint64_t, uint64_t, struct mpq_error *) =
                 n % 2 == 0 ? mpq_nack : mpq_unreserve;
@@ -123,14 +124,14 @@ static void run(uint32_t durability, bool one_by_one)
     fixture_remove(&fixture);
 }
 
-static void no_ring_is_lost(void)
+static void no_notification_is_lost(void)
 {
     run(MPQ_DURABILITY_NONE, true);
     run(MPQ_DURABILITY_NONE, false);
     run(MPQ_DURABILITY_GROUP, true);
 }
 
-static void *reserve_here_too(void *arg)
+static void *consume_until_sealed(void *arg)
 {
     struct mpq_consumer *consumer = arg;
     struct mpq_error error;
@@ -153,7 +154,7 @@ static void a_loop_and_a_thread_share_a_consumer(void)
     const int fd = descriptor(consumer);
     pthread_t producer, other;
     CHECK(pthread_create(&producer, NULL, produce, NULL) == 0);
-    CHECK(pthread_create(&other, NULL, reserve_here_too, consumer) == 0);
+    CHECK(pthread_create(&other, NULL, consume_until_sealed, consumer) == 0);
     struct mpq_call call = FOREVER;
     struct mpq_error error;
     struct mpq_item item;
@@ -187,7 +188,7 @@ static void a_loop_and_a_thread_share_a_consumer(void)
     fixture_remove(&fixture);
 }
 
-/* Between a try and its wait: whoever waits then would wait for what will never come. */
+/* A seal between mpq_reserve_try and mpq_reserve_wait must not leave the consumer blocked. */
 static void a_seal_before_the_wait_ends_it(void)
 {
     struct mpq_queue *queue = start(MPQ_DURABILITY_NONE);
@@ -206,8 +207,8 @@ static void a_seal_before_the_wait_ends_it(void)
     fixture_remove(&fixture);
 }
 
-/* Idle, armed, and between the two: whatever its thread does, close ends it. */
-static void close_ends_its_thread(void)
+/* Closing must stop the notifier thread whether it is idle, waiting or about to wait. */
+static void close_stops_the_notifier_thread(void)
 {
     struct mpq_queue *queue = start(MPQ_DURABILITY_NONE);
     struct mpq_error error;
@@ -233,19 +234,19 @@ static void close_ends_its_thread(void)
     fixture_remove(&fixture);
 }
 
-static int no_thread(mpq_io *io, pthread_t *thread, void *(*body)(void *), void *arg)
+static int failing_spawn(mpq_io *io, pthread_t *thread, void *(*body)(void *), void *arg)
 {
     (void)io, (void)thread, (void)body, (void)arg;
     return EAGAIN;
 }
 
-static void without_a_thread_there_is_no_descriptor(void)
+static void fd_creation_fails_if_no_thread_can_start(void)
 {
     struct mpq_queue *queue = start(MPQ_DURABILITY_NONE);
     struct mpq_consumer *consumer = open_consumer(queue);
     struct mpq_error error;
     int fd;
-    table.spawn = no_thread;
+    table.spawn = failing_spawn;
     CHECK(mpq_consumer_fd(consumer, &fd, &error) == MPQ_SYSTEM);
     CHECK_EQ(error.os_errno, EAGAIN);
     table.spawn = mpq_io_system.spawn;
@@ -257,10 +258,10 @@ static void without_a_thread_there_is_no_descriptor(void)
 
 int main(void)
 {
-    RUN(no_ring_is_lost);
+    RUN(no_notification_is_lost);
     RUN(a_loop_and_a_thread_share_a_consumer);
     RUN(a_seal_before_the_wait_ends_it);
-    RUN(close_ends_its_thread);
-    RUN(without_a_thread_there_is_no_descriptor);
+    RUN(close_stops_the_notifier_thread);
+    RUN(fd_creation_fails_if_no_thread_can_start);
     return 0;
 }

@@ -1,11 +1,12 @@
-/* test_reserve_wait.c - a consumer that has met a claim does not sleep through its publication. */
+/* test_reserve_wait.c - A consumer must not sleep if the claim that blocked it has been
+ * published. */
 #include "shm/control.h"
 #include "shm/handle.h"
 #include "log/segment.h"
 
 #include "fixture.h"
 
-static void what_is_published_between_look_and_sleep_is_seen(void)
+static void publication_just_before_the_wait_is_detected(void)
 {
     struct fixture fixture;
     fixture_make(&fixture);
@@ -16,15 +17,16 @@ static void what_is_published_between_look_and_sleep_is_seen(void)
     const uint64_t generation = MPQ_POSITION_GEN(mpq_tail_position(queue->control));
     _Atomic uint64_t *state =
         mpq_frame_state((void *)(mpq_segment_mapped(queue, generation)->base + MPQ_SEGMENT_FIRST));
-    const struct mpq_call hasty = {.deadline_ns = 0}; /* MPQ_TIMEOUT: it would have slept */
+    const struct mpq_call nonblocking = {.deadline_ns =
+                                             0}; /* MPQ_TIMEOUT means that it would block. */
     struct mpq_error error;
     struct mpq_item item;
 
     atomic_store(state, MPQ_STATE(queue->incarnation, MPQ_CLAIMED));
     CHECK_EQ(mpq_reserve_try(consumer, &item, &error), MPQ_EMPTY);
-    CHECK_EQ(mpq_reserve_wait(consumer, &hasty, &error), MPQ_TIMEOUT);
+    CHECK_EQ(mpq_reserve_wait(consumer, &nonblocking, &error), MPQ_TIMEOUT);
     atomic_store(state, MPQ_STATE(queue->incarnation, MPQ_READY));
-    CHECK_EQ(mpq_reserve_wait(consumer, &hasty, &error), MPQ_OK);
+    CHECK_EQ(mpq_reserve_wait(consumer, &nonblocking, &error), MPQ_OK);
 
     item = reserve_ok(consumer);
     ack_ok(consumer, &item);
@@ -35,6 +37,6 @@ static void what_is_published_between_look_and_sleep_is_seen(void)
 
 int main(void)
 {
-    RUN(what_is_published_between_look_and_sleep_is_seen);
+    RUN(publication_just_before_the_wait_is_detected);
     return 0;
 }

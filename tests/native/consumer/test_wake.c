@@ -1,6 +1,7 @@
-/* Goal: no wake-up of a waiting consumer is lost.
- * Method: ping-pong between two processes. Waits end in slices, which would hide a loss behind a
- * delay: here they have no end, so that one lost wake-up stops the game, and the alarm tells. */
+/* test_wake.c - Test that a waiting consumer never misses a wakeup.
+ *
+ * Two processes exchange one item at a time. The core's periodic wait timeout is extended to an
+ * hour, so a lost wakeup stalls the exchange until SIGALRM fails the test. */
 #include <signal.h>
 #include <sys/prctl.h>
 #include <sys/wait.h>
@@ -14,7 +15,7 @@
 static _Atomic uint32_t *items_event;
 static unsigned sleeps;
 
-static int wait_for_good(mpq_io *io, _Atomic uint32_t *word, uint32_t value, uint64_t ns)
+static int wait_without_polling(mpq_io *io, _Atomic uint32_t *word, uint32_t value, uint64_t ns)
 {
     if (word == items_event) {
         sleeps++;
@@ -23,7 +24,7 @@ static int wait_for_good(mpq_io *io, _Atomic uint32_t *word, uint32_t value, uin
     return mpq_io_system.futex_wait(io, word, value, ns);
 }
 
-/* At moments around the one at which the consumer falls asleep. */
+/* Vary the timing of puts so that they race with the start of the consumer's wait. */
 static void produce(const struct mpq_open_args *args, int answers)
 {
     prctl(PR_SET_PDEATHSIG, SIGKILL);
@@ -53,7 +54,7 @@ static void test_no_wakeup_is_lost(void)
     const pid_t child = fork();
     if (child == 0)
         produce(&args, answers[0]);
-    io.futex_wait = wait_for_good;
+    io.futex_wait = wait_without_polling;
     args.io = &io;
     struct mpq_queue *queue = open_queue(&args);
     items_event = &queue->control->items_event;

@@ -1,7 +1,7 @@
-/* test_flush.c - followers of a flush are woken by it, and one of those who came too late leads the
- * next.
+/* test_flush.c - Test that a group commit wakes its followers, and that a producer whose item it
+ * did not cover leads the next flush.
  *
- * What sleeps for a flush is here woken by it or by nothing: a wake-up that is missing hangs. */
+ * The followers' wait timeout is extended, so a lost wakeup hangs the test. */
 #include <pthread.h>
 
 #include "shm/handle.h"
@@ -16,7 +16,7 @@ static struct mpq_io table;
 static struct fixture fixture;
 static struct mpq_open_args args;
 static const struct mpq_control *control;
-static pthread_barrier_t together;
+static pthread_barrier_t barrier;
 
 static int wait_for_the_flush(mpq_io *io, _Atomic uint32_t *word, uint32_t value, uint64_t ns)
 {
@@ -29,7 +29,7 @@ static void *produce(void *arg)
     const uint32_t producer = (uint32_t)(uintptr_t)arg;
     struct mpq_queue *queue = open_queue(&args);
     for (uint32_t n = 0; n < ROUNDS; n++) {
-        pthread_barrier_wait(&together); /* nobody's next put heals what this one has missed */
+        pthread_barrier_wait(&barrier); /* Keep later puts from hiding a lost wakeup. */
         for (uint32_t i = 0; i <= (n + producer) % 3; i++)
             put_ok(queue, &n, sizeof n);
     }
@@ -37,7 +37,7 @@ static void *produce(void *arg)
     return NULL;
 }
 
-static void nobody_who_follows_is_forgotten(void)
+static void every_follower_is_woken(void)
 {
     fixture_make(&fixture);
     table = shared_io();
@@ -46,7 +46,7 @@ static void nobody_who_follows_is_forgotten(void)
     args.io = &table;
     struct mpq_queue *keeper = open_queue(&args);
     control = keeper->control;
-    CHECK(pthread_barrier_init(&together, NULL, PRODUCERS) == 0);
+    CHECK(pthread_barrier_init(&barrier, NULL, PRODUCERS) == 0);
     pthread_t threads[PRODUCERS];
     for (uintptr_t i = 0; i < PRODUCERS; i++)
         CHECK(pthread_create(&threads[i], NULL, produce, (void *)i) == 0);
@@ -55,13 +55,13 @@ static void nobody_who_follows_is_forgotten(void)
     CHECK_EQ(mpq_depth(keeper), PRODUCERS * ROUNDS * 2);
     struct mpq_stats stats;
     mpq_stats_get(keeper, &stats);
-    CHECK(stats.flushes < stats.enqueued_items); /* some did follow */
+    CHECK(stats.flushes < stats.enqueued_items); /* Some puts shared a flush. */
     close_queue(keeper);
     fixture_remove(&fixture);
 }
 
 int main(void)
 {
-    RUN(nobody_who_follows_is_forgotten);
+    RUN(every_follower_is_woken);
     return 0;
 }

@@ -1,5 +1,4 @@
-/* test_frame.c - what lies in a segment file after puts, read by offset and checked by layout.h
- * alone: a second opinion on the writer, byte by byte. */
+/* test_frame.c - Read the raw bytes of a segment file and check them against layout.h. */
 #include <fcntl.h>
 
 #include "fixture.h"

@@ -1,7 +1,7 @@
-/* test_segment_prepare.c - a preparer that stands still before its link, while others use its
- * generation.
+/* test_segment_prepare.c - Test a producer that stalls just before linking a new segment, while
+ * another handle creates, fills and reclaims the same generation.
  *
- * The link of one handle's table runs what others do meanwhile, so every order is exact. */
+ * The other handle runs inside the producer's link() hook, so the interleaving is deterministic. */
 #include "shm/handle.h"
 #include "log/segment.h"
 #include "ack/cursor.h"
@@ -14,8 +14,8 @@
 static struct fixture fixture;
 static struct mpq_queue *others;
 static struct mpq_consumer *consumer;
-static bool linked; /* meanwhile ran: only the first link of segment 2 stands still */
-static uint64_t upto; /* generation that the others reach meanwhile */
+static bool linked; /* Only the first link of segment 2 stalls. */
+static uint64_t upto; /* the generation that the other handle reaches during the stall */
 
 static const char *segment(uint64_t generation)
 {
@@ -26,13 +26,13 @@ static const char *segment(uint64_t generation)
     return path;
 }
 
-static bool there(uint64_t generation)
+static bool segment_exists(uint64_t generation)
 {
     return access(segment(generation), F_OK) == 0;
 }
 
-/* Puts and acks until the tail is there, and gives back what the cursor has passed. */
-static void go_on_to(uint64_t generation)
+/* Put, ack and reclaim until the tail reaches the given generation. */
+static void advance_to(uint64_t generation)
 {
     struct mpq_error error;
     struct mpq_stats stats;
@@ -51,21 +51,21 @@ static int late_link(mpq_io *io, int dirfd, const char *from, const char *to)
 {
     if (!linked && strcmp(to, "segment-000000000002") == 0) {
         linked = true;
-        go_on_to(upto);
+        advance_to(upto);
     }
     return mpq_io_system.link(io, dirfd, from, to);
 }
 
-static uint32_t named; /* files of segments */
+static uint32_t segment_files;
 static int count_one(const char *path, const struct stat *status, int kind, struct FTW *where)
 {
     (void)status, (void)kind;
-    named += strncmp(path + where->base, "segment-", 8) == 0;
+    segment_files += strncmp(path + where->base, "segment-", 8) == 0;
     return 0;
 }
 
-/* The late one's file is gone, or is a file that control knows of. */
-static void stand_still(uint32_t keep, uint64_t reach)
+/* The stalled producer must not leave a segment file that the control file does not track. */
+static void stall_before_link(uint32_t keep, uint64_t reach)
 {
     fixture_make(&fixture);
     struct mpq_open_args args = fixture_args(&fixture, MPQ_DURABILITY_NONE);
@@ -73,8 +73,7 @@ static void stand_still(uint32_t keep, uint64_t reach)
     args.given |= MPQ_GIVEN_KEEP_SEGMENTS;
     others = open_queue(&args);
     consumer = open_consumer(others);
-    mpq_cursor_writer_stop(
-        consumer); /* go_on_to alone frees segments: none goes while they are counted */
+    mpq_cursor_writer_stop(consumer); /* Prevent reclamation while the files are counted. */
     struct mpq_io io = mpq_io_system;
     io.link = late_link;
     args.io = &io;
@@ -93,10 +92,10 @@ static void stand_still(uint32_t keep, uint64_t reach)
     CHECK(oldest > 2);
     const uint64_t state = mpq_load(mpq_ring_at(others, 2)->state);
     CHECK(MPQ_STATE_CODE(state) != MPQ_RING_PREPARED);
-    CHECK_EQ(there(2), MPQ_STATE_CODE(state) == MPQ_RING_KEPT);
-    named = 0;
+    CHECK_EQ(segment_exists(2), MPQ_STATE_CODE(state) == MPQ_RING_KEPT);
+    segment_files = 0;
     CHECK(nftw(fixture.path, count_one, 16, FTW_PHYS) == 0);
-    CHECK_EQ(named, stats.segments + stats.kept_segments);
+    CHECK_EQ(segment_files, stats.segments + stats.kept_segments);
     close_consumer(consumer);
     close_queue(late);
     close_queue(others);
@@ -105,23 +104,23 @@ static void stand_still(uint32_t keep, uint64_t reach)
 
 static void the_freed_generation_has_no_file(void)
 {
-    stand_still(0, 4);
+    stall_before_link(0, 4);
 }
 
 static void a_kept_file_is_left_to_reuse(void)
 {
-    stand_still(2, 4);
+    stall_before_link(2, 4);
 }
 
-static void a_reused_file_is_not_named_again(void)
+static void a_reused_generation_is_not_linked_again(void)
 {
-    stand_still(2, 6);
+    stall_before_link(2, 6);
 }
 
 int main(void)
 {
     RUN(the_freed_generation_has_no_file);
     RUN(a_kept_file_is_left_to_reuse);
-    RUN(a_reused_file_is_not_named_again);
+    RUN(a_reused_generation_is_not_linked_again);
     return 0;
 }

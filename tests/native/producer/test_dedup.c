@@ -1,8 +1,7 @@
-/* The ring of remembered keys while others store in it: a reader without the lock may stop at any
- * word of it for as long as it likes.
+/* test_dedup.c - Test lock-free searches of the deduplication ring during concurrent appends.
  *
- * It is stopped where it is wanted: the first load from a protected page faults, and the handler
- * is the others. */
+ * The test protects one page of the ring. When the search reads that page, the SIGSEGV handler
+ * appends keys, as other producers could while the searching thread is preempted. */
 #include <signal.h>
 #include <sys/mman.h>
 
@@ -18,8 +17,8 @@ static struct mpq_queue *queue;
 static struct {
     uint8_t *page;
     size_t bytes;
-    uint64_t appended; /* by the others, when the page is met */
-    unsigned met;
+    uint64_t appended; /* the number of keys that the handler appends */
+    unsigned hits;
 } trap;
 
 static void append(uint64_t count)
@@ -30,23 +29,23 @@ static void append(uint64_t count)
     }
 }
 
-static void met(int number)
+static void on_fault(int number)
 {
     (void)number;
     if (mprotect(trap.page, trap.bytes, PROT_READ | PROT_WRITE) != 0)
         _exit(9);
-    trap.met++;
+    trap.hits++;
     append(trap.appended);
 }
 
 static void set_trap(uint64_t number, uint64_t appended)
 {
-    struct sigaction action = {.sa_handler = met};
+    struct sigaction action = {.sa_handler = on_fault};
     const uintptr_t at = (uintptr_t)mpq_dedup_slot_at(queue, number);
     trap.bytes = (size_t)sysconf(_SC_PAGESIZE);
     trap.page = (uint8_t *)queue->dedup + (at / trap.bytes * trap.bytes - (uintptr_t)queue->dedup);
     trap.appended = appended;
-    trap.met = 0;
+    trap.hits = 0;
     CHECK(sigaction(SIGSEGV, &action, NULL) == 0);
     CHECK(mprotect(trap.page, trap.bytes, PROT_NONE) == 0);
 }
@@ -56,8 +55,8 @@ static uint64_t position_of(uint64_t number)
     return mpq_load(mpq_dedup_slot_at(queue, number)->position);
 }
 
-/* Of a gap whose key is as old as told, while others put so many. */
-static void void_amid(uint64_t age, uint64_t appended)
+/* Invalidate the key that is `age` entries old while `appended` keys are added. */
+static void invalidate_during_appends(uint64_t age, uint64_t appended)
 {
     struct fixture fixture;
     fixture_make(&fixture);
@@ -67,10 +66,10 @@ static void void_amid(uint64_t age, uint64_t appended)
     queue = open_queue(&args);
     append(2 * WINDOW);
     const uint64_t gap = 2 * WINDOW - age;
-    set_trap(2 * WINDOW - WINDOW / 2, appended); /* about where a search begins */
+    set_trap(2 * WINDOW - WINDOW / 2, appended); /* near the first slot that the search reads */
     mpq_dedup_invalidate(queue, gap);
     signal(SIGSEGV, SIG_DFL);
-    CHECK_EQ(trap.met, 1);
+    CHECK_EQ(trap.hits, 1);
     const bool remembered = age + appended < WINDOW;
     CHECK_EQ(position_of(gap), remembered ? MPQ_DEDUP_INVALID : POSITION);
     for (uint64_t number = gap + 1; number <= 2 * WINDOW + appended; number++)
@@ -79,7 +78,7 @@ static void void_amid(uint64_t age, uint64_t appended)
     fixture_remove(&fixture);
 }
 
-static void the_key_of_a_gap_is_voided_whatever_others_put_meanwhile(void)
+static void gap_key_is_invalidated_despite_concurrent_appends(void)
 {
     static const uint64_t ages[] = {0, 1, WINDOW / 8, WINDOW / 2, WINDOW - 1};
     static const uint64_t appended[] = {
@@ -87,19 +86,20 @@ static void the_key_of_a_gap_is_voided_whatever_others_put_meanwhile(void)
     for (size_t i = 0; i < sizeof ages / sizeof *ages; i++)
         for (size_t j = 0; j < sizeof appended / sizeof *appended; j++)
             if (ages[i] + appended[j] < WINDOW)
-                void_amid(ages[i], appended[j]);
+                invalidate_during_appends(ages[i], appended[j]);
 }
 
-static void what_left_the_window_meanwhile_ends_the_search(void)
+static void search_stops_when_the_key_leaves_the_window(void)
 {
     static const uint64_t rounds[] = {1, 2, 5};
-    for (size_t i = 0; i < sizeof rounds / sizeof *rounds; i++) /* stored anew as often */
-        void_amid(WINDOW / 8, rounds[i] * MPQ_DEDUP_SLOTS(WINDOW));
+    /* The ring wraps this many times. */
+    for (size_t i = 0; i < sizeof rounds / sizeof *rounds; i++)
+        invalidate_during_appends(WINDOW / 8, rounds[i] * MPQ_DEDUP_SLOTS(WINDOW));
 }
 
 int main(void)
 {
-    RUN(the_key_of_a_gap_is_voided_whatever_others_put_meanwhile);
-    RUN(what_left_the_window_meanwhile_ends_the_search);
+    RUN(gap_key_is_invalidated_despite_concurrent_appends);
+    RUN(search_stops_when_the_key_leaves_the_window);
     return 0;
 }

@@ -1,4 +1,5 @@
-/* The list of keys in meta: read without joining, added to by one process at a time, bounded. */
+/* test_encryption_keys.c - Test reading and updating the list of encryption keys in the meta
+ * file. */
 #include "fixture.h"
 
 static struct mpq_encryption_key key(uint32_t id)
@@ -17,36 +18,36 @@ static mpq_status add(struct mpq_queue *queue, const struct mpq_encryption_key *
     return mpq_encryption_key_add(queue, newest, &added, mask, &call, &error);
 }
 
-static void look_ok(const struct fixture *fixture, struct mpq_meta_info *look)
+static void read_info_ok(const struct fixture *fixture, struct mpq_meta_info *info)
 {
     struct mpq_error error;
-    CHECK_STATUS(mpq_meta_info_read(fixture->path, NULL, look, &error), MPQ_OK, error);
+    CHECK_STATUS(mpq_meta_info_read(fixture->path, NULL, info, &error), MPQ_OK, error);
 }
 
-static void looking_joins_nothing_and_makes_nothing(void)
+static void reading_meta_does_not_create_a_queue(void)
 {
     struct fixture fixture;
-    struct mpq_meta_info look;
+    struct mpq_meta_info info;
     struct mpq_error error;
     fixture_make(&fixture);
-    CHECK_STATUS(mpq_meta_info_read(fixture.path, NULL, &look, &error), MPQ_NOT_A_QUEUE, error);
+    CHECK_STATUS(mpq_meta_info_read(fixture.path, NULL, &info, &error), MPQ_NOT_A_QUEUE, error);
     CHECK(access(fixture.path, F_OK) != 0);
     struct mpq_open_args args = fixture_args(&fixture, MPQ_DURABILITY_NONE);
     strcpy(args.options.codec, "json+aes");
     args.given |= MPQ_GIVEN_CODEC;
     struct mpq_queue *queue = open_queue(&args);
-    look_ok(&fixture, &look);
-    CHECK(memcmp(look.uuid, mpq_uuid(queue), 16) == 0);
-    CHECK(strcmp(look.codec, "json+aes") == 0);
-    CHECK_EQ(look.keys_count, 0);
+    read_info_ok(&fixture, &info);
+    CHECK(memcmp(info.uuid, mpq_uuid(queue), 16) == 0);
+    CHECK(strcmp(info.codec, "json+aes") == 0);
+    CHECK_EQ(info.keys_count, 0);
     close_queue(queue);
     fixture_remove(&fixture);
 }
 
-static void who_judged_by_an_older_list_adds_nothing(void)
+static void add_based_on_a_stale_list_is_rejected(void)
 {
     struct fixture fixture;
-    struct mpq_meta_info look;
+    struct mpq_meta_info info;
     fixture_make(&fixture);
     struct mpq_open_args args = fixture_args(&fixture, MPQ_DURABILITY_NONE);
     struct mpq_queue *one = open_queue(&args), *other = open_queue(&args);
@@ -57,23 +58,23 @@ static void who_judged_by_an_older_list_adds_nothing(void)
     CHECK(add(other, &first, 2) == MPQ_OK);
     CHECK(add(one, &first, 3) == MPQ_STALE);
     CHECK(add(one, &second, 3) == MPQ_OK);
-    look_ok(&fixture, &look);
-    CHECK_EQ(look.keys_count, 3);
+    read_info_ok(&fixture, &info);
+    CHECK_EQ(info.keys_count, 3);
     for (uint32_t i = 0; i < 3; i++) {
         const struct mpq_encryption_key wanted = key(i + 1);
-        CHECK_EQ(look.keys[i].id, i + 1);
-        CHECK(memcmp(look.keys[i].check, wanted.check, sizeof wanted.check) == 0);
-        CHECK(look.keys[i].since != 0);
+        CHECK_EQ(info.keys[i].id, i + 1);
+        CHECK(memcmp(info.keys[i].check, wanted.check, sizeof wanted.check) == 0);
+        CHECK(info.keys[i].since != 0);
     }
     close_queue(other);
     close_queue(one);
     fixture_remove(&fixture);
 }
 
-static void beyond_the_bound_the_oldest_is_forgotten(void)
+static void oldest_key_is_evicted_at_the_limit(void)
 {
     struct fixture fixture;
-    struct mpq_meta_info look, open;
+    struct mpq_meta_info info, open;
     struct mpq_error error;
     fixture_make(&fixture);
     struct mpq_open_args args = fixture_args(&fixture, MPQ_DURABILITY_NONE);
@@ -86,18 +87,18 @@ static void beyond_the_bound_the_oldest_is_forgotten(void)
     const struct mpq_call call = FOREVER;
     CHECK_STATUS(mpq_meta_info_get(queue, &open, &call, &error), MPQ_OK, error);
     close_queue(queue);
-    look_ok(&fixture, &look);
-    CHECK_EQ(look.keys_count, MPQ_MAX_ENCRYPTION_KEYS);
-    CHECK_EQ(look.keys[0].id, 4);
-    CHECK_EQ(look.keys[MPQ_MAX_ENCRYPTION_KEYS - 1].id, MPQ_MAX_ENCRYPTION_KEYS + 3);
-    CHECK(memcmp(look.keys, open.keys, sizeof look.keys) == 0);
+    read_info_ok(&fixture, &info);
+    CHECK_EQ(info.keys_count, MPQ_MAX_ENCRYPTION_KEYS);
+    CHECK_EQ(info.keys[0].id, 4);
+    CHECK_EQ(info.keys[MPQ_MAX_ENCRYPTION_KEYS - 1].id, MPQ_MAX_ENCRYPTION_KEYS + 3);
+    CHECK(memcmp(info.keys, open.keys, sizeof info.keys) == 0);
     fixture_remove(&fixture);
 }
 
 int main(void)
 {
-    RUN(looking_joins_nothing_and_makes_nothing);
-    RUN(who_judged_by_an_older_list_adds_nothing);
-    RUN(beyond_the_bound_the_oldest_is_forgotten);
+    RUN(reading_meta_does_not_create_a_queue);
+    RUN(add_based_on_a_stale_list_is_rejected);
+    RUN(oldest_key_is_evicted_at_the_limit);
     return 0;
 }

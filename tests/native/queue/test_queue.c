@@ -1,4 +1,5 @@
-/* test_queue.c - put, reserve, ack, nack, batches, segment ends and refusals through mpq.h. */
+/* test_queue.c - Test put, reserve, ack, nack, batches, segment rollover and errors through
+ * mpq.h. */
 #include <errno.h>
 
 #include "shm/control.h"
@@ -10,7 +11,7 @@
 
 #include "fixture.h"
 
-static void items_come_in_order_and_leave_by_ack(void)
+static void items_are_delivered_in_order_and_removed_by_ack(void)
 {
     struct fixture fixture;
     fixture_make(&fixture);
@@ -95,7 +96,7 @@ static void acks_out_of_order_survive_reopening(void)
     fixture_remove(&fixture);
 }
 
-/* Many laps over few small segments: ends, padding, files of their own for what is too large. */
+/* Cycle through a few small segments to exercise rollover, padding and oversized items. */
 static void segments_roll_and_are_used_again(void)
 {
     static uint8_t body[100000];
@@ -167,7 +168,7 @@ static void a_batch_has_consecutive_seqs_and_a_bound(void)
     fixture_remove(&fixture);
 }
 
-static void refusals_change_nothing(void)
+static void rejected_calls_leave_the_queue_unchanged(void)
 {
     struct fixture fixture;
     struct mpq_error error;
@@ -199,22 +200,21 @@ static void refusals_change_nothing(void)
     }
     struct mpq_item none;
     CHECK_STATUS(reserve(consumer, &none, &error), MPQ_SEALED, error);
-    char gate[48];
-    CHECK_STATUS(mpq_destroy(fixture.path, NULL, gate, &error), MPQ_ATTACHED, error);
+    char semaphore_name[48];
+    CHECK_STATUS(mpq_destroy(fixture.path, NULL, semaphore_name, &error), MPQ_ATTACHED, error);
     close_queue(other);
     close_consumer(consumer);
     close_queue(queue);
     args.given |= MPQ_GIVEN_KEY_WINDOW;
     args.options.key_window = 100;
     CHECK_STATUS(mpq_open(&args, &call, &queue, &error), MPQ_MISMATCH, error);
-    CHECK_STATUS(mpq_destroy(fixture.path, NULL, gate, &error), MPQ_OK, error);
+    CHECK_STATUS(mpq_destroy(fixture.path, NULL, semaphore_name, &error), MPQ_OK, error);
     CHECK(access(fixture.path, F_OK) != 0);
     fixture_remove(&fixture);
 }
 
-/* A producer prepares ahead and dies, or gives up: what it left may be too small for the next item.
- */
-static void a_large_item_passes_segments_that_are_too_small(void)
+/* Segments preallocated by a producer that died or timed out may be too small for the next item. */
+static void a_large_item_skips_segments_that_are_too_small(void)
 {
     static const uint8_t body[200 << 10];
     for (uint32_t policy = 0; policy < 4; policy++) {
@@ -238,7 +238,7 @@ static void a_large_item_passes_segments_that_are_too_small(void)
         const struct mpq_item_in large = {.body = body, .length = sizeof body};
         const struct mpq_call now = {.deadline_ns = 0};
         CHECK_STATUS(mpq_put(queue, &large, &now, &seq, &ticket, &error), MPQ_FULL, error);
-        do /* the walk goes on */
+        do /* Let the consumer scan past the small segments. */
             CHECK(nothing_ready(consumer));
         while (MPQ_POSITION_GEN(mpq_consumer_record_read(queue->control).floor_position) <
                tail + 2);
@@ -267,7 +267,7 @@ static int nfs_statfs(mpq_io *io, int fd, struct statfs *out)
     return rc;
 }
 
-static void a_refused_filesystem_is_named(void)
+static void error_names_the_unsupported_filesystem(void)
 {
     struct fixture fixture;
     fixture_make(&fixture);
@@ -299,7 +299,7 @@ static int counted_msync(mpq_io *io, void *address, size_t bytes)
     return mpq_io_system.msync(&mpq_io_system, address, bytes);
 }
 
-static void a_put_whose_handle_is_closed_before_its_flush_is_flushed_by_the_close(void)
+static void close_flushes_a_pending_put(void)
 {
     for (uint32_t policy = MPQ_DURABILITY_GROUP; policy <= MPQ_DURABILITY_SYNC; policy++) {
         for (unsigned fails = 0; fails < 2; fails++) {
@@ -316,7 +316,7 @@ static void a_put_whose_handle_is_closed_before_its_flush_is_flushed_by_the_clos
             uint64_t seq, ticket;
             put_ok(queue, "flushed", 7);
             CHECK_STATUS(mpq_put_try(queue, &item, &seq, &ticket, &error), MPQ_FLUSH, error);
-            atomic_store(&queue->closing, 1); /* the close has come so far: who must not wait */
+            atomic_store(&queue->closing, 1); /* Simulate a close in progress. */
             CHECK_STATUS(mpq_put_flush(queue, ticket, &now, &error), MPQ_FLUSH_FAILED, error);
             CHECK(strstr(error.message, "is in the queue") != NULL);
             atomic_store(&queue->closing, 0);
@@ -336,7 +336,7 @@ static void a_put_whose_handle_is_closed_before_its_flush_is_flushed_by_the_clos
             CHECK_EQ(mpq_depth(queue), 2);
             disk.flushes = 0;
             close_queue(queue);
-            CHECK_EQ(disk.flushes, 0); /* nothing was owed */
+            CHECK_EQ(disk.flushes, 0); /* There was nothing left to flush. */
             fixture_remove(&fixture);
         }
     }
@@ -351,8 +351,8 @@ static int counted_open(mpq_io *io, int directory, const char *name, int flags, 
     return mpq_io_system.open(&mpq_io_system, directory, name, flags, mode);
 }
 
-/* Each of these losses once was counted by a walk over the whole backlog. */
-static void a_damaged_body_is_counted_exactly_without_a_look_at_the_backlog(void)
+/* Counting a corrupt body must not scan the entire backlog. */
+static void a_corrupt_body_is_counted_without_scanning_the_backlog(void)
 {
     enum { ITEMS = 200, BROKEN = 30 };
     static char body[4000];
@@ -417,7 +417,8 @@ static void a_damaged_body_is_counted_exactly_without_a_look_at_the_backlog(void
     fixture_remove(&fixture);
 }
 
-/* A run is what lies one behind the other: padding, a gap, damage and another length end it. */
+/* A run consists of adjacent frames. It ends at padding, a gap, corruption or a different
+ * length. */
 static void a_run_has_records_of_one_length(void)
 {
     enum { RECORDS = 40, LENGTH = 4000 };
@@ -459,16 +460,16 @@ static void a_run_has_records_of_one_length(void)
 
 int main(void)
 {
-    RUN(items_come_in_order_and_leave_by_ack);
+    RUN(items_are_delivered_in_order_and_removed_by_ack);
     RUN(a_nack_returns_the_item_to_its_place);
     RUN(acks_out_of_order_survive_reopening);
     RUN(segments_roll_and_are_used_again);
     RUN(a_batch_has_consecutive_seqs_and_a_bound);
     RUN(a_run_has_records_of_one_length);
-    RUN(refusals_change_nothing);
-    RUN(a_large_item_passes_segments_that_are_too_small);
-    RUN(a_refused_filesystem_is_named);
-    RUN(a_damaged_body_is_counted_exactly_without_a_look_at_the_backlog);
-    RUN(a_put_whose_handle_is_closed_before_its_flush_is_flushed_by_the_close);
+    RUN(rejected_calls_leave_the_queue_unchanged);
+    RUN(a_large_item_skips_segments_that_are_too_small);
+    RUN(error_names_the_unsupported_filesystem);
+    RUN(a_corrupt_body_is_counted_without_scanning_the_backlog);
+    RUN(close_flushes_a_pending_put);
     return 0;
 }

@@ -1,12 +1,12 @@
-/* test_threads.c - four producer threads and a consumer, each with a handle of its own, over shared
- * mappings: the whole protocol between processes, where ThreadSanitizer can see it. */
+/* test_threads.c - Run four producers and a consumer as threads with separate handles and shared
+ * mappings, so that ThreadSanitizer can check the interprocess protocol. */
 #include <pthread.h>
 
 #include "fixture.h"
 #include "shared_io.h"
 
 #define PRODUCERS 4u
-#define ITEMS 3000u /* of each producer */
+#define ITEMS 3000u /* per producer */
 #define BATCH 8u
 
 static struct mpq_io table;
@@ -93,7 +93,7 @@ static void run(uint32_t durability, uint32_t keep_segments)
     args.options.keep_segments = keep_segments;
     args.given |= MPQ_GIVEN_KEEP_SEGMENTS;
     args.io = &table;
-    struct mpq_queue *keeper = open_queue(&args); /* so that the queue exists for all alike */
+    struct mpq_queue *keeper = open_queue(&args); /* Create the queue before the threads start. */
     pthread_t threads[PRODUCERS];
     for (uintptr_t i = 0; i < PRODUCERS; i++)
         CHECK(pthread_create(&threads[i], NULL, produce, (void *)i) == 0);
@@ -130,9 +130,10 @@ static void threads_over_reused_segments(void)
     run(MPQ_DURABILITY_GROUP, 2);
 }
 
-/* Both, or one of "fresh" and "reused". A flusher may still look at headers of a file that is
- * already used again. The hash seed tells it so, but to ThreadSanitizer it is a race, which the
- * run "reused" excuses. */
+/* usage: test_threads [fresh | reused]. The default is to run both groups.
+ *
+ * A flushing thread may read headers from a segment file that has just been reused. The checksum
+ * detects this, but ThreadSanitizer reports a race, so "reused" needs an additional suppression. */
 int main(int argc, char **argv)
 {
     if (argc == 1 || strcmp(argv[1], "fresh") == 0) {

@@ -1,4 +1,5 @@
-/* test_copied_queue.c - a copy that got the inode number of its original issues no id again. */
+/* test_copied_queue.c - A copied queue must not reuse item ids, even if it has the original's
+ * inode number. */
 #include "shm/handle.h"
 
 #include "fixture.h"
@@ -31,7 +32,7 @@ static void another_ctime_begins_an_epoch(void)
     fixture_make(&fixture);
     const uint64_t first = epoch_with_ctime(&fixture, 1000);
     CHECK_EQ(epoch_with_ctime(&fixture, 1000), first);
-    CHECK_EQ(epoch_with_ctime(&fixture, 0), first); /* a sandbox that does not tell */
+    CHECK_EQ(epoch_with_ctime(&fixture, 0), first); /* Some sandboxes do not report a ctime. */
     CHECK_EQ(epoch_with_ctime(&fixture, 1000), first);
     CHECK(epoch_with_ctime(&fixture, 1001) > first);
     fixture_remove(&fixture);

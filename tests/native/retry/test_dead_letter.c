@@ -1,5 +1,5 @@
-/* test_dead_letter.c - the move of a dead letter where a system call fails: the item stays until
- * its letter is durable, and there is one of it in the end. */
+/* test_dead_letter.c - Test dead-lettering when system calls fail. The item must stay in the
+ * queue until its copy in the dead-letter queue is durable. */
 #include <errno.h>
 
 #include "shm/handle.h"
@@ -38,7 +38,7 @@ static struct mpq_queue *start(uint32_t max_attempts)
     return open_queue(&args);
 }
 
-static uint64_t letters(void)
+static uint64_t dead_letter_count(void)
 {
     char name[128];
     snprintf(name, sizeof name, "%s/dead", fixture.path);
@@ -49,7 +49,7 @@ static uint64_t letters(void)
     return depth;
 }
 
-static void test_an_item_is_acked_only_when_its_letter_is_on_disk(void)
+static void test_item_is_acked_only_after_its_dead_letter_is_durable(void)
 {
     struct mpq_queue *queue = start(0);
     struct mpq_consumer *consumer = open_consumer(queue);
@@ -64,19 +64,19 @@ static void test_an_item_is_acked_only_when_its_letter_is_on_disk(void)
     CHECK(mpq_is_in_flight(consumer, item.seq, item.token));
     CHECK_STATUS(mpq_dead_letter(consumer, first.seq, first.token, "why", 3, &error), MPQ_OK,
                  error);
-    CHECK_EQ(letters(), 1);
+    CHECK_EQ(dead_letter_count(), 1);
     msync_fails = true;
     CHECK_STATUS(mpq_dead_letter(consumer, item.seq, item.token, "why", 3, &error),
                  MPQ_FLUSH_FAILED, error);
     CHECK(mpq_is_in_flight(consumer, item.seq, item.token));
     CHECK_EQ(mpq_depth(queue), 1);
     msync_fails = false;
-    /* Opened anew, dead/ is proved again: whatever the failed flush left there counts. */
-    const uint64_t left = letters();
+    /* Reopening recovers the dead-letter queue, which may keep the copy whose flush failed. */
+    const uint64_t left = dead_letter_count();
     CHECK(left == 1 || left == 2);
     CHECK_STATUS(mpq_dead_letter(consumer, item.seq, item.token, "why", 3, &error), MPQ_OK, error);
     CHECK_EQ(mpq_depth(queue), 0);
-    CHECK_EQ(letters(), left + 1);
+    CHECK_EQ(dead_letter_count(), left + 1);
     CHECK_STATUS(mpq_dead_letter(consumer, item.seq, item.token, "why", 3, &error), MPQ_STALE,
                  error);
     mpq_segment_release(first.segment);
@@ -86,13 +86,13 @@ static void test_an_item_is_acked_only_when_its_letter_is_on_disk(void)
     fixture_remove(&fixture);
 }
 
-static void test_what_cannot_be_moved_is_passed_and_tried_again(void)
+static void test_failed_dead_lettering_is_retried_without_blocking_other_items(void)
 {
     struct mpq_queue *queue = start(1);
     struct mpq_consumer *consumer = open_consumer(queue);
     struct mpq_error error;
     struct mpq_event_info info;
-    struct mpq_call hasty = {0};
+    struct mpq_call nonblocking = {0};
     put_ok(queue, "poison", 6);
     put_ok(queue, "good", 4);
     struct mpq_item item = reserve_ok(consumer), next;
@@ -101,7 +101,7 @@ static void test_what_cannot_be_moved_is_passed_and_tried_again(void)
     (void)mpq_events_take(queue, &info);
     mkdir_fails = true;
     CHECK_STATUS(mpq_reserve_try(consumer, &next, &error), MPQ_AGAIN, error);
-    (void)!mpq_reserve_wait(consumer, &hasty, &error);
+    (void)!mpq_reserve_wait(consumer, &nonblocking, &error);
     CHECK_EQ(mpq_events_take(queue, &info), MPQ_EVENT_DEAD_LETTER_FAILED);
     CHECK_EQ(info.dead_status, MPQ_NO_SPACE);
     next = reserve_ok(consumer);
@@ -112,7 +112,7 @@ static void test_what_cannot_be_moved_is_passed_and_tried_again(void)
     CHECK_STATUS(mpq_seal(queue, false, &FOREVER, &error), MPQ_OK, error);
     CHECK_STATUS(reserve(consumer, &next, &error), MPQ_SEALED, error);
     CHECK_EQ(mpq_depth(queue), 0);
-    CHECK_EQ(letters(), 1);
+    CHECK_EQ(dead_letter_count(), 1);
     CHECK_EQ(mpq_events_take(queue, &info), 0);
     close_consumer(consumer);
     close_queue(queue);
@@ -121,7 +121,7 @@ static void test_what_cannot_be_moved_is_passed_and_tried_again(void)
 
 int main(void)
 {
-    RUN(test_an_item_is_acked_only_when_its_letter_is_on_disk);
-    RUN(test_what_cannot_be_moved_is_passed_and_tried_again);
+    RUN(test_item_is_acked_only_after_its_dead_letter_is_durable);
+    RUN(test_failed_dead_lettering_is_retried_without_blocking_other_items);
     return 0;
 }

@@ -1,7 +1,6 @@
-/* test_delay.c - delayed items, retries and what moves to the tail, under clocks that the test
- * moves.
+/* test_delay.c - Test delayed items, retries and relocation with fake clocks.
  *
- * usage: test_later [SEED]. Prints the seed, which replays it. */
+ * usage: test_delay [SEED]. Pass the printed seed to replay a run. */
 #include <errno.h>
 
 #include "shm/handle.h"
@@ -17,7 +16,7 @@ static struct fixture fixture;
 static struct mpq_io table;
 static uint64_t monotonic = 5 * SECOND, wall = 1000000 * SECOND, random_state;
 static bool msync_fails;
-static struct mpq_consumer *closed_amid; /* by another thread, while the next msync is under way */
+static struct mpq_consumer *consumer_to_close; /* Another thread closes it during the next msync. */
 static pthread_t closer;
 
 static uint64_t fake_monotonic(mpq_io *io)
@@ -32,7 +31,7 @@ static uint64_t fake_wall(mpq_io *io)
     return wall;
 }
 
-static void *close_it(void *consumer)
+static void *close_in_thread(void *consumer)
 {
     struct mpq_error error;
     CHECK_STATUS(mpq_consumer_close(consumer, &error), MPQ_OK, error);
@@ -41,14 +40,14 @@ static void *close_it(void *consumer)
 
 static int failing_msync(mpq_io *io, void *address, size_t bytes)
 {
-    struct mpq_consumer *consumer = closed_amid;
-    closed_amid = NULL;
+    struct mpq_consumer *consumer = consumer_to_close;
+    consumer_to_close = NULL;
     if (consumer != NULL) {
-        CHECK_EQ(pthread_create(&closer, NULL, close_it, consumer), 0);
+        CHECK_EQ(pthread_create(&closer, NULL, close_in_thread, consumer), 0);
         while (atomic_load(&consumer->closing) == 0)
             sched_yield();
         for (int i = 0; i < 100 && atomic_load(&consumer->close_finished) == 0; i++)
-            io->pause(io, MPQ_MS); /* a close that does not wait has ended by now */
+            io->pause(io, MPQ_MS); /* Give an incorrect close time to finish early. */
     }
     if (!msync_fails)
         return mpq_io_system.msync(io, address, bytes);
@@ -56,13 +55,13 @@ static int failing_msync(mpq_io *io, void *address, size_t bytes)
     return -1;
 }
 
-static void pass(uint64_t ns)
+static void advance_clocks(uint64_t ns)
 {
     monotonic += ns;
     wall += ns;
 }
 
-static uint64_t dice(uint64_t sides)
+static uint64_t random_below(uint64_t sides)
 {
     random_state = random_state * 6364136223846793005ULL + 1442695040888963407ULL;
     return (random_state >> 33) % sides;
@@ -89,8 +88,8 @@ static void end(struct mpq_queue *queue)
     fixture_remove(&fixture);
 }
 
-static mpq_status put_later(struct mpq_queue *queue, uint32_t id, uint32_t length, uint64_t delay,
-                            struct mpq_error *error)
+static mpq_status put_delayed(struct mpq_queue *queue, uint32_t id, uint32_t length, uint64_t delay,
+                              struct mpq_error *error)
 {
     static uint8_t body[4096];
     uint8_t ext[16] = {MPQ_EXT_NOT_BEFORE, 0, 8, 0};
@@ -131,9 +130,9 @@ static uint64_t scheduled(struct mpq_queue *queue)
     return stats.scheduled_items;
 }
 
-/* ---- one by one */
+/* ---- Delays and retries */
 
-static void test_a_delayed_item_is_passed_until_it_is_due_and_takes_its_place(void)
+static void test_delayed_item_is_skipped_until_due_then_delivered_in_order(void)
 {
     struct mpq_queue *queue = start(4);
     struct mpq_consumer *consumer = open_consumer(queue);
@@ -142,16 +141,16 @@ static void test_a_delayed_item_is_passed_until_it_is_due_and_takes_its_place(vo
     uint64_t ns;
     CHECK_STATUS(mpq_next_delay(consumer, &ns, &error), MPQ_OK, error);
     CHECK_EQ(ns, UINT64_MAX);
-    CHECK_STATUS(put_later(queue, 1, 8, 10 * SECOND, &error), MPQ_OK, error);
-    CHECK_STATUS(put_later(queue, 2, 8, 0, &error), MPQ_OK, error);
-    CHECK_STATUS(put_later(queue, 3, 8, 0, &error), MPQ_OK, error);
+    CHECK_STATUS(put_delayed(queue, 1, 8, 10 * SECOND, &error), MPQ_OK, error);
+    CHECK_STATUS(put_delayed(queue, 2, 8, 0, &error), MPQ_OK, error);
+    CHECK_STATUS(put_delayed(queue, 3, 8, 0, &error), MPQ_OK, error);
     CHECK_EQ(scheduled(queue), 1);
     item = reserve_ok(consumer);
     CHECK_EQ(item.seq, 2);
     ack_ok(consumer, &item);
     CHECK_STATUS(mpq_next_delay(consumer, &ns, &error), MPQ_OK, error);
     CHECK_EQ(ns, 0);
-    pass(10 * SECOND + (1 << 18));
+    advance_clocks(10 * SECOND + (1 << 18));
     item = reserve_ok(consumer);
     CHECK_EQ(item.seq, 1); /* before 3 */
     CHECK_EQ(scheduled(queue), 0);
@@ -170,21 +169,21 @@ static void test_a_due_time_outlives_the_consumer(void)
     struct mpq_error error;
     struct mpq_item item;
     uint64_t ns;
-    CHECK_STATUS(put_later(queue, 1, 8, 100 * SECOND, &error), MPQ_OK, error);
+    CHECK_STATUS(put_delayed(queue, 1, 8, 100 * SECOND, &error), MPQ_OK, error);
     CHECK_STATUS(next(consumer, &item, &error), MPQ_EMPTY, error);
-    pass(60 * SECOND);
+    advance_clocks(60 * SECOND);
     close_consumer(consumer);
     consumer = open_consumer(queue);
     CHECK_STATUS(mpq_next_delay(consumer, &ns, &error), MPQ_OK, error);
     CHECK(ns > 39 * SECOND && ns < 41 * SECOND);
-    pass(41 * SECOND);
+    advance_clocks(41 * SECOND);
     item = reserve_ok(consumer);
     ack_ok(consumer, &item);
     close_consumer(consumer);
     end(queue);
 }
 
-static void check_left(struct mpq_consumer *consumer, uint64_t seconds)
+static void check_remaining_delay(struct mpq_consumer *consumer, uint64_t seconds)
 {
     struct mpq_error error;
     uint64_t ns;
@@ -192,42 +191,42 @@ static void check_left(struct mpq_consumer *consumer, uint64_t seconds)
     CHECK(ns > (seconds - 1) * SECOND && ns < (seconds + 1) * SECOND);
 }
 
-static void test_setting_the_clock_holds_no_item(void)
+static void test_clock_changes_do_not_extend_a_delay(void)
 {
     struct mpq_queue *queue = start(4);
     struct mpq_error error;
-    CHECK_STATUS(put_later(queue, 1, 8, 100 * SECOND, &error), MPQ_OK, error);
-    wall -= 3600 * SECOND; /* before any consumer has met it: it waits anew, no longer */
+    CHECK_STATUS(put_delayed(queue, 1, 8, 100 * SECOND, &error), MPQ_OK, error);
+    wall -= 3600 * SECOND; /* The first consumer must wait no longer than the original delay. */
     struct mpq_consumer *consumer = open_consumer(queue);
-    check_left(consumer, 100);
+    check_remaining_delay(consumer, 100);
     close_consumer(consumer);
     wall += 3600 * SECOND;
-    pass(50 * SECOND);
-    wall -= 40 * SECOND; /* a boot with a clock that is behind, and its correction */
+    advance_clocks(50 * SECOND);
+    wall -= 40 * SECOND; /* Start with a clock that is behind, then correct it. */
     consumer = open_consumer(queue);
-    check_left(consumer, 90);
+    check_remaining_delay(consumer, 90);
     wall += 40 * SECOND;
-    check_left(consumer, 50);
-    wall -= 3600 * SECOND; /* back and forth under a running consumer */
-    check_left(consumer, 50);
+    check_remaining_delay(consumer, 50);
+    wall -= 3600 * SECOND; /* Change the clock while the consumer is open. */
+    check_remaining_delay(consumer, 50);
     wall += 3600 * SECOND;
-    check_left(consumer, 50);
+    check_remaining_delay(consumer, 50);
     wall += 49 * SECOND;
-    check_left(consumer, 1);
-    pass(2 * SECOND);
+    check_remaining_delay(consumer, 1);
+    advance_clocks(2 * SECOND);
     struct mpq_item item = reserve_ok(consumer);
     ack_ok(consumer, &item);
     close_consumer(consumer);
     end(queue);
 }
 
-static void test_a_retry_is_a_copy_with_its_past(void)
+static void test_retry_copy_keeps_id_and_attempts(void)
 {
     struct mpq_queue *queue = start(4);
     struct mpq_consumer *consumer = open_consumer(queue);
     struct mpq_error error;
-    CHECK_STATUS(put_later(queue, 1, 8, 0, &error), MPQ_OK, error);
-    CHECK_STATUS(put_later(queue, 2, 8, 0, &error), MPQ_OK, error);
+    CHECK_STATUS(put_delayed(queue, 1, 8, 0, &error), MPQ_OK, error);
+    CHECK_STATUS(put_delayed(queue, 2, 8, 0, &error), MPQ_OK, error);
     struct mpq_item first = reserve_ok(consumer), item = first;
     for (uint32_t attempts = 1; attempts < 4; attempts++) {
         CHECK_EQ(item.attempts, attempts);
@@ -241,11 +240,11 @@ static void test_a_retry_is_a_copy_with_its_past(void)
         mpq_segment_release(item.segment);
         CHECK_EQ(mpq_depth(queue), 2);
         CHECK_EQ(scheduled(queue), 1);
-        if (attempts == 2) { /* the time lasts */
+        if (attempts == 2) { /* The due time must survive a consumer restart. */
             close_consumer(consumer);
             consumer = open_consumer(queue);
         }
-        pass(6 * SECOND);
+        advance_clocks(6 * SECOND);
         item = reserve_ok(consumer);
         if (attempts == 1) {
             CHECK_EQ(item.seq, 2);
@@ -268,7 +267,7 @@ static void test_a_retry_is_a_copy_with_its_past(void)
     end(queue);
 }
 
-static void test_what_finds_no_disk_for_its_copy_waits_in_its_place(void)
+static void test_item_is_delayed_in_place_if_its_copy_cannot_be_flushed(void)
 {
     struct mpq_queue *queue = start(4);
     struct mpq_options options = {.durability = MPQ_DURABILITY_GROUP};
@@ -286,8 +285,8 @@ static void test_what_finds_no_disk_for_its_copy_waits_in_its_place(void)
     msync_fails = false;
     mpq_segment_release(item.segment);
     CHECK_STATUS(next(consumer, &item, &error), MPQ_EMPTY, error);
-    CHECK_EQ(scheduled(queue), 2); /* the copy is there, and was not promised */
-    pass(2 * SECOND);
+    CHECK_EQ(scheduled(queue), 2); /* The copy exists although its flush failed. */
+    advance_clocks(2 * SECOND);
     item = reserve_ok(consumer);
     CHECK_EQ(scheduled(queue), 1);
     CHECK_EQ(item.seq, 1);
@@ -301,7 +300,7 @@ static void test_what_finds_no_disk_for_its_copy_waits_in_its_place(void)
     fixture_remove(&fixture);
 }
 
-static void test_a_close_waits_for_what_moves(void)
+static void test_close_waits_for_a_requeue_in_progress(void)
 {
     struct mpq_queue *queue = start(4);
     struct mpq_error error;
@@ -312,11 +311,11 @@ static void test_a_close_waits_for_what_moves(void)
                  error);
     for (int delayed = 0; delayed < 2; delayed++) {
         struct mpq_consumer *consumer = open_consumer(queue);
-        CHECK_STATUS(put_later(queue, 7, 8, 0, &error), MPQ_OK, error);
+        CHECK_STATUS(put_delayed(queue, 7, 8, 0, &error), MPQ_OK, error);
         CHECK_STATUS(mpq_flush(queue, &call, &error), MPQ_OK, error);
         item = reserve_ok(consumer);
         mpq_segment_release(item.segment);
-        closed_amid = consumer;
+        consumer_to_close = consumer;
         const mpq_status status =
             delayed ? mpq_nack_delayed(consumer, item.seq, item.token, 1, SECOND, &error)
                     : mpq_requeue(consumer, item.seq, item.token, &error);
@@ -324,7 +323,7 @@ static void test_a_close_waits_for_what_moves(void)
         CHECK_EQ(pthread_join(closer, NULL), 0);
         mpq_consumer_free(consumer);
         CHECK_EQ(mpq_depth(queue), 1);
-        pass(2 * SECOND);
+        advance_clocks(2 * SECOND);
         consumer = open_consumer(queue);
         item = reserve_ok(consumer);
         ack_ok(consumer, &item);
@@ -333,28 +332,29 @@ static void test_a_close_waits_for_what_moves(void)
     end(queue);
 }
 
-static void test_one_too_many_is_refused_and_room_comes_back(void)
+static void test_delayed_item_limit_is_enforced_until_items_are_delivered(void)
 {
     struct mpq_queue *queue = start(4);
     struct mpq_consumer *consumer = open_consumer(queue);
     struct mpq_error error;
     struct mpq_item item;
     for (uint32_t id = 0; id < WINDOW / 2; id++)
-        CHECK_STATUS(put_later(queue, id, 8, SECOND, &error), MPQ_OK, error);
-    CHECK_STATUS(put_later(queue, 0, 8, SECOND, &error), MPQ_FULL, error);
+        CHECK_STATUS(put_delayed(queue, id, 8, SECOND, &error), MPQ_OK, error);
+    CHECK_STATUS(put_delayed(queue, 0, 8, SECOND, &error), MPQ_FULL, error);
     CHECK_EQ(error.reason, MPQ_FULL_SCHEDULED);
-    CHECK_STATUS(put_later(queue, 0, 8, 0, &error), MPQ_OK, error);
-    pass(2 * SECOND);
-    for (uint32_t id = 0; id <= WINDOW / 2; id++) { /* it comes to them, and finds them ready */
+    CHECK_STATUS(put_delayed(queue, 0, 8, 0, &error), MPQ_OK, error);
+    advance_clocks(2 * SECOND);
+    /* The count drops as the scan reaches each item. */
+    for (uint32_t id = 0; id <= WINDOW / 2; id++) {
         item = reserve_ok(consumer);
         CHECK_EQ(scheduled(queue), WINDOW / 2 - mpq_min64(id + 1, WINDOW / 2));
         ack_ok(consumer, &item);
     }
     for (uint32_t id = 0; id < WINDOW / 2; id++)
-        CHECK_STATUS(put_later(queue, id, 8, SECOND, &error), MPQ_OK, error);
+        CHECK_STATUS(put_delayed(queue, id, 8, SECOND, &error), MPQ_OK, error);
     close_consumer(consumer);
-    consumer = open_consumer(queue); /* it has to look again */
-    pass(2 * SECOND);
+    consumer = open_consumer(queue); /* The new consumer must rescan the items. */
+    advance_clocks(2 * SECOND);
     item = reserve_ok(consumer);
     mpq_segment_release(item.segment);
     CHECK_EQ(scheduled(queue), WINDOW / 2 - 1);
@@ -362,9 +362,9 @@ static void test_one_too_many_is_refused_and_room_comes_back(void)
     end(queue);
 }
 
-/* ---- what stands in the way moves */
+/* ---- Relocation */
 
-static void test_failures_beside_many_reminders_hold_up_nobody(void)
+static void test_retries_at_the_delayed_item_limit_do_not_block_ready_items(void)
 {
     struct mpq_queue *queue = start(8);
     struct mpq_consumer *consumer = open_consumer(queue);
@@ -372,11 +372,11 @@ static void test_failures_beside_many_reminders_hold_up_nobody(void)
     struct mpq_item item;
     uint32_t id = 0;
     for (; id < WINDOW / 2; id++)
-        CHECK_STATUS(put_later(queue, id, 8, 1000 * SECOND, &error), MPQ_OK, error);
-    CHECK_STATUS(put_later(queue, id, 8, 1000 * SECOND, &error), MPQ_FULL, error);
+        CHECK_STATUS(put_delayed(queue, id, 8, 1000 * SECOND, &error), MPQ_OK, error);
+    CHECK_STATUS(put_delayed(queue, id, 8, 1000 * SECOND, &error), MPQ_FULL, error);
     CHECK_EQ(error.reason, MPQ_FULL_SCHEDULED);
     for (; id < WINDOW * 7 / 8; id++) {
-        CHECK_STATUS(put_later(queue, id, 8, 0, &error), MPQ_OK, error);
+        CHECK_STATUS(put_delayed(queue, id, 8, 0, &error), MPQ_OK, error);
         CHECK_STATUS(next(consumer, &item, &error), MPQ_OK, error);
         mpq_segment_release(item.segment);
         CHECK_STATUS(mpq_nack_delayed(consumer, item.seq, item.token, 1, 900 * SECOND, &error),
@@ -388,7 +388,7 @@ static void test_failures_beside_many_reminders_hold_up_nobody(void)
         /* These puts do not block, so they must not race with the thread that frees segments. */
         if (id % 16 == 0)
             CHECK_STATUS(mpq_checkpoint(consumer, &no_timeout, &error), MPQ_OK, error);
-        CHECK_STATUS(put_later(queue, id, 8, 0, &error), MPQ_OK, error);
+        CHECK_STATUS(put_delayed(queue, id, 8, 0, &error), MPQ_OK, error);
         CHECK_STATUS(next(consumer, &item, &error), MPQ_OK, error);
         ack_ok(consumer, &item);
     }
@@ -397,7 +397,7 @@ static void test_failures_beside_many_reminders_hold_up_nobody(void)
     end(queue);
 }
 
-static void test_an_item_that_waits_holds_up_neither_window_nor_ring(void)
+static void test_delayed_items_block_neither_the_ack_window_nor_reclamation(void)
 {
     struct mpq_queue *queue = start(4);
     struct mpq_consumer *consumer = open_consumer(queue);
@@ -405,11 +405,11 @@ static void test_an_item_that_waits_holds_up_neither_window_nor_ring(void)
     struct mpq_item item;
     uint64_t most = 0;
     for (uint32_t id = 0; id < 20; id++)
-        CHECK_STATUS(put_later(queue, id, 500, 1000 * SECOND + id, &error), MPQ_OK, error);
+        CHECK_STATUS(put_delayed(queue, id, 500, 1000 * SECOND + id, &error), MPQ_OK, error);
     for (uint32_t id = 100; id < 6000; id++) {
         uint8_t body[700] = {0};
         memcpy(body, &id, sizeof id);
-        put_ok(queue, body, sizeof body); /* may wait for the consumer's helper to free a segment */
+        put_ok(queue, body, sizeof body); /* This may block until a segment is reclaimed. */
         CHECK_STATUS(next(consumer, &item, &error), MPQ_OK, error);
         uint32_t got;
         memcpy(&got, item.body, sizeof got);
@@ -422,7 +422,7 @@ static void test_an_item_that_waits_holds_up_neither_window_nor_ring(void)
     CHECK(most <= 4);
     CHECK_EQ(mpq_depth(queue), 20);
     CHECK_EQ(scheduled(queue), 20);
-    pass(2000 * SECOND);
+    advance_clocks(2000 * SECOND);
     bool seen[20] = {false};
     for (int i = 0; i < 20; i++) {
         item = reserve_ok(consumer);
@@ -439,7 +439,7 @@ static void test_an_item_that_waits_holds_up_neither_window_nor_ring(void)
     end(queue);
 }
 
-static void test_a_full_ring_is_freed_by_moving_what_pins_it(void)
+static void test_relocating_a_delayed_item_frees_a_full_ring(void)
 {
     struct mpq_queue *queue = start(4);
     struct mpq_consumer *consumer = open_consumer(queue);
@@ -447,8 +447,8 @@ static void test_a_full_ring_is_freed_by_moving_what_pins_it(void)
     struct mpq_item item;
     mpq_status status;
     uint32_t id = 1;
-    CHECK_STATUS(put_later(queue, 0, 500, 1000 * SECOND, &error), MPQ_OK, error);
-    while ((status = put_later(queue, id, 3000, 0, &error)) == MPQ_OK)
+    CHECK_STATUS(put_delayed(queue, 0, 500, 1000 * SECOND, &error), MPQ_OK, error);
+    while ((status = put_delayed(queue, id, 3000, 0, &error)) == MPQ_OK)
         id++;
     CHECK_STATUS(status, MPQ_FULL, error);
     for (uint32_t i = 1; i < id; i++) {
@@ -459,20 +459,20 @@ static void test_a_full_ring_is_freed_by_moving_what_pins_it(void)
     const struct mpq_call call = FOREVER;
     CHECK_STATUS(mpq_checkpoint(consumer, &call, &error), MPQ_OK, error);
     for (uint32_t i = 0; i < id / 2; i++)
-        CHECK_STATUS(put_later(queue, i, 3000, 0, &error), MPQ_OK, error);
+        CHECK_STATUS(put_delayed(queue, i, 3000, 0, &error), MPQ_OK, error);
     close_consumer(consumer);
     end(queue);
 }
 
-/* ---- at random, against a table */
+/* ---- Random operations checked against a model */
 
 #define ITEMS 3000u
 
 static struct {
-    enum { NOT_PUT, WAITS, OUT, DONE } state;
+    enum { NOT_PUT, QUEUED, IN_FLIGHT, DONE } state;
     struct mpq_item item;
     uint64_t due, attempts, origin;
-    bool in_place; /* no room for a copy: its time lives as long as the consumer */
+    bool in_place; /* No copy was written, so the delay is lost when the consumer closes. */
 } model[ITEMS];
 
 static uint64_t copies(struct mpq_queue *queue)
@@ -482,17 +482,17 @@ static uint64_t copies(struct mpq_queue *queue)
     return stats.moved_items;
 }
 
-static uint64_t waiting_ready(void) /* of the model */
+static uint64_t model_ready_count(void)
 {
     uint64_t count = 0;
     for (uint32_t id = 0; id < ITEMS; id++)
-        count += model[id].state == WAITS && model[id].due <= monotonic && !model[id].in_place;
+        count += model[id].state == QUEUED && model[id].due <= monotonic && !model[id].in_place;
     return count;
 }
 
 static void test_random_delays_lose_nothing_and_come_in_time(void)
 {
-    struct mpq_queue *queue = start(4 + (uint32_t)dice(20));
+    struct mpq_queue *queue = start(4 + (uint32_t)random_below(20));
     struct mpq_consumer *consumer = open_consumer(queue);
     struct mpq_error error;
     struct mpq_item item;
@@ -500,31 +500,34 @@ static void test_random_delays_lose_nothing_and_come_in_time(void)
     memset(model, 0, sizeof model);
     for (uint64_t round = 0; done < ITEMS; round++) {
         CHECK(round < 400 * (uint64_t)ITEMS);
-        switch (dice(12)) {
+        switch (random_below(12)) {
         case 0:
         case 1:
         case 2:
             if (put < ITEMS) {
-                const uint64_t delay = dice(4) == 0 ? dice(50) * SECOND : 0;
-                const uint32_t length = 8 + (uint32_t)dice(900);
-                mpq_status status = put_later(queue, put, length, delay, &error);
+                const uint64_t delay = random_below(4) == 0 ? random_below(50) * SECOND : 0;
+                const uint32_t length = 8 + (uint32_t)random_below(900);
+                mpq_status status = put_delayed(queue, put, length, delay, &error);
                 if (status == MPQ_FULL)
                     break;
                 CHECK_STATUS(status, MPQ_OK, error);
-                model[put].state = WAITS;
+                model[put].state = QUEUED;
                 model[put].due = monotonic + delay;
                 put++;
             }
             break;
-        case 3: pass(dice(20) == 0 ? dice(40) * SECOND : dice(SECOND / 10)); break;
+        case 3:
+            advance_clocks(random_below(20) == 0 ? random_below(40) * SECOND
+                                                 : random_below(SECOND / 10));
+            break;
         case 4:
-            if (dice(40) == 0) { /* a new consumer */
+            if (random_below(40) == 0) { /* a new consumer */
                 close_consumer(consumer);
                 consumer = open_consumer(queue);
                 for (uint32_t id = 0; id < ITEMS; id++) {
-                    if (model[id].state == OUT) {
+                    if (model[id].state == IN_FLIGHT) {
                         mpq_segment_release(model[id].item.segment);
-                        model[id].state = WAITS;
+                        model[id].state = QUEUED;
                     }
                     if (model[id].in_place)
                         model[id].due = 0;
@@ -536,35 +539,35 @@ static void test_random_delays_lose_nothing_and_come_in_time(void)
             if (status != MPQ_OK) {
                 CHECK_STATUS(status, MPQ_EMPTY, error);
                 mpq_mutex_lock(&consumer->mutex);
-                CHECK(waiting_ready() == 0 || consumer->blocked_on_window || put == ITEMS ||
+                CHECK(model_ready_count() == 0 || consumer->blocked_on_window || put == ITEMS ||
                       mpq_timers_next_timeout(consumer) < SECOND);
                 mpq_mutex_unlock(&consumer->mutex);
-                pass(SECOND);
+                advance_clocks(SECOND);
                 break;
             }
             uint32_t id;
             memcpy(&id, item.body, sizeof id);
-            CHECK(id < ITEMS && model[id].state == WAITS);
+            CHECK(id < ITEMS && model[id].state == QUEUED);
             CHECK(model[id].due <= monotonic);
             CHECK_EQ(item.attempts, ++model[id].attempts);
             if (model[id].attempts == 1)
                 model[id].origin = item.origin_seq;
             CHECK_EQ(item.origin_seq, model[id].origin);
             model[id].item = item;
-            model[id].state = OUT;
+            model[id].state = IN_FLIGHT;
             break;
         }
         }
         for (int i = 0; i < 2; i++) { /* settle some */
-            const uint32_t id = (uint32_t)dice(ITEMS);
-            if (model[id].state != OUT)
+            const uint32_t id = (uint32_t)random_below(ITEMS);
+            if (model[id].state != IN_FLIGHT)
                 continue;
             item = model[id].item;
             mpq_segment_release(item.segment);
-            model[id].state = WAITS;
-            switch (dice(4)) {
+            model[id].state = QUEUED;
+            switch (random_below(4)) {
             case 0: {
-                const uint64_t delay = dice(30) * SECOND, before = copies(queue);
+                const uint64_t delay = random_below(30) * SECOND, before = copies(queue);
                 CHECK_STATUS(mpq_nack_delayed(consumer, item.seq, item.token, item.attempts, delay,
                                               &error),
                              MPQ_OK, error);
@@ -599,17 +602,17 @@ int main(int argc, char **argv)
 {
     random_state = argc > 1 ? strtoull(argv[1], NULL, 10) : mpq_wall_ns();
     printf("seed %llu\n", (unsigned long long)random_state);
-    RUN(test_a_delayed_item_is_passed_until_it_is_due_and_takes_its_place);
+    RUN(test_delayed_item_is_skipped_until_due_then_delivered_in_order);
     RUN(test_a_due_time_outlives_the_consumer);
-    RUN(test_setting_the_clock_holds_no_item);
-    RUN(test_setting_the_clock_holds_no_item);
-    RUN(test_a_retry_is_a_copy_with_its_past);
-    RUN(test_what_finds_no_disk_for_its_copy_waits_in_its_place);
-    RUN(test_a_close_waits_for_what_moves);
-    RUN(test_one_too_many_is_refused_and_room_comes_back);
-    RUN(test_failures_beside_many_reminders_hold_up_nobody);
-    RUN(test_an_item_that_waits_holds_up_neither_window_nor_ring);
-    RUN(test_a_full_ring_is_freed_by_moving_what_pins_it);
+    RUN(test_clock_changes_do_not_extend_a_delay);
+    RUN(test_clock_changes_do_not_extend_a_delay);
+    RUN(test_retry_copy_keeps_id_and_attempts);
+    RUN(test_item_is_delayed_in_place_if_its_copy_cannot_be_flushed);
+    RUN(test_close_waits_for_a_requeue_in_progress);
+    RUN(test_delayed_item_limit_is_enforced_until_items_are_delivered);
+    RUN(test_retries_at_the_delayed_item_limit_do_not_block_ready_items);
+    RUN(test_delayed_items_block_neither_the_ack_window_nor_reclamation);
+    RUN(test_relocating_a_delayed_item_frees_a_full_ring);
     RUN(test_random_delays_lose_nothing_and_come_in_time);
     return 0;
 }

@@ -1,6 +1,6 @@
-/* test_lease.c - leases against a model that is a table, under a clock that the test moves.
+/* test_lease.c - Test leases against a model, using a fake clock.
  *
- * usage: test_lease [SEED]. Prints the seed, which replays it. */
+ * usage: test_lease [SEED]. Pass the printed seed to replay a run. */
 #include "shm/handle.h"
 #include "ack/inflight.h"
 
@@ -9,7 +9,7 @@
 #define ITEMS 400u
 #define ROUNDS 30000u
 #define SECOND 1000000000ULL
-#define UNIT (1ULL << 18) /* a lease may last so much longer */
+#define UNIT (1ULL << 18) /* Lease deadlines are rounded up to a multiple of this many ns. */
 
 static struct fixture fixture;
 static struct mpq_io table;
@@ -21,7 +21,7 @@ static uint64_t fake_clock(mpq_io *io)
     return now;
 }
 
-static uint64_t dice(uint64_t sides)
+static uint64_t random_below(uint64_t sides)
 {
     random_state = random_state * 6364136223846793005ULL + 1442695040888963407ULL;
     return (random_state >> 33) % sides;
@@ -46,21 +46,21 @@ static void end(struct mpq_queue *queue)
 }
 
 static struct {
-    enum { READY, OUT, DONE } state;
+    enum { READY, IN_FLIGHT, DONE } state;
     struct mpq_item item;
     uint64_t due, attempts;
 } model[ITEMS + 1];
 
-static void lapse(uint64_t *expired)
+static void expire_leases(uint64_t *expired)
 {
     for (uint32_t seq = 1; seq <= ITEMS; seq++)
-        if (model[seq].state == OUT && model[seq].due <= now) {
+        if (model[seq].state == IN_FLIGHT && model[seq].due <= now) {
             model[seq].state = READY;
             ++*expired;
         }
 }
 
-static void test_a_lease_ends_when_it_is_due_and_no_other(void)
+static void test_leases_expire_exactly_when_due(void)
 {
     struct mpq_queue *queue = start(10 * SECOND);
     struct mpq_consumer *consumer = open_consumer(queue);
@@ -73,16 +73,16 @@ static void test_a_lease_ends_when_it_is_due_and_no_other(void)
     }
     uint32_t done = 0;
     for (uint32_t round = 0; round < ROUNDS && done < ITEMS; round++) {
-        now += dice(20) == 0 ? dice(5) * SECOND : dice(100) * UNIT;
-        now &= ~(UNIT - 1); /* whole units: the model rounds nothing */
-        const uint32_t seq = 1 + (uint32_t)dice(ITEMS);
-        const bool held = model[seq].state == OUT && model[seq].due > now;
+        now += random_below(20) == 0 ? random_below(5) * SECOND : random_below(100) * UNIT;
+        now &= ~(UNIT - 1); /* Align the clock so that rounding does not affect the model. */
+        const uint32_t seq = 1 + (uint32_t)random_below(ITEMS);
+        const bool held = model[seq].state == IN_FLIGHT && model[seq].due > now;
         const mpq_status want = held ? MPQ_OK : MPQ_STALE;
-        late += model[seq].state == OUT && !held;
-        switch (model[seq].attempts == 0 ? 0 : dice(8)) {
+        late += model[seq].state == IN_FLIGHT && !held;
+        switch (model[seq].attempts == 0 ? 0 : random_below(8)) {
         default: { /* reserve */
             uint32_t first = 1;
-            lapse(&expired);
+            expire_leases(&expired);
             while (first <= ITEMS && model[first].state != READY)
                 first++;
             mpq_status status = mpq_reserve_try(consumer, &item, &error);
@@ -95,12 +95,12 @@ static void test_a_lease_ends_when_it_is_due_and_no_other(void)
             CHECK_EQ(item.attempts, ++model[first].attempts);
             mpq_segment_release(item.segment);
             model[first].item = item;
-            model[first].state = OUT;
+            model[first].state = IN_FLIGHT;
             model[first].due = (now + 10 * SECOND + UNIT - 1) & ~(UNIT - 1);
             break;
         }
         case 1:
-            if (model[seq].state == DONE || dice(3) != 0)
+            if (model[seq].state == DONE || random_below(3) != 0)
                 break;
             item = model[seq].item;
             CHECK_STATUS(mpq_ack(consumer, seq, item.token, &error), want, error);
@@ -117,7 +117,7 @@ static void test_a_lease_ends_when_it_is_due_and_no_other(void)
             break;
         case 3:
         case 4: {
-            const uint64_t more = dice(20) * UNIT * 1000;
+            const uint64_t more = random_below(20) * UNIT * 1000;
             item = model[seq].item;
             CHECK_EQ(mpq_is_in_flight(consumer, seq, item.token), held);
             CHECK_STATUS(mpq_lease_extend(consumer, seq, item.token, more, &error), want, error);
@@ -126,15 +126,15 @@ static void test_a_lease_ends_when_it_is_due_and_no_other(void)
             break;
         }
         case 5:
-            if (dice(50) == 0) {
-                uint64_t items, bytes, there = 0;
+            if (random_below(50) == 0) {
+                uint64_t items, bytes, in_flight = 0;
                 for (uint32_t i = 1; i <= ITEMS; i++)
-                    if (model[i].state == OUT) {
-                        there++;
+                    if (model[i].state == IN_FLIGHT) {
+                        in_flight++;
                         model[i].state = READY;
                     }
                 CHECK_STATUS(mpq_rewind(consumer, &items, &bytes, &error), MPQ_OK, error);
-                CHECK_EQ(items, there);
+                CHECK_EQ(items, in_flight);
             }
         }
     }
@@ -146,7 +146,7 @@ static void test_a_lease_ends_when_it_is_due_and_no_other(void)
     end(queue);
 }
 
-static void test_a_look_ends_what_is_overdue(void)
+static void test_peek_expires_overdue_leases(void)
 {
     struct mpq_queue *queue = start(SECOND);
     struct mpq_consumer *consumer = open_consumer(queue);
@@ -192,7 +192,7 @@ static void test_leases_follow_the_option_and_count_across_consumers(void)
     CHECK_STATUS(mpq_options_set(queue, MPQ_GIVEN_LEASE_TIMEOUT, &options, &call, &error), MPQ_OK,
                  error);
     now += SECOND + UNIT;
-    struct mpq_item last = reserve_ok(consumer); /* what had one keeps it */
+    struct mpq_item last = reserve_ok(consumer); /* The existing lease still expires. */
     CHECK_EQ(last.attempts, 3);
     now += 1000000 * SECOND;
     close_consumer(consumer);
@@ -215,8 +215,8 @@ int main(int argc, char **argv)
 {
     random_state = argc > 1 ? strtoull(argv[1], NULL, 10) : mpq_wall_ns();
     printf("seed %llu\n", (unsigned long long)random_state);
-    RUN(test_a_lease_ends_when_it_is_due_and_no_other);
-    RUN(test_a_look_ends_what_is_overdue);
+    RUN(test_leases_expire_exactly_when_due);
+    RUN(test_peek_expires_overdue_leases);
     RUN(test_leases_follow_the_option_and_count_across_consumers);
     RUN(test_a_lease_costs_eight_bytes);
     return 0;

@@ -1,4 +1,4 @@
-/* Memory of files that is taken away inside the core's own calls: what they held is given back. */
+/* test_sigbus_guard.c - A core call that faults on a truncated file must release its locks. */
 #include <errno.h>
 #include <fcntl.h>
 #include <stdlib.h>
@@ -7,17 +7,17 @@
 
 #include "fixture.h"
 
-/* A table that truncates a segment as soon as it is mapped. */
-struct cutting {
+/* An I/O table that truncates a segment as soon as it is mapped. */
+struct truncating {
     struct mpq_io io;
-    bool cut;
+    bool enabled;
 };
 
-static void *cutting_map(mpq_io *io, int fd, size_t bytes, bool writable)
+static void *truncating_map(mpq_io *io, int fd, size_t bytes, bool writable)
 {
-    const struct cutting *cutting = (const void *)io;
+    const struct truncating *truncating = (const void *)io;
     void *address = mpq_io_system.map(&mpq_io_system, fd, bytes, writable);
-    if (cutting->cut && writable && bytes == 64 << 10)
+    if (truncating->enabled && writable && bytes == 64 << 10)
         CHECK(ftruncate(fd, 0) == 0);
     return address;
 }
@@ -33,33 +33,33 @@ static bool is_held(const struct fixture *fixture, uint64_t byte)
     return lock.l_type != F_UNLCK;
 }
 
-static void a_fault_in_recovery_gives_the_gate_back(void)
+static void a_fault_in_recovery_releases_the_open_lock(void)
 {
     struct fixture fixture;
     struct mpq_error error;
     struct mpq_call call = FOREVER;
-    struct cutting cutting = {.io = mpq_io_system, .cut = true};
+    struct truncating truncating = {.io = mpq_io_system, .enabled = true};
     uint64_t seq;
     fixture_make(&fixture);
     struct mpq_open_args args = fixture_args(&fixture, MPQ_DURABILITY_GROUP);
     struct mpq_queue *queue = open_queue(&args);
     CHECK_STATUS(put(queue, "body", 4, &seq, &error), MPQ_OK, error);
     close_queue(queue);
-    cutting.io.map = cutting_map;
-    args.io = &cutting.io;
-    setenv("MPQ_BOOT_ID", "another boot", 1); /* so that segments are walked */
+    truncating.io.map = truncating_map;
+    args.io = &truncating.io;
+    setenv("MPQ_BOOT_ID", "another boot", 1); /* Force recovery to scan the segments. */
     CHECK_STATUS(mpq_open(&args, &call, &queue, &error), MPQ_SYSTEM, error);
     CHECK_EQ(error.os_errno, EFAULT);
     CHECK(!is_held(&fixture, MPQ_BYTE_OPEN));
     CHECK(!is_held(&fixture, MPQ_BYTE_MEMBERS + 1));
-    cutting.cut = false;
+    truncating.enabled = false;
     queue = open_queue(&args);
     close_queue(queue);
     unsetenv("MPQ_BOOT_ID");
     fixture_remove(&fixture);
 }
 
-static void a_fault_in_taking_the_role_gives_it_back(void)
+static void a_fault_in_consumer_open_releases_the_role(void)
 {
     struct fixture fixture;
     struct mpq_error error;
@@ -80,8 +80,8 @@ static void a_fault_in_taking_the_role_gives_it_back(void)
     fixture_remove(&fixture);
 }
 
-/* More handles than the handler's list began with, and places in it that are used again. */
-static void every_handle_is_watched(void)
+/* Open enough handles to grow the SIGBUS handler's registry, and reuse one of its slots. */
+static void every_handle_is_guarded(void)
 {
     enum { HANDLES = 70 };
     struct fixture fixture;
@@ -107,8 +107,8 @@ static void every_handle_is_watched(void)
 
 int main(void)
 {
-    RUN(a_fault_in_recovery_gives_the_gate_back);
-    RUN(a_fault_in_taking_the_role_gives_it_back);
-    RUN(every_handle_is_watched);
+    RUN(a_fault_in_recovery_releases_the_open_lock);
+    RUN(a_fault_in_consumer_open_releases_the_role);
+    RUN(every_handle_is_guarded);
     return 0;
 }

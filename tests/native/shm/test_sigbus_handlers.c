@@ -1,5 +1,7 @@
-/* SIGBUS in a process with other handlers: each gets what is its own, in its turn, and the end is
- * the one that there would be without a queue. Every case is a child process of its own. */
+/* test_sigbus_handlers.c - Test the SIGBUS guard alongside other signal handlers.
+ *
+ * A SIGBUS that is unrelated to a queue must have the same effect as it would without mpqueue.
+ * Each case runs in a separate child process. */
 #include <errno.h>
 #include <fcntl.h>
 #include <setjmp.h>
@@ -15,8 +17,8 @@ enum { PASSED = 42 };
 static struct fixture fixture;
 static struct mpq_open_args args;
 
-/* How a child ends that runs the case: its exit status, or 256 and its signal. */
-static int end_of(void (*act)(void))
+/* Run a case in a child. Return its exit status, or 256 plus the signal that killed it. */
+static int run_in_child(void (*act)(void))
 {
     fflush(NULL);
     fixture_make(&fixture);
@@ -41,7 +43,7 @@ static void handle(void (*handler)(int), int flags)
     CHECK(sigaction(SIGBUS, &action, NULL) == 0);
 }
 
-/* An access beyond the end of a file that is no queue's. */
+/* Cause a SIGBUS in a mapping that does not belong to a queue. */
 static void foreign_fault(void)
 {
     int fd = memfd_create("foreign", 0);
@@ -51,7 +53,7 @@ static void foreign_fault(void)
     *at = 1;
 }
 
-/* A call that meets a truncated segment says so, and the process goes on. */
+/* Check that puts to a truncated segment return an error instead of killing the process. */
 static void queue_fault(struct mpq_queue *queue)
 {
     struct mpq_error error;
@@ -72,7 +74,7 @@ static void pass(int signal_number)
     _exit(PASSED);
 }
 
-/* Like faulthandler's: puts back what it displaced, and raises again. */
+/* Like Python's faulthandler, these handlers restore the previous handler and re-raise. */
 static struct sigaction displaced[2];
 static volatile sig_atomic_t called[2];
 
@@ -108,7 +110,7 @@ static void exit_with_calls(int signal_number)
     _exit(called[0] * 10 + called[1]);
 }
 
-/* ---- what is not ours */
+/* ---- Signals unrelated to a queue */
 
 static void faults_before(void)
 {
@@ -134,9 +136,9 @@ static void faults_after(void)
 
 static void a_foreign_fault_reaches_its_handler(void)
 {
-    CHECK_EQ(end_of(faults_before), PASSED);
-    CHECK_EQ(end_of(faults_between), PASSED);
-    CHECK_EQ(end_of(faults_after), PASSED);
+    CHECK_EQ(run_in_child(faults_before), PASSED);
+    CHECK_EQ(run_in_child(faults_between), PASSED);
+    CHECK_EQ(run_in_child(faults_after), PASSED);
 }
 
 static void sent_by_itself(void)
@@ -173,13 +175,13 @@ static void sent_ignored(void)
     _exit(PASSED);
 }
 
-static void the_end_is_the_one_without_a_queue(void)
+static void default_and_ignored_dispositions_are_preserved(void)
 {
-    CHECK_EQ(end_of(sent_by_itself), 256 + SIGBUS);
-    CHECK_EQ(end_of(raised), 256 + SIGBUS);
-    CHECK_EQ(end_of(faults_with_no_handler), 256 + SIGBUS);
-    CHECK_EQ(end_of(faults_ignored), 256 + SIGBUS); /* the kernel does not let it be ignored */
-    CHECK_EQ(end_of(sent_ignored), PASSED);
+    CHECK_EQ(run_in_child(sent_by_itself), 256 + SIGBUS);
+    CHECK_EQ(run_in_child(raised), 256 + SIGBUS);
+    CHECK_EQ(run_in_child(faults_with_no_handler), 256 + SIGBUS);
+    CHECK_EQ(run_in_child(faults_ignored), 256 + SIGBUS); /* A real fault cannot be ignored. */
+    CHECK_EQ(run_in_child(sent_ignored), PASSED);
 }
 
 static sigjmp_buf home;
@@ -207,7 +209,7 @@ static void recovers_from_its_own(void)
 
 static void a_handler_may_jump_out_each_time(void)
 {
-    CHECK_EQ(end_of(recovers_from_its_own), PASSED);
+    CHECK_EQ(run_in_child(recovers_from_its_own), PASSED);
 }
 
 static void resets(void)
@@ -219,12 +221,12 @@ static void resets(void)
     foreign_fault();
 }
 
-static void a_handler_for_one_signal_gets_one(void)
+static void sa_resethand_is_honored(void)
 {
-    CHECK_EQ(end_of(resets), 256 + SIGBUS);
+    CHECK_EQ(run_in_child(resets), 256 + SIGBUS);
 }
 
-/* ---- handlers that raise again */
+/* ---- Handlers that re-raise */
 
 static void chain(void (*last)(void))
 {
@@ -262,31 +264,31 @@ static void chain_to_the_end(void)
 
 static void each_handler_is_called_once(void)
 {
-    CHECK_EQ(end_of(chain_raised), 11);
-    CHECK_EQ(end_of(chain_faults), 11);
-    CHECK_EQ(end_of(chain_to_the_end), 256 + SIGBUS);
+    CHECK_EQ(run_in_child(chain_raised), 11);
+    CHECK_EQ(run_in_child(chain_faults), 11);
+    CHECK_EQ(run_in_child(chain_to_the_end), 256 + SIGBUS);
 }
 
-/* valgrind does not grow the stack for signal after signal. */
+/* Grow the stack in advance, because Valgrind does not grow it for nested signals. */
 static void grow_stack(void)
 {
-    volatile char room[256 << 10];
-    for (size_t i = 0; i < sizeof room; i += 4096)
-        room[i] = 0;
+    volatile char buffer[256 << 10];
+    for (size_t i = 0; i < sizeof buffer; i += 4096)
+        buffer[i] = 0;
 }
 
-static void round_and_round(void)
+static void handler_cycle(void)
 {
     grow_stack();
     (void)open_queue(&args);
     displace(0);
     (void)open_queue(&args);
-    displace(0); /* now it takes our entry, which leads to it, for what came before it */
+    displace(0); /* This handler and the guard now each forward to the other. */
     (void)open_queue(&args);
     raise(SIGBUS);
 }
 
-static void again_and_again(void)
+static void repeated_reinstall(void)
 {
     for (int i = 0; i < 100; i++) {
         displace(0);
@@ -298,13 +300,13 @@ static void again_and_again(void)
     raise(SIGBUS);
 }
 
-static void a_ring_of_handlers_ends(void)
+static void a_handler_cycle_terminates(void)
 {
-    CHECK_EQ(end_of(round_and_round), 256 + SIGBUS);
-    CHECK_EQ(end_of(again_and_again), 256 + SIGBUS);
+    CHECK_EQ(run_in_child(handler_cycle), 256 + SIGBUS);
+    CHECK_EQ(run_in_child(repeated_reinstall), 256 + SIGBUS);
 }
 
-/* ---- what is ours, with others in front */
+/* ---- Queue faults after another handler has replaced the guard */
 
 static void queue_faults_behind(void)
 {
@@ -323,7 +325,7 @@ static void queue_faults_behind_a_blocking_one(void)
     _exit(PASSED);
 }
 
-static void queue_faults_after_a_role(void)
+static void queue_faults_after_consumer_open(void)
 {
     struct mpq_error error;
     struct mpq_call call = FOREVER;
@@ -332,17 +334,17 @@ static void queue_faults_after_a_role(void)
     displace(0);
     CHECK_STATUS(mpq_consumer_open(queue, &call, &consumer, &error), MPQ_OK, error);
     queue_fault(queue);
-    _exit(called[0] == 0 ? PASSED : 1); /* ours stepped in front */
+    _exit(called[0] == 0 ? PASSED : 1); /* Opening the consumer reinstalled the guard. */
 }
 
-static void control_faults_after_a_role(void)
+static void control_faults_after_consumer_open(void)
 {
     struct mpq_error error;
     struct mpq_call call = FOREVER;
     struct mpq_consumer *consumer;
     char name[128];
     struct mpq_queue *queue = open_queue(&args);
-    signal(SIGBUS, SIG_DFL); /* by somebody who does not know of us */
+    signal(SIGBUS, SIG_DFL); /* Simulate a library that resets the handler. */
     CHECK_STATUS(mpq_consumer_open(queue, &call, &consumer, &error), MPQ_OK, error);
     snprintf(name, sizeof name, "%s/control", fixture.path);
     CHECK(truncate(name, 0) == 0);
@@ -351,22 +353,22 @@ static void control_faults_after_a_role(void)
     _exit(PASSED);
 }
 
-static void the_process_lives(void)
+static void the_process_survives_queue_faults(void)
 {
-    CHECK_EQ(end_of(queue_faults_behind), PASSED);
-    CHECK_EQ(end_of(queue_faults_behind_a_blocking_one), PASSED);
-    CHECK_EQ(end_of(queue_faults_after_a_role), PASSED);
-    CHECK_EQ(end_of(control_faults_after_a_role), PASSED);
+    CHECK_EQ(run_in_child(queue_faults_behind), PASSED);
+    CHECK_EQ(run_in_child(queue_faults_behind_a_blocking_one), PASSED);
+    CHECK_EQ(run_in_child(queue_faults_after_consumer_open), PASSED);
+    CHECK_EQ(run_in_child(control_faults_after_consumer_open), PASSED);
 }
 
 int main(void)
 {
     RUN(a_foreign_fault_reaches_its_handler);
-    RUN(the_end_is_the_one_without_a_queue);
+    RUN(default_and_ignored_dispositions_are_preserved);
     RUN(a_handler_may_jump_out_each_time);
-    RUN(a_handler_for_one_signal_gets_one);
+    RUN(sa_resethand_is_honored);
     RUN(each_handler_is_called_once);
-    RUN(a_ring_of_handlers_ends);
-    RUN(the_process_lives);
+    RUN(a_handler_cycle_terminates);
+    RUN(the_process_survives_queue_faults);
     return 0;
 }

@@ -1,8 +1,10 @@
-"""Makes the golden images of the current on-disk format: `python tests/project/format/make_golden.py`.
+"""Generate the golden images of the current on-disk format.
 
-Each image is a small queue directory as the core left it, packed as v1/NAME.tar.xz, and what is in
-it as v1/NAME.json. They are made once and never again: later versions must go on reading them. Run
-it for what a format has got since, by name, or when a new one begins.
+Usage: python tests/project/format/make_golden.py [NAME ...]
+
+Each image is a small queue directory, stored as vN/NAME.tar.xz with its expected contents in
+vN/NAME.json. Never regenerate an existing image, because later versions must be able to read it.
+Run this script only to add a named image or to start a new format version.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ SMALL: dict[str, Any] = {"segment_size": 64 * 1024, "ack_window": 64, "max_membe
 
 
 def plain(path: Path) -> None:
-    """Items, headers, empty bodies, a batch, acks out of order, a cursor with attempts."""
+    """Create a queue with headers, an empty body, a batch, out-of-order acks and redeliveries."""
     with mpqueue.Queue(path, **SMALL) as queue:
         for number in range(20):
             queue.put(b"item %d" % number)
@@ -47,7 +49,7 @@ def plain(path: Path) -> None:
 
 
 def rolled(path: Path) -> None:
-    """Many segments, the oldest ones reclaimed, an item larger than a segment among them."""
+    """Create a queue with several segments, some of them reclaimed, and an oversized item."""
     with mpqueue.Queue(path, **SMALL) as queue:
         for number in range(40):
             queue.put(bytes([number]) * 9000)
@@ -61,7 +63,7 @@ def rolled(path: Path) -> None:
 
 
 def gaps(path: Path) -> None:
-    """A claim of a producer that was killed in the middle of a put."""
+    """Create a queue with a gap by killing a producer during a put."""
     options = {**SMALL, "durability": "none"}
     body = b"never seen whole " * 1500
     for _ in range(1000):
@@ -84,18 +86,18 @@ def gaps(path: Path) -> None:
         if verify(path).counts.gaps:
             return
         mpqueue.destroy(path)
-    raise SystemExit("no kill hit the middle of a put")
+    raise SystemExit("could not kill a producer during a put in 1000 attempts")
 
 
 def sealed(path: Path) -> None:
-    """Sealed, with something left to drain."""
+    """Create a sealed queue that still contains items."""
     with mpqueue.Queue(path, **SMALL) as queue:
         queue.put_many([b"a", b"b", b"c"])
         queue.seal()
 
 
 def damaged(path: Path) -> None:
-    """One body with a flipped bit in it."""
+    """Create a queue in which one body has a flipped bit."""
     plain(path)
     with inspect(path) as view:
         record = list(view.items())[4]
@@ -110,7 +112,7 @@ KEYS = {1: bytes(range(32)), 2: bytes(range(32, 64))}
 
 
 def encrypted(path: Path) -> None:
-    """Items of two keys, whose ids and check values are in meta."""
+    """Create a queue whose items use two different encryption keys."""
     for current in KEYS:
         codec = codecs.Aes("json", keys=KEYS, current=current)
         with mpqueue.Queue(path, codec=codec, **SMALL) as queue:
@@ -118,7 +120,7 @@ def encrypted(path: Path) -> None:
 
 
 def keyed(path: Path) -> None:
-    """Items with keys: freed ones (their keys are in the file alone), acked, and waiting."""
+    """Create a queue with deduplication keys for reclaimed, acked and pending items."""
     with mpqueue.Queue(path, **SMALL, key_window=16, keep_segments=0) as queue:
         for number in range(30):
             queue.put(bytes([number]) * 9000, key=f"key {number}")
@@ -129,8 +131,8 @@ def keyed(path: Path) -> None:
         queue.put(b"with both", key="last", headers={"kind": "mail"})
 
 
-def letters(path: Path) -> None:
-    """Dead letters beside what waits; one of them was redriven and has its first id."""
+def dead_letters(path: Path) -> None:
+    """Create a queue with a dead letter and a redriven item that keeps its original id."""
     with mpqueue.Queue(path, **SMALL, max_attempts=2) as queue:
         queue.put_many([b"bad", b"worse", b"good"])
         with queue.consumer() as consumer:
@@ -142,7 +144,7 @@ def letters(path: Path) -> None:
 
 
 def restored(path: Path) -> None:
-    """A backup that was opened: items of its original and its own, and one of another queue."""
+    """Create a restored backup with an original item, a new item and an imported item."""
     original = path.with_name("original")
     with mpqueue.Queue(original, **SMALL, key_window=16) as queue:
         queue.put(b"acked")
@@ -157,9 +159,8 @@ def restored(path: Path) -> None:
     mpqueue.destroy(original)
 
 
-def later(path: Path) -> None:
-    """Items that were put with a delay, and one given back with one: a copy at the tail. All are
-    due by now."""
+def delayed(path: Path) -> None:
+    """Create a queue with a delayed put and a delayed nack, both due after one millisecond."""
     with mpqueue.Queue(path, **SMALL) as queue:
         queue.put(b"first", delay=0.001, headers={"a": "b"})
         queue.put_many([b"second", b"third"])
@@ -175,14 +176,14 @@ CASES: dict[str, Callable[[Path], None]] = {
     "damaged": damaged,
     "encrypted": encrypted,
     "keyed": keyed,
-    "letters": letters,
-    "later": later,
+    "letters": dead_letters,
+    "later": delayed,
     "restored": restored,
 }
 
 
 def describe(path: Path) -> dict[str, Any]:
-    """What the image holds, as the reader sees it on the machine that made it."""
+    """Return the contents of a queue according to mpqueue.reader."""
     report = verify(path)
     with inspect(path) as view:
         return {
@@ -205,7 +206,7 @@ def describe(path: Path) -> dict[str, Any]:
 
 
 def pack(path: Path, target: Path) -> None:
-    """A tar of the directory without names, times and owners of this machine."""
+    """Archive a queue directory, omitting absolute paths, timestamps and owners."""
     data = io.BytesIO()
     with tarfile.open(fileobj=data, mode="w", format=tarfile.USTAR_FORMAT) as tar:
         for file in sorted(path.rglob("*")):
@@ -218,7 +219,7 @@ def pack(path: Path, target: Path) -> None:
 
 
 def main() -> None:
-    """Makes all images, or those named on the command line."""
+    """Generate the images named on the command line, or all images by default."""
     folder = HERE / f"v{layout.FORMAT_VERSION}"
     folder.mkdir(exist_ok=True)
     for name in sys.argv[1:] or CASES:

@@ -1,5 +1,7 @@
-"""What a program can rely on, as data: `python tests/project/format/public_api.py` writes that of this
-version to api/VERSION.json. It is run once a release, before it, and never again for that one.
+"""Write a snapshot of the public API to api/VERSION.json.
+
+Run `python tests/project/format/public_api.py` before each release. Never change the snapshot of a
+released version.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ MODULES = (
 
 
 def describe() -> dict[str, Any]:
-    """Names with what calls them, bases of exceptions, words of the command line, metrics."""
+    """Return the public names, signatures, exception bases, CLI options, metrics and exit codes."""
     found: dict[str, Any] = {}
     for module in MODULES:
         loaded = importlib.import_module(module)
@@ -67,7 +69,7 @@ def _names(name: str, value: Any) -> Iterator[tuple[str, Any]]:
 
 
 def _signature(value: Any) -> list[list[str]] | None:
-    """Name, kind and default of each parameter; None where nothing tells."""
+    """Return each parameter's name, kind and default, or None if no signature is available."""
     try:
         parameters = inspect.signature(value).parameters.values()
     except (TypeError, ValueError):
@@ -77,11 +79,11 @@ def _signature(value: Any) -> list[list[str]] | None:
 
 def _default(parameter: inspect.Parameter) -> str:
     text = "" if parameter.default is parameter.empty else repr(parameter.default)
-    return "..." if text.startswith("<") else text  # an object that is made where it is asked for
+    return "..." if text.startswith("<") else text  # Such a repr can differ between runs.
 
 
 def main() -> None:
-    """Writes the snapshot of the version that is installed."""
+    """Write the snapshot of the installed version."""
     path = FOLDER / f"{mpqueue.__version__}.json"
     lines = [f" {json.dumps(name)}: {json.dumps(value)}" for name, value in describe().items()]
     path.write_text("{\n" + ",\n".join(lines) + "\n}\n")

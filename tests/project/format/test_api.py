@@ -1,7 +1,6 @@
-"""What a released version offered, every later one offers: names, calls, options, metrics.
+"""Check that the API is backward compatible with the snapshot of every release.
 
-Method: compare what is installed with the snapshots that `public_api.py` wrote, one a release. What
-is new needs no entry; what is gone or takes fewer calls fails here.
+public_api.py writes the snapshots. Additions pass, while removals and incompatible changes fail.
 """
 
 from __future__ import annotations
@@ -20,28 +19,28 @@ NAMED = ("KEYWORD_ONLY", "POSITIONAL_OR_KEYWORD")
 
 
 @cache
-def now() -> dict[str, Any]:
+def current_api() -> dict[str, Any]:
     return describe()
 
 
-def broken(old: Any, new: Any) -> str:
-    """Why what was written for `old` may fail with `new`; empty when it does not."""
+def incompatibility(old: Any, new: Any) -> str:
+    """Describe how changing `old` to `new` breaks callers, or return "" if it does not."""
     if old is None or new is None or isinstance(old, str):
         return "" if old == new or old is None else f"is {new} and was {old}"
-    if not old or isinstance(old[0], str):  # bases, places, values of an option
+    if not old or isinstance(old[0], str):  # exception bases, CLI arguments or option choices
         gone = [each for each in old if each not in new]
-        return f"has no {gone} any more" if gone and new else ""
+        return f"no longer has {gone}" if gone and new else ""
     known = {name: (place, kind, default) for place, (name, kind, default) in enumerate(new)}
     for place, (name, kind, default) in enumerate(old):
         if name not in known:
-            return f"takes no {name} any more"
+            return f"no longer accepts {name}"
         place_now, kind_now, default_now = known.pop(name)
         if kind in POSITIONAL and (place_now != place or kind_now not in POSITIONAL):
-            return f"takes {name} at another place"
+            return f"takes {name} at a different position"
         if kind in NAMED and kind_now not in NAMED:
-            return f"does not take {name} by its name any more"
+            return f"no longer accepts {name} as a keyword"
         if default != default_now and default:
-            return f"has another default of {name}: {default_now or 'none'}, and had {default}"
+            return f"changed the default of {name} from {default} to {default_now or 'none'}"
     needed = [
         name for name, (_, kind, default) in known.items() if not default and "VAR" not in kind
     ]
@@ -49,11 +48,15 @@ def broken(old: Any, new: Any) -> str:
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.stem)
-def test_what_was_released_still_works(release: Any) -> None:
+def test_api_is_compatible_with_each_release(release: Any) -> None:
     before = json.loads(release.read_text())
     assert len(before) > 500
-    gone = [name for name in before if name not in now()]
-    changed = {name: broken(before[name], now()[name]) for name in before if name in now()}
+    gone = [name for name in before if name not in current_api()]
+    changed = {
+        name: incompatibility(before[name], current_api()[name])
+        for name in before
+        if name in current_api()
+    }
     assert (gone, {name: why for name, why in changed.items() if why}) == ([], {})
 
 
@@ -66,19 +69,19 @@ B = ["b", "KEYWORD_ONLY", "None"]
     [
         ([A], [A, B], ""),
         ([A], [["a", "POSITIONAL_OR_KEYWORD", "1"]], ""),
-        ([A, B], [A], "takes no b"),
-        ([A], [["b", "POSITIONAL_OR_KEYWORD", ""]], "takes no a"),
-        ([A], [["c", "POSITIONAL_OR_KEYWORD", "1"], A], "a at another place"),
-        ([A], [["a", "POSITIONAL_ONLY", ""]], "by its name"),
-        ([A], [["a", "KEYWORD_ONLY", ""]], "at another place"),
-        ([B], [["b", "KEYWORD_ONLY", "5"]], "another default"),
+        ([A, B], [A], "no longer accepts b"),
+        ([A], [["b", "POSITIONAL_OR_KEYWORD", ""]], "no longer accepts a"),
+        ([A], [["c", "POSITIONAL_OR_KEYWORD", "1"], A], "a at a different position"),
+        ([A], [["a", "POSITIONAL_ONLY", ""]], "as a keyword"),
+        ([A], [["a", "KEYWORD_ONLY", ""]], "at a different position"),
+        ([B], [["b", "KEYWORD_ONLY", "5"]], "changed the default"),
         ([A], [A, ["c", "KEYWORD_ONLY", ""]], "needs ['c']"),
         (["u32"], ["u32", "full"], ""),
-        (["u32", "full"], ["u32"], "has no ['full']"),
+        (["u32", "full"], ["u32"], "no longer has ['full']"),
         ("counter", "gauge", "was counter"),
     ],
 )
-def test_a_change_is_judged_by_the_calls_that_it_breaks(old: Any, new: Any, why: str) -> None:
-    found = broken(old, new)
+def test_only_breaking_changes_are_reported(old: Any, new: Any, why: str) -> None:
+    found = incompatibility(old, new)
     assert why in found
     assert bool(why) == bool(found)

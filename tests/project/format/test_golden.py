@@ -1,7 +1,7 @@
-"""Images of each format that were made once: the reader, `verify` and the core must agree on them.
+"""Detect accidental changes to the on-disk format by reading the golden images.
 
-Goal: a change of the format cannot slip in. Method: unpack a copy (which to the core is a restored
-backup), look at it with the independent reader, then open and drain it with the core.
+The tests unpack each image, inspect it with mpqueue.reader and drain it with the C core. The core
+treats an unpacked image as a restored backup.
 """
 
 from __future__ import annotations
@@ -102,7 +102,7 @@ def test_the_core_drains_what_the_reader_found(
 
 
 @pytest.mark.parametrize("case", ["v1/encrypted"])
-def test_the_keys_of_old_read_what_was_encrypted(
+def test_encrypted_image_is_readable_with_its_keys(
     unpacked: tuple[Path, dict[str, Any]], case: str
 ) -> None:
     pytest.importorskip("cryptography")
@@ -139,7 +139,7 @@ def test_a_newer_format_is_refused_and_not_touched(
     assert contents(path) == before
 
 
-def test_there_are_images() -> None:
+def test_golden_images_exist() -> None:
     names = (
         "plain",
         "rolled",
@@ -155,20 +155,20 @@ def test_there_are_images() -> None:
 
 
 @pytest.mark.parametrize("case", ["v1/keyed"])
-def test_keys_are_remembered(unpacked: tuple[Path, dict[str, Any]]) -> None:
+def test_deduplication_keys_are_preserved(unpacked: tuple[Path, dict[str, Any]]) -> None:
     path, expected = unpacked
     waiting = {item["seq"] for item in expected["items"]}
     with mpqueue.Queue(path) as queue:
-        told = {n: queue.put(b"", key=f"key {n}") for n in range(29, 14, -1)}
-        assert told == {n: n + 1 for n in told}
+        seqs = {n: queue.put(b"", key=f"key {n}") for n in range(29, 14, -1)}
+        assert seqs == {n: n + 1 for n in seqs}
         assert queue.put(b"", key="last") == 31
-        assert queue.put(b"", key="key 14") > 31, "the window has 16"
+        assert queue.put(b"", key="key 14") > 31, "the window holds only 16 keys"
         assert len(queue) == len(waiting) + 1
     mpqueue.destroy(path)
 
 
 @pytest.mark.parametrize("case", ["v1/letters"])
-def test_dead_letters_are_there(unpacked: tuple[Path, dict[str, Any]]) -> None:
+def test_dead_letters_are_preserved(unpacked: tuple[Path, dict[str, Any]]) -> None:
     path, expected = unpacked
     with mpqueue.Queue(path) as queue:
         (letter,) = queue.dead

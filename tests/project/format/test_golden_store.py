@@ -1,6 +1,6 @@
-"""Goal: every version opens what a StoreQueue of each released format left in its store.
+"""Test that StoreQueue can read every released store format.
 
-Method: stores/vN.json has all pairs of such a store, in hexadecimal, and is never written again.
+stores/vN.json holds the key-value pairs of a version N store in hexadecimal. Never regenerate it.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from mpqueue.stores.entry import FORMAT
 
 
 @pytest.mark.parametrize("version", range(1, FORMAT + 1))
-def test_items_attempts_keys_letters_and_seal_are_there(version: int) -> None:
+def test_golden_store_preserves_all_queue_state(version: int) -> None:
     pairs = json.loads((Path(__file__).parent / f"stores/v{version}.json").read_text())
     store = MemoryStore()
     store.commit([(bytes.fromhex(key), bytes.fromhex("".join(pairs[key]))) for key in pairs], True)

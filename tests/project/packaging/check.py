@@ -1,10 +1,10 @@
-"""Builds sdist and wheel, looks inside, installs the wheel where there is no development tool.
+"""Check the contents of the sdist and wheel, and test the wheel in a clean environment.
 
 Usage: python tests/project/packaging/check.py OUT [PYTHON ...]
 
-OUT has, or else receives, the sdist and the wheel built from it. Every PYTHON (default: this one)
-gets an empty environment in which PATH leads to no compiler and no cmake; there the wheel is
-installed and smoke.py run with no environment variables at all. Needs the package `build`.
+If OUT contains no wheel, both distributions are built there, which requires the `build` package.
+For each PYTHON (default: this interpreter), the wheel is installed in a new virtual environment
+with no build tools on PATH. Then smoke.py runs there without any environment variables.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ ROOT = HERE.parents[2]
 
 
 def only(directory: Path, pattern: str) -> Path:
-    """The one file there that matches."""
+    """Return the only file in the directory that matches the pattern."""
     found = sorted(directory.glob(pattern))
     assert len(found) == 1, f"{directory}: expected one {pattern}, found {found}"
     return found[0]
 
 
-def look_inside(sdist: Path, wheel: Path) -> None:
-    """The sdist can be built from; the wheel carries no sources and one stable-ABI module."""
+def check_contents(sdist: Path, wheel: Path) -> None:
+    """Check that the sdist has all C sources, and the wheel has only the stable-ABI binary."""
     with tarfile.open(sdist) as archive:
         names = {name.partition("/")[2] for name in archive.getnames()}
     native = {str(path.relative_to(ROOT)) for path in ROOT.glob("mpqueue/native/*/*.[ch]")}
@@ -41,11 +41,11 @@ def look_inside(sdist: Path, wheel: Path) -> None:
         inside = set(archive.namelist())
     assert {"mpqueue/py.typed", "mpqueue/_native.pyi", "mpqueue/_native.abi3.so"} <= inside
     sources = [name for name in inside if name.startswith("mpqueue/native/")]
-    assert not sources, f"the wheel carries {sources}"
+    assert not sources, f"the wheel contains C sources: {sources}"
 
 
 def install_and_smoke(python: str, wheel: Path) -> None:
-    """An empty environment, no tools on PATH, no variables when it runs."""
+    """Install the wheel in a new virtual environment without build tools and run smoke.py."""
     with tempfile.TemporaryDirectory() as directory:
         venv = Path(directory) / "venv"
         subprocess.run([python, "-m", "venv", "--without-pip", str(venv)], check=True)
@@ -67,14 +67,14 @@ def install_and_smoke(python: str, wheel: Path) -> None:
 
 
 def main() -> None:
-    """0 when everything held."""
+    """Build the distributions if necessary and run all checks."""
     out = Path(sys.argv[1])
     pythons = sys.argv[2:] or [sys.executable]
     front_end = [sys.executable, "-m", "build", "--outdir", str(out), str(ROOT)]
     if not any(out.glob("*.whl")):
         subprocess.run(front_end, check=True, stdout=subprocess.DEVNULL)
-    sdist, wheel = only(out, "*.tar.gz"), only(out, "*.whl")  # this one was made from that
-    look_inside(sdist, wheel)
+    sdist, wheel = only(out, "*.tar.gz"), only(out, "*.whl")  # The wheel is built from the sdist.
+    check_contents(sdist, wheel)
     for python in pythons:
         install_and_smoke(python, wheel)
     print(f"packaging ok: {sdist.name}, {wheel.name}")

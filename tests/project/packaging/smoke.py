@@ -1,6 +1,6 @@
-"""What an installed mpqueue has to do with nothing else around: no compiler, no PATH, no extras.
+"""Smoke-test an mpqueue installation that has no compiler, PATH or extras available.
 
-Usage: python smoke.py DIRECTORY (of the environment's scripts)
+Usage: python smoke.py VENV_BIN_DIRECTORY
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ EAGER = {"numpy", "asyncio", "argparse", "posix_ipc"} & set(sys.modules)
 
 
 def main() -> None:
-    """Puts, reserves and acks, here, in another process and by the command line."""
+    """Put items through the API and both CLI entry points, then consume them."""
     assert not EAGER, f"import mpqueue loads {EAGER}"
     script = os.path.join(sys.argv[1], "mpqueue")
     with tempfile.TemporaryDirectory() as directory:

@@ -1,4 +1,4 @@
-"""How the types look to a user. Never run: test_typing.py lets mypy reveal them."""
+"""Sample code that test_typing.py passes to the type checkers. It is never executed."""
 
 from __future__ import annotations
 
@@ -126,8 +126,8 @@ def once(queue: Queue[Job], connection: sqlite3.Connection) -> None:
     Inbox("database", consumer)  # error
 
 
-class Mine:
-    """No base class is needed."""
+class CustomCodec:
+    """A custom codec, which does not need a base class."""
 
     name = "mine"
 
@@ -138,17 +138,17 @@ class Mine:
         return complex(body.decode())
 
 
-class HalfACodec:
+class CodecWithoutDecode:
     name = "half"
 
     def encode(self, value: complex, /) -> bytes:
         return b""
 
 
-def own() -> None:
-    reveal_type(Queue("spool", codec=Mine()))  # Queue[complex]
-    Queue("spool", codec=HalfACodec())  # error
-    codec: codecs.Codec[complex] = Mine()
+def custom_codec() -> None:
+    reveal_type(Queue("spool", codec=CustomCodec()))  # Queue[complex]
+    Queue("spool", codec=CodecWithoutDecode())  # error
+    codec: codecs.Codec[complex] = CustomCodec()
     reveal_type(codecs.Zstd(codec).decode(b""))  # complex
     reveal_type(mpqueue.codecs.lookup("json"))  # Codec[Any]
 

@@ -1,5 +1,7 @@
-"""Goal: `Queue[T]` is typed for its users. Method: mypy --strict and pyright over api.py, whose
-comments say what is revealed on a line, or that the line is an error; nothing more, nothing less.
+"""Check the public type annotations by running mypy and pyright on api.py.
+
+Each trailing comment in api.py gives the expected revealed type, or "error". The output of the type
+checkers must match those comments exactly.
 """
 
 from __future__ import annotations
@@ -18,8 +20,8 @@ API = Path(__file__).parent / "api.py"
 
 
 @pytest.fixture
-def wanted() -> dict[int, str]:
-    """What each line is to reveal, or "error", by its number."""
+def expected() -> dict[int, str]:
+    """Return the expected type or "error" for each annotated line, keyed by line number."""
     lines = enumerate(API.read_text().splitlines(), 1)
     found = {number: line.rpartition("  # ")[2] for number, line in lines if "  # " in line}
     assert len(found) > 30
@@ -27,13 +29,13 @@ def wanted() -> dict[int, str]:
 
 
 @pytest.mark.exhaustive
-def test_mypy_reveals_what_the_comments_say(
-    wanted: dict[int, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_mypy_infers_the_expected_types(
+    expected: dict[int, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.chdir(tmp_path)  # the installed package is meant, not the one that lies here
+    monkeypatch.chdir(tmp_path)  # Check the installed package, not the source tree.
     config = tmp_path / "mypy.ini"
     config.write_text("[mypy]\nstrict = true\n")
-    out, complaint, _ = api.run(
+    out, stderr, _ = api.run(
         [
             f"--config-file={config}",
             f"--cache-dir={tmp_path / 'cache'}",
@@ -41,7 +43,7 @@ def test_mypy_reveals_what_the_comments_say(
             str(API),
         ]
     )
-    assert not complaint
+    assert not stderr
     found: dict[int, str] = {}
     for line in out.splitlines():
         place = re.match(r".*api\.py:(\d+): (error|note): (.*)", line)
@@ -53,10 +55,10 @@ def test_mypy_reveals_what_the_comments_say(
         elif text.startswith("Revealed type is "):
             named = text.removeprefix("Revealed type is ").strip('"')
             found[number] = re.sub(r"\b(?:\w+\.)+(\w+)", r"\1", named)
-    assert found == wanted, out
+    assert found == expected, out
 
 
-def test_pyright_reveals_the_same(wanted: dict[int, str], tmp_path: Path) -> None:
+def test_pyright_infers_the_expected_types(expected: dict[int, str], tmp_path: Path) -> None:
     checker = shutil.which("basedpyright", path=Path(sys.executable).parent)
     if checker is None:
         pytest.skip("basedpyright is not installed: pip install 'mpqueue[types]'")
@@ -69,10 +71,10 @@ def test_pyright_reveals_the_same(wanted: dict[int, str], tmp_path: Path) -> Non
         cwd=tmp_path,
     )
     found: dict[int, str] = {}
-    for said in json.loads(done.stdout)["generalDiagnostics"]:
-        number = said["range"]["start"]["line"] + 1
-        if said["severity"] == "error":
+    for diagnostic in json.loads(done.stdout)["generalDiagnostics"]:
+        number = diagnostic["range"]["start"]["line"] + 1
+        if diagnostic["severity"] == "error":
             found[number] = "error"
-        elif revealed := re.fullmatch(r'Type of ".*" is "(.*)"', said["message"], re.DOTALL):
+        elif revealed := re.fullmatch(r'Type of ".*" is "(.*)"', diagnostic["message"], re.DOTALL):
             found[number] = revealed[1]
-    assert found == wanted, done.stdout
+    assert found == expected, done.stdout

@@ -1,7 +1,7 @@
-"""Builds queue directories byte by byte, from the format's description alone.
+"""Build queue directories byte by byte from the format specification.
 
-It shares nothing with the C core and nothing but the tables with the reader, so that a mistake in
-either shows up as a difference. Every image is a plain directory that tests may damage.
+This module shares no code with the C core and only the layout tables with the reader, so it checks
+the reader independently. Each image is an ordinary directory that tests can corrupt.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ def xxh64(data: bytes, seed: int = 0) -> int:
 
 
 def pack(table: layout.Layout, **values: Any) -> bytearray:
-    """A structure with the given fields, everything else zero."""
+    """Pack a structure, leaving unspecified fields zero."""
     data = bytearray(table.size)
     for name, value in values.items():
         field = table.fields[name]
@@ -39,7 +39,7 @@ def pack(table: layout.Layout, **values: Any) -> bytearray:
 
 
 def checked(table: layout.Layout, **values: Any) -> bytearray:
-    """An A/B record of control with its check word."""
+    """Pack one of the control file's double-buffered records, including its check word."""
     data = pack(table, **values)
     total = 0xC2B2AE3D27D4EB4F
     for index, (word,) in enumerate(struct.iter_unpack("<Q", data[:-8])):
@@ -48,8 +48,12 @@ def checked(table: layout.Layout, **values: Any) -> bytearray:
     return data
 
 
-def sealed(data: bytearray, seed: int, at: int | None = None) -> bytes:
-    """The structure with its hash filled in: of the bytes before `at`, or of all with it zero."""
+def with_checksum(data: bytearray, seed: int, at: int | None = None) -> bytes:
+    """Fill in a structure's checksum and return its bytes.
+
+    By default, the checksum is the last field and covers the preceding bytes. If `at` gives its
+    offset, it covers the entire structure with the checksum field set to zero.
+    """
     end = len(data) - 8 if at is None else at
     covered = bytes(data[:end]) if at is None else bytes(data)
     struct.pack_into("<Q", data, end, xxh64(covered, seed))
@@ -114,18 +118,18 @@ class Segment:
         return offset
 
     def pad(self) -> int:
-        """Fills the rest with a PAD frame."""
-        room = len(self.data) - self.offset
-        if room < layout.FRAME_HEADER:
+        """Fill the rest of the segment with a PAD frame."""
+        remaining = len(self.data) - self.offset
+        if remaining < layout.FRAME_HEADER:
             return self.offset
-        return self.put(bytes(room - 48), code=layout.PAD, flags=layout.FLAG_PAD)
+        return self.put(bytes(remaining - 48), code=layout.PAD, flags=layout.FLAG_PAD)
 
     @property
     def end(self) -> int:
         return layout.position(self.generation, self.offset)
 
     def bytes(self, damaged_rolls: str = "") -> bytes:
-        static = sealed(
+        static = with_checksum(
             pack(
                 layout.SEGMENT_HEADER,
                 magic=layout.SEGMENT_MAGIC,
@@ -137,7 +141,7 @@ class Segment:
             ),
             SEED,
         )
-        roll = sealed(
+        roll = with_checksum(
             pack(
                 layout.ROLL,
                 magic=layout.ROLL_MAGIC,
@@ -157,7 +161,7 @@ class Segment:
 
 
 class Image:
-    """A queue directory; call `write` after filling in segments and what was acked."""
+    """Builds a queue directory. Add segments and acks, then call write()."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -174,19 +178,19 @@ class Image:
         self.control: dict[str, int] | None = None
 
     def segment(self, size: int = SEGMENT, skip: int = 0) -> Segment:
-        """Starts the next segment; `skip` seqs are jumped over by a new epoch."""
+        """Start the next segment, skipping `skip` sequence numbers as a new epoch does."""
         if not self.segments:
-            made = Segment(1, 1, size)
+            segment = Segment(1, 1, size)
         else:
             last = self.segments[-1]
-            made = Segment(last.generation + 1, last.next_seq + skip, size)
-            made.roll["previous_seq"] = last.next_seq
-            made.roll["previous_end"] = last.end
-        self.segments.append(made)
-        return made
+            segment = Segment(last.generation + 1, last.next_seq + skip, size)
+            segment.roll["previous_seq"] = last.next_seq
+            segment.roll["previous_end"] = last.end
+        self.segments.append(segment)
+        return segment
 
     def live(self, **values: int) -> None:
-        """Adds a control file of this boot whose tail is the end of the newest segment."""
+        """Add a control file for the current boot, with the tail after the newest frame."""
         self.control = values
 
     def write(self) -> Path:
@@ -231,7 +235,7 @@ class Image:
             "device": stat.st_dev,
             "options": bytes(options),
         }
-        return sealed(pack(layout.META_SLOT, **{**values, **self.meta}), 0)
+        return with_checksum(pack(layout.META_SLOT, **{**values, **self.meta}), 0)
 
     def _cursor(self, number: int) -> bytes:
         size = layout.cursor_slot_bytes(WINDOW)
@@ -261,7 +265,7 @@ class Image:
         for seq, count in self.attempts.items():
             slot[at : at + 16] = struct.pack("<QII", seq, count, 0)
             at += 16
-        return sealed(slot, SEED, layout.CURSOR_SLOT.offset("hash"))
+        return with_checksum(slot, SEED, layout.CURSOR_SLOT.offset("hash"))
 
     def _control(self, stat: os.stat_result) -> bytes:
         assert self.control is not None
@@ -326,7 +330,7 @@ class Image:
 
 
 def flip(path: Path, offset: int, bit: int = 0) -> None:
-    """Flips one bit of a file."""
+    """Flip one bit in a file."""
     with path.open("r+b") as file:
         file.seek(offset)
         (byte,) = file.read(1)

@@ -1,8 +1,6 @@
-"""The Python table of the format equals what the C compiler makes of `layout.h`.
+"""Check that the Python layout tables match layout.h and docs/reference/format.md.
 
-Goal: the second reader can never read a field at another place than the core writes it.
-Method: a generated C program prints the size of every structure, the offset of every field and
-the value of every constant; all are compared, and with the tables of docs/reference/format.md.
+A generated C program prints each structure size, field offset and constant for comparison.
 """
 
 from __future__ import annotations
@@ -92,7 +90,7 @@ CONSTANTS = {
 }
 
 
-def test_every_offset_size_and_constant_equals_the_compilers(tmp_path: Path) -> None:
+def test_offsets_sizes_and_constants_match_the_c_header(tmp_path: Path) -> None:
     compiler = shutil.which("cc") or shutil.which("gcc")
     if compiler is None or not NATIVE.exists():
         pytest.skip("needs a C compiler and a source tree")
@@ -123,7 +121,7 @@ def test_every_offset_size_and_constant_equals_the_compilers(tmp_path: Path) -> 
     assert actual == expected
 
 
-def test_a_byte_one_bit_away_is_read_as_its_code() -> None:
+def test_state_code_tolerates_one_flipped_bit() -> None:
     for code in layout.CODES:
         assert layout.CODE_OF_BYTE[code] == code
         for bit in range(8):
@@ -148,7 +146,7 @@ OTHER_WORDS = {"window": "bitmap", "magic": "MPQ-", "keys_count": "keys in use"}
 
 
 def _rows(section: str) -> list[tuple[int, int, str]]:
-    """Offset, size and text of the rows of a section's table."""
+    """Return the offset, size and description in each table row of a documentation section."""
     text = PAGE.read_text().partition(f"\n## {section}\n")[2].partition("\n## ")[0]
     found = []
     for offset, kind, words in re.findall(r"^\| (\d+) \| ([^|]+) \| (.*) \|$", text, re.MULTILINE):
@@ -163,8 +161,9 @@ def _rows(section: str) -> list[tuple[int, int, str]]:
     ("section", "table"),
     [("Frame", layout.FRAME), ("meta", layout.META_SLOT), ("cursor", layout.CURSOR_SLOT)],
 )
-def test_the_page_names_every_field_at_its_offset(section: str, table: layout.Layout) -> None:
-    rows = _rows(section)[: len(table.fields)]  # that of encrypted payloads follows the frame's
+def test_format_doc_names_every_field_at_its_offset(section: str, table: layout.Layout) -> None:
+    # Exclude the encrypted payload table that follows the frame table.
+    rows = _rows(section)[: len(table.fields)]
     missing = []
     for field in table.fields.values():
         if field.name.startswith("reserved"):
@@ -182,13 +181,13 @@ def test_the_page_names_every_field_at_its_offset(section: str, table: layout.La
         assert offset + size in {end for _, end in known}, words
 
 
-def test_the_page_lists_the_options_in_their_order() -> None:
+def test_format_doc_lists_the_options_in_their_order() -> None:
     text = PAGE.read_text().partition("\nOptions, from offset 112: ")[2].partition("\n\n")[0]
     wanted = [name for name in layout.OPTIONS.fields if not name.startswith("reserved")]
     assert [word for word in re.findall(r"\w+", text) if word in wanted] == wanted
 
 
-def test_the_page_names_the_types_of_extension_entries() -> None:
+def test_format_doc_names_the_types_of_extension_entries() -> None:
     rows = dict(re.findall(r"^\| (\d+) ([a-z ]+) \|", PAGE.read_text(), re.MULTILINE))
     for name, number in vars(layout).items():
         if name.startswith("EXT_"):

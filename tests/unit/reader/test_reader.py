@@ -1,8 +1,4 @@
-"""The second reader on images that were built by hand: items, order, acks, damage, losses.
-
-Method: `reader_image` lays the bytes down from the description of the format; the reader must find
-what was put there, and after damage exactly what is left. No core is involved.
-"""
+"""Test mpqueue.reader on intact and corrupt images built by reader_image, without the C core."""
 
 from __future__ import annotations
 
@@ -40,7 +36,7 @@ def image(tmp_path: Path) -> Image:
     return Image(tmp_path / "spool")
 
 
-def test_items_come_back_with_everything_that_was_stored(image: Image) -> None:
+def test_records_contain_all_stored_fields(image: Image) -> None:
     segment = image.segment()
     segment.put(b"")
     segment.put(b"x" * 1000, ext=headers_entry({"kind": "mail", "n": "1"}))
@@ -63,11 +59,8 @@ def _open_files() -> set[str]:
     return {os.readlink(entry) for entry in Path("/proc/self/fd").iterdir() if entry.is_symlink()}
 
 
-def test_an_inspection_gives_its_descriptors_back(image: Image) -> None:
-    """By `with`, by close(), and when it is dropped; also when a walk is left in the middle.
-
-    Each forgotten inspect() used to keep a descriptor of meta for ever.
-    """
+def test_inspection_closes_its_descriptors(image: Image) -> None:
+    """Leaving `with` or dropping the inspection closes its files, even during a scan."""
     segment = image.segment()
     for _ in range(3):
         segment.put(b"x")
@@ -116,7 +109,7 @@ def test_settled_items_are_left_out_unless_asked_for(image: Image) -> None:
     assert report.counts.settled == 3
 
 
-def test_segments_follow_each_other_over_padding_and_epochs(image: Image) -> None:
+def test_scan_crosses_padding_and_epochs(image: Image) -> None:
     first = image.segment()
     first.put(b"a" * 40000)
     first.pad()
@@ -131,7 +124,7 @@ def test_segments_follow_each_other_over_padding_and_epochs(image: Image) -> Non
 
 
 @pytest.mark.parametrize("live", [False, True])
-def test_a_flipped_bit_anywhere_costs_at_most_its_own_item(image: Image, live: bool) -> None:
+def test_flipped_bit_loses_at_most_one_item(image: Image, live: bool) -> None:
     segment = image.segment()
     offsets = [segment.put(bytes([n]) * 90) for n in range(20)]
     if live:
@@ -159,7 +152,7 @@ def test_a_flipped_bit_anywhere_costs_at_most_its_own_item(image: Image, live: b
         flip(file, place, bit)
 
 
-def test_state_word_damage_loses_nothing(image: Image) -> None:
+def test_flipped_state_bit_loses_nothing(image: Image) -> None:
     segment = image.segment()
     offset = segment.put(b"kept")
     image.write()
@@ -220,12 +213,12 @@ def test_a_missing_segment_is_counted_from_the_next_ones_roll_record(image: Imag
 
 @pytest.mark.parametrize("live", [False, True])
 @pytest.mark.parametrize("gone", [(1,), (1, 2), (1, 2, 3), (2, 3), (3,)])
-def test_missing_segments_are_named_with_what_they_held(
+def test_missing_segments_are_reported_with_their_item_range(
     image: Image, live: bool, gone: tuple[int, ...]
 ) -> None:
-    """The walk used to begin at the first file that was there: what lay before it was not missed.
+    """Missing segments are reported even if they precede the first remaining file.
 
-    Item 1 is settled, and so is 3 above the floor.
+    Items 1 and 3 are already settled, so they do not count as lost.
     """
     for _ in range(3):
         segment = image.segment()
@@ -243,11 +236,11 @@ def test_missing_segments_are_named_with_what_they_held(
     assert not verify(image.path).damage
     for generation in gone:
         (image.path / name(generation)).unlink()
-    owed = [seq for seq in range(2, 13) if seq != 3]
-    lost = [seq for seq in owed if (seq - 1) // 4 + 1 in gone]
+    pending = [seq for seq in range(2, 13) if seq != 3]
+    lost = [seq for seq in pending if (seq - 1) // 4 + 1 in gone]
     report = verify(image.path)
     assert report.damage
-    assert (report.counts.lost, report.counts.depth) == (len(lost), len(owed))
+    assert (report.counts.lost, report.counts.depth) == (len(lost), len(pending))
     (finding,) = [f for f in report.findings if f.severity == "error"]
     assert finding.file == name(gone[0])
     first, last = max(2, gone[0] * 4 - 3), gone[-1] * 4
@@ -256,16 +249,16 @@ def test_missing_segments_are_named_with_what_they_held(
     if len(gone) > 1:
         assert f"{len(gone)} files are missing, starting with this one" in finding.message
     with inspect(image.path) as view:
-        assert [record.seq for record in view.items()] == [s for s in owed if s not in lost]
+        assert [record.seq for record in view.items()] == [s for s in pending if s not in lost]
         assert view.unreadable == len(lost)
 
 
 @pytest.mark.parametrize("live", [False, True])
 @pytest.mark.parametrize("whole", [False, True])
-def test_a_floor_segment_without_its_beginning_owes_it(
+def test_erased_start_of_the_floor_segment_counts_as_lost(
     image: Image, live: bool, whole: bool
 ) -> None:
-    """No header, no roll record and no first frames (or none at all): the floor still knows."""
+    """The ack floor determines the loss when the segment's headers and first frames are gone."""
     for _ in range(2):
         segment = image.segment()
         for _ in range(4):
@@ -285,10 +278,8 @@ def test_a_floor_segment_without_its_beginning_owes_it(
 
 
 @pytest.mark.parametrize("rolled", [False, True])
-def test_padding_at_the_floor_owes_nothing_whatever_lies_ahead_of_it(
-    image: Image, rolled: bool
-) -> None:
-    """A power cut took what was settled and the two items at the floor; recovery padded those."""
+def test_corruption_before_padding_at_the_floor_is_not_a_loss(image: Image, rolled: bool) -> None:
+    """A power cut erased the settled items and two more, which recovery replaced with padding."""
     segment = image.segment()
     for _ in range(3):
         segment.put(b"settled" * 100)
@@ -305,11 +296,11 @@ def test_padding_at_the_floor_owes_nothing_whatever_lies_ahead_of_it(
     report = verify(image.path)
     assert (report.counts.lost, report.counts.ready, report.damage) == (0, 1, False)
     settled = [finding.seq for finding in report.findings if "only settled" in finding.message]
-    assert settled == ([1] if rolled else [])  # nothing tells what had been there without a roll
+    assert settled == ([1] if rolled else [])  # Only the roll record identifies those items.
     assert seqs(image.path) == [6]
 
 
-def test_a_floor_behind_a_segment_that_is_gone_misses_nothing(image: Image) -> None:
+def test_missing_segment_below_the_floor_is_not_a_loss(image: Image) -> None:
     for _ in range(2):
         segment = image.segment()
         for _ in range(4):
@@ -334,8 +325,8 @@ def test_seqs_that_an_epoch_skipped_are_not_lost(image: Image) -> None:
     assert verify(image.path).counts.lost == 2
 
 
-def test_items_that_control_owes_and_no_file_holds_are_damage(image: Image) -> None:
-    """Whatever the walk could say of them: a count that is too low is no mere warning."""
+def test_counted_items_missing_from_the_segments_are_an_error(image: Image) -> None:
+    """Finding fewer items than the control file counts is an error, not a warning."""
     segment = image.segment()
     segment.put(b"one")
     segment.put(b"three", seq=3)
@@ -346,7 +337,7 @@ def test_items_that_control_owes_and_no_file_holds_are_damage(image: Image) -> N
     assert "1 unsettled item is missing" in finding.message
 
 
-def test_leftovers_of_a_killed_claim_behind_the_tail_are_no_items(image: Image) -> None:
+def test_abandoned_claim_after_the_tail_is_ignored(image: Image) -> None:
     segment = image.segment()
     segment.put(b"one")
     image.live()
@@ -357,7 +348,7 @@ def test_leftovers_of_a_killed_claim_behind_the_tail_are_no_items(image: Image) 
     assert verify(image.path).counts.depth == 1
 
 
-def test_old_frames_of_a_smaller_seq_do_not_come_back(image: Image) -> None:
+def test_stale_frames_with_lower_seqs_are_ignored(image: Image) -> None:
     segment = image.segment()
     segment.put(b"one", seq=50)
     segment.put(b"stale", seq=7)
@@ -366,7 +357,7 @@ def test_old_frames_of_a_smaller_seq_do_not_come_back(image: Image) -> None:
     assert seqs(image.path) == [50]
 
 
-def test_a_dead_claim_is_a_gap_and_after_a_reboot_whole_bytes_are_an_item(image: Image) -> None:
+def test_abandoned_claim_is_a_gap_unless_found_intact_after_a_reboot(image: Image) -> None:
     segment = image.segment()
     segment.put(b"one")
     segment.put(b"dead but whole", code=layout.CLAIMED, incarnation=DEAD)
@@ -427,7 +418,7 @@ def test_a_body_that_imitates_a_frame_is_not_taken_for_one(image: Image) -> None
     assert seqs(image.path) == [2]
 
 
-def test_meta_falls_back_to_its_twin_and_refuses_without_one(image: Image) -> None:
+def test_meta_requires_one_valid_slot(image: Image) -> None:
     image.segment().put(b"one")
     image.write()
     flip(image.path / "meta", 100)
@@ -438,7 +429,7 @@ def test_meta_falls_back_to_its_twin_and_refuses_without_one(image: Image) -> No
         inspect(image.path)
 
 
-def test_a_newer_format_and_no_queue_are_refused(image: Image, tmp_path: Path) -> None:
+def test_newer_format_and_missing_queue_are_rejected(image: Image, tmp_path: Path) -> None:
     with pytest.raises(NotAQueue, match="mpqueue init"):
         inspect(tmp_path / "nothing")
     image.meta = {"version": 2}
@@ -464,7 +455,7 @@ def test_a_torn_cursor_slot_falls_back_and_a_missing_cursor_redelivers(image: Im
     ("values", "reason"),
     [({"meta_inode": 1}, "copied"), ({"magic": 5}, "magic")],
 )
-def test_control_is_believed_only_for_this_boot_and_meta(
+def test_copied_or_invalid_control_file_is_not_trusted(
     image: Image, values: dict[str, int], reason: str
 ) -> None:
     image.segment().put(b"one")
@@ -476,7 +467,7 @@ def test_control_is_believed_only_for_this_boot_and_meta(
         assert view.members == []
 
 
-def test_poison_and_foreign_files_are_named(image: Image) -> None:
+def test_poison_and_unknown_files_are_reported(image: Image) -> None:
     image.segment().put(b"one")
     image.meta = {"poison_errno": 5, "poison_stage": 1}
     image.write()
@@ -505,7 +496,7 @@ def test_nothing_is_written(image: Image) -> None:
     image.path.chmod(0o700)
 
 
-def test_damaged_static_header_and_roll_have_twins(image: Image) -> None:
+def test_corrupt_header_and_roll_record_fall_back_to_their_copies(image: Image) -> None:
     image.segment().put(b"one")
     image.write()
     flip(image.path / name(), 30)
@@ -519,7 +510,7 @@ def test_damaged_static_header_and_roll_have_twins(image: Image) -> None:
     }
 
 
-def test_an_item_inside_the_leftover_of_a_killed_claim_wins(image: Image) -> None:
+def test_item_overlapping_an_abandoned_claim_is_found_above_the_watermark(image: Image) -> None:
     segment = image.segment()
     segment.put(b"one")
     start = segment.offset
@@ -534,7 +525,7 @@ def test_an_item_inside_the_leftover_of_a_killed_claim_wins(image: Image) -> Non
     assert seqs(image.path) == [1]
 
 
-def test_a_torn_batch_that_was_acked_in_part_had_been_whole(image: Image) -> None:
+def test_partly_acked_batch_is_not_discarded_as_torn(image: Image) -> None:
     segment = image.segment()
     segment.put(b"a", flags=FIRST)
     torn = segment.put(b"b", flags=MIDDLE, good_body=False)
@@ -544,7 +535,7 @@ def test_a_torn_batch_that_was_acked_in_part_had_been_whole(image: Image) -> Non
     assert seqs(image.path) == [3]
 
 
-def test_seqs_missing_between_whole_frames_were_settled_by_a_repair(image: Image) -> None:
+def test_seqs_settled_by_a_repair_are_not_lost_again(image: Image) -> None:
     segment = image.segment()
     segment.put(b"one")
     segment.put(bytes(80), code=layout.PAD, flags=layout.FLAG_PAD, seq=3)
@@ -557,7 +548,7 @@ def test_seqs_missing_between_whole_frames_were_settled_by_a_repair(image: Image
 
 
 def test_random_bytes_never_break_the_reader(image: Image) -> None:
-    """Any file may hold anything: the reader reports or refuses, and never fails otherwise."""
+    """With arbitrary file contents, the reader raises only FormatError or NotAQueue."""
     segment = image.segment()
     for _ in range(30):
         segment.put(b"q" * 200)

@@ -1,7 +1,7 @@
-"""The second reader against the core: whatever the core did, both must tell the same story.
+"""Check that mpqueue.reader and the C core agree on the contents of real queues.
 
-Method: real queues with small segments, random operations (seed printed), then the reader's items
-and recount beside the core's own numbers; after random damage, beside what the core delivers.
+The tests apply random operations or corruption, then compare the reader's items and counts with the
+core's deliveries and statistics. The random seed is printed.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ def rng() -> random.Random:
     return random.Random(seed)
 
 
-def agree(path: Path, queue: mpqueue.Queue) -> None:
-    """The recount equals the core's gauges."""
+def assert_counts_match(path: Path, queue: mpqueue.Queue) -> None:
+    """Assert that the reader's counts equal the core's statistics."""
     report = verify(path)
     stats = queue.stats()
     assert not [finding for finding in report.findings if finding.severity != "note"]
@@ -45,12 +45,12 @@ def agree(path: Path, queue: mpqueue.Queue) -> None:
         assert view.acks.floor == stats.floor
 
 
-def test_random_use_is_told_alike(tmp_path: Path, rng: random.Random) -> None:
+def test_counts_match_after_random_operations(tmp_path: Path, rng: random.Random) -> None:
     path = tmp_path / "queue"
     contents: dict[int, bytes] = {}
     for _ in range(4):
         with mpqueue.Queue(path, **SMALL) as queue, queue.consumer() as consumer:
-            out: list[mpqueue.Item] = []
+            in_flight: list[mpqueue.Item] = []
             for step in range(150):
                 choice = rng.random()
                 size = rng.choice([0, 1, 31, 500, 3000]) if choice > 0.02 else 100_000
@@ -61,19 +61,19 @@ def test_random_use_is_told_alike(tmp_path: Path, rng: random.Random) -> None:
                     batch = [rng.randbytes(rng.randrange(200)) for _ in range(rng.randrange(1, 9))]
                     contents.update(zip(queue.put_many(batch), batch, strict=True))
                 elif choice < 0.75:
-                    out += consumer.reserve_many(rng.randrange(1, 10), timeout=0)
-                elif out:
-                    item = out.pop(rng.randrange(len(out)))
+                    in_flight += consumer.reserve_many(rng.randrange(1, 10), timeout=0)
+                elif in_flight:
+                    item = in_flight.pop(rng.randrange(len(in_flight)))
                     if rng.random() < 0.8:
                         item.ack()
                         contents.pop(item.seq)
                     else:
                         item.nack()
                 if step % 30 == 0:
-                    agree(path, queue)
-            for item in out:
+                    assert_counts_match(path, queue)
+            for item in in_flight:
                 item.nack()
-            agree(path, queue)
+            assert_counts_match(path, queue)
             with inspect(path) as view:
                 assert {record.seq: record.body for record in view.items()} == contents
                 assert all(r.id.startswith(f"{queue.uuid}:") for r in view.items())
@@ -97,7 +97,7 @@ def test_attempts_and_members_are_read_from_shared_memory(tmp_path: Path) -> Non
 
 
 def _push(path: str) -> None:
-    """Runs until it is killed."""
+    """Put items until the process is killed."""
     with mpqueue.Queue(path) as queue:
         while True:
             queue.put_nowait(b"y" * 20_000, on_full="drop")
@@ -105,7 +105,7 @@ def _push(path: str) -> None:
 
 
 @pytest.mark.crash
-def test_killed_producers_are_told_alike(tmp_path: Path, rng: random.Random) -> None:
+def test_counts_match_after_producers_are_killed(tmp_path: Path, rng: random.Random) -> None:
     path = tmp_path / "queue"
     context = multiprocessing.get_context("spawn")
     with mpqueue.Queue(path, durability="none", **SMALL) as queue:
@@ -118,7 +118,7 @@ def test_killed_producers_are_told_alike(tmp_path: Path, rng: random.Random) -> 
             assert child.pid is not None
             os.kill(child.pid, signal.SIGKILL)
             child.join()
-            agree(path, queue)
+            assert_counts_match(path, queue)
             with queue.consumer() as consumer:
                 taken = 0
                 expected = verify(path).counts
@@ -126,12 +126,12 @@ def test_killed_producers_are_told_alike(tmp_path: Path, rng: random.Random) -> 
                     item.ack()
                     taken += 1
                 assert taken == expected.ready
-                agree(path, queue)
+                assert_counts_match(path, queue)
                 assert len(queue) == 0
 
 
 @pytest.mark.crash
-def test_a_live_queue_is_never_called_damaged(tmp_path: Path) -> None:
+def test_active_queue_is_never_reported_as_corrupt(tmp_path: Path) -> None:
     path = tmp_path / "queue"
     code = (
         "import sys, mpqueue\n"
@@ -161,10 +161,10 @@ def test_a_live_queue_is_never_called_damaged(tmp_path: Path) -> None:
         busy.stdout.close()
 
 
-def test_what_the_floor_passes_during_a_look_is_not_missed(
+def test_items_acked_during_verify_are_not_reported_as_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Segments that are reclaimed between the snapshot and the walk were settled, not lost."""
+    """Segments reclaimed between the snapshot and the scan held only settled items."""
     path = tmp_path / "queue"
     module = sys.modules[verify.__module__]
     real = module._structure
@@ -186,8 +186,8 @@ def test_what_the_floor_passes_during_a_look_is_not_missed(
         assert report.counts.ready >= 14
 
 
-def test_missing_files_cost_what_they_held(tmp_path: Path, rng: random.Random) -> None:
-    """Any set of segments is removed from a closed queue: every item is found or named as lost."""
+def test_deleted_segments_lose_only_their_own_items(tmp_path: Path, rng: random.Random) -> None:
+    """After segments are deleted, every unsettled item is either found or counted as lost."""
     source = tmp_path / "source"
     place: dict[int, int] = {}
     with mpqueue.Queue(source, **SMALL) as queue, queue.consumer() as consumer:
@@ -216,7 +216,7 @@ def test_missing_files_cost_what_they_held(tmp_path: Path, rng: random.Random) -
 
 
 def _drain(path: Path) -> tuple[list[tuple[int, bytes]], int]:
-    """What the core delivers, and how many items it reports as lost."""
+    """Return the items that the core delivers and the number that it reports as lost."""
     losses: list[mpqueue.Corrupt] = []
     found = []
     with (
@@ -231,7 +231,7 @@ def _drain(path: Path) -> tuple[list[tuple[int, bytes]], int]:
     return found, sum(loss.lost_items for loss in losses)
 
 
-def test_after_damage_the_core_delivers_what_the_reader_finds(
+def test_core_and_reader_find_the_same_items_after_corruption(
     tmp_path: Path, rng: random.Random
 ) -> None:
     source = tmp_path / "source"
@@ -256,7 +256,7 @@ def test_after_damage_the_core_delivers_what_the_reader_finds(
         assert found == expected
 
 
-def test_bytes_behind_a_segment_harm_nothing(tmp_path: Path) -> None:
+def test_trailing_bytes_in_a_segment_cause_only_a_warning(tmp_path: Path) -> None:
     path = tmp_path / "spool"
     with mpqueue.Queue(path, segment_size=1 << 16) as queue:
         queue.put_many([bytes(9000)] * 20, atomic=False)

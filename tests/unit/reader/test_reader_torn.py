@@ -1,11 +1,9 @@
-"""The second reader against the core after a power cut: what is torn, what is lost, what is left.
+"""Check that mpqueue.reader and the C core agree on torn, lost and intact items after a power cut.
 
-Method: hypothesis thinks of a life of a small queue (puts, batches, acks, the cursor written at
-some moments and not at others, cuts before) under each durability. Its directory is copied while it
-is open, without a control of this boot, which is what a power cut leaves if it takes nothing; then
-blows strike the copy: sectors and pages that never came to the disk, and damage. The reader looks,
-the core opens it, the reader looks again, the core drains it. All must name the same items, and
-nothing may stay behind. Hypothesis prints the life of a failure and how to replay it.
+Hypothesis generates puts, acks, checkpoints and power cuts. A power cut is simulated by copying the
+open queue and invalidating its control file. The final copy also gets unwritten sectors and other
+corruption. The reader's results before and after recovery must match those of the core, and the
+queue must drain completely.
 """
 
 from __future__ import annotations
@@ -28,27 +26,27 @@ from mpqueue.reader import inspect, verify
 from mpqueue.reader.files import xxh64
 
 sys.path.insert(0, str(Path(__file__).parent))
-from test_reader_damage import Harm, strike
+from test_reader_corruption import Fault, corrupt
 
 SMALL = {"segment_size": 64 * 1024, "ack_window": 64, "max_members": 2}
 
 
-class Act(NamedTuple):
-    """One step in the life of a queue; `size` counts items or bytes."""
+class Operation(NamedTuple):
+    """One queue operation. `size` scales the number of items or bytes."""
 
     kind: str
     size: int
 
 
-ACTS = st.builds(
-    Act,
+OPERATIONS = st.builds(
+    Operation,
     kind=st.sampled_from(
         ("put", "put", "put", "batch", "batch", "take", "ack", "ack last", "write", "flush", "cut")
     ),
     size=st.integers(0, 20),
 )
-HARMS = st.builds(
-    Harm,
+FAULTS = st.builds(
+    Fault,
     kind=st.sampled_from(
         ("sector", "sector", "page", "page", "end", "flip", "zero", "copy", "truncate", "remove")
     ),
@@ -60,8 +58,8 @@ HARMS = st.builds(
 CONTROLS = ("gone", "older", "copied")
 
 
-def cut(path: Path, to: Path, control: str) -> None:
-    """What a power cut leaves of the queue if everything came to the disk."""
+def simulate_power_cut(path: Path, to: Path, control: str) -> None:
+    """Copy the queue as a power cut would leave it if every write had reached the disk."""
     shutil.copytree(path, to)
     file = to / "control"
     if control == "gone":
@@ -74,9 +72,11 @@ def cut(path: Path, to: Path, control: str) -> None:
         file.write_bytes(data)
 
 
-def live(directory: Path, acts: list[Act], durability: str, control: str) -> Path:
-    """Lives through the acts; returns the copy that the last cut left."""
-    pending = list(acts)
+def run_operations(
+    directory: Path, operations: list[Operation], durability: str, control: str
+) -> Path:
+    """Run the operations and return the copy made by the final power cut."""
+    pending = list(operations)
     number = 0
     path = directory / "0"
     while True:
@@ -86,25 +86,25 @@ def live(directory: Path, acts: list[Act], durability: str, control: str) -> Pat
         ):
             held: list[mpqueue.Item] = []
             while pending:
-                act = pending.pop(0)
-                if act.kind == "put":
-                    queue.put(bytes([act.size]) * (act.size * 1_600))
-                elif act.kind == "batch":
-                    queue.put_many([b"b" * 200 * act.size] * (1 + act.size % 7))
-                elif act.kind == "take":
-                    held += consumer.reserve_many(1 + act.size, timeout=0)
-                elif act.kind.startswith("ack"):
-                    for _ in range(min(len(held), 1 + act.size // 4)):
-                        held.pop(-1 if act.kind == "ack last" else 0).ack()
-                elif act.kind == "write":
+                operation = pending.pop(0)
+                if operation.kind == "put":
+                    queue.put(bytes([operation.size]) * (operation.size * 1_600))
+                elif operation.kind == "batch":
+                    queue.put_many([b"b" * 200 * operation.size] * (1 + operation.size % 7))
+                elif operation.kind == "take":
+                    held += consumer.reserve_many(1 + operation.size, timeout=0)
+                elif operation.kind.startswith("ack"):
+                    for _ in range(min(len(held), 1 + operation.size // 4)):
+                        held.pop(-1 if operation.kind == "ack last" else 0).ack()
+                elif operation.kind == "write":
                     consumer.checkpoint()
-                elif act.kind == "flush":
+                elif operation.kind == "flush":
                     queue.checkpoint()
                 else:
                     break
             number += 1
             after = directory / str(number)
-            cut(path, after, control)
+            simulate_power_cut(path, after, control)
             for item in held:
                 item.nack()
         shutil.rmtree(path)
@@ -113,46 +113,49 @@ def live(directory: Path, acts: list[Act], durability: str, control: str) -> Pat
             return path
 
 
-def hit(path: Path, harm: Harm, headers: bool) -> None:
-    """Sectors, pages and ends that a power cut takes, or damage of any kind.
+def apply_fault(path: Path, fault: Fault, headers: bool) -> None:
+    """Zero a range as if it had never been written, or apply another kind of corruption.
 
-    Without `headers` those stay: they are durable before a segment has its name.
+    If `headers` is false, the segment headers are preserved. A power cut cannot lose them, because
+    they are durable before the segment is linked.
     """
     segments = sorted(file for file in path.iterdir() if file.name.startswith("segment-"))
     if not segments:
         return
-    unit = {"sector": 512, "page": 4096, "end": 512}.get(harm.kind)
+    unit = {"sector": 512, "page": 4096, "end": 512}.get(fault.kind)
     if unit is None:
         heads = {file: file.read_bytes()[: layout.SEGMENT_FIRST] for file in segments}
-        strike(path, harm)
+        corrupt(path, fault)
         for file, head in heads.items() if not headers else ():
             body = file.read_bytes()[layout.SEGMENT_FIRST :] if file.exists() else b""
             file.write_bytes(head + body)
         return
-    victim = segments[harm.segment % len(segments)]
+    victim = segments[fault.segment % len(segments)]
     data = bytearray(victim.read_bytes())
-    first = harm.place * len(data) // 65_536 // unit * unit
+    first = fault.place * len(data) // 65_536 // unit * unit
     first = first if headers else max(first, layout.SEGMENT_FIRST)
-    last = len(data) if harm.kind == "end" else min(len(data), first + unit * (1 + harm.other % 3))
+    last = (
+        len(data) if fault.kind == "end" else min(len(data), first + unit * (1 + fault.other % 3))
+    )
     data[first:last] = bytes(max(0, last - first))
     victim.write_bytes(data)
 
 
 def check(
     directory: Path,
-    acts: list[Act],
-    harms: list[Harm],
+    operations: list[Operation],
+    faults: list[Fault],
     durability: str,
     how: str,
     cursor: bool = True,
 ) -> None:
-    path = live(directory, acts, durability, how)
+    path = run_operations(directory, operations, durability, how)
     if not cursor:
         (path / "cursor").unlink()
-    # What an epoch skipped stands in the roll record of its first segment alone.
-    headers = not any(act.kind == "cut" for act in acts)
-    for harm in harms:
-        hit(path, harm, headers)
+    # Only the roll record of an epoch's first segment identifies skipped sequence numbers.
+    headers = not any(operation.kind == "cut" for operation in operations)
+    for fault in faults:
+        apply_fault(path, fault, headers)
     before = verify(path)
     with inspect(path) as view:
         expected = [(record.seq, record.body) for record in view.items()]
@@ -181,7 +184,7 @@ def check(
         assert stats.torn_items - torn_before == before.counts.torn
         after = verify(path)
         assert (after.counts.depth, after.counts.torn) == (0, 0)
-        # A file that was cut short stays one; of items there is nothing more to say.
+        # A truncated file is still reported, but no error may refer to an item.
         assert not [f for f in after.findings if f.severity == "error" and f.seq >= 0]
 
 
@@ -194,40 +197,45 @@ def check(
     suppress_health_check=[HealthCheck.too_slow],
 )
 @given(
-    acts=st.lists(ACTS, min_size=1, max_size=30),
-    harms=st.lists(HARMS, max_size=4),
+    operations=st.lists(OPERATIONS, min_size=1, max_size=30),
+    faults=st.lists(FAULTS, max_size=4),
     durability=st.sampled_from(("none", "none", "interval", "group")),
     control=st.sampled_from(CONTROLS),
     cursor=st.sampled_from((True, True, False)),
 )
-@example(  # no cursor, and the end of a segment whose only whole header is a large item's
-    acts=[Act("put", 20), Act("put", 20), Act("put", 1), Act("batch", 1)],
-    harms=[Harm("zero", 0, 65_535 * 3 // 4, 0, 6_000)],
+@example(  # The cursor is missing, and the end of a segment with one large item is zeroed.
+    operations=[
+        Operation("put", 20),
+        Operation("put", 20),
+        Operation("put", 1),
+        Operation("batch", 1),
+    ],
+    faults=[Fault("zero", 0, 65_535 * 3 // 4, 0, 6_000)],
     durability="none",
     control="older",
     cursor=False,
 )
-@example(  # neither cursor nor control, and a file without anything in it
-    acts=[Act("put", 0)],
-    harms=[Harm("sector", 0, 0, 0, 1), Harm("end", 0, 0, 0, 1)],
+@example(  # The cursor and control files are missing, and the segment is all zeros.
+    operations=[Operation("put", 0)],
+    faults=[Fault("sector", 0, 0, 0, 1), Fault("end", 0, 0, 0, 1)],
     durability="none",
     control="gone",
     cursor=False,
 )
-@example(  # the first item of an epoch is gone: the seqs that the epoch skipped are nobody's
-    acts=[Act("put", 1), Act("cut", 0), Act("put", 1), Act("put", 1)],
-    harms=[Harm("sector", 1, 4096, 0, 1)],
+@example(  # An epoch's first item is gone. Skipped sequence numbers must not count as lost.
+    operations=[Operation("put", 1), Operation("cut", 0), Operation("put", 1), Operation("put", 1)],
+    faults=[Fault("sector", 1, 4096, 0, 1)],
     durability="none",
     control="gone",
     cursor=True,
 )
 def test_reader_and_core_agree_after_a_power_cut(
-    acts: list[Act], harms: list[Harm], durability: str, control: str, cursor: bool
+    operations: list[Operation], faults: list[Fault], durability: str, control: str, cursor: bool
 ) -> None:
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
         try:
-            check(directory, acts, harms, durability, control, cursor)
+            check(directory, operations, faults, durability, control, cursor)
         finally:
             for path in directory.iterdir():
                 with inspect(path) as view:

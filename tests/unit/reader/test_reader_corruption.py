@@ -1,10 +1,9 @@
-"""The second reader against the core on damaged queues: what is delivered, and what is lost.
+"""Check that mpqueue.reader and the C core agree on which items survive corruption.
 
-Method: hypothesis thinks of damage to a small closed queue (flipped bits, zeroed and copied bytes,
-truncation, files that change places or vanish). The reader looks first; then the core opens it,
-as the queue that it closed (control is trusted) or as a restored copy (control is rebuilt), the
-reader looks again, and the core drains it. All must name the same items. Hypothesis prints the
-damage of a failure and how to replay it.
+Hypothesis flips, zeroes or copies bytes in a closed queue, and truncates, swaps or deletes its
+segments. The core then opens either the original, whose control file is trusted, or a copy, whose
+control file is rebuilt. The reader's results before and after opening must match the items that the
+core delivers and reports as lost.
 """
 
 from __future__ import annotations
@@ -28,8 +27,8 @@ SMALL = {"segment_size": 64 * 1024, "ack_window": 64, "max_members": 2}
 SEGMENTS = 3
 
 
-class Harm(NamedTuple):
-    """One blow to a segment; `place` and `other` are parts of 65536 of its length."""
+class Fault(NamedTuple):
+    """One change to a segment. `place` and `other` are offsets in 1/65536ths of its length."""
 
     kind: str
     segment: int
@@ -38,8 +37,8 @@ class Harm(NamedTuple):
     length: int
 
 
-HARMS = st.builds(
-    Harm,
+FAULTS = st.builds(
+    Fault,
     kind=st.sampled_from(("flip", "flip", "flip", "zero", "copy", "truncate", "swap", "remove")),
     segment=st.integers(0, SEGMENTS - 1),
     place=st.integers(0, 65_535),
@@ -48,8 +47,8 @@ HARMS = st.builds(
 )
 
 
-def make(path: Path) -> None:
-    """Three segments, a batch, items acked at the floor and above it."""
+def create_queue(path: Path) -> None:
+    """Create a queue with three segments, a batch and out-of-order acks."""
     with mpqueue.Queue(path, **SMALL) as queue:
         for number in range(30):
             queue.put(bytes([number]) * (number * 251 % 4000))
@@ -63,26 +62,26 @@ def make(path: Path) -> None:
                 items[index].nack()
 
 
-def strike(path: Path, harm: Harm) -> None:
-    """In place, so that the file stays the same one."""
+def corrupt(path: Path, fault: Fault) -> None:
+    """Corrupt a segment in place, preserving its inode."""
     segments = sorted(file for file in path.iterdir() if file.name.startswith("segment-"))
-    victim = segments[harm.segment % len(segments)]
+    victim = segments[fault.segment % len(segments)]
     data = bytearray(victim.read_bytes())
     if not data:  # truncated before
         return
-    place = harm.place * len(data) // 65_536
-    other = harm.other * len(data) // 65_536
-    if harm.kind == "flip":
-        data[place] ^= 1 << harm.other % 8
-    elif harm.kind == "zero":
-        data[place : place + harm.length] = bytes(len(data[place : place + harm.length]))
-    elif harm.kind == "copy":
-        piece = data[other : other + min(harm.length, len(data) - place)]
+    place = fault.place * len(data) // 65_536
+    other = fault.other * len(data) // 65_536
+    if fault.kind == "flip":
+        data[place] ^= 1 << fault.other % 8
+    elif fault.kind == "zero":
+        data[place : place + fault.length] = bytes(len(data[place : place + fault.length]))
+    elif fault.kind == "copy":
+        piece = data[other : other + min(fault.length, len(data) - place)]
         data[place : place + len(piece)] = piece
-    elif harm.kind == "truncate":
+    elif fault.kind == "truncate":
         del data[place:]
-    elif harm.kind == "swap":
-        partner = segments[harm.other % len(segments)]
+    elif fault.kind == "swap":
+        partner = segments[fault.other % len(segments)]
         theirs = partner.read_bytes()
         partner.write_bytes(data)
         data = bytearray(theirs)
@@ -96,14 +95,14 @@ def strike(path: Path, harm: Harm) -> None:
 def source() -> Iterator[Path]:
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory) / "source"
-        make(path)
+        create_queue(path)
         yield path
         with inspect(path) as view:
             semaphore.unlink(f"/mpq-{view.meta.uuid}")
 
 
 def drain(path: Path) -> tuple[list[tuple[int, bytes]], int]:
-    """What the core delivers, and how many items it counts as lost."""
+    """Return the items that the core delivers and the number that it counts as lost."""
     found = []
     losses: list[mpqueue.Corrupt] = []
     with (
@@ -115,7 +114,7 @@ def drain(path: Path) -> tuple[list[tuple[int, bytes]], int]:
             item.ack()
         assert len(queue) == 0
         stats = queue.stats()
-        # What opening itself found missing is counted and logged, not handed to the consumer.
+        # Losses found while opening are counted and logged, but not passed to on_loss.
         assert stats.lost_items >= sum(loss.lost_items for loss in losses)
     return found, stats.lost_items
 
@@ -128,19 +127,19 @@ def drain(path: Path) -> tuple[list[tuple[int, bytes]], int]:
     phases=(Phase.explicit, Phase.reuse, Phase.generate, Phase.shrink),
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
-@given(harms=st.lists(HARMS, min_size=1, max_size=4), copied=st.booleans())
-@example(harms=[Harm("remove", 1, 0, 0, 1)], copied=False)
-@example(harms=[Harm("swap", 0, 0, 1, 1)], copied=True)
-def test_reader_and_core_agree(source: Path, harms: list[Harm], copied: bool) -> None:
+@given(faults=st.lists(FAULTS, min_size=1, max_size=4), copied=st.booleans())
+@example(faults=[Fault("remove", 1, 0, 0, 1)], copied=False)
+@example(faults=[Fault("swap", 0, 0, 1, 1)], copied=True)
+def test_reader_and_core_agree(source: Path, faults: list[Fault], copied: bool) -> None:
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory) / "queue"
         if copied:
             shutil.copytree(source, path)
         else:
-            make(path)
+            create_queue(path)
         try:
-            for harm in harms:
-                strike(path, harm)
+            for fault in faults:
+                corrupt(path, fault)
             report = verify(path)
             with inspect(path) as view:
                 expected = [(record.seq, record.body) for record in view.items()]
@@ -166,11 +165,10 @@ def test_the_queue_is_large_enough(source: Path) -> None:
 
 @pytest.mark.parametrize("place", [10, 60], ids=["header", "body"])
 @pytest.mark.parametrize("durability", ["none", "group"])
-def test_damage_where_an_epoch_begins_costs_that_item_alone(
+def test_corruption_at_the_start_of_an_epoch_loses_one_item(
     spool: Path, durability: str, place: int
 ) -> None:
-    """The seqs that the epoch skipped, a million of them, are nobody's, and nothing waits for them:
-    a consumer used to book them as lost, or to stand still before them for ever."""
+    """Sequence numbers skipped by a new epoch must not count as lost or block the consumer."""
     with mpqueue.Queue(spool, durability=durability, **SMALL) as queue:
         queue.put(b"before")
     (spool / "control").unlink()
@@ -197,9 +195,11 @@ def test_damage_where_an_epoch_begins_costs_that_item_alone(
 
 
 @pytest.mark.parametrize("rebuilt", [False, True])
-def test_damage_ahead_of_padding_costs_that_item_alone(spool: Path, rebuilt: bool) -> None:
-    """A crash tore the third of five items, and recovery put padding in its place; now the header
-    of the second fails. The third was settled then: it is not lost once more."""
+def test_corruption_before_padding_loses_one_item(spool: Path, rebuilt: bool) -> None:
+    """An item that recovery replaced with padding must not also be counted as lost.
+
+    A crash tears the third of five items. After recovery, the second item's header is corrupted.
+    """
 
     def wipe(number: int) -> None:
         (segment,) = spool.glob("segment-*")

@@ -1,9 +1,10 @@
-"""Goal: whatever is put off, tried again, moved, parked, given up, put twice or dropped, in any
-order and through crashes, each item is there once, comes when it may, and knows its past.
+"""Test delays, retries, dead letters and deduplication against a model keyed by item id.
 
-Method: random programs against a table of ids. A delay is over at once, or outlasts the test. A
-crash is a copy of the files of the open queue, as the next boot would find them: what was acked
-since the last write of the cursor may come again, and what moved just then may be there twice.
+After any sequence of operations, each item must exist once, be delivered only when due, and keep
+its id, headers and attempt count. Delays either expire immediately or outlast the test.
+
+A crash is simulated by copying the files of the open queue. Items acked since the last cursor write
+may then be redelivered, and items moved since that write may be duplicated.
 """
 
 from __future__ import annotations
@@ -25,25 +26,27 @@ import mpqueue
 
 HOURS = 3600.0
 SOON = 1e-9
-READY, HELD, LATER, PARKED, DEAD, DONE = "ready", "held", "later", "parked", "dead", "done"
-HOW = ("ack", "soon", "hours", "requeue", "park", "dead", "lapse", "nack")
+READY, HELD, DELAYED, PARKED, DEAD, DONE = "ready", "held", "delayed", "parked", "dead", "done"
+HOW = ("ack", "soon", "hours", "requeue", "park", "dead", "expire", "nack")
 
 
 @dataclass
-class Known:
-    """What the model knows of an id."""
+class ExpectedItem:
+    """The expected state of one item."""
 
     body: bytes
     seq: int
     state: str = READY
-    attempts: int | None = 0  # None: a crash has forgotten them
-    unsure: bool = False  # a crash may have undone its last ack, or left its copy and its original
+    attempts: int | None = 0  # None if unknown after a reboot
+    may_reappear: bool = (
+        False  # a crash may have undone its last ack, or left its copy and its original
+    )
 
 
-class Moving(RuleBasedStateMachine):
-    """One queue, its consumer, and what they should say."""
+class RetryMachine(RuleBasedStateMachine):
+    """Drives a queue and its consumer, and tracks the expected state of each item."""
 
-    items: dict[str, Known]
+    items: dict[str, ExpectedItem]
 
     @initialize(durability=st.sampled_from(["none", "group", "sync"]))
     def create(self, durability: str) -> None:
@@ -78,7 +81,7 @@ class Moving(RuleBasedStateMachine):
             del os.environ["MPQ_BOOT_ID"]
 
     def drain(self) -> None:
-        """Nothing is missing, and what waits goes on waiting."""
+        """Check that no item is missing and that delayed items are still in the queue."""
         self.c.ack_many(self.held.values())
         for name in list(self.held):
             self.settle(name, DONE)
@@ -88,8 +91,8 @@ class Moving(RuleBasedStateMachine):
             if item.id in self.held:
                 self.settle(item.id, DONE)
         assert not self.states(READY)
-        doubled = sum(known.unsure for known in self.items.values())
-        assert len(self.states(LATER)) <= len(self.q) <= len(self.states(LATER)) + doubled
+        doubled = sum(known.may_reappear for known in self.items.values())
+        assert len(self.states(DELAYED)) <= len(self.q) <= len(self.states(DELAYED)) + doubled
         letters = {letter.id: letter for letter in self.q.dead}
         assert letters.keys() >= {*self.states(PARKED, DEAD)}
         for name in self.states(DEAD):
@@ -98,16 +101,16 @@ class Moving(RuleBasedStateMachine):
 
     @property
     def exact(self) -> bool:
-        """Since a crash, items that are beyond the window of acks wait for the older ones."""
+        """Whether deliveries are predictable. After a crash, the ack window can block items."""
         return self.boots == 0
 
     def states(self, *states: str) -> list[str]:
         return [name for name, item in self.items.items() if item.state in states]
 
     def settle(self, name: str, state: str) -> None:
-        """The item leaves the hand."""
+        """Record that an item is no longer in flight."""
         self.items[name].state = state
-        self.items[name].unsure = True
+        self.items[name].may_reappear = True
         del self.held[name]
 
     @rule(delay=st.sampled_from([None, SOON, HOURS]), number=st.integers(1, 4))
@@ -118,15 +121,15 @@ class Moving(RuleBasedStateMachine):
             try:
                 seq = self.q.put(body, False, delay=delay, key=body, headers={"n": body.decode()})
             except mpqueue.Full:
-                assert len(self.states(LATER, READY, HELD)) >= 64, "half of the window"
+                assert len(self.states(DELAYED, READY, HELD)) >= 64, "Full was raised too early"
                 return
-            state = LATER if delay == HOURS else READY
-            self.items[f"{self.q.uuid}:{epoch}:{seq}"] = Known(body, seq, state)
+            state = DELAYED if delay == HOURS else READY
+            self.items[f"{self.q.uuid}:{epoch}:{seq}"] = ExpectedItem(body, seq, state)
 
     @precondition(lambda self: self.items)
     @rule(data=st.data())
-    def put_again(self, data: st.DataObject) -> None:
-        """Wherever it is by now, its key brings no second one."""
+    def put_duplicate(self, data: st.DataObject) -> None:
+        """A put with a known key is deduplicated, regardless of the original item's state."""
         known = self.items[data.draw(st.sampled_from(sorted(self.items)))]
         depth = len(self.q)
         assert self.q.put(b"again", False, key=known.body) == known.seq
@@ -136,12 +139,12 @@ class Moving(RuleBasedStateMachine):
         known = self.items[item.id]
         assert item.body == item.key == known.body
         assert item.headers == {"n": known.body.decode()}
-        if item.id in self.held:  # the other one of two
-            assert known.unsure
+        if item.id in self.held:  # a duplicate left by a crash
+            assert known.may_reappear
             item.ack()
             return
-        assert known.state == READY or known.unsure
-        assert known.attempts is None or known.unsure or item.attempts == known.attempts + 1
+        assert known.state == READY or known.may_reappear
+        assert known.attempts is None or known.may_reappear or item.attempts == known.attempts + 1
         known.attempts = item.attempts
         known.state = HELD
         self.held[item.id] = item
@@ -171,13 +174,13 @@ class Moving(RuleBasedStateMachine):
             self.c.park(item)
         elif how == "dead":
             item.dead_letter("broken")
-        elif how == "lapse":
+        elif how == "expire":
             item.extend_lease(0)
         else:
             item.nack({"soon": SOON, "hours": HOURS, "nack": 0}[how])
-        after = {"ack": DONE, "hours": LATER, "park": PARKED, "dead": DEAD}.get(how, READY)
+        after = {"ack": DONE, "hours": DELAYED, "park": PARKED, "dead": DEAD}.get(how, READY)
         self.settle(name, after)
-        if how == "lapse":  # a lease ends on a tick: it may have one to go
+        if how == "expire":  # Lease deadlines are rounded up, so the lease may still be valid.
             with contextlib.suppress(mpqueue.StaleItem):
                 item.nack()
         with pytest.raises(mpqueue.StaleItem):
@@ -185,7 +188,7 @@ class Moving(RuleBasedStateMachine):
 
     @precondition(lambda self: self.states(PARKED, DEAD))
     @rule(data=st.data())
-    def put_back(self, data: st.DataObject) -> None:
+    def redrive(self, data: st.DataObject) -> None:
         name = data.draw(st.sampled_from(sorted(self.states(PARKED, DEAD))))
         known = self.items[name]
         if known.state == PARKED:
@@ -196,7 +199,7 @@ class Moving(RuleBasedStateMachine):
         known.state = READY
 
     @rule(number=st.integers(0, 200))
-    def look(self, number: int) -> None:
+    def peek(self, number: int) -> None:
         seen = self.c.peek_many(number)
         names = [item.id for item in seen]
         if self.exact:
@@ -206,25 +209,25 @@ class Moving(RuleBasedStateMachine):
 
     @rule()
     def flush(self) -> None:
-        """What was settled is settled for good."""
+        """Make all settlements durable."""
         self.q.flush()
         if self.exact:
             for known in self.items.values():
-                known.unsure = False
+                known.may_reappear = False
 
     @precondition(lambda self: self.exact)
     @rule()
-    def drop_all_that_waits(self) -> None:
-        waiting = self.states(READY, LATER)
+    def discard_pending(self) -> None:
+        waiting = self.states(READY, DELAYED)
         assert self.c.discard_until(self.q.stats().next_seq) == len(waiting)
         for name in waiting:
             self.items[name].state = DONE
-            self.items[name].unsure = True
+            self.items[name].may_reappear = True
 
     @precondition(lambda self: len(self.items) > 8 * (self.boots + 1))
     @rule(clean=st.booleans())
     def reboot(self, clean: bool) -> None:
-        """The next boot finds the files; without a clean end, as they are now."""
+        """Reopen a copy of the queue with a new boot id. If `clean`, close it before copying."""
         self.boots += 1
         after = self.directory / str(self.boots)
         if clean:
@@ -241,14 +244,14 @@ class Moving(RuleBasedStateMachine):
         self.open()
         assert self.q.stats().lost_items == 0
         if clean:
-            assert len(self.q) >= len(self.states(READY, LATER))
+            assert len(self.q) >= len(self.states(READY, DELAYED))
 
 
-Moving.TestCase.settings = settings(
+RetryMachine.TestCase.settings = settings(
     max_examples=40,
     stateful_step_count=30,
     deadline=None,
     suppress_health_check=list(HealthCheck),
     print_blob=True,
 )
-test_moving = Moving.TestCase
+test_retries_match_the_model = RetryMachine.TestCase

@@ -1,9 +1,8 @@
-"""Flatness: what a long-lived process of a queue holds does not grow with what others do.
+"""Detect resource leaks in long-lived queue processes.
 
-Samples are taken from outside: descriptors, mappings and resident memory of a process, entries of
-the queue's directory. The medians of the two halves of a run are compared, because a crowd of
-processes that prepare a segment at the same time is a peak and not growth; the slack allows for a
-segment or two.
+The monitor samples a process's file descriptors, mappings and resident memory, or the number of
+files in the queue directory. It compares the medians of the two halves of a run, so that short
+peaks are ignored. SLACK allows for one or two additional segments.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ _SAMPLES_AT_LEAST = 8
 
 
 def sample(pid: int) -> dict[str, int]:
-    """What a living process holds now; empty when it is gone."""
+    """Return the resource usage of a process, or an empty dict if it has exited."""
     process = Path(f"/proc/{pid}")
     try:
         status = (process / "status").read_text()
@@ -31,24 +30,24 @@ def sample(pid: int) -> dict[str, int]:
 
 
 def sample_queue(queue: Path) -> dict[str, int]:
-    """How many entries the queue's directory has."""
+    """Count the entries in the queue directory."""
     return {"files": len(os.listdir(queue))}
 
 
-class Flatness:
-    """Samples of one thing over time."""
+class LeakMonitor:
+    """Collects resource usage samples of one process or queue."""
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.samples: list[dict[str, int]] = []
 
     def add(self, values: dict[str, int]) -> None:
-        """Takes a sample; an empty one counts as none."""
+        """Record a sample, unless it is empty."""
         if values:
             self.samples.append(values)
 
-    def typical(self) -> dict[str, tuple[int, int]]:
-        """The medians of both halves; the first eighth is warming up."""
+    def medians(self) -> dict[str, tuple[int, int]]:
+        """Return the medians of both halves of the run, skipping the first eighth as warm-up."""
         warm = self.samples[len(self.samples) // 8 :]
         first, second = warm[: len(warm) // 2], warm[len(warm) // 2 :]
         return {
@@ -56,18 +55,18 @@ class Flatness:
             for name in warm[0]
         }
 
-    def complaints(self) -> list[str]:
-        """What grew, in words."""
+    def errors(self) -> list[str]:
+        """Return a message for each resource that grew by more than its slack."""
         if len(self.samples) < _SAMPLES_AT_LEAST:
             return [f"{self.name}: only {len(self.samples)} samples"]
         return [
             f"{self.name}: {name} grew from {before} to {after}"
-            for name, (before, after) in self.typical().items()
+            for name, (before, after) in self.medians().items()
             if after > before + SLACK[name]
         ]
 
     def __str__(self) -> str:
         if len(self.samples) < _SAMPLES_AT_LEAST:
             return f"{self.name}: too few samples"
-        values = (f"{name} {a} then {b}" for name, (a, b) in self.typical().items())
+        values = (f"{name} {a} then {b}" for name, (a, b) in self.medians().items())
         return f"{self.name}: {', '.join(values)}"
