@@ -41,14 +41,6 @@ def _insert_subcommand_help(app: Sphinx, page: str, source: list[str]) -> None:
     source[0] = re.sub("<!-- subcommands.*-->", lambda _: "\n\n".join(sections), source[0])
 
 
-def _skip_tuple_fields(
-    app: Sphinx, kind: str, name: str, member: object, *_: object
-) -> bool | None:
-    """Hide the generated docstrings of named tuple fields. The class docstring describes them."""
-    return str(member.__doc__).startswith("Alias for field number") or None
-
-
 def setup(app: Sphinx) -> None:
-    """Register the hooks above."""
+    """Register the hook that generates the command-line reference."""
     app.connect("source-read", _insert_subcommand_help)
-    app.connect("autodoc-skip-member", _skip_tuple_fields)
