@@ -41,6 +41,15 @@ def _insert_subcommand_help(app: Sphinx, page: str, source: list[str]) -> None:
     source[0] = re.sub("<!-- subcommands.*-->", lambda _: "\n\n".join(sections), source[0])
 
 
+def _skip_tuple_fields(
+    app: Sphinx, kind: str, name: str, member: object, *_: object
+) -> bool | None:
+    """Hide the fields of the reader's named tuples, which their class docstrings already list."""
+    is_field = str(member.__doc__).startswith("Alias for field number")
+    return True if is_field and app.env.docname == "reference/api/admin" else None
+
+
 def setup(app: Sphinx) -> None:
-    """Register the hook that generates the command-line reference."""
+    """Register the hooks above."""
     app.connect("source-read", _insert_subcommand_help)
+    app.connect("autodoc-skip-member", _skip_tuple_fields)
