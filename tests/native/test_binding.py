@@ -21,7 +21,7 @@ SUITES = (
     "unit/core/test_headers.py",
     "unit/core/test_queue_api.py",
     "unit/core/test_reserved.py",
-    "unit/dedup/test_keys.py",
+    "unit/dedup/test_dedup_keys.py",
     "unit/delays/test_retries.py",
     "unit/leases/test_leases.py",
 )

@@ -1,7 +1,7 @@
-"""Goal: a close that was cancelled, or that failed, still gives the role and the handle back.
+"""A cancelled or failed close() still releases the consumer role and closes the handle.
 
-Method: all threads of the AsyncQueue are held by jobs that wait for a gate, so that the job of a
-close has not begun when it is cancelled. Who gets the role afterwards proves that it is back.
+The tests block every worker thread of the AsyncQueue, so that close() is cancelled before its job
+starts. Opening another consumer afterward proves that the role was released.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from conftest import OpenQueue
 from mpqueue.aio import AsyncConsumer, AsyncQueue, executor
 
 
-def busy(q: AsyncQueue) -> Callable[[], None]:
-    """Holds every thread; call what it returns to let them go."""
-    gate = threading.Event()
+def block_threads(q: AsyncQueue) -> Callable[[], None]:
+    """Block every worker thread and return a function that unblocks them."""
+    resume = threading.Event()
     for _ in range(executor.THREADS):
-        q._threads.start(gate.wait)
-    return gate.set
+        q._threads.start(resume.wait)
+    return resume.set
 
 
 async def cancelled(call: Awaitable[object]) -> None:
@@ -36,13 +36,13 @@ async def cancelled(call: Awaitable[object]) -> None:
 
 
 @pytest.mark.parametrize("how", ["again", "with", "by itself", "queue"])
-def test_a_close_that_was_cancelled_gives_the_role_back(open_queue: OpenQueue, how: str) -> None:
+def test_cancelled_close_releases_the_consumer_role(open_queue: OpenQueue, how: str) -> None:
     async def main() -> None:
         async with AsyncQueue(open_queue()) as q:
             c = await q.consumer().__aenter__()
             await q.put(b"x")
             item = await c.reserve()
-            let_go = busy(q)
+            unblock = block_threads(q)
             for _ in range(3):
                 await cancelled(c.close())
                 assert not c.closed
@@ -50,7 +50,7 @@ def test_a_close_that_was_cancelled_gives_the_role_back(open_queue: OpenQueue, h
                     open_queue().consumer()
                 with pytest.raises(mpqueue.Closed):
                     await c.reserve()
-            let_go()
+            unblock()
             if how == "again":
                 await asyncio.gather(c.close(), c.close())
             elif how == "with":
@@ -67,7 +67,7 @@ def test_a_close_that_was_cancelled_gives_the_role_back(open_queue: OpenQueue, h
     asyncio.run(main())
 
 
-def test_a_closed_loop_of_somebody_who_waits_does_not_keep_the_role(open_queue: OpenQueue) -> None:
+def test_waiters_on_a_closed_loop_do_not_prevent_close(open_queue: OpenQueue) -> None:
     q = AsyncQueue(open_queue())
     tasks = []
 
@@ -93,32 +93,32 @@ def test_a_closed_loop_of_somebody_who_waits_does_not_keep_the_role(open_queue: 
         task._log_destroy_pending = False
 
 
-def test_a_close_in_a_loop_that_is_gone_is_waited_for_in_the_next(open_queue: OpenQueue) -> None:
+def test_close_started_in_one_loop_can_be_awaited_in_another(open_queue: OpenQueue) -> None:
     q = AsyncQueue(open_queue())
     kept: list[AsyncConsumer] = []
 
     async def first() -> Callable[[], None]:
         kept.append(await q.consumer().__aenter__())
-        let_go = busy(q)
+        unblock = block_threads(q)
         await cancelled(kept[0].close())
-        return let_go
+        return unblock
 
-    async def second(let_go: Callable[[], None]) -> None:
+    async def second(unblock: Callable[[], None]) -> None:
         closing = asyncio.create_task(kept[0].close())
         await asyncio.sleep(0)
         assert not kept[0].closed
-        let_go()
+        unblock()
         await closing
         open_queue().consumer().close()
         await q.close()
 
     loop = asyncio.new_event_loop()
-    let_go = loop.run_until_complete(first())
-    asyncio.run(second(let_go))
+    unblock = loop.run_until_complete(first())
+    asyncio.run(second(unblock))
     loop.close()
 
 
-def test_the_error_of_a_close_is_raised_once_to_who_is_there(open_queue: OpenQueue) -> None:
+def test_close_error_is_raised_once_to_the_next_waiter(open_queue: OpenQueue) -> None:
     class Failing:
         calls = 0
 
@@ -128,21 +128,21 @@ def test_the_error_of_a_close_is_raised_once_to_who_is_there(open_queue: OpenQue
 
     async def main() -> None:
         async with AsyncQueue(open_queue()) as q:
-            failing, let_go = Failing(), busy(q)
-            ending = executor.CloseJob(q._threads, failing.close)
-            await cancelled(ending.wait())
-            let_go()
+            failing, unblock = Failing(), block_threads(q)
+            close_job = executor.CloseJob(q._threads, failing.close)
+            await cancelled(close_job.wait())
+            unblock()
             with pytest.raises(mpqueue.FlushFailed):
-                await ending.wait()
-            await ending.wait()
+                await close_job.wait()
+            await close_job.wait()
             assert failing.calls == 1
-            assert ending.done
+            assert close_job.done
 
     asyncio.run(main())
 
 
 @pytest.mark.parametrize("consumes", [False, True])
-def test_a_close_of_the_queue_that_was_cancelled_closes_it(
+def test_cancelled_queue_close_still_closes_the_handle(
     open_queue: OpenQueue, consumes: bool
 ) -> None:
     async def main() -> None:
@@ -151,9 +151,9 @@ def test_a_close_of_the_queue_that_was_cancelled_closes_it(
         consumer = q.consumer()
         if consumes:
             await consumer.__aenter__()
-        let_go = busy(q)
+        unblock = block_threads(q)
         task = asyncio.create_task(q.close())
-        for _ in range(1 + consumes):  # the consumer's, then the handle's
+        for _ in range(1 + consumes):  # Cancel the close of the consumer, then of the handle.
             for _ in range(3):
                 await asyncio.sleep(0)
             assert not task.done()
@@ -163,8 +163,8 @@ def test_a_close_of_the_queue_that_was_cancelled_closes_it(
         assert not handle.closed
         again = asyncio.create_task(q.close())
         await asyncio.sleep(0)
-        assert not again.done(), "the loop is not held up either"
-        let_go()
+        assert not again.done(), "the second close must wait without blocking the loop"
+        unblock()
         await again
         assert handle.closed
         assert consumer.closed
@@ -175,11 +175,13 @@ def test_a_close_of_the_queue_that_was_cancelled_closes_it(
 
 @pytest.mark.parametrize("durability", ["none", "interval", "group", "sync"])
 @pytest.mark.parametrize("body", [b"x", b"x" * 100_000])
-def test_puts_that_wait_for_the_disk_when_the_queue_is_closed_return(
+def test_puts_waiting_for_a_flush_succeed_when_the_queue_closes(
     open_queue: OpenQueue, durability: str, body: bytes
 ) -> None:
-    """They once raised Closed, although their items were in the queue. Puts of what a thread copies
-    may come too late: those that raise are not in the queue."""
+    """A put raises Closed only if its item is not in the queue.
+
+    A large body is copied in a worker thread, so its put can lose the race with close().
+    """
 
     async def main() -> None:
         handle = open_queue(durability=durability)
@@ -199,16 +201,16 @@ def test_puts_that_wait_for_the_disk_when_the_queue_is_closed_return(
 
 
 @pytest.mark.parametrize("when", ["before it has the role", "while it stands by"])
-def test_a_close_while_the_consumer_is_entered(open_queue: OpenQueue, when: str) -> None:
+def test_close_during_consumer_entry_releases_the_role(open_queue: OpenQueue, when: str) -> None:
     async def main() -> None:
         async with AsyncQueue(open_queue()) as q:
             holder = open_queue().consumer() if when == "while it stands by" else None
             c = q.consumer(3600)
-            let_go = busy(q)
+            unblock = block_threads(q)
             entering = asyncio.create_task(c.__aenter__())
             await asyncio.sleep(0)
             await c.close()
-            let_go()
+            unblock()
             with pytest.raises(mpqueue.Closed):
                 await entering
             assert c.closed

@@ -1,7 +1,7 @@
-"""Goal: an AsyncQueue belongs to one process; a forked child takes nothing from its parent.
+"""A forked child cannot use an inherited AsyncQueue or disturb the parent's use of it.
 
-Method: scripts that fork inside a running loop, whose selector both processes share. The parent
-waits without a bound afterwards: a descriptor that the child took out of the selector hangs it.
+The scripts fork inside a running event loop, so both processes share its selector. The parent then
+waits without a timeout and hangs if the child unregistered a file descriptor.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ _PRELUDE = """
 import asyncio, gc, os, sys, warnings
 import mpqueue
 from mpqueue.aio import AsyncQueue
-warnings.simplefilter("ignore", DeprecationWarning)  # of fork() beside threads
+warnings.simplefilter("ignore", DeprecationWarning)  # fork() warns when threads are running.
 
 async def refused(awaitable):
     try:
@@ -34,7 +34,7 @@ _CHILDREN = {
     "with": "await c.__aexit__(None, None, None); await q.__aexit__(None, None, None)",
     "callback": "c._waiters.clear(); c._dispatch()",
     "reserve": "await refused(c.reserve()); await refused(c.reserve_many(3, timeout=0))",
-    "reserve, nobody in line": "c._waiters.clear(); await refused(c.reserve())",
+    "reserve, no waiters": "c._waiters.clear(); await refused(c.reserve())",
     "watch": "await refused(c._wait_in_order(lambda: None, None))",
     "iterate": "await refused(anext(aiter(c)))",
     "drop": "c = None; gc.collect()",
@@ -43,7 +43,9 @@ _CHILDREN = {
 
 @pytest.mark.parametrize("watched", [True, False])
 @pytest.mark.parametrize("act", _CHILDREN)
-def test_the_parent_goes_on(run_python: RunPython, spool: Path, act: str, watched: bool) -> None:
+def test_parent_is_unaffected_by_calls_in_the_child(
+    run_python: RunPython, spool: Path, act: str, watched: bool
+) -> None:
     script = f"""
 async def main():
     async with AsyncQueue(mpqueue.Queue(sys.argv[1])) as q, q.consumer() as c:
@@ -72,7 +74,7 @@ asyncio.run(main())
     run_python(_PRELUDE + script, spool)
 
 
-def test_every_call_of_a_child_is_refused_before_it_does_anything(
+def test_calls_in_the_child_raise_closed_without_side_effects(
     run_python: RunPython, spool: Path
 ) -> None:
     script = """
@@ -115,10 +117,10 @@ asyncio.run(main())
     assert run_python(_PRELUDE + script, spool) == "[b'a', b'b', b'of the handle']\n"
 
 
-def test_what_was_handed_to_a_task_stays_with_the_parent(
+def test_item_delivered_to_a_task_stays_reserved_in_the_parent(
     run_python: RunPython, spool: Path
 ) -> None:
-    """The child cancels its copy of a task that an item is on its way to."""
+    """The child cancels its copy of a task that has been assigned an item but has not run yet."""
     script = """
 async def main():
     async with AsyncQueue(mpqueue.Queue(sys.argv[1])) as q, q.consumer() as c:
@@ -140,7 +142,7 @@ asyncio.run(main())
 
 
 @pytest.mark.parametrize("leave", ["sys.exit(0)", "raise Oops"])
-def test_a_child_that_leaves_async_with_ends_as_it_wanted(
+def test_leaving_async_with_in_the_child_preserves_its_exit_status(
     run_python: RunPython, spool: Path, leave: str
 ) -> None:
     script = f"""
@@ -154,7 +156,7 @@ async def main():
             {leave}
         status = os.waitpid(pid, 0)[1]
         print(os.waitstatus_to_exitcode(status), flush=True)
-        os._exit(0)  # the child closed its copy of the loop, which harms this one
+        os._exit(0)  # Skip cleanup, because the child's loop shutdown changed the shared selector.
 try:
     asyncio.run(main())
 except Oops:
@@ -164,7 +166,7 @@ except Oops:
     assert run_python(_PRELUDE + script, spool) == expected
 
 
-def test_a_child_wraps_the_handle_anew(run_python: RunPython, spool: Path) -> None:
+def test_child_can_wrap_the_handle_in_a_new_async_queue(run_python: RunPython, spool: Path) -> None:
     script = """
 handle = mpqueue.Queue(sys.argv[1], durability="group")
 q = AsyncQueue(handle)

@@ -1,7 +1,4 @@
-"""Goal: `async for` never acks, and `with item:` settles the item however its block ends.
-
-Method: every way to leave the body, then a look at the counters before the loop runs again.
-"""
+"""`async for` never acks an item, and `with item:` settles it however the block exits."""
 
 from __future__ import annotations
 
@@ -69,14 +66,14 @@ LEAVE = [leave_by_break, leave_by_exception, leave_by_cancellation]
 
 @pytest.mark.parametrize("durability", ["none", "sync"])
 @pytest.mark.parametrize("leave", LEAVE, ids=lambda leave: leave.__name__)
-def test_the_item_in_hand_is_ready_again_at_once(
+def test_leaving_the_loop_nacks_the_current_item_immediately(
     open_queue: OpenQueue, leave: Callable[[AsyncConsumer], Awaitable[object]], durability: str
 ) -> None:
     async def main() -> None:
         async with AsyncQueue(open_queue(durability=durability)) as q, q.consumer() as c:
             await q.put_many([b"a", b"b", b"c"])
             await leave(c)
-            stats = q.queue.stats()  # no turn of the loop lies between
+            stats = q.queue.stats()  # The event loop has not run since leave() returned.
             assert (stats.reserved_items, stats.items_acked, stats.items_nacked) == (0, 1, 1)
             item = await c.reserve()
             assert (item.body, item.attempts) == (b"b", 2)
@@ -85,7 +82,7 @@ def test_the_item_in_hand_is_ready_again_at_once(
     asyncio.run(main())
 
 
-def test_what_the_body_settled_stays_settled(open_queue: OpenQueue) -> None:
+def test_with_block_respects_an_explicit_ack_or_nack(open_queue: OpenQueue) -> None:
     async def main() -> None:
         async with AsyncQueue(open_queue()) as q, q.consumer() as c:
             await q.put_many([b"a", b"b", b"c"])
@@ -124,7 +121,7 @@ def test_a_loop_that_does_not_settle_raises(open_queue: OpenQueue, count: int) -
 def test_any_number_of_tasks_share_a_consumer_until_it_is_sealed(
     open_queue: OpenQueue, tasks: int, items: int
 ) -> None:
-    """Each item goes to one of them; seal ends all, those that wait too; none has a thread."""
+    """Each item reaches one task, seal() also ends idle tasks, and no task needs its own thread."""
 
     async def main() -> None:
         before = len(os.listdir("/proc/self/task"))
@@ -138,7 +135,7 @@ def test_any_number_of_tasks_share_a_consumer_until_it_is_sealed(
                         seen.append(item.seq)
                         if len(seen) == min(tasks, items):
                             together.set()
-                        await together.wait()  # for ever, if they were not all at work at once
+                        await together.wait()  # This hangs unless the tasks run concurrently.
 
             async with asyncio.TaskGroup() as group:
                 for _ in range(tasks):
@@ -147,13 +144,13 @@ def test_any_number_of_tasks_share_a_consumer_until_it_is_sealed(
                 await q.seal()
             assert sorted(seen) == list(range(1, items + 1))
             assert len(q.queue) == 0
-            core = 1  # it watches for items
+            core = 1  # The C extension runs one thread that watches for items.
             assert len(os.listdir("/proc/self/task")) <= before + THREADS + core
 
     asyncio.run(main())
 
 
-def test_closing_inside_the_body_gives_the_item_back(open_queue: OpenQueue) -> None:
+def test_item_is_redelivered_after_close_inside_the_loop(open_queue: OpenQueue) -> None:
     async def main() -> None:
         async with AsyncQueue(open_queue()) as q:
             await q.put(b"a")

@@ -1,7 +1,7 @@
-"""Goal: an awaited put keeps the queue's promises and never holds up the loop.
+"""An async put has the guarantees of Queue.put() and never blocks the event loop.
 
-Method: real queues; where a flush or a full queue is meant to last, it lasts until the loop itself
-ends it, so a loop that is held up hangs.
+In these tests, only code on the event loop can unblock a flush or free capacity. A put that blocks
+the loop therefore hangs the test.
 """
 
 from __future__ import annotations
@@ -20,41 +20,43 @@ from conftest import OpenQueue
 from mpqueue.aio import AsyncQueue, executor
 
 
-class GatedFlush(mpqueue.Queue):
-    """Flushes wait for `gate`."""
+class BlockedFlushQueue(mpqueue.Queue):
+    """A queue whose flush waits do not return until `resume` is set."""
 
     def __init__(self, *args: object, **options: object) -> None:
-        self.gate = threading.Event()
+        self.resume = threading.Event()
         self.entered = threading.Event()
         super().__init__(*args, **options)
 
     def _await_flush(self, ticket: int, /) -> None:
         self.entered.set()
-        self.gate.wait()
+        self.resume.wait()
         super()._await_flush(ticket)
 
 
 @pytest.fixture
-def gated(spool: Path) -> Iterator[Callable[..., GatedFlush]]:
-    """Makes one; at the end its threads go on, whatever failed."""
-    made: list[GatedFlush] = []
+def open_blocked(spool: Path) -> Iterator[Callable[..., BlockedFlushQueue]]:
+    """Yield a BlockedFlushQueue factory. Teardown unblocks and closes every queue it opened."""
+    opened: list[BlockedFlushQueue] = []
 
-    def maker(kind: type[GatedFlush] = GatedFlush, **options: object) -> GatedFlush:
-        made.append(kind(spool, **options))
-        return made[-1]
+    def opener(
+        kind: type[BlockedFlushQueue] = BlockedFlushQueue, **options: object
+    ) -> BlockedFlushQueue:
+        opened.append(kind(spool, **options))
+        return opened[-1]
 
-    yield maker
-    for handle in made:
-        handle.gate.set()
+    yield opener
+    for handle in opened:
+        handle.resume.set()
         handle.close()
 
 
 @pytest.mark.parametrize("durability", ["none", "interval", "group", "sync"])
-def test_puts_go_in_in_the_order_of_their_calls(open_queue: OpenQueue, durability: str) -> None:
+def test_puts_are_enqueued_in_call_order(open_queue: OpenQueue, durability: str) -> None:
     async def main() -> None:
         async with AsyncQueue(open_queue(durability=durability, capacity=50)) as q:
             bodies = [b"%d" % number for number in range(200)]
-            bodies[17] += bytes(100_000)  # copied in a thread
+            bodies[17] += bytes(100_000)  # A body this large is copied in a worker thread.
             puts = [asyncio.create_task(q.put(body)) for body in bodies]
             async with q.consumer() as c:
                 seen = []
@@ -75,35 +77,35 @@ def test_puts_go_in_in_the_order_of_their_calls(open_queue: OpenQueue, durabilit
 
 
 @pytest.mark.parametrize("durability", ["group", "sync"])
-def test_a_flush_does_not_hold_up_the_loop(
-    gated: Callable[..., GatedFlush], durability: str
+def test_flush_does_not_block_the_loop(
+    open_blocked: Callable[..., BlockedFlushQueue], durability: str
 ) -> None:
     async def main() -> None:
-        handle = gated(durability=durability)
+        handle = open_blocked(durability=durability)
         async with AsyncQueue(handle) as q:
             puts = [asyncio.create_task(q.put(b"%d" % number)) for number in range(3)]
             while not handle.entered.is_set() or len(handle) < 3:
-                await asyncio.sleep(0)  # the loop runs meanwhile
+                await asyncio.sleep(0)
             puts[1].cancel()
             await asyncio.wait([puts[1]])
             assert puts[1].cancelled()
             assert not puts[0].done()
-            handle.gate.set()
+            handle.resume.set()
             assert (await puts[0], await puts[2]) == (1, 3)
-            assert len(handle) == 3, "a put that waits for the disk only is in"
+            assert len(handle) == 3, "a put cancelled during its flush must stay in the queue"
 
     asyncio.run(main())
 
 
-def test_puts_share_flushes_and_threads(gated: Callable[..., GatedFlush]) -> None:
+def test_puts_share_flushes_and_threads(open_blocked: Callable[..., BlockedFlushQueue]) -> None:
     async def main() -> None:
         before = len(os.listdir("/proc/self/task"))
-        handle = gated(durability="group")
+        handle = open_blocked(durability="group")
         async with AsyncQueue(handle) as q:
             puts = [asyncio.create_task(q.put(b"x")) for _ in range(500)]
             while len(handle) < 500:
                 await asyncio.sleep(0)
-            handle.gate.set()
+            handle.resume.set()
             assert len(set(await asyncio.gather(*puts))) == 500
             stats = handle.stats()
             assert stats.unsynced_items == 0
@@ -114,11 +116,11 @@ def test_puts_share_flushes_and_threads(gated: Callable[..., GatedFlush]) -> Non
 
 
 @pytest.mark.parametrize("waits", ["for the disk", "for room"])
-def test_a_loop_that_was_closed_meanwhile_holds_up_no_other(
-    gated: Callable[..., GatedFlush], waits: str
+def test_put_abandoned_on_a_closed_loop_does_not_block_another_loop(
+    open_blocked: Callable[..., BlockedFlushQueue], waits: str
 ) -> None:
-    """As when each request, or each test, has an asyncio.run() of its own."""
-    handle = gated(durability="group", capacity=2)
+    """An application may run each request or each test in a separate event loop."""
+    handle = open_blocked(durability="group", capacity=2)
     q = AsyncQueue(handle)
     if waits == "for room":
         handle.put_many([b"x"] * 2)
@@ -131,33 +133,33 @@ def test_a_loop_that_was_closed_meanwhile_holds_up_no_other(
     loop = asyncio.new_event_loop()
     loop.run_until_complete(leave_a_put())
     abandoned = asyncio.all_tasks(loop)
-    loop.close()  # without the cancellation that asyncio.run() would see to
+    loop.close()  # Unlike asyncio.run(), this does not cancel pending tasks.
 
     async def main() -> None:
         if waits == "for room":
             async with q.consumer() as c:
                 await c.ack_many(await c.reserve_many(2))
-        handle.gate.set()
+        handle.resume.set()
         await q.put(b"next", 60)
         await q.close()
 
     asyncio.run(main())
     (task,) = abandoned
-    task._log_destroy_pending = False  # asyncio would complain of it, rightly
+    task._log_destroy_pending = False  # Suppress the expected warning about a pending task.
 
 
-def test_a_failed_flush_is_told_to_every_put_that_waits_for_it(
-    gated: Callable[..., GatedFlush],
+def test_failed_flush_raises_in_every_waiting_put(
+    open_blocked: Callable[..., BlockedFlushQueue],
 ) -> None:
-    class Failing(GatedFlush):
+    class Failing(BlockedFlushQueue):
         def _await_flush(self, ticket: int, /) -> None:
             super()._await_flush(ticket)
             raise mpqueue.FlushFailed(5, "the disk is gone")
 
     async def main() -> None:
-        handle = gated(Failing, durability="group")
+        handle = open_blocked(Failing, durability="group")
         async with AsyncQueue(handle) as q:
-            handle.gate.set()
+            handle.resume.set()
             results = await asyncio.gather(*(q.put(b"x") for _ in range(9)), return_exceptions=True)
             assert {type(result) for result in results} == {mpqueue.FlushFailed}
 
@@ -165,7 +167,7 @@ def test_a_failed_flush_is_told_to_every_put_that_waits_for_it(
 
 
 @pytest.mark.parametrize("bound", ["capacity", "bytes"])
-def test_full_when_the_time_is_up(open_queue: OpenQueue, bound: str) -> None:
+def test_put_raises_full_after_the_timeout(open_queue: OpenQueue, bound: str) -> None:
     options = {"capacity": 2} if bound == "capacity" else {"max_bytes": 256}
 
     async def main() -> None:
@@ -193,14 +195,14 @@ def test_full_when_the_time_is_up(open_queue: OpenQueue, bound: str) -> None:
     asyncio.run(main())
 
 
-def test_many_take_keys_and_a_delay_as_the_queue_does(open_queue: OpenQueue) -> None:
+def test_put_many_accepts_dedup_keys_and_a_delay(open_queue: OpenQueue) -> None:
     async def main() -> None:
         async with AsyncQueue(open_queue(key_window=8)) as q:
             names = ("a", None, b"b")
             seqs = await q.put_many([b"1", b"2", b"3"], keys=iter(names), delay=3600)
             assert seqs == [1, 2, 3]
             again = await q.put_many([b"1", b"4"], keys=["a", "c"])
-            assert again == [1, 4], "the first was put before"
+            assert again == [1, 4], "the first item must be deduplicated"
             async with q.consumer() as c:
                 ready = await c.reserve_many(9, timeout=0)
                 assert [item.body for item in ready] == [b"4"]
@@ -209,14 +211,14 @@ def test_many_take_keys_and_a_delay_as_the_queue_does(open_queue: OpenQueue) -> 
     asyncio.run(main())
 
 
-def test_five_hundred_blocked_puts_park_no_thread_each(open_queue: OpenQueue) -> None:
+def test_blocked_puts_share_one_thread(open_queue: OpenQueue) -> None:
     async def main() -> None:
         async with AsyncQueue(open_queue(capacity=1, durability="none")) as q:
             first = await q.put(b"first")
             before = len(os.listdir("/proc/self/task"))
             puts = [asyncio.create_task(q.put(b"%d" % number)) for number in range(500)]
             await asyncio.sleep(0)
-            while q.queue.stats().full < 1:  # one of them waits in the core
+            while q.queue.stats().full < 1:  # Wait until one put blocks in the C extension.
                 await asyncio.sleep(0)
             assert len(os.listdir("/proc/self/task")) <= before + 1
             for task in puts[1::2]:
@@ -228,18 +230,18 @@ def test_five_hundred_blocked_puts_park_no_thread_each(open_queue: OpenQueue) ->
                     bodies.append(item.body)
                     item.ack()
                 assert bodies == [b"first", *(b"%d" % number for number in range(0, 500, 2))]
-                assert await c.reserve(0.001) is None, "cancelled before it began: not in"
+                assert await c.reserve(0.001) is None, "a put cancelled early must add no item"
             assert await puts[0] == first + 1
             assert len(q.queue) == 0
 
     asyncio.run(main())
 
 
-def test_one_put_that_had_to_wait_sends_no_other_through_a_thread(spool: Path) -> None:
-    """Each one behind it took a thread, and a flush, of its own: a hundred times as slow."""
+def test_later_puts_run_on_the_loop_after_one_put_blocks(spool: Path) -> None:
+    """Using a worker thread and a separate flush for each later put would be much slower."""
 
-    class Hesitant(mpqueue.Queue):
-        """The first claim would have to wait, as for the next segment file."""
+    class FirstClaimBlocks(mpqueue.Queue):
+        """A queue whose first claim reports that it would block, as at a segment boundary."""
 
         on_the_loop, in_a_thread = 0, 0
 
@@ -253,7 +255,7 @@ def test_one_put_that_had_to_wait_sends_no_other_through_a_thread(spool: Path) -
     async def main() -> None:
         with mpqueue.Queue(spool) as q:
             q.put(b"makes the first segment")
-        async with AsyncQueue(Hesitant(spool)) as q:
+        async with AsyncQueue(FirstClaimBlocks(spool)) as q:
             seqs = await asyncio.gather(*(q.put(b"%d" % number) for number in range(500)))
             assert seqs == sorted(seqs)
             assert q.queue.in_a_thread < 10
@@ -261,8 +263,8 @@ def test_one_put_that_had_to_wait_sends_no_other_through_a_thread(spool: Path) -
     asyncio.run(main())
 
 
-def test_a_put_that_is_cancelled_while_a_thread_waits_for_room(open_queue: OpenQueue) -> None:
-    """Its outcome is unknown, but whole; and the next put has its turn."""
+def test_cancelling_a_put_that_waits_for_capacity(open_queue: OpenQueue) -> None:
+    """The cancelled item is enqueued intact or not at all, and the next put proceeds."""
 
     async def main() -> None:
         async with AsyncQueue(open_queue(capacity=1)) as q, q.consumer() as c:
@@ -288,7 +290,7 @@ def test_a_put_that_is_cancelled_while_a_thread_waits_for_room(open_queue: OpenQ
 
 
 @pytest.mark.parametrize("how", ["queue", "handle"])
-def test_close_ends_puts_that_wait(open_queue: OpenQueue, how: str) -> None:
+def test_close_interrupts_blocked_puts(open_queue: OpenQueue, how: str) -> None:
     async def main() -> None:
         async with AsyncQueue(open_queue(capacity=1)) as q:
             await q.put(b"first")
@@ -309,7 +311,7 @@ def test_close_ends_puts_that_wait(open_queue: OpenQueue, how: str) -> None:
     asyncio.run(main())
 
 
-def test_many_items_and_wrong_ones(open_queue: OpenQueue) -> None:
+def test_put_and_put_many_validate_their_items(open_queue: OpenQueue) -> None:
     async def main() -> None:
         async with AsyncQueue(open_queue()) as q:
             assert await q.put_many([b"a", bytearray(b"b")]) == range(1, 3)
@@ -334,7 +336,7 @@ def test_many_items_and_wrong_ones(open_queue: OpenQueue) -> None:
     asyncio.run(main())
 
 
-def test_an_interpreter_ends_while_a_put_waits(spool: Path, run_python: object) -> None:
+def test_interpreter_exits_while_a_put_is_blocked(spool: Path, run_python: object) -> None:
     script = """
     import asyncio, sys
     import mpqueue

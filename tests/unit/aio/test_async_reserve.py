@@ -1,7 +1,6 @@
-"""Goal: tasks that reserve get each item once, in turn; a cancelled one takes nothing with it.
+"""Waiting tasks receive items in FIFO order, and cancelling a task never loses an item.
 
-Method: real loops (asyncio.run) over real queues; producers are other processes where that
-matters. Random choices come from a printed seed.
+Randomized tests print their seed. Set MPQ_SEED to repeat a run.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from mpqueue.aio import AsyncConsumer, AsyncQueue
 SEED = int(os.environ.get("MPQ_SEED", str(random.SystemRandom().randrange(1 << 32))))
 
 
-def test_items_come_in_order_and_waiters_in_turn(open_queue: OpenQueue) -> None:
+def test_items_and_waiters_are_served_in_fifo_order(open_queue: OpenQueue) -> None:
     async def main() -> None:
         async with AsyncQueue(open_queue(durability="none")) as q, q.consumer() as c:
             waiting = [asyncio.create_task(c.reserve()) for _ in range(50)]
@@ -58,7 +57,7 @@ def test_timeouts(open_queue: OpenQueue) -> None:
             first = asyncio.create_task(c.reserve(3600))
             second = asyncio.create_task(c.reserve_many(5, timeout=float("inf")))
             third = asyncio.create_task(c.reserve(0.001))
-            assert await third is None, "its time is up, whoever stands before it"
+            assert await third is None, "the timeout must apply even when other tasks are ahead"
             await q.put_many([b"a", b"b", b"c"])
             assert (await first).body == b"a"
             assert [item.body for item in await second] == [b"b", b"c"]
@@ -67,7 +66,7 @@ def test_timeouts(open_queue: OpenQueue) -> None:
     asyncio.run(main())
 
 
-def test_what_was_taken_for_a_cancelled_task_was_never_handed_out(open_queue: OpenQueue) -> None:
+def test_delivery_to_a_cancelled_task_counts_no_attempt(open_queue: OpenQueue) -> None:
     async def main() -> None:
         async with AsyncQueue(open_queue(durability="none")) as q, q.consumer() as c:
             one = asyncio.create_task(c.reserve())
@@ -75,13 +74,13 @@ def test_what_was_taken_for_a_cancelled_task_was_never_handed_out(open_queue: Op
             last = asyncio.create_task(c.reserve())
             await asyncio.sleep(0)
             q.queue.put_many([b"a", b"b", b"c"])
-            c._dispatch()  # as the loop does: all have theirs, and none has run yet
+            c._dispatch()  # Assign the items as the event loop would, before any task resumes.
             assert q.queue.stats().reserved_items == 3
             q.put_nowait(b"d")
             one.cancel()
             many.cancel()
             item = await last
-            assert (item.body, item.attempts) == (b"a", 1), "the lowest one is ready again"
+            assert (item.body, item.attempts) == (b"a", 1), "the oldest item must be ready again"
             item.ack()
             assert one.cancelled()
             assert many.cancelled()
@@ -96,7 +95,7 @@ def test_what_was_taken_for_a_cancelled_task_was_never_handed_out(open_queue: Op
     asyncio.run(main())
 
 
-def test_a_loss_that_a_cancelled_task_was_to_hear_of_is_told_to_another(
+def test_loss_assigned_to_a_cancelled_task_is_reported_to_another(
     open_queue: OpenQueue,
 ) -> None:
     async def main() -> None:
@@ -130,7 +129,7 @@ def test_a_loss_that_a_cancelled_task_was_to_hear_of_is_told_to_another(
     asyncio.run(main())
 
 
-def test_a_storm_of_cancellations_loses_and_charges_nothing(open_queue: OpenQueue) -> None:
+def test_random_cancellations_lose_no_items_and_count_no_attempts(open_queue: OpenQueue) -> None:
     print(f"MPQ_SEED={SEED}")
     rng = random.Random(SEED)
 
@@ -183,7 +182,7 @@ for number in range(int(sys.argv[3])):
 """
 
 
-def test_a_thousand_tasks_share_what_other_processes_put(open_queue: OpenQueue) -> None:
+def test_a_thousand_tasks_consume_items_from_other_processes(open_queue: OpenQueue) -> None:
     names, each = ("p", "q", "r"), 3000
     q = open_queue(durability="none")
     command = [sys.executable, "-P", "-c", _PRODUCER, q.path]
@@ -191,16 +190,16 @@ def test_a_thousand_tasks_share_what_other_processes_put(open_queue: OpenQueue) 
 
     async def main() -> None:
         got: list[bytes] = []
-        in_hand = most = 0
+        in_flight = most = 0
 
         async def worker(c: AsyncConsumer) -> None:
-            nonlocal in_hand, most
+            nonlocal in_flight, most
             async for item in c:
                 with item:
-                    in_hand += 1
-                    most = max(most, in_hand)
+                    in_flight += 1
+                    most = max(most, in_flight)
                     await asyncio.sleep(0)
-                    in_hand -= 1
+                    in_flight -= 1
                     got.append(item.body)
 
         async with AsyncQueue(open_queue()) as aq, aq.consumer() as c:
@@ -211,7 +210,7 @@ def test_a_thousand_tasks_share_what_other_processes_put(open_queue: OpenQueue) 
                     assert await asyncio.to_thread(producer.wait) == 0
                 await aq.seal()
             assert len(aq.queue) == 0
-        print(f"{most} items in hand at once")
+        print(f"{most} items in flight at once")
         assert sorted(got) == sorted(
             b"%s:%d" % (name.encode(), number) for name in names for number in range(each)
         )
@@ -235,8 +234,7 @@ for number in range(rounds):
 
 @pytest.mark.parametrize("durability", ["none", "group"])
 def test_no_wakeup_is_lost(open_queue: OpenQueue, durability: str) -> None:
-    """One item at a time, put at a random moment around the one at which the descriptor is armed
-    again. A lost ring leaves both waiting for ever."""
+    """Each put races with rearming the notification fd. A lost wakeup hangs both processes."""
     print(f"MPQ_SEED={SEED}")
     rounds = 5000 if durability == "none" else 1000
     q = open_queue(durability=durability)
@@ -263,7 +261,7 @@ def test_no_wakeup_is_lost(open_queue: OpenQueue, durability: str) -> None:
     assert producer.wait() == 0
 
 
-def test_waiting_starts_one_thread_once(open_queue: OpenQueue) -> None:
+def test_repeated_waits_start_no_additional_threads(open_queue: OpenQueue) -> None:
     def threads() -> int:
         return len(os.listdir("/proc/self/task"))
 
@@ -287,7 +285,7 @@ def test_waiting_starts_one_thread_once(open_queue: OpenQueue) -> None:
     asyncio.run(main())
 
 
-def test_tasks_that_wait_cost_no_cpu(open_queue: OpenQueue) -> None:
+def test_waiting_tasks_use_almost_no_cpu(open_queue: OpenQueue) -> None:
     code = "import time, mpqueue, sys; q = mpqueue.Queue(sys.argv[1]); time.sleep(3); q.seal()"
 
     async def main() -> None:
@@ -382,7 +380,7 @@ def test_a_consumer_belongs_to_one_loop(open_queue: OpenQueue) -> None:
     asyncio.run(second())
 
 
-def test_takes_without_a_wait_let_other_tasks_run(open_queue: OpenQueue) -> None:
+def test_nonblocking_reserves_yield_to_other_tasks(open_queue: OpenQueue) -> None:
     async def main() -> None:
         async with AsyncQueue(open_queue(durability="none")) as q, q.consumer() as c:
             q.queue.put_many([b""] * 4000)

@@ -1,6 +1,6 @@
-"""Goal: the descriptor serves other event loops: select, trio, gevent, and uvloop under aio.
+"""Consumer.fileno() works with selectors, trio and gevent, and AsyncQueue works with uvloop.
 
-Method: an item at a time from another process, each asked for when the one before was settled.
+A producer process puts one item at a time and waits for its ack, so the consumer waits repeatedly.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What runs in the processes of test_processes.py: a module, so that spawn can import it."""
+"""Subprocess code for test_processes.py. It is a module so that spawned children can import it."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from mpqueue import codecs
 
 
 class Job(msgspec.Struct, frozen=True):
-    """An item with a type."""
+    """A typed item for the msgspec codec."""
 
     producer: int
     number: int
 
 
 class Point:
-    """An object that only pickle can carry."""
+    """An object that only the pickle codec can encode."""
 
     def __init__(self, x: int) -> None:
         self.x = x
@@ -44,12 +44,12 @@ MAKERS: dict[str, tuple[Any, Any]] = {
 
 
 def value_of(name: str, producer: int, number: int) -> Any:
-    """The item that a producer puts."""
+    """Return the value that `producer` puts as item `number` with the codec `name`."""
     return MAKERS[name][1](producer, number)
 
 
 def put_values(name: str, queue: mpqueue.Queue[Any], producer: int) -> int:
-    """Puts by each of the ways."""
+    """Put one producer's values using every put method, and return the process id."""
     values = [value_of(name, producer, number) for number in range(PER_CHILD)]
     queue.put(values[0])
     queue.put_nowait(values[1])
@@ -61,7 +61,7 @@ def put_values(name: str, queue: mpqueue.Queue[Any], producer: int) -> int:
 
 
 def check_values(name: str, queue: mpqueue.Queue[Any], producers: int) -> None:
-    """Every producer's items are there, in its order."""
+    """Consume the queue and check that each producer's items arrive completely and in order."""
     left = {producer: list(range(PER_CHILD)) for producer in range(producers)}
     for _ in range(producers * PER_CHILD):
         value = queue.get()
@@ -70,13 +70,13 @@ def check_values(name: str, queue: mpqueue.Queue[Any], producers: int) -> None:
                 numbers.pop(0)
                 break
         else:
-            raise AssertionError(f"out of place: {value!r}")
+            raise AssertionError(f"unexpected or out-of-order value: {value!r}")
         queue.task_done()
     assert queue.join(timeout=0)
 
 
 def processes(method: str, name: str, path: str) -> None:
-    """Children of a method put through the handle that they inherit or unpickle."""
+    """Start children with the given start method. Each puts through the parent's handle."""
     context: Any = multiprocessing.get_context(method)
     with mpqueue.Queue(path, codec=MAKERS[name][0]) as queue:
         children = [
@@ -92,7 +92,7 @@ def processes(method: str, name: str, path: str) -> None:
 
 
 def pools(method: str, name: str, path: str) -> None:
-    """A Pool gets the handle with each task, an executor once at its start."""
+    """Pass the handle to a Pool with each task, and to an executor through its initializer."""
     context: Any = multiprocessing.get_context(method)
     with mpqueue.Queue(path, codec=MAKERS[name][0]) as queue:
         with context.Pool(2) as pool:
@@ -120,7 +120,7 @@ def _put_kept(producer: int) -> None:
 
 
 def joinable(method: str, path: str, *, ours: bool) -> None:
-    """A program for multiprocessing.JoinableQueue; one line chooses the queue."""
+    """Run a program written for multiprocessing.JoinableQueue, on mpqueue if `ours` is true."""
     context: Any = multiprocessing.get_context(method)
     q = mpqueue.Queue(path, codec="unsafe-pickle") if ours else context.JoinableQueue()
     worker = context.Process(target=_consume, args=(q,))
@@ -161,7 +161,7 @@ def _consume(q: Any) -> None:
 
 
 def broken(method: str, path: str) -> None:
-    """A CodecError travels home from a pool; the item stays where it was."""
+    """Check that a worker's CodecError reaches the parent and that the item stays in the queue."""
     context: Any = multiprocessing.get_context(method)
     with mpqueue.Queue(path, codec="json") as queue:
         with mpqueue.Queue(path, raw=True) as raw:

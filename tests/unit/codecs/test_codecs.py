@@ -1,7 +1,7 @@
-"""Goal: what a codec encodes it decodes to the same, and what it cannot have encoded it refuses.
+"""Each codec round-trips valid values and rejects malformed input.
 
-Method: hypothesis over the values of each codec, and over bytes that no codec made; every decoder
-is given bytes and a read-only view, as consumers hand them out.
+Hypothesis generates both the values and the malformed bodies. Decoders are tested with bytes and
+with read-only memoryviews, because a consumer can deliver either.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ class Job(msgspec.Struct):
 
 FLOATS = st.floats(allow_nan=False, allow_infinity=False)
 TEXT = st.text(st.characters(exclude_categories=["Cs"]))
-# A loaded machine fails no test.
-patient = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
+# Disable Hypothesis's time limits so that the tests pass on a busy machine.
+no_deadline = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
 LEAVES = st.none() | st.booleans() | st.integers(-(1 << 63), (1 << 64) - 1) | FLOATS | TEXT
 
 
@@ -63,8 +63,8 @@ ARRAYS = arrays.arrays(
 )
 
 
-def both(codec: codecs.Codec[Any], value: Any) -> tuple[Any, Any]:
-    """Decoded from bytes and from a view."""
+def round_trip(codec: codecs.Codec[Any], value: Any) -> tuple[Any, Any]:
+    """Encode `value` and return it decoded twice, from bytes and from a memoryview."""
     body = bytes(memoryview(codec.encode(value)))
     return codec.decode(body), codec.decode(memoryview(body))  # type: ignore[arg-type]
 
@@ -81,42 +81,42 @@ CODECS: dict[str, tuple[Callable[[], codecs.Codec[Any]], st.SearchStrategy[Any]]
 
 
 @pytest.mark.parametrize("name", CODECS)
-@patient
+@no_deadline
 @given(data=st.data())
-def test_values_come_back(name: str, data: st.DataObject) -> None:
+def test_values_round_trip(name: str, data: st.DataObject) -> None:
     make, values = CODECS[name]
     value = data.draw(values)
-    for decoded in both(make(), value):
+    for decoded in round_trip(make(), value):
         assert decoded == value
         assert type(decoded) is type(value)
 
 
-@patient
+@no_deadline
 @given(array=ARRAYS, order=st.sampled_from("CF"), step=st.sampled_from([1, 2, -1]))
 @example(array=numpy.zeros((3, 0), "<f8"), order="F", step=-1)
 @example(array=numpy.array(7, ">i4"), order="C", step=1)
-def test_arrays_come_back_read_only_with_dtype_and_shape(
+def test_arrays_round_trip_read_only_with_dtype_and_shape(
     array: numpy.ndarray[Any, Any], order: Any, step: int
 ) -> None:
     try:
         codecs.Numpy().encode(array)
-    except UnicodeEncodeError:  # names and titles of fields: see below
+    except UnicodeEncodeError:  # Field names outside Latin-1 have their own test.
         reject()
     array = numpy.asarray(array, order=order)
     if array.ndim:
         array = array[::step]
     for codec in (codecs.Numpy(), codecs.Numpy(array.dtype), codecs.Zstd("numpy")):
-        for decoded in both(codec, array):
+        for decoded in round_trip(codec, array):
             assert (decoded.dtype, decoded.shape) == (array.dtype, array.shape)
             assert decoded.tobytes() == array.tobytes()
             assert not decoded.flags.writeable
             with pytest.raises(ValueError, match="WRITEABLE"):
                 decoded.flags.writeable = True
-        own = bytearray(codec.encode(array))  # as a codec around this one may make it
+        own = bytearray(codec.encode(array))  # A wrapping codec may pass a writable buffer.
         assert not codec.decode(own).flags.writeable  # type: ignore[arg-type]
 
 
-def test_an_array_item_is_a_npy_file_and_its_value_a_view_of_it() -> None:
+def test_arrays_are_stored_as_npy_and_decoded_without_a_copy() -> None:
     array = numpy.arange(12, dtype="<u2").reshape(3, 4)
     body = codecs.Numpy().encode(array)
     assert numpy.array_equal(numpy.load(io.BytesIO(body), allow_pickle=False), array)
@@ -140,25 +140,25 @@ def test_an_array_item_is_a_npy_file_and_its_value_a_view_of_it() -> None:
     ],
     ids=lambda value: f"{type(value).__name__}-{getattr(value, 'dtype', '')}",
 )
-def test_what_is_no_plain_array_is_refused(value: Any) -> None:
+def test_numpy_rejects_values_other_than_plain_arrays(value: Any) -> None:
     with pytest.raises(TypeError, match=r"plain array|objects|item size of zero"):
         codecs.Numpy().encode(value)
 
 
 @pytest.mark.parametrize("bad", [-1, float("nan")])
-def test_a_bound_that_is_none_is_refused(bad: Any) -> None:
+def test_invalid_max_size_is_rejected(bad: Any) -> None:
     with pytest.raises(ValueError, match="max_size must be"):
         codecs.Zstd("bytes", max_size=bad)
 
 
-def test_field_names_that_the_format_has_no_room_for_are_refused() -> None:
+def test_field_names_that_npy_cannot_store_are_rejected() -> None:
     with pytest.raises(ValueError, match="latin-1"):
         codecs.Numpy().encode(numpy.zeros(1, [("\u0100", "i4")]))
     with pytest.raises(ValueError, match="Header info length"):
         codecs.Numpy().encode(numpy.zeros(1, [(f"{i:0>100}", "i4") for i in range(200)]))
 
 
-def test_a_fixed_dtype_is_kept_both_ways() -> None:
+def test_fixed_dtype_is_enforced_on_encode_and_decode() -> None:
     fixed = codecs.Numpy("<f4")
     assert fixed.name == "numpy:<f4"
     with pytest.raises(ValueError, match="float64"):
@@ -173,7 +173,7 @@ def test_a_fixed_dtype_is_kept_both_ways() -> None:
         codecs.Numpy("O")
 
 
-def test_headers_are_kept_but_not_without_bound() -> None:
+def test_npy_header_caches_are_bounded() -> None:
     codec = codecs.Numpy()
     for length in range(1000):
         assert codec.decode(codec.encode(numpy.zeros(length, "u1"))).shape == (length,)
@@ -181,7 +181,7 @@ def test_headers_are_kept_but_not_without_bound() -> None:
     assert len(codec._layouts) <= 256
 
 
-# ---- bytes that no codec made -------------------------------------------------------------------
+# ---- malformed input ----------------------------------------------------------------------------
 
 
 def _npy(header: bytes, body: bytes = b"", version: bytes = b"\1\0") -> bytes:
@@ -203,7 +203,7 @@ NPY = [
     _npy(b"{'descr': '<i4', 'fortran_order': False, 'shape': (), }\n", b"1234", b"\3\0"),
     b"\x93NUMPY\1\0\xff\xff",
 ]
-REFUSALS = (ValueError, TypeError, RecursionError, msgspec.MsgspecError, zstandard.ZstdError)
+DECODE_ERRORS = (ValueError, TypeError, RecursionError, msgspec.MsgspecError, zstandard.ZstdError)
 DECODERS: dict[str, codecs.Codec[Any]] = {
     "json": codecs.Json(),
     "msgpack": codecs.Msgpack(),
@@ -216,16 +216,16 @@ DECODERS: dict[str, codecs.Codec[Any]] = {
 
 
 @pytest.mark.parametrize("name", DECODERS)
-@patient
+@no_deadline
 @given(body=st.binary() | st.sampled_from(NPY) | st.builds(_npy, st.binary(), st.binary()))
 @example(body=b"")
 @example(body=b"[" * 100_000)
 @example(body=b"\x91" * 100_000)
-def test_any_bytes_are_decoded_or_refused_by_an_exception(name: str, body: bytes) -> None:
-    """Nothing worse: not MemoryError, which would pass for a fault of the machine."""
+def test_arbitrary_bytes_decode_or_raise_a_decoding_error(name: str, body: bytes) -> None:
+    """In particular, bad input must not raise MemoryError, which is treated as a system failure."""
     decode = DECODERS[name].decode
     for form in (body, memoryview(body)):
-        with contextlib.suppress(*REFUSALS):
+        with contextlib.suppress(*DECODE_ERRORS):
             decode(form)  # type: ignore[arg-type]
 
 
@@ -235,7 +235,7 @@ def test_malformed_arrays_are_refused(body: bytes) -> None:
         codecs.Numpy().decode(body)
 
 
-def test_an_array_of_objects_is_refused_before_its_pointers_are_believed() -> None:
+def test_object_arrays_are_rejected_on_decode() -> None:
     body = _npy(b"{'descr': '|O', 'fortran_order': False, 'shape': (1,), }\n", bytes(8))
     with pytest.raises(ValueError, match="would have to be unpickled"):
         codecs.Numpy().decode(body)
@@ -258,13 +258,13 @@ def test_an_array_of_objects_is_refused_before_its_pointers_are_believed() -> No
         ("json+zstd", zstandard.ZstdCompressor(write_content_size=False).compress(b"{}")),
     ],
 )
-def test_bodies_that_fit_a_codec_almost_are_refused(name: str, body: bytes) -> None:
-    with pytest.raises(REFUSALS):
+def test_nearly_valid_bodies_are_rejected(name: str, body: bytes) -> None:
+    with pytest.raises(DECODE_ERRORS):
         DECODERS[name].decode(body)
 
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), "\ud800", {1, 2}, b"bytes"])
-def test_json_refuses_what_others_could_not_read(value: object) -> None:
+def test_json_rejects_values_outside_standard_json(value: object) -> None:
     with pytest.raises((ValueError, TypeError)):
         codecs.Json().encode([value])
 
@@ -272,7 +272,7 @@ def test_json_refuses_what_others_could_not_read(value: object) -> None:
 # ---- compression --------------------------------------------------------------------------------
 
 
-def test_compression_is_bounded_both_ways() -> None:
+def test_max_size_is_enforced_on_encode_and_decode() -> None:
     narrow, wide = codecs.Zstd("bytes", max_size=100), codecs.Zstd("bytes")
     assert narrow.decode(narrow.encode(b"x" * 100)) == b"x" * 100
     with pytest.raises(ValueError, match="max_size is 100"):
@@ -284,8 +284,8 @@ def test_compression_is_bounded_both_ways() -> None:
         codecs.Zstd("bytes", level=100)
 
 
-def test_one_codec_serves_many_threads() -> None:
-    """The library's own objects do not: each thread has to have its own."""
+def test_zstd_codec_is_thread_safe() -> None:
+    """The zstandard objects are not thread-safe, so the codec needs separate ones per thread."""
     codec = codecs.Zstd("bytes")
     failures: list[object] = []
     together = threading.Barrier(4)
@@ -322,7 +322,7 @@ ALL = [
 
 
 @pytest.mark.parametrize("codec", ALL, ids=repr)
-def test_codecs_pickle_compare_and_show_themselves(codec: codecs.Codec[Any]) -> None:
+def test_codecs_support_pickle_equality_hash_and_repr(codec: codecs.Codec[Any]) -> None:
     copy = pickle.loads(pickle.dumps(codec))
     assert copy == codec
     assert hash(copy) == hash(codec)
@@ -337,7 +337,7 @@ def test_codecs_are_found_by_name(name: str) -> None:
     assert codecs.lookup(name + "+zstd") == codecs.Zstd(codecs.lookup(name))
 
 
-def test_names_say_the_stored_form() -> None:
+def test_codec_name_identifies_the_stored_format() -> None:
     assert codecs.Msgspec(Job).name == codecs.Json().name == "json"
     assert codecs.Msgspec(Job, "msgpack").name == codecs.Msgpack().name == "msgpack"
     assert codecs.Msgspec(Job, schema="job-2").name == "json:job-2"
@@ -346,11 +346,11 @@ def test_names_say_the_stored_form() -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "says"),
+    ("name", "message"),
     [("jsno", "use bytes, json"), ("pickle", "unsafe-pickle"), ("", "1 to 31")],
 )
-def test_an_unknown_name_is_answered_by_the_known_ones(name: str, says: str) -> None:
-    with pytest.raises(ValueError, match=says):
+def test_unknown_codec_name_raises_a_helpful_error(name: str, message: str) -> None:
+    with pytest.raises(ValueError, match=message):
         codecs.lookup(name)
 
 
@@ -365,7 +365,7 @@ def test_a_missing_library_names_its_extra(monkeypatch: pytest.MonkeyPatch) -> N
             make()
 
 
-def test_codecs_import_no_library_before_they_are_made(
+def test_optional_libraries_are_imported_lazily(
     run_python: Callable[..., str], tmp_path: Path
 ) -> None:
     run_python(

@@ -1,9 +1,8 @@
-"""Goal: nothing but headers can be read without the key, and a key that is not the queue's harms
-nothing.
+"""Bodies are unreadable without the encryption key, and using a wrong key changes no file.
 
-Method: files are searched for plaintext and hashed before and after; every stored item's salt and
-nonce are collected over processes, forks and restored copies; bytes are changed with and without
-making the frame's hash fit again. One test decrypts with nothing but docs/reference/format.md.
+The tests search the queue's files for plaintext, check that salts and nonces are unique, and modify
+ciphertext with and without updating the frame checksum. One test decrypts an item using only the
+specification in docs/reference/format.md.
 """
 
 from __future__ import annotations
@@ -49,7 +48,7 @@ def _contents(path: Path) -> dict[str, bytes]:
 
 
 @contextmanager
-def _untouched(path: Path) -> Iterator[None]:
+def _assert_unchanged(path: Path) -> Iterator[None]:
     before = _contents(path)
     yield
     assert _contents(path) == before
@@ -61,14 +60,14 @@ def _bodies(path: Path) -> list[bytes]:
 
 
 def _values(queue: mpqueue.Queue[Any]) -> list[Any]:
-    """Of all items, which stay."""
+    """Return the values of the ready items without removing them from the queue."""
     with queue.consumer() as consumer:
         items = consumer.reserve_many(100, timeout=0)
         consumer.rewind()
         return [item.value for item in items]
 
 
-# ---- what lies in the files ---------------------------------------------------------------------
+# ---- stored data --------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("inner", ["json", "json+zstd"])
@@ -85,17 +84,17 @@ def test_no_file_holds_plaintext_while_open_and_when_closed(
             batch.append(value)
     assert _values(q) == values
 
-    def searched() -> None:
+    def assert_no_secrets() -> None:
         for name, data in _contents(spool).items():
             assert SECRET.encode() not in data, name
             assert KEYS[1] not in data, name
 
-    searched()
+    assert_no_secrets()
     assert any(b"plain as documented" in data for data in _contents(spool).values())
     q.checkpoint()
     q.close()
-    searched()
-    assert not verify(spool, deep=True).damage, "verify needs no key"
+    assert_no_secrets()
+    assert not verify(spool, deep=True).damage, "verify must work without a key"
 
 
 def test_dead_letters_hold_no_plaintext_even_if_the_exception_quotes_it(
@@ -115,7 +114,7 @@ def test_dead_letters_hold_no_plaintext_even_if_the_exception_quotes_it(
         assert file.is_dir() or SECRET.encode() not in file.read_bytes(), file
 
 
-def test_equal_items_and_equal_keys_look_different_everywhere(tmp_path: Path) -> None:
+def test_equal_items_produce_distinct_ciphertexts_bound_to_their_queue(tmp_path: Path) -> None:
     bodies = set()
     for name in ("one", "two"):
         with mpqueue.Queue(tmp_path / name, codec=aes(1)) as q:
@@ -129,7 +128,7 @@ def test_equal_items_and_equal_keys_look_different_everywhere(tmp_path: Path) ->
     assert len(bodies) == 20
 
 
-def test_the_form_is_the_documented_one(open_queue: OpenQueue, spool: Path) -> None:
+def test_stored_format_matches_the_specification(open_queue: OpenQueue, spool: Path) -> None:
     q = open_queue(codec=aes(7))
     q.put(SECRET)
     (body,) = _bodies(spool)
@@ -139,8 +138,8 @@ def test_the_form_is_the_documented_one(open_queue: OpenQueue, spool: Path) -> N
         prk = hmac.digest(salt, KEYS[7], "sha256")
         return hmac.digest(prk, info + b"\x01", "sha256")[:length]
 
-    form, id, salt, nonce = struct.unpack_from("<II16s12s", body)
-    assert (form, id) == (1, 7)
+    version, id, salt, nonce = struct.unpack_from("<II16s12s", body)
+    assert (version, id) == (1, 7)
     key = hkdf(uuid + salt, b"mpqueue aes-256-gcm 1", 32)
     covered = body[:36] + uuid + b"json+aes"
     assert aead.AESGCM(key).decrypt(nonce, body[36:], covered) == b'"%s"' % SECRET.encode()
@@ -176,7 +175,9 @@ def test_the_documented_example_runs(
 
 
 @pytest.mark.parametrize("item", [b"", bytearray(b"x"), memoryview(b"abcdef")[::2]])
-def test_what_bytes_take_encrypted_bytes_take(open_queue: OpenQueue, item: Any) -> None:
+def test_encrypted_bytes_codec_accepts_any_bytes_like_object(
+    open_queue: OpenQueue, item: Any
+) -> None:
     q = open_queue(codec=aes(1, inner="bytes"))
     q.put(item)
     assert q.get() == bytes(item)
@@ -198,7 +199,7 @@ def _nonces(path: Path) -> list[tuple[bytes, bytes]]:
     return [(body[8:24], body[24:36]) for body in _bodies(path)]
 
 
-def test_no_nonce_comes_twice_in_processes_forks_threads_and_restored_copies(
+def test_nonces_are_unique_across_processes_forks_threads_and_restored_copies(
     open_queue: OpenQueue, run_python: RunPython, spool: Path, tmp_path: Path
 ) -> None:
     script = """
@@ -223,7 +224,7 @@ def test_no_nonce_comes_twice_in_processes_forks_threads_and_restored_copies(
         thread.join()
     found = _nonces(spool)
     assert len(found) == 1 + 2 * 41 + 200
-    # The power goes: whatever this process knew is gone, and the files go on from an older state.
+    # Simulate repeated power failures by recovering several copies of the same files.
     seen = set(found)
     for cut in range(3):
         copy_of = tmp_path / f"cut{cut}"
@@ -238,10 +239,10 @@ def test_no_nonce_comes_twice_in_processes_forks_threads_and_restored_copies(
         shutil.rmtree(copy_of)
     assert len(set(found)) == len(found)
     salts = [salt for salt, _ in found]
-    assert len(set(salts)) == 1 + 2 * 2 + 3, "one a process, forked children and copies included"
+    assert len(set(salts)) == 1 + 2 * 2 + 3, "each process and each copy must use its own salt"
 
 
-def test_a_session_ends_before_nonces_can_be_expected_to_meet(
+def test_salt_changes_at_the_session_limit(
     open_queue: OpenQueue, spool: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("mpqueue.codecs.encrypted.SESSION", 10)
@@ -257,7 +258,7 @@ def test_a_session_ends_before_nonces_can_be_expected_to_meet(
 
 @pytest.fixture(params=["closed", "crashed"])
 def encrypted(request: pytest.FixtureRequest, spool: Path) -> Path:
-    """A queue of keys 1 and 2; "crashed": the next open would recover it."""
+    """Create a queue that uses keys 1 and 2. The "crashed" variant needs recovery when opened."""
     with mpqueue.Queue(spool, codec=aes(1), segment_size=1 << 20) as q:
         q.put(SECRET)
     with mpqueue.Queue(spool, codec=aes(1, 2)) as q:
@@ -283,20 +284,20 @@ def _wrong(id: int) -> codecs.Aes[Any]:
         (aes(2, inner="bytes"), mpqueue.OptionsMismatch, "json\\+aes"),
     ],
 )
-def test_a_wrong_or_missing_key_refuses_at_open_and_changes_no_byte(
+def test_wrong_or_missing_key_fails_at_open_and_changes_no_file(
     encrypted: Path, codec: Any, kind: type[Exception], word: str
 ) -> None:
-    with _untouched(encrypted), pytest.raises(kind, match=word):
+    with _assert_unchanged(encrypted), pytest.raises(kind, match=word):
         mpqueue.Queue(encrypted, codec=codec)
     with mpqueue.Queue(encrypted, codec=aes(1, 2)) as q:
         assert _values(q) == [SECRET, SECRET]
         assert q.stats().lost_items == 0
 
 
-def test_the_queue_that_is_opened_counts_not_the_one_that_was_looked_at(
+def test_keys_are_checked_again_after_the_queue_is_opened(
     encrypted: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It may be replaced between the look and the open."""
+    """The queue can be replaced between the preliminary check and the open."""
     monkeypatch.setattr(mpqueue.Queue, "_check_stored_codec", lambda self, path: None)
     for codec in (_wrong(2), None):
         with pytest.raises(mpqueue.KeyMismatch):
@@ -304,22 +305,22 @@ def test_the_queue_that_is_opened_counts_not_the_one_that_was_looked_at(
     gc.collect()
     monkeypatch.undo()
     with mpqueue.Queue(encrypted, codec=aes(1, 2)) as q:
-        assert q.stats().members_alive == 1, "who was refused has left"
+        assert q.stats().members_alive == 1, "a failed open must not leave a live member"
 
 
 @pytest.mark.parametrize("slot", [0, layout.PAGE])
-def test_either_copy_of_meta_tells_the_keys(encrypted: Path, slot: int) -> None:
+def test_keys_are_checked_with_either_meta_slot_erased(encrypted: Path, slot: int) -> None:
     data = bytearray((encrypted / "meta").read_bytes())
     data[slot : slot + layout.PAGE] = bytes(layout.PAGE)
     (encrypted / "meta").write_bytes(data)
     with (
-        _untouched(encrypted),
+        _assert_unchanged(encrypted),
         pytest.raises(mpqueue.KeyMismatch, match="does not match the queue's key 2"),
     ):
         mpqueue.Queue(encrypted, codec=_wrong(2))
 
 
-def test_raw_needs_no_key_and_leaves_the_list_of_keys_alone(encrypted: Path) -> None:
+def test_raw_mode_needs_no_key_and_preserves_the_key_list(encrypted: Path) -> None:
     with mpqueue.Queue(encrypted, raw=True) as q:
         assert [id for id, _ in q._keys()[2]] == [1, 2]
         assert all(len(body) == len(SECRET) + 54 for body in _values(q))
@@ -339,12 +340,12 @@ def test_an_outbox_puts_no_plaintext_into_an_encrypted_queue(encrypted: Path) ->
 # ---- rotation -----------------------------------------------------------------------------------
 
 
-def test_old_items_are_read_with_old_keys_until_those_are_taken_away(
+def test_old_items_are_readable_only_while_the_old_key_is_supplied(
     open_queue: OpenQueue, spool: Path
 ) -> None:
     open_queue(codec=aes(1)).put("one")
     open_queue(codec=aes(1, 2)).put("two")
-    open_queue(codec=aes(1, 2, current=1)).put("one again")  # who was not told yet
+    open_queue(codec=aes(1, 2, current=1)).put("one again")  # This producer has not rotated yet.
     q = open_queue(codec=aes(2))
     assert [struct.unpack_from("<I", body, 4)[0] for body in _bodies(spool)] == [1, 2, 1]
     with q.consumer() as consumer:
@@ -357,10 +358,10 @@ def test_old_items_are_read_with_old_keys_until_those_are_taken_away(
     assert q.stats().lost_items == q.stats().loss_events == 0
 
 
-def test_one_of_two_that_record_a_key_at_once_judges_by_the_others(
+def test_loser_of_a_race_to_add_the_first_key_is_checked_against_the_winner(
     open_queue: OpenQueue, spool: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Both looked at an empty list; the second one must not slip in beside the first."""
+    """Both handles see an empty key list. The second must not add an unrelated key to it."""
     with mpqueue.Queue(spool, codec="json+aes", raw=True, segment_size=1 << 20):
         pass
     real = mpqueue.Queue._add_key
@@ -384,11 +385,14 @@ def test_the_newest_sixteen_keys_are_recorded(open_queue: OpenQueue) -> None:
     assert _values(q) == list(range(1, 19))
 
 
-# ---- bytes that were changed --------------------------------------------------------------------
+# ---- corruption and tampering -------------------------------------------------------------------
 
 
-def _change(path: Path, offset_in_body: int, rehash: bool) -> int:
-    """Flips a bit of the first item's payload; its seq."""
+def _flip_bit(path: Path, offset_in_body: int, rehash: bool) -> int:
+    """Flip a bit in the first item's body and return its sequence number.
+
+    If `rehash` is true, also update the frame checksum to match.
+    """
     with mpqueue.inspect(path) as view:
         record = next(iter(view.items()))
         seed = layout.header_seed(view.meta.hash_seed, record.generation, record.offset)
@@ -405,14 +409,14 @@ def _change(path: Path, offset_in_body: int, rehash: bool) -> int:
 
 
 @pytest.mark.parametrize("place", [0, 4, 8, 24, 36, -1])
-def test_a_flipped_bit_is_damage_and_one_with_a_hash_that_fits_is_a_codec_error(
+def test_flipped_bit_raises_corrupt_or_codec_error_if_the_checksum_matches(
     spool: Path, place: int
 ) -> None:
     for rehash in (False, True):
         with mpqueue.Queue(spool, codec=aes(1)) as q:
             q.put_many([SECRET, "next"])
             place = place if place >= 0 else len(SECRET) + 2 + 52 - 1
-        seq = _change(spool, place, rehash)
+        seq = _flip_bit(spool, place, rehash)
         with mpqueue.Queue(spool, codec=aes(1)) as q, q.consumer() as consumer:
             if rehash:
                 item = consumer.reserve(0)
@@ -435,21 +439,21 @@ def test_a_flipped_bit_is_damage_and_one_with_a_hash_that_fits_is_a_codec_error(
         mpqueue.destroy(spool)
 
 
-# ---- keys do not show ---------------------------------------------------------------------------
+# ---- key secrecy --------------------------------------------------------------------------------
 
 
-def _shows_a_key(text: str | bytes) -> bool:
+def _leaks_key(text: str | bytes) -> bool:
     data = text if isinstance(text, bytes) else text.encode()
     key = KEYS[1]
-    return any(form in data for form in (key, key.hex().encode(), repr(key).encode()))
+    return any(variant in data for variant in (key, key.hex().encode(), repr(key).encode()))
 
 
-def test_keys_show_in_no_repr_message_or_traceback(spool: Path) -> None:
+def test_keys_do_not_appear_in_reprs_messages_or_tracebacks(spool: Path) -> None:
     codec = aes(1)
     with mpqueue.Queue(spool, codec=codec) as q:
         q.put(1)
         for thing in (codec, codec.ring, q, codec.bind(q.uuid), vars(codec), vars(codec.ring)):
-            assert not _shows_a_key(repr(thing) + str(thing))
+            assert not _leaks_key(repr(thing) + str(thing))
     failing = [
         lambda: mpqueue.Queue(spool, codec=_wrong(1)),
         lambda: mpqueue.Queue(spool, codec=aes(2)),
@@ -468,7 +472,7 @@ def test_keys_show_in_no_repr_message_or_traceback(spool: Path) -> None:
     for call in failing:
         with pytest.raises(Exception, match=r".{20}") as info:
             call()
-        assert not _shows_a_key("".join(traceback.format_exception(info.value)))
+        assert not _leaks_key("".join(traceback.format_exception(info.value)))
     mpqueue.destroy(spool)
 
 
@@ -498,7 +502,7 @@ def test_a_queue_with_a_key_file_pickles_its_path(
     assert codec.ring.current == 2
     assert codec == aes(1, 2) != aes(1, 2, current=1)
     pickled = pickle.dumps(open_queue(codec=codec))
-    assert not _shows_a_key(pickled)
+    assert not _leaks_key(pickled)
     assert os.fsencode(key_file) in pickled
     monkeypatch.chdir("/")
     run_python(
@@ -521,14 +525,14 @@ def test_a_queue_with_a_key_file_pickles_its_path(
         ("\u00fc\n", "line 1 must contain a key id"),
     ],
 )
-def test_a_key_file_that_cannot_be_is_refused_without_showing_it(
+def test_invalid_key_file_is_rejected_without_leaking_keys(
     tmp_path: Path, text: str, word: str
 ) -> None:
     path = tmp_path / "keys"
     path.write_bytes(text.encode())
     with pytest.raises(ValueError, match=word) as info:
         codecs.Aes(key_file=path)
-    assert not _shows_a_key(str(info.value))
+    assert not _leaks_key(str(info.value))
     with pytest.raises(FileNotFoundError):
         codecs.Aes(key_file=tmp_path / "none")
 
@@ -536,7 +540,7 @@ def test_a_key_file_that_cannot_be_is_refused_without_showing_it(
 # ---- imports ------------------------------------------------------------------------------------
 
 
-def test_cryptography_is_imported_by_its_codec_alone(run_python: RunPython, spool: Path) -> None:
+def test_only_the_aes_codec_imports_cryptography(run_python: RunPython, spool: Path) -> None:
     run_python(
         """
         import sys, mpqueue

@@ -1,6 +1,6 @@
-"""Goal: a caller with a key never accepts plaintext, and no part of a body is stored readable.
+"""A caller with an encryption key never accepts plaintext, and bodies never leak into files.
 
-Method: a marker goes into every field that may quote a body, and all files are searched for it.
+The tests write a marker to every field that might quote a body, then search all files for it.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def aes(*ids: int) -> Aes[bytes]:
     return Aes(keys={id: bytes([id]) * 32 for id in ids}, current=ids[-1])
 
 
-def readable(directory: Path) -> list[Path]:
+def files_with_marker(directory: Path) -> list[Path]:
     files = filter(Path.is_file, directory.rglob("*"))
     return [file for file in files if MARKER.encode() in file.read_bytes()]
 
@@ -58,7 +58,7 @@ def test_dedup_keys_are_encrypted_and_survive_rotation(opened: Any, spool: Path)
             with queue.batch() as batch:
                 batch.append(b"c", key=keys[2])
             assert [item.key.decode() for item in consumer.peek_many(9)] == keys
-    assert readable(spool.parent) == []
+    assert files_with_marker(spool.parent) == []
 
 
 def test_a_backup_keeps_deduplicating_after_rotation(spool: Path) -> None:
@@ -81,7 +81,7 @@ def test_failure_reasons_are_encrypted(opened: Any, spool: Path) -> None:
         (letter,) = queue.dead
         assert (letter.reason, letter.first_failure) == (MARKER, f"ValueError: {MARKER}")
         assert letter.last_failure == (MARKER * 100)[:690]
-        assert readable(spool.parent) == []
+        assert files_with_marker(spool.parent) == []
         assert queue.dead.redrive(lambda letter: letter.reason == MARKER) == 1
         consumer.park(consumer.reserve())
         assert queue.dead.sweep(keep=0) == 0

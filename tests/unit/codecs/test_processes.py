@@ -1,7 +1,7 @@
-"""Goal: the codec goes where the handle goes, and code for the standard queues runs unchanged.
+"""A handle keeps its codec in child processes and can replace multiprocessing.JoinableQueue.
 
-Method: real interpreters, every start method; each producer's items arrive whole and in order. The
-entry point is one of a package that lies on the path.
+The tests run real interpreters with every start method. Entry point discovery is tested with fake
+packages on PYTHONPATH.
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ def _children_can_be_imported(monkeypatch: pytest.MonkeyPatch) -> None:
 
 CALL = """
 import sys, warnings
-warnings.filterwarnings("ignore", "This process", DeprecationWarning)  # forks under threads
+# fork() warns if threads are running.
+warnings.filterwarnings("ignore", "This process", DeprecationWarning)
 import children
 getattr(children, sys.argv[1])(*sys.argv[2:])
 """
@@ -36,7 +37,7 @@ getattr(children, sys.argv[1])(*sys.argv[2:])
 
 @pytest.mark.parametrize("name", children.MAKERS)
 @pytest.mark.parametrize("method", METHODS)
-def test_children_put_what_their_parent_gets(
+def test_parent_decodes_items_put_by_child_processes(
     run_python: RunPython, spool: Path, method: str, name: str
 ) -> None:
     run_python(CALL, "processes", method, name, spool)
@@ -45,14 +46,14 @@ def test_children_put_what_their_parent_gets(
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ["msgspec", "unsafe-pickle"])
 @pytest.mark.parametrize("method", METHODS)
-def test_pools_put_what_their_parent_gets(
+def test_parent_decodes_items_put_by_pool_workers(
     run_python: RunPython, spool: Path, method: str, name: str
 ) -> None:
     run_python(CALL, "pools", method, name, spool)
 
 
 @pytest.mark.parametrize("method", METHODS)
-def test_a_joinable_queue_is_swapped_by_one_line(
+def test_queue_is_a_drop_in_replacement_for_joinable_queue(
     run_python: RunPython, spool: Path, method: str
 ) -> None:
     for ours in ("", "ours"):
@@ -66,13 +67,13 @@ def test_a_joinable_queue_is_swapped_by_one_line(
 
 
 @pytest.mark.parametrize("method", METHODS)
-def test_an_item_that_a_child_cannot_decode_stays(
+def test_item_that_a_child_cannot_decode_stays_in_the_queue(
     run_python: RunPython, spool: Path, method: str
 ) -> None:
     run_python(CALL, "broken", method, spool)
 
 
-def test_a_swapped_queue_has_the_names_of_the_standard_one() -> None:
+def test_queue_has_every_public_attribute_of_joinable_queue() -> None:
     theirs = {name for name in dir(multiprocessing.JoinableQueue()) if not name.startswith("_")}
     assert theirs - set(dir(mpqueue.Queue)) == set()
 
@@ -152,7 +153,7 @@ def test_codecs_of_other_packages_are_found_by_their_entry_points(
             else:
                 raise AssertionError(name)
         try:
-            mpqueue.Queue(path)  # what the files say imports nothing
+            mpqueue.Queue(path)  # A stored codec name must not trigger an import.
         except mpqueue.OptionsMismatch as error:
             assert "must be requested explicitly" in str(error)
         else:

@@ -1,8 +1,4 @@
-"""Goal: a queue that was made for one type of item is not opened for another one.
-
-Method: pairs of definitions that encode alike, and pairs that do not; a queue is made with the one
-and opened with the other.
-"""
+"""A queue created for one item schema cannot be opened with a different schema."""
 
 from __future__ import annotations
 
@@ -20,14 +16,14 @@ import mpqueue
 from mpqueue import codecs
 
 
-class Colour(enum.IntEnum):
+class Color(enum.IntEnum):
     RED = 1
     BLUE = 2
 
 
 class Tree(msgspec.Struct):
     value: int
-    colour: Colour = Colour.RED
+    colour: Color = Color.RED
     children: list[Tree] = []
 
 
@@ -46,12 +42,12 @@ def _struct(*fields: Any, **options: Any) -> Any:
     return msgspec.defstruct("Job", fields, **options)
 
 
-ALIKE = {
+EQUIVALENT = {
     "defaults and names of classes": (
         _struct(("a", int), ("b", str, "x")),
         msgspec.defstruct("Other", [("a", int), ("b", str, "y")]),
     ),
-    "the order of fields that go by name": (
+    "the order of named fields": (
         _struct(("a", int), ("b", str)),
         _struct(("b", str), ("a", int), kw_only=True),
     ),
@@ -59,17 +55,17 @@ ALIKE = {
         _struct(("a", Annotated[int, msgspec.Meta(description="one")])),
         _struct(("a", int)),
     ),
-    "a name that is encoded alike": (
+    "the same encoded field name": (
         _struct(("aB", int)),
         _struct(("a_b", int), rename="camel"),
     ),
     "the order of a union": (int | str | None, None | str | int),
     "a recursive type": (Tree, Tree),
 }
-OTHERS = {
+DIFFERENT = {
     "another type of a field": (_struct(("a", int)), _struct(("a", str))),
     "another name": (_struct(("a", int)), _struct(("b", int))),
-    "one more": (_struct(("a", int)), _struct(("a", int), ("b", int, 0))),
+    "an extra field": (_struct(("a", int)), _struct(("a", int), ("b", int, 0))),
     "no longer required": (_struct(("a", int)), _struct(("a", int, 0))),
     "a bound": (_struct(("a", int)), _struct(("a", Annotated[int, msgspec.Meta(ge=0)]))),
     "a tag": (_struct(("a", int)), _struct(("a", int), tag="job")),
@@ -79,10 +75,10 @@ OTHERS = {
         _struct(("b", int), ("a", int), array_like=True),
     ),
     "unknown fields": (_struct(("a", int)), _struct(("a", int), forbid_unknown_fields=True)),
-    "members": (Colour, enum.IntEnum("Colour", {"RED": 1, "GREEN": 3})),
+    "members": (Color, enum.IntEnum("Color", {"RED": 1, "GREEN": 3})),
     "literals": (Literal["a", "b"], Literal["a"]),
-    "what a list holds": (list[int], list[str]),
-    "how deep it goes": (Tree, list[Tree]),
+    "list element type": (list[int], list[str]),
+    "nesting depth": (Tree, list[Tree]),
     "a tuple": (Pair, tuple[str, int]),
     "kinds of classes": (Plain, _struct(("a", int))),
     "custom types": (complex, Path),
@@ -93,32 +89,32 @@ def _name(type: Any) -> str:
     return codecs.Msgspec(type, schema=True).name
 
 
-@pytest.mark.parametrize("case", ALIKE)
-def test_what_encodes_alike_has_one_name(case: str) -> None:
-    one, other = ALIKE[case]
+@pytest.mark.parametrize("case", EQUIVALENT)
+def test_equivalent_schemas_have_the_same_fingerprint(case: str) -> None:
+    one, other = EQUIVALENT[case]
     assert _name(one) == _name(other)
 
 
-@pytest.mark.parametrize("case", OTHERS)
-def test_what_does_not_has_another(case: str) -> None:
-    one, other = OTHERS[case]
+@pytest.mark.parametrize("case", DIFFERENT)
+def test_different_schemas_have_different_fingerprints(case: str) -> None:
+    one, other = DIFFERENT[case]
     assert _name(one) != _name(other)
 
 
-def test_a_fingerprint_is_the_same_tomorrow() -> None:
-    """Queues keep it."""
+def test_fingerprints_are_stable() -> None:
+    """Fingerprints are stored on disk, so a change would make existing queues fail to open."""
     assert _name(Tree) == "json:02d061adff92"
     assert (
         codecs.Msgspec(dict[str, int | None], "msgpack", schema=True).name == "msgpack:381bcec2830b"
     )
 
 
-def test_the_longest_name_fits() -> None:
+def test_longest_codec_name_fits_the_length_limit() -> None:
     name = codecs.Zstd(codecs.Msgspec(Tree, "msgpack", schema=True)).name + "+aes"
     assert len(name) <= 31
 
 
-def test_a_codec_with_a_fingerprint_travels() -> None:
+def test_fingerprint_survives_pickling() -> None:
     codec = codecs.Msgspec(Tree, schema=True)
     assert pickle.loads(pickle.dumps(codec)).name == codec.name
     assert "schema=True" in repr(codec)
@@ -137,9 +133,7 @@ def test_a_codec_with_a_fingerprint_travels() -> None:
         (codecs.Numpy([("a", "<f4")]), None),
     ],
 )
-def test_a_queue_of_one_type_is_not_opened_with_another(
-    spool: Path, made: Any, opened: Any
-) -> None:
+def test_opening_a_queue_with_a_different_schema_fails(spool: Path, made: Any, opened: Any) -> None:
     with mpqueue.Queue(spool, codec=made, segment_size=1 << 16):
         pass
     before = {file.name: file.read_bytes() for file in spool.iterdir()}
@@ -150,7 +144,7 @@ def test_a_queue_of_one_type_is_not_opened_with_another(
         assert q.options.codec == made.name
 
 
-def test_arrays_of_the_right_dtype_only_are_put(spool: Path) -> None:
+def test_put_rejects_an_array_with_the_wrong_dtype(spool: Path) -> None:
     with mpqueue.Queue(spool, codec=codecs.Numpy("<f4"), segment_size=1 << 16) as q:
         with pytest.raises(ValueError, match="this queue has float32"):
             q.put(numpy.zeros(3))

@@ -1,7 +1,7 @@
-"""Goal: a queue with a codec takes and gives objects, and an item that cannot be decoded stays.
+"""A queue with a codec encodes values on put and decodes them on delivery.
 
-Method: every way to put and to take, once each; what cannot be encoded leaves the queue as it was;
-what cannot be decoded is planted as raw bytes. Planted pickles leave a mark when they are loaded.
+An encoding error leaves the queue unchanged, and an undecodable item stays in the queue. The tests
+insert undecodable bodies and malicious pickles through a raw handle.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class Job(msgspec.Struct):
 
 
 class Counting:
-    """JSON that counts its calls."""
+    """A JSON codec that counts its calls."""
 
     name = "json"
 
@@ -46,15 +46,15 @@ class Counting:
         return self._json.decode(body)
 
 
-def _plant(open_queue: OpenQueue, *bodies: bytes) -> None:
+def _put_raw(open_queue: OpenQueue, *bodies: bytes) -> None:
     with open_queue(raw=True) as raw:
         raw.put_many(bodies)
 
 
-# ---- every way in and out -----------------------------------------------------------------------
+# ---- encoding and decoding ----------------------------------------------------------------------
 
 
-def test_every_put_encodes_and_every_take_decodes(open_queue: OpenQueue) -> None:
+def test_every_put_method_encodes_and_every_read_method_decodes(open_queue: OpenQueue) -> None:
     q = open_queue(codec="json")
     q.put({"a": [1, None]})
     q.put([], headers={"k": "v"})
@@ -82,10 +82,10 @@ def test_every_put_encodes_and_every_take_decodes(open_queue: OpenQueue) -> None
     assert len(q) == 0
 
 
-def test_get_gives_values_and_take_and_on_read_too(open_queue: OpenQueue) -> None:
+def test_get_take_and_on_read_return_decoded_values(open_queue: OpenQueue) -> None:
     q = open_queue(codec="json")
     q.put_many([None, {"a": 1}, [2], 3])
-    assert q.get() is None  # a value like any other
+    assert q.get() is None  # None is an ordinary value here.
     assert q.get_nowait() == {"a": 1}
     q.task_done()
     q.task_done()
@@ -96,7 +96,7 @@ def test_get_gives_values_and_take_and_on_read_too(open_queue: OpenQueue) -> Non
     assert q.join(timeout=0)
 
 
-def test_a_value_is_decoded_once_and_only_if_it_is_asked_for(open_queue: OpenQueue) -> None:
+def test_value_is_decoded_lazily_and_cached(open_queue: OpenQueue) -> None:
     codec = Counting()
     q = open_queue(codec=codec)
     q.put_many([[1], [2]])
@@ -111,8 +111,8 @@ def test_a_value_is_decoded_once_and_only_if_it_is_asked_for(open_queue: OpenQue
     assert codec.decoded == 1
 
 
-def test_threads_that_ask_at_once_get_one_value(open_queue: OpenQueue) -> None:
-    """Both are in the decoder before either is out of it."""
+def test_concurrent_threads_get_the_same_value_object(open_queue: OpenQueue) -> None:
+    """A barrier forces both threads to be inside the decoder at the same time."""
     both = threading.Barrier(2)
 
     class Slow(Counting):
@@ -141,7 +141,7 @@ def test_without_a_codec_the_value_is_the_body(open_queue: OpenQueue) -> None:
         assert (q._encode, q._decode, q.options.codec) == (None, None, "bytes")
 
 
-def test_a_batch_encodes_when_it_is_told_and_survives_a_refusal(open_queue: OpenQueue) -> None:
+def test_batch_encodes_on_append_and_survives_an_encoding_error(open_queue: OpenQueue) -> None:
     codec = Counting()
     q = open_queue(codec=codec)
     job = {"a": 1}
@@ -155,7 +155,7 @@ def test_a_batch_encodes_when_it_is_told_and_survives_a_refusal(open_queue: Open
     assert [q.get(), q.get()] == [{"a": 1}, 3]
 
 
-def test_a_batch_copies_what_the_codec_only_hands_on(open_queue: OpenQueue) -> None:
+def test_batch_copies_a_buffer_that_the_codec_passes_through(open_queue: OpenQueue) -> None:
     q = open_queue(codec=codecs.Bytes())
     body = bytearray(b"before")
     with q.batch() as batch:
@@ -176,7 +176,9 @@ def test_structs_are_checked_when_they_are_decoded(open_queue: OpenQueue) -> Non
     error.value.item.ack()
 
 
-def test_arrays_lie_in_the_segment_and_outlive_everything(open_queue: OpenQueue) -> None:
+def test_array_views_point_into_the_segment_and_stay_valid_after_close(
+    open_queue: OpenQueue,
+) -> None:
     q = open_queue(codec="numpy")
     array = numpy.arange(5000, dtype="<f8").reshape(50, 100)
     q.put(array)
@@ -206,10 +208,10 @@ def test_views_are_decoded_too(open_queue: OpenQueue, codec: str) -> None:
         assert item.value == {"a": "b" * 1000}
 
 
-# ---- what cannot be encoded ---------------------------------------------------------------------
+# ---- encoding errors ----------------------------------------------------------------------------
 
 
-def test_what_cannot_be_encoded_leaves_the_queue_as_it_was(open_queue: OpenQueue) -> None:
+def test_encoding_error_leaves_the_queue_unchanged(open_queue: OpenQueue) -> None:
     q = open_queue(codec="json")
     q.put(1)
     before = q.stats()
@@ -235,7 +237,7 @@ def test_what_cannot_be_encoded_leaves_the_queue_as_it_was(open_queue: OpenQueue
     assert (after.depth, after.items_dropped) == (1, 0)
 
 
-def test_an_encoder_that_makes_no_bytes_puts_nothing(open_queue: OpenQueue) -> None:
+def test_encoder_that_returns_non_bytes_puts_nothing(open_queue: OpenQueue) -> None:
     class Text(Counting):
         def encode(self, value: Any) -> Any:
             return value
@@ -251,15 +253,15 @@ def test_an_encoder_that_makes_no_bytes_puts_nothing(open_queue: OpenQueue) -> N
     assert len(q) == 0
 
 
-# ---- what cannot be decoded ---------------------------------------------------------------------
+# ---- decoding errors ----------------------------------------------------------------------------
 
 
-def test_it_stays_and_is_reported_with_its_id(open_queue: OpenQueue) -> None:
+def test_undecodable_item_stays_in_flight_and_is_reported_by_id(open_queue: OpenQueue) -> None:
     q = open_queue(codec="json")
-    _plant(open_queue, b"{not json", b"2")
+    _put_raw(open_queue, b"{not json", b"2")
     with q.consumer() as c:
         item = c.reserve()
-        for _ in range(2):  # not a matter of the first time
+        for _ in range(2):  # Every access must raise, not only the first.
             with pytest.raises(mpqueue.CodecError) as raised:
                 _ = item.value
             error = raised.value
@@ -275,9 +277,9 @@ def test_it_stays_and_is_reported_with_its_id(open_queue: OpenQueue) -> None:
         item.nack()
 
 
-def test_ack_drops_it_and_nack_gives_it_back_and_skip_passes_it(open_queue: OpenQueue) -> None:
+def test_undecodable_item_can_be_acked_nacked_or_skipped(open_queue: OpenQueue) -> None:
     q = open_queue(codec="json")
-    _plant(open_queue, b"first", b"second", b"3")
+    _put_raw(open_queue, b"first", b"second", b"3")
     with q.consumer() as c:
         with pytest.raises(mpqueue.CodecError) as raised:
             _ = c.reserve().value
@@ -291,9 +293,9 @@ def test_ack_drops_it_and_nack_gives_it_back_and_skip_passes_it(open_queue: Open
     assert (len(q), q.stats().items_skipped) == (0, 1)
 
 
-def test_a_loop_can_pass_it_by_ack_inside_or_skip_outside(open_queue: OpenQueue) -> None:
+def test_undecodable_item_can_be_acked_in_a_loop_or_skipped_after_it(open_queue: OpenQueue) -> None:
     q = open_queue(codec="json")
-    _plant(open_queue, b"1", b"bad", b"3", b"worse", b"5")
+    _put_raw(open_queue, b"1", b"bad", b"3", b"worse", b"5")
     seen: list[object] = []
     with q.consumer() as c:
         for item in c.drain():
@@ -316,9 +318,11 @@ def test_a_loop_can_pass_it_by_ack_inside_or_skip_outside(open_queue: OpenQueue)
 
 
 @pytest.mark.parametrize("way", ["take", "on_read"])
-def test_at_most_once_does_not_ack_it(open_queue: OpenQueue, way: str) -> None:
+def test_at_most_once_delivery_does_not_ack_an_undecodable_item(
+    open_queue: OpenQueue, way: str
+) -> None:
     q = open_queue(codec="json")
-    _plant(open_queue, b"bad", b"2")
+    _put_raw(open_queue, b"bad", b"2")
     with q.consumer() as c:
         with pytest.raises(mpqueue.CodecError) as raised:
             _ = c.take() if way == "take" else next(c.drain("on_read"))
@@ -331,9 +335,9 @@ def test_at_most_once_does_not_ack_it(open_queue: OpenQueue, way: str) -> None:
             assert item.body == b"bad"
 
 
-def test_get_reports_it_and_goes_on(open_queue: OpenQueue) -> None:
+def test_get_raises_codec_error_and_continues_with_the_next_item(open_queue: OpenQueue) -> None:
     q = open_queue(codec="json")
-    _plant(open_queue, b"1", b"bad", b"3")
+    _put_raw(open_queue, b"1", b"bad", b"3")
     assert q.get() == 1
     with pytest.raises(mpqueue.CodecError) as raised:
         q.get()
@@ -347,9 +351,9 @@ def test_get_reports_it_and_goes_on(open_queue: OpenQueue) -> None:
     assert q.join(timeout=0)
 
 
-def test_unheeded_it_is_ready_again(open_queue: OpenQueue) -> None:
+def test_discarding_the_codec_error_nacks_its_item(open_queue: OpenQueue) -> None:
     q = open_queue(codec="json")
-    _plant(open_queue, b"bad")
+    _put_raw(open_queue, b"bad")
     with q.consumer() as c:
         with pytest.raises(mpqueue.CodecError) as raised:
             c.take()
@@ -358,9 +362,9 @@ def test_unheeded_it_is_ready_again(open_queue: OpenQueue) -> None:
         assert c.skip() == 1
 
 
-def test_the_error_crosses_processes_without_its_item(open_queue: OpenQueue) -> None:
+def test_codec_error_pickles_without_its_item(open_queue: OpenQueue) -> None:
     q = open_queue(codec="json")
-    _plant(open_queue, b"bad")
+    _put_raw(open_queue, b"bad")
     with q.consumer() as c, pytest.raises(mpqueue.CodecError) as raised:
         c.take()
     copy = pickle.loads(pickle.dumps(raised.value))
@@ -368,14 +372,14 @@ def test_the_error_crosses_processes_without_its_item(open_queue: OpenQueue) -> 
     assert raised.value.item is not None
 
 
-def test_lack_of_memory_and_interrupts_are_not_the_items_fault(open_queue: OpenQueue) -> None:
-    class Poor(Counting):
+def test_memory_error_and_keyboard_interrupt_are_not_wrapped(open_queue: OpenQueue) -> None:
+    class Failing(Counting):
         fault: type[BaseException] = MemoryError
 
         def decode(self, body: bytes) -> Any:
             raise self.fault
 
-    codec = Poor()
+    codec = Failing()
     q = open_queue(codec=codec)
     q.put(1)
     with q.consumer() as c:
@@ -387,7 +391,7 @@ def test_lack_of_memory_and_interrupts_are_not_the_items_fault(open_queue: OpenQ
         item.ack()
 
 
-def test_an_item_in_a_cycle_with_its_value_is_collected_and_given_back(
+def test_item_in_a_reference_cycle_is_collected_and_nacked(
     open_queue: OpenQueue,
 ) -> None:
     q = open_queue(codec="json")
@@ -402,10 +406,12 @@ def test_an_item_in_a_cycle_with_its_value_is_collected_and_given_back(
             assert item.value == []
 
 
-# ---- which codec a queue has --------------------------------------------------------------------
+# ---- codec selection ----------------------------------------------------------------------------
 
 
-def test_the_name_is_recorded_and_another_is_refused(open_queue: OpenQueue, spool: Path) -> None:
+def test_codec_name_is_stored_and_other_codecs_are_rejected(
+    open_queue: OpenQueue, spool: Path
+) -> None:
     q = open_queue(codec="json")
     q.put(1)
     assert q.options.codec == "json"
@@ -433,7 +439,7 @@ def test_the_name_is_recorded_and_another_is_refused(open_queue: OpenQueue, spoo
     ],
     ids=lambda codec: codec.name,
 )
-def test_a_schema_in_the_name_has_to_agree(
+def test_schema_in_the_codec_name_must_match(
     open_queue: OpenQueue, spool: Path, made: Any, other: Any
 ) -> None:
     open_queue(codec=made)
@@ -445,7 +451,7 @@ def test_a_schema_in_the_name_has_to_agree(
 
 
 @pytest.mark.parametrize("name", ["json", "msgpack", "numpy", "json+zstd", "bytes+zstd"])
-def test_a_safe_codec_is_used_by_those_who_name_none(open_queue: OpenQueue, name: str) -> None:
+def test_stored_safe_codec_is_used_by_default(open_queue: OpenQueue, name: str) -> None:
     value = numpy.arange(3) if name == "numpy" else b"x" if name == "bytes+zstd" else [1]
     open_queue(codec=name).put(value)
     q = open_queue()
@@ -477,10 +483,10 @@ def test_a_refused_codec_leaves_no_queue_and_no_member(open_queue: OpenQueue, sp
     with pytest.raises(mpqueue.OptionsMismatch) as refused:
         mpqueue.Queue(spool)
     assert len([member for member in q.members() if member.alive]) == 1
-    del refused  # it kept the refused handle from being collected, and so from being closed
+    del refused  # Until now, the traceback prevented garbage collection from closing the handle.
 
 
-def test_raw_takes_and_gives_the_stored_bytes(open_queue: OpenQueue) -> None:
+def test_raw_mode_bypasses_the_codec(open_queue: OpenQueue) -> None:
     raw = open_queue(codec="no codec that is known", raw=True)
     assert raw.options.codec == "no codec that is known"
     raw.put(b"1")
@@ -517,61 +523,61 @@ def test_the_command_line_works_on_bytes(run_python: RunPython, spool: Path) -> 
     )
 
 
-# ---- planted pickles ----------------------------------------------------------------------------
+# ---- malicious pickles --------------------------------------------------------------------------
 
 
-class Bomb:
-    """Makes a directory when it is unpickled."""
+class MaliciousPickle:
+    """An object that creates a marker directory when it is unpickled."""
 
-    def __init__(self, mark: Path) -> None:
-        self._mark = mark
+    def __init__(self, marker: Path) -> None:
+        self._marker = marker
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return os.mkdir, (str(self._mark),)
+        return os.mkdir, (str(self._marker),)
 
 
-def _bombs(mark: Path) -> list[bytes]:
-    plain = pickle.dumps(Bomb(mark))
+def _malicious_bodies(marker: Path) -> list[bytes]:
+    plain = pickle.dumps(MaliciousPickle(marker))
     saved = io.BytesIO()
-    numpy.save(saved, numpy.array([Bomb(mark)], dtype=object), allow_pickle=True)
-    bodies = [plain, pickle.dumps(Bomb(mark), 0), saved.getvalue(), b"\xc7" + plain]
+    numpy.save(saved, numpy.array([MaliciousPickle(marker)], dtype=object), allow_pickle=True)
+    bodies = [plain, pickle.dumps(MaliciousPickle(marker), 0), saved.getvalue(), b"\xc7" + plain]
     return bodies + [zstandard.compress(body) for body in bodies]
 
 
 @pytest.mark.parametrize("name", ["json", "msgpack", "numpy", "json+zstd", "numpy+zstd", "msgspec"])
-def test_a_planted_pickle_is_never_loaded(open_queue: OpenQueue, tmp_path: Path, name: str) -> None:
-    mark = tmp_path / "mark"
-    bombs = _bombs(mark)
+def test_safe_codecs_never_load_a_pickle(open_queue: OpenQueue, tmp_path: Path, name: str) -> None:
+    marker = tmp_path / "mark"
+    bodies = _malicious_bodies(marker)
     q = open_queue(codec=codecs.Msgspec(Job) if name == "msgspec" else name)
-    _plant(open_queue, *bombs)
+    _put_raw(open_queue, *bodies)
     reader = q if name == "msgspec" else open_queue()
     with reader.consumer() as c:
         for item in c.drain():
             with item, pytest.raises(mpqueue.CodecError):
                 _ = item.value
-    assert not mark.exists()
+    assert not marker.exists()
 
 
-def test_a_queue_that_records_pickle_is_not_opened_unless_it_is_named(
+def test_pickle_codec_must_be_requested_explicitly(
     open_queue: OpenQueue, spool: Path, tmp_path: Path
 ) -> None:
-    mark = tmp_path / "mark"
+    marker = tmp_path / "mark"
     named = open_queue(codec="unsafe-pickle")
-    _plant(open_queue, pickle.dumps(Bomb(mark)))
+    _put_raw(open_queue, pickle.dumps(MaliciousPickle(marker)))
     for codec in (None, "json", "bytes"):
         with pytest.raises(mpqueue.OptionsMismatch, match="unsafe-pickle"):
             mpqueue.Queue(spool, codec=codec)
     with open_queue(raw=True) as raw:
-        assert pickle.dumps(Bomb(mark)) == raw.get()
-    assert not mark.exists()
+        assert pickle.dumps(MaliciousPickle(marker)) == raw.get()
+    assert not marker.exists()
     named.get()
-    assert mark.exists(), "the bomb of these tests is a dud"
+    assert marker.exists(), "loading the malicious pickle must create the marker"
 
 
 @pytest.mark.parametrize(
     "name", ["unsafe-pickle", "unsafe-pickle+zstd", "planted", "json:x", "json+zstd+zstd+zstd"]
 )
-def test_what_the_files_say_chooses_safe_codecs_only(
+def test_stored_codec_name_selects_only_safe_codecs(
     open_queue: OpenQueue, spool: Path, name: str
 ) -> None:
     open_queue(codec=name, raw=True)

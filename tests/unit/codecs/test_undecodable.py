@@ -1,8 +1,6 @@
-"""Goal: an item that cannot be decoded stays where it is, is told by its id, and can be passed,
-whatever takes it.
+"""With every read method, an undecodable item is reported by id, kept, and can be skipped.
 
-Method: one planted between good ones; every way to take meets it. What a synchronous consumer does
-with its own item is in test_typed_queue.py.
+See test_typed_queue.py for more tests of how a synchronous consumer settles such an item.
 """
 
 from __future__ import annotations
@@ -20,8 +18,8 @@ from mpqueue.aio import AsyncQueue
 
 
 @pytest.fixture
-def planted(open_queue: OpenQueue) -> mpqueue.Queue[Any]:
-    """Items 1, "not JSON" and 3."""
+def mixed_queue(open_queue: OpenQueue) -> mpqueue.Queue[Any]:
+    """Return a JSON queue that has an undecodable item between the values 1 and 3."""
     q: mpqueue.Queue[Any] = open_queue(codec="json")
     q.put(1)
     with open_queue(raw=True) as raw:
@@ -30,7 +28,7 @@ def planted(open_queue: OpenQueue) -> mpqueue.Queue[Any]:
     return q
 
 
-def _rest(q: mpqueue.Queue[Any]) -> list[bytes]:
+def _remaining(q: mpqueue.Queue[Any]) -> list[bytes]:
     with mpqueue.inspect(Path(q.path)) as view:
         return [record.body for record in view.items()]
 
@@ -58,46 +56,48 @@ def _block(consumer: mpqueue.Consumer[Any]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("way", "in_hand"), [(_loop, False), (_on_read, True), (_take, True), (_block, False)]
+    ("consume", "in_flight"), [(_loop, False), (_on_read, True), (_take, True), (_block, False)]
 )
-def test_it_stays_is_named_and_can_be_skipped(
-    planted: mpqueue.Queue[Any], way: Callable[[mpqueue.Consumer[Any]], None], in_hand: bool
+def test_undecodable_item_is_reported_kept_and_can_be_skipped(
+    mixed_queue: mpqueue.Queue[Any],
+    consume: Callable[[mpqueue.Consumer[Any]], None],
+    in_flight: bool,
 ) -> None:
-    with planted.consumer() as consumer:
+    with mixed_queue.consumer() as consumer:
         with pytest.raises(mpqueue.CodecError, match=r"ack\(\) to discard it") as info:
-            way(consumer)
+            consume(consumer)
         item = info.value.item
         assert item is not None
         assert info.value.id == item.id
         assert item.id in str(info.value)
         assert item.body == b"not JSON"
-        assert _rest(planted) == [b"not JSON", b"3"]
-        assert planted.stats().reserved_items == in_hand
-        if in_hand:
+        assert _remaining(mixed_queue) == [b"not JSON", b"3"]
+        assert mixed_queue.stats().reserved_items == in_flight
+        if in_flight:
             item.nack()
         assert consumer.skip() == item.seq
-        way(consumer)
-    stats = planted.stats()
+        consume(consumer)
+    stats = mixed_queue.stats()
     assert (stats.items_acked, stats.items_skipped) == (2, 1)
     assert (stats.lost_items, stats.loss_events, stats.depth) == (0, 0, 0)
 
 
-def test_get_hands_out_the_next_one_once_it_was_acked(planted: mpqueue.Queue[Any]) -> None:
-    assert planted.get() == 1
+def test_get_continues_after_the_undecodable_item_is_acked(mixed_queue: mpqueue.Queue[Any]) -> None:
+    assert mixed_queue.get() == 1
     with pytest.raises(mpqueue.CodecError) as info:
-        planted.get()
+        mixed_queue.get()
     assert info.value.item is not None
     info.value.item.ack()
-    assert planted.get() == 3
-    planted.task_done()
-    planted.task_done()
+    assert mixed_queue.get() == 3
+    mixed_queue.task_done()
+    mixed_queue.task_done()
     with pytest.raises(ValueError, match="too many"):
-        planted.task_done()
-    assert len(planted) == 0
+        mixed_queue.task_done()
+    assert len(mixed_queue) == 0
 
 
-def test_peek_shows_it_and_says_that_it_is_not_in_hand(planted: mpqueue.Queue[Any]) -> None:
-    with planted.consumer() as consumer:
+def test_error_for_a_peeked_item_says_it_is_not_in_flight(mixed_queue: mpqueue.Queue[Any]) -> None:
+    with mixed_queue.consumer() as consumer:
         taken = consumer.take(0)
         assert taken is not None
         peeked = consumer.peek()
@@ -108,20 +108,22 @@ def test_peek_shows_it_and_says_that_it_is_not_in_hand(planted: mpqueue.Queue[An
         assert [item.value for item in consumer.drain(ack="on_read")] == [3]
 
 
-def test_async_for_gives_it_back_and_ack_drops_it(planted: mpqueue.Queue[Any]) -> None:
+def test_async_loop_nacks_the_undecodable_item_and_ack_removes_it(
+    mixed_queue: mpqueue.Queue[Any],
+) -> None:
     async def main() -> list[Any]:
         values = []
-        async with AsyncQueue(planted) as q, q.consumer() as consumer:
+        async with AsyncQueue(mixed_queue) as q, q.consumer() as consumer:
             with pytest.raises(mpqueue.CodecError):
                 async for item in consumer:
                     with item:
                         _ = item.value
-            assert _rest(planted) == [b"not JSON", b"3"]
+            assert _remaining(mixed_queue) == [b"not JSON", b"3"]
             again = await consumer.reserve(0)
             assert again is not None
             assert (again.body, again.attempts) == (b"not JSON", 2)
             await consumer.ack(again)
-            planted.seal()
+            mixed_queue.seal()
             async for item in consumer:
                 with item:
                     values.append(item.value)
@@ -130,11 +132,12 @@ def test_async_for_gives_it_back_and_ack_drops_it(planted: mpqueue.Queue[Any]) -
     assert asyncio.run(main()) == [3]
 
 
-def test_tasks_that_reserve_many_meet_it_alone(planted: mpqueue.Queue[Any]) -> None:
-    """What was reserved beside it is not held up."""
+def test_undecodable_item_does_not_affect_the_rest_of_an_async_batch(
+    mixed_queue: mpqueue.Queue[Any],
+) -> None:
 
     async def main() -> None:
-        async with AsyncQueue(planted) as q, q.consumer() as consumer:
+        async with AsyncQueue(mixed_queue) as q, q.consumer() as consumer:
             first, broken, last = await consumer.reserve_many(3)
             with pytest.raises(mpqueue.CodecError) as info:
                 _ = broken.value
@@ -143,6 +146,6 @@ def test_tasks_that_reserve_many_meet_it_alone(planted: mpqueue.Queue[Any]) -> N
             await consumer.ack_many([first, last])
             broken.nack()
             assert consumer.consumer.skip() == broken.seq
-            assert len(planted) == 0
+            assert len(mixed_queue) == 0
 
     asyncio.run(main())

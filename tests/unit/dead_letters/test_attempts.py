@@ -1,7 +1,7 @@
-"""Goal: what was handed out max_attempts times goes to the dead letters, once, whole, no sooner.
+"""An item is dead-lettered once, intact, after exactly max_attempts deliveries.
 
-Method: handlers that fail in each way, down to real SIGKILLs of their own process; dead letters
-that take nothing; the letters are read back by both readers.
+The tests cover exceptions, nacks, expired leases and SIGKILL, as well as a dead-letter queue that
+cannot accept items.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ from mpqueue.reader import verify
 
 
 def fail(consumer: mpqueue.Consumer, text: str) -> None:
-    """One hand-out that ends with an exception."""
+    """Reserve one item and raise ValueError(text) inside its `with` block."""
     with pytest.raises(ValueError, match=text), consumer.reserve(0):
         raise ValueError(text)
 
 
-def test_an_item_is_handed_out_so_often_and_not_once_more(open_queue: OpenQueue) -> None:
+def test_item_is_delivered_exactly_max_attempts_times(open_queue: OpenQueue) -> None:
     q = open_queue(max_attempts=3)
     q.put(b"poison", headers={"kind": "mail"})
     q.put(b"good")
@@ -53,7 +53,7 @@ def test_an_item_is_handed_out_so_often_and_not_once_more(open_queue: OpenQueue)
     assert len(q.dead) == 1
 
 
-def test_a_handler_that_kills_its_process_is_dead_after_exactly_n(spool: Path) -> None:
+def test_item_that_kills_its_consumer_is_dead_lettered_after_max_attempts(spool: Path) -> None:
     attempts = 4
     with mpqueue.Queue(spool, max_attempts=attempts) as q:
         q.put(b"kills")
@@ -88,7 +88,7 @@ def test_a_handler_that_kills_its_process_is_dead_after_exactly_n(spool: Path) -
     assert not spool.exists()
 
 
-def test_a_nack_and_a_lease_that_ran_out_are_failures_too(open_queue: OpenQueue) -> None:
+def test_nack_and_lease_expiry_are_recorded_as_failures(open_queue: OpenQueue) -> None:
     q = open_queue(max_attempts=2, lease_timeout=3600)
     q.put(b"slow")
     with q.consumer() as c:
@@ -105,8 +105,8 @@ def test_a_nack_and_a_lease_that_ran_out_are_failures_too(open_queue: OpenQueue)
         item.nack(reason=5)
 
 
-def test_what_is_released_was_not_tried(open_queue: OpenQueue) -> None:
-    """A worker that takes ten ahead and is restarted again and again."""
+def test_release_does_not_count_an_attempt(open_queue: OpenQueue) -> None:
+    """Simulate a worker that prefetches ten items and is restarted repeatedly."""
     q = open_queue(max_attempts=2, backoff=(3600,))
     q.put_many([b"%d" % number for number in range(10)])
     for _ in range(5):
@@ -127,15 +127,15 @@ def test_what_is_released_was_not_tried(open_queue: OpenQueue) -> None:
     assert len(q.dead) == 0
 
 
-def test_an_item_is_given_up_by_hand(open_queue: OpenQueue) -> None:
-    q = open_queue()  # also without max_attempts
+def test_item_can_be_dead_lettered_explicitly(open_queue: OpenQueue) -> None:
+    q = open_queue()  # dead_letter() does not require max_attempts.
     q.put_many([b"a", b"b", b"c"])
     with q.consumer() as c:
         a, b = c.reserve(), c.reserve()
         b.dead_letter(reason="no such user \u2603")
         assert (b.settled, q.stats().reserved_items, len(q)) == (True, 1, 2)
         with pytest.raises(mpqueue.StaleItem):
-            b.ack()  # whoever acks must not believe that it is done
+            b.ack()  # A successful ack would wrongly suggest that the item was processed.
         with c.reserve() as item:
             item.dead_letter()
         a.ack()
@@ -151,7 +151,7 @@ def test_an_item_is_given_up_by_hand(open_queue: OpenQueue) -> None:
     assert len(q) == 0
 
 
-def test_long_texts_are_cut_at_a_character(open_queue: OpenQueue) -> None:
+def test_long_failure_text_is_truncated_at_a_character_boundary(open_queue: OpenQueue) -> None:
     q = open_queue(max_attempts=1)
     q.put(b"x")
     with q.consumer() as c:
@@ -163,20 +163,20 @@ def test_long_texts_are_cut_at_a_character(open_queue: OpenQueue) -> None:
     assert letter.first_failure.strip("\u20ac") == "ValueError: "
 
 
-def test_dead_letters_that_take_nothing_keep_the_item_and_stop_nobody(
+def test_full_dead_letter_queue_neither_loses_nor_blocks_items(
     open_queue: OpenQueue, caplog: pytest.LogCaptureFixture
 ) -> None:
     q = open_queue(max_attempts=1)
     q.put_many([b"first", b"second", b"third", b"good"])
     with q.consumer() as c:
         c.reserve(0).nack()
-        second = c.reserve(0)  # first is moved
+        second = c.reserve(0)  # This call dead-letters the first item.
         assert second.body == b"second"
         q.dead.queue.set_options(capacity=1)
         second.nack()
         with caplog.at_level(logging.WARNING, "mpqueue"):
             third = c.reserve(0)
-            assert third.body == b"third", "second stays, unseen"
+            assert third.body == b"third", "the second item must not be redelivered"
             with pytest.raises(mpqueue.Full, match="dead"):
                 third.dead_letter()
             third.nack()
@@ -188,12 +188,12 @@ def test_dead_letters_that_take_nothing_keep_the_item_and_stop_nobody(
         q.seal()
         q.dead.queue.set_options(capacity=None)
         with pytest.raises(mpqueue.Sealed):
-            c.reserve()  # tried again until it succeeded
+            c.reserve()  # This call retries the pending moves until they succeed.
     assert sorted(letter.body for letter in q.dead) == [b"first", b"second", b"third"]
     assert not verify(q.path).damage
 
 
-def test_an_item_in_hand_stays_in_hand_when_it_cannot_be_moved(open_queue: OpenQueue) -> None:
+def test_item_stays_in_flight_when_dead_lettering_fails(open_queue: OpenQueue) -> None:
     q = open_queue(lease_timeout=3600)
     q.put(b"a")
     Path(q.path, "dead").write_bytes(b"in the way")
@@ -208,7 +208,7 @@ def test_an_item_in_hand_stays_in_hand_when_it_cannot_be_moved(open_queue: OpenQ
     assert len(q.dead) == 1
 
 
-def test_the_option_is_set_and_lifted(open_queue: OpenQueue) -> None:
+def test_max_attempts_can_be_set_and_cleared(open_queue: OpenQueue) -> None:
     q = open_queue()
     q.put(b"x")
     with q.consumer() as c:
@@ -223,7 +223,7 @@ def test_the_option_is_set_and_lifted(open_queue: OpenQueue) -> None:
             q.set_options(max_attempts=wrong)
 
 
-def test_attempts_outlive_the_machine(
+def test_dead_letters_and_their_counter_survive_a_reboot(
     open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     q = open_queue(max_attempts=3)
@@ -233,8 +233,8 @@ def test_attempts_outlive_the_machine(
         c.reserve(0).nack()
         q.put(b"dead by hand")
         c.reserve(0).nack()
-        by_hand = c.reserve(0)
-        assert by_hand.body == b"dead by hand"
+        second = c.reserve(0)
+        assert second.body == b"dead by hand"
         c.rewind()
     assert q.stats().dead_items == 1
     q.close()
@@ -246,7 +246,7 @@ def test_attempts_outlive_the_machine(
     assert len(q.dead) == 1
 
 
-def test_encrypted_letters_are_read_with_the_keys_of_their_queue(spool: Path) -> None:
+def test_dead_letters_are_decrypted_with_the_keys_of_their_queue(spool: Path) -> None:
     pytest.importorskip("cryptography")
     codec = mpqueue.codecs.Aes("json", keys={1: bytes(range(32))})
     with mpqueue.Queue(spool, codec=codec) as q:
@@ -264,7 +264,7 @@ def test_encrypted_letters_are_read_with_the_keys_of_their_queue(spool: Path) ->
     mpqueue.destroy(spool)
 
 
-def test_a_moved_queue_leaves_no_letter_where_another_one_is(spool: Path) -> None:
+def test_moved_queue_does_not_write_dead_letters_to_its_old_path(spool: Path) -> None:
     moved = spool.with_name("moved")
     with mpqueue.Queue(spool) as q:
         q.put(b"x")
@@ -281,7 +281,7 @@ def test_a_moved_queue_leaves_no_letter_where_another_one_is(spool: Path) -> Non
         assert len(q.dead) == 1
 
 
-def test_modes_codec_and_durability_are_those_of_the_queue(spool: Path) -> None:
+def test_dead_letter_queue_inherits_mode_codec_and_durability(spool: Path) -> None:
     with mpqueue.Queue(spool, codec="json", durability="sync", mode=0o660) as q:
         q.put({"user": 5})
         with q.consumer() as c:

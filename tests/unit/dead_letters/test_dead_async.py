@@ -1,4 +1,4 @@
-"""Goal: leases and dead letters work for tasks as for threads. Method: real loops, real queues."""
+"""Leases and dead letters work through the asyncio interface."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from conftest import OpenQueue
 from mpqueue.aio import AsyncQueue
 
 
-def test_a_task_moves_an_item_to_the_dead_letters(open_queue: OpenQueue) -> None:
+def test_task_can_dead_letter_an_item(open_queue: OpenQueue) -> None:
     async def main() -> None:
         async with AsyncQueue(open_queue()) as q, q.consumer() as c:
             await q.put_many([b"a", b"b"])
@@ -27,7 +27,7 @@ def test_a_task_moves_an_item_to_the_dead_letters(open_queue: OpenQueue) -> None
     asyncio.run(main())
 
 
-def test_a_waiting_task_gets_what_another_one_let_lapse(open_queue: OpenQueue) -> None:
+def test_waiting_task_receives_an_item_whose_lease_expired(open_queue: OpenQueue) -> None:
     async def main() -> None:
         async with AsyncQueue(open_queue(lease_timeout=3600)) as q, q.consumer() as c:
             await q.put(b"job")
@@ -42,7 +42,7 @@ def test_a_waiting_task_gets_what_another_one_let_lapse(open_queue: OpenQueue) -
     asyncio.run(main())
 
 
-def test_what_is_past_max_attempts_reaches_no_task(open_queue: OpenQueue) -> None:
+def test_item_is_not_delivered_after_max_attempts(open_queue: OpenQueue) -> None:
     async def main() -> None:
         async with AsyncQueue(open_queue(max_attempts=2)) as q, q.consumer() as c:
             await q.put_many([b"poison", b"good"])

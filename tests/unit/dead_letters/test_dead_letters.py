@@ -1,7 +1,6 @@
-"""Goal: dead letters can be looked at, put back, dropped and swept, and belong to their queue.
+"""Dead letters can be listed, redriven, dropped and swept.
 
-Method: letters made by item.dead_letter(); what concerns the whole directory (destroy, verify, repair,
-copies) is done to a queue that has some.
+Operations on the whole queue directory (destroy, verify, repair, copying) include the dead letters.
 """
 
 from __future__ import annotations
@@ -28,8 +27,8 @@ if TYPE_CHECKING:
     from mpqueue._core.dead_letters import Select
 
 
-def bury(q: mpqueue.Queue, *bodies: bytes, reason: str = "test") -> list[str]:
-    """Makes dead letters of these; returns their ids."""
+def add_dead_letters(q: mpqueue.Queue, *bodies: bytes, reason: str = "test") -> list[str]:
+    """Put `bodies`, dead-letter every ready item, and return the item ids."""
     ids = []
     q.put_many(list(bodies))
     with q.consumer() as c:
@@ -55,18 +54,18 @@ def test_without_dead_letters_there_is_no_directory(open_queue: OpenQueue) -> No
     assert not os.path.exists(q.dead.path)
 
 
-def test_all_go_back_as_what_they_were(open_queue: OpenQueue) -> None:
+def test_redrive_preserves_bodies_and_ids(open_queue: OpenQueue) -> None:
     q = open_queue()
-    ids = bury(q, b"a", b"b", b"c")
+    ids = add_dead_letters(q, b"a", b"b", b"c")
     assert [letter.id for letter in q.dead] == ids
     assert q.dead.redrive() == 3
     assert (len(q.dead), len(q)) == (0, 3)
     assert drain(q) == [(body, name, 1) for body, name in zip((b"a", b"b", b"c"), ids, strict=True)]
 
 
-def test_an_item_keeps_its_id_through_any_number_of_deaths(open_queue: OpenQueue) -> None:
+def test_item_keeps_its_id_through_repeated_dead_lettering(open_queue: OpenQueue) -> None:
     q = open_queue(max_attempts=1)
-    (name,) = bury(q, b"x")
+    (name,) = add_dead_letters(q, b"x")
     for _ in range(3):
         assert q.dead.redrive() == 1
         with q.consumer() as c:
@@ -78,9 +77,9 @@ def test_an_item_keeps_its_id_through_any_number_of_deaths(open_queue: OpenQueue
         assert (letter.id, letter.attempts, letter.reason) == (name, 1, "attempts")
 
 
-def test_some_go_back_by_seq_id_predicate_and_number(open_queue: OpenQueue) -> None:
+def test_redrive_selects_by_seq_id_predicate_and_limit(open_queue: OpenQueue) -> None:
     q = open_queue()
-    ids = bury(q, *(b"%d" % number for number in range(8)))
+    ids = add_dead_letters(q, *(b"%d" % number for number in range(8)))
     assert q.dead.redrive({2}) == 1
     assert q.dead.redrive([ids[4]]) == 1
     assert q.dead.redrive(lambda letter: letter.body in (b"0", b"6")) == 2
@@ -90,13 +89,15 @@ def test_some_go_back_by_seq_id_predicate_and_number(open_queue: OpenQueue) -> N
     assert [body for body, _, _ in drain(q)] == [b"1", b"4", b"0", b"6", b"2"]
     assert {letter.seq for letter in q.dead} == {4, 6, 8}
     with mpqueue.inspect(q.dead.path) as view:
-        assert {record.attempts for record in view.items()} == {0}, "a look is no attempt"
+        assert {record.attempts for record in view.items()} == {0}, (
+            "filtering must count no attempt"
+        )
 
 
-def test_what_selects_is_taken_at_its_word_or_refused(open_queue: OpenQueue) -> None:
-    """A generator once selected something else, and letters themselves selected nothing."""
+def test_selector_accepts_any_iterable_and_rejects_invalid_types(open_queue: OpenQueue) -> None:
+    """An invalid selector, such as a list of DeadLetter objects, must raise TypeError."""
     q = open_queue()
-    ids = bury(q, *(b"%d" % number for number in range(6)))
+    ids = add_dead_letters(q, *(b"%d" % number for number in range(6)))
     letter = q.dead.peek()
     for wrong in (5, ids[0], letter, [letter], [None], (b"x",)):
         with pytest.raises(TypeError, match=r"must be a predicate|letter by its seq or its id"):
@@ -107,19 +108,19 @@ def test_what_selects_is_taken_at_its_word_or_refused(open_queue: OpenQueue) -> 
     assert q.dead.drop({ids[0]: "a mapping"}) == 1
 
 
-def test_letters_are_dropped(open_queue: OpenQueue) -> None:
+def test_drop_and_purge_remove_dead_letters(open_queue: OpenQueue) -> None:
     q = open_queue()
-    bury(q, b"a", b"b", b"c", b"d")
+    add_dead_letters(q, b"a", b"b", b"c", b"d")
     assert q.dead.drop([1, 3]) == 2
     assert q.dead.drop(limit=1) == 1
     assert bodies(q) == [b"d"]
     assert (q.dead.purge(), len(q.dead), len(q)) == (1, 0, 0)
 
 
-def test_a_full_or_sealed_queue_takes_none_back(open_queue: OpenQueue) -> None:
+def test_redrive_into_a_full_or_sealed_queue_keeps_the_dead_letter(open_queue: OpenQueue) -> None:
     q = open_queue(capacity=2)
-    bury(q, b"a", b"b")
-    bury(q, b"c")
+    add_dead_letters(q, b"a", b"b")
+    add_dead_letters(q, b"c")
     with pytest.raises(mpqueue.Full):
         q.dead.redrive()
     assert (len(q), bodies(q)) == (2, [b"c"])
@@ -129,14 +130,16 @@ def test_a_full_or_sealed_queue_takes_none_back(open_queue: OpenQueue) -> None:
     assert bodies(q) == [b"c"]
 
 
-def test_a_second_letter_of_one_item_is_dropped(open_queue: OpenQueue, tmp_path: Path) -> None:
-    """As it is after a crash between the move's two steps: moved, and not acked."""
+def test_redrive_drops_duplicate_dead_letters_of_one_item(
+    open_queue: OpenQueue, tmp_path: Path
+) -> None:
+    """Simulate a crash after the dead letter was written but before the original was acked."""
     q = open_queue()
     q.put(b"x")
     q.flush()
     before = tmp_path / "before"
-    shutil.copytree(q.path, before)  # no ack is in it
-    bury(q)
+    shutil.copytree(q.path, before)  # The item is still unacked in this copy.
+    add_dead_letters(q)
     with q.consumer() as c:
         for item in c.drain():
             item.dead_letter()
@@ -155,10 +158,9 @@ def test_a_second_letter_of_one_item_is_dropped(open_queue: OpenQueue, tmp_path:
 
 
 @pytest.mark.parametrize("bad", [-1, -0.5, float("nan")])
-def test_bounds_that_are_none_drop_nothing(open_queue: OpenQueue, bad: float) -> None:
-    """older=-1 and keep=-1 once dropped all."""
+def test_invalid_limits_raise_and_drop_nothing(open_queue: OpenQueue, bad: float) -> None:
     q = open_queue()
-    bury(q, b"one", b"two")
+    add_dead_letters(q, b"one", b"two")
     for name, act in (
         ("older", q.dead.sweep),
         ("keep", q.dead.sweep),
@@ -173,12 +175,12 @@ def test_bounds_that_are_none_drop_nothing(open_queue: OpenQueue, bad: float) ->
     assert (bodies(q), len(q)) == ([b"one", b"two"], 0)
 
 
-def test_a_sweep_drops_by_age_and_by_number(
+def test_sweep_drops_by_age_and_by_count(
     open_queue: OpenQueue, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     q = open_queue()
-    bury(q, *(b"%d" % number for number in range(6)))
-    assert q.dead.sweep() == 0, "there is no dead_retain"
+    add_dead_letters(q, *(b"%d" % number for number in range(6)))
+    assert q.dead.sweep() == 0, "nothing may expire without dead_retain"
     assert q.dead.sweep(older=3600) == 0
     assert q.dead.sweep(keep=4) == 2
     assert bodies(q) == [b"2", b"3", b"4", b"5"]
@@ -189,20 +191,20 @@ def test_a_sweep_drops_by_age_and_by_number(
     real = time.time
     monkeypatch.setattr(time, "time", lambda: real() + 7200)
     with q.dead.queue.consumer(), caplog.at_level(logging.WARNING, "mpqueue"):
-        q.checkpoint()  # cannot sweep now, and does not fail
+        q.checkpoint()  # The dead-letter queue is busy, so the sweep only logs a warning.
     assert "could not be dropped" in caplog.text
     assert len(q.dead) == 4
     q.checkpoint()
     assert (len(q.dead), q.stats().dead_items) == (0, 6)
 
 
-def test_another_process_puts_back_while_this_one_consumes(open_queue: OpenQueue) -> None:
+def test_another_process_can_redrive_while_a_consumer_is_open(open_queue: OpenQueue) -> None:
     q = open_queue()
-    ids = bury(q, b"a")
+    ids = add_dead_letters(q, b"a")
     script = "import mpqueue, sys; print(mpqueue.Queue(sys.argv[1]).dead.redrive())"
     with q.consumer() as c:
         q.put(b"other")
-        c.reserve(0).dead_letter()  # this consumer has the dead letters open from now on
+        c.reserve(0).dead_letter()  # The consumer keeps the dead-letter queue open from here on.
         done = subprocess.run(
             [sys.executable, "-P", "-c", script, q.path], capture_output=True, text=True, check=True
         )
@@ -213,28 +215,30 @@ def test_another_process_puts_back_while_this_one_consumes(open_queue: OpenQueue
     assert bodies(q) == [b"other"]
 
 
-def test_destroy_takes_the_dead_letters_along(spool: Path) -> None:
+def test_destroy_removes_the_dead_letter_queue(spool: Path) -> None:
     q = mpqueue.Queue(spool)
-    bury(q, b"a")
+    add_dead_letters(q, b"a")
     letters = q.dead.queue
     uuids = (q.uuid, letters.uuid)
     with pytest.raises(mpqueue.QueueInUse):
         mpqueue.destroy(spool)
     q.close()
     assert letters.closed
-    with mpqueue.Queue(spool / "dead") as alone:
+    with mpqueue.Queue(spool / "dead") as dead_queue:
         with pytest.raises(mpqueue.QueueInUse, match="dead"):
             mpqueue.destroy(spool)
-        assert len(alone) == 1
+        assert len(dead_queue) == 1
     with mpqueue.Queue(spool, create=False) as q:
-        assert len(q.dead) == 1, "nothing was removed"
+        assert len(q.dead) == 1, "a failed destroy must remove nothing"
     mpqueue.destroy(spool)
     assert not spool.exists()
     assert [uuid for uuid in uuids if os.path.exists(f"/dev/shm/sem.mpq-{uuid}")] == []
 
 
 @pytest.mark.parametrize("left", ["nothing", "making-0123456789abcdef", "meta"])
-def test_destroy_takes_what_was_half_made(spool: Path, left: str) -> None:
+def test_destroy_removes_a_partly_created_or_destroyed_dead_letter_queue(
+    spool: Path, left: str
+) -> None:
     mpqueue.Queue(spool).close()
     (spool / "dead").mkdir()
     if left == "meta":
@@ -246,7 +250,7 @@ def test_destroy_takes_what_was_half_made(spool: Path, left: str) -> None:
     assert not spool.exists()
 
 
-def test_foreign_files_in_the_directory_stay(spool: Path) -> None:
+def test_destroy_keeps_unrelated_files_in_the_dead_directory(spool: Path) -> None:
     mpqueue.Queue(spool).close()
     (spool / "dead").mkdir()
     (spool / "dead/letter.txt").write_text("mine")
@@ -256,7 +260,7 @@ def test_foreign_files_in_the_directory_stay(spool: Path) -> None:
 
 def test_verify_and_repair_cover_the_dead_letters(spool: Path) -> None:
     with mpqueue.Queue(spool, segment_size=65536) as q:
-        bury(q, b"whole", b"harmed", b"whole too")
+        add_dead_letters(q, b"whole", b"harmed", b"whole too")
     assert not verify(spool).findings
     segment = next((spool / "dead").glob("segment-*"))
     data = bytearray(segment.read_bytes())
@@ -274,9 +278,11 @@ def test_verify_and_repair_cover_the_dead_letters(spool: Path) -> None:
             mpqueue.repair(spool)
 
 
-def test_a_damaged_letter_holds_up_no_other(spool: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_corrupt_dead_letter_does_not_block_the_others(
+    spool: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     with mpqueue.Queue(spool, segment_size=65536) as q:
-        bury(q, b"whole", b"harmed", b"whole too", b"stays")
+        add_dead_letters(q, b"whole", b"harmed", b"whole too", b"stays")
         segment = next((spool / "dead").glob("segment-*"))
         data = segment.read_bytes()
         with segment.open("r+b") as file:
@@ -291,9 +297,9 @@ def test_a_damaged_letter_holds_up_no_other(spool: Path, caplog: pytest.LogCaptu
         )
 
 
-def test_a_copy_of_the_directory_has_its_own_letters(spool: Path, tmp_path: Path) -> None:
+def test_copied_queue_has_independent_dead_letters(spool: Path, tmp_path: Path) -> None:
     with mpqueue.Queue(spool) as q:
-        ids = bury(q, b"a", b"b")
+        ids = add_dead_letters(q, b"a", b"b")
         q.put(b"live")
     copy = tmp_path / "copy"
     shutil.copytree(spool, copy)
@@ -306,7 +312,7 @@ def test_a_copy_of_the_directory_has_its_own_letters(spool: Path, tmp_path: Path
     mpqueue.destroy(copy)
 
 
-def test_codecs_and_forks_work_on_letters_too(spool: Path) -> None:
+def test_forked_child_can_redrive_encoded_dead_letters(spool: Path) -> None:
     with mpqueue.Queue(spool, codec="json") as q:
         q.put({"user": 5})
         with q.consumer() as c:
@@ -319,20 +325,23 @@ def test_codecs_and_forks_work_on_letters_too(spool: Path) -> None:
             assert item.value == {"user": 5}
 
 
-def test_a_closed_queue_has_closed_letters(open_queue: OpenQueue) -> None:
+def test_closing_a_queue_closes_its_dead_letter_queue(open_queue: OpenQueue) -> None:
     q = open_queue()
-    bury(q, b"a")
+    add_dead_letters(q, b"a")
     opened = q.dead.queue
     q.close()
     assert opened is not None and opened.closed
     for use in (q.dead.redrive, q.dead.purge):
         with pytest.raises(mpqueue.Closed):
             use()
-    assert bodies(q) == [b"a"], "files can be looked at"
+    assert bodies(q) == [b"a"], "listing must still work after close"
 
 
-def again_and_again(q: mpqueue.Queue, moved: Callable[[], int], park: bool) -> None:
-    """The queue has room for one item. So whoever puts back waits until that has died again."""
+def redrive_while_failing(q: mpqueue.Queue, redrive: Callable[[], int], park: bool) -> None:
+    """Call `redrive` while a consumer thread dead-letters or parks each item again.
+
+    The capacity is one item, so the redrive has to wait for the consumer after each item.
+    """
     q.set_options(capacity=1)
     with q.consumer() as c:
 
@@ -343,34 +352,34 @@ def again_and_again(q: mpqueue.Queue, moved: Callable[[], int], park: bool) -> N
 
         thread = threading.Thread(target=fail, args=(4,))
         thread.start()
-        assert moved() == 4
+        assert redrive() == 4
         thread.join()
         assert (bodies(q), len(q)) == ([b"0", b"1", b"2", b"3"], 0)
 
 
 @pytest.mark.parametrize("select", [None, lambda letter: True])
-def test_what_dies_again_meanwhile_is_a_letter_once_more(
+def test_item_dead_lettered_again_during_a_redrive_is_kept(
     open_queue: OpenQueue, select: Select | None
 ) -> None:
-    """It was taken for the second letter of one item, and dropped."""
+    """The new dead letter has the same id as the old one but is not a duplicate."""
     q = open_queue()
-    ids = bury(q, b"0", b"1", b"2", b"3")
-    again_and_again(q, lambda: q.dead.redrive(select, timeout=None), park=False)
+    ids = add_dead_letters(q, b"0", b"1", b"2", b"3")
+    redrive_while_failing(q, lambda: q.dead.redrive(select, timeout=None), park=False)
     assert [letter.id for letter in q.dead] == ids
 
 
-def test_what_is_parked_again_meanwhile_stays_parked(open_queue: OpenQueue) -> None:
+def test_item_parked_again_during_a_redrive_stays_parked(open_queue: OpenQueue) -> None:
     q = open_queue()
-    bury(q, b"0", b"1", b"2", b"3", reason="parked")
+    add_dead_letters(q, b"0", b"1", b"2", b"3", reason="parked")
     with mpqueue.Queue(q.path) as other:
-        again_and_again(q, lambda: other.dead.redrive(parked(None), timeout=None), park=True)
+        redrive_while_failing(q, lambda: other.dead.redrive(parked(None), timeout=None), park=True)
 
 
-def test_what_comes_meanwhile_is_not_dropped(
+def test_dead_letter_added_during_a_drop_is_kept(
     open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     q = open_queue()
-    bury(q, b"a", b"b")
+    add_dead_letters(q, b"a", b"b")
     q.put(b"new")
     with q.consumer() as c:
 
@@ -395,32 +404,32 @@ def test_what_comes_meanwhile_is_not_dropped(
         assert bodies(q) == [b"newer"]
 
 
-def test_letters_behind_many_others(open_queue: OpenQueue) -> None:
-    """The window of the dead letters is 512: what stays before a far one moves to the end."""
+def test_dead_letter_beyond_the_ack_window_can_be_selected(open_queue: OpenQueue) -> None:
+    """The ack window is 512 items, so reaching a later dead letter moves others to the tail."""
 
-    def known() -> dict[str, dict[str, object]]:
+    def snapshot() -> dict[str, dict[str, object]]:
         return {letter.id: {**vars(letter), "seq": 0} for letter in q.dead}
 
     q = open_queue(ack_window=64, durability="none")
-    bury(q, *(b"%d" % number for number in range(1500)))
-    bury(q, b"far", reason="parked")
-    bury(q, b"last")
-    before = known()
+    add_dead_letters(q, *(b"%d" % number for number in range(1500)))
+    add_dead_letters(q, b"far", reason="parked")
+    add_dead_letters(q, b"last")
+    before = snapshot()
     with q.consumer() as c:
         assert c.unpark() == 1
         assert c.take(0).body == b"far"
-    after = known()
-    assert len(q.dead) == len(after) == 1501, "each once"
-    assert {**before, **after} == before, "all that is known of them is what it was"
+    after = snapshot()
+    assert len(q.dead) == len(after) == 1501, "relocation must not lose or duplicate dead letters"
+    assert {**before, **after} == before, "relocation must preserve every field except seq"
     order = [letter.body for letter in q.dead]
     assert [int(body) for body in order[order.index(b"last") + 1 :]] == list(range(1052))
     assert q.dead.sweep(keep=2) == 1499
-    assert bodies(q) == [b"1499", b"last"], "the newest, wherever they lie"
+    assert bodies(q) == [b"1499", b"last"], "sweep must keep the newest, regardless of position"
 
 
-def test_every_tenth_of_many_letters(open_queue: OpenQueue) -> None:
+def test_repeated_selective_redrives_keep_disk_usage_bounded(open_queue: OpenQueue) -> None:
     q = open_queue(ack_window=64, durability="none")
-    bury(q, *(b"%d" % number for number in range(3000)))
+    add_dead_letters(q, *(b"%d" % number for number in range(3000)))
     size = sum(file.stat().st_size for file in Path(q.dead.path).glob("segment-*"))
     for rest in range(10):
         wanted = [body for number in range(300) if (body := b"%d" % (10 * number + rest))]
@@ -428,4 +437,4 @@ def test_every_tenth_of_many_letters(open_queue: OpenQueue) -> None:
         assert sorted(body for body, _, _ in drain(q)) == sorted(wanted)
         assert len(q.dead) == 2700 - 300 * rest
         now = sum(file.stat().st_size for file in Path(q.dead.path).glob("segment-*"))
-        assert now <= 2 * size, "no disk is taken for good"
+        assert now <= 2 * size, "space used by relocation must be reclaimed"

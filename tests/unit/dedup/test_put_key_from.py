@@ -1,4 +1,4 @@
-"""`mpqueue put --key-from`: each key once, also when it is repeated."""
+"""`mpqueue put --key-from` and `--key` deduplicate within one run and across runs."""
 
 from __future__ import annotations
 
@@ -15,14 +15,16 @@ from mpqueue._core import semaphore
 ROOT = Path(__file__).resolve().parents[3]
 
 
-def run(*arguments: object, stdin: str = "", ends: int = 0) -> subprocess.CompletedProcess[str]:
+def run(
+    *arguments: object, stdin: str = "", exit_code: int = 0
+) -> subprocess.CompletedProcess[str]:
     done = subprocess.run(
         [sys.executable, "-P", "-m", "mpqueue", *map(str, arguments)],
         input=stdin,
         capture_output=True,
         text=True,
     )
-    assert done.returncode == ends, done.stderr
+    assert done.returncode == exit_code, done.stderr
     return done
 
 
@@ -32,21 +34,21 @@ def keyed(spool: Path) -> Path:
     return spool
 
 
-def test_lines(keyed: Path) -> None:
+def test_key_from_a_line_prefix(keyed: Path) -> None:
     lines = "1:one\n2:two\n1:one, changed\n"
     first = run("put", keyed, "--key-from", ":", "--print-seq", stdin=lines).stdout.split()
     again = run("put", keyed, "--key-from", ":", "--print-seq", stdin=lines).stdout.split()
     assert first == again == [first[0], first[1], first[0]]
     run("put", keyed, "--key-from", r"\t", stdin="2\ttwo\n3\tthree\n")
     assert run("get", keyed, "-n", "all").stdout == "1:one\n2:two\n3\tthree\n"
-    done = run("put", keyed, "--key-from", ":", stdin="4:four\nnone\n", ends=2)
+    done = run("put", keyed, "--key-from", ":", stdin="4:four\nnone\n", exit_code=2)
     assert "line 2 has no ':'" in done.stderr
-    done = run("put", keyed, "--key-from", ":", stdin="4:four\n5:five\n4:four\nnone\n", ends=2)
-    assert "1 item was put before stopping" in done.stderr, "what is there already is not put"
+    done = run("put", keyed, "--key-from", ":", stdin="4:four\n5:five\n4:four\nnone\n", exit_code=2)
+    assert "1 item was put before stopping" in done.stderr, "duplicates must not be counted"
     assert run("get", keyed, "-n", "all").stdout == "4:four\n5:five\n"
 
 
-def test_json_lines(keyed: Path) -> None:
+def test_key_from_a_json_field(keyed: Path) -> None:
     lines = [
         {"body": "one", "order": 17},
         {"body": "two", "order": "17"},
@@ -59,10 +61,10 @@ def test_json_lines(keyed: Path) -> None:
     run("put", keyed, "--jsonl", "--key-from", "headers.k", stdin=json.dumps(lines[2]) + "\n")
     assert run("get", keyed, "-n", "all").stdout == "one\nthree\nthree\n"
     for line in ({"body": ""}, {"body": "", "order": True}, {"body": "", "order": ""}):
-        run("put", keyed, "--jsonl", "--key-from", "order", stdin=json.dumps(line), ends=2)
+        run("put", keyed, "--jsonl", "--key-from", "order", stdin=json.dumps(line), exit_code=2)
 
 
-def test_a_file(keyed: Path, tmp_path: Path) -> None:
+def test_explicit_key_for_a_file(keyed: Path, tmp_path: Path) -> None:
     file = tmp_path / "file"
     file.write_text("content")
     for _ in range(2):
@@ -70,7 +72,7 @@ def test_a_file(keyed: Path, tmp_path: Path) -> None:
     assert run("get", keyed, "-n", "all", "--null").stdout == "content\0"
 
 
-def test_a_copy_may_be_cut_short_and_repeated(keyed: Path, tmp_path: Path) -> None:
+def test_interrupted_copy_can_be_repeated_without_duplicates(keyed: Path, tmp_path: Path) -> None:
     old = tmp_path / "old"
     with mpqueue.Queue(old, durability="none") as queue:
         queue.put_many([b"one", b"two", b"one"])
@@ -81,7 +83,7 @@ def test_a_copy_may_be_cut_short_and_repeated(keyed: Path, tmp_path: Path) -> No
     mpqueue.destroy(old)
 
 
-def test_what_is_refused(keyed: Path, tmp_path: Path) -> None:
+def test_invalid_key_options_are_rejected(keyed: Path, tmp_path: Path) -> None:
     for wrong in (
         ["--key", "k"],
         ["--key-from", ""],
@@ -89,10 +91,10 @@ def test_what_is_refused(keyed: Path, tmp_path: Path) -> None:
         ["--file", "f", "--key-from", "k"],
         ["--file", "f", "--key", "k" * 1025],
     ):
-        run("put", keyed, *wrong, ends=2)
+        run("put", keyed, *wrong, exit_code=2)
     plain = tmp_path / "plain"
     with mpqueue.Queue(plain) as queue:
-        gate = queue._semaphore_name
-    done = run("put", plain, "--key-from", ":", stdin="1:one\n", ends=7)
+        semaphore_name = queue._semaphore_name
+    done = run("put", plain, "--key-from", ":", stdin="1:one\n", exit_code=7)
     assert "key_window" in done.stderr
-    semaphore.unlink(gate)
+    semaphore.unlink(semaphore_name)

@@ -1,8 +1,8 @@
-"""Goal: nobody gets an item before its time, then it takes its place, and it holds up nobody.
+"""A delayed item is never delivered early and does not block ready items.
 
-Method: delays that are over when a blocking reserve returns, or that outlast the test; none depends
-on how long anything takes. Orders, clocks and full rings are tried at length by
-tests/native/retry/test_delay.c, under clocks of its own.
+The tests use either short delays that a blocking reserve waits for, or delays longer than the test.
+tests/native/retry/test_delay.c covers ordering, clock changes and full queues with simulated
+clocks.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import pytest
 import mpqueue
 from conftest import OpenQueue, RunPython
 
-TICK = 0.001  # seconds: a moment is rounded up to less than that
+TICK = 0.001  # Due times are rounded up by less than this many seconds.
 
 
 def bodies(items: list[mpqueue.Item]) -> list[bytes]:
@@ -26,7 +26,7 @@ def bodies(items: list[mpqueue.Item]) -> list[bytes]:
     return [item.body for item in items]
 
 
-def test_an_item_is_not_handed_out_before_its_time(open_queue: OpenQueue) -> None:
+def test_item_is_not_delivered_before_it_is_due(open_queue: OpenQueue) -> None:
     q = open_queue(durability="none")
     before = time.time()
     q.put(b"later", delay=0.05)
@@ -36,14 +36,16 @@ def test_an_item_is_not_handed_out_before_its_time(open_queue: OpenQueue) -> Non
         assert bodies(c.reserve_many(5, timeout=0)) == [b"now"]
         left = c.next_delay()
         assert left is not None and 0 <= left <= 0.06
-        with c.reserve() as item:  # wakes by itself
+        with c.reserve() as item:  # This returns when the delay ends, without another put.
             assert (item.body, item.attempts) == (b"later", 1)
             assert time.time() >= before + 0.05
         assert c.next_delay() is None
         assert len(q) == 0
 
 
-def test_what_is_due_goes_first_and_the_others_go_on(open_queue: OpenQueue) -> None:
+def test_due_items_are_delivered_first_and_delayed_items_block_nothing(
+    open_queue: OpenQueue,
+) -> None:
     q = open_queue(durability="none")
     q.put(b"first", delay=0.001)
     q.put_many([b"second", b"third"])
@@ -56,7 +58,7 @@ def test_what_is_due_goes_first_and_the_others_go_on(open_queue: OpenQueue) -> N
         assert (len(q), q.stats().scheduled_items, q.stats().ready_items) == (3, 3, 0)
 
 
-def test_a_delay_outlives_everybody(open_queue: OpenQueue, run_python: RunPython) -> None:
+def test_delay_survives_closing_every_handle(open_queue: OpenQueue, run_python: RunPython) -> None:
     q = open_queue()
     path = q.path
     run_python(
@@ -79,12 +81,12 @@ def test_a_delay_outlives_everybody(open_queue: OpenQueue, run_python: RunPython
         assert record.due_at is not None and record.due_at - record.enqueued_at == pytest.approx(
             3600, abs=1
         )
-    assert q.stats().oldest_ready_age_seconds == 0.0, "no alert for what waits as it should"
+    assert q.stats().oldest_ready_age_seconds == 0.0, "delayed items must not count as ready"
     q.put(b"y")
     assert q.stats().oldest_ready_age_seconds > 0.0
 
 
-def test_a_descriptor_is_readable_when_something_is_due(open_queue: OpenQueue) -> None:
+def test_fd_becomes_readable_when_an_item_is_due(open_queue: OpenQueue) -> None:
     q = open_queue(durability="none")
     q.put(b"x", delay=0.02)
     with q.consumer() as c:
@@ -94,9 +96,9 @@ def test_a_descriptor_is_readable_when_something_is_due(open_queue: OpenQueue) -
 
 
 @pytest.mark.parametrize("delay", [-1, -0.001, math.nan, math.inf, 1.1e9, 10**400])
-def test_a_delay_that_is_none_is_refused(open_queue: OpenQueue, delay: float) -> None:
+def test_invalid_delay_is_rejected(open_queue: OpenQueue, delay: float) -> None:
     q = open_queue()
-    q.put(b"in hand")
+    q.put(b"in flight")
     batch = q.batch()
     for call in (
         lambda: q.put(b"x", delay=delay),
@@ -120,7 +122,7 @@ def test_a_delay_that_is_none_is_refused(open_queue: OpenQueue, delay: float) ->
     assert q.stats().items_enqueued == 1
 
 
-def test_one_too_many_is_refused_by_name(open_queue: OpenQueue) -> None:
+def test_number_of_delayed_items_is_limited_to_half_the_ack_window(open_queue: OpenQueue) -> None:
     q = open_queue(durability="none", ack_window=64)
     with pytest.raises(mpqueue.TooLarge, match="ack_window / 2"):
         q.put_many([b"x"] * 33, delay=3600)
@@ -130,19 +132,19 @@ def test_one_too_many_is_refused_by_name(open_queue: OpenQueue) -> None:
     assert full.value.reason == "scheduled"
     with pytest.raises(mpqueue.Full):
         q.put_many([b"x"] * 2, delay=1, block=False)
-    assert q.put(b"x", delay=0) == 33, "no delay, no bound"
+    assert q.put(b"x", delay=0) == 33, "the limit must not apply to items without a delay"
     with q.consumer() as c:
         assert c.discard_until(2) == 1
     assert q.put_nowait(b"x", delay=3600) == 34
 
 
-def test_keys_headers_and_delays_go_together(open_queue: OpenQueue) -> None:
+def test_keys_headers_and_delays_can_be_combined(open_queue: OpenQueue) -> None:
     q = open_queue(key_window=100)
     assert q.put(b"a", key="k", headers={"h": "v"}, delay=0.001) == 1
     assert q.put(b"b", key="k", delay=3600) == 1
     assert q.put_many([b"c", b"d", b"e"], keys=["k", "l", None], delay=0.001) == [1, 2, 3]
     with q.consumer() as c:
-        # What falls due just as the consumer meets it passes what it has put aside before.
+        # Sort the items, because one that becomes due during the scan can overtake earlier ones.
         items = sorted((c.reserve() for _ in range(3)), key=lambda item: item.body)
         assert [(item.key, item.headers) for item in items] == [
             (b"k", {"h": "v"}),
@@ -171,7 +173,7 @@ def test_each_item_of_a_batch_has_its_own_delay(open_queue: OpenQueue) -> None:
         assert 3500 < (c.next_delay() or 0) <= 3600
 
 
-def test_a_batch_that_found_no_room_keeps_its_delays(open_queue: OpenQueue) -> None:
+def test_batch_keeps_its_delays_after_full(open_queue: OpenQueue) -> None:
     q = open_queue(capacity=2)
     q.put(b"x")
     batch = q.batch(timeout=0)
@@ -186,7 +188,7 @@ def test_a_batch_that_found_no_room_keeps_its_delays(open_queue: OpenQueue) -> N
     assert (len(q), q.stats().scheduled_items) == (1, 1)
 
 
-def test_rows_of_an_array_are_put_off_together(open_queue: OpenQueue) -> None:
+def test_put_array_delays_every_row(open_queue: OpenQueue) -> None:
     q = open_queue()
     rows = numpy.arange(6, dtype="u4").reshape(3, 2)
     q.put_array(rows, delay=0.01)
@@ -197,7 +199,7 @@ def test_rows_of_an_array_are_put_off_together(open_queue: OpenQueue) -> None:
         assert (q.stats().scheduled_items, c.reserve(timeout=0)) == (3, None)
 
 
-def test_a_seal_waits_for_what_is_due_later(open_queue: OpenQueue) -> None:
+def test_sealed_queue_still_delivers_delayed_items(open_queue: OpenQueue) -> None:
     q = open_queue(durability="none")
     q.put(b"x", delay=0.02)
     q.seal()
@@ -207,8 +209,8 @@ def test_a_seal_waits_for_what_is_due_later(open_queue: OpenQueue) -> None:
             c.next_delay()
 
 
-def test_a_million_wait_while_others_pass(open_queue: OpenQueue) -> None:
-    """As many of a million as a test has time for, where window and ring are smaller, too."""
+def test_delayed_items_do_not_pin_the_ack_window_or_segments(open_queue: OpenQueue) -> None:
+    """The ack window and segment limit are small, so the ready items exceed both several times."""
     q = open_queue(durability="none", ack_window=4096, segment_size=1 << 16, max_segments=8)
     q.put_many([b"%d" % number for number in range(500)], atomic=False, delay=3600)
     with q.consumer() as c:
@@ -218,5 +220,5 @@ def test_a_million_wait_while_others_pass(open_queue: OpenQueue) -> None:
                 assert item.body == b"%d" % number
         stats = q.stats()
         assert (stats.depth, stats.scheduled_items) == (500, 500)
-        assert stats.items_moved > 500, "they went along"
+        assert stats.items_moved > 500, "the delayed items must be relocated repeatedly"
         assert stats.segments <= 8

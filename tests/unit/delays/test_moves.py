@@ -1,7 +1,4 @@
-"""Goal: items move behind the others, aside and back, or are dropped, and nothing else changes.
-
-Method: small queues whose order is known; full ones where a copy needs room that nobody else has.
-"""
+"""Tests for requeue(), park(), unpark(), peek_many() and discard_until()."""
 
 from __future__ import annotations
 
@@ -11,17 +8,19 @@ import mpqueue
 from conftest import OpenQueue
 
 
-def names(c: mpqueue.Consumer) -> list[bytes]:
+def drain_bodies(c: mpqueue.Consumer) -> list[bytes]:
     return [item.body for item in c.drain(ack="on_read")]
 
 
-def test_requeue_goes_behind_the_others_and_keeps_what_it_is(open_queue: OpenQueue) -> None:
+def test_requeue_moves_the_item_to_the_tail_and_preserves_its_identity(
+    open_queue: OpenQueue,
+) -> None:
     q = open_queue(capacity=3)
     q.put_many([b"a", b"b", b"c"])
     q.seal()
     with q.consumer() as c:
         item = c.reserve()
-        c.requeue(item)  # full and sealed: for others
+        c.requeue(item)  # Unlike a put, this succeeds on a full and sealed queue.
         with pytest.raises(mpqueue.StaleItem):
             c.requeue(item)
         with pytest.raises(mpqueue.StaleItem):
@@ -35,7 +34,7 @@ def test_requeue_goes_behind_the_others_and_keeps_what_it_is(open_queue: OpenQue
             c.reserve(timeout=0)
 
 
-def test_requeue_without_a_segment_leaves_it_in_hand(open_queue: OpenQueue) -> None:
+def test_requeue_without_a_free_segment_leaves_the_item_in_flight(open_queue: OpenQueue) -> None:
     q = open_queue(segment_size=1 << 16, max_segments=4, durability="none")
     with pytest.raises(mpqueue.Full):
         while True:
@@ -49,7 +48,7 @@ def test_requeue_without_a_segment_leaves_it_in_hand(open_queue: OpenQueue) -> N
         item.ack()
 
 
-def test_parked_items_cost_nothing_and_come_back_with_their_attempts(
+def test_parked_items_survive_sweeps_and_keep_their_attempts(
     open_queue: OpenQueue,
 ) -> None:
     q = open_queue(dead_retain=1e-9)
@@ -64,7 +63,7 @@ def test_parked_items_cost_nothing_and_come_back_with_their_attempts(
         c.park(b)
         other.dead_letter("broken")
         assert (len(q), len(q.dead)) == (0, 3)
-        q.checkpoint()  # sweeps what is older than nothing
+        q.checkpoint()  # With this dead_retain, every dead letter that is not parked expires.
         assert [(letter.body, letter.reason) for letter in q.dead] == [
             (b"a", "parked"),
             (b"b", "parked"),
@@ -82,7 +81,7 @@ def test_parked_items_cost_nothing_and_come_back_with_their_attempts(
         assert c.unpark() == 0
 
 
-def test_peek_many_takes_nothing(open_queue: OpenQueue) -> None:
+def test_peek_many_reserves_nothing(open_queue: OpenQueue) -> None:
     q = open_queue()
     q.put_many([b"%d" % number for number in range(10)])
     with q.consumer() as c:
@@ -100,12 +99,12 @@ def test_peek_many_takes_nothing(open_queue: OpenQueue) -> None:
         assert len(c.peek_many(10**9)) == 9
         assert q.stats().reserved_items == 1
         held.nack()
-        assert names(c) == [b"%d" % number for number in range(10)]
+        assert drain_bodies(c) == [b"%d" % number for number in range(10)]
         with pytest.raises(ValueError, match="n is -1"):
             c.peek_many(-1)
 
 
-def test_discard_until_leaves_what_is_in_hand_and_above(open_queue: OpenQueue) -> None:
+def test_discard_until_keeps_in_flight_and_later_items(open_queue: OpenQueue) -> None:
     q = open_queue(ack_window=64)
     q.put_many([b"%d" % number for number in range(1, 201)])
     q.put(b"later", delay=3600)
@@ -114,16 +113,16 @@ def test_discard_until_leaves_what_is_in_hand_and_above(open_queue: OpenQueue) -
         held[0].nack()
         assert c.discard_until(0) == 0
         assert c.discard_until(60) == 58
-        assert c.discard_until(200) == 4, "as far as the window allows while one is in hand"
+        assert c.discard_until(200) == 4, "discarding must stop at the end of the ack window"
         held[1].ack()
         assert c.discard_until(200) == 136
-        assert names(c) == [b"200"]
-        assert c.discard_until(10**18) == 1, "also what is due later"
+        assert drain_bodies(c) == [b"200"]
+        assert c.discard_until(10**18) == 1, "delayed items must be discarded too"
     stats = q.stats()
     assert (stats.depth, stats.items_skipped, stats.scheduled_items) == (0, 199, 0)
 
 
-def test_what_is_moved_by_hand_comes_again_also_from_its_last_attempt(
+def test_item_requeued_or_parked_on_its_last_attempt_is_redelivered(
     open_queue: OpenQueue,
 ) -> None:
     q = open_queue(max_attempts=2)
@@ -145,7 +144,7 @@ def test_what_is_moved_by_hand_comes_again_also_from_its_last_attempt(
         assert [letter.reason for letter in q.dead] == ["attempts"]
 
 
-def test_the_largest_headers_move_with_the_item_and_its_past(open_queue: OpenQueue) -> None:
+def test_maximum_size_headers_survive_requeue_retry_and_redrive(open_queue: OpenQueue) -> None:
     q = open_queue(max_attempts=5)
     headers = {"k": "v" * 61_431}
     with pytest.raises(ValueError, match="61,440"):

@@ -1,8 +1,7 @@
-"""Goal: what failed is tried again after its delay, as the item that it was, however often, and
-whatever dies meanwhile; then it is a dead letter with its whole history.
+"""A failed item is retried after its delay and keeps its id and failure history across crashes.
 
-Method: delays of milliseconds where a reserve blocks for them, of hours where they must outlast the
-test.
+The tests use delays of milliseconds when a reserve waits for them, and much longer delays when the
+item must stay delayed until the test ends.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ import pytest
 import mpqueue
 from conftest import OpenQueue, RunPython
 
-TICK = 0.001  # seconds: a moment is rounded up to less than that
+TICK = 0.001  # Due times are rounded up by less than this many seconds.
 
 
 def fail(c: mpqueue.Consumer, why: str) -> mpqueue.Item:
@@ -21,7 +20,7 @@ def fail(c: mpqueue.Consumer, why: str) -> mpqueue.Item:
     return item
 
 
-def test_a_retry_is_the_same_item_with_its_past(open_queue: OpenQueue) -> None:
+def test_retry_preserves_id_headers_and_attempts(open_queue: OpenQueue) -> None:
     q = open_queue()
     q.put(b"job", headers={"h": "v"}, delay=0.001)
     with q.consumer() as c:
@@ -37,13 +36,13 @@ def test_a_retry_is_the_same_item_with_its_past(open_queue: OpenQueue) -> None:
         again.nack(0)
         third = c.reserve(timeout=0)
         assert third is not None
-        assert (third.seq, third.attempts) == (again.seq, 3), "at once is in its place"
+        assert (third.seq, third.attempts) == (again.seq, 3), "nack(0) must not move the item"
         third.ack()
     stats = q.stats()
     assert (stats.depth, stats.items_moved, stats.items_nacked) == (0, 1, 2)
 
 
-def test_backoff_says_how_long_and_the_last_step_stays(open_queue: OpenQueue) -> None:
+def test_backoff_sets_the_delay_and_repeats_its_last_step(open_queue: OpenQueue) -> None:
     q = open_queue(backoff=(1000, 2000, 3000))
     with q.consumer() as c:
         for attempt, delay in enumerate((1000, 2000, 3000, 3000), 1):
@@ -59,7 +58,7 @@ def test_backoff_says_how_long_and_the_last_step_stays(open_queue: OpenQueue) ->
             assert c.discard_until(q.stats().next_seq) == 1
 
 
-def test_jitter_only_shortens(open_queue: OpenQueue) -> None:
+def test_jitter_only_shortens_the_delay(open_queue: OpenQueue) -> None:
     q = open_queue(backoff=(1000,), backoff_jitter=0.5)
     q.put_many([b"x"] * 50)
     with q.consumer() as c:
@@ -69,11 +68,11 @@ def test_jitter_only_shortens(open_queue: OpenQueue) -> None:
         waits = [record.due_at - record.enqueued_at for record in view.items() if record.due_at]
     assert len(waits) == 50
     assert min(waits) >= 500 and max(waits) <= 1001
-    assert max(waits) - min(waits) > 50, "all 50 within a tenth: chance of 1 in 10^40"
+    assert max(waits) - min(waits) > 50, "jitter must spread the delays"
 
 
 @pytest.mark.parametrize("leave", [KeyboardInterrupt, SystemExit])
-def test_what_ends_the_program_is_no_failure_of_the_item(
+def test_keyboard_interrupt_and_system_exit_skip_the_backoff(
     open_queue: OpenQueue, leave: type[BaseException]
 ) -> None:
     q = open_queue(backoff=(3600,))
@@ -87,14 +86,14 @@ def test_what_ends_the_program_is_no_failure_of_the_item(
         item.ack()
 
 
-def test_a_dead_letter_knows_the_first_failure_of_all(
+def test_dead_letter_records_the_first_failure_across_consumers(
     open_queue: OpenQueue, run_python: RunPython
 ) -> None:
     q = open_queue(backoff=(0.001,), max_attempts=3)
     q.put(b"job")
     path = q.path
     q.close()
-    for why in ("first", "second"):  # each in a consumer of its own
+    for why in ("first", "second"):  # Each failure occurs in a separate process.
         run_python(
             """
             import mpqueue, sys
@@ -114,7 +113,7 @@ def test_a_dead_letter_knows_the_first_failure_of_all(
     assert letter.enqueued_at is not None and letter.enqueued_at < letter.dead_at
 
 
-def test_after_the_last_attempt_nothing_is_waited_for(open_queue: OpenQueue) -> None:
+def test_last_attempt_is_dead_lettered_without_backoff(open_queue: OpenQueue) -> None:
     q = open_queue(backoff=(3600,), max_attempts=1)
     q.put(b"job")
     with q.consumer() as c:
@@ -123,7 +122,7 @@ def test_after_the_last_attempt_nothing_is_waited_for(open_queue: OpenQueue) -> 
         assert (len(q), len(q.dead)) == (0, 1)
 
 
-def test_a_retry_survives_kill_at_any_time(open_queue: OpenQueue, run_python: RunPython) -> None:
+def test_retry_delay_survives_sigkill(open_queue: OpenQueue, run_python: RunPython) -> None:
     q = open_queue()
     q.put(b"job")
     path = q.path
@@ -142,13 +141,13 @@ def test_a_retry_survives_kill_at_any_time(open_queue: OpenQueue, run_python: Ru
     )
     q = open_queue()
     with q.consumer() as c:
-        assert c.reserve(timeout=0) is None, "it still waits"
+        assert c.reserve(timeout=0) is None, "the item must still be delayed"
         assert len(q) == 1
         left = c.next_delay()
         assert left is not None and 3000 < left <= 3600 + TICK
 
 
-def test_without_room_for_a_copy_it_waits_in_its_place(open_queue: OpenQueue) -> None:
+def test_item_is_delayed_in_place_when_there_is_no_space_for_a_copy(open_queue: OpenQueue) -> None:
     q = open_queue(segment_size=1 << 16, max_segments=4, durability="none")
     with pytest.raises(mpqueue.Full):
         while True:
@@ -166,7 +165,7 @@ def test_without_room_for_a_copy_it_waits_in_its_place(open_queue: OpenQueue) ->
         c.ack_many([item, *others])
 
 
-def test_a_wrong_backoff_is_refused_by_name(open_queue: OpenQueue) -> None:
+def test_invalid_backoff_options_are_rejected(open_queue: OpenQueue) -> None:
     q = open_queue(backoff=[1, 2.5])
     assert q.options.backoff == (1.0, 2.5)
     for wrong in ((-1,), "1,2", 5, (1,) * 17, (None,), (True,)):

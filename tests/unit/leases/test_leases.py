@@ -1,8 +1,7 @@
-"""Goal: an item whose holder takes too long is ready again, and the late holder can do nothing.
+"""An item is redelivered when its lease expires, and the old reservation becomes stale.
 
-Method: leases that are ended with extend_lease(0), or that are short while a reserve blocks for what they
-hold; no test depends on how long anything takes. Orders, clocks and rounding are tried at length by
-tests/native/retry/test_lease.c, under a clock of its own.
+The tests expire a lease with extend_lease(0) or block in reserve() until a short lease ends.
+tests/native/retry/test_lease.c covers ordering, clock changes and rounding with a simulated clock.
 """
 
 from __future__ import annotations
@@ -18,32 +17,32 @@ import mpqueue
 from conftest import OpenQueue, RunPython
 
 
-def lapsed(consumer: mpqueue.Consumer, item: mpqueue.Item) -> mpqueue.Item:
-    """Ends the lease of the lowest item in hand, and takes the item anew."""
+def expire_and_reserve(consumer: mpqueue.Consumer, item: mpqueue.Item) -> mpqueue.Item:
+    """Expire the lease of `item`, which must be the oldest item, and return its redelivery."""
     item.extend_lease(0)
     again = consumer.reserve()
     assert again is not None and again.seq == item.seq
     return again
 
 
-def test_an_item_comes_again_while_its_holder_still_works(open_queue: OpenQueue) -> None:
+def test_item_is_redelivered_when_its_lease_expires(open_queue: OpenQueue) -> None:
     q = open_queue(lease_timeout=0.02)
     q.put(b"job")
     with q.consumer() as c:
         first = c.reserve()
-        second = c.reserve()  # blocks until the lease has run out
+        second = c.reserve()  # This blocks until the lease expires.
         assert (first.seq, second.seq, second.attempts) == (1, 1, 2)
         assert first.settled
         assert q.stats().leases_expired >= 1
         c.rewind()
 
 
-def test_a_late_holder_changes_nothing(open_queue: OpenQueue) -> None:
+def test_expired_reservation_cannot_settle_the_item(open_queue: OpenQueue) -> None:
     q = open_queue(lease_timeout=3600, durability="none")
     q.put_many([b"a", b"b"])
     with q.consumer() as c:
         first, other = c.reserve(), c.reserve()
-        again = lapsed(c, first)
+        again = expire_and_reserve(c, first)
         for late in (
             first.ack,
             first.nack,
@@ -53,11 +52,11 @@ def test_a_late_holder_changes_nothing(open_queue: OpenQueue) -> None:
         ):
             with pytest.raises(mpqueue.StaleItem, match=r"item 1 .*lease expired"):
                 late()
-        assert len(q) == 1, "the good one of ack_many stands"
+        assert len(q) == 1, "ack_many must still ack the valid item"
         with pytest.raises(mpqueue.StaleItem), again as late_block:
-            again = lapsed(c, late_block)
+            again = expire_and_reserve(c, late_block)
         with pytest.raises(ZeroDivisionError), again as late_block:
-            again = lapsed(c, late_block)
+            again = expire_and_reserve(c, late_block)
             raise ZeroDivisionError
         assert (q.stats().reserved_items, again.attempts) == (1, 4)
         again.ack()
@@ -67,8 +66,8 @@ def test_a_late_holder_changes_nothing(open_queue: OpenQueue) -> None:
                 late()
 
 
-def test_a_late_ack_is_stale_however_much_was_done_since(open_queue: OpenQueue) -> None:
-    """The late holder is told, and a repeated ack stays harmless, when the window has moved on."""
+def test_late_ack_is_stale_after_the_ack_window_advances(open_queue: OpenQueue) -> None:
+    """A late ack still raises StaleItem, and repeating a successful ack is still a no-op."""
     q = open_queue(lease_timeout=60.0, ack_window=64)
     with q.consumer() as c:
         q.put(b"up to")
@@ -76,7 +75,7 @@ def test_a_late_ack_is_stale_however_much_was_done_since(open_queue: OpenQueue) 
         assert c.ack_up_to(up_to.seq + 1) == 1
         q.put(b"late")
         late = c.reserve()
-        lapsed(c, late).ack()
+        expire_and_reserve(c, late).ack()
         q.put_many([b"acked", b"with others"])
         acked, together = c.reserve_many(2)
         acked.ack()
@@ -94,13 +93,13 @@ def test_a_late_ack_is_stale_however_much_was_done_since(open_queue: OpenQueue) 
         up_to.ack()
 
 
-def test_a_lease_that_ran_out_is_over_though_nobody_asked(open_queue: OpenQueue) -> None:
+def test_lease_expires_before_the_item_is_reserved_again(open_queue: OpenQueue) -> None:
     q = open_queue(lease_timeout=3600)
     q.put(b"job")
     with q.consumer() as c:
         item = c.reserve()
         item.extend_lease(0)
-        assert c.wait(), "it is ready again"
+        assert c.wait(), "the item must be ready again"
         with pytest.raises(mpqueue.StaleItem):
             item.ack()
         assert len(q) == 1
@@ -109,22 +108,22 @@ def test_a_lease_that_ran_out_is_over_though_nobody_asked(open_queue: OpenQueue)
         c.rewind()
 
 
-def test_extend_gives_more_time(open_queue: OpenQueue) -> None:
+def test_extend_lease_postpones_expiry(open_queue: OpenQueue) -> None:
     q = open_queue(lease_timeout=0.02)
     q.put_many([b"kept", b"not"])
     with q.consumer() as c:
         kept, _ = c.reserve_many(2)
         kept.extend_lease(3600)
-        for attempts in range(2, 6):  # each of them waits for the other lease
+        for attempts in range(2, 6):  # Each reserve waits for the second item's lease to expire.
             again = c.reserve()
             assert (again.seq, again.attempts) == (2, attempts)
         kept.ack()
-        again.extend_lease(10**30)  # as good as for ever
+        again.extend_lease(10**30)  # A huge duration must not overflow.
         again.ack()
     assert len(q) == 0
 
 
-def test_what_is_no_time_is_refused(open_queue: OpenQueue) -> None:
+def test_extend_lease_rejects_invalid_durations(open_queue: OpenQueue) -> None:
     q = open_queue(lease_timeout=3600)
     q.put(b"job")
     with q.consumer() as c, c.reserve() as item:
@@ -137,7 +136,7 @@ def test_what_is_no_time_is_refused(open_queue: OpenQueue) -> None:
     assert len(q) == 0
 
 
-def test_without_the_option_there_are_no_leases(open_queue: OpenQueue) -> None:
+def test_leases_are_disabled_without_lease_timeout(open_queue: OpenQueue) -> None:
     q = open_queue()
     assert q.options.lease_timeout is None
     q.put(b"job")
@@ -147,7 +146,7 @@ def test_without_the_option_there_are_no_leases(open_queue: OpenQueue) -> None:
     assert (len(q), q.stats().leases_expired) == (0, 0)
 
 
-def test_the_option_is_set_for_what_is_handed_out_from_then_on(open_queue: OpenQueue) -> None:
+def test_changing_lease_timeout_affects_only_later_deliveries(open_queue: OpenQueue) -> None:
     q = open_queue()
     q.put_many([b"a", b"b"])
     with q.consumer() as c:
@@ -170,7 +169,7 @@ def test_the_option_is_set_for_what_is_handed_out_from_then_on(open_queue: OpenQ
     assert q.options.lease_timeout is None
 
 
-def test_everything_in_hand_may_lapse_at_once(open_queue: OpenQueue) -> None:
+def test_all_leases_can_expire_at_once(open_queue: OpenQueue) -> None:
     q = open_queue(lease_timeout=3600, durability="none", ack_window=4096)
     q.put_many([b"%d" % number for number in range(3000)])
     with q.consumer() as c:
@@ -187,7 +186,7 @@ def test_everything_in_hand_may_lapse_at_once(open_queue: OpenQueue) -> None:
     assert len(q) == 0
 
 
-def test_a_waiting_thread_gets_what_another_one_let_lapse(open_queue: OpenQueue) -> None:
+def test_waiting_thread_receives_an_item_whose_lease_expired(open_queue: OpenQueue) -> None:
     q = open_queue(lease_timeout=3600)
     q.put(b"job")
     with q.consumer() as c:
@@ -201,7 +200,7 @@ def test_a_waiting_thread_gets_what_another_one_let_lapse(open_queue: OpenQueue)
         got[0].ack()
 
 
-def test_the_descriptor_tells_of_a_lease_that_ran_out(open_queue: OpenQueue) -> None:
+def test_fd_becomes_readable_when_a_lease_expires(open_queue: OpenQueue) -> None:
     q = open_queue(lease_timeout=0.02)
     q.put(b"job")
     with q.consumer() as c:
@@ -215,7 +214,7 @@ def test_the_descriptor_tells_of_a_lease_that_ran_out(open_queue: OpenQueue) -> 
         again.ack()
 
 
-def test_a_sealed_queue_is_not_drained_while_a_lease_runs(open_queue: OpenQueue) -> None:
+def test_sealed_queue_redelivers_an_item_whose_lease_expired(open_queue: OpenQueue) -> None:
     q = open_queue(lease_timeout=0.02)
     q.put(b"job")
     q.seal()
@@ -227,7 +226,7 @@ def test_a_sealed_queue_is_not_drained_while_a_lease_runs(open_queue: OpenQueue)
             c.reserve()
 
 
-def test_items_of_a_parent_or_of_a_closed_consumer_are_nobodys(open_queue: OpenQueue) -> None:
+def test_items_are_stale_in_a_forked_child_and_after_consumer_close(open_queue: OpenQueue) -> None:
     q = open_queue(lease_timeout=3600)
     q.put(b"job")
     c = q.consumer()
@@ -254,7 +253,7 @@ def test_items_of_a_parent_or_of_a_closed_consumer_are_nobodys(open_queue: OpenQ
         assert item.attempts == 2
 
 
-def test_the_count_outlives_a_restart_of_the_machine(spool: Path, run_python: RunPython) -> None:
+def test_expired_lease_counter_survives_a_reboot(spool: Path, run_python: RunPython) -> None:
     script = """
         import mpqueue, sys
         with mpqueue.Queue(sys.argv[1], lease_timeout=3600) as q:

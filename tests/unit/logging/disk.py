@@ -1,10 +1,12 @@
 """Simulate a crash or power failure at a chosen system call of `mpqueue._sinks.rotating_file`.
 
-The module's `os` is replaced by a `Disk`, which passes every call on to real files and counts those
-that change something. At the chosen one it raises `Death`: before it, after it, or half-way through
-a write. That is a kill. `cut_power()` then takes back what was not flushed: each file's bytes since
-its last flush, and names given since the directory's, each of them or not. Inodes stay what they
-are, since a mark names one: a link to every file is kept in a directory beside.
+A `Disk` replaces that module's `os`. It forwards every call to real files and counts the calls that
+modify or flush them. To simulate a kill, it raises `SimulatedCrash` before, during or after the
+chosen call. `cut_power()` then discards a random subset of the unflushed data and directory
+changes.
+
+The sink offset file records an inode number, so inodes must survive `cut_power()`. The disk
+therefore keeps a hard link to every file in a sibling directory.
 """
 
 from __future__ import annotations
@@ -18,12 +20,12 @@ from typing import Any
 STEPS = ("open", "write", "pwrite", "ftruncate", "replace", "fdatasync", "fsync")
 
 
-class Death(BaseException):
-    """The process ended here."""
+class SimulatedCrash(BaseException):
+    """Raised at the point where the simulated process is killed."""
 
 
 class Disk:
-    """Stands for the module `os`; files live in `directory`."""
+    """A replacement for the `os` module that tracks the durability of files in `self.directory`."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory / "log"
@@ -31,12 +33,12 @@ class Disk:
         self.directory.mkdir()
         self._keep.mkdir()
         self._durable: dict[int, bytes] = {}
-        self._names: dict[str, int] = {}  # as of the last flush of the directory
+        self._names: dict[str, int] = {}  # Maps names to inodes as of the last directory flush.
         self._pending: list[Callable[[dict[str, int]], None]] = []
         self.arm(0, "before")
 
     def arm(self, at: int, mode: str) -> None:
-        """Die at step number `at` (0: never); mode is before, half or after."""
+        """Crash at step `at`, or never if it is 0. `mode` is "before", "half" or "after"."""
         self.count, self._at, self._mode = 0, at, mode
 
     def __getattr__(self, name: str) -> Any:
@@ -44,20 +46,20 @@ class Disk:
         return real if name not in STEPS else lambda *args: self.step(name, real, args)
 
     def step(self, name: str, real: Callable[..., Any], args: tuple[Any, ...]) -> Any:
-        """One call that changes something."""
+        """Run one modifying call, and crash if it is the armed step."""
         if name == "open" and not args[1] & os.O_CREAT:
             return real(*args)
         self.count += 1
         dies = self.count == self._at
         if dies and self._mode == "before":
-            raise Death
+            raise SimulatedCrash
         if dies and self._mode == "half":
             if name in ("write", "pwrite", "ack"):
                 real(args[0], bytes(args[1])[: len(args[1]) // 2], *args[2:])
-            raise Death
-        made = name == "open" and not os.path.exists(args[0])
+            raise SimulatedCrash
+        created = name == "open" and not os.path.exists(args[0])
         result = None if name in ("fdatasync", "fsync") else real(*args)
-        if made:
+        if created:
             self._created(args[0], result)
         elif name == "replace":
             self._renamed(os.path.basename(args[0]), os.path.basename(args[1]))
@@ -67,7 +69,7 @@ class Disk:
             self._names = self._live_names()
             self._pending.clear()
         if dies:
-            raise Death
+            raise SimulatedCrash
         return result
 
     def _created(self, path: str, fd: int) -> None:
@@ -88,34 +90,34 @@ class Disk:
         return (self._keep / str(inode)).read_bytes()
 
     def flushed(self, path: Path) -> bytes:
-        """What of a file is on the disk for certain."""
+        """Return the contents of the file as of its last flush."""
         return self._durable[path.stat().st_ino]
 
     def _live_names(self) -> dict[str, int]:
         return {name: (self.directory / name).stat().st_ino for name in os.listdir(self.directory)}
 
     def cut_power(self, rng: random.Random) -> None:
-        """Leaves what a power cut may leave now; the first state is: nothing that was not flushed.
+        """Replace the files with a random state that a power failure could leave.
 
-        Everything that is there afterwards is durable.
+        With probability 0.3, every unflushed change is lost. The resulting state is durable.
         """
-        least = rng.random() < 0.3
+        lose_all = rng.random() < 0.3
         names = dict(self._names)
         for operation in self._pending:
-            if not least and rng.random() < 0.5:
+            if not lose_all and rng.random() < 0.5:
                 operation(names)
         for inode, old in self._durable.items():
             new = self._content(inode)
-            if not least and new != old:
-                # A length between the two; each 512 bytes old or new, or zeros beyond the old end.
-                least_size, most = sorted((len(old), len(new)))
-                size = rng.choice([len(old), len(new), rng.randint(least_size, most)])
+            if not lose_all and new != old:
+                # Pick a size between the old and new sizes. Each sector is old, new or zero-filled.
+                min_size, max_size = sorted((len(old), len(new)))
+                size = rng.choice([len(old), len(new), rng.randint(min_size, max_size)])
                 mixed = bytearray(old[:size].ljust(size, b"\0"))
                 for start in range(0, size, 512):
                     if rng.random() < 0.5:
                         mixed[start : start + 512] = new[start : min(size, start + 512)]
                 old = bytes(mixed)
-            (self._keep / str(inode)).write_bytes(old)  # in place: the inode stays
+            (self._keep / str(inode)).write_bytes(old)  # Write in place to keep the inode.
             self._durable[inode] = old
         for name in os.listdir(self.directory):
             (self.directory / name).unlink()

@@ -1,6 +1,6 @@
-"""Goal: the recipes of docs/howto/logging.md for `logging.config.dictConfig` work on each Python.
+"""The `logging.config.dictConfig` examples in docs/howto/logging.md work as written.
 
-Method: run them as they are printed, in a process of their own, as it is configured once.
+Each example runs in its own process, because the logging configuration is global.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ logging.config.dictConfig({{
 """
 
 
-def test_the_factory_works_everywhere(
+def test_handler_factory_works_on_every_python_version(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, run_python: RunPython
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -52,7 +52,7 @@ logging.getLogger("app").info("this")
     mpqueue.destroy("spool")
 
 
-@pytest.mark.skipif(not WITH_LISTENER, reason="dictConfig knows listeners from Python 3.12 on")
+@pytest.mark.skipif(not WITH_LISTENER, reason="dictConfig supports listeners from Python 3.12 on")
 def test_the_listener_key_works(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, run_python: RunPython
 ) -> None:

@@ -1,7 +1,4 @@
-"""Goal: a record comes out of its JSON as the listener's formatters would have met it.
-
-Method: records with every kind of content through `encode` and `decode`; bodies that are no record.
-"""
+"""A log record is formatted the same way before and after its round trip through JSON."""
 
 from __future__ import annotations
 
@@ -32,7 +29,7 @@ def _record(message: object = "hello %s", *args: object, **options: object) -> l
     )
 
 
-def test_every_field_of_a_record_arrives() -> None:
+def test_every_record_field_round_trips() -> None:
     record = _record("%d of %s", 3, "four", extra={"request": "r-1", "sizes": [1, 2]})
     copy = decode(encode(record))
     expected = dict(vars(record), msg="3 of four", message="3 of four", args=None)
@@ -40,7 +37,7 @@ def test_every_field_of_a_record_arrives() -> None:
     assert copy.getMessage() == "3 of four"
 
 
-def test_a_formatter_at_the_far_end_shows_what_it_would_have_shown_here() -> None:
+def test_decoded_record_formats_like_the_original() -> None:
     formatter = logging.Formatter(
         "%(asctime)s %(levelname)s %(name)s %(process)d %(threadName)s %(filename)s:%(lineno)d "
         "%(funcName)s %(relativeCreated)d %(msecs)d %(message)s"
@@ -51,13 +48,13 @@ def test_a_formatter_at_the_far_end_shows_what_it_would_have_shown_here() -> Non
         record = _record("100%% of %s", "it", exc_info=sys.exc_info(), sinfo="Stack:\n  here")
     before = dict(vars(record))
     body = encode(record)
-    assert vars(record) == before, "other handlers get the record too"
+    assert vars(record) == before, "encode must not modify a record that other handlers share"
     shown = formatter.format(decode(body))
     assert "KeyError: 'deep'" in shown and shown.endswith("Stack:\n  here")
     assert shown == formatter.format(record)
 
 
-def test_a_formatter_of_the_handler_makes_the_whole_message() -> None:
+def test_handler_formatter_produces_the_whole_message() -> None:
     try:
         raise KeyError("deep")
     except KeyError:
@@ -67,14 +64,14 @@ def test_a_formatter_of_the_handler_makes_the_whole_message() -> None:
     assert copy.exc_text is None and record.exc_text is None
 
 
-class _Mute:
+class _Unprintable:
     def __str__(self) -> str:
         raise RuntimeError("no words")
 
     __repr__ = __str__
 
 
-def test_values_that_json_does_not_know_become_text() -> None:
+def test_non_json_values_become_strings() -> None:
     cycle: list[object] = []
     cycle.append(cycle)
     deep: list[object] = []
@@ -85,7 +82,7 @@ def test_values_that_json_does_not_know_become_text() -> None:
         "money": Decimal("1.10"),
         "stream": io.StringIO(),
         "pair": (1, 2),
-        "mute": _Mute(),
+        "mute": _Unprintable(),
         "keys": {(1, 2): 3, "good": [1]},
         "nan": float("nan"),
         "cycle": cycle,
@@ -95,19 +92,19 @@ def test_values_that_json_does_not_know_become_text() -> None:
     }
     got = vars(decode(encode(_record("m", extra=values))))
     assert got["path"] == "a/b" and got["money"] == "1.10" and got["pair"] == [1, 2]
-    assert got["mute"] == "<unprintable _Mute: RuntimeError>"
+    assert got["mute"] == "<unprintable _Unprintable: RuntimeError>"
     assert got["nan"] == "nan" and got["plain"] == values["plain"]
     assert got["surrogate"] == "\ud800"
     assert "cycle" in got and "deep" in got and "(1, 2)" in str(got["keys"])
     json.loads(encode(_record("m", extra=values)), parse_constant=pytest.fail)  # strict JSON
 
 
-def test_arguments_are_formatted_where_they_are() -> None:
+def test_arguments_are_formatted_in_the_producer() -> None:
     assert decode(encode(_record("%r", lambda: 1))).getMessage().startswith("<function")
     assert decode(encode(_record(_record))).getMessage().startswith("<function _record")
 
 
-def test_an_extra_cannot_pose_as_a_field() -> None:
+def test_extra_cannot_override_a_standard_field() -> None:
     value = json.loads(encode(_record("m")))
     value["extra"] = {"levelno": 1, "args": [1], "exc_info": 1, "user": "me"}
     copy = decode(json.dumps(value).encode())
@@ -115,7 +112,7 @@ def test_an_extra_cannot_pose_as_a_field() -> None:
     assert vars(copy)["user"] == "me"
 
 
-def test_other_programs_need_four_fields() -> None:
+def test_minimal_record_needs_only_four_fields() -> None:
     body = b'{"name": "c", "levelno": 30, "message": "from afar 100%", "created": 1.5}'
     shown = logging.Formatter("%(levelname)s %(name)s %(msecs)03d %(message)s").format(decode(body))
     assert shown == "WARNING c 500 from afar 100%"
@@ -139,6 +136,6 @@ def test_other_programs_need_four_fields() -> None:
         b'{"name": "c", "levelno": 30, "message": "m", "created": 1, "lineno": "x"}',
     ],
 )
-def test_what_is_no_record_is_a_value_error(body: bytes) -> None:
+def test_malformed_record_raises_value_error(body: bytes) -> None:
     with pytest.raises(ValueError, match=r"."):
         decode(body)

@@ -1,8 +1,8 @@
-"""Goal: `mpqueue logd` writes each accepted line once, in each process's order, through kills.
+"""`mpqueue logd` writes each accepted line exactly once and in producer order, despite SIGKILL.
 
-Method: the storm runs real producers and a real logd and kills them when their own progress, seen
-in files, has reached seeded numbers; each life of a producer numbers its lines from 0. The seed and
-the kill points are printed. MPQ_PROOF=1 takes 8 x 20,000 lines, otherwise there are fewer.
+The crash test kills real producers and logd when the total line count reaches randomly chosen
+values. It prints the seed and these values. Each run of a producer numbers its lines from 0. Set
+MPQ_PROOF=1 for the full workload of 8 producers with 20,000 lines each.
 """
 
 from __future__ import annotations
@@ -35,17 +35,17 @@ PRODUCERS = 8
 LINES = {"interval": 20_000, "group": 2_000} if PROOF else {"interval": 1_500}
 KILLS = 30 if PROOF else 8
 
-# Logs lines until its share is done; after each it notes, in a file, how many were accepted.
+# This script logs `count` lines. After each, it writes the number accepted so far to a ledger file.
 PRODUCER = """
 import logging, os, struct, sys
 from mpqueue.logging import QueueHandler
-path, ledger, producer, life, count = sys.argv[1], sys.argv[2], *map(int, sys.argv[3:])
+path, ledger, producer, run, count = sys.argv[1], sys.argv[2], *map(int, sys.argv[3:])
 log = logging.getLogger("app")
 log.addHandler(QueueHandler(path, timeout=None))
 log.setLevel(logging.INFO)
 note = os.open(ledger, os.O_WRONLY | os.O_CREAT, 0o600)
 for number in range(count):
-    log.info("line %d %d %d", producer, life, number)
+    log.info("line %d %d %d", producer, run, number)
     os.pwrite(note, struct.pack("<Q", number + 1), 0)
 """
 
@@ -56,7 +56,7 @@ def _logd(path: object, file: object, *words: object) -> list[str]:
 
 
 def _lines(file: Path) -> Iterator[str]:
-    """Of the rotated files, the oldest first, then of the file."""
+    """Yield the lines of the rotated files, oldest first, and then those of the current file."""
     rotated = sorted(file.parent.glob(f"{file.name}.[0-9]*"), key=lambda p: -int(p.suffix[1:]))
     for part in (*rotated, file):
         text = part.read_text()
@@ -65,43 +65,43 @@ def _lines(file: Path) -> Iterator[str]:
 
 
 class Producer:
-    """One producer and its successors."""
+    """A producer process that is restarted after each kill."""
 
     def __init__(self, directory: Path, queue: Path, number: int, lines: int) -> None:
         self._directory, self._queue = directory, queue
         self.number, self._lines = number, lines
-        self.lives: list[int] = []  # lines accepted in each life, as far as it could tell
+        self.runs: list[int] = []  # The ledger's count of accepted lines for each finished run.
         self.process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
-        words = (self._ledger(), self.number, len(self.lives), self._lines - self.done())
+        words = (self._ledger(), self.number, len(self.runs), self._lines - self.done())
         command = [sys.executable, "-P", "-c", PRODUCER, self._queue, *words]
         self.process = subprocess.Popen(list(map(str, command)), stderr=subprocess.PIPE)
 
     def _ledger(self) -> Path:
-        return self._directory / f"{self.number}-{len(self.lives)}"
+        return self._directory / f"{self.number}-{len(self.runs)}"
 
     def accepted(self) -> int:
-        """In this life."""
+        """Return the number of lines accepted in the current run."""
         try:
             return int(struct.unpack("<Q", self._ledger().read_bytes())[0])
         except (FileNotFoundError, struct.error):
             return 0
 
     def done(self) -> int:
-        return sum(self.lives)
+        return sum(self.runs)
 
     def ended(self) -> bool:
-        """Looks; True when it has logged all. A life that was killed is booked and followed."""
+        """Return True if the producer has finished. Record and restart a run that was killed."""
         assert self.process is not None
         if self.process.poll() is None:
             return False
         assert self.process.stderr is not None
-        complaints = self.process.stderr.read()
+        errors = self.process.stderr.read()
         self.process.stderr.close()
-        assert complaints == b"", complaints.decode()
+        assert errors == b"", errors.decode()
         assert self.process.returncode in (0, -signal.SIGKILL)
-        self.lives.append(self.accepted())
+        self.runs.append(self.accepted())
         if self.process.returncode == 0:
             return True
         self.start()
@@ -111,14 +111,16 @@ class Producer:
 @pytest.mark.crash
 @pytest.mark.timeout(1200 if PROOF else 120)
 @pytest.mark.parametrize("durability", LINES)
-def test_each_accepted_line_once_and_in_order(tmp_path: Path, spool: Path, durability: str) -> None:
+def test_each_accepted_line_is_written_once_and_in_order(
+    tmp_path: Path, spool: Path, durability: str
+) -> None:
     seed = int(os.environ.get("MPQ_SEED", random.randrange(1 << 32)))
     rng = random.Random(seed)
     total = PRODUCERS * LINES[durability]
     points = sorted(rng.sample(range(total // 20, total - total // 20), 2 * KILLS))
     victims = [rng.choice(["logd", "producer", "both"]) for _ in points]
     print(f"MPQ_SEED={seed}: {list(zip(points, victims, strict=True))}")
-    # Small segments and a bound: producers wait for room while logd is dead.
+    # Keep the queue small so that producers block while logd is down.
     mpqueue.Queue(spool, durability=durability, segment_size=1 << 18, max_segments=8).close()
     file = tmp_path / "out.log"
     words = ("--max-bytes", 2 * total, "--format", "%(process)d %(message)s")
@@ -139,8 +141,8 @@ def test_each_accepted_line_once_and_in_order(tmp_path: Path, spool: Path, durab
                 victim = victims.pop(0)
                 if victim != "producer":
                     logd.kill()
-                    _, complaints = logd.communicate()
-                    assert complaints == b"", complaints.decode()
+                    _, errors = logd.communicate()
+                    assert errors == b"", errors.decode()
                     logd = subprocess.Popen(_logd(spool, file, *words), stderr=subprocess.PIPE)
                     kills["logd"] += 1
                 if victim != "logd":
@@ -149,10 +151,10 @@ def test_each_accepted_line_once_and_in_order(tmp_path: Path, spool: Path, durab
                     process.kill()
                     kills["producer"] += 1
             running = [producer for producer in running if not producer.ended()]
-            time.sleep(0.001)  # looks again
+            time.sleep(0.001)
         mpqueue.Queue(spool).seal()
-        _, complaints = logd.communicate()
-        assert (logd.returncode, complaints) == (exit_codes.OK, b"")
+        _, errors = logd.communicate()
+        assert (logd.returncode, errors) == (exit_codes.OK, b"")
     finally:
         for process in (logd, *(p.process for p in producers)):
             if process is not None and process.poll() is None:
@@ -162,13 +164,13 @@ def test_each_accepted_line_once_and_in_order(tmp_path: Path, spool: Path, durab
     for line in _lines(file):
         match = re.fullmatch(r"\d+ line (\d+) (\d+) (\d+)", line)
         assert match, line
-        producer, life, number = map(int, match.groups())
-        got[producer, life].append(number)
+        producer, run, number = map(int, match.groups())
+        got[producer, run].append(number)
     for producer in producers:
-        for life, accepted in enumerate(producer.lives):
-            numbers = got.pop((producer.number, life), [])
-            assert numbers == list(range(len(numbers))), "lost, twice or out of order"
-            # The line in flight may have been accepted before it could be noted.
+        for run, accepted in enumerate(producer.runs):
+            numbers = got.pop((producer.number, run), [])
+            assert numbers == list(range(len(numbers))), "lines were lost, repeated or reordered"
+            # The producer may have been killed between its last put and the ledger update.
             assert accepted <= len(numbers) <= accepted + 1
     assert not got
     rotated = len(list(tmp_path.glob("out.log.[0-9]*")))
@@ -176,21 +178,23 @@ def test_each_accepted_line_once_and_in_order(tmp_path: Path, spool: Path, durab
     assert rotated >= 8 and min(kills.values()) >= KILLS // 4
 
 
-# ---- one life ------------------------------------------------------------------------------------
+# ---- behavior without SIGKILL -------------------------------------------------------------------
 
 
 @pytest.fixture
 def log(open_queue: OpenQueue) -> logging.Logger:
-    made = logging.Logger("app")
-    made.addHandler(QueueHandler(open_queue(durability="none")))
-    return made
+    logger = logging.Logger("app")
+    logger.addHandler(QueueHandler(open_queue(durability="none")))
+    return logger
 
 
 def _run(spool: Path, file: Path, *words: str) -> int:
     return main(["logd", str(spool), "--file", str(file), "--until-empty", *words])
 
 
-def test_lines_and_what_is_no_record(log: logging.Logger, spool: Path, tmp_path: Path) -> None:
+def test_records_and_malformed_items_are_written(
+    log: logging.Logger, spool: Path, tmp_path: Path
+) -> None:
     log.info("caf\u00e9 \udc80\nsecond line")
     with mpqueue.Queue(spool) as q:
         q.put(b"by hand \xff")
@@ -211,7 +215,7 @@ def test_lines_and_what_is_no_record(log: logging.Logger, spool: Path, tmp_path:
         (["--format", "%(message)s"], "a\\b\nc\n"),
     ],
 )
-def test_messages_of_several_lines(
+def test_multiline_messages(
     log: logging.Logger, spool: Path, tmp_path: Path, words: list[str], expected: str
 ) -> None:
     log.info("a\\b\nc")
@@ -235,7 +239,7 @@ def test_raw_bodies(spool: Path, tmp_path: Path, open_queue: OpenQueue) -> None:
     assert (tmp_path / "out").read_text() == 'from a shell\n{"any": "json"}\n'
 
 
-def test_a_record_that_the_format_does_not_fit_is_shown(
+def test_record_that_does_not_match_the_format_is_still_written(
     log: logging.Logger, spool: Path, tmp_path: Path
 ) -> None:
     log.info("without")
@@ -246,7 +250,9 @@ def test_a_record_that_the_format_does_not_fit_is_shown(
     assert second == "r1 with"
 
 
-def test_backups_bound_the_files(log: logging.Logger, spool: Path, tmp_path: Path) -> None:
+def test_backups_option_limits_the_rotated_files(
+    log: logging.Logger, spool: Path, tmp_path: Path
+) -> None:
     for number in range(100):
         log.info("%05d", number)
     file = tmp_path / "out"
@@ -267,7 +273,10 @@ CODES: dict[str, tuple[Case, int]] = {
         lambda p: [f"{p}/spool", "--file", f"{p}/o", "--format", "no"],
         exit_codes.USAGE,
     ),
-    "no room": (lambda p: [f"{p}/spool", "--file", f"{p}/o", "--max-bytes", "0"], exit_codes.USAGE),
+    "zero max bytes": (
+        lambda p: [f"{p}/spool", "--file", f"{p}/o", "--max-bytes", "0"],
+        exit_codes.USAGE,
+    ),
 }
 
 
@@ -276,13 +285,13 @@ def test_exit_codes(
     open_queue: OpenQueue, tmp_path: Path, case: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     open_queue()
-    os.mkfifo(tmp_path / "pipe")  # no device: what a mistake here did to it, all would suffer
+    os.mkfifo(tmp_path / "pipe")  # Use a FIFO, because a bug could damage a shared device file.
     words, code = CODES[case]
     assert main(["logd", *words(tmp_path)]) == code
     assert capsys.readouterr().err.startswith("mpqueue: ")
 
 
-def test_one_consumer_and_one_writer_a_file(
+def test_busy_queue_or_locked_file_exits_with_busy(
     open_queue: OpenQueue, spool: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from mpqueue._sinks import rotating_file as marked
@@ -296,7 +305,7 @@ def test_one_consumer_and_one_writer_a_file(
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_signal_ends_it_and_leaves_nothing_half_done(
+def test_stopping_by_signal_loses_and_repeats_no_lines(
     log: logging.Logger, spool: Path, tmp_path: Path, number: int
 ) -> None:
     file = tmp_path / "out"
@@ -307,19 +316,20 @@ def test_a_signal_ends_it_and_leaves_nothing_half_done(
     while not file.exists() or not file.stat().st_size:
         assert process.poll() is None
     process.send_signal(number)
-    _, complaints = process.communicate()
-    assert (process.returncode, complaints) == (128 + number, b"")
+    _, errors = process.communicate()
+    assert (process.returncode, errors) == (128 + number, b"")
     assert _run(spool, file, *words) == exit_codes.OK
     assert list(_lines(file)) == list(map(str, range(200)))
 
 
-def test_a_rotation_by_others_with_its_hangup(
+def test_logd_survives_external_rotation_with_sighup(
     log: logging.Logger, spool: Path, tmp_path: Path
 ) -> None:
-    """It ended `logd`, and a service manager takes that for an end in peace: nobody wrote."""
+    """A service manager treats exit by SIGHUP as clean and would not restart logd."""
     file = tmp_path / "out"
     words = _logd(spool, file, "--format", "%(message)s")
-    process = subprocess.Popen(words, start_new_session=True)  # as a service, without a terminal
+    # Run without a terminal, like a service.
+    process = subprocess.Popen(words, start_new_session=True)
     try:
         for number in range(3):
             log.info("%d", number)
@@ -333,17 +343,17 @@ def test_a_rotation_by_others_with_its_hangup(
     assert process.returncode == 143
 
 
-def test_items_of_before_a_reboot_are_recognised(spool: Path, tmp_path: Path) -> None:
-    """Death between mark and ack, then a reboot: the queue is rebuilt and begins a new epoch."""
+def test_items_written_before_a_reboot_are_not_repeated(spool: Path, tmp_path: Path) -> None:
+    """Simulate a crash between saving the sink offset and the ack, then a reboot (a new epoch)."""
     from mpqueue._sinks.offsets import Marks
     from mpqueue._sinks.rotating_file import MarkedFile
 
     def log(*messages: str) -> None:
         handler = QueueHandler(spool, segment_size=1 << 20)
-        made = logging.Logger("app")
-        made.addHandler(handler)
+        logger = logging.Logger("app")
+        logger.addHandler(handler)
         for message in messages:
-            made.info(message)
+            logger.info(message)
         handler.close()
 
     file = tmp_path / "out"
@@ -363,12 +373,12 @@ def test_items_of_before_a_reboot_are_recognised(spool: Path, tmp_path: Path) ->
     assert list(_lines(file)) == list("0123456")
 
 
-def test_what_was_put_off_or_put_back_is_written(spool: Path, tmp_path: Path) -> None:
-    """It comes behind newer lines. Neither its first place nor its id says that it is there."""
+def test_delayed_and_redriven_items_are_written(spool: Path, tmp_path: Path) -> None:
+    """These items arrive after newer ones and must not be mistaken for items already written."""
     file = tmp_path / "out"
     with mpqueue.Queue(spool) as q:
         q.put(b"dead letter")
-        q.put(b"put off", delay=0.2)
+        q.put(b"delayed", delay=0.2)
         with q.consumer() as consumer:
             consumer.reserve().dead_letter("no reader")
         q.put(b"plain")
@@ -377,7 +387,7 @@ def test_what_was_put_off_or_put_back_is_written(spool: Path, tmp_path: Path) ->
         q.put(b"last")
         q.seal()
     assert main(["logd", str(spool), "--file", str(file), "--raw"]) == exit_codes.OK
-    assert sorted(_lines(file)) == ["dead letter", "last", "plain", "put off"]
+    assert sorted(_lines(file)) == ["dead letter", "delayed", "last", "plain"]
 
 
 @pytest.mark.parametrize("copy", [mpqueue.backup, shutil.copytree])

@@ -1,7 +1,4 @@
-"""Goal: a log call ends up in the queue, and whatever goes wrong it does not raise.
-
-Method: real loggers and queues; another process where it matters.
-"""
+"""QueueHandler puts each log record in the queue, and a queue failure never raises."""
 
 from __future__ import annotations
 
@@ -25,16 +22,16 @@ Logger = Callable[..., tuple[logging.Logger, QueueHandler]]
 
 @pytest.fixture
 def logger(spool: Path) -> Iterator[Logger]:
-    """A logger of its own with one QueueHandler."""
-    made = logging.Logger("app")
+    """Yield a function that adds a QueueHandler to an isolated logger and returns both."""
+    app_logger = logging.Logger("app")
 
     def make(queue: object = spool, **options: object) -> tuple[logging.Logger, QueueHandler]:
         handler = QueueHandler(queue, **options)
-        made.addHandler(handler)
-        return made, handler
+        app_logger.addHandler(handler)
+        return app_logger, handler
 
     yield make
-    for handler in made.handlers:
+    for handler in app_logger.handlers:
         handler.close()
 
 
@@ -50,7 +47,7 @@ def test_records_are_in_the_queue_in_order(logger: Logger, open_queue: OpenQueue
     assert _messages(handler.queue) == ["number 0", "number 1", "number 2"]
 
 
-def test_full_drops_counts_and_tells_once(
+def test_full_queue_drops_and_counts_records_and_reports_once(
     logger: Logger, open_queue: OpenQueue, capsys: pytest.CaptureFixture[str]
 ) -> None:
     q = open_queue(capacity=2)
@@ -68,7 +65,7 @@ def test_full_drops_counts_and_tells_once(
     assert _messages(q) == ["and no second notice"]
 
 
-def test_full_is_waited_for_with_a_timeout(logger: Logger, open_queue: OpenQueue) -> None:
+def test_timeout_none_blocks_on_a_full_queue(logger: Logger, open_queue: OpenQueue) -> None:
     q = open_queue(capacity=1)
     log, handler = logger(q, timeout=None)
     log.info("first")
@@ -92,7 +89,7 @@ FAILURES: dict[str, Callable[[mpqueue.Queue], object]] = {
 
 
 @pytest.mark.parametrize("failure", FAILURES)
-def test_no_failure_of_the_queue_raises(
+def test_queue_failures_are_reported_without_raising(
     logger: Logger, open_queue: OpenQueue, capsys: pytest.CaptureFixture[str], failure: str
 ) -> None:
     q = open_queue()
@@ -100,10 +97,10 @@ def test_no_failure_of_the_queue_raises(
     FAILURES[failure](q)
     log.info("lost")
     assert "--- Logging error ---" in capsys.readouterr().err
-    assert handler.dropped == 0, "that counts what found no room"
+    assert handler.dropped == 0, "dropped must count only records rejected by a full queue"
 
 
-def test_a_message_that_cannot_be_formatted_is_told_as_ever(
+def test_formatting_error_is_reported_like_in_standard_handlers(
     logger: Logger, open_queue: OpenQueue, capsys: pytest.CaptureFixture[str]
 ) -> None:
     log, handler = logger(open_queue())
@@ -113,7 +110,9 @@ def test_a_message_that_cannot_be_formatted_is_told_as_ever(
     assert _messages(handler.queue) == ["good"]
 
 
-def test_an_open_queue_stays_the_callers(logger: Logger, open_queue: OpenQueue) -> None:
+def test_handler_does_not_close_or_configure_a_queue_it_was_given(
+    logger: Logger, open_queue: OpenQueue
+) -> None:
     q = open_queue()
     _, handler = logger(q)
     handler.close()
@@ -124,8 +123,8 @@ def test_an_open_queue_stays_the_callers(logger: Logger, open_queue: OpenQueue) 
         QueueHandler(q, timeout=-1)
 
 
-def test_a_path_is_opened_closed_and_opened_again(logger: Logger, spool: Path) -> None:
-    """At exit handlers are closed before the last records are logged."""
+def test_handler_reopens_its_path_after_close(logger: Logger, spool: Path) -> None:
+    """At interpreter exit, records can be logged after the handlers have been closed."""
     log, handler = logger(durability="none", segment_size=1 << 20)
     log.info("first")
     handler.close()
@@ -145,37 +144,39 @@ def test_flush_reaches_the_disk(logger: Logger, open_queue: OpenQueue) -> None:
     assert q.stats().unsynced_items == 0
 
 
-def test_what_is_logged_inside_a_put_follows_it(logger: Logger, open_queue: OpenQueue) -> None:
-    """The queue logs what it notices, from inside a put, to handlers that put."""
+def test_record_logged_during_a_put_is_enqueued_after_it(
+    logger: Logger, open_queue: OpenQueue
+) -> None:
+    """The handler must be reentrant, because the queue itself can log warnings during a put."""
     q = open_queue()
     log, _ = logger(q)
 
-    class Talker:
+    class LogsWhenFormatted:
         def __str__(self) -> str:
             log.info("from inside")
             return "outer"
 
-    log.info("%s", Talker())
+    log.info("%s", LogsWhenFormatted())
     log.info("next")
     assert _messages(q) == ["outer", "from inside", "next"]
 
 
-def test_endless_talk_inside_a_put_ends(logger: Logger, open_queue: OpenQueue) -> None:
+def test_recursive_logging_during_a_put_terminates(logger: Logger, open_queue: OpenQueue) -> None:
     q = open_queue()
     log, _ = logger(q)
 
-    class Talker:
+    class LogsWhenFormatted:
         def __str__(self) -> str:
             log.info("%s", self)
             return "again"
 
-    log.info("%s", Talker())
+    log.info("%s", LogsWhenFormatted())
     log.info("next")
     assert _messages(q).count("next") == 1
 
 
 def test_a_signal_handler_may_log_and_raise(logger: Logger, open_queue: OpenQueue) -> None:
-    """It runs inside a log call that waits for room."""
+    """The signal handler runs inside a log call that is blocked on a full queue."""
     q = open_queue(capacity=1)
     log, handler = logger(q, timeout=None)
     log.info("first")
@@ -202,13 +203,13 @@ def test_a_signal_handler_may_log_and_raise(logger: Logger, open_queue: OpenQueu
         thread.join()
         signal.signal(signal.SIGUSR1, previous)
     assert _messages(q) == ["first"]
-    assert handler.dropped == 1, "the record of the signal handler found no room either"
+    assert handler.dropped == 1, "the signal handler's record must be counted as dropped"
     log.info("goes on")
     assert _messages(q) == [f"1 log record was dropped: {q.path} was full"]
 
 
-def test_forked_children_log_at_once(spool: Path, run_python: RunPython) -> None:
-    """Also forked by another thread while one logs, and counting drops for themselves."""
+def test_forked_children_can_log_immediately(spool: Path, run_python: RunPython) -> None:
+    """The fork occurs while other threads are logging. Each child starts with a drop count of 0."""
     run_python(
         """
         import logging, os, sys, threading, warnings
@@ -266,7 +267,7 @@ def test_records_logged_at_exit_arrive(spool: Path, run_python: RunPython) -> No
         assert _messages(q) == ["on the way", "at the end", "after the end"]
 
 
-def test_importing_it_leaves_the_standard_module_alone(run_python: RunPython) -> None:
+def test_import_does_not_shadow_the_standard_logging_module(run_python: RunPython) -> None:
     run_python(
         """
         import mpqueue.logging

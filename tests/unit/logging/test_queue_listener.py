@@ -1,6 +1,6 @@
-"""Goal: a record is acked after the handlers wrote it, given back when one failed, and never stuck.
+"""QueueListener acks a record only after its handlers wrote it, and retries when one fails.
 
-Method: handlers that fail as told. Waiting is for events and counters, not for time.
+A record that can never be written is dead-lettered so that it does not block later records.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from mpqueue.logging import listener as module
 
 
 class Collector(logging.Handler):
-    """Keeps messages; fails with what `failures` holds, first things first."""
+    """A handler that fails once with each of `failures`, in order, and then collects messages."""
 
     def __init__(self, *failures: BaseException, level: int = logging.NOTSET) -> None:
         super().__init__(level)
         self.got: list[str] = []
         self.failures = list(failures)
-        self.told = 0
-        self.came = threading.Semaphore(0)
+        self.errors = 0
+        self.emitted = threading.Semaphore(0)
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
@@ -39,10 +39,10 @@ class Collector(logging.Handler):
         except Exception:
             self.handleError(record)
         finally:
-            self.came.release()
+            self.emitted.release()
 
     def handleError(self, record: logging.LogRecord) -> None:
-        self.told += 1
+        self.errors += 1
 
 
 @pytest.fixture(autouse=True)
@@ -57,8 +57,8 @@ def _log(q: mpqueue.Queue, *messages: str) -> None:
         logger.info(message)
 
 
-def test_stop_handles_what_was_put_before_it(open_queue: OpenQueue) -> None:
-    """As the sentinel of the standard library does: here it is set while the first is in hand."""
+def test_stop_handles_all_earlier_records(open_queue: OpenQueue) -> None:
+    """This matches the standard library. The handler blocks on the first record until stop()."""
     q = open_queue(durability="none")
 
     class Waits(Collector):
@@ -73,11 +73,11 @@ def test_stop_handles_what_was_put_before_it(open_queue: OpenQueue) -> None:
     listener.stop()
     assert handler.got == list(map(str, range(500)))
     assert len(q) == 0 and not q.stats().consumer_attached
-    listener.stop()  # harmless
+    listener.stop()  # A second stop() is a no-op.
 
 
-def test_stop_is_local(open_queue: OpenQueue) -> None:
-    """No sentinel in the shared queue: what is put later waits for the next listener."""
+def test_stop_does_not_affect_the_next_listener(open_queue: OpenQueue) -> None:
+    """stop() puts no sentinel in the shared queue. Later records go to the next listener."""
     q = open_queue()
     first, second = Collector(), Collector()
     with QueueListener(q, first):
@@ -91,66 +91,66 @@ def test_stop_is_local(open_queue: OpenQueue) -> None:
 
 def test_stop_without_draining_leaves_the_rest(open_queue: OpenQueue) -> None:
     q = open_queue()
-    inside, go_on = threading.Event(), threading.Event()
+    inside, resume = threading.Event(), threading.Event()
 
     class Slow(Collector):
         def emit(self, record: logging.LogRecord) -> None:
             inside.set()
-            go_on.wait()
+            resume.wait()
             super().emit(record)
 
     handler = Slow()
     listener = QueueListener(q, handler)
-    _log(q, "in hand", "left", "left too")
+    _log(q, "in flight", "left", "left too")
     listener.start()
     inside.wait()
     stopper = threading.Thread(target=listener.stop, kwargs={"drain": False})
     stopper.start()
     while not listener._stopping.is_set():
         pass
-    go_on.set()
+    resume.set()
     stopper.join()
-    assert handler.got == ["in hand"] and len(q) == 2
+    assert handler.got == ["in flight"] and len(q) == 2
 
 
-def test_stop_does_not_wait_for_what_comes_later(open_queue: OpenQueue) -> None:
+def test_stop_does_not_wait_for_later_records(open_queue: OpenQueue) -> None:
     q = open_queue()
     handler = Collector()
 
-    class Talker(Collector):
-        """Each record it gets is followed by another one."""
+    class LogsOnEmit(Collector):
+        """A handler that logs a new record for each record it receives."""
 
         def emit(self, record: logging.LogRecord) -> None:
             super().emit(record)
             _log(q, "more")
 
-    handler = Talker()
+    handler = LogsOnEmit()
     listener = QueueListener(q, handler)
     listener.start()
     _log(q, "first")
-    handler.came.acquire()
+    handler.emitted.acquire()
     listener.stop()
     assert len(q) == 1
 
 
-def test_a_failing_handler_gives_the_record_back(open_queue: OpenQueue) -> None:
-    """It hides its error in handleError; an ack behind that would lose the record."""
+def test_record_is_retried_when_a_handler_fails(open_queue: OpenQueue) -> None:
+    """Handlers report errors to handleError() without raising. An ack would lose the record."""
     q = open_queue()
     handler = Collector(OSError("disk full"), OSError("still"))
     other = Collector()
     with QueueListener(q, other, handler, max_attempts=1):
         _log(q, "first", "second")
-        handler.came.acquire()
-        handler.came.acquire()
-        handler.came.acquire()
+        handler.emitted.acquire()
+        handler.emitted.acquire()
+        handler.emitted.acquire()
     stats = q.stats()
-    assert handler.got == ["first", "second"], "in order"
-    assert other.got == ["first", "second"], "what it has taken does not come to it again"
-    assert handler.told == 2, "its own handleError still tells"
+    assert handler.got == ["first", "second"], "retries must preserve the order"
+    assert other.got == ["first", "second"], "a handler that succeeded must see no duplicates"
+    assert handler.errors == 2, "the handler's own handleError must still be called"
     assert (stats.dead_items, stats.items_acked) == (0, 2)
 
 
-def test_a_failing_handler_does_not_hold_up_stop(open_queue: OpenQueue) -> None:
+def test_failing_handler_does_not_block_stop(open_queue: OpenQueue) -> None:
     q = open_queue()
 
     class Broken(Collector):
@@ -162,7 +162,7 @@ def test_a_failing_handler_does_not_hold_up_stop(open_queue: OpenQueue) -> None:
     listener = QueueListener(q, handler)
     listener.start()
     _log(q, "kept")
-    handler.came.acquire()
+    handler.emitted.acquire()
     listener.stop()
     assert handler.got == [] and len(q) == 1
     again = Collector()
@@ -172,7 +172,7 @@ def test_a_failing_handler_does_not_hold_up_stop(open_queue: OpenQueue) -> None:
 
 
 @pytest.mark.parametrize("where", ["emit raises", "flush raises", "target fails"])
-def test_every_way_to_fail_is_noticed(open_queue: OpenQueue, where: str) -> None:
+def test_emit_flush_and_target_failures_are_detected(open_queue: OpenQueue, where: str) -> None:
     q = open_queue()
     inner = Collector(OSError("once")) if where == "target fails" else Collector()
     failures = [OSError("once")]
@@ -192,7 +192,7 @@ def test_every_way_to_fail_is_noticed(open_queue: OpenQueue, where: str) -> None
         handler = logging.handlers.MemoryHandler(100, target=inner)
     with QueueListener(q, handler):
         _log(q, "message")
-        inner.came.acquire()
+        inner.emitted.acquire()
     assert inner.got.count("message") == (2 if where == "flush raises" else 1)
     assert inner.got[-1] == "message" and len(q) == 0
 
@@ -209,18 +209,18 @@ def test_a_buffer_is_flushed_before_the_ack(open_queue: OpenQueue) -> None:
     target = Target()
     with QueueListener(q, logging.handlers.MemoryHandler(100, target=target)):
         _log(q, "one")
-        target.came.acquire()
+        target.emitted.acquire()
     assert unacked == [1]
 
 
-def test_a_record_that_no_format_fits_is_given_up(open_queue: OpenQueue) -> None:
-    """One record without a field that the format names must not stop all the others."""
+def test_record_that_cannot_be_formatted_is_dead_lettered(open_queue: OpenQueue) -> None:
+    """A record that lacks a field used by the format must not block later records."""
     q = open_queue()
     stream = io.StringIO()
     handler = logging.StreamHandler(stream)
     handler.setFormatter(logging.Formatter("%(request)s %(message)s"))
-    told: list[logging.LogRecord] = []
-    handler.handleError = told.append  # type: ignore[method-assign]
+    errors: list[logging.LogRecord] = []
+    handler.handleError = errors.append  # type: ignore[method-assign]
     logger = logging.Logger("app")
     logger.addHandler(QueueHandler(q))
     logger.info("without")
@@ -230,11 +230,11 @@ def test_a_record_that_no_format_fits_is_given_up(open_queue: OpenQueue) -> None
             pass
     assert stream.getvalue() == "r1 with\n"
     assert listener.given_up == 1 and len(q.dead) == 1 and len(q) == 0
-    assert [record.name for record in told] == ["app"] * 3 + ["mpqueue.logging"]
-    assert handler.handleError == told.append, "what was the handler's own is put back"
+    assert [record.name for record in errors] == ["app"] * 3 + ["mpqueue.logging"]
+    assert handler.handleError == errors.append, "the original handleError must be restored"
 
 
-def test_what_is_no_record_is_shown(open_queue: OpenQueue) -> None:
+def test_malformed_item_is_reported_to_the_handlers(open_queue: OpenQueue) -> None:
     q = open_queue()
     q.put(b"\xffjust a line")
     handler = Collector()
@@ -245,12 +245,12 @@ def test_what_is_no_record_is_shown(open_queue: OpenQueue) -> None:
     assert after == "next" and len(q) == 0
 
 
-def test_levels_of_handlers(open_queue: OpenQueue) -> None:
+def test_respect_handler_level(open_queue: OpenQueue) -> None:
     q = open_queue()
-    picky, all_of_it = Collector(level=logging.ERROR), Collector()
-    with QueueListener(q, picky, all_of_it, respect_handler_level=True):
+    errors_only, all_levels = Collector(level=logging.ERROR), Collector()
+    with QueueListener(q, errors_only, all_levels, respect_handler_level=True):
         _log(q, "info")
-    assert (picky.got, all_of_it.got) == ([], ["info"])
+    assert (errors_only.got, all_levels.got) == ([], ["info"])
     ignored = Collector(level=logging.ERROR)
     with QueueListener(q, ignored):
         _log(q, "info")
@@ -271,7 +271,7 @@ def test_a_sealed_queue_ends_the_listener(open_queue: OpenQueue) -> None:
     listener.stop()
 
 
-def test_start_takes_the_role_and_says_when_it_cannot(open_queue: OpenQueue, spool: Path) -> None:
+def test_start_acquires_the_consumer_role_or_raises(open_queue: OpenQueue, spool: Path) -> None:
     q = open_queue()
     with QueueListener(spool, Collector()) as listener:
         with pytest.raises(RuntimeError):
@@ -287,7 +287,7 @@ def test_start_takes_the_role_and_says_when_it_cannot(open_queue: OpenQueue, spo
 def test_a_killed_listener_loses_nothing(
     spool: Path, tmp_path: Path, run_python: RunPython
 ) -> None:
-    """Dead after the write and before the ack: the record comes again."""
+    """A listener killed between the write and the ack causes the record to be redelivered."""
     out = tmp_path / "out"
     script = """
         import logging, os, signal, sys
@@ -349,8 +349,8 @@ def test_a_forked_child_has_no_listener(spool: Path, tmp_path: Path, run_python:
     assert out.read_text().split() == ["before", "child", "after"]
 
 
-def test_greenlets_go_on_beside_a_listener(spool: Path, run_python: RunPython) -> None:
-    """gevent makes its thread one of them. It hung the whole process."""
+def test_listener_does_not_block_other_greenlets(spool: Path, run_python: RunPython) -> None:
+    """gevent turns the listener thread into a greenlet, so a blocking call would hang them all."""
     pytest.importorskip("gevent")
     run_python(
         """
@@ -371,12 +371,12 @@ def test_greenlets_go_on_beside_a_listener(spool: Path, run_python: RunPython) -
         with QueueListener(sys.argv[1], Memory()):
             for number in range(20):
                 log.info("%d", number)
-                while len(Memory.seen) <= number:  # it waits for each, and is waited for
+                while len(Memory.seen) <= number:  # The idle listener must yield to this greenlet.
                     gevent.sleep(0)
             for number in range(500):
                 log.info("more")
             gevent.sleep(0)
-            assert len(Memory.seen) < 520, "also while it has something to do"
+            assert len(Memory.seen) < 520, "a busy listener must also yield"
         assert len(Memory.seen) == 520
         handler.close()
         """,

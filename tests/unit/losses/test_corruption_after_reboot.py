@@ -1,7 +1,7 @@
-"""Corruption in flushed data costs one item. Other discarded items are counted and quarantined.
+"""Corruption in flushed data loses only the affected item.
 
-Deleting `control` forces the same rebuild as a reboot. No consumer runs before it, so the cursor
-knows nothing about the flushes.
+Items discarded from an unflushed batch are counted and quarantined. Deleting `control` forces the
+same rebuild as a reboot. No consumer runs before the rebuild, so the cursor records no flushes.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A store that dies: it stops at a commit, and what was not durable may be gone."""
+"""A store that simulates a power failure at a chosen commit."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from collections.abc import Sequence
 from mpqueue.stores import MemoryStore, Op
 
 
-class Dead(Exception):
-    """The machine is off."""
+class StoreCrashed(Exception):
+    """Raised by the commit that crashes and by every later commit."""
 
 
 class FaultyStore(MemoryStore):
-    """Dies in commit number `dies_at` (from 1; 0 = never) and raises Dead from then on."""
+    """A MemoryStore that crashes in commit `dies_at`, counted from 1, or never if it is 0."""
 
     def __init__(self, dies_at: int = 0) -> None:
         super().__init__()
@@ -23,18 +23,18 @@ class FaultyStore(MemoryStore):
         self.order = threading.Lock()
 
     def commit(self, ops: Sequence[Op], durable: bool) -> None:
-        """As MemoryStore, and noted."""
+        """Log and apply the commit. The commit that crashes is logged as not durable."""
         with self.order:
             self.commits += 1
-            dead = self.dies_at and self.commits >= self.dies_at
-            if not dead or self.commits == self.dies_at:
-                self.log.append((list(ops), durable and not dead))
-            if dead:
-                raise Dead
+            crashed = self.dies_at and self.commits >= self.dies_at
+            if not crashed or self.commits == self.dies_at:
+                self.log.append((list(ops), durable and not crashed))
+            if crashed:
+                raise StoreCrashed
             super().commit(ops, durable)
 
     def survivor(self, lost: int) -> MemoryStore:
-        """What the next start finds when the newest `lost` commits that could go are gone."""
+        """Return the store after a restart that loses up to `lost` trailing non-durable commits."""
         durable = [at for at, (_, synced) in enumerate(self.log, 1) if synced]
         kept = max(len(self.log) - lost, max(durable, default=0))
         store = MemoryStore()

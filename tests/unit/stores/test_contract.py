@@ -1,6 +1,6 @@
-"""One contract for every queue: the ring, which processes share, and StoreQueue over each store.
+"""Contract tests that run against Queue (the "ring" parameter) and StoreQueue on every store.
 
-Goal: code that is written for one runs on the other. Method: the same calls on all of them.
+Code written for one implementation must behave the same way on the others.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ Open = Callable[..., Any]
 
 @pytest.fixture(params=["ring", *STORES])
 def open_one(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Open]:
-    """Opens the queue; what was open before is closed."""
+    """Yield a function that opens the queue, after closing the previous handle and its store."""
     opened: list[Any] = []
 
     def close() -> None:
@@ -64,7 +64,7 @@ def bodies(items: list[Any]) -> list[bytes]:
     return [item.body for item in items]
 
 
-def test_items_come_in_order_with_their_facts(open_one: Open) -> None:
+def test_items_are_delivered_in_order_with_their_metadata(open_one: Open) -> None:
     q = open_one()
     assert (len(q), bool(q), q.empty(), q.qsize()) == (0, True, True, 0)
     before = time.time()
@@ -88,7 +88,7 @@ def test_items_come_in_order_with_their_facts(open_one: Open) -> None:
     assert len(q) == 0
 
 
-def test_acks_in_any_order_outlive_the_queue(open_one: Open) -> None:
+def test_out_of_order_acks_survive_reopening(open_one: Open) -> None:
     q = open_one()
     put(q, 6)
     with q.consumer() as c:
@@ -109,7 +109,7 @@ def test_acks_in_any_order_outlive_the_queue(open_one: Open) -> None:
         assert [item.body for item in c.drain(ack="on_read")] == [b"1", b"4", b"5", b"new"]
 
 
-def test_what_is_given_back_comes_first_and_stale_items_settle_nothing(open_one: Open) -> None:
+def test_nacked_items_are_redelivered_first_and_stale_items_cannot_settle(open_one: Open) -> None:
     q = open_one()
     seqs = put(q, 4)
     with q.consumer() as c:
@@ -123,7 +123,7 @@ def test_what_is_given_back_comes_first_and_stale_items_settle_nothing(open_one:
                 act()
         with pytest.raises(mpqueue.StaleItem):
             c.ack_many([third, second])
-        assert len(q) == 3, "the good one of them stands"
+        assert len(q) == 3, "ack_many must still ack the valid item"
         with pytest.raises(mpqueue.OutOfRange):
             c.ack_up_to(seqs[3] + 1)
         assert c.ack_up_to(seqs[1]) == 1
@@ -137,7 +137,7 @@ def test_what_is_given_back_comes_first_and_stale_items_settle_nothing(open_one:
         assert [item.settled for item in items] == [True, True]
 
 
-def test_a_with_block_acks_or_gives_back(open_one: Open) -> None:
+def test_with_block_acks_or_nacks(open_one: Open) -> None:
     q = open_one()
     put(q, 1)
     with q.consumer() as c:
@@ -156,7 +156,7 @@ def test_a_with_block_acks_or_gives_back(open_one: Open) -> None:
         item.ack()
 
 
-def test_loops(open_one: Open) -> None:
+def test_iteration_drain_and_follow(open_one: Open) -> None:
     q = open_one()
     put(q, 4)
     depths = []
@@ -195,7 +195,7 @@ def test_one_consumer_at_a_time(open_one: Open) -> None:
         c.reserve(0)
 
 
-def test_capacity_counts_what_is_in_hand(open_one: Open) -> None:
+def test_capacity_includes_in_flight_items(open_one: Open) -> None:
     q = open_one(capacity=3)
     with pytest.raises(mpqueue.TooLarge):
         q.put_many([b""] * 4)
@@ -220,7 +220,7 @@ def test_capacity_counts_what_is_in_hand(open_one: Open) -> None:
         assert [item.body for item in c.drain(ack="on_read")] == [b"1", b"2", b"waited"]
 
 
-def test_waits_end_with_what_they_wait_for(open_one: Open) -> None:
+def test_blocking_calls_return_on_put_or_close(open_one: Open) -> None:
     q = open_one()
     got: list[Any] = []
     with q.consumer() as c:
@@ -245,7 +245,7 @@ def test_waits_end_with_what_they_wait_for(open_one: Open) -> None:
         q.put(b"")
 
 
-def test_leases_run_out(open_one: Open) -> None:
+def test_leases_expire(open_one: Open) -> None:
     q = open_one(lease_timeout=0.02)
     put(q, 2)
     with q.consumer() as c:
@@ -262,7 +262,7 @@ def test_leases_run_out(open_one: Open) -> None:
         assert len(q) == 0
 
 
-def test_what_is_due_later_waits_also_for_the_next_queue(open_one: Open) -> None:
+def test_delays_are_honored_and_survive_reopening(open_one: Open) -> None:
     q = open_one()
     q.put(b"far", delay=5000)
     q.put(b"now")
@@ -290,7 +290,7 @@ def test_what_is_due_later_waits_also_for_the_next_queue(open_one: Open) -> None
         q.put(b"", delay=-1)
 
 
-def test_dead_letters_and_back(open_one: Open) -> None:
+def test_dead_lettering_and_redrive(open_one: Open) -> None:
     q = open_one(max_attempts=2)
     before = time.time() - 0.01
     put(q, 3)
@@ -326,11 +326,11 @@ def test_dead_letters_and_back(open_one: Open) -> None:
             c.reserve().release()
         c.reserve().release(0.001)
         c.reserve().nack(reason="again")
-        assert c.reserve(0) is None, "its hand-outs before count, but for those released"
+        assert c.reserve(0) is None, "earlier deliveries must count unless they were released"
     assert len(q.dead) == 2
 
 
-def test_a_key_is_put_once_while_it_is_remembered(open_one: Open) -> None:
+def test_keys_are_deduplicated_within_the_window(open_one: Open) -> None:
     q = open_one(key_window=3)
     assert q.put(b"first", key="a") == q.put(b"other", key=b"a") == q.put_nowait(b"", key="a") == 1
     assert q.put_many([b"x", b"y", b"z", b"-"], keys=["b", "a", "b", None]) == [2, 1, 2, 3]
@@ -346,10 +346,10 @@ def test_a_key_is_put_once_while_it_is_remembered(open_one: Open) -> None:
             (b"2", b"c"),
         ]
     q = open_one(key_window=3)
-    assert q.put(b"", key="a") == 1, "acked long ago"
+    assert q.put(b"", key="a") == 1, "the key must survive an ack and reopening"
     new = q.put(b"", key="d")
     assert new > 4
-    assert q.put_many([b"", b""], keys=["a", "b"])[1] == 2, "a has left the window"
+    assert q.put_many([b"", b""], keys=["a", "b"])[1] == 2, "key b must still be in the window"
     assert q.put(b"", key="a") == new + 1
     assert len(q) == 2
     for key, error in (("", ValueError), (5, TypeError), ("x" * 1025, ValueError)):
@@ -358,7 +358,7 @@ def test_a_key_is_put_once_while_it_is_remembered(open_one: Open) -> None:
     assert q.stats().keys_remembered == 3
 
 
-def test_threads_that_put_the_same_key_agree(open_one: Open) -> None:
+def test_threads_that_put_the_same_key_get_the_same_sequence_number(open_one: Open) -> None:
     q = open_one(key_window=100)
     found: list[list[int]] = []
     together = threading.Barrier(8)
@@ -383,14 +383,14 @@ def test_without_a_window_a_key_is_refused(open_one: Open) -> None:
     assert len(q) == 0
 
 
-def test_what_fails_is_tried_later_and_later(open_one: Open) -> None:
+def test_retries_follow_the_backoff_schedule(open_one: Open) -> None:
     q = open_one(backoff=(0.01, 5000))
     put(q, 1)
     with q.consumer() as c:
         with pytest.raises(LookupError), c.reserve():
             raise LookupError
         item = c.reserve()
-        assert item.attempts == 2, "after a moment"
+        assert item.attempts == 2, "the item must be redelivered after the first backoff step"
         item.nack(0)
         item = c.reserve(0)
         item.nack()
@@ -398,7 +398,7 @@ def test_what_fails_is_tried_later_and_later(open_one: Open) -> None:
         assert 4900 < c.next_delay() < 5001
 
 
-def test_numbers_have_the_same_words(open_one: Open) -> None:
+def test_stats_fields_have_the_same_meaning(open_one: Open) -> None:
     q = open_one(capacity=4, key_window=9)
     put(q, 3)
     q.put(b"", key="k", delay=5000)
@@ -422,7 +422,7 @@ def test_numbers_have_the_same_words(open_one: Open) -> None:
     assert (now.durability, now.sealed, now.poisoned) == ("group", False, False)
 
 
-def test_items_are_encrypted_for_those_with_the_key(open_one: Open, tmp_path: Path) -> None:
+def test_encrypted_items_require_the_right_key(open_one: Open, tmp_path: Path) -> None:
     pytest.importorskip("cryptography")
     from mpqueue.codecs import Aes
 
@@ -444,7 +444,7 @@ def test_items_are_encrypted_for_those_with_the_key(open_one: Open, tmp_path: Pa
     assert [q.dead.value(letter) for letter in q.dead] == ["dead"]
 
 
-def test_objects_and_the_names_of_queue_queue(open_one: Open) -> None:
+def test_codec_works_with_the_standard_queue_methods(open_one: Open) -> None:
     q = open_one(codec="json")
     with q.batch() as batch:
         for value in ({"n": 1}, None, "text"):
@@ -489,7 +489,9 @@ def test_many_threads_lose_nothing_and_keep_their_order(open_one: Open, durabili
 
 
 @pytest.mark.parametrize("immediate", [False, True])
-def test_a_shutdown_ends_what_waits_and_drops_nothing(open_one: Open, immediate: bool) -> None:
+def test_shutdown_interrupts_blocked_calls_and_drops_nothing(
+    open_one: Open, immediate: bool
+) -> None:
     q = open_one(capacity=2)
     put(q, 2)
     assert q.get() == b"0"
@@ -512,7 +514,7 @@ def test_a_shutdown_ends_what_waits_and_drops_nothing(open_one: Open, immediate:
     assert q.get() == (b"1" if immediate else b"next")
 
 
-def test_items_are_looked_at_moved_and_dropped(open_one: Open) -> None:
+def test_peek_requeue_park_and_discard(open_one: Open) -> None:
     q = open_one(capacity=6)
     q.put(b"later", delay=3600)
     seqs = put(q, 5)
@@ -545,7 +547,7 @@ def test_a_checkpoint_drops_old_dead_letters(open_one: Open) -> None:
     assert q.dead.sweep() == 0
 
 
-def test_a_release_is_no_attempt_for_the_next_queue_either(open_one: Open) -> None:
+def test_release_counts_no_attempt_after_reopening(open_one: Open) -> None:
     q = open_one(max_attempts=1)
     q.put(b"1")
     with q.consumer() as c:
@@ -553,7 +555,7 @@ def test_a_release_is_no_attempt_for_the_next_queue_either(open_one: Open) -> No
     assert open_one(max_attempts=1).get_nowait() == b"1"
 
 
-def test_of_a_settled_item_only_its_own_ack_can_be_repeated(open_one: Open) -> None:
+def test_settled_item_allows_only_a_repeat_of_its_own_ack(open_one: Open) -> None:
     q = open_one()
     put(q, 4)
     with q.consumer() as c:

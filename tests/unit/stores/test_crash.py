@@ -1,8 +1,8 @@
-"""A StoreQueue keeps its promises over a store that dies at any commit.
+"""A StoreQueue keeps its guarantees when the store crashes at any commit.
 
-Method: random programs over a store that stops at a drawn commit and loses drawn ones that were not
-durable; then a new queue over what is left. No item is lost, none vanishes without an ack, what
-comes again is bounded, and the new queue works.
+Hypothesis generates a sequence of operations, the commit that crashes, and the number of
+non-durable commits that are lost. The tests reopen the queue and check that durable unacked items
+survive, that an acked item returns only if its ack was lost, and that the queue still works.
 """
 
 from __future__ import annotations
@@ -16,22 +16,23 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import mpqueue
-from faulty import Dead, FaultyStore
+from faulty import FaultyStore, StoreCrashed
 from mpqueue.stores import StoreQueue
 
 STEPS = ("put", "put", "put_many", "reserve", "reserve", "ack", "ack", "nack", "dead", "redrive")
 
 
 class Program:
-    """Runs steps, and knows what is promised after each."""
+    """Runs operations on a queue and tracks which items must survive a crash."""
 
     def __init__(self, queue: StoreQueue[bytes], store: FaultyStore) -> None:
         self.queue, self.store = queue, store
         self.consumer = queue.consumer()
         self.held: list[Any] = []
         self.accepted: list[bytes] = []
-        self.acked: dict[bytes, int] = {}  # the commit that did it
-        self.unsure: set[bytes] = set()  # what the last, failed call was about
+        # Maps each body to the number of the commit that acked it.
+        self.acked: dict[bytes, int] = {}
+        self.in_doubt: set[bytes] = set()  # The bodies affected by the call that crashed.
         self.number = 0
 
     def bodies(self, count: int) -> list[bytes]:
@@ -39,10 +40,10 @@ class Program:
         return [b"%d" % (self.number - at) for at in range(count)]
 
     def run(self, step: str, pick: int) -> None:
-        """One step; raises what the store's death makes of it."""
+        """Run one operation. Raise Poisoned or StoreCrashed if the store crashes."""
         if step in ("put", "put_many"):
             bodies = self.bodies(1 if step == "put" else 1 + pick % 4)
-            self.unsure = set(bodies)
+            self.in_doubt = set(bodies)
             self.queue.put_many(bodies)
             self.accepted += bodies
         elif step == "reserve":
@@ -53,14 +54,14 @@ class Program:
         elif self.held:
             item = self.held.pop(pick % len(self.held))
             if step == "ack":
-                self.unsure = {item.body}
+                self.in_doubt = {item.body}
                 item.ack(durable=pick % 3 == 0)
                 self.acked[item.body] = self.store.commits
             elif step == "nack":
                 item.nack()
             else:
                 item.dead_letter()
-        self.unsure = set()
+        self.in_doubt = set()
 
 
 @given(
@@ -71,7 +72,7 @@ class Program:
     max_attempts=st.sampled_from([None, 2]),
 )
 @settings(max_examples=250, deadline=None)
-def test_it_dies_at_any_commit(
+def test_guarantees_hold_after_a_crash_at_any_commit(
     steps: list[tuple[str, int]],
     dies_at: int,
     lost: int,
@@ -85,27 +86,27 @@ def test_it_dies_at_any_commit(
     try:
         for step, pick in steps:
             program.run(step, pick)
-    except (mpqueue.Poisoned, Dead):
+    except (mpqueue.Poisoned, StoreCrashed):
         assert store.dies_at
         assert store.commits >= store.dies_at
     program.consumer.close()
 
     left = store.survivor(lost)
-    forgotten = len(store.log) - lost
+    last_kept_commit = len(store.log) - lost
     again = StoreQueue(left, durability=durability)
     with again.consumer() as consumer:
         found = [item.body for item in consumer.drain(ack="on_read")]
     dead = [letter.body for letter in again.dead]
-    there = found + dead
-    assert len(there) == len(set(there)), "an item is in one place"
-    promised = set(program.accepted) - set(program.acked) - program.unsure
+    present = found + dead
+    assert len(present) == len(set(present)), "an item was duplicated"
+    required = set(program.accepted) - set(program.acked) - program.in_doubt
     if durability == "none":
-        assert not lost or set(there) <= set(program.accepted) | program.unsure
+        assert not lost or set(present) <= set(program.accepted) | program.in_doubt
     else:
-        assert promised <= set(there), "accepted, not acked, and gone"
+        assert required <= set(present), "an accepted, unacked item was lost"
     if durability != "none" or not lost:
-        returned = set(there) - promised - program.unsure
-        assert all(program.acked[body] > forgotten for body in returned), "acked long ago"
+        returned = set(present) - required - program.in_doubt
+        assert all(program.acked[body] > last_kept_commit for body in returned), "an ack was lost"
         if durability == "sync":
             assert not returned
     seq = again.put(b"new")
@@ -120,7 +121,7 @@ def test_it_dies_at_any_commit(
     durability=st.sampled_from(["sync", "none"]),
 )
 @settings(max_examples=100, deadline=None)
-def test_a_producer_that_repeats_after_a_crash_has_put_once(
+def test_puts_repeated_after_a_crash_are_deduplicated(
     batches: list[list[int]], dies_at: int, lost: int, durability: Any
 ) -> None:
     tried = [[b"%d" % number for number in batch] for batch in batches]
@@ -141,7 +142,7 @@ def test_a_producer_that_repeats_after_a_crash_has_put_once(
 
 @pytest.mark.parametrize("durability", ["sync", "group"])
 @pytest.mark.parametrize("dies_at", [3, 17, 50])
-def test_it_dies_under_many_threads(durability: Any, dies_at: int) -> None:
+def test_crash_with_concurrent_producers_loses_nothing(durability: Any, dies_at: int) -> None:
     store = FaultyStore()
     queue = StoreQueue(store, durability=durability, capacity=5)
     store.dies_at = store.commits + dies_at

@@ -1,4 +1,4 @@
-"""What every Store owes a queue, and what those on a disk owe the next process."""
+"""Tests of the Store interface and of StoreQueue persistence, locking and error handling."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ ON_DISK = {"sqlite": SqliteStore, "lmdb": LmdbStore, "rocksdb": RocksdbStore}
 
 
 @pytest.mark.parametrize("kind", STORES)
-def test_keys_are_in_order_and_a_commit_does_all(kind: str, tmp_path: Path) -> None:
+def test_keys_are_ordered_and_commit_applies_every_operation(kind: str, tmp_path: Path) -> None:
     store = STORES[kind](tmp_path / "store")
     assert store.seek(b"") is store.seek_back(b"\xff") is store.get(b"a") is None
     keys = [b"\1" + number.to_bytes(8, "big") for number in (1, 255, 256, 1 << 40)]
@@ -44,7 +44,7 @@ def test_keys_are_in_order_and_a_commit_does_all(kind: str, tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("kind", ON_DISK)
-def test_a_killed_process_leaves_all_and_keeps_nobody_out(kind: str, tmp_path: Path) -> None:
+def test_killed_process_loses_no_data_and_releases_the_lock(kind: str, tmp_path: Path) -> None:
     code = """
         import os, signal, sys
         from mpqueue import stores
@@ -76,7 +76,7 @@ def test_a_killed_process_leaves_all_and_keeps_nobody_out(kind: str, tmp_path: P
 
 
 @pytest.mark.parametrize("kind", ["lmdb", "sqlite"])
-def test_a_full_store_takes_nothing_and_goes_on(tmp_path: Path, kind: str) -> None:
+def test_full_store_rejects_the_put_and_stays_usable(tmp_path: Path, kind: str) -> None:
     if kind == "lmdb":
         store = LmdbStore(tmp_path / "store", map_size=1 << 18)
     else:
@@ -97,7 +97,7 @@ def test_a_full_store_takes_nothing_and_goes_on(tmp_path: Path, kind: str) -> No
 
 
 def test_memory_and_sqlite_need_nothing_installed(run_python: RunPython, tmp_path: Path) -> None:
-    said = run_python(
+    output = run_python(
         """
         import sys
         for name in ("lmdb", "rocksdict"):
@@ -113,12 +113,12 @@ def test_memory_and_sqlite_need_nothing_installed(run_python: RunPython, tmp_pat
         """,
         tmp_path / "store",
     )
-    assert said.startswith("1\n1\n")
-    assert "mpqueue[lmdb]" in said
-    assert "mpqueue[rocksdb]" in said
+    assert output.startswith("1\n1\n")
+    assert "mpqueue[lmdb]" in output
+    assert "mpqueue[rocksdb]" in output
 
 
-def test_a_store_of_something_else_is_refused(tmp_path: Path) -> None:
+def test_store_with_unrelated_or_newer_data_is_rejected(tmp_path: Path) -> None:
     store: Any = SqliteStore(tmp_path / "store")
     store.commit([(b"a", b"b")], True)
     with pytest.raises(mpqueue.FormatError, match="not a queue"):
@@ -147,7 +147,7 @@ def test_options_are_checked() -> None:
             batch.append(b"", key="k")
 
 
-def test_all_that_only_the_ring_has_is_named_on_the_page(open_queue: OpenQueue) -> None:
+def test_features_missing_from_store_queue_are_documented(open_queue: OpenQueue) -> None:
     def names(queue: Any) -> set[str]:
         queue.put(b"")
         with queue, queue.consumer() as consumer, consumer.reserve() as item:
@@ -160,7 +160,7 @@ def test_all_that_only_the_ring_has_is_named_on_the_page(open_queue: OpenQueue) 
     assert names(open_queue()) - names(StoreQueue(MemoryStore())) <= set(named)
 
 
-def test_work_on_dead_letters_leaves_the_seal() -> None:
+def test_purging_dead_letters_preserves_the_seal() -> None:
     store = FaultyStore()
     with StoreQueue(store) as queue:
         queue.seal()
@@ -187,11 +187,11 @@ def test_a_new_item_does_not_inherit_the_attempts_of_its_seq() -> None:
         assert queue.get_nowait() == b"new"
 
 
-@pytest.mark.parametrize("verb", ["ack", "dead_letter"])
-def test_an_item_is_not_taken_back_during_the_commit_that_settles_it(verb: str) -> None:
+@pytest.mark.parametrize("method", ["ack", "dead_letter"])
+def test_item_is_not_redelivered_during_the_commit_that_settles_it(method: str) -> None:
     class Slow(MemoryStore):
         def commit(self, ops: Any, durable: bool) -> None:
-            if any(value is None for _, value in ops):  # as another thread would, meanwhile
+            if any(value is None for _, value in ops):  # Simulate another thread during the commit.
                 item.extend_lease(0)
                 consumer.rewind()
             super().commit(ops, durable)
@@ -199,12 +199,12 @@ def test_an_item_is_not_taken_back_during_the_commit_that_settles_it(verb: str) 
     with StoreQueue(Slow(), lease_timeout=3600) as queue, queue.consumer() as consumer:
         queue.put(b"1")
         item = consumer.reserve()
-        getattr(item, verb)()
+        getattr(item, method)()
         assert len(queue) == 0
 
 
 @pytest.mark.parametrize("kind", ON_DISK)
-def test_a_link_is_no_way_into_a_store_that_is_open(kind: str, tmp_path: Path) -> None:
+def test_open_store_cannot_be_opened_again_through_a_symlink(kind: str, tmp_path: Path) -> None:
     (tmp_path / "link").symlink_to("store")
     store = ON_DISK[kind](tmp_path / "store")
     with pytest.raises(mpqueue.QueueInUse):
@@ -215,23 +215,23 @@ def test_a_link_is_no_way_into_a_store_that_is_open(kind: str, tmp_path: Path) -
 def test_a_full_lmdb_can_be_opened_and_drained_in_every_way(tmp_path: Path) -> None:
     store = LmdbStore(tmp_path / "store", map_size=1 << 17)
     with StoreQueue(store) as queue:
-        for together in (20, 1):
+        for batch_size in (20, 1):
             with pytest.raises(mpqueue.NoSpace):
                 while True:
-                    queue.put_many([bytes(500)] * together)
+                    queue.put_many([bytes(500)] * batch_size)
     with StoreQueue(store, max_attempts=5) as queue, queue.consumer() as consumer:
         items = consumer.reserve_many(len(queue))
         items.pop().dead_letter()
         items.pop().nack(3600)
         consumer.requeue(items.pop())
-        consumer.ack_many(items[::2])  # which copies every page
+        consumer.ack_many(items[::2])  # Acking every other item makes LMDB copy every page.
         consumer.ack_many(items[1::2])
         queue.put(b"fits")
         assert (len(queue), len(queue.dead)) == (3, 1)
     store.close()
 
 
-def test_a_locked_database_takes_nothing_and_goes_on(tmp_path: Path) -> None:
+def test_locked_database_rejects_writes_and_stays_usable(tmp_path: Path) -> None:
     store = SqliteStore(tmp_path / "store")
     store._writer.execute("PRAGMA busy_timeout = 0")
     other = sqlite3.connect(store.path, isolation_level=None)

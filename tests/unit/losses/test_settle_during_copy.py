@@ -1,8 +1,7 @@
-"""Goal: a body is what was put, whatever other threads settle while it is on its way out.
+"""A delivered body is intact even if another thread settles the item while it is being copied.
 
-Method: making an Item of a queue with a codec may run the garbage collector, and with it a hook
-that stands for another thread: it acks the item in the making, reclaims its segment, and has a
-second handle reuse the file.
+Allocating an Item for a queue with a codec can trigger garbage collection. A GC callback plays the
+other thread. It acks the item, reclaims its segment, and reuses the file through a second handle.
 """
 
 from __future__ import annotations
@@ -20,13 +19,16 @@ SIZE = 20_000
 COUNT = 5
 
 pytestmark = pytest.mark.skipif(
-    sys.version_info >= (3, 12), reason="newer collectors do not run where an object is made"
+    sys.version_info >= (3, 12), reason="Python 3.12+ does not collect garbage on allocation"
 )
 
 
 @pytest.fixture
-def once() -> Iterator[Callable[[Callable[[], object]], None]]:
-    """Has the collector call a function at each object that it could run for, until it is True."""
+def run_during_gc() -> Iterator[Callable[[Callable[[], object]], None]]:
+    """Yield a function that installs a hook to run at each garbage collection until it is done.
+
+    The hook returns True when it is done.
+    """
     thresholds = gc.get_threshold()
     hooks: list[Callable[[], object]] = []
 
@@ -65,8 +67,8 @@ def new_body(n: int) -> str:
 
 @pytest.mark.parametrize("how", TAKES)
 @pytest.mark.parametrize("views", [False, True])
-def test_a_reused_file_never_shows(
-    tmp_path: Path, once: Callable[[Callable[[], object]], None], how: str, views: bool
+def test_body_never_contains_data_from_a_reused_segment(
+    tmp_path: Path, run_during_gc: Callable[[Callable[[], object]], None], how: str, views: bool
 ) -> None:
     path = tmp_path / "spool"
     with (
@@ -88,7 +90,7 @@ def test_a_reused_file_never_shows(
 
         def settle() -> bool:
             if how != "peek" and not q.stats().reserved_items:
-                return False  # an object made before
+                return False  # This collection ran before the item was reserved.
             for _ in range(COUNT):
                 item = c.reserve(0)
                 if item is not None:
@@ -100,7 +102,7 @@ def test_a_reused_file_never_shows(
                 other.put(new_body(n))
             return True
 
-        once(settle)
+        run_during_gc(settle)
         items = TAKES[how](c)
         assert q.stats().segments_reused > reused, "the file was not reused"
         for item in items:

@@ -1,4 +1,4 @@
-"""Producers are killed again and again, and put everything again: it is in the queue once."""
+"""Producers that are killed repeatedly and restart from the beginning enqueue each key once."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ with mpqueue.Queue(path) as queue:
 
 @pytest.mark.crash
 @pytest.mark.parametrize("durability", ["none", "group"])
-def test_every_key_once(spool: Path, durability: str) -> None:
+def test_each_key_is_enqueued_exactly_once(spool: Path, durability: str) -> None:
     seed = random.SystemRandom().randrange(1 << 32)
     print("seed", seed)
-    dice = random.Random(seed)
+    rng = random.Random(seed)
     seen: Counter[bytes | None] = Counter()
-    told: dict[tuple[str, int], list[int]] = {}
+    reported: dict[tuple[str, int], list[int]] = {}
 
     def start(name: str) -> subprocess.Popen[str]:
         return subprocess.Popen(
@@ -67,17 +67,17 @@ def test_every_key_once(spool: Path, durability: str) -> None:
             left = dict.fromkeys(NAMES, KILLS)
             line = dict.fromkeys(NAMES, 0)
             while children:
-                name = dice.choice(list(children))
+                name = rng.choice(list(children))
                 child = children[name]
                 assert child.stdout is not None
                 text = child.stdout.readline()
                 seqs = [int(word) for word in text.split()]
                 if text:
-                    assert told.setdefault((name, line[name]), seqs) == seqs
+                    assert reported.setdefault((name, line[name]), seqs) == seqs
                     line[name] += 1
-                if dice.random() < 0.3:
+                if rng.random() < 0.3:
                     take(consumer)
-                if text and (left[name] == 0 or dice.random() < 0.9):
+                if text and (left[name] == 0 or rng.random() < 0.9):
                     continue
                 child.kill()
                 child.stdout.close()

@@ -1,7 +1,7 @@
-"""Goal: each loss is told once: raised, handed to on_loss, or in the log when nobody asks again.
+"""Each loss is reported exactly once, as an exception, through on_loss, or in the log at close.
 
-Method: bodies are damaged in the file under an open queue. Callbacks take themselves away, close
-what calls them or raise; consumers close before the call that would have told.
+The tests corrupt bodies in the segment file of an open queue. They cover callbacks that unregister
+themselves, close the consumer or raise, and consumers that close with a loss still unreported.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ def q(tmp_path: Path) -> Iterator[mpqueue.Queue]:
         yield queue
 
 
-def damage(queue: mpqueue.Queue, *bodies: bytes) -> None:
-    """Flips a bit of each body, where it lies in the file."""
+def corrupt(queue: mpqueue.Queue, *bodies: bytes) -> None:
+    """Flip one bit of each body in the segment file."""
     (path,) = Path(queue.path).glob("segment-*")
     data = path.read_bytes()
     with path.open("r+b") as file:
@@ -40,11 +40,11 @@ def warnings_of_loss(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [r.getMessage() for r in caplog.records if "skipped corrupt" in r.getMessage()]
 
 
-def keep(q: mpqueue.Queue) -> mpqueue.Consumer[bytes]:
-    """A consumer whose next call would raise a Corrupt of one item."""
+def consumer_with_pending_loss(q: mpqueue.Queue) -> mpqueue.Consumer[bytes]:
+    """Return a consumer whose next reserve would raise Corrupt for one lost item."""
     c = q.consumer()
     q.put_many([b"whole one", b"damaged item", b"whole two"])
-    damage(q, b"damaged item")
+    corrupt(q, b"damaged item")
     items = c.reserve_many(3)
     assert [item.body for item in items] == [b"whole one"]
     c.ack_many(items)
@@ -54,14 +54,14 @@ def keep(q: mpqueue.Queue) -> mpqueue.Consumer[bytes]:
 # ---- callbacks
 
 
-def test_a_callback_is_alive_while_it_runs(q: mpqueue.Queue) -> None:
+def test_callback_is_not_freed_while_it_runs(q: mpqueue.Queue) -> None:
     bodies = [b"damaged %02d" % n for n in range(20)]
     q.put_many(bodies)
-    damage(q, *bodies)
+    corrupt(q, *bodies)
     c = q.consumer()
     alive: list[bool] = []
 
-    def told(reference: Callable[[], object], error: mpqueue.Corrupt) -> None:
+    def record_liveness(reference: Callable[[], object], error: mpqueue.Corrupt) -> None:
         c.on_loss = None
         gc.collect()
         alive.append(reference() is not None)
@@ -69,9 +69,10 @@ def test_a_callback_is_alive_while_it_runs(q: mpqueue.Queue) -> None:
 
     def arm() -> None:
         def callback(error: mpqueue.Corrupt) -> None:
-            told(reference, error)
+            record_liveness(reference, error)
 
-        cached = functools.lru_cache(maxsize=4)(callback)  # does not hold itself in a call
+        # Unlike a Python function, this wrapper holds no reference to itself during a call.
+        cached = functools.lru_cache(maxsize=4)(callback)
         reference = weakref.ref(cached)
         c.on_loss = cached
 
@@ -83,7 +84,7 @@ def test_a_callback_is_alive_while_it_runs(q: mpqueue.Queue) -> None:
 
 def test_a_callback_may_close_the_consumer(q: mpqueue.Queue) -> None:
     q.put_many([b"damaged item", b"whole"])
-    damage(q, b"damaged item")
+    corrupt(q, b"damaged item")
     c = q.consumer()
     c.on_loss = lambda _: c.close()
     with pytest.raises(mpqueue.Closed):
@@ -93,35 +94,35 @@ def test_a_callback_may_close_the_consumer(q: mpqueue.Queue) -> None:
         assert item is not None and item.body == b"whole"
 
 
-# ---- what is kept
+# ---- pending losses
 
 
 @pytest.mark.parametrize("closes", ["consumer", "queue"])
-def test_a_close_hands_a_kept_loss_to_on_loss(q: mpqueue.Queue, closes: str) -> None:
-    told: list[mpqueue.Corrupt] = []
-    c = keep(q)
-    c.on_loss = told.append
+def test_close_passes_a_pending_loss_to_on_loss(q: mpqueue.Queue, closes: str) -> None:
+    reported: list[mpqueue.Corrupt] = []
+    c = consumer_with_pending_loss(q)
+    c.on_loss = reported.append
     for _ in range(2):
         (c if closes == "consumer" else q).close()
-    assert [error.lost_items for error in told] == [1]
+    assert [error.lost_items for error in reported] == [1]
     assert c.closed
 
 
-def test_a_close_logs_a_kept_loss_and_counts_it(
+def test_close_logs_and_counts_a_pending_loss(
     q: mpqueue.Queue, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.WARNING, logger="mpqueue"):
-        keep(q).close()
+        consumer_with_pending_loss(q).close()
     assert len(warnings_of_loss(caplog)) == 1
     assert q.stats().lost_items == 1
 
 
 @pytest.mark.parametrize("closes", ["consumer", "queue"])
-def test_a_callback_that_raises_does_not_keep_it_open(q: mpqueue.Queue, closes: str) -> None:
+def test_close_completes_when_the_callback_raises(q: mpqueue.Queue, closes: str) -> None:
     def raises(_: mpqueue.Corrupt) -> None:
         raise LookupError
 
-    c = keep(q)
+    c = consumer_with_pending_loss(q)
     c.on_loss = raises
     with pytest.raises(LookupError):
         (c if closes == "consumer" else q).close()
@@ -129,18 +130,18 @@ def test_a_callback_that_raises_does_not_keep_it_open(q: mpqueue.Queue, closes: 
     (c if closes == "consumer" else q).close()
 
 
-def test_a_callback_of_a_close_may_close_it(q: mpqueue.Queue) -> None:
-    c = keep(q)
+def test_callback_invoked_by_close_may_call_close(q: mpqueue.Queue) -> None:
+    c = consumer_with_pending_loss(q)
     c.on_loss = lambda _: c.close()
     c.close()
     assert c.closed
 
 
-def test_a_kept_loss_is_raised_once(q: mpqueue.Queue) -> None:
-    c = keep(q)
-    with pytest.raises(mpqueue.Corrupt) as told:
+def test_pending_loss_is_raised_once(q: mpqueue.Queue) -> None:
+    c = consumer_with_pending_loss(q)
+    with pytest.raises(mpqueue.Corrupt) as reported:
         c.reserve(0)
-    assert told.value.lost_items == 1
+    assert reported.value.lost_items == 1
     item = c.take(0)
     assert item is not None and item.body == b"whole two"
     c.close()
@@ -149,29 +150,29 @@ def test_a_kept_loss_is_raised_once(q: mpqueue.Queue) -> None:
 # ---- dead letters
 
 
-def test_an_item_damaged_in_hand_is_told_once_by_dead(q: mpqueue.Queue) -> None:
+def test_dead_letter_reports_an_item_corrupted_in_flight_once(q: mpqueue.Queue) -> None:
     q.put(b"damaged item")
     c = q.consumer()
     item = c.reserve(0)
     assert item is not None
-    damage(q, b"damaged item")
+    corrupt(q, b"damaged item")
     with pytest.raises(mpqueue.Corrupt):
         item.dead_letter()
     assert c.reserve(0) is None
     c.close()
 
 
-def test_items_damaged_before_their_move_are_all_told(q: mpqueue.Queue) -> None:
-    """Moved in one go, by whatever asks next: one telling has room for all."""
+def test_all_items_corrupted_before_dead_lettering_are_reported(q: mpqueue.Queue) -> None:
+    """The next reserve tries to dead-letter all five items, so one report may cover several."""
     bodies = [b"damaged %02d" % n for n in range(5)]
     q.put_many(bodies)
-    told: list[mpqueue.Corrupt] = []
-    c = q.consumer(on_loss=told.append)
+    reported: list[mpqueue.Corrupt] = []
+    c = q.consumer(on_loss=reported.append)
     items = c.reserve_many(5)
-    damage(q, *bodies)
+    corrupt(q, *bodies)
     for item in items:
         item.nack()
     assert c.reserve(0) is None
     c.close()
-    assert sum(error.lost_items for error in told) == 5 == q.stats().lost_items
-    assert all(f"{error.lost_items} item(s)" in str(error) for error in told)
+    assert sum(error.lost_items for error in reported) == 5 == q.stats().lost_items
+    assert all(f"{error.lost_items} item(s)" in str(error) for error in reported)

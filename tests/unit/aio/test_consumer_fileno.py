@@ -1,7 +1,7 @@
-"""Goal: Consumer.fileno() is readable whenever a reserve would not wait, and costs nothing else.
+"""Consumer.fileno() is readable whenever reserve() would not block, and is cheap while idle.
 
-Method: poll() before and after each thing that may make an item ready, in this process and others;
-where a descriptor must become readable the poll waits without a bound, so a lost ring hangs.
+The tests poll the file descriptor before and after each event that can make an item ready. They
+wait for readability without a timeout, so a lost notification hangs the test.
 """
 
 from __future__ import annotations
@@ -22,95 +22,94 @@ import mpqueue
 from conftest import OpenQueue, RunPython
 
 
-def ring(c: mpqueue.Consumer) -> None:
-    """Waits until it is readable."""
+def wait_readable(c: mpqueue.Consumer) -> None:
     assert select.select([c], [], [])[0] == [c]
 
 
-def quiet(c: mpqueue.Consumer) -> bool:
+def not_readable(c: mpqueue.Consumer) -> bool:
     return not select.select([c], [], [], 0)[0]
 
 
 def take(c: mpqueue.Consumer) -> mpqueue.Item:
-    """The next item, by the descriptor alone."""
+    """Reserve the next item, blocking only on the file descriptor."""
     while True:
-        ring(c)
+        wait_readable(c)
         item = c.reserve(0)
         if item is not None:
             return item
 
 
-def tasks() -> set[str]:
+def thread_ids() -> set[str]:
     return set(os.listdir("/proc/self/task"))
 
 
-def settled_tasks(count: int) -> set[str]:
-    """The threads once there are so many: the kernel lists one a moment longer than a join."""
-    while len(tasks()) != count:
+def wait_for_thread_count(count: int) -> set[str]:
+    """Wait for `count` threads and return their ids. A joined thread stays in /proc briefly."""
+    while len(thread_ids()) != count:
         pass
-    return tasks()
+    return thread_ids()
 
 
 @pytest.mark.parametrize("durability", ["none", "interval", "group", "sync"])
-def test_it_follows_what_is_ready(open_queue: OpenQueue, durability: str) -> None:
+def test_fd_is_readable_when_an_item_is_ready(open_queue: OpenQueue, durability: str) -> None:
     q = open_queue(durability=durability)
     with q.consumer() as c:
         fd = c.fileno()
         assert c.fileno() == fd
-        assert quiet(c)
+        assert not_readable(c)
         q.put(b"a")
         item = take(c)
-        assert not quiet(c), "a reserve has to find nothing first"
-        for look in (lambda: c.reserve(0), c.peek, c.skip, lambda: c.wait(0)):
-            assert not look()
-            assert quiet(c)
+        assert not not_readable(c), "the fd must stay readable until a reserve finds no item"
+        for check in (lambda: c.reserve(0), c.peek, c.skip, lambda: c.wait(0)):
+            assert not check()
+            assert not_readable(c)
         item.nack()
         item = take(c)
-        assert (item.attempts, c.reserve(0), quiet(c)) == (2, None, True)
+        assert (item.attempts, c.reserve(0), not_readable(c)) == (2, None, True)
         c.rewind()
         item = take(c)
-        assert (item.attempts, c.reserve_many(5, timeout=0), quiet(c)) == (3, [], True)
+        assert (item.attempts, c.reserve_many(5, timeout=0), not_readable(c)) == (3, [], True)
         item._unreserve()
         item = take(c)
-        assert (item.attempts, c.reserve(0), quiet(c)) == (3, None, True)
+        assert (item.attempts, c.reserve(0), not_readable(c)) == (3, None, True)
         item.ack()
         assert c.reserve(0) is None
-        assert quiet(c)
+        assert not_readable(c)
 
 
-def test_what_was_there_before_is_seen_at_once(open_queue: OpenQueue) -> None:
+def test_fd_reflects_existing_items_and_seal_immediately(open_queue: OpenQueue) -> None:
     q = open_queue()
     q.put(b"a")
     with q.consumer() as c:
         c.fileno()
-        assert not quiet(c)
+        assert not not_readable(c)
         take(c).ack()
         q.seal()
     with q.consumer() as c:
         c.fileno()
-        assert not quiet(c)
+        assert not not_readable(c)
         with pytest.raises(mpqueue.Sealed):
             c.reserve(0)
-        assert not quiet(c)
+        assert not not_readable(c)
 
 
-def test_sealing_rings_once_all_is_settled(open_queue: OpenQueue) -> None:
+def test_seal_signals_the_fd_once_all_items_are_settled(open_queue: OpenQueue) -> None:
     q = open_queue()
     q.put_many([b"a", b"b"])
     with q.consumer() as c:
         items = [take(c), take(c)]
         assert c.reserve(0) is None
         q.seal()
-        assert c.reserve(0) is None, "it waits for what is in hand"
+        assert c.reserve(0) is None, "Sealed must not be raised while items are in flight"
         items[0].ack()
-        assert quiet(c)
+        assert not_readable(c)
         items[1].ack()
-        ring(c)
+        wait_readable(c)
         with pytest.raises(mpqueue.Sealed):
             c.reserve(0)
 
 
-def test_acks_that_open_the_window_ring(open_queue: OpenQueue) -> None:
+def test_acks_that_advance_the_ack_window_signal_the_fd(open_queue: OpenQueue) -> None:
     q = open_queue(ack_window=64, durability="none")
     q.put_many([b"%d" % number for number in range(200)])
     with q.consumer() as c:
@@ -126,7 +125,9 @@ def test_acks_that_open_the_window_ring(open_queue: OpenQueue) -> None:
         held[0].ack()
 
 
-def test_another_process_rings(open_queue: OpenQueue, run_python: RunPython) -> None:
+def test_put_in_another_process_signals_the_fd(
+    open_queue: OpenQueue, run_python: RunPython
+) -> None:
     q = open_queue()
     with q.consumer() as c:
         c.fileno()
@@ -139,8 +140,8 @@ def test_another_process_rings(open_queue: OpenQueue, run_python: RunPython) -> 
             item.ack()
 
 
-def test_damage_rings_and_a_look_does_not_pass_it(open_queue: OpenQueue) -> None:
-    """peek() and wait() of a consumer with on_loss once told it of the same damage for ever."""
+def test_corruption_signals_the_fd_and_only_reserve_skips_it(open_queue: OpenQueue) -> None:
+    """peek() and wait() must not call on_loss, because they would report one loss repeatedly."""
     q = open_queue(durability="none")
     q.put(b"whole")
     q.put(b"broken" * 20)
@@ -149,21 +150,21 @@ def test_damage_rings_and_a_look_does_not_pass_it(open_queue: OpenQueue) -> None
     with segment.open("r+b") as file:
         file.seek(raw.index(b"brokenbroken"))
         file.write(b"B")
-    told: list[mpqueue.Corrupt] = []
-    with q.consumer(on_loss=told.append) as c:
+    losses: list[mpqueue.Corrupt] = []
+    with q.consumer(on_loss=losses.append) as c:
         take(c).ack()
-        ring(c)
+        wait_readable(c)
         assert c.wait()
         with pytest.raises(mpqueue.Corrupt):
             c.peek()
-        assert not told
-        assert not quiet(c)
+        assert not losses
+        assert not not_readable(c)
         assert c.reserve(0) is None
-        assert [error.lost_items for error in told] == [1]
-        assert quiet(c)
+        assert [error.lost_items for error in losses] == [1]
+        assert not_readable(c)
 
 
-def test_a_queue_that_is_taken_away_rings(open_queue: OpenQueue) -> None:
+def test_removing_the_queue_signals_the_fd(open_queue: OpenQueue) -> None:
     q = open_queue(durability="none")
     c = q.consumer()
     c.fileno()
@@ -172,7 +173,7 @@ def test_a_queue_that_is_taken_away_rings(open_queue: OpenQueue) -> None:
         os.rename(f"{q.path}/{name}", f"{q.path}/{name}.away")
     try:
         while True:
-            ring(c)
+            wait_readable(c)
             try:
                 assert c.reserve(0) is None
             except mpqueue.QueueRemoved:
@@ -183,7 +184,7 @@ def test_a_queue_that_is_taken_away_rings(open_queue: OpenQueue) -> None:
 
 
 @pytest.mark.parametrize("what", ["consumer", "queue"])
-def test_closing_rings_for_good(open_queue: OpenQueue, what: str) -> None:
+def test_fd_stays_readable_after_close(open_queue: OpenQueue, what: str) -> None:
     q = open_queue()
     c = q.consumer()
     poll = select.poll()
@@ -207,14 +208,14 @@ def test_closing_rings_for_good(open_queue: OpenQueue, what: str) -> None:
         os.fstat(fd)
 
 
-def test_one_thread_from_the_first_call_to_close(open_queue: OpenQueue) -> None:
+def test_one_watcher_thread_runs_from_fileno_until_close(open_queue: OpenQueue) -> None:
     q = open_queue(durability="none")
-    before = tasks()
+    before = thread_ids()
     for _ in range(3):
         c = q.consumer()
-        assert tasks() == before
+        assert thread_ids() == before
         c.fileno()
-        threads = tasks() - before
+        threads = thread_ids() - before
         assert len(threads) == 1
         status = Path(f"/proc/self/task/{threads.pop()}/status").read_text()
         blocked = int(status.split("SigBlk:")[1].split()[0], 16)
@@ -225,13 +226,15 @@ def test_one_thread_from_the_first_call_to_close(open_queue: OpenQueue) -> None:
         for _ in range(1000):
             assert c.reserve(0) is None
             c.fileno()
-        assert len(tasks() - before) == 1
+        assert len(thread_ids() - before) == 1
         c.close()
-        assert settled_tasks(len(before)) == before
+        assert wait_for_thread_count(len(before)) == before
 
 
 @pytest.mark.parametrize("armed", [False, True])
-def test_the_interpreter_ends_with_it(run_python: RunPython, tmp_path: Path, armed: bool) -> None:
+def test_interpreter_exits_while_the_watcher_thread_runs(
+    run_python: RunPython, tmp_path: Path, armed: bool
+) -> None:
     script = """
     import sys, mpqueue
     q = mpqueue.Queue(sys.argv[1])
@@ -245,8 +248,10 @@ def test_the_interpreter_ends_with_it(run_python: RunPython, tmp_path: Path, arm
     assert run_python(script, tmp_path / "spool", int(armed)) == "end\n"
 
 
-def test_a_forked_child_leaves_it_alone(run_python: RunPython, spool: Path) -> None:
-    """Its descriptor is the same counter: what the child tears down must not ring here."""
+def test_cleanup_in_a_forked_child_does_not_signal_the_fd(
+    run_python: RunPython, spool: Path
+) -> None:
+    """The child shares the parent's eventfd, so the parent would see any write to it."""
     script = """
     import gc, os, select, sys, warnings
     import mpqueue
@@ -289,8 +294,8 @@ def test_a_forked_child_leaves_it_alone(run_python: RunPython, spool: Path) -> N
     run_python(script, spool)
 
 
-def test_an_armed_descriptor_costs_no_cpu(open_queue: OpenQueue) -> None:
-    """As little as a reserve that blocks: a look in each slice of 100 ms."""
+def test_idle_fd_uses_almost_no_cpu(open_queue: OpenQueue) -> None:
+    """Like a blocking reserve, the watcher thread checks the queue only once every 100 ms."""
     q = open_queue(durability="none")
     code = "import time, mpqueue, sys; q = mpqueue.Queue(sys.argv[1]); time.sleep(3); q.put(b'')"
     with q.consumer() as c:

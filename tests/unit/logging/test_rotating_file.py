@@ -1,8 +1,8 @@
-"""Goal: each entry is in the file once, in order, whenever the writer dies and the power fails.
+"""The rotating file sink writes each entry exactly once and in order, despite crashes.
 
-Method: a writer appends the entries of a list and acks them, as `mpqueue logd` does, on a disk that
-dies at every step in turn, and again at a random step of the next run. What is left is checked as a
-reader of the files would see it. Failures name the seed.
+A writer appends and acks entries as `mpqueue logd` does. A simulated disk crashes it at every step
+in turn, and again at a random step of the next run. The tests then check the contents of the files.
+Failure messages include the seed.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from disk import Death, Disk
+from disk import Disk, SimulatedCrash
 from mpqueue._sinks import rotating_file as marked
 from mpqueue._sinks.rotating_file import MarkedFile
 
@@ -26,19 +26,19 @@ MAX_BYTES = 40
 
 
 def _entry(number: int) -> bytes:
-    """Some have two lines, and one is longer than a file may be."""
+    """Return the bytes of an entry. Some entries have two lines, and one exceeds MAX_BYTES."""
     if number == 9:
         return b"%03d %s\n" % (number, b"x" * MAX_BYTES)
     return b"%03d a\n" % number + (b"%03d b\n" % number if number % 4 == 0 else b"")
 
 
 def _position(number: int) -> tuple[int, int]:
-    """The epoch changes on the way, and seqs begin again below the former ones."""
+    """Return (epoch, seq). At entry 6, the epoch changes and the sequence numbers restart lower."""
     return (7, 100 + number) if number < 6 else (9, number)
 
 
 class Source:
-    """The queue: items in order, redelivered until they are acked."""
+    """A fake queue that redelivers its items in order until they are acked."""
 
     def __init__(self) -> None:
         self.acked: list[int] = []
@@ -48,7 +48,7 @@ class Source:
 
 
 def _write(disk: Disk, source: Source, rng: random.Random, **options: object) -> None:
-    """One life of the writer."""
+    """Run the writer until it has acked every entry or crashes."""
     with MarkedFile(disk.directory / "out", "queue", **options) as file:
         ready = source.ready()
         while ready:
@@ -62,7 +62,7 @@ def _write(disk: Disk, source: Source, rng: random.Random, **options: object) ->
 
 
 def _files(disk: Disk) -> list[bytes]:
-    """Rotated files from the oldest on, then the one that is written."""
+    """Return the contents of the rotated files, oldest first, and then of the current file."""
     numbers = sorted(
         int(name.rpartition(".")[2])
         for name in os.listdir(disk.directory)
@@ -72,16 +72,16 @@ def _files(disk: Disk) -> list[bytes]:
     return [(disk.directory / name).read_bytes() for name in names]
 
 
-def _lives(
+def _crash_at_every_step(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     crash: Callable[[Disk, Source, random.Random], None],
     check: Callable[[Disk, str], None],
     **options: object,
 ) -> int:
-    """Dies at every step of the first life, at a random one of the second; checks after the third.
+    """Crash the first run at each step in turn, and return the total number of crashes.
 
-    Returns the number of deaths.
+    Each time, a second run crashes at a random step, a third completes, and `check` is called.
     """
     deaths = 0
     for seed in range(SEEDS):
@@ -99,7 +99,7 @@ def _lives(
                     disk.arm(step, mode)
                     try:
                         _write(disk, source, rng, **options)
-                    except Death:
+                    except SimulatedCrash:
                         died += 1
                         crash(disk, source, rng)
                 disk.arm(0, mode)
@@ -113,10 +113,10 @@ def _lives(
 
 
 def _kill(disk: Disk, source: Source, rng: random.Random) -> None:
-    """Nothing more is lost than the process."""
+    """Do nothing, because killing a process loses no written data."""
 
 
-def _all_once(disk: Disk, what: str) -> None:
+def _check_exactly_once(disk: Disk, what: str) -> None:
     expected = b"".join(map(_entry, range(ITEMS)))
     files = _files(disk)
     assert b"".join(files) == expected, f"{what}: {files}"
@@ -125,14 +125,16 @@ def _all_once(disk: Disk, what: str) -> None:
 
 
 @pytest.mark.parametrize("synced", [False, True])
-def test_each_entry_once_after_any_kill(
+def test_each_entry_is_written_once_after_any_kill(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, synced: bool
 ) -> None:
-    deaths = _lives(tmp_path, monkeypatch, _kill, _all_once, synced=synced, max_bytes=MAX_BYTES)
+    deaths = _crash_at_every_step(
+        tmp_path, monkeypatch, _kill, _check_exactly_once, synced=synced, max_bytes=MAX_BYTES
+    )
     assert deaths > 100 * SEEDS
 
 
-def test_each_entry_once_after_any_power_cut(
+def test_each_entry_is_written_once_after_any_power_failure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     boots = iter(range(1_000_000))
@@ -143,13 +145,15 @@ def test_each_entry_once_after_any_power_cut(
         nonlocal boot
         boot = next(boots)
         disk.cut_power(rng)
-        del source.acked[rng.randint(0, len(source.acked)) :]  # acks are durable a little later
+        del source.acked[rng.randint(0, len(source.acked)) :]  # Recent acks can be lost too.
 
-    deaths = _lives(tmp_path, monkeypatch, cut, _all_once, synced=True, max_bytes=MAX_BYTES)
+    deaths = _crash_at_every_step(
+        tmp_path, monkeypatch, cut, _check_exactly_once, synced=True, max_bytes=MAX_BYTES
+    )
     assert deaths > 100 * SEEDS
 
 
-def test_a_kill_removes_no_file_that_is_to_be_kept(
+def test_kill_during_rotation_keeps_the_configured_backups(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     backups = 2
@@ -162,7 +166,7 @@ def test_a_kill_removes_no_file_that_is_to_be_kept(
         assert expected.endswith(kept), f"{what}: {files}"
         assert kept.startswith(b"00") and len(files) == backups + 1, f"{what}: {files}"
 
-    _lives(
+    _crash_at_every_step(
         tmp_path,
         monkeypatch,
         _kill,
@@ -173,14 +177,14 @@ def test_a_kill_removes_no_file_that_is_to_be_kept(
     )
 
 
-# ---- what others do to the file ------------------------------------------------------------------
+# ---- changes made by other programs -------------------------------------------------------------
 
 
 def _open(path: Path, **options: object) -> MarkedFile:
     return MarkedFile(path, "queue", **{"synced": False, **options})
 
 
-def test_a_foreign_file_is_continued_behind_its_last_line(tmp_path: Path) -> None:
+def test_existing_file_is_appended_to_on_a_new_line(tmp_path: Path) -> None:
     (tmp_path / "out").write_bytes(b"older\nhalf a line")
     with _open(tmp_path / "out") as file:
         file.write([((1, 1), b"new\n")])
@@ -188,18 +192,20 @@ def test_a_foreign_file_is_continued_behind_its_last_line(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("alive", [True, False], ids=["while open", "between runs"])
-@pytest.mark.parametrize("harm", ["moved", "removed", "truncated", "replaced"])
-def test_others_may_take_the_file_away(tmp_path: Path, harm: str, alive: bool) -> None:
+@pytest.mark.parametrize("action", ["moved", "removed", "truncated", "replaced"])
+def test_writing_continues_after_external_rotation(
+    tmp_path: Path, action: str, alive: bool
+) -> None:
     path = tmp_path / "out"
     file = _open(path)
     file.write([((1, 1), b"first line\n")])
     if not alive:
         file.close()
-    if harm == "moved":
+    if action == "moved":
         path.rename(tmp_path / "elsewhere")
-    elif harm == "removed":
+    elif action == "removed":
         path.unlink()
-    elif harm == "truncated":
+    elif action == "truncated":
         path.write_bytes(b"")
     else:
         (tmp_path / "other").write_bytes(b"foreign and longer than before\n")
@@ -209,47 +215,47 @@ def test_others_may_take_the_file_away(tmp_path: Path, harm: str, alive: bool) -
     assert file.contains((1, 1))
     file.write([((1, 2), b"second\n")])
     file.close()
-    foreign = b"foreign and longer than before\n" if harm == "replaced" else b""
+    foreign = b"foreign and longer than before\n" if action == "replaced" else b""
     assert path.read_bytes() == foreign + b"second\n"
     with _open(path) as again:
         assert again.contains((1, 2)) and not again.contains((1, 3))
     assert path.read_bytes() == foreign + b"second\n"
 
 
-def test_a_reused_inode_is_not_cut(tmp_path: Path) -> None:
-    """Filesystems give a new file the number of one that was just removed."""
+def test_file_with_a_reused_inode_is_not_truncated(tmp_path: Path) -> None:
+    """A filesystem can give a new file the inode number of one that was just removed."""
     path = tmp_path / "out"
     with _open(path) as file:
         file.write([((1, 1), b"first line\n")])
-    with path.open("r+b") as same:  # the same inode with other content
+    with path.open("r+b") as same:  # Replace the contents but keep the inode.
         same.write(b"something else, and longer than what the mark speaks of\n")
-    said: list[str] = []
-    _open(path, say=said.append).close()
+    messages: list[str] = []
+    _open(path, say=messages.append).close()
     assert path.read_bytes().endswith(b"speaks of\n")
-    assert len(said) == 1 and "changed" in said[0]
+    assert len(messages) == 1 and "changed" in messages[0]
 
 
-def test_after_a_power_cut_without_flushes_nothing_is_cut(
+def test_unsynced_file_is_not_truncated_after_a_power_failure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The acks of what lies behind the mark may have reached the disk before the mark did."""
+    """Lines after the saved offset may have durable acks, so they might not be redelivered."""
     path = tmp_path / "out"
     with _open(path) as file:
         file.write([((1, 1), b"first\n")])
     with path.open("ab") as more:
         more.write(b"second\nthi")
     monkeypatch.setattr(marked, "boot_id", lambda: "another")
-    said: list[str] = []
-    _open(path, say=said.append).close()
+    messages: list[str] = []
+    _open(path, say=messages.append).close()
     assert path.read_bytes() == b"first\nsecond\nthi\n"
-    assert len(said) == 1
+    assert len(messages) == 1
 
 
 @pytest.mark.parametrize("torn", [None, 0, 1])
-def test_marks_of_a_synced_life_do_not_outlast_an_unsynced_one(
+def test_offset_from_a_synced_run_does_not_truncate_a_later_unsynced_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, torn: int | None
 ) -> None:
-    """Its lines and acks may reach the disk when its marks do not, or only torn."""
+    """The unsynced run's lines and acks may be durable even if its offsets are lost or torn."""
     disk = Disk(tmp_path)
     monkeypatch.setattr(marked, "os", disk)
     path = disk.directory / "out"
@@ -267,7 +273,7 @@ def test_marks_of_a_synced_life_do_not_outlast_an_unsynced_one(
     assert path.read_bytes() == b"first\nsecond\n"
 
 
-def test_a_damaged_slot_leaves_the_other(tmp_path: Path) -> None:
+def test_corrupt_offset_slot_falls_back_to_the_other_slot(tmp_path: Path) -> None:
     path = tmp_path / "out"
     with _open(path) as file:
         file.write([((1, 1), b"first\n")])
@@ -284,7 +290,7 @@ def test_a_damaged_slot_leaves_the_other(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("written", [b"", b"tw", b"two\n", b"two\nthree\n"])
-@pytest.mark.parametrize("failure", [Death, OSError])
+@pytest.mark.parametrize("failure", [SimulatedCrash, OSError])
 def test_foreign_lines_survive_an_interrupted_batch(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, written: bytes, failure: type[BaseException]
 ) -> None:
@@ -315,19 +321,17 @@ def test_foreign_lines_between_runs_are_not_taken_for_entries(tmp_path: Path) ->
     assert path.read_bytes() == b"same\n" * 4
 
 
-def test_marks_of_another_queue_do_not_hold(tmp_path: Path) -> None:
+def test_offsets_of_another_queue_are_ignored(tmp_path: Path) -> None:
     path = tmp_path / "out"
     with _open(path) as file:
         file.write([((1, 1), b"first\n")])
-    said: list[str] = []
-    with MarkedFile(path, "other", synced=False, say=said.append) as file:
+    messages: list[str] = []
+    with MarkedFile(path, "other", synced=False, say=messages.append) as file:
         assert not file.contains((1, 1))
-    assert len(said) == 1 and "another queue" in said[0]
+    assert len(messages) == 1 and "another queue" in messages[0]
 
 
-def test_a_full_disk_leaves_no_part_of_a_line(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_full_disk_leaves_no_partial_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "out"
     with _open(path) as file:
         file.write([((1, 1), b"first\n")])

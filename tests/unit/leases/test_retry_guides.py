@@ -1,6 +1,6 @@
-"""Goal: the examples of the pages on this subject run as they are printed.
+"""The examples in the guides on leases, dead letters and delays run as written.
 
-Method: each fenced block of Python is executed in a directory of its own, warnings as errors.
+Each Python code block runs in its own directory, with warnings treated as errors.
 """
 
 from __future__ import annotations
@@ -32,4 +32,4 @@ def test_an_example_runs(block: str, tmp_path: Path) -> None:
         text=True,
     )
     assert done.returncode == 0, done.stderr
-    assert list(tmp_path.iterdir()) == [], "it leaves nothing behind"
+    assert list(tmp_path.iterdir()) == [], "the example must remove its files"

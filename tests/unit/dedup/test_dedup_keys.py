@@ -1,4 +1,4 @@
-"""Puts with a key: accepted once while the key is remembered, whatever happens in between."""
+"""A put with a deduplication key adds no item while that key is in the deduplication window."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def reboot(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     monkeypatch.setenv("MPQ_BOOT_ID", name)
 
 
-def test_the_first_seq_is_told_again(open_queue: OpenQueue) -> None:
+def test_duplicate_put_returns_the_original_sequence_number(open_queue: OpenQueue) -> None:
     q = open_queue(key_window=100)
     other = open_queue()
     first = q.put(b"one", key="order-1")
@@ -46,11 +46,11 @@ def test_the_first_seq_is_told_again(open_queue: OpenQueue) -> None:
         assert (stats.items_duplicate, stats.keys_remembered) == (2, 2)
         assert stats.disk_bytes == q.stats().disk_bytes
     assert drain(q) == [b"one", b"two", b"no key"]
-    assert q.put(b"", key="order-1") == first, "also when it has been consumed"
+    assert q.put(b"", key="order-1") == first, "the key must outlive its acked item"
     assert len(q) == 0
 
 
-def test_items_tell_their_keys(open_queue: OpenQueue) -> None:
+def test_items_expose_their_keys(open_queue: OpenQueue) -> None:
     q = open_queue(key_window=10)
     q.put(b"one", key="gr\u00f6\u00dfe", headers={"a": "b"})
     q.put(b"two")
@@ -67,17 +67,17 @@ def test_the_window_is_exact(open_queue: OpenQueue, window: int) -> None:
     assert [q.put(b"", key=f"k{n}") for n in range(window)] == seqs
     newest = q.put(b"", key="one more")
     assert q.put(b"", key="one more") == newest
-    assert q.put(b"", key="k0") == newest + 1, "the oldest is forgotten"
+    assert q.put(b"", key="k0") == newest + 1, "the oldest key must be evicted"
 
 
-def test_items_without_keys_take_no_place(open_queue: OpenQueue) -> None:
+def test_items_without_keys_do_not_use_the_window(open_queue: OpenQueue) -> None:
     q = open_queue(key_window=1)
     first = q.put(b"", key="k")
     q.put_many([b"x"] * 50)
     assert q.put(b"", key="k") == first
 
 
-def test_many_with_keys(open_queue: OpenQueue) -> None:
+def test_put_many_deduplicates(open_queue: OpenQueue) -> None:
     q = open_queue(key_window=100)
     a = q.put(b"a", key="a")
     got = q.put_many([b"A", b"b", b"c", b"B", b"d"], keys=["a", "b", None, b"b", "d"])
@@ -90,7 +90,7 @@ def test_many_with_keys(open_queue: OpenQueue) -> None:
         q.put_many([b"", b""], keys=["a"])
 
 
-def test_more_than_a_batch_holds(open_queue: OpenQueue) -> None:
+def test_non_atomic_put_many_deduplicates_beyond_the_batch_limit(open_queue: OpenQueue) -> None:
     q = open_queue(key_window=6000, durability="none")
     keys = [f"k{n}" for n in range(5000)]
     with pytest.raises(mpqueue.TooLarge):
@@ -113,8 +113,8 @@ def test_batches_with_keys(open_queue: OpenQueue) -> None:
     assert batch.seqs == range(first + 3, first + 4)
 
 
-def test_a_bad_key_is_refused_where_it_is_appended(open_queue: OpenQueue, tmp_path: Path) -> None:
-    """It was refused on commit, and took all good items with it, without a word."""
+def test_batch_append_rejects_an_invalid_key(open_queue: OpenQueue, tmp_path: Path) -> None:
+    """Rejecting the key only at commit would also fail the valid items in the batch."""
     q = open_queue(key_window=10)
     with q.batch() as batch:
         batch.append(b"one", key="1")
@@ -132,7 +132,7 @@ def test_a_bad_key_is_refused_where_it_is_appended(open_queue: OpenQueue, tmp_pa
 
 
 @pytest.mark.parametrize("error", [ValueError, TypeError, mpqueue.OptionsMismatch])
-def test_what_a_commit_does_not_put_stays_in_the_batch(
+def test_failed_commit_keeps_the_items_in_the_batch(
     open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, error: type[Exception]
 ) -> None:
     q = open_queue(key_window=10)
@@ -149,7 +149,7 @@ def test_what_a_commit_does_not_put_stays_in_the_batch(
     assert batch.commit() == [1]
 
 
-def test_a_batch_whose_queue_was_closed_says_what_it_drops(open_queue: OpenQueue) -> None:
+def test_uncommitted_batch_of_a_closed_queue_warns_when_discarded(open_queue: OpenQueue) -> None:
     q = open_queue()
     batch = q.batch()
     batch.append(b"one")
@@ -160,7 +160,7 @@ def test_a_batch_whose_queue_was_closed_says_what_it_drops(open_queue: OpenQueue
         del batch
 
 
-def test_a_full_queue_knows_what_it_has(open_queue: OpenQueue) -> None:
+def test_duplicate_put_succeeds_on_a_full_queue(open_queue: OpenQueue) -> None:
     q = open_queue(key_window=10, capacity=2)
     first = q.put(b"", key="1")
     q.put(b"")
@@ -168,10 +168,12 @@ def test_a_full_queue_knows_what_it_has(open_queue: OpenQueue) -> None:
         q.put_nowait(b"", key="2")
     assert q.put_nowait(b"", key="1") == first
     drain(q)
-    assert q.put_nowait(b"", key="2") == first + 2, "what was refused is not remembered"
+    assert q.put_nowait(b"", key="2") == first + 2, "a failed put must not record its key"
 
 
-def test_what_is_refused(open_queue: OpenQueue, tmp_path: Path) -> None:
+def test_invalid_keys_and_window_changes_are_rejected(
+    open_queue: OpenQueue, tmp_path: Path
+) -> None:
     q = open_queue(key_window=10)
     for key, error in (("", ValueError), ("x" * 1025, ValueError), (b"", ValueError)):
         with pytest.raises(error, match="1 to 1024 bytes"):
@@ -195,7 +197,7 @@ def test_what_is_refused(open_queue: OpenQueue, tmp_path: Path) -> None:
     assert q.options.key_window == 10
 
 
-def test_a_queue_without_keys_refuses_them(open_queue: OpenQueue) -> None:
+def test_keys_are_rejected_without_a_key_window(open_queue: OpenQueue) -> None:
     q = open_queue()
     with pytest.raises(mpqueue.OptionsMismatch, match="key_window is none"):
         q.put(b"", key="k")
@@ -205,7 +207,7 @@ def test_a_queue_without_keys_refuses_them(open_queue: OpenQueue) -> None:
     assert q.options.key_window is None
 
 
-def test_asyncio(spool: Path) -> None:
+def test_async_puts_deduplicate(spool: Path) -> None:
     async def main() -> None:
         async with AsyncQueue(mpqueue.Queue(spool, key_window=10)) as queue:
             first = await queue.put(b"one", key="k")
@@ -218,7 +220,7 @@ def test_asyncio(spool: Path) -> None:
 def test_keys_outlive_their_frames(
     open_queue: OpenQueue, spool: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Consumed, reclaimed, and after two operating-system crashes."""
+    """Keys survive the ack of their items, segment reclamation and two reboots."""
     q = open_queue(key_window=50, segment_size=65536, keep_segments=0, durability="none")
     seqs = {f"k{n}": q.put(bytes(4000), key=f"k{n}") for n in range(60)}
     drain(q)
@@ -260,14 +262,14 @@ def test_a_moved_item_keeps_its_key_when_a_power_cut_tears_the_original(
     assert q.put(b"again", key="k") == first
 
 
-def test_the_same_boot_trusts_control(open_queue: OpenQueue) -> None:
+def test_keys_survive_reopening_without_a_reboot(open_queue: OpenQueue) -> None:
     q = open_queue(key_window=50)
     first = q.put(b"", key="k")
     q.close()
     assert open_queue().put(b"", key="k") == first
 
 
-def test_damage_to_the_file_costs_duplicates(
+def test_corrupt_dedup_file_is_reported_and_loses_only_the_affected_keys(
     open_queue: OpenQueue, spool: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     q = open_queue(key_window=50, segment_size=65536, keep_segments=0, durability="none")
@@ -294,18 +296,18 @@ def test_damage_to_the_file_costs_duplicates(
     q = open_queue()
     assert q.stats().keys_damaged == 1
     assert file.stat().st_size == len(raw)
-    assert q.put(b"", key="k49") > max(seqs), "its frame is gone, and the file with it"
+    assert q.put(b"", key="k49") > max(seqs), "the key must be lost with its frame and file"
     assert q.put(b"", key="k0") < q.stats().next_seq
 
 
-def test_destroy_removes_the_file(spool: Path) -> None:
+def test_destroy_removes_the_dedup_file(spool: Path) -> None:
     mpqueue.Queue(spool, key_window=5).close()
     assert (spool / "keys").exists()
     mpqueue.destroy(spool)
     assert not os.path.lexists(spool)
 
 
-def test_a_copy_remembers(spool: Path, tmp_path: Path, run_python: RunPython) -> None:
+def test_copied_queue_keeps_its_keys(spool: Path, tmp_path: Path, run_python: RunPython) -> None:
     import shutil
 
     with mpqueue.Queue(spool, key_window=5) as queue:
@@ -321,7 +323,7 @@ def test_a_copy_remembers(spool: Path, tmp_path: Path, run_python: RunPython) ->
     assert int(run_python(script, copy)) == first
 
 
-def test_forked_children_agree(spool: Path) -> None:
+def test_forked_child_shares_the_keys(spool: Path) -> None:
     with mpqueue.Queue(spool, key_window=5) as queue:
         first = queue.put(b"one", key="k")
         child = os.fork()
