@@ -81,7 +81,7 @@ def test_truncated_segment_raises_an_exception(tmp_path: Path, order: str, threa
     if thread:  # Only the main thread has faulthandler's alternate signal stack.
         action = "t = threading.Thread(target=lambda: (truncate_and_put(q), send('reported')))"
         action += "; t.start(); t.join()"
-    done = run(tmp_path, f"{textwrap.dedent(ORDERS[order])}\n{action}\nsay('alive')")
+    done = run(tmp_path, f"{textwrap.dedent(ORDERS[order])}\n{action}\nsend('alive')")
     assert (done.returncode, done.stdout) == (0, "reported\nalive\n"), done.stderr
     assert reports(done) == (order == "after")
 

@@ -275,7 +275,7 @@ def test_queue_and_backup_created_by_root_belong_to_the_service_user(spool: Path
     home.mkdir()
     os.chown(home, NOBODY, NOBODY)
     work = (
-        "for _ in range(20): q.put(bytes(9000))\nq.consumer().reserve().dead_letter()\nsay(len(q))"
+        "for _ in range(20): q.put(bytes(9000))\nq.consumer().reserve().dead_letter()\nsend(len(q))"
     )
     script = "q = mpqueue.Queue(args[0], segment_size=65536)" + DROP_ROOT + work
     assert run(script, home / "spool") == ["19"]

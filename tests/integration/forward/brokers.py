@@ -207,7 +207,7 @@ class Postgres(Broker):
         return psycopg.connect(self.server.conninfo, autocommit=True)
 
     def start(self) -> None:
-        self.server.spawn_server()
+        self.server.start()
 
     def kill(self) -> None:
         first = self.server.processes()[0]
@@ -429,7 +429,7 @@ class Proxy:
         """Once the client has sent these byte strings in order, the next response is dropped."""
         self.dropped = threading.Event()
         """Set when the proxy has dropped a response."""
-        threading.Thread(target=self._serve, daemon=True).spawn_server()
+        threading.Thread(target=self._serve, daemon=True).start()
 
     def close(self) -> None:
         """Stop accepting connections."""
@@ -441,7 +441,7 @@ class Proxy:
                 client, _ = self._listener.accept()
             except OSError:
                 return
-            threading.Thread(target=self._relay, args=(client,), daemon=True).spawn_server()
+            threading.Thread(target=self._relay, args=(client,), daemon=True).start()
 
     def _relay(self, client: socket.socket) -> None:
         received, dropping = b"", False
