@@ -144,7 +144,7 @@ def test_codecs_of_other_packages_are_found_by_their_entry_points(
         for name, kind, text in [
             ("misnamed", ValueError, "another name"), ("broken", TypeError, "name, encode"),
             ("twice", ValueError, "others:made"), ("absent", ImportError, "rotten_not"),
-            ("never", ValueError, "entry points mpqueue.codecs"),
+            ("never", ValueError, "entry point in the group mpqueue.codecs"),
         ]:
             try:
                 mpqueue.Queue(path, codec=name)

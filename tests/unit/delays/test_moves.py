@@ -100,7 +100,7 @@ def test_peek_many_reserves_nothing(open_queue: OpenQueue) -> None:
         assert q.stats().reserved_items == 1
         held.nack()
         assert drain_bodies(c) == [b"%d" % number for number in range(10)]
-        with pytest.raises(ValueError, match="n is -1"):
+        with pytest.raises(ValueError, match=r"n must be an integer .*, not -1"):
             c.peek_many(-1)
 
 
