@@ -343,7 +343,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         names = None if keys is None else [None if key is None else checked(key) for key in keys]
         if names is not None and len(names) != len(bodies):
             raise ValueError(
-                f"got {len(names)} keys for {len(bodies)} items; pass one key or None per item"
+                f"keys has length {len(names)}, not {len(bodies)}; pass one key or None per item"
             )
         if not bodies:
             return range(0) if names is None else []
@@ -427,7 +427,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         hashes: Sequence[bytes | None] = (),
     ) -> _Put:
         if len(bodies) > min(self.capacity or layout.BATCH_MAX, layout.BATCH_MAX):
-            raise TooLarge(f"{self.path}: a batch of {len(bodies)} items can never fit; split it")
+            raise TooLarge(f"{self.path}: a batch of size {len(bodies)} can never fit; split it")
         for body, _ in bodies:
             if len(body) > self.max_item:
                 raise TooLarge(
@@ -476,7 +476,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
                 left = _left(deadline)
                 if left is not None and left <= 0:
                     raise Full(
-                        f"{self.path}: the queue is full ({self._depth} of {self.capacity} items)"
+                        f"{self.path}: the queue is full at capacity={self.capacity}"
                     )
                 self._wants_space = True
                 woken = self._space.wait(POLL_S if left is None else min(left, POLL_S))
