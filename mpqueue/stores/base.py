@@ -80,10 +80,15 @@ def abandon_if_lost(lock: descriptors.Descriptor, *handles: object) -> bool:
     """
     if not lock.lost:
         return False
+    leak(handles)
+    return True
+
+
+def leak(handle: object) -> None:
+    """Prevent the destructor of `handle` from running, even at exit."""
     import ctypes
 
-    ctypes.pythonapi.Py_IncRef(ctypes.py_object(handles))
-    return True
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(handle))
 
 
 def errno_of(error: Exception) -> int:

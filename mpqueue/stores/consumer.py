@@ -551,6 +551,9 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
         delivery = self._in_flight.get(item.seq)
         return item._consumer is self and delivery is not None and delivery.token == item._token
 
+    def _owns(self, item: StoreItem[T]) -> bool:
+        return item._consumer is self
+
     def _holds(self, item: StoreItem[T]) -> bool:
         with self._lock:
             if self.closed or self.queue._closed:

@@ -36,6 +36,9 @@ FLUSHED = META + b"\2"
 DEDUP_MASK = META + b"\3"
 """The wrapped dedup secret of an encrypted store; see `codecs.keys`."""
 
+CODEC = META + b"\4"
+"""The store key for the name of the queue's codec."""
+
 _RETRY_METADATA = (
     layout.EXT_ATTEMPTS,
     layout.EXT_REASON,

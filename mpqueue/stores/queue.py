@@ -11,6 +11,7 @@ I3  An item moves to or from the dead-letter queue in a single commit.
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import struct
@@ -93,7 +94,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
     Raises:
         FormatError: The store contains other data or a queue in a newer format.
         KeyMismatch: An encryption key is wrong or missing.
-        OptionsMismatch: The stored items are encrypted and the codec is not `Aes`, or vice versa.
+        OptionsMismatch: The queue was created with a different codec.
         QueueInUse: Another StoreQueue is using the store.
 
     Example::
@@ -158,15 +159,26 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         self._decode: Any = None
         self._cipher: Any = None
         encrypted = bool(self._keys()[2])
-        if codec is None and not encrypted:
-            return
         found: Any = None if codec is None else registry.check(codec)
         if encrypted and not isinstance(found, Aes):
             raise OptionsMismatch(f"{self.path}: the items are encrypted; pass an Aes codec")
         if isinstance(found, Aes) and not encrypted and self._next > 1:
             raise OptionsMismatch(f"{self.path}: the items are not encrypted; do not use Aes")
-        bound = registry.bind(found, self)  # type: ignore[arg-type]
-        self._encode, self._decode = bound.encode, registry.decoder(bound, self.path)
+        stored = (self.store.get(entries.CODEC) or b"").decode()
+        if found is None and stored not in ("", "bytes"):
+            with contextlib.suppress(OptionsMismatch):  # Reported below.
+                found = registry.recorded(stored, self.path)
+        name = "bytes" if found is None else found.name
+        if stored and name != stored:
+            raise OptionsMismatch(
+                f"{self.path}: the queue has codec = {stored!r}, not {name!r}; pass that codec"
+            )
+        if found is not None:
+            bound = registry.bind(found, self)  # type: ignore[arg-type]
+            self._encode, self._decode = bound.encode, registry.decoder(bound, self.path)
+        # Items from a version that recorded no codec are not necessarily plain bytes.
+        if not stored and (found is not None or self.store.seek(ITEMS) is None):
+            self.store.commit([(entries.CODEC, name.encode())], False)
 
     @property
     def _files_uuid(self) -> str:

@@ -8,9 +8,10 @@ import weakref
 from collections.abc import Sequence
 from typing import Any
 
+from mpqueue._util.descriptors import Descriptor
 from mpqueue._util.extras import library
 from mpqueue.exceptions import NotAQueue
-from mpqueue.stores.base import Op, abandon_if_lost, lock_file
+from mpqueue.stores.base import Op, abandon_if_lost, leak, lock_file
 
 __all__ = ["RocksdbStore"]
 
@@ -30,6 +31,16 @@ def _refuse_foreign_files(path: str) -> None:
             f"{path}: cannot create a store in a directory that contains other files "
             f"({foreign[0]!r}); use a new or empty directory",
         )
+
+
+def _abandon_if_unusable(owner: int, lock: Descriptor, db: object) -> bool:
+    """Leak the database and return True if this process cannot safely close it."""
+    if os.getpid() == owner:
+        return abandon_if_lost(lock, db)
+    # A forked child would write to the parent's files and wait for threads that it does not have.
+    leak(db)
+    lock.close()
+    return True
 
 
 class RocksdbStore:
@@ -56,7 +67,8 @@ class RocksdbStore:
         except BaseException:
             self._file_lock.close()
             raise
-        weakref.finalize(self, abandon_if_lost, self._file_lock, self._db)
+        self._pid = os.getpid()
+        weakref.finalize(self, _abandon_if_unusable, self._pid, self._file_lock, self._db)
         self._options = {durable: self._rocks.WriteOptions() for durable in (False, True)}
         self._options[True].sync = True
 
@@ -90,7 +102,9 @@ class RocksdbStore:
 
     def close(self) -> None:
         """Close the database and release its lock. This method is idempotent."""
-        if not self._file_lock.closed and not abandon_if_lost(self._file_lock, self._db):
+        if not self._file_lock.closed and not _abandon_if_unusable(
+            self._pid, self._file_lock, self._db
+        ):
             self._db.close()
             self._file_lock.close()
 

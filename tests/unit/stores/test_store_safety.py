@@ -2,12 +2,14 @@
 
 import errno
 import io
+from pathlib import Path
 from typing import Any
 from unittest import mock
 
 import pytest
 
-from mpqueue import NoSpace
+from conftest import RunPython
+from mpqueue import NoSpace, OptionsMismatch
 from mpqueue.stores import MemoryStore, StoreQueue
 
 
@@ -37,3 +39,46 @@ def test_failed_rejection_is_not_acked(reject: Any) -> None:
         with c.reserve_many(1)[0] as item, full, pytest.raises((NoSpace, ValueError)):
             reject(c, item)
         assert [item.body for item in c.peek_many(2)] == [b"job"]
+
+
+@pytest.mark.parametrize(
+    ("created", "opened"), [("json", "msgpack"), (None, "json"), ("unsafe-pickle", None)]
+)
+def test_a_different_codec_is_refused(created: Any, opened: Any) -> None:
+    store = MemoryStore()
+    StoreQueue(store, codec=created).close()
+    with pytest.raises(OptionsMismatch):
+        StoreQueue(store, codec=opened)
+    StoreQueue(store, codec=created).close()
+
+
+def test_the_recorded_codec_is_the_default() -> None:
+    store = MemoryStore()
+    with StoreQueue[int](store, codec="json") as q:
+        q.put(1)
+    with StoreQueue[int](store, auto_ack=True) as q:
+        assert q.get() == 1
+
+
+@pytest.mark.parametrize("action", ["pass", "store.close()"])
+def test_a_forked_child_leaves_rocksdb_alone(
+    spool: Path, run_python: RunPython, action: str
+) -> None:
+    pytest.importorskip("rocksdict")
+    run_python(
+        f"""
+        import os, signal, sys, warnings
+        from mpqueue.stores import RocksdbStore
+        warnings.simplefilter("ignore", DeprecationWarning)
+        store = RocksdbStore({str(spool)!r})
+        store.commit([(b"key", b"value")], True)
+        files = os.listdir(store.path)
+        if os.fork() == 0:
+            signal.alarm(20)
+            {action}
+            sys.exit()
+        assert os.wait()[1] == 0
+        assert os.listdir(store.path) == files
+        store.close()
+        """
+    )
