@@ -9,6 +9,7 @@ from typing import Any, Generic, Literal, TypeVar
 
 from mpqueue._util.extras import library
 from mpqueue.codecs.base import Base
+from mpqueue.codecs.plain import check_json_keys
 from mpqueue.codecs.schema import fingerprint
 
 __all__ = ["Msgpack", "Msgspec"]
@@ -98,12 +99,14 @@ class Msgspec(Base, Generic[T]):
         Raises:
             TypeError: The value contains a type that msgspec does not support.
             ValueError: The value does not match the codec's type, or the format is JSON and the
-                value contains NaN or infinity.
+                value contains NaN, infinity or colliding dict keys such as 1 and "1".
         """
         body = self._encode(value)
         # msgspec silently writes NaN and infinity as null in JSON.
         if self._is_json and b"null" in body:
             _check_finite(self._to_builtins(value))
+        if self._is_json:
+            check_json_keys(body)
         _check_decodable(self.decode, body)
         return body
 

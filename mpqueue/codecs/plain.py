@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import pickle
+import re
 from typing import Any, NoReturn
 
 from typing_extensions import Buffer
@@ -11,6 +12,9 @@ from typing_extensions import Buffer
 from mpqueue.codecs.base import Base
 
 __all__ = ["Bytes", "Json", "UnsafePickle"]
+
+# A JSON key that may have been converted from a number, a bool or None.
+_CONVERTED_KEY = re.compile(rb'"(?:[-0-9][-+.e0-9]*|true|false|null)":')
 
 
 class Bytes(Base):
@@ -45,13 +49,33 @@ class Json(Base):
 
         Raises:
             TypeError: The value contains a type that JSON does not support.
-            ValueError: The value contains NaN, infinity, a lone surrogate or a circular reference.
+            ValueError: The value contains NaN, infinity, a lone surrogate or a circular reference,
+                or dict keys that are equal in JSON, such as 1 and "1".
         """
-        return self._to_text(value).encode()
+        body = self._to_text(value).encode()
+        check_json_keys(body)
+        return body
 
     def decode(self, body: bytes, /) -> Any:
         """Decode exactly one JSON value. Raise ValueError if `body` is invalid."""
         return self._to_value(str(body, "utf-8"))
+
+
+def check_json_keys(body: bytes) -> None:
+    """Raise ValueError if keys such as 1 and "1" collide, because decoding would drop a value."""
+    if _CONVERTED_KEY.search(body):
+        json.loads(body, object_pairs_hook=_refuse_duplicates)
+
+
+def _refuse_duplicates(pairs: list[tuple[str, object]]) -> None:
+    seen = set()
+    for key, _ in pairs:
+        if key in seen:
+            raise ValueError(
+                f"JSON cannot represent two dict keys that both become {key!r}; use string keys "
+                "or MessagePack"
+            )
+        seen.add(key)
 
 
 def _refuse(constant: str) -> NoReturn:

@@ -1,4 +1,4 @@
-"""KeyRecord up codecs by name and select the codec for a queue.
+"""Look up codecs by name and select the codec for a queue.
 
 R1  The name recorded in a queue is untrusted, so it can select only a codec in `_SAFE`, none of
     which executes code while decoding. The caller must request any other codec explicitly.

@@ -6,7 +6,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from mpqueue.codecs import Msgpack, Msgspec
+from mpqueue.codecs import Json, Msgpack, Msgspec
 
 
 class Reading(msgspec.Struct):
@@ -18,6 +18,10 @@ class Reading(msgspec.Struct):
     ("codec", "value"),
     [
         (Msgpack(), [{(1, 2): 3}]),
+        (Json(), {1: "a", "1": "b"}),
+        (Json(), [{"a": {None: 1, "null": 2}}]),
+        (Json(), {-1e30: 1, "-1e+30": 2}),
+        (Msgspec(dict), {1: "a", "1": "b"}),
         (Msgspec(float), math.inf),
         (Msgspec(dict), {"a": [{-math.inf}]}),
         (Msgspec(Reading), Reading(math.nan)),
