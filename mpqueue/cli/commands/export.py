@@ -70,7 +70,7 @@ def run(args: argparse.Namespace) -> int:
                 code = exit_codes.UNDECODABLE
                 continue
             export_format.write(out, record, source, args.format)
-        out.flush()
+        output.sync_stdout()  # The user may destroy the queue next.
         if _has_dead_letters(view.path):
             output.report(
                 f"{args.path}: dead letters are not exported; `mpqueue backup` copies them"

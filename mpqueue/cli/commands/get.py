@@ -108,6 +108,7 @@ class _ItemWriter:
     ) -> None:
         self._separator = None if single else framing.SEPARATORS.get(form)
         self._consumer = consumer
+        self._durable = consumer.queue.options.durability != "none"
         self._source = source
         self._form = form
         self._policy = policy
@@ -146,6 +147,8 @@ class _ItemWriter:
             framing.write_item(out, item, body, self._form, self._source)
             written.append(item)
         out.flush()
+        if self._durable:
+            output.sync_stdout()  # Otherwise a power failure could keep the acks but not the file.
         self._consumer.ack_many(written)
         self.done += len(written)
         if error is not None:

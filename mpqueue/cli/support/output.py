@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import stat
 import sys
 import tempfile
 from collections.abc import Iterator
@@ -52,6 +53,14 @@ def attribute_errors_to(name: str) -> Iterator[None]:
         raise OSError(error.errno, error.strerror, name) from error
 
 
+def sync_stdout() -> None:
+    """Flush stdout, and make the output durable if it is redirected to a file."""
+    sys.stdout.flush()
+    descriptor = sys.stdout.fileno()
+    if stat.S_ISREG(os.fstat(descriptor).st_mode):
+        os.fsync(descriptor)
+
+
 def replace_file(path: str, text: str) -> None:
     """Replace a file atomically, so that readers never see partial contents."""
     from mpqueue.reader.segment import refuse_queue_file
@@ -59,6 +68,8 @@ def replace_file(path: str, text: str) -> None:
     refuse_queue_file(path)
     if os.path.exists(path) and not os.path.isfile(path):  # Root could otherwise replace /dev/null.
         raise UsageError(f"{path} is not a regular file; choose another output path")
+    if os.path.islink(path):  # Following it would let the link's owner choose what is overwritten.
+        raise UsageError(f"{path} is a symbolic link; pass the path of the file itself")
     directory, name = os.path.split(path)
     # The suffix keeps node_exporter, which reads every *.prom file, away from the temporary file.
     with attribute_errors_to(path):
