@@ -122,6 +122,7 @@ class Inbox:
                 item or ended the transaction. A nack or dead letter rolls the transaction back.
                 After a commit inside the block the effect may be partial, so the item is
                 dead-lettered on its next delivery.
+            ValueError: The item belongs to another consumer.
         """
         with self.once_many([item]) as fresh:
             yield bool(fresh)
@@ -140,6 +141,11 @@ class Inbox:
             TransactionError: See `once()`.
         """
         held = list(items)
+        for item in held:
+            if not item.settled and not self._consumer._owns(item):
+                raise ValueError(
+                    f"item {item.id} belongs to another consumer; create one Inbox per consumer"
+                )
         fresh: dict[str, Item[T]] = {}
         try:
             if any(item.settled for item in held):

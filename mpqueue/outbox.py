@@ -105,7 +105,8 @@ class Outbox:
 
         The body is a JSON object with the fields `op` ("insert", "update" or "delete"), `table` and
         `row`. `row` is the new row, or the old row for a delete. In SQLite, blobs are hexadecimal,
-        and this method must be called again after ALTER TABLE.
+        and this method must be called again after ALTER TABLE. In PostgreSQL, TRUNCATE adds one
+        item whose `op` is "truncate" and whose `row` is null.
 
         Args:
             table: The table to watch.
@@ -142,6 +143,9 @@ class Outbox:
                 f'DROP TRIGGER IF EXISTS "{prefix}" ON {watched}',
                 f'CREATE TRIGGER "{prefix}" AFTER INSERT OR UPDATE OR DELETE ON {watched} '
                 f"FOR EACH ROW EXECUTE FUNCTION {function}()",
+                f'DROP TRIGGER IF EXISTS "truncate_{prefix}" ON {watched}',
+                f'CREATE TRIGGER "truncate_{prefix}" AFTER TRUNCATE ON {watched} '
+                f"EXECUTE FUNCTION {function}()",
             ]
         statements = []
         columns = [
@@ -268,9 +272,11 @@ class Relay:
 
         Raises:
             ValueError: `timeout` is negative.
+            TransactionError: The connection is in a transaction. Nothing was put.
             MpqueueError: A put or the flush failed.
         """
         _check("timeout", timeout)  # A ValueError from the put would be blamed on the row.
+        self._database.require_idle()  # A transaction would see its own uncommitted rows (I1).
         rows = self._database.read(
             f"SELECT id, key, body, headers FROM {self._table} WHERE refused IS NULL "
             "ORDER BY id LIMIT ?",

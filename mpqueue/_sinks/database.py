@@ -66,6 +66,9 @@ class Database(Protocol):
             TransactionError: A transaction is already open, or the block ended the new one.
         """
 
+    def require_idle(self) -> None:
+        """Raise TransactionError if the user has a transaction open."""
+
     def require_transaction(self) -> None:
         """Raise TransactionError if the next statement would be autocommitted."""
 
@@ -158,11 +161,8 @@ class Sqlite:
     @contextlib.contextmanager
     def transaction(self, before_commit: Callable[[], None] = lambda: None) -> Iterator[None]:
         """Run a transaction. BEGIN IMMEDIATE takes the write lock first to avoid deadlocks."""
+        self.require_idle()
         if not self._always_open:
-            if self._connection.in_transaction:
-                raise TransactionError(
-                    "the connection is already in a transaction; commit it or roll it back first"
-                )
             self.run("BEGIN IMMEDIATE")
         self._inside = True
         try:
@@ -186,6 +186,13 @@ class Sqlite:
             raise
         finally:
             self._inside = False
+
+    def require_idle(self) -> None:
+        """Implement `Database.require_idle`."""
+        if self._connection.in_transaction and not self._always_open:
+            raise TransactionError(
+                "the connection is already in a transaction; commit it or roll it back first"
+            )
 
     def require_transaction(self) -> None:
         """Implement `Database.require_transaction`."""
@@ -295,11 +302,13 @@ class Postgres:
         self._connection = connection
         self._psycopg = psycopg
 
-    def _require_idle(self) -> None:
+    def require_idle(self) -> None:
+        """Implement `Database.require_idle`."""
         info, status = self._connection.info, self._psycopg.pq
         if info.pipeline_status != status.PipelineStatus.OFF:
             raise TransactionError("the connection is in pipeline mode; exit the pipeline first")
-        if info.transaction_status != status.TransactionStatus.IDLE:
+        # If the connection is lost, the next statement raises the appropriate error.
+        if info.transaction_status != status.TransactionStatus.IDLE and not self._connection.closed:
             raise TransactionError(
                 "the connection is already in a transaction (without autocommit, even a SELECT "
                 "begins one); commit it or roll it back first"
@@ -311,7 +320,7 @@ class Postgres:
     @contextlib.contextmanager
     def transaction(self, before_commit: Callable[[], None] = lambda: None) -> Iterator[None]:
         """Implement `Database.transaction`."""
-        self._require_idle()
+        self.require_idle()
         try:
             if self._connection.autocommit:
                 self.run("BEGIN")

@@ -465,7 +465,16 @@ static void consumer_dealloc(PyObject *object)
 
 #define FAST(function) (PyCFunction)(void (*)(void))(function), METH_FASTCALL | METH_KEYWORDS
 
+static PyObject *consumer_owns(PyObject *object, PyObject *item)
+{
+    const struct consumer_object *self = (struct consumer_object *)object;
+    return PyBool_FromLong(PyObject_TypeCheck(item, self->state->item_type) &&
+                           ((struct item_object *)item)->role == self->role);
+}
+
 static PyMethodDef consumer_methods[] = {
+    {"_owns", consumer_owns, METH_O,
+     "_owns($self, item, /)\n--\n\nReturn whether this consumer delivered the item."},
     {"reserve", FAST(consumer_reserve),
      "reserve($self, /, timeout=None)\n"
      "--\n\n"

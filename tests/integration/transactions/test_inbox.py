@@ -427,3 +427,12 @@ def test_redriven_item_that_was_already_applied_is_a_duplicate(
         c.reserve().dead_letter()
         q.dead.redrive()
         assert _drain(connection, c, inbox) == [False]
+
+
+def test_an_item_of_another_consumer_is_refused(sqlite: Backend, tmp_path: Path) -> None:
+    with mpqueue.Queue(tmp_path / "a") as a, mpqueue.Queue(tmp_path / "b") as b:
+        b.put(b"job")
+        with a.consumer() as own, b.consumer() as other, other.reserve() as item:
+            inbox = Inbox(sqlite.connect(), own)
+            with pytest.raises(ValueError, match="another consumer"), inbox.once(item):
+                pytest.fail("the block ran")

@@ -340,3 +340,23 @@ def test_manually_inserted_rows_are_relayed_if_their_headers_are_valid(
         relay.run(until_empty=True)
         assert (relay.relayed, relay.refused) == (1, 1)
     assert _taken(q) == [b"text"]
+
+
+def test_a_shared_connection_relays_no_uncommitted_rows(backend: Backend, q: mpqueue.Queue) -> None:
+    connection = backend.connect()
+    with Relay(connection, q) as relay:
+        Outbox(connection).add(b"rolled back")
+        with pytest.raises(TransactionError):
+            relay.step()
+        connection.rollback()
+    assert _taken(q) == []
+
+
+def test_watch_reports_truncate(postgres: Backend, q: mpqueue.Queue) -> None:
+    connection = postgres.connect(autocommit=True)
+    for _ in range(2):
+        Outbox(connection).watch("effects")
+    connection.execute("TRUNCATE effects")
+    with Relay(connection, q) as relay:
+        relay.step()
+    assert list(map(json.loads, _taken(q))) == [{"op": "truncate", "table": "effects", "row": None}]
