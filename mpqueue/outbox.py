@@ -326,7 +326,9 @@ class Relay:
         self._put.difference_update(done)
         for reason, number in refused:
             self.refused += 1
-            log.warn("outbox %s: row %d can never be put: %s", self._table, number, reason)
+            log.warn(
+                "outbox %s: the queue permanently rejected row %d: %s", self._table, number, reason
+            )
 
     def run(
         self,

@@ -107,7 +107,12 @@ def forward(
 ) -> None:
     """Put the only output of `item` into `queue` durably, and then ack the item.
 
-    The arguments are those of `put()`.
+    Args:
+        item: The input, which must be in flight.
+        queue: The destination.
+        body: The value to put. Defaults to `item.value`.
+        headers: Headers to send in addition to `once-id`. Defaults to the item's headers.
+        timeout: Seconds to wait for free space, as for `Queue.put()`.
 
     Raises:
         MpqueueError: The put, the flush or the ack failed. The item stays in its queue.

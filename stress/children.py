@@ -117,7 +117,7 @@ class Children:
         if child.kind == "cli" and self._hit_full_disk(child):
             return True
         if child.kind == "cli" and dead.si_status in (0, 128 + signal.SIGKILL, signal.SIGKILL):
-            if dead.si_status and not child.killed:  # by timeout -s KILL
+            if dead.si_status and not child.killed:  # It was killed by `timeout -s KILL`.
                 self.kills["cli"] = self.kills.get("cli", 0) + 1
         elif not child.killed and dead.si_status and not terminated:
             self.errors.append(f"{child.name} exited with status {dead.si_status}")

@@ -39,7 +39,7 @@ class _Signals:
 
     def __init__(self) -> None:
         self.stop_requested = False
-        self.waiting = False  # for the role
+        self.waiting = False  # Whether this process is waiting for the consumer role.
         self.reserving = False
         signal.signal(signal.SIGTERM, self._handle)
         signal.signal(signal.SIGINT, self._handle)

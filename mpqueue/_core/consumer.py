@@ -135,6 +135,10 @@ class Consumer(_native.Consumer[T], IterationMixin[T]):
 
         Args:
             item: An item in flight.
+
+        Raises:
+            StaleItem: The reservation has ended.
+            TypeError: `item` is not an `Item`.
         """
         if not isinstance(item, Item):
             raise TypeError(f"only an Item can be parked, not {type(item).__name__}")

@@ -354,7 +354,15 @@ class _Pass:
         self._to_relocate: list[Item[Any]] = []
 
     def run(self, wanted: array[int] | None, end: int, maximum: int, reach: int) -> None:
-        """Process the sorted sequence numbers in `wanted`, or else up to `maximum` items."""
+        """Redrive or delete the selected dead letters.
+
+        Args:
+            wanted: Their sequence numbers in ascending order, or None for the oldest ones.
+            end: The sequence number at which to stop.
+            maximum: The number of dead letters to select if `wanted` is None.
+            reach: Unselected dead letters more than this far before the last wanted one are moved
+                to the tail, so that the ack window can advance.
+        """
         if wanted is not None:
             maximum = len(wanted)
         relocate_below = wanted[-1] - reach if wanted else 0

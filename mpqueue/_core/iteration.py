@@ -132,7 +132,10 @@ class _Follow(LoopState[T]):
 
 
 class _Drain(_Follow[T]):
-    """One pass in seq order. Retried and relocated copies get seqs beyond the end of the pass."""
+    """The iterator for drain(), which makes one pass over the queue in sequence order.
+
+    Retried and relocated items get new sequence numbers beyond the end of the pass.
+    """
 
     def __init__(self, consumer: IterationMixin[T], ack: AckMode) -> None:
         super().__init__(consumer, ack)

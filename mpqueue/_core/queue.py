@@ -277,7 +277,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
             registry.verify(self._codec, meta, os.fsdecode(path))
 
     def _use_codec(self, name: str) -> None:
-        """Install the codec. Its keys are checked again, in case the queue was just replaced."""
+        """Install the codec. Encryption keys are rechecked in case the queue was replaced."""
         from mpqueue.codecs import registry
 
         try:
@@ -578,7 +578,8 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
             log.warn("%s: the header lock was taken over from a dead process", path)
         if events & _native.EVENT_LOCK_WAIT:
             log.warn(
-                "%s: waited more than 10 s for the header lock, held by process %d: is it stopped?",
+                "%s: waited more than 10 s for the header lock, held by process %d; "
+                "check whether that process is stopped",
                 path,
                 holder,
             )

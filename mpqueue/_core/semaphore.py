@@ -76,8 +76,8 @@ def ensure(name: str, mode: int, directory: str) -> bool:
         if not _warned:
             _warned = True
             log.warn(
-                "no semaphore %s (%s): waits for the header lock use a futex, which costs latency "
-                "only; check that /dev/shm is mounted and writable",
+                "no semaphore %s (%s): waits for the header lock will use a futex, which is safe "
+                "but may be slower; check that /dev/shm is mounted and writable",
                 name,
                 error,
             )

@@ -116,7 +116,8 @@ class Tasks:
         self._deferred_at = 0.0
         self._pause_scale = 1
         self._pause_until = 0.0
-        self._stall: tuple[int, float] | None = None  # Progress so far, and the start time.
+        # The progress count and the time at which the current stall began.
+        self._stall: tuple[int, float] | None = None
         self._warned = False
         _instances.add(self)
 
@@ -178,7 +179,7 @@ class Tasks:
         return value
 
     def _ack_in_get(self, item: Any) -> None:
-        with self._lock:  # Before the ack, so that join() cannot miss the item.
+        with self._lock:  # Count the delivery before the ack, so that join() cannot miss the item.
             self.delivered += 1
         try:
             ack_on_read(item)
@@ -229,7 +230,7 @@ class Tasks:
             elif items:
                 self.consumer.ack_many(items)
         finally:
-            with self._lock:  # After the ack, so that join() cannot return before it.
+            with self._lock:  # Count the task after the ack, so that join() cannot return early.
                 self.finished += 1
 
     def _hold(self, items: list[Any]) -> None:

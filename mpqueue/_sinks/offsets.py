@@ -27,7 +27,7 @@ _FULL_RETRY_S = 1.0
 
 
 class Marks:
-    """Map items to marks. The epoch of a moved item is read from the segment files."""
+    """Compute items' sink offsets (marks). A moved item's epoch is read from the segment files."""
 
     def __init__(self, queue: Queue[Any]) -> None:
         self._queue = queue

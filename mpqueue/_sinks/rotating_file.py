@@ -49,7 +49,7 @@ _LOCK_WAIT_S = 5.0  # A killed process may release this lock slightly after its 
 
 
 class Mark(NamedTuple):
-    """The contents of one slot. The field names are stored on disk."""
+    """The contents of one slot of the mark file. The field names are stored on disk."""
 
     turn: int  # The slot with the higher value is current.
     queue: str
@@ -385,7 +385,11 @@ class MarkedFile:
         return mark
 
     def _write_mark(self, *, intent: bool = False) -> None:
-        """Write the next slot. An intent is not flushed, and the next call replaces it (I4)."""
+        """Write the mark to the next slot of the mark file.
+
+        An intent only flags that an append is starting. It is not flushed, and the next call
+        overwrites the same slot (I4).
+        """
         mark = Mark(
             self._turn + 1,
             self._queue,

@@ -121,7 +121,7 @@ class AsyncConsumer(Generic[T]):
         """Persist the acks and close the consumer. Items in flight become ready again.
 
         Tasks that are waiting in a reserve get `Closed`. The consumer closes even if this call
-        fails or is cancelled, and calling it again waits for that to finish. In a forked child,
+        fails or is canceled, and calling it again waits for that to finish. In a forked child,
         this method does nothing.
         """
         if self._threads.forked():
@@ -177,7 +177,7 @@ class AsyncConsumer(Generic[T]):
     async def reserve(self, timeout: float | None = None) -> Item[T] | None:
         """Reserve the ready item with the lowest sequence number.
 
-        Cancellation is safe. An item that was already reserved for the cancelled task becomes ready
+        Cancellation is safe. An item that was already reserved for the canceled task becomes ready
         again, and no delivery attempt is counted.
 
         Args:
@@ -253,7 +253,7 @@ class AsyncConsumer(Generic[T]):
                 timer.cancel()
 
     def _undo_delivery(self, future: asyncio.Future[Any]) -> None:
-        """Undo a delivery to a task that was cancelled before it received the result."""
+        """Undo a delivery to a task that was canceled before it received the result."""
         if self._threads.forked():
             return
         error = future.exception()
@@ -313,7 +313,7 @@ class AsyncConsumer(Generic[T]):
     async def ack(self, item: Item[T], durable: bool = False) -> None:
         """Ack an item, using a thread if the ack has to wait for the disk.
 
-        If the call is cancelled, the item may or may not be acked.
+        If the call is canceled, the item may or may not be acked.
 
         Args:
             item: An item in flight.
@@ -329,7 +329,11 @@ class AsyncConsumer(Generic[T]):
             item.ack()
 
     async def ack_many(self, items: Iterable[Item[T]], durable: bool = False) -> None:
-        """Ack several items. See `ack` for the arguments.
+        """Ack several items.
+
+        Args:
+            items: Items in flight.
+            durable: Whether to wait until the acks are on disk.
 
         Raises:
             StaleItem: Some of the items are no longer in flight. The others were acked.
@@ -342,14 +346,14 @@ class AsyncConsumer(Generic[T]):
             self.consumer.ack_many(items)
 
     # The next three methods mark the item before they return a coroutine, because a task can be
-    # cancelled before its first step. `with item:` never acks a marked item.
+    # canceled before its first step. `with item:` never acks a marked item.
 
     def nack(
         self, item: Item[T], delay: float | None = None, *, reason: str | None = None
     ) -> Coroutine[Any, Any, None]:
         """Return an item to the queue for redelivery. A delay is written to disk in a thread.
 
-        If the call is cancelled, the item may or may not be nacked, but leaving ``with item:`` will
+        If the call is canceled, the item may or may not be nacked, but leaving ``with item:`` will
         not ack it.
 
         Args:
@@ -373,8 +377,14 @@ class AsyncConsumer(Generic[T]):
     def requeue(self, item: Item[T]) -> Coroutine[Any, Any, None]:
         """Move an item to the end of the queue by running `Consumer.requeue` in a thread.
 
-        If the call is cancelled, the item may or may not be moved, but leaving ``with item:`` will
+        If the call is canceled, the item may or may not be moved, but leaving ``with item:`` will
         not ack it.
+
+        Args:
+            item: An item in flight.
+
+        Raises:
+            StaleItem: The reservation has ended.
         """
         item._rejected = True
         return self._requeue(item)
@@ -386,12 +396,15 @@ class AsyncConsumer(Generic[T]):
     def dead_letter(self, item: Item[T], reason: str = "rejected") -> Coroutine[Any, Any, None]:
         """Move an item to the dead-letter queue by running `Item.dead_letter` in a thread.
 
-        If the call is cancelled, the item may or may not be moved, but leaving ``with item:`` will
+        If the call is canceled, the item may or may not be moved, but leaving ``with item:`` will
         not ack it.
 
         Args:
             item: An item in flight.
             reason: A description of the failure, stored with the dead letter.
+
+        Raises:
+            StaleItem: The reservation has ended.
         """
         item._rejected = True
         return self._dead_letter(item, reason)

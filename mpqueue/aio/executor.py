@@ -78,7 +78,7 @@ class ThreadPool:
 
 
 class CloseJob:
-    """Runs a close function once in a thread, even if the task that awaits it is cancelled.
+    """Runs a close function once in a thread, even if the task that awaits it is canceled.
 
     `done` becomes true when the function has returned or raised.
     """
@@ -94,7 +94,7 @@ class CloseJob:
     async def wait(self) -> None:
         """Start the function if necessary and wait for it to finish.
 
-        If the function fails, only the first call that is not cancelled raises its exception.
+        If the function fails, only the first call that is not canceled raises its exception.
         """
         if not self.done:
             job, loop = self._job, asyncio.get_running_loop()

@@ -91,9 +91,9 @@ class AsyncQueue(Generic[T]):
     ) -> int:
         """Put one item and wait until it is as durable as the queue's policy requires.
 
-        Puts that wait for free space complete in FIFO order. If the call is cancelled while it
-        waits behind other puts, the item is not added. If it is cancelled during the flush, the
-        item is in the queue. If it is cancelled while waiting for free space or the header lock,
+        Puts that wait for free space complete in FIFO order. If the call is canceled while it
+        waits behind other puts, the item is not added. If it is canceled during the flush, the
+        item is in the queue. If it is canceled while waiting for free space or the header lock,
         the item may still be added within the next 0.25 seconds.
 
         Args:
@@ -123,7 +123,7 @@ class AsyncQueue(Generic[T]):
         if not coordinator.waiting:  # Do not overtake puts that are already waiting.
             claimed = try_now()
         if claimed is None:
-            # The thread can outlive a cancelled put, after which the caller may reuse its buffer.
+            # The thread can outlive a canceled put, after which the caller may reuse its buffer.
             body = _native.body_of(body)
 
             def claim(left: float) -> tuple[int, int | None]:
@@ -166,6 +166,18 @@ class AsyncQueue(Generic[T]):
 
         Under the "sync" and "group" durability policies, this blocks the event loop during the
         flush. Use ``await q.put(item, 0)`` to avoid that.
+
+        Args:
+            item: A bytes-like object, or a value for the queue's codec to encode.
+            headers: Names and values to store with the item.
+            key: A deduplication key. It requires the `key_window` option.
+            delay: Seconds before the item can be delivered.
+
+        Returns:
+            The item's sequence number.
+
+        Raises:
+            Full: The queue is full. `Queue.put` lists the other errors.
         """
         self._threads.check_process()
         return self.queue.put_nowait(item, headers=headers, key=key, delay=delay)
@@ -217,7 +229,7 @@ class AsyncQueue(Generic[T]):
     ) -> range | list[int]:
         """Put several items atomically, with one flush and the same durability as `put`.
 
-        If the call is cancelled, either all of the items are added or none is.
+        If the call is canceled, either all of the items are added or none is.
 
         Args:
             items: The items to put.
@@ -326,7 +338,7 @@ class AsyncQueue(Generic[T]):
         """Close the consumer, then flush and close the queue. This method is idempotent.
 
         Puts that are only waiting for a flush complete normally. Other waiting tasks get `Closed`.
-        The queue closes even if this call fails or is cancelled, and calling it again waits for
+        The queue closes even if this call fails or is canceled, and calling it again waits for
         that to finish. In a forked child, this method does nothing.
 
         Raises:

@@ -24,6 +24,9 @@ class Codec(Protocol[T]):
 
         Raise an exception for a value that `decode` could not return. The put then propagates the
         exception and stores nothing.
+
+        Args:
+            value: The value that was passed to the put.
         """
         ...
 
@@ -33,6 +36,9 @@ class Codec(Protocol[T]):
         With ``consumer(views=True)``, `body` is a read-only memoryview. Raise an exception for
         invalid input. The caller receives any exception other than MemoryError as a `CodecError`,
         and the item stays in the queue.
+
+        Args:
+            body: The stored bytes of one item.
         """
         ...
 

@@ -67,7 +67,11 @@ class Zstd(Base, Generic[T]):
         self._local = threading.local()
 
     def encode(self, value: T, /) -> bytes:
-        """Encode `value` with the inner codec and compress the result."""
+        """Encode `value` with the inner codec and compress the result.
+
+        Raises:
+            ValueError: The encoded value exceeds `max_size`.
+        """
         plain = self._inner.encode(value)
         size = memoryview(plain).nbytes
         if size > self._max:
@@ -82,7 +86,11 @@ class Zstd(Base, Generic[T]):
         return compressed
 
     def decode(self, body: bytes, /) -> T:
-        """Decompress `body` and decode the result with the inner codec."""
+        """Decompress `body` and decode the result with the inner codec.
+
+        Raises:
+            ValueError: The uncompressed size is not recorded or exceeds `max_size`.
+        """
         size: int = self._zstd.frame_content_size(body)
         if size < 0:
             raise ValueError("the Zstandard frame does not record its uncompressed size")

@@ -27,7 +27,7 @@ class FieldCipher:
     """Encrypts and decrypts the dedup keys and failure reasons of one queue. Thread-safe."""
 
     def __init__(self, ring: KeyRing, record: KeyRecord) -> None:
-        """Derive the ciphers. The ring must already have been checked against `record`."""
+        """Derive the ciphers. The encryption keys must have been checked against `record`."""
         aead = library("cryptography.hazmat.primitives.ciphers.aead", "crypto")
         self._invalid = library("cryptography.exceptions", "crypto").InvalidTag
         self._dedup = aead.AESSIV(ring.dedup_key(record))

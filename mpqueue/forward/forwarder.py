@@ -326,7 +326,7 @@ class Forwarder:
             self._resend_lost(confirmed, expected)
 
     def _handshake(self, before: State) -> tuple[State, Mark | None]:
-        """Open the sink, and return the state that applies to it and its last mark."""
+        """Open the sink, and return its forwarding state and its sink offset."""
         address_hash = f"{_native.xxh64(self._sink.name.encode()):016x}"
         name = self._name or before.name or name_of(self._queue.path)
         self._renamed = before.name not in ("", name)
@@ -366,7 +366,7 @@ class Forwarder:
         return last
 
     def _query(self, uuid: str, state: State) -> tuple[Mark | None, int]:
-        """Open the sink for the queue with this UUID, and return its last mark and receipt."""
+        """Open the sink for the queue with this UUID, and return its sink offset and receipt."""
         host, line = socket.gethostname(), self._queue._files_uuid
         source = Source(uuid, state.name, host, state.mark, line, state.receipt, self._renamed)
         descriptors.reserve_standard_streams()

@@ -79,7 +79,7 @@ class RedisStream:
             url.replace("redis+unix:", "unix:", 1),
             socket_timeout=terms.timeout_s,
             socket_connect_timeout=terms.timeout_s,
-            retry=Retry(NoBackoff(), 0),  # The forwarder must read the mark before any retry.
+            retry=Retry(NoBackoff(), 0),  # The forwarder must read the offset before any retry.
         )
         pool = self._client.connection_pool
         pool.connection_kwargs["decode_responses"] = False  # XINFO returns binary bodies.

@@ -97,7 +97,7 @@ class SegmentScan:
         floor_at = self._floor_at or limit
         while offset + 48 <= limit:
             if offset >= floor_at:
-                if offset > floor_at:  # W8
+                if offset > floor_at:  # The search must not skip the ack floor (W8 in scan.py).
                     yield from self._missing(self._source.acks.floor, hole, floor_at)
                     offset = hole = floor_at
                 floor_at = limit
@@ -121,7 +121,7 @@ class SegmentScan:
             if not good or not likely:
                 found = self._resync(offset, limit)
                 pads, until = self._pads_before(offset + layout.FRAME_ALIGN, found)
-                if pads:  # W3
+                if pads:  # Padding precedes the next valid frame (W3 in scan.py).
                     yield from self._missing(until, hole, pads)
                     hole = pads
                 offset = pads or found or floor_at

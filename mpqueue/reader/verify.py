@@ -192,7 +192,7 @@ def _frame_finding(frame: Frame, pending: int, absent: Mapping[int, int]) -> lis
         if number > 1:
             text = f"{items} gone because {number} files are missing, starting with this one"
     elif frame.extent:
-        text = f"{frame.extent} bytes are unreadable: {items} gone"
+        text = f"{items} gone because {frame.extent} bytes are unreadable"
     else:
         text = f"{items} gone because the file is missing or truncated"
     if not pending:
@@ -292,7 +292,7 @@ def _bounds(inspection: Inspection, scan: Scan) -> list[Finding]:
         if segment is None:
             if os.path.lexists(inspection.path / name):
                 text = "is not a regular file; " + (
-                    _PREALLOCATED if ahead else "it counts as missing"
+                    _PREALLOCATED if ahead else "it is treated as missing"
                 )
                 findings.append(Finding("warning", name, -1, -1, text))
             continue

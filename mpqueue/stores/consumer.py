@@ -308,6 +308,12 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
         """Reserve an item as `reserve` does and ack it immediately, for at-most-once delivery.
 
         An item that cannot be decoded raises `CodecError` and is not acked.
+
+        Args:
+            timeout: Seconds to wait for an item, or None to wait indefinitely.
+
+        Returns:
+            The acked item, or None if the timeout expired.
         """
         item = self.reserve(timeout)
         if item is not None:
@@ -393,6 +399,10 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
 
     def ack_many(self, items: Iterable[StoreItem[T]], durable: bool = False) -> None:
         """Ack several items in one commit. See `StoreItem.ack`.
+
+        Args:
+            items: Items in flight.
+            durable: Whether to wait until the acks are on disk.
 
         Raises:
             StaleItem: Some of the items are no longer in flight. The others were acked.

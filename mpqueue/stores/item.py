@@ -146,6 +146,9 @@ class StoreItem(Generic[T]):
     def extend_lease(self, seconds: float) -> None:
         """Make the lease expire `seconds` from now. This has no effect without `lease_timeout`.
 
+        Args:
+            seconds: The new remaining time.
+
         Raises:
             StaleItem: The reservation has ended.
             Closed: The consumer or the queue is closed.

@@ -487,9 +487,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
                 full = True
                 left = _left(deadline)
                 if left is not None and left <= 0:
-                    raise Full(
-                        f"{self.path}: the queue is full at capacity={self.capacity}"
-                    )
+                    raise Full(f"{self.path}: the queue is full at capacity={self.capacity}")
                 self._wants_space = True
                 woken = self._space.wait(POLL_S if left is None else min(left, POLL_S))
                 if left is None and not woken:
@@ -510,7 +508,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         return put
 
     def _note_keys(self, put: _Put, hashes: Sequence[bytes | None], fresh: Sequence[int]) -> None:
-        """Record the new keys and resolve duplicates to their originals. The lock is held."""
+        """Record new deduplication keys and find each duplicate's original. The lock is held."""
         keys = self._dedup
         seqs = {at: put.first + number for number, at in enumerate(fresh)}
         mine = {hashes[at]: seq for at, seq in seqs.items()}

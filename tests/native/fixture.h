@@ -13,7 +13,7 @@
 
 struct fixture {
     char directory[64];
-    char path[96]; /* of the queue */
+    char path[96]; /* the queue directory */
 };
 
 static inline void fixture_make(struct fixture *fixture)

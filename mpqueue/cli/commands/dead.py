@@ -157,7 +157,7 @@ def _print_all(letter: DeadLetter) -> None:
 
 
 def _open(args: argparse.Namespace) -> mpqueue.Queue[bytes]:
-    """Moving dead letters requires no key, but selecting them by reason does."""
+    """Open the queue. An encryption key is needed only to select dead letters by reason."""
     if args.key_file is None and args.reason is None:
         return arguments.open_queue(args.path)
     return key_file.open_queue(args.path, args.key_file)

@@ -156,7 +156,7 @@ class _Importer:
         return entry._replace(body=bytes(encode(entry.body)), metadata=metadata)
 
     def _put_one(self, entry: framing.Entry) -> bytes | None:
-        """Put the item unless it is a repeat, and return the dedup key that was used."""
+        """Put the item unless it is a duplicate, and return the deduplication key used."""
         if entry.metadata is None or not entry.metadata.origin:
             key = entry.key if self._window else None
             self._claim(entry, key)
@@ -172,7 +172,7 @@ class _Importer:
         return self._put_keyed(entry, entry.key, identity)
 
     def _put_qualified(self, entry: framing.Entry, key: bytes, identity: bytes) -> bytes | None:
-        """Put the item with its identity as a prefix of its key. Readers strip the prefix."""
+        """Put the item with its ID prefixed to its deduplication key. Readers strip the ID."""
         qualified = identity + b"\0" + key
         used = self._claim_first(entry, [qualified, identity])
         if used != qualified:
@@ -180,7 +180,7 @@ class _Importer:
         return used
 
     def _put_keyed(self, entry: framing.Entry, key: bytes, identity: bytes) -> bytes | None:
-        """Put the item with its own key, or with a qualified key if another item has that one."""
+        """Put the item with its deduplication key, adding a prefix if another item has that key."""
         used: bytes | None = key
         if not self._claim(entry, key) and identity not in self._stored_ids():
             self._warn(
@@ -202,7 +202,7 @@ class _Importer:
         return self._ids
 
     def _claim_first(self, entry: framing.Entry, candidates: list[bytes]) -> bytes | None:
-        """Put the item with the first key that fits beside its headers, or else without one."""
+        """Put the item with the first deduplication key that fits beside its headers, if any."""
         for key in candidates:
             try:
                 self._claim(entry, key)

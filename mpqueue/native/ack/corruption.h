@@ -21,7 +21,8 @@ mpq_status mpq_skip_corruption(struct mpq_consumer *consumer, struct mpq_segment
 /* Returns true if the segment file was truncated and the missing part contained items. */
 bool mpq_segment_is_truncated(struct mpq_consumer *consumer, const struct mpq_segment *segment);
 
-/* Counts and posts a loss event, fills in `error`, and returns MPQ_CORRUPT. */
+/* Records a loss in the statistics and in the handle's pending events, describes it in `error`, and
+ * returns MPQ_CORRUPT. */
 mpq_status mpq_report_corruption(struct mpq_consumer *consumer, uint64_t generation,
                                  uint64_t offset, uint64_t items, uint64_t bytes,
                                  struct mpq_error *error);

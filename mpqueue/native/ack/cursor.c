@@ -149,7 +149,7 @@ mpq_status mpq_cursor_attach(struct mpq_consumer *consumer, struct mpq_error *er
     return MPQ_OK;
 }
 
-/* ---- writing a slot */
+/* ---- writing a cursor slot */
 
 static void fill_bitmap(const struct mpq_queue *queue, uint64_t floor, uint32_t *bitmap)
 {
@@ -347,7 +347,7 @@ mpq_status mpq_cursor_sync_on_close(struct mpq_consumer *consumer, struct mpq_er
     return status;
 }
 
-/* ---- the cursor writer thread, started when there are first acks to sync or segments to free */
+/* ---- the cursor writer thread, which is started on demand to sync acks and free segments */
 
 static uint64_t floor_generation(const struct mpq_consumer *consumer)
 {

@@ -7,9 +7,9 @@
 #define MPQ_FAILURE_TEXT_MAX 1000u /* in bytes; longer text is truncated */
 
 struct mpq_failure {
-    uint64_t first_ns, last_ns; /* wall clock */
+    uint64_t first_ns, last_ns; /* wall-clock times of the first and last failure */
     uint32_t first_length, last_length;
-    char first[MPQ_FAILURE_TEXT_MAX], last[MPQ_FAILURE_TEXT_MAX]; /* UTF-8 */
+    char first[MPQ_FAILURE_TEXT_MAX], last[MPQ_FAILURE_TEXT_MAX]; /* reasons, in UTF-8 */
 };
 
 /* Returns the length of the longest prefix of whole characters that fits in `limit` bytes. */

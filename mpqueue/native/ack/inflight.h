@@ -67,7 +67,7 @@ struct mpq_consumer {
     struct mpq_failures *failures; /* NULL until the first failure is recorded */
     uint64_t *ready; /* min-heap of the seqs in state MPQ_ENTRY_READY */
     uint32_t ready_count, ready_capacity;
-    uint64_t *retried; /* seqs with attempts above 1 */
+    uint64_t *retried; /* seqs of the items that were delivered more than once */
     uint32_t retried_count, retried_capacity;
     uint32_t next_token;
     uint32_t delayed; /* entries in state MPQ_ENTRY_DELAYED */
@@ -77,7 +77,7 @@ struct mpq_consumer {
     uint64_t relocate_after_ns; /* earliest time to retry a failed relocation */
     bool relocating; /* A thread is relocating delayed items. */
     uint64_t in_flight; /* entries in state MPQ_ENTRY_IN_FLIGHT */
-    uint64_t acked_up_to; /* highest seq that mpq_ack_up_to was given */
+    uint64_t acked_up_to; /* highest seq passed to mpq_ack_up_to() */
     uint64_t in_flight_bytes; /* total frame size of the items in flight */
 
     uint64_t read_position, read_seq; /* where the scan continues */
@@ -101,7 +101,7 @@ struct mpq_consumer {
     uint64_t cursor_bytes;
     uint8_t *cursor_buffer;
     uint64_t cursor_number;
-    int cursor_next; /* slot written next */
+    int cursor_next; /* index of the cursor slot to write next */
     uint64_t slot_floor_position[2];
     uint64_t slot_floor[2];
     bool cursor_dirty; /* There are acks that no cursor write covers. */

@@ -1,4 +1,4 @@
-/* descriptor.c - verify and reopen long-lived file descriptors. See descriptor.h. */
+/* descriptor.c - Verify and reopen long-lived file descriptors. See descriptor.h. */
 #include "base/descriptor.h"
 
 #include <errno.h>

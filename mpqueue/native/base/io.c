@@ -41,7 +41,7 @@ static int reserve_standard_streams(void)
             fd = open("/", O_PATH | O_CLOEXEC);
         if (fd < 0)
             return -1;
-        if (fd > STDERR_FILENO) /* another thread was faster */
+        if (fd > STDERR_FILENO) /* Another thread has already filled the standard descriptor. */
             close(fd);
     }
     return 0;

@@ -32,7 +32,8 @@ struct mpq_io {
     int (*mkdir)(mpq_io *io, int dirfd, const char *name, mode_t mode);
     int (*rmdir)(mpq_io *io, int dirfd, const char *name);
     int (*rename)(mpq_io *io, int dirfd, const char *from, const char *to);
-    int (*link)(mpq_io *io, int dirfd, const char *from, const char *to); /* never replaces */
+    /* Fails if `to` already exists. */
+    int (*link)(mpq_io *io, int dirfd, const char *from, const char *to);
     int (*unlink)(mpq_io *io, int dirfd, const char *name);
     int (*list)(mpq_io *io, int dirfd, int (*each)(void *arg, const char *name), void *arg);
     /* These two fill in only st_dev, st_ino, st_mode, st_nlink, st_size and st_blocks. */
@@ -59,7 +60,8 @@ struct mpq_io {
     int (*msync)(mpq_io *io, void *address, size_t bytes);
     /* ---- open file description locks */
     int (*lock)(mpq_io *io, int fd, short type, uint64_t offset, uint64_t bytes); /* never waits */
-    int (*locked)(mpq_io *io, int fd, uint64_t offset); /* 1 held by others, 0 free, -1 error */
+    /* Returns 1 if another open file description locks the byte, 0 if none does, or -1 on error. */
+    int (*locked)(mpq_io *io, int fd, uint64_t offset);
     /* ---- waiting, with relative timeouts */
     int (*futex_wait)(mpq_io *io, _Atomic uint32_t *word, uint32_t value, uint64_t timeout_ns);
     int (*futex_wake)(mpq_io *io, _Atomic uint32_t *word, int count);
@@ -77,10 +79,10 @@ struct mpq_io {
     uint64_t (*wall_ns)(mpq_io *io);
     int (*boot_id)(mpq_io *io, char out[40]); /* MPQ_BOOT_ID in the environment overrides it */
     int (*random)(mpq_io *io, void *data, size_t bytes);
-    void *(*alloc)(mpq_io *io, size_t bytes); /* zeroed */
+    void *(*alloc)(mpq_io *io, size_t bytes); /* returns zeroed memory */
     void (*free)(mpq_io *io, void *memory);
     int (*spawn)(mpq_io *io, pthread_t *thread, void *(*run)(void *),
-                 void *arg); /* 0 or an errno */
+                 void *arg); /* returns 0 or an errno value */
 };
 
 /* Returned by `spawn` in a single-threaded simulation: the thread is never scheduled. */

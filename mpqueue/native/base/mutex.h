@@ -47,7 +47,7 @@ static inline void mpq_mutex_lock(struct mpq_mutex *mutex)
 {
     MPQ_ASSERT_UNLOCKED(mutex);
     uint32_t free = 0;
-    /* SYNC mutex: acquire here, release in mpq_mutex_unlock */
+    /* SYNC mutex: this acquire pairs with the release in mpq_mutex_unlock. */
     if (__builtin_expect(!atomic_compare_exchange_strong_explicit(&mutex->held, &free, 1,
                                                                   memory_order_acquire,
                                                                   memory_order_relaxed),

@@ -1,4 +1,4 @@
-/* names.c - classify directory entries by name. */
+/* names.c - Classify directory entries by name. */
 #include "base/names.h"
 
 #include <string.h>

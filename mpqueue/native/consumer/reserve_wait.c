@@ -29,7 +29,9 @@
  * before it sleeps. It never yields, because a thread that has yielded cannot be woken and may have
  * to wait for another process's entire time slice. */
 #define SPINS 50
-#define WAITS_BEFORE_FLUSH 3 /* 1 + 2 + 4 ms without progress */
+/* After this many waits without progress (1, 2 and 4 ms), the consumer flushes pending items
+ * itself. */
+#define WAITS_BEFORE_FLUSH 3
 
 static bool progress_possible(struct mpq_consumer *consumer, bool *pending)
 {
@@ -48,7 +50,7 @@ static bool poll_progress(struct mpq_consumer *consumer, bool *pending, uint32_t
                           uint64_t *interval_ns)
 {
     mpq_mutex_lock(&consumer->mutex);
-    /* SYNC wait: `closing` is set before the wake of mpq_notify_stop */
+    /* SYNC wait: `closing` is set before mpq_notify_stop() wakes this thread. */
     bool ready = atomic_load(&consumer->closing) != 0 || progress_possible(consumer, pending);
     *waits = consumer->idle_waits;
     *interval_ns = mpq_min64(MPQ_WAIT_INTERVAL_NS, mpq_timers_next_timeout(consumer));

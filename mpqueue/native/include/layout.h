@@ -83,7 +83,7 @@ struct mpq_frame {
     uint32_t length; /* body size in bytes; for padding, the extent minus 48 */
     uint16_t ext_length; /* size of the extension that precedes the body; a multiple of 8 */
     uint16_t flags;
-    uint64_t enqueued_at; /* wall clock, ns since 1970 */
+    uint64_t enqueued_at; /* time of the put, in ns since 1970 */
     uint64_t header_hash; /* checksum of bytes 8..31 */
     uint64_t body_hash; /* checksum of the stored extension and body */
 };
@@ -104,20 +104,20 @@ _Static_assert(offsetof(struct mpq_frame, header_hash) == 32, "hashed bytes are 
 
 /* An extension is a list of entries {u16 type, u16 length, value}, each padded with zeros to a
  * multiple of 8 bytes. Unknown types are preserved and ignored. Type 0 ends the list. */
-#define MPQ_EXT_NOT_BEFORE 1u /* u64 wall clock ns */
-#define MPQ_EXT_ATTEMPTS 2u /* u32 */
-#define MPQ_EXT_ORIGIN 3u /* u8 uuid[16], u64 epoch, u64 seq */
+#define MPQ_EXT_NOT_BEFORE 1u /* due time, as a u64 in ns since 1970 */
+#define MPQ_EXT_ATTEMPTS 2u /* number of earlier delivery attempts, as a u32 */
+#define MPQ_EXT_ORIGIN 3u /* the item's original ID: u8 uuid[16], u64 epoch, u64 seq */
 #define MPQ_EXT_KEY 4u /* deduplication key, 1 .. MPQ_DEDUP_KEY_MAX bytes */
 #define MPQ_DEDUP_KEY_MAX 1024u /* before encryption, which adds 16 bytes */
 #define MPQ_DEDUP_MASK 32u
 #define MPQ_EXT_HEADERS 5u /* repeated {u16 key_length, u16 value_length, key, value}, UTF-8 */
-#define MPQ_EXT_CONTENT_TYPE 6u /* UTF-8 */
+#define MPQ_EXT_CONTENT_TYPE 6u /* content type of the body, in UTF-8 */
 #define MPQ_EXT_CODEC 7u /* u32 codec id, u32 key id */
-#define MPQ_EXT_REASON 8u /* dead letter: UTF-8 */
+#define MPQ_EXT_REASON 8u /* why the item was dead-lettered, in UTF-8 */
 /* Failure history of a retried item or dead letter: the times of the first and last failures
  * (u64 ns each), followed by the two reasons in UTF-8, separated by a NUL byte. */
 #define MPQ_EXT_HISTORY 9u
-#define MPQ_EXT_ENQUEUED 10u /* dead letter: u64 wall clock ns of the first put */
+#define MPQ_EXT_ENQUEUED 10u /* time of a dead letter's original put, as a u64 in ns since 1970 */
 
 /* ---- segments -------------------------------------------------------------------------------- */
 
@@ -139,7 +139,7 @@ _Static_assert(offsetof(struct mpq_frame, header_hash) == 32, "hashed bytes are 
 struct mpq_segment_header {
     uint64_t magic;
     uint32_t version;
-    uint32_t first_offset; /* MPQ_SEGMENT_FIRST */
+    uint32_t first_offset; /* offset of the first frame; always MPQ_SEGMENT_FIRST */
     uint8_t uuid[16];
     uint64_t generation;
     uint64_t bytes; /* file size */
@@ -155,11 +155,11 @@ struct mpq_roll {
     uint64_t generation;
     uint64_t base_seq; /* next sequence number at the time of the roll */
     uint64_t epoch; /* epoch in which this segment's frames were written */
-    uint64_t previous_end; /* position: end of the last frame before this segment */
+    uint64_t previous_end; /* position just after the last frame that precedes this segment */
     /* next seq at previous_end; below base_seq if a new epoch skipped some */
     uint64_t previous_seq;
     uint64_t durable_position; /* durable watermark at the time of the roll */
-    uint64_t entered_at; /* wall clock ns */
+    uint64_t entered_at; /* when the tail moved into this segment, in ns since 1970 */
     uint64_t reserved[7];
     /* Checksum of the preceding bytes. The seed is hash_seed + generation * MPQ_SEED_GENERATION. */
     uint64_t hash;
@@ -188,7 +188,7 @@ _Static_assert(sizeof(struct mpq_watermark) == 32, "watermark record is 32 bytes
 
 struct mpq_options { /* a value of 0 disables an optional setting */
     uint64_t segment_size; /* bytes, >= 64 KiB, multiple of 4096, <= 1 GiB */
-    uint64_t capacity; /* items */
+    uint64_t capacity; /* maximum number of unsettled items */
     uint64_t max_bytes; /* limit on the total extent of unsettled frames */
     uint64_t max_item; /* body size in bytes, <= 2 GiB */
     uint64_t interval_ns;
@@ -207,7 +207,7 @@ struct mpq_options { /* a value of 0 disables an optional setting */
     uint64_t backoff_ns[MPQ_BACKOFF_MAX];
     uint32_t file_mode; /* permissions of files; directories also get the matching x bits */
     uint32_t key_window; /* number of deduplication keys kept, 0 .. 2^22; fixed at creation */
-    char codec[32]; /* content codec of the queue, NUL padded; "" = bytes */
+    char codec[32]; /* name of the queue's codec, NUL-padded; empty for raw bytes */
     uint32_t backoff_jitter; /* maximum random reduction of a backoff delay, in millionths */
     uint32_t reserved0;
     uint64_t reserved[15];
@@ -219,7 +219,7 @@ _Static_assert(sizeof(struct mpq_options) == 400, "options are 400 bytes");
 struct mpq_encryption_key { /* Identifies an encryption key. The key itself is never stored. */
     uint32_t id; /* user-assigned key id, which is also stored in each item */
     uint32_t reserved;
-    uint64_t since; /* wall clock ns: when it was recorded */
+    uint64_t since; /* when the key was added, in ns since 1970 */
     uint8_t check[16]; /* derived from the key and the queue's UUID to detect a wrong key */
 };
 _Static_assert(sizeof(struct mpq_encryption_key) == 32, "a key's entry is 32 bytes");
@@ -234,18 +234,18 @@ struct mpq_previous_uuid { /* an identity that the queue had before it was copie
 struct mpq_meta_slot { /* An update writes and syncs one slot, then the other. */
     uint64_t magic;
     uint32_t version;
-    uint32_t slot_bytes; /* 4096 */
+    uint32_t slot_bytes; /* size of this slot; always 4096 */
     uint64_t number; /* incremented by every write; the valid slot with the highest one is used */
     uint8_t uuid[16]; /* stored in the other files too; a backup keeps it */
     uint64_t hash_seed;
-    uint64_t created_at; /* wall clock ns */
+    uint64_t created_at; /* when the queue was created, in ns since 1970 */
     uint64_t epoch;
     uint64_t seq_mark; /* high-water mark: every sequence number issued is below it */
     uint64_t generation_mark; /* high-water mark: every generation used is below it */
     uint64_t inode; /* inode of meta itself; a mismatch shows that the queue was copied */
     uint64_t device;
     uint32_t poison_errno; /* 0 or the errno of the failed flush */
-    uint32_t poison_stage; /* MPQ_STAGE_* */
+    uint32_t poison_stage; /* the step of the flush that failed (MPQ_STAGE_*) */
     uint32_t sealed;
     uint32_t reserved0;
     struct mpq_options options;
@@ -316,10 +316,10 @@ struct mpq_cursor_slot {
     uint8_t uuid[16];
     uint64_t floor; /* the ack floor */
     uint64_t floor_position; /* position of the frame at the ack floor, or the end of the data */
-    uint64_t next_seq; /* high-water mark */
+    uint64_t next_seq; /* high-water mark of the sequence numbers issued */
     uint64_t durable_position; /* durable watermark */
     uint64_t epoch;
-    uint64_t written_at; /* wall clock ns */
+    uint64_t written_at; /* when this slot was written, in ns since 1970 */
     struct mpq_totals totals;
     uint64_t delivered_items;
     uint64_t redelivered_items;
@@ -395,7 +395,7 @@ struct mpq_ring_entry {
     _Atomic uint64_t state; /* MPQ_STATE(incarnation, MPQ_RING_*) */
     _Atomic uint64_t generation;
     _Atomic uint64_t bytes; /* size of the file */
-    _Atomic uint64_t freed_at; /* wall clock ns, for retain */
+    _Atomic uint64_t freed_at; /* start of the segment's `retain` period in ns since 1970, or 0 */
 };
 
 struct mpq_tail { /* written under the header lock and read without it; see shm/control.c */
@@ -412,7 +412,7 @@ struct mpq_consumer_record { /* written by the consumer process under its mutex 
     _Atomic uint64_t floor_position;
     _Atomic uint64_t word_index; /* index of the ack window word that was updated last */
     _Atomic uint64_t word_value; /* value of that word; a new consumer repeats the update */
-    _Atomic uint64_t scheduled; /* settled items with MPQ_FLAG_DELAYED, lifetime */
+    _Atomic uint64_t scheduled; /* lifetime count of settled items with MPQ_FLAG_DELAYED */
     _Atomic uint64_t due; /* unsettled delayed items that the consumer knows to be due */
     _Atomic uint64_t reserved;
     _Atomic uint64_t totals[8]; /* struct mpq_totals */
@@ -441,14 +441,14 @@ struct mpq_window_word {
 
 /* Process details and statistics of one member. Only that member increments the counters. */
 struct mpq_member {
-    _Atomic uint64_t incarnation; /* 0 = free; stored last */
+    _Atomic uint64_t incarnation; /* 0 if the entry is free; written after the other fields */
     _Atomic uint64_t pid;
-    _Atomic uint64_t start_time; /* field 22 of /proc/pid/stat */
+    _Atomic uint64_t start_time; /* process start time, from field 22 of /proc/pid/stat */
     _Atomic uint64_t pid_namespace; /* inode of /proc/self/ns/pid */
     char command[16];
     _Atomic uint32_t role;
     _Atomic uint32_t weak; /* a descriptor holds the member's file lock; see shm/file_lock.c */
-    _Atomic uint64_t joined_at; /* wall clock ns */
+    _Atomic uint64_t joined_at; /* when the member joined, in ns since 1970 */
     _Atomic uint64_t enqueued_items;
     _Atomic uint64_t enqueued_bytes;
     _Atomic uint64_t full; /* puts that found the queue full */
@@ -484,7 +484,7 @@ struct mpq_control {
     uint64_t attempts_offset;
     uint64_t total_bytes;
     uint64_t epoch;
-    uint64_t built_at; /* wall clock ns */
+    uint64_t built_at; /* when this file was created, in ns since 1970 */
     uint64_t identity_hash; /* checksum of the preceding bytes, with seed 0 */
     _Atomic uint64_t files_stamp; /* detects a restore; updated with meta, 0 = unknown */
     uint8_t pad0[72];
@@ -529,16 +529,16 @@ struct mpq_control {
     /* consumer */
     _Alignas(MPQ_LINE) _Atomic uint64_t consumer_select;
     _Atomic uint64_t consumer; /* incarnation of the latest consumer; 0 after a clean close */
-    _Atomic uint64_t expired_leases; /* single writer: the consumer */
-    _Atomic uint64_t dead_items; /* moved to dead/; single writer */
-    _Atomic uint64_t moved_items; /* copied to the tail, then acked; single writer */
+    _Atomic uint64_t expired_leases; /* written only by the consumer */
+    _Atomic uint64_t dead_items; /* items moved to dead/; written only by the consumer */
+    _Atomic uint64_t moved_items; /* items moved to the tail; written only by the consumer */
     _Alignas(MPQ_LINE) struct mpq_consumer_record consumer_record[2];
-    _Alignas(MPQ_LINE) _Atomic uint64_t delivered_items; /* single writer: the consumer */
+    _Alignas(MPQ_LINE) _Atomic uint64_t delivered_items; /* written only by the consumer */
     _Atomic uint64_t redelivered_items;
     _Atomic uint64_t nacked_items;
     _Atomic uint64_t loss_events;
     _Atomic uint64_t reserved_items; /* gauge: items in flight */
-    _Atomic uint64_t read_position; /* gauge */
+    _Atomic uint64_t read_position; /* gauge: position at which the consumer's scan continues */
     _Atomic uint64_t read_seq; /* gauge: next sequence number that the consumer will scan */
     _Atomic uint64_t oldest_enqueued_at; /* gauge: put time of the item at the ack floor, or 0 */
     _Atomic uint64_t blocked_on_claim; /* gauge: incarnation whose claim blocks reading, or 0 */
@@ -552,7 +552,7 @@ struct mpq_control {
     _Atomic uint64_t lost_segments; /* files with unsettled items that were missing or unreadable */
     _Atomic uint64_t delayed_in_place; /* gauge: items marked with MPQ_ATTEMPTS_DELAYED */
     /* flush */
-    _Alignas(MPQ_LINE) _Atomic uint64_t flush_owner; /* the leader's incarnation */
+    _Alignas(MPQ_LINE) _Atomic uint64_t flush_owner; /* incarnation of the flush leader */
     _Atomic uint64_t flush_last_waiters[2]; /* the last two incarnations that waited for a flush */
     _Atomic uint64_t flush_contention; /* nonzero if a third member waited recently */
     _Atomic uint64_t flush_started;
@@ -561,7 +561,7 @@ struct mpq_control {
     _Atomic uint64_t durable_items; /* claimed items that a completed flush covered */
     _Atomic uint64_t durable_bytes;
     _Atomic uint64_t flush_recent_ns; /* moving average of the flush duration */
-    _Atomic uint64_t flushed_at_ns; /* monotonic, end of the newest flush */
+    _Atomic uint64_t flushed_at_ns; /* monotonic time at which the latest flush ended */
     _Atomic uint64_t torn_items; /* incomplete writes that recovery found */
     _Atomic uint64_t recovered_at_most; /* upper bound on the items lost in the last recovery */
     _Atomic uint64_t recoveries;

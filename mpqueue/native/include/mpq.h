@@ -38,28 +38,28 @@ typedef enum mpq_status {
     MPQ_FLUSH = 2, /* the item is published; call mpq_put_flush with the ticket */
     MPQ_EMPTY = 3, /* no item is ready */
     MPQ_TIMEOUT = 4, /* the call's deadline passed; nothing changed */
-    MPQ_INTERRUPTED = 5, /* check() asked to stop; nothing changed */
-    MPQ_FULL = 10, /* error->reason: MPQ_FULL_* */
+    MPQ_INTERRUPTED = 5, /* the caller's check() callback ended the wait; nothing changed */
+    MPQ_FULL = 10, /* the queue is full; error->reason names the limit (MPQ_FULL_*) */
     MPQ_CLOSED = 11,
     MPQ_SEALED = 12,
     MPQ_TOO_LARGE = 13,
-    MPQ_CONSUMER_BUSY = 14, /* error->pid */
+    MPQ_CONSUMER_BUSY = 14, /* process error->pid is already the consumer */
     MPQ_STALE = 15,
     MPQ_OUT_OF_RANGE = 16,
-    MPQ_CORRUPT = 17, /* error->generation, offset, lost_items, lost_bytes */
-    MPQ_POISONED = 18, /* error->os_errno */
+    MPQ_CORRUPT = 17, /* data is corrupt; the error gives its location and the size of the loss */
+    MPQ_POISONED = 18, /* an earlier flush failed with error->os_errno */
     MPQ_FLUSH_FAILED = 19, /* it is unknown whether the data reached the disk */
     MPQ_NO_SPACE = 20, /* disk full; the queue is unchanged */
     MPQ_NOT_A_QUEUE = 21,
     MPQ_REMOVED = 22,
     MPQ_FORMAT = 23, /* the format is too new or the files are corrupt; nothing changed */
     MPQ_MISMATCH = 24, /* a requested option conflicts with the stored one */
-    MPQ_FILESYSTEM = 25, /* error->message names the type */
-    MPQ_LOCK_TIMEOUT = 26, /* error->pid holds the header lock */
+    MPQ_FILESYSTEM = 25, /* the filesystem is not supported; error->message names its type */
+    MPQ_LOCK_TIMEOUT = 26, /* the wait for the header lock timed out; error->pid is its holder */
     MPQ_ATTACHED = 27, /* exclusive access is required, but error->pid has the queue open */
-    MPQ_FORKED = 28, /* a consumer or batch of the parent was used in a child */
+    MPQ_FORKED = 28, /* a forked child used its parent's consumer or batch */
     MPQ_INVALID = 29, /* bad argument */
-    MPQ_SYSTEM = 30, /* error->os_errno: EACCES, EMFILE, EIO, ...; nothing was touched */
+    MPQ_SYSTEM = 30, /* a system call failed with error->os_errno; nothing changed */
     MPQ_MEMORY = 31,
     MPQ_INTERNAL = 32 /* a bug, or unexpected kernel behavior */
 } mpq_status;
@@ -73,8 +73,8 @@ typedef enum mpq_status {
 struct mpq_error {
     mpq_status status;
     int os_errno;
-    uint32_t reason; /* MPQ_FULL_* */
-    int64_t pid; /* -1 = unknown */
+    uint32_t reason; /* for MPQ_FULL, the limit that was reached (MPQ_FULL_*) */
+    int64_t pid; /* the other process involved, or -1 if unknown */
     uint64_t generation, offset, lost_items, lost_bytes;
     uint64_t accepted; /* number of items that were put before the error */
     const char *fstype; /* for MPQ_FILESYSTEM, the type name as a static string */
@@ -134,8 +134,8 @@ struct mpq_open_args {
     bool create; /* create the directory and the queue if they are missing */
     bool nested; /* the last path component is untrusted and must not be a symbolic link */
     int parent_fd; /* the parent directory, used if both `nested` and `create` are set */
-    uint32_t given; /* MPQ_GIVEN_* */
-    struct mpq_options options; /* start from mpq_options_default() */
+    uint32_t given; /* bit mask of the options that the caller specified (MPQ_GIVEN_*) */
+    struct mpq_options options; /* initialize this with mpq_options_default() */
     /* Comma-separated unsupported filesystem types to accept, or NULL. */
     const char *allow_filesystem;
     const struct mpq_io *io; /* NULL selects the real system calls */
@@ -322,7 +322,7 @@ struct mpq_item {
     uint64_t seq;
     uint64_t epoch; /* the epoch in which the item was first put */
     uint64_t origin_seq; /* the seq of the first put; differs from `seq` after a move */
-    uint64_t enqueued_at; /* wall clock ns */
+    uint64_t enqueued_at; /* time of the put, in ns since 1970 */
     uint64_t token; /* identifies this delivery to ack and nack */
     uint32_t attempts; /* number of deliveries, including this one */
     uint32_t length;
@@ -540,7 +540,8 @@ struct mpq_stats { /* the fields are not read atomically as a group */
     uint64_t gap_items, skipped_items, lost_items, lost_bytes, torn_items, dropped_items;
     uint64_t lost_segments;
     uint64_t duplicate_items; /* puts skipped by deduplication */
-    uint64_t keys_remembered, keys_damaged; /* gauges */
+    /* current numbers of valid and corrupt deduplication keys */
+    uint64_t keys_remembered, keys_damaged;
     uint64_t settled_items, settled_bytes;
     uint64_t depth; /* enqueued - settled */
     uint64_t backlog_bytes;

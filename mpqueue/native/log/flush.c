@@ -62,11 +62,11 @@ uint64_t mpq_flush_ticket(struct mpq_queue *queue, uint64_t items_after)
                                                                 : queue->last_put_ticket;
 }
 
-/* ---- the snapshot */
+/* ---- determining the range to flush */
 
 struct snapshot {
     uint64_t from; /* first position to write */
-    uint64_t tail; /* position */
+    uint64_t tail; /* position of the tail when the snapshot was taken */
     uint64_t complete; /* position of the first unpublished claim, or the tail */
     uint64_t items; /* lifetime count of claimed items, excluding unpublished claims */
     uint64_t bytes;
@@ -367,7 +367,7 @@ mpq_status mpq_flush_now(struct mpq_queue *queue, struct mpq_error *error)
     return flush_unless_done(queue, UINT64_MAX, error);
 }
 
-/* ---- tickets */
+/* ---- waiting for the flush that covers a ticket */
 
 /* Succeeds if there is no leader or the leader has died. */
 static bool try_become_leader(struct mpq_queue *queue)
@@ -432,7 +432,7 @@ static mpq_status wait_ticket(struct mpq_queue *queue, uint64_t ticket, const st
     const bool contention = is_contended(queue);
     mpq_store(queue->fork->flushed, true);
     for (;;) {
-        /* SYNC done: acquire here, CAS-max in flush_locked */
+        /* SYNC done: this acquire pairs with the update of flush_done in flush_locked(). */
         const uint64_t done = atomic_load(&control->flush_done);
         if (done >= ticket && done > atomic_load(&control->flush_started))
             return mpq_fail_overwritten(queue, error);
@@ -549,7 +549,7 @@ static mpq_status wait_for_close_flush(struct mpq_queue *queue, const struct mpq
     mpq_io *io = queue->io;
     uint32_t close_result;
     for (;;) { /* mpq_pause cannot be used here, because control may be unmapped. */
-        /* SYNC close result: acquire here, release in mpq_leave */
+        /* SYNC close result: this acquire pairs with the release in mpq_leave. */
         const bool forked =
             atomic_load_explicit(&queue->fork->incarnation, memory_order_acquire) == 0;
         close_result = atomic_load(&queue->close_flush_result);

@@ -310,7 +310,7 @@ struct mpq_segment *mpq_segment_map(struct mpq_queue *queue, uint64_t generation
     return segment;
 }
 
-/* ---- preparing */
+/* ---- preparing segment files before they are used */
 
 /* Returns the number of segments from the oldest through `generation`. */
 static uint64_t ring_used(const struct mpq_queue *queue, uint64_t generation)
@@ -548,7 +548,7 @@ static mpq_status build(struct mpq_queue *queue, uint64_t generation, uint64_t b
         mpq_store(entry->bytes, installed_bytes);
         mpq_store(entry->freed_at, 0);
         mpq_store(entry->generation, generation);
-        /* SYNC prepared: release here, acquire in mpq_ring_ready */
+        /* SYNC prepared: this release pairs with the acquire in mpq_ring_ready. */
         if (atomic_compare_exchange_strong(&entry->state, &state,
                                            MPQ_STATE(queue->incarnation, MPQ_RING_PREPARED)))
             break;

@@ -71,7 +71,7 @@ int mpq_watermark_write(struct mpq_queue *queue, bool sync)
         return 0;
     struct mpq_segment *segment = mpq_flush_map(queue, generation, NULL);
     if (segment == NULL)
-        return 0; /* I3 */
+        return 0; /* It is safe to skip the record (I3). */
     /* Writers take no lock. One that may have overwritten a newer record stores it again. */
     uint64_t stored;
     do {

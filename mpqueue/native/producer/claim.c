@@ -29,7 +29,8 @@
 #include "log/segment.h"
 #include "producer/dedup.h"
 
-#define STAMP_TICKS (1u << 15) /* about 10 us */
+#define STAMP_TICKS (1u << 15) /* how long a clock reading is reused, in CPU ticks (about 10 us)   \
+                                */
 #define PREFETCH_BYTES 512u
 #define ROLL_MAX 16u /* maximum number of segments by which one claim advances the tail */
 
@@ -559,8 +560,8 @@ mpq_status mpq_claim_publish(struct mpq_queue *queue, const struct mpq_item_in *
         offset -= extent_of(&items[i]);
         struct mpq_frame *frame = (void *)(claim->segment->base + offset);
         uint64_t expected = MPQ_STATE(queue->incarnation, MPQ_CLAIMED);
-        /* SYNC publish: release here, acquire in load_header and mpq_frame_read_fast. Sequential
-         * consistency orders this before the load of the waiters flag in mpq_wake. */
+        /* SYNC publish: this release pairs with the acquire in load_header and mpq_frame_read_fast.
+         * Sequential consistency orders this before the load of the waiters flag in mpq_wake. */
         if (!atomic_compare_exchange_strong(mpq_frame_state(frame), &expected,
                                             MPQ_STATE(queue->incarnation, MPQ_READY))) {
             mpq_store(queue->control->fault, 1);

@@ -175,7 +175,7 @@ void mpq_dedup_batch_free(struct mpq_queue *queue, struct mpq_dedup_batch *keyed
     keyed->new_items = NULL;
 }
 
-/* ---- looking up */
+/* ---- looking up keys */
 
 static _Atomic uint64_t *bucket_of(const struct mpq_queue *queue, const uint64_t hash[2])
 {
@@ -204,7 +204,7 @@ static enum found classify_match(struct mpq_queue *queue, const struct bounds *b
         return FOUND_UNMAPPED;
     if (offset < MPQ_SEGMENT_FIRST || offset + MPQ_FRAME_HEADER > segment->bytes)
         return FOUND_ITEM; /* The position is corrupt, so the frame cannot be checked. */
-    /* SYNC publish: acquire here, release in mpq_claim_publish */
+    /* SYNC publish: this acquire pairs with the release in mpq_claim_publish. */
     switch (mpq_state_decode(atomic_load(mpq_frame_state((void *)(segment->base + offset))))) {
     case MPQ_GAP: return FOUND_NONE;
     case MPQ_CLAIMED: return FOUND_PENDING;
@@ -243,8 +243,8 @@ mpq_status mpq_dedup_lookup(struct mpq_queue *queue, struct mpq_claim *claim)
     MPQ_ASSERT_HEADER_LOCKED(queue);
     struct mpq_dedup_batch *keyed = claim->dedup;
     struct mpq_control *control = queue->control;
-    /* SYNC keys: acquire here, release when the consumer settles a gap after invalidating its
-     * key */
+    /* SYNC keys: this acquire pairs with the release when the consumer settles a gap after
+     * invalidating its key. */
     const struct bounds bounds = {
         .floor = mpq_consumer_record_read(control).floor,
         .oldest = atomic_load(&control->oldest_generation),
@@ -274,7 +274,7 @@ mpq_status mpq_dedup_lookup(struct mpq_queue *queue, struct mpq_claim *claim)
     return MPQ_AGAIN;
 }
 
-/* ---- storing */
+/* ---- storing keys */
 
 void mpq_dedup_append(struct mpq_queue *queue, const uint64_t hash[2], uint64_t seq,
                       uint64_t position)

@@ -5,7 +5,7 @@
 
 #include "include/mpq.h"
 
-#define MPQ_DEDUP_CHUNK 512 /* slots written at once */
+#define MPQ_DEDUP_CHUNK 512 /* maximum number of slots per write */
 
 /* Durably saves the keys below the ack floor. The caller is the consumer or has exclusive
  * access. */

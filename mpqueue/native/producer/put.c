@@ -83,7 +83,8 @@ static mpq_status attempt_put(struct mpq_queue *queue, const struct mpq_item_in 
             if (MPQ_UNLIKELY(bytes > COPY_UNLOCKED_BYTES)) {
                 unlocked = attempt->claim.segment;
                 mpq_segment_retain(unlocked);
-                atomic_fetch_add(&queue->active_calls, 1); /* close waits for the copy */
+                /* Make a concurrent close wait until the body is copied. */
+                atomic_fetch_add(&queue->active_calls, 1);
                 held = false;
                 mpq_mutex_unlock(&queue->mutex);
             }

@@ -577,7 +577,12 @@ static PyMethodDef consumer_methods[] = {
     {"ack", FAST(consumer_ack),
      "ack($self, /, item, durable=False)\n"
      "--\n\n"
-     "Remove a processed item from the queue. See :meth:`Item.ack`."},
+     "Remove a processed item from the queue. See :meth:`Item.ack`.\n\n"
+     "Args:\n"
+     "    item: An item in flight.\n"
+     "    durable: If true, wait until the ack is on disk.\n\n"
+     "Raises:\n"
+     "    StaleItem: The reservation has ended."},
     {"ack_many", FAST(consumer_ack_many),
      "ack_many($self, /, items, durable=False)\n"
      "--\n\n"
@@ -608,7 +613,13 @@ static PyMethodDef consumer_methods[] = {
      "Pass any losses that have not been reported yet to on_loss."},
     {"nack", (PyCFunction)(void (*)(void))consumer_nack, METH_FASTCALL | METH_KEYWORDS,
      "nack($self, /, item, delay=None, *, reason=None)\n--\n\n"
-     "Return an item to the queue after a failed attempt. See :meth:`Item.nack`."},
+     "Return an item to the queue after a failed attempt. See :meth:`Item.nack`.\n\n"
+     "Args:\n"
+     "    item: An item in flight.\n"
+     "    delay: Seconds before the redelivery. None uses the queue's `backoff` option.\n"
+     "    reason: A description of the failure.\n\n"
+     "Raises:\n"
+     "    StaleItem: The reservation has ended."},
     {"requeue", consumer_requeue, METH_O,
      "requeue($self, item, /)\n"
      "--\n\n"

@@ -73,7 +73,7 @@ struct handle {
     struct mpq_queue *queue;
     struct mpq_stats last; /* snapshots taken when close began */
     struct mpq_options last_options;
-    bool closing; /* I3 */
+    bool closing; /* set before the core starts to close the queue (I3) */
     PyObject *cipher; /* NULL or a FieldCipher, which must not refer back to the queue */
     bool close_in_progress, close_deferred; /* see waiter_end */
     struct state *state;
@@ -100,20 +100,23 @@ struct consumer_object {
     PyObject_HEAD struct role *role; /* NULL before __init__ */
     struct state *state;
     PyObject *queue;
-    PyObject *on_loss; /* NULL or a callable that gets each Corrupt instead of it being raised */
+    /* optional callback that receives Corrupt errors, which are then not raised */
+    PyObject *on_loss;
     PyTypeObject *items; /* the class of delivered items; derives from TypedItem if `typed` */
     PyObject *pending; /* NULL or an exception that the next reserve raises */
     size_t batch_bytes; /* size of the last reserve_buffer result, used to size the next one */
     char views;
     char opening; /* __init__ is waiting for the role with the GIL released */
-    char typed; /* items are decoded by the queue's hook */
+    char typed; /* whether items are decoded by the queue's `decode` callable */
 };
 
 struct item_object {
     PyObject_HEAD struct role *role;
     PyObject *body;
     PyObject *ext; /* NULL or bytes: the frame's extension */
-    PyObject *on_drop; /* NULL or a callable: seq -> whether a loop reports the drop */
+    /* Optional callback, called with the seq if the item is deallocated while in flight. It returns
+     * true if the consumer's iterator will report the unsettled item. */
+    PyObject *on_drop;
     uint64_t seq, epoch, origin_seq, enqueued_at, token;
     uint32_t attempts;
     char settled;
@@ -123,7 +126,7 @@ struct item_object {
 
 struct typed_object {
     struct item_object item;
-    PyObject *decode; /* a callable: this item -> its value */
+    PyObject *decode; /* a callable that takes this item and returns its value */
     PyObject *value; /* NULL until the body is decoded */
 };
 
@@ -203,7 +206,7 @@ struct field {
     const char *name;
     size_t offset;
     unsigned size;
-    uint32_t given; /* MPQ_GIVEN_*, for options */
+    uint32_t given; /* for an option, its MPQ_GIVEN_* bit */
 };
 PyObject *fields_dict(const struct field *fields, size_t count, const void *from);
 /* Steals the reference to `value`, which may be NULL with an exception set. */

@@ -507,7 +507,17 @@ static PyMethodDef queue_methods[] = {
      "--\n\n"
      "Append an item without waiting for space.\n\n"
      "This is :meth:`put` with `block=False`. It still waits for the disk if the durability\n"
-     "policy requires it."},
+     "policy requires it.\n\n"
+     "Args:\n"
+     "    item: A bytes-like object, or a value for the queue's codec to encode.\n"
+     "    on_full: \"raise\" raises :exc:`Full`, and \"drop\" discards the item.\n"
+     "    headers: A mapping of str to str that is stored with the item.\n"
+     "    key: A deduplication key. It requires the `key_window` option.\n"
+     "    delay: Seconds before the item can be delivered.\n\n"
+     "Returns:\n"
+     "    The item's sequence number, or None if it was dropped.\n\n"
+     "Raises:\n"
+     "    Full: The queue is full. :meth:`put` lists the other errors."},
     {"put_many", FAST(queue_put_many),
      "put_many($self, /, items, *, atomic=True, block=True, timeout=None, keys=None, "
      "delay=None)\n"

@@ -87,7 +87,8 @@ static int body_add(struct reserved_object *self, const struct mpq_item *item)
     if (item->length <= GIL_BYTES) {
         whole = mpq_copy_out(to, item->body, item->length);
     } else {
-        PyThreadState *thread = PyEval_SaveThread(); /* I2 */
+        /* No other thread can access the buffer yet (I2), so the GIL can be released. */
+        PyThreadState *thread = PyEval_SaveThread();
         whole = mpq_copy_out(to, item->body, item->length);
         PyEval_RestoreThread(thread);
     }

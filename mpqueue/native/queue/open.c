@@ -206,7 +206,7 @@ static mpq_status create_queue(struct mpq_queue *queue, const struct mpq_open_ar
     return created_directory ? mpq_sync_parent(queue, error) : MPQ_OK;
 }
 
-/* ---- identity */
+/* ---- reading the queue's UUID and options from meta */
 
 static mpq_status open_meta(struct mpq_queue *queue, struct mpq_error *error)
 {
@@ -260,7 +260,7 @@ static const struct mpq_callbacks callbacks = {
     .close_child = close_child,
 };
 
-/* ---- attaching */
+/* ---- mapping the control file and joining the queue */
 
 static mpq_status map_live_control(struct mpq_queue *queue, struct mpq_error *error)
 {

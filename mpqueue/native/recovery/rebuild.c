@@ -24,7 +24,7 @@
 #include "recovery/loss_bounds.h"
 #include "recovery/version.h"
 
-/* ---- cursor */
+/* ---- reading the cursor file */
 
 static mpq_status load_cursor(struct mpq_rebuild_state *r, struct mpq_error *error)
 {

@@ -157,7 +157,7 @@ void mpq_control_unmap(struct mpq_queue *queue)
 /* ---- Double-buffered records. Each half is an array of words that ends with a checksum. */
 
 #define TAIL_WORDS (sizeof(struct mpq_tail) / 8)
-#define CONSUMER_WORDS 16 /* floor .. check */
+#define CONSUMER_WORDS 16 /* 64-bit words in struct mpq_consumer_record */
 _Static_assert(offsetof(struct mpq_consumer_record, check) == 8 * (CONSUMER_WORDS - 1),
                "check follows the record's words");
 
@@ -218,7 +218,7 @@ struct mpq_tail_snapshot mpq_tail_read(const struct mpq_control *control)
     struct mpq_tail_snapshot now;
     uint64_t select;
     do {
-        /* SYNC tail: acquire here, release in mpq_tail_write */
+        /* SYNC tail: this acquire pairs with the release in mpq_tail_write. */
         select = atomic_load_explicit(&control->tail_select, memory_order_acquire);
         now = tail_half(&control->tail[select & 1]);
     } while (mpq_load(control->tail_select) != select);
@@ -230,7 +230,7 @@ bool mpq_tail_read_verified(const struct mpq_control *control, struct mpq_tail_s
     uint64_t words[TAIL_WORDS];
     uint64_t select;
     do {
-        /* SYNC tail: acquire here, release in mpq_tail_write */
+        /* SYNC tail: this acquire pairs with the release in mpq_tail_write. */
         select = atomic_load_explicit(&control->tail_select, memory_order_acquire);
         load_half(&control->tail[select & 1].position, words, TAIL_WORDS);
     } while (mpq_load(control->tail_select) != select);
@@ -273,7 +273,7 @@ uint64_t mpq_tail_position(const struct mpq_control *control)
 {
     uint64_t select, position;
     do {
-        /* SYNC tail: acquire here, release in mpq_tail_write */
+        /* SYNC tail: this acquire pairs with the release in mpq_tail_write. */
         select = atomic_load_explicit(&control->tail_select, memory_order_acquire);
         position = atomic_load_explicit(&control->tail[select & 1].position, memory_order_acquire);
     } while (mpq_load(control->tail_select) != select);
@@ -302,7 +302,8 @@ struct mpq_consumer_snapshot mpq_consumer_record_read(const struct mpq_control *
     uint64_t words[CONSUMER_WORDS];
     uint64_t select;
     do {
-        /* SYNC consumer record: acquire here, release in mpq_consumer_record_write */
+        /* SYNC consumer record: this acquire pairs with the release in
+         * mpq_consumer_record_write. */
         select = atomic_load_explicit(&control->consumer_select, memory_order_acquire);
         load_half(&control->consumer_record[select & 1].floor, words, CONSUMER_WORDS);
     } while (mpq_load(control->consumer_select) != select);

@@ -33,7 +33,7 @@ struct mpq_flush_timer { /* see flush_timer.c; guarded by queue->mutex */
 };
 
 struct mpq_fork_page { /* The kernel zeroes this page in a forked child. */
-    _Atomic uint64_t incarnation; /* 0 = not joined in this process */
+    _Atomic uint64_t incarnation; /* 0 until the handle has joined the queue in this process */
     _Atomic uint64_t joining;
     _Atomic bool flushed; /* this process ran or waited for a flush, so close syncs the watermark */
     struct mpq_flush_timer timer;
@@ -54,7 +54,7 @@ struct mpq_queue {
     const struct mpq_io *io;
     const struct mpq_callbacks *callbacks;
     char *path;
-    struct mpq_descriptor directory; /* use mpq_dir_fd */
+    struct mpq_descriptor directory; /* access this through mpq_dir_fd() */
     struct mpq_descriptor meta_file; /* use mpq_meta_fd; holds no lock, so it can probe all locks */
     uint64_t meta_inode, meta_device;
     uint8_t uuid[16]; /* the UUID in the file headers, which a backup shares with its source */

@@ -32,7 +32,7 @@
 
 static bool swap_owner(struct mpq_queue *queue, uint64_t expected, uint64_t mine)
 {
-    /* SYNC owner: acquire here, release in mpq_lock_release */
+    /* SYNC owner: this acquire pairs with the release in mpq_lock_release. */
     return atomic_compare_exchange_strong_explicit(&queue->control->owner, &expected, mine,
                                                    memory_order_acquire, memory_order_relaxed);
 }
@@ -92,8 +92,8 @@ void mpq_lock_release(struct mpq_queue *queue)
     uint64_t mine = queue->incarnation << 1;
     if (mpq_guard_top != NULL)
         mpq_guard_top->locked = NULL;
-    /* SYNC owner: release here, acquire in swap_owner. Unlike a store, compare-and-swap cannot
-     * overwrite another owner. */
+    /* SYNC owner: this release pairs with the acquire in swap_owner. Unlike a store,
+     * compare-and-swap cannot overwrite another owner. */
     if (atomic_compare_exchange_strong(&control->owner, &mine, 0))
         return;
     mine = queue->incarnation << 1 | 1;

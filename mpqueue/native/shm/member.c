@@ -228,7 +228,7 @@ void mpq_leave(struct mpq_queue *queue)
         mpq_load(queue->member->incarnation) == queue->incarnation) {
         mpq_store(queue->member->role, 0);
     }
-    /* SYNC close result: release here, acquire in wait_for_close_flush */
+    /* SYNC close result: this release pairs with the acquire in wait_for_close_flush. */
     atomic_store_explicit(&queue->fork->incarnation, 0, memory_order_release);
     mpq_file_lock_release(queue, &queue->member_lock);
 }
@@ -296,7 +296,7 @@ mpq_status mpq_rejoin(struct mpq_queue *queue, const struct mpq_call *call, stru
     mpq_store(queue->active_calls, adjust_thread_calls(queue, 0));
     mpq_store(queue->events, 0);
     mpq_descriptor_close(queue->io, &queue->member_lock.file); /* the parent keeps its lock */
-    queue->member_lock.map = NULL; /* not inherited */
+    queue->member_lock.map = NULL; /* A forked child does not inherit the mapping. */
     queue->consumer = NULL; /* The consumer role and any close in progress stay with the parent. */
     atomic_store(&queue->close_started, 0);
     queue->published = false;

@@ -152,7 +152,7 @@ int mpq_uuid_generate(mpq_io *io, uint8_t uuid[16])
 {
     if (io->random(io, uuid, 16) != 0)
         return -1;
-    uuid[6] = (uint8_t)((uuid[6] & 0x0F) | 0x40); /* version 4 */
+    uuid[6] = (uint8_t)((uuid[6] & 0x0F) | 0x40); /* Mark the UUID as version 4 (random). */
     uuid[8] = (uint8_t)((uuid[8] & 0x3F) | 0x80);
     return 0;
 }
@@ -201,7 +201,7 @@ mpq_status mpq_meta_create(struct mpq_queue *queue, const struct mpq_options *op
     return status;
 }
 
-/* ---- poison */
+/* ---- poisoning the queue after a failed flush */
 
 struct poison {
     uint32_t failed_errno, stage;

@@ -26,7 +26,8 @@ struct oracle {
     uint32_t moves[ITEMS_MAX]; /* number of copies to the tail */
     uint32_t batch_first[ITEMS_MAX], batch_count[ITEMS_MAX];
     uint64_t seq[ITEMS_MAX]; /* 0 = not returned */
-    uint64_t position[ITEMS_MAX]; /* of the frame; 0 = not returned */
+    /* position of each item's frame, or 0 if its put has not returned */
+    uint64_t position[ITEMS_MAX];
     uint64_t max_seq;
 };
 

@@ -13,7 +13,7 @@ enum side { QUEUE, LETTERS, SIDES }; /* the main queue and the dead-letter queue
 
 struct expected {
     uint64_t seq; /* 0 = never put here */
-    uint64_t generation; /* of its segment */
+    uint64_t generation; /* generation of the item's segment */
     uint64_t ext; /* hash of its extension */
     bool acked;
 };

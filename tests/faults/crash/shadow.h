@@ -18,7 +18,7 @@
 #include "base/io.h"
 
 #define SHADOW_FILES 1024
-#define SHADOW_NAMES 128 /* in a directory */
+#define SHADOW_NAMES 128 /* maximum number of entries in a directory */
 #define SHADOW_DIRECTORIES 8
 #define SHADOW_LOCKS 256
 #define SHADOW_MAPS 256

@@ -41,7 +41,8 @@ void referee_kill(struct referee *referee, unsigned index);
 /* These run one turn of an actor. They reap it and return false if its program has finished. */
 bool referee_steps(struct referee *referee, unsigned index, uint64_t steps);
 bool referee_call(struct referee *referee, unsigned index);
-bool referee_run(struct referee *referee, unsigned index); /* until it sleeps or ends */
+/* Runs an actor until it sleeps or exits. */
+bool referee_run(struct referee *referee, unsigned index);
 /* Runs all actors in turn until they finish. */
 void referee_finish(struct referee *referee);
 /* Kills any remaining actors, drains the queue, checks the counters and deletes the queue. */

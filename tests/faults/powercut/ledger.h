@@ -46,7 +46,7 @@ struct item {
     _Atomic uint32_t ack_attempted, ack_durable;
     _Atomic uint64_t ack_seq; /* the seq to which ack_durable refers */
     _Atomic uint64_t seq; /* 0: not returned */
-    uint32_t first, count; /* of its batch */
+    uint32_t first, count; /* first item and size of the batch that contains this item */
 };
 
 struct ledger {

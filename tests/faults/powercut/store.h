@@ -25,7 +25,7 @@
 enum kind { WRITE = 1, FLUSH = 2 };
 
 struct entry {
-    uint64_t offset; /* on the disk */
+    uint64_t offset; /* byte offset on the disk */
     uint64_t data; /* offset into store->data */
     uint32_t bytes;
     uint32_t kind;
@@ -41,7 +41,7 @@ struct store {
     uint8_t *disk, *data;
     uint8_t *before; /* old contents of changed pages, in the order of changed[] */
     uint32_t *changed; /* page numbers */
-    uint8_t *is_changed; /* by page number */
+    uint8_t *is_changed; /* one flag per page */
     uint32_t changes;
     uint64_t base_hash; /* store_hash() of the base image */
     bool overflow; /* The journal filled up, so the recording is invalid. */
