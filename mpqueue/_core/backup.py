@@ -143,7 +143,7 @@ class _Snapshot:
         control = read_control(self._directory, self._meta)
         if control is None or not control.current:  # Unexpected while the queue is open.
             reason = "it is missing" if control is None else control.reason
-            raise InternalError(f"{self._directory}: control cannot be read: {reason}")
+            raise InternalError(f"{self._directory}: the control file cannot be read: {reason}")
         self._control = control
 
     def lock_segments(self) -> bool:

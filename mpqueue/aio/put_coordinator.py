@@ -31,7 +31,7 @@ class PutCoordinator:
         self._flushing = False
 
     async def flushed(self, ticket: int) -> None:
-        """Wait for the disk work that a put's `ticket` identifies."""
+        """Wait for the flush or segment preallocation that a put requested with `ticket`."""
         if ticket in (0, _OWN_FLUSH):  # Ticket 0 requests preallocation of the next segment.
             await self._threads.start(self._queue._await_flush, ticket)
             return

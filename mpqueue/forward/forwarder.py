@@ -99,7 +99,9 @@ class Forwarder:
         if name is not None and not re.fullmatch(r"[A-Za-z0-9_-]{1,64}", name):
             raise ValueError(f"invalid name {name!r}; use up to 64 letters, digits, _ and -")
         if queue._encode is not None and not queue.options.codec.endswith("+aes"):
-            raise ValueError(f"{queue.path}: only bytes can be forwarded; open it with raw=True")
+            raise ValueError(
+                f"{queue.path}: only bytes can be forwarded; open the queue with raw=True"
+            )
         self._queue = queue
         self._sink = sink
         self._name = name

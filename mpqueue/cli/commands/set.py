@@ -40,7 +40,9 @@ def run(args: argparse.Namespace) -> int:
         name = _name(text)
         if not separator or name not in arguments.OPTIONS:
             known = ", ".join(_CHANGEABLE)
-            raise exit_codes.UsageError(f"{text!r} is not OPTION=VALUE with one of: {known}")
+            raise exit_codes.UsageError(
+                f"{text!r} is not OPTION=VALUE, where OPTION is one of: {known}"
+            )
         try:
             given[name] = arguments.OPTIONS[name].parse(value)
         except (argparse.ArgumentTypeError, ValueError) as error:

@@ -75,7 +75,7 @@ class StartBarrier:
             ready = wait([self._arrivals, *(process.sentinel for process in processes)], timeout)
             check(processes, "process")
             if self._arrivals not in ready:
-                raise exit_codes.WorkerFailed("a process did not start")
+                raise exit_codes.WorkerFailed("a worker process did not start")
             missing -= len(os.read(self._arrivals, missing))
         os.write(self._go, b"." * len(processes))
 

@@ -96,7 +96,7 @@ struct mpq_consumer {
     bool has_pending_error; /* The next reserve must report pending_error. */
     struct mpq_error pending_error;
 
-    /* cursor */
+    /* ---- state of the cursor file */
     struct mpq_descriptor cursor_file;
     uint64_t cursor_bytes;
     uint8_t *cursor_buffer;
@@ -109,14 +109,14 @@ struct mpq_consumer {
     uint64_t cursor_activity; /* activity_count() at the last snapshot */
     pthread_mutex_t cursor_mutex; /* serializes cursor writes; acquired before `mutex` */
 
-    /* cursor writer thread */
+    /* ---- state of the cursor writer thread */
     pthread_t writer_thread;
     bool writer_started, writer_stop, writer_sync_requested, writer_reclaim_requested;
     bool writer_asleep;
     _Atomic uint32_t writer_event; /* futex word, incremented to wake the writer */
     uint64_t reclaimed; /* Reclamation has been attempted for all lower generations. */
 
-    /* notify_fd.c */
+    /* ---- state of the notification descriptor (consumer/notify_fd.c) */
     pthread_t notify_thread;
     struct mpq_descriptor notify_file; /* opened on demand, closed when the consumer is freed */
     bool notify_started, notify_armed;

@@ -187,7 +187,7 @@ mpq_status mpq_scan_next(struct mpq_consumer *consumer, struct mpq_scan_result *
         next = step(consumer, out, error);
     } while (next == STEP_CONTINUE);
     if (next == STEP_ITEM) {
-        /* The frame after the next one is in the cache of the producer that wrote it. */
+        /* Prefetch the frame after next, which is still in its producer's CPU cache. */
         mpq_prefetch_frame(out->segment->base + out->offset + 2 * out->frame.extent);
         if (MPQ_UNLIKELY(waited)) {
             mpq_store(control->blocked_on_claim, 0);

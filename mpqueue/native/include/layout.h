@@ -156,7 +156,8 @@ struct mpq_roll {
     uint64_t base_seq; /* next sequence number at the time of the roll */
     uint64_t epoch; /* epoch in which this segment's frames were written */
     uint64_t previous_end; /* position just after the last frame that precedes this segment */
-    /* next seq at previous_end; below base_seq if a new epoch skipped some */
+    /* The next sequence number at previous_end. It is below base_seq if a new epoch skipped some
+     * numbers. */
     uint64_t previous_seq;
     uint64_t durable_position; /* durable watermark at the time of the roll */
     uint64_t entered_at; /* when the tail moved into this segment, in ns since 1970 */
@@ -526,7 +527,7 @@ struct mpq_control {
     _Atomic uint32_t backoff_count;
     _Atomic uint64_t backoff_ns[MPQ_BACKOFF_MAX];
     _Atomic uint32_t backoff_jitter;
-    /* consumer */
+    /* The consumer's state and counters. */
     _Alignas(MPQ_LINE) _Atomic uint64_t consumer_select;
     _Atomic uint64_t consumer; /* incarnation of the latest consumer; 0 after a clean close */
     _Atomic uint64_t expired_leases; /* written only by the consumer */
@@ -551,7 +552,7 @@ struct mpq_control {
     _Atomic uint64_t reserved_bytes; /* gauge: total extent of the items in flight */
     _Atomic uint64_t lost_segments; /* files with unsettled items that were missing or unreadable */
     _Atomic uint64_t delayed_in_place; /* gauge: items marked with MPQ_ATTEMPTS_DELAYED */
-    /* flush */
+    /* State shared by the members that flush. */
     _Alignas(MPQ_LINE) _Atomic uint64_t flush_owner; /* incarnation of the flush leader */
     _Atomic uint64_t flush_last_waiters[2]; /* the last two incarnations that waited for a flush */
     _Atomic uint64_t flush_contention; /* nonzero if a third member waited recently */
@@ -574,7 +575,7 @@ struct mpq_control {
     _Atomic uint32_t flush_waiting[2];
     _Alignas(MPQ_LINE) _Atomic uint32_t segment_event;
     _Atomic uint32_t segment_waiting;
-    /* rare events */
+    /* Fields that change only on rare events, such as a member joining. */
     _Alignas(MPQ_LINE) _Atomic uint64_t next_incarnation; /* the last incarnation assigned */
     _Atomic uint64_t takeovers;
     _Atomic uint64_t segments_made;

@@ -31,7 +31,7 @@ static const char *header_utf8(PyObject *string, PyObject *key, size_t *length)
     return text;
 }
 
-/* Appends one "key: value"; returns the new end, or 0 with an exception set. */
+/* Encodes one header after the others. Returns the new end offset, or 0 with an exception set. */
 static size_t pair_append(uint8_t *buffer, size_t end, PyObject *pair)
 {
     PyObject *key = NULL, *value = NULL;

@@ -310,7 +310,8 @@ int imported_metadata_append(PyObject *metadata, uint8_t **ext, struct mpq_item_
 
 /* ---- headers.c */
 
-/* Allocates *ext with PyMem_Malloc; NULL and 0 for an empty mapping. */
+/* Encodes the headers into *ext, which is allocated with PyMem_Malloc. An empty mapping gives NULL
+ * and a length of 0. */
 int headers_encode(PyObject *headers, uint8_t **ext, uint16_t *ext_length);
 PyObject *headers_decode(const uint8_t *ext, size_t ext_length);
 

@@ -580,9 +580,9 @@ static mpq_status enter_segment(struct mpq_rebuild_state *r, const struct mpq_ge
     if (ended == 0 || ended > first_seq)
         ended = first_seq;
     if (found->list[i] != MPQ_POSITION_GEN(r->floor_position) && ended > r->next) {
-        /* A power failure cannot remove a segment file, so items in a missing file are guaranteed.
-         * However, if the floor is just before this segment, no file is missing and the items were
-         * stored at the start of this one. */
+        /* A power failure cannot remove a segment file, so items in a missing file count as lost
+         * rather than torn. However, if the floor is just before this segment, no file is missing
+         * and the items were stored at the start of this one. */
         const bool here = r->last == 0 && r->floor_position == MPQ_POSITION(found->list[i] - 1, 0);
         const bool guaranteed = !here || is_guaranteed(r, found->list[i], MPQ_SEGMENT_FIRST);
         const bool missing = count_missing(r, guaranteed, ended) != 0 && guaranteed;

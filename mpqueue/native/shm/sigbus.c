@@ -50,7 +50,8 @@ static _Atomic uintptr_t host_page;
 
 enum entry_state { ENTRY_FREE, ENTRY_FILLING, ENTRY_FULL };
 #define ENTRIES 8u
-/* Entries are never reused, because another library may have saved one as its previous handler. */
+/* Each entry is one installation of our SIGBUS handler and records the handler that it replaced.
+ * Entries are never reused, because another library may have saved one as its previous handler. */
 static struct entry {
     _Atomic int state;
     struct sigaction outer; /* written once, before the entry is installed */
@@ -258,7 +259,7 @@ void mpq_guard_install(void)
             return; /* No entry is free, so the other handler stays installed. */
         memset(&ours, 0, sizeof ours);
         ours.sa_sigaction = handlers[index];
-        /* NODEFER: the jump out of the handler must not leave the signal blocked. */
+        /* SA_NODEFER keeps SIGBUS from staying blocked after the handler jumps out. */
         ours.sa_flags = SA_SIGINFO | SA_NODEFER | SA_ONSTACK;
         sigemptyset(&ours.sa_mask);
         if (sigaction(SIGBUS, &ours, &found) != 0 || same_action(&found, &now))
