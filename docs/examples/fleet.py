@@ -135,7 +135,7 @@ class Host:
             )
         ]
         wait_until((self.queue / "meta").exists)
-        timeouts = ("--patience", "1h", "--timeout", "2s")
+        timeouts = ("--retry-timeout", "1h", "--timeout", "2s")
         self._running.append(
             start(*python, "mpqueue", "forward", self.queue, self.link.url, *timeouts)
         )

@@ -236,7 +236,7 @@ class _Snapshot:
         slots = (data[: layout.PAGE], data[layout.PAGE :])
         intact = [slot for slot in slots if slot[-8:] == xxh64(slot[:-8], 0).to_bytes(8, "little")]
         values = max(map(layout.META_SLOT.unpack, intact), key=itemgetter("number"))
-        previous = [*self._meta.lives, (self._meta.uuid, values["epoch"])]
+        previous = [*self._meta.previous_uuids, (self._meta.uuid, values["epoch"])]
         previous = previous[-layout.MAX_PREVIOUS_UUIDS :]
         values["own_uuid"] = uuid4().bytes
         values["previous_uuid_count"] = len(previous)

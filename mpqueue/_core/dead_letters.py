@@ -289,7 +289,7 @@ class DeadLetters(Generic[T]):
         queue = self.queue
         if queue is None:
             return 0
-        with self._role(queue) as consumer:
+        with self._open_consumer(queue) as consumer:
             end, reach = self._bounds(queue)
             maximum = sys.maxsize if limit is None else min(limit, sys.maxsize)
             wanted = None if select is None else self._select(select, end, maximum)
@@ -297,7 +297,7 @@ class DeadLetters(Generic[T]):
             try:
                 work.run(wanted, end, maximum, reach)
             finally:
-                work.leave()
+                work.release()
             consumer.checkpoint()
         return work.done
 
@@ -307,7 +307,7 @@ class DeadLetters(Generic[T]):
         found = (each.seq for each in self.letters() if each.seq < end and wanted(each))
         return array("Q", islice(found, maximum))
 
-    def _role(self, queue: Any) -> Any:
+    def _open_consumer(self, queue: Any) -> Any:
         """Take the consumer role. Corrupt dead letters are logged and skipped."""
         return queue.consumer(views=True, on_loss=lambda loss: None)
 
@@ -419,7 +419,7 @@ class _Pass:
             del items[: count or 1]  # A count of 0 means that the first item was corrupt.
         return moved
 
-    def leave(self) -> None:
+    def release(self) -> None:
         """Leave the unprocessed items queued without counting a delivery attempt."""
         for item in (*self._selected, *self._duplicates, *self._to_relocate):
             self._consumer._redrive_skip(item)

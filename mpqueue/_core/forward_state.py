@@ -21,7 +21,7 @@ import re
 import time
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from mpqueue._model.mark import Mark
+from mpqueue._model.offset import Offset
 from mpqueue._util import descriptors, sector_record
 
 if TYPE_CHECKING:
@@ -64,12 +64,12 @@ class State(NamedTuple):
     receipt: int = 0
 
     @property
-    def offered(self) -> Mark:
+    def offered(self) -> Offset:
         """The highest offset that was ever sent from this directory."""
         return max((self.offered_epoch, self.offered_seq), (self.epoch, self.seq))
 
     @property
-    def mark(self) -> Mark | None:
+    def offset(self) -> Offset | None:
         """The offset of the last confirmed record, or None if there is none."""
         return (self.epoch, self.seq) if self.seq else None
 

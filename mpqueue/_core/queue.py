@@ -358,7 +358,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
             immediate: Make get() raise immediately, and make join() wait only for the items that
                 get() has already returned.
         """
-        self._shut(immediate)
+        self._shutdown(immediate)
         if immediate:
             self._immediate_shutdown = True
 

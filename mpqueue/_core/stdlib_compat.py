@@ -54,7 +54,7 @@ class StdlibMixin(Generic[T]):
         def stats(self) -> Stats: ...
         def _new_tasks(self) -> Tasks: ...
         def _producer_blocked(self) -> bool: ...
-        def _still_there(self) -> None: ...
+        def _check_exists(self) -> None: ...
 
     def _init_tasks(self, auto_ack: bool) -> None:
         self._auto_ack = auto_ack
@@ -196,11 +196,11 @@ class StdlibMixin(Generic[T]):
                 pause = min(pause, left)
             if self.closed:
                 raise Closed(f"{self.path}: the queue was closed while join() waited")
-            self._still_there()
+            self._check_exists()
             time.sleep(pause)
             pause = min(pause * 2, _JOIN_POLL_SECONDS)
         if not self.closed:
-            self._still_there()
+            self._check_exists()
         return True
 
     def join_thread(self) -> None:

@@ -1,9 +1,9 @@
-"""Compute marks, the sink offsets that identify the last item a sink has stored.
+"""Compute the sink offsets that identify the last item a sink has stored.
 
-I1  A mark is the (epoch, sequence number) of the frame that currently stores an item. Marks are
-    unique. A moved item keeps its id but gets a new mark.
-I2  `in_order` returns items in ascending mark order. Only delayed items are delivered out of order,
-    so it moves them to the tail of the queue, where they get new marks.
+I1  An offset is the (epoch, sequence number) of the frame that currently stores an item. Offsets
+    are unique. A moved item keeps its id but gets a new offset.
+I2  `in_order` returns items in ascending offset order. Only delayed items are delivered out of
+    order, so it moves them to the tail of the queue, where they get new offsets.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from mpqueue import reader
 from mpqueue._core.consumer import Consumer, Item
 from mpqueue._core.queue import Queue
 from mpqueue._model import extension, layout
-from mpqueue._model.mark import Mark
+from mpqueue._model.offset import Offset
 from mpqueue.exceptions import Full
 from mpqueue.reader.files import read_meta
 from mpqueue.reader.segment import list_segments, open_segment
@@ -26,21 +26,21 @@ _EXTENSION = attrgetter("_extension")
 _FULL_RETRY_S = 1.0
 
 
-class Marks:
-    """Compute items' sink offsets (marks). A moved item's epoch is read from the segment files."""
+class Offsets:
+    """Compute items' sink offsets. A moved item's epoch is read from the segment files."""
 
     def __init__(self, queue: Queue[Any]) -> None:
         self._queue = queue
         self._uuid = queue.uuid
-        self.ancestors = read_meta(Path(queue.path))[0].lives
+        self.ancestors = read_meta(Path(queue.path))[0].previous_uuids
         """The UUID and last epoch of each queue that this one was copied from, oldest first."""
         self.first_epoch = self.ancestors[-1][1] + 1 if self.ancestors else 0
         """The first epoch whose items have this queue's uuid in their ids."""
-        self._starts: list[Mark] = []  # The (first sequence number, epoch) of each segment.
+        self._starts: list[Offset] = []  # The (first sequence number, epoch) of each segment.
         self._until = 0
 
-    def of(self, item: Item[Any]) -> Mark:
-        """Return the mark of a reserved item. Reading the segment files may raise OSError."""
+    def of(self, item: Item[Any]) -> Offset:
+        """Return the offset of a reserved item. Reading the segment files may raise OSError."""
         seq = item.seq
         return (int(item.id.split(":")[1]) if self.is_own(item) else self._epoch_at(seq)), seq
 
@@ -86,7 +86,7 @@ class Marks:
 def in_order(consumer: Consumer[Any], items: list[Item[Any]]) -> list[Item[Any]]:
     """Move the delayed items to the tail of the queue and return the other items (I2).
 
-    A delayed item keeps its sequence number, so it may be delivered after items with higher marks.
+    A delayed item keeps its sequence number, so it may arrive after items with higher offsets.
     """
     if not any(map(_EXTENSION, items)) or not any(map(_is_delayed, items)):
         return items

@@ -1,24 +1,24 @@
 """A rotating file that records which queue items it contains, so that each is written once.
 
 An entry is the text of one item. A position is an item's (epoch, sequence number), and positions
-increase in queue order. The file F has a companion, F.mark, which stores a mark: the inode of F,
-its committed size S, and the position P of the last entry.
+increase in queue order. The file F has a companion, F.mark, which stores a checkpoint: the inode of
+F, its committed size S, and the position P of the last entry.
 
-A batch is written in four steps: (1) the mark is flagged as appending, (2) the entries are
-appended, (3) the mark is advanced, and (4) the caller acks the items.
+A batch is written in four steps: (1) the checkpoint is flagged as appending, (2) the entries are
+appended, (3) the checkpoint is advanced, and (4) the caller acks the items.
 
 I1  Bytes after S come from an interrupted batch or from another program. Recovery never removes
     them. It compares them with the redelivered entries, keeps each entry that is already there, and
     completes a torn one. At the first difference it continues at the end of the file.
 I2  Redelivered items up to P are already in the files, and are acked without being written.
-I3  F is rotated only when the mark covers all of its bytes, so I1 concerns a single file.
+I3  F is rotated only when the checkpoint covers all of its bytes, so I1 concerns a single file.
 I4  F.mark has two checksummed slots. Steps 1 and 3 write the same slot, so if that slot is torn,
     the other one still covers every acked item.
 
 Rotation renames F.N to F.N+1, starting below the first unused number, and finally F to F.1. An
 interrupted rotation leaves an unused number, which the next rotation fills.
 
-In synced mode, F is flushed after step 2, the mark after step 3, and the directory after each
+In synced mode, F is flushed after step 2, the checkpoint after step 3, and the directory after each
 rename. Otherwise a power failure may lose or duplicate entries.
 
 Other programs, such as logrotate, may move, truncate, replace or append to F. This is detected
@@ -48,8 +48,8 @@ _TAIL = 64
 _LOCK_WAIT_S = 5.0  # A killed process may release this lock slightly after its consumer role.
 
 
-class Mark(NamedTuple):
-    """The contents of one slot of the mark file. The field names are stored on disk."""
+class Checkpoint(NamedTuple):
+    """The contents of one slot of the checkpoint file. The field names are stored on disk."""
 
     turn: int  # The slot with the higher value is current.
     queue: str
@@ -64,7 +64,7 @@ class Mark(NamedTuple):
     appending: bool = True  # Whether part of a batch may follow `size`.
 
 
-class MarkedFile:
+class RotatingFile:
     """Append each item to a file once, even across crashes. Only one process can open the file."""
 
     def __init__(
@@ -75,28 +75,28 @@ class MarkedFile:
         synced: bool,
         max_bytes: int | None = None,
         backups: int | None = None,
-        say: Callable[[str], object] = lambda text: None,
+        on_warning: Callable[[str], object] = lambda text: None,
     ) -> None:
-        """Open or create the file and load its mark.
+        """Open or create the file and load its checkpoint.
 
         Args:
             path: The file to append to.
-            queue: The queue's UUID. A mark written for another queue is ignored.
+            queue: The queue's UUID. A checkpoint written for another queue is ignored.
             synced: Whether each batch is flushed to disk.
             max_bytes: Rotate before an entry that would make the file larger than this.
             backups: The number of rotated files to keep, or None to keep all.
-            say: Receives warnings for the operator.
+            on_warning: Receives warnings for the operator.
 
         Raises:
             BlockingIOError: Another process is writing the file.
-            OSError: The file or its mark cannot be opened.
+            OSError: The file or its checkpoint cannot be opened.
         """
         self.path = os.path.realpath(path)
         self._queue = queue
         self._synced = synced
         self._max_bytes = max_bytes
         self._backups = backups
-        self._warn = say
+        self._warn = on_warning
         self._boot = boot_id()
         self._position: Position = (0, 0)
         self.enqueued_at = 0.0
@@ -114,7 +114,7 @@ class MarkedFile:
             fd = os.open(self.path + ".mark", flags, 0o666)
         except (FileNotFoundError, NotADirectoryError) as error:  # Report the user's path.
             raise OSError(error.errno, error.strerror, self.path) from error
-        self._mark = descriptors.Descriptor(fd, self.path + ".mark")
+        self._sidecar = descriptors.Descriptor(fd, self.path + ".mark")
         try:
             self._lock()
             self._recover()
@@ -126,7 +126,7 @@ class MarkedFile:
         """Close the file and release its lock."""
         if self._file is not None:
             self._file.close()
-        self._mark.close()
+        self._sidecar.close()
 
     @property
     def _fd(self) -> int:
@@ -162,7 +162,7 @@ class MarkedFile:
         An entry is never split across files. `times` maps positions to enqueue times. After an
         OSError, the caller can retry the entries for which `contains()` is false.
         """
-        self._mark.fileno()  # Raises if the descriptor, and with it the lock, was lost.
+        self._sidecar.fileno()  # Raises if the descriptor, and with it the lock, was lost.
         times = times or {}
         if self._resuming:
             entries = self._resume(deque(entries), times)
@@ -211,7 +211,7 @@ class MarkedFile:
             )
         if entries or unmatched <= 0:
             self._resuming = False
-            self._write_mark()
+            self._write_checkpoint()
         return entries
 
     def _overwrite(self, data: bytes) -> None:
@@ -227,7 +227,7 @@ class MarkedFile:
         if not lines:
             return
         data = b"".join(lines)
-        self._write_mark(intent=True)
+        self._write_checkpoint(intent=True)
         try:
             self._write_all(data)
             self._flush(self._fd)
@@ -245,7 +245,7 @@ class MarkedFile:
         self._tail = (self._tail + data[-_TAIL:])[-_TAIL:]
         self._position, self.enqueued_at = last, enqueued_at
         self._position_trusted = True
-        self._write_mark()
+        self._write_checkpoint()
 
     def _write_all(self, data: bytes) -> None:
         rest = memoryview(data)
@@ -265,7 +265,7 @@ class MarkedFile:
                 os.close(fd)
 
     def _rotate(self) -> None:
-        """Rotate the files. The mark must cover the entire current file (I3)."""
+        """Rotate the files. The checkpoint must cover the entire current file (I3)."""
         free = 1
         while free != self._backups and os.path.lexists(f"{self.path}.{free}"):
             free += 1
@@ -274,7 +274,7 @@ class MarkedFile:
             os.replace(older, f"{self.path}.{number}")
             self._flush_directory()
         self._open()
-        self._write_mark()
+        self._write_checkpoint()
 
     def _follow(self) -> None:
         """Adapt to changes that other programs have made to the file since the last batch."""
@@ -288,7 +288,7 @@ class MarkedFile:
             self._adopt(named.st_size)
         else:
             return
-        self._write_mark()
+        self._write_checkpoint()
 
     def _open(self) -> None:
         """Open or create the file at `path`, keeping its contents."""
@@ -313,14 +313,14 @@ class MarkedFile:
             self._tail = (self._tail + b"\n")[-_TAIL:]
         self._flush(self._fd)
 
-    # ---- The mark file
+    # ---- The checkpoint file
 
     def _lock(self) -> None:
-        """Lock the mark file. The kernel releases the lock when the process exits."""
+        """Lock the checkpoint file. The kernel releases the lock when the process exits."""
         end = time.monotonic() + _LOCK_WAIT_S
         while True:
             try:
-                fcntl.flock(self._mark.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB)
+                fcntl.flock(self._sidecar.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB)
                 return
             except BlockingIOError:
                 if time.monotonic() >= end:
@@ -329,38 +329,38 @@ class MarkedFile:
             time.sleep(0.01)
 
     def _recover(self) -> None:
-        mark = self._read_mark()
-        if mark is not None:
-            self._turn = mark.turn
-            if mark.queue == self._queue:
-                self._position, self.enqueued_at = (mark.epoch, mark.seq), mark.enqueued_at
-                self._find_interrupted_batch(mark)
+        saved = self._read_checkpoint()
+        if saved is not None:
+            self._turn = saved.turn
+            if saved.queue == self._queue:
+                self._position, self.enqueued_at = (saved.epoch, saved.seq), saved.enqueued_at
+                self._find_interrupted_batch(saved)
             else:
-                self._warn(f"{self.path}: the file was written from another queue, {mark.queue}")
+                self._warn(f"{self.path}: the file was written from another queue, {saved.queue}")
         if not self._resuming:
             self._open()
         # Replace both slots durably, so that neither carries the previous run's `synced` flag.
-        self._write_mark()
-        self._write_mark()
-        os.fdatasync(self._mark.fileno())
+        self._write_checkpoint()
+        self._write_checkpoint()
+        os.fdatasync(self._sidecar.fileno())
 
-    def _find_interrupted_batch(self, mark: Mark) -> None:
-        """Open the file that the mark describes, and prepare to resume its last batch (I1)."""
-        path = self._find_inode(mark.inode)
+    def _find_interrupted_batch(self, saved: Checkpoint) -> None:
+        """Open the checkpoint's file, and prepare to resume its last batch (I1)."""
+        path = self._find_inode(saved.inode)
         if path is None:
             return
         fd = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CLOEXEC)
         self._file = descriptors.Descriptor(fd, path)
-        self._inode, self._size, self._tail = mark.inode, mark.size, _bytes_before(fd, mark.size)
+        self._inode, self._size, self._tail = saved.inode, saved.size, _bytes_before(fd, saved.size)
         size = os.fstat(fd).st_size
-        rebooted = mark.boot != self._boot
-        if size < mark.size or _native.xxh64(self._tail) != mark.tail:
+        rebooted = saved.boot != self._boot
+        if size < saved.size or _native.xxh64(self._tail) != saved.tail:
             self._warn(f"{path}: the file was changed by another program or by a power failure")
-        elif size > mark.size:
-            if rebooted and not mark.synced:
+        elif size > saved.size:
+            if rebooted and not saved.synced:
                 self._warn(f"{path}: lines may be duplicated or missing after a power failure")
             else:
-                self._resuming = mark.appending or rebooted  # The flag is not flushed.
+                self._resuming = saved.appending or rebooted  # The flag is not flushed.
 
     def _find_inode(self, inode: int) -> str | None:
         """Return the path of the current or rotated file that has this inode."""
@@ -375,22 +375,22 @@ class MarkedFile:
                     return name
         return None
 
-    def _read_mark(self) -> Mark | None:
-        mark = _newest(self._mark.fileno())
-        if mark is None and (data := os.pread(self._mark.fileno(), 2 * SLOT + 1, 0)):
-            if not _is_corrupt_mark(data):
+    def _read_checkpoint(self) -> Checkpoint | None:
+        saved = _newest(self._sidecar.fileno())
+        if saved is None and (data := os.pread(self._sidecar.fileno(), 2 * SLOT + 1, 0)):
+            if not _is_corrupt_checkpoint(data):
                 text = "mpqueue needs this name for its offset file; move the existing file away"
                 raise FileExistsError(errno.EEXIST, text, f"{self.path}.mark")
             self._warn(f"{self.path}.mark is corrupt; the last lines may be written twice")
-        return mark
+        return saved
 
-    def _write_mark(self, *, intent: bool = False) -> None:
-        """Write the mark to the next slot of the mark file.
+    def _write_checkpoint(self, *, intent: bool = False) -> None:
+        """Write the checkpoint to the next slot of the checkpoint file.
 
         An intent only flags that an append is starting. It is not flushed, and the next call
         overwrites the same slot (I4).
         """
-        mark = Mark(
+        saved = Checkpoint(
             self._turn + 1,
             self._queue,
             *self._position,
@@ -403,11 +403,11 @@ class MarkedFile:
             intent or self._resuming,
         )
         try:
-            fd = self._mark.fileno()
-            os.pwrite(fd, sector_record.pack(mark._asdict()), SLOT * (mark.turn % 2))
+            fd = self._sidecar.fileno()
+            os.pwrite(fd, sector_record.pack(saved._asdict()), SLOT * (saved.turn % 2))
             if not intent:
                 self._flush(fd)
-                self._turn = mark.turn
+                self._turn = saved.turn
         except OSError as error:
             raise OSError(error.errno, error.strerror, f"{self.path}.mark") from error
 
@@ -417,8 +417,8 @@ def _is_partial_write(found: bytes, data: bytes) -> bool:
     return data.startswith(found) or all(a in (0, b) for a, b in zip(found, data, strict=False))
 
 
-def _is_corrupt_mark(data: bytes) -> bool:
-    """Return whether a file without a valid slot is a mark file rather than an unrelated file."""
+def _is_corrupt_checkpoint(data: bytes) -> bool:
+    """Return whether a file without a valid slot still looks like a checkpoint file."""
     start = b'{"turn"'
     torn = len(data) < 2 * SLOT and start.startswith(data.strip(b"\0")[: len(start)])
     return torn or len(data) == 2 * SLOT
@@ -429,30 +429,30 @@ def _bytes_before(fd: int, size: int) -> bytes:
     return os.pread(fd, size - start, start)
 
 
-def written_from(path: str | os.PathLike[str]) -> str | None:
-    """Return the UUID of the queue that wrote the file, or None if it has no valid mark."""
+def source_uuid(path: str | os.PathLike[str]) -> str | None:
+    """Return the UUID of the queue that wrote the file, or None if it has no valid checkpoint."""
     try:
         fd = os.open(os.path.realpath(path) + ".mark", os.O_RDONLY | os.O_CLOEXEC)
     except FileNotFoundError:
         return None
     try:
-        mark = _newest(fd)
+        saved = _newest(fd)
     finally:
         os.close(fd)
-    return None if mark is None else mark.queue
+    return None if saved is None else saved.queue
 
 
-def _newest(fd: int) -> Mark | None:
+def _newest(fd: int) -> Checkpoint | None:
     slots = (os.pread(fd, SLOT, SLOT * number) for number in (0, 1))
-    marks = [mark for mark in map(_parse, slots) if mark is not None]
-    if len(marks) == 1:  # The torn slot may have had the flag set.
-        return marks[0]._replace(appending=True)
-    return max(marks, default=None)
+    valid = [saved for saved in map(_parse, slots) if saved is not None]
+    if len(valid) == 1:  # The torn slot may have had the flag set.
+        return valid[0]._replace(appending=True)
+    return max(valid, default=None)
 
 
-def _parse(slot: bytes) -> Mark | None:
+def _parse(slot: bytes) -> Checkpoint | None:
     values = sector_record.unpack(slot)
     try:
-        return None if values is None else Mark(**values)
+        return None if values is None else Checkpoint(**values)
     except TypeError:
         return None

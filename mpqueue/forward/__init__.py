@@ -1,8 +1,8 @@
 """Forward the items of a queue to a broker, database, file or command, in order.
 
-The destination is called a sink. It stores the mark (epoch and sequence number) of its last record,
-so forwarding resumes after a crash without gaps or duplicates. A command cannot store a mark and
-may receive a batch twice.
+The destination is called a sink. It stores the offset (epoch and sequence number) of its last
+record, so forwarding resumes after a crash without gaps or duplicates. A command cannot store an
+offset and may receive a batch twice.
 
 >>> from mpqueue.forward import Forwarder, open_sink  # doctest: +SKIP
 >>> with mpqueue.Queue("spool", raw=True) as queue:  # doctest: +SKIP
@@ -11,7 +11,7 @@ may receive a batch twice.
 
 from __future__ import annotations
 
-from mpqueue._model.mark import Mark
+from mpqueue._model.offset import Offset
 from mpqueue.forward.forwarder import Forwarder
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import (
@@ -26,7 +26,7 @@ from mpqueue.forward.sink import (
 
 __all__ = [
     "Forwarder",
-    "Mark",
+    "Offset",
     "Record",
     "RecordRefused",
     "Sink",

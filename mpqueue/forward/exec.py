@@ -7,8 +7,8 @@ The command's exit status determines the outcome:
 - 126 or 127 means that the command cannot be run, and forwarding stops.
 - Any other status, a signal or a timeout causes a retry after a delay.
 
-An interrupted command cannot report its progress, so forwarding resumes from the mark stored in the
-queue. A batch may therefore be repeated, with the same `id` in each line.
+An interrupted command cannot report its progress, so forwarding resumes from the offset stored in
+the queue. A batch may therefore be repeated, with the same `id` in each line.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ import signal
 import subprocess
 from collections.abc import Sequence
 
-from mpqueue._model.mark import Mark
+from mpqueue._model.offset import Offset
 from mpqueue._util.process_reaper import TOKEN_VARIABLE, ProcessReaper
 from mpqueue.forward.jsonl import line
 from mpqueue.forward.record import Record, Source
-from mpqueue.forward.sink import RecordRefused, SinkRefused, SinkUnavailable, Terms
+from mpqueue.forward.sink import RecordRefused, SinkOptions, SinkRefused, SinkUnavailable
 
 _PERMANENT_FAILURES = (os.EX_DATAERR, 100)
 _SIGNALS = {each.value: each.name for each in signal.Signals}
@@ -33,22 +33,22 @@ _CANNOT_RUN = (126, 127)
 class Command:
     """A `Sink` that runs a command for each batch."""
 
-    def __init__(self, url: str, terms: Terms) -> None:
+    def __init__(self, url: str, options: SinkOptions) -> None:
         self._command = url.partition(":")[2]
         if not self._command.strip():
             raise ValueError("the exec: URL has no command; use exec:COMMAND ARG ...")
         self.name = f"exec {_program(self._command)}"
-        self._timeout_s = terms.timeout_s
+        self._timeout_s = options.timeout_s
         self._queue = ""
-        self._confirmed: Mark | None = None
+        self._confirmed: Offset | None = None
         self._reaper: ProcessReaper | None = None
 
     def open(self, source: Source) -> None:
         """Implement `Sink.open`."""
         self._queue, self._confirmed = source.uuid, source.confirmed
 
-    def high_water(self) -> Mark | None:
-        """Implement `Sink.high_water`."""
+    def last_offset(self) -> Offset | None:
+        """Implement `Sink.last_offset`."""
         return self._confirmed
 
     def write(self, batch: Sequence[Record]) -> int:
@@ -56,7 +56,7 @@ class Command:
         while True:
             code = self._run(b"".join(line(self._queue, record) for record in batch))
             if code == 0:
-                self._confirmed = batch[-1].mark
+                self._confirmed = batch[-1].offset
                 return len(batch)
             if code in _CANNOT_RUN:
                 raise SinkRefused(f"the command cannot be run (exit status {code}); check its path")

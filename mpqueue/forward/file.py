@@ -10,17 +10,17 @@ import os
 from collections.abc import Sequence
 from urllib.parse import parse_qsl, unquote, urlsplit
 
-from mpqueue._model.mark import Mark
-from mpqueue._sinks.rotating_file import MarkedFile, written_from
+from mpqueue._model.offset import Offset
+from mpqueue._sinks.rotating_file import RotatingFile, source_uuid
 from mpqueue.forward.jsonl import line
 from mpqueue.forward.record import Record, Source
-from mpqueue.forward.sink import SinkRefused, SinkUnavailable, Terms
+from mpqueue.forward.sink import SinkOptions, SinkRefused, SinkUnavailable
 
 
 class LinesFile:
     """A `Sink` that appends to a rotating file."""
 
-    def __init__(self, url: str, terms: Terms) -> None:
+    def __init__(self, url: str, options: SinkOptions) -> None:
         parts = urlsplit(url)
         self._path = unquote(parts.path)
         if parts.netloc or not self._path or "\0" in self._path:
@@ -31,16 +31,18 @@ class LinesFile:
         self._max_bytes = int(given["max_bytes"]) if "max_bytes" in given else None
         self._backups = int(given["backups"]) if "backups" in given else None
         self.name = f"file {os.path.abspath(self._path)}"
-        self._warn = terms.say
-        self._file: MarkedFile | None = None
+        self._warn = options.on_warning
+        self._file: RotatingFile | None = None
         self._queue = ""
 
     def open(self, source: Source) -> None:
         """Implement `Sink.open`."""
         self.close()
-        self._queue = source.line or source.uuid  # A restored backup continues the same file.
+        self._queue = (
+            source.origin_uuid or source.uuid
+        )  # A restored backup continues the same file.
         try:
-            if self._is_marked():
+            if self._has_checkpoint():
                 if source.renamed:
                     raise SinkRefused(
                         "the file was written under a different queue name; forward to another "
@@ -52,37 +54,37 @@ class LinesFile:
         except OSError as error:
             raise SinkUnavailable(str(error)) from error
 
-    def _is_marked(self) -> bool:
-        """Return whether the file has this queue's mark. Raise SinkRefused if it is unusable."""
+    def _has_checkpoint(self) -> bool:
+        """Return whether the file has this queue's offset. Raise SinkRefused if it is unusable."""
         if os.path.exists(self._path) and not os.path.isfile(self._path):
             raise SinkRefused("the path is not a regular file; use exec: for pipes and devices")
-        queue = written_from(self._path)
+        queue = source_uuid(self._path)
         if queue not in (None, self._queue):
             raise SinkRefused("the file has the items of another queue; choose a different file")
         return queue is not None
 
-    def _open_file(self) -> MarkedFile:
-        self._file = MarkedFile(
+    def _open_file(self) -> RotatingFile:
+        self._file = RotatingFile(
             self._path,
             self._queue,
             synced=True,
             max_bytes=self._max_bytes,
             backups=self._backups,
-            say=self._warn,
+            on_warning=self._warn,
         )
         return self._file
 
-    def high_water(self) -> Mark | None:
-        """Implement `Sink.high_water`."""
+    def last_offset(self) -> Offset | None:
+        """Implement `Sink.last_offset`."""
         return None if self._file is None else self._file.position
 
     def write(self, batch: Sequence[Record]) -> int:
         """Implement `Sink.write`."""
         try:
-            if self._file is None and self._is_marked():
+            if self._file is None and self._has_checkpoint():
                 raise SinkUnavailable("a copy of this queue has started writing to the file")
             file = self._file or self._open_file()
-            file.write((record.mark, line(self._queue, record)) for record in batch)
+            file.write((record.offset, line(self._queue, record)) for record in batch)
         except OSError as error:
             raise SinkUnavailable(str(error)) from error
         return len(batch)
@@ -95,7 +97,7 @@ class LinesFile:
 
 
 def _check_writable(path: str) -> None:
-    """Raise OSError unless the file and its mark file can be written or created."""
+    """Raise OSError unless the file and its checkpoint file can be written or created."""
     for name in (path, f"{path}.mark"):
         try:
             os.close(os.open(name, os.O_RDWR | os.O_CLOEXEC))

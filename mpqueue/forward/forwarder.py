@@ -1,13 +1,13 @@
 """The forwarding loop, which reserves a batch, writes it to the sink and acks it.
 
-I1  An item is acked only after the sink has confirmed it or reported a mark that covers it.
+I1  An item is acked only after the sink has confirmed it or reported an offset that covers it.
 I2  After an error, unconfirmed items are released without counting a delivery attempt, and the next
-    connection reads the sink's mark again.
-I3  Records are sent in mark order without gaps, so the sink's last record implies all earlier ones.
-    A delayed item gets its mark when it becomes due.
+    connection reads the sink's offset again.
+I3  Records are sent in offset order without gaps, so the sink's last record implies all earlier
+    ones. A delayed item gets its offset when it becomes due.
 
 If the process crashes between a confirmation and the ack, the redelivered items are at or below the
-sink's mark and are acked without being sent.
+sink's offset and are acked without being sent.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ from mpqueue import _native
 from mpqueue._core.consumer import Consumer
 from mpqueue._core.forward_state import State, StateFile, name_of
 from mpqueue._core.queue import Queue
-from mpqueue._model.mark import Mark
-from mpqueue._sinks.offsets import Marks
+from mpqueue._model.offset import Offset
+from mpqueue._sinks.offsets import Offsets
 from mpqueue._util import descriptors, log
 from mpqueue._util.backoff import Backoff
 from mpqueue._util.plural import count
@@ -37,7 +37,7 @@ from mpqueue.forward.feed import Batch, Feed
 from mpqueue.forward.record import Record, Records, Source
 from mpqueue.forward.sink import RecordRefused, Sink, SinkLost, SinkUnavailable
 
-_NO_MARK: Mark = (0, 0)
+_NO_OFFSET: Offset = (0, 0)
 _IDLE_CHECK_S = 5.0
 """Seconds between checks of an idle sink. A loss must be detected before `retain` expires."""
 
@@ -56,12 +56,12 @@ class Forwarder:
         batch: The maximum number of records in a batch.
         batch_bytes: The maximum total body size of a batch, in bytes.
         linger: Seconds to wait for more items after the first item of a batch.
-        patience: Seconds to keep retrying an unavailable sink. With None, a failure of the first
-            connection is raised, and later failures are retried indefinitely.
+        retry_timeout: Seconds to keep retrying an unavailable sink. With None, a failure of the
+            first connection is raised, and later failures are retried indefinitely.
         wait: Seconds to wait for another consumer to exit.
         strict: Raise `SinkLost` if the sink has lost records that cannot be resent. A sink at a new
             address is then also expected to have all previously confirmed records.
-        say: Receives warnings for the operator. By default they are logged.
+        on_warning: Receives warnings for the operator. By default they are logged.
 
     Raises:
         ValueError: An argument is invalid, or the queue must be opened with `raw=True`.
@@ -77,7 +77,7 @@ class Forwarder:
     """An upper bound on the number of records that the sink lost and that could not be resent."""
     dead: int = 0
     """The number of items that were dead-lettered, usually because the sink rejected them."""
-    damaged: int = 0
+    loss_events: int = 0
     """The number of times that corrupt data in the queue was skipped."""
 
     def __init__(
@@ -89,10 +89,10 @@ class Forwarder:
         batch: int = 512,
         batch_bytes: int = 8 << 20,
         linger: float = 0.02,
-        patience: float | None = None,
+        retry_timeout: float | None = None,
         wait: float | None = None,
         strict: bool = False,
-        say: Callable[[str], object] | None = None,
+        on_warning: Callable[[str], object] | None = None,
     ) -> None:
         if not batch >= 1 or not batch_bytes >= 1:
             raise ValueError(f"batch ({batch}) and batch_bytes ({batch_bytes}) must be at least 1")
@@ -108,19 +108,19 @@ class Forwarder:
         self._batch = batch
         self._batch_bytes = batch_bytes
         self._linger = linger
-        self._patience = patience
+        self._retry_timeout = retry_timeout
         self._wait = wait
         self._strict = strict
-        self._warn = say or (lambda text: log.warn("%s", text))
-        self._marks = Marks(queue)
-        self._records = Records(self._marks)
+        self._warn = on_warning or (lambda text: log.warn("%s", text))
+        self._offsets = Offsets(queue)
+        self._records = Records(self._offsets)
         self._backoff = Backoff()
         self._reached = False
         self._failing_since: float | None = None
         self._last_error = ""
         self._writes_failing = False  # The sink accepts connections, but writes fail.
-        self._last: Mark = _NO_MARK  # Includes records sent by the original of a backup.
-        self._sink_mark: Mark | None = None  # The expected result of high_water().
+        self._last: Offset = _NO_OFFSET  # Includes records sent by the original of a backup.
+        self._sink_offset: Offset | None = None  # The expected result of last_offset().
         self._receipt = 0  # The sink's receipt for `_last`.
         self._renamed = False
 
@@ -128,7 +128,7 @@ class Forwarder:
         self,
         *,
         once: bool = False,
-        alive: Callable[[], object] = lambda: None,
+        heartbeat: Callable[[], object] = lambda: None,
         interval: float = math.inf,
     ) -> None:
         """Take the consumer role and forward items until the queue is sealed and drained.
@@ -138,33 +138,33 @@ class Forwarder:
 
         Args:
             once: Return as soon as no item is ready.
-            alive: A heartbeat callback, called between batches, between retries and while idle.
+            heartbeat: A heartbeat callback, called between batches, between retries and while idle.
             interval: The maximum number of seconds between heartbeats while idle.
 
         Raises:
             ConsumerBusy: The queue already has a consumer.
-            SinkUnavailable: The sink was unavailable for longer than `patience`.
+            SinkUnavailable: The sink was unavailable for longer than `retry_timeout`.
             SinkRefused: The sink is misconfigured or does not match this queue.
             SinkLost: `strict` is set, and the sink has lost records that cannot be resent.
             Poisoned: The queue is poisoned, and all deliverable items have been sent.
         """
         with self._queue.consumer(wait=self._wait) as consumer:
             feed = Feed(consumer, self._records, self._batch, self._batch_bytes)
-            if hasattr(self._sink, "meanwhile"):
-                self._sink.meanwhile = feed.prefetch
+            if hasattr(self._sink, "prefetch"):
+                self._sink.prefetch = feed.prefetch
             confirmed = StateFile(self._queue)
             dead_before = self._queue.stats().dead_items - self.dead
             try:
                 while True:
                     try:
                         self._connect(confirmed)
-                        self._pump(feed, confirmed, once, alive, interval)
+                        self._pump(feed, confirmed, once, heartbeat, interval)
                         return
                     except SinkUnavailable as error:
                         feed.release()
                         self._sink.close()
                         self._pause(error)
-                        alive()
+                        heartbeat()
             finally:
                 self._sink.close()
                 confirmed.close()
@@ -173,13 +173,13 @@ class Forwarder:
                 with contextlib.suppress(MpqueueError):
                     self.dead = self._queue.stats().dead_items - dead_before
 
-    def check(self) -> Mark | None:
+    def check(self) -> Offset | None:
         """Connect to the sink and verify that it matches the queue, without sending or acking.
 
         The consumer role is held during the call.
 
         Returns:
-            The mark of the sink's last record from this queue, or None if it has none.
+            The offset of the sink's last record from this queue, or None if it has none.
 
         Raises:
             ConsumerBusy: The queue already has a consumer.
@@ -199,19 +199,19 @@ class Forwarder:
         feed: Feed,
         confirmed: StateFile,
         once: bool,
-        alive: Callable[[], object],
+        heartbeat: Callable[[], object],
         interval: float,
     ) -> None:
         timeout = 0 if once else min(interval, _IDLE_CHECK_S)
         checked_at = time.monotonic()
         while True:
-            alive()
+            heartbeat()
             try:
                 batch = feed.take(0 if once else self._linger, timeout)
             except Sealed:
                 return
             except Corrupt as error:  # The consumer has skipped the corrupt data.
-                self.damaged += 1
+                self.loss_events += 1
                 self._warn(str(error))
                 continue
             if batch is not None:
@@ -223,7 +223,7 @@ class Forwarder:
                 return
             if time.monotonic() - checked_at >= _IDLE_CHECK_S:
                 checked_at = time.monotonic()
-                if self._sink.high_water() != self._sink_mark:
+                if self._sink.last_offset() != self._sink_offset:
                     raise SinkUnavailable("the sink's last record is not the one that it confirmed")
                 self._note_success()
 
@@ -231,10 +231,10 @@ class Forwarder:
         now = time.monotonic()
         if self._failing_since is None:
             self._failing_since = now
-        if self._patience is None:
+        if self._retry_timeout is None:
             if not self._reached:
                 raise error
-        elif now - self._failing_since >= self._patience:
+        elif now - self._failing_since >= self._retry_timeout:
             raise error
         if str(error) != self._last_error:
             self._last_error = str(error)
@@ -257,19 +257,19 @@ class Forwarder:
         if done:
             reconcile.check_skipped(self._queue, records[:done], confirmed.state)
             self.skipped += done
-            known = bisect_right(records, confirmed.state.mark or _NO_MARK, key=itemgetter(0))
+            known = bisect_right(records, confirmed.state.offset or _NO_OFFSET, key=itemgetter(0))
             if known < done:
                 self._confirm(confirmed, records[known:done])
             consumer.ack_up_to(items[done - 1].seq + 1)
         if done < len(items):
-            self._offer(confirmed, records)
+            self._record_intent(confirmed, records)
         try:
             while done < len(items):
-                taken = self._write(records[done:] if done else records)
-                if taken:
-                    self._confirm(confirmed, records[done : done + taken])
-                    self.sent += taken
-                    done += taken
+                accepted = self._write(records[done:] if done else records)
+                if accepted:
+                    self._confirm(confirmed, records[done : done + accepted])
+                    self.sent += accepted
+                    done += accepted
                     consumer.ack_up_to(items[done - 1].seq + 1)
                 else:
                     items[done].dead_letter(self._refusal)
@@ -282,28 +282,28 @@ class Forwarder:
     def _write(self, records: Sequence[Record]) -> int:
         """Return the number of records accepted, or 0 if the first was rejected permanently."""
         try:
-            taken = self._sink.write(records)
+            accepted = self._sink.write(records)
         except RecordRefused as error:
             self._refusal = str(error)
-            self._warn(f"{self._sink.name}: record {records[0].mark[1]}: {error}")
+            self._warn(f"{self._sink.name}: record {records[0].offset[1]}: {error}")
             return 0
-        if taken < 1:
+        if accepted < 1:
             raise SinkUnavailable("the sink accepted no records")
-        self._last = self._sink_mark = records[taken - 1].mark
+        self._last = self._sink_offset = records[accepted - 1].offset
         self._receipt = getattr(self._sink, "receipt", 0)
         self._note_success()
-        return taken
+        return accepted
 
-    def _offer(self, confirmed: StateFile, records: Sequence[Record]) -> None:
+    def _record_intent(self, confirmed: StateFile, records: Sequence[Record]) -> None:
         state = confirmed.state
-        epoch, seq = max(state.offered, records[-1].mark)
+        epoch, seq = max(state.offered, records[-1].offset)
         latest = max(state.offered_time, *map(attrgetter("enqueued_at"), records))
         confirmed.save(state._replace(offered_epoch=epoch, offered_seq=seq, offered_time=latest))
 
     def _confirm(self, confirmed: StateFile, records: Sequence[Record]) -> None:
         state = confirmed.state
-        epoch, seq = records[-1].mark
-        since = state.since if state.seq else records[0].mark[1] - 1
+        epoch, seq = records[-1].offset
+        since = state.since if state.seq else records[0].offset[1] - 1
         sent = state.sent + len(records)
         confirmed.save(
             state._replace(epoch=epoch, seq=seq, since=since, sent=sent, receipt=self._receipt)
@@ -313,21 +313,21 @@ class Forwarder:
 
     def _connect(self, confirmed: StateFile) -> None:
         state, last = self._handshake(confirmed.state)
-        if state.mark is not None:
+        if state.offset is not None:
             # Record a loss immediately, because writes by other clients could hide it later.
-            state = state._replace(receipt=self._receipt if last and last >= state.mark else -1)
+            state = state._replace(receipt=self._receipt if last and last >= state.offset else -1)
         if state != confirmed.state:  # Saved after connecting, so a wrong URL changes nothing.
             confirmed.save(state)
             confirmed.sync()
-        expected = state.mark
-        self._last = last or _NO_MARK
+        expected = state.offset
+        self._last = last or _NO_OFFSET
         self._reached = True
         if not self._writes_failing:
             self._note_success()
         if expected is not None and self._last < expected:
             self._resend_lost(confirmed, expected)
 
-    def _handshake(self, before: State) -> tuple[State, Mark | None]:
+    def _handshake(self, before: State) -> tuple[State, Offset | None]:
         """Open the sink, and return its forwarding state and its sink offset."""
         address_hash = f"{_native.xxh64(self._sink.name.encode()):016x}"
         name = self._name or before.name or name_of(self._queue.path)
@@ -336,7 +336,7 @@ class Forwarder:
         if same == before:
             return same, self._open(same)
         reset = same._replace(epoch=0, seq=0, since=0, receipt=0)
-        if self._renamed or before.mark is None:
+        if self._renamed or before.offset is None:
             return reset, self._open(reset)
         # A sink at a new address is treated as a replica if it has records from this queue.
         if self._strict or self._find(reset) is not None:
@@ -349,43 +349,43 @@ class Forwarder:
         )
         return reset, None
 
-    def _open(self, state: State) -> Mark | None:
+    def _open(self, state: State) -> Offset | None:
         last = self._find(state)
         if last is not None:
-            reconcile.check_mark(self._queue, self._marks, last, state)
+            reconcile.check_offset(self._queue, self._offsets, last, state)
         return last
 
-    def _find(self, state: State) -> Mark | None:
+    def _find(self, state: State) -> Offset | None:
         last, self._receipt = self._query(self._queue.uuid, state)
-        # A sink without its own mark may echo the one that a backup inherited from its original.
-        inherited = last is None or (last == state.mark and last[0] < self._marks.first_epoch)
-        if inherited and self._marks.ancestors:
+        # A sink without its own offset may echo the one that a backup inherited from its original.
+        inherited = last is None or (last == state.offset and last[0] < self._offsets.first_epoch)
+        if inherited and self._offsets.ancestors:
             original, receipt = self._last_of_original(state)
             self._sink.close()
             last, self._receipt = self._query(self._queue.uuid, state)
-            if original > (last or _NO_MARK):
+            if original > (last or _NO_OFFSET):
                 last, self._receipt = original, receipt
         return last
 
-    def _query(self, uuid: str, state: State) -> tuple[Mark | None, int]:
+    def _query(self, uuid: str, state: State) -> tuple[Offset | None, int]:
         """Open the sink for the queue with this UUID, and return its sink offset and receipt."""
-        host, line = socket.gethostname(), self._queue._files_uuid
-        source = Source(uuid, state.name, host, state.mark, line, state.receipt, self._renamed)
+        host, origin = socket.gethostname(), self._queue._files_uuid
+        source = Source(uuid, state.name, host, state.offset, origin, state.receipt, self._renamed)
         descriptors.reserve_standard_streams()
         self._sink.open(source)
-        self._sink_mark = self._sink.high_water()
-        return self._sink_mark, getattr(self._sink, "receipt", 0)
+        self._sink_offset = self._sink.last_offset()
+        return self._sink_offset, getattr(self._sink, "receipt", 0)
 
-    def _last_of_original(self, state: State) -> tuple[Mark, int]:
-        """Return the mark and receipt of the last item in this backup that its original sent."""
-        for uuid, epoch in reversed(self._marks.ancestors):
+    def _last_of_original(self, state: State) -> tuple[Offset, int]:
+        """Return the offset and receipt of the last item in this backup that its original sent."""
+        for uuid, epoch in reversed(self._offsets.ancestors):
             self._sink.close()
             last, receipt = self._query(uuid, state)
             if last is not None:  # Exclude items that were put after the backup was taken.
-                return min(last, (epoch, self._marks.first_own() - 1)), receipt
-        return _NO_MARK, 0
+                return min(last, (epoch, self._offsets.first_own() - 1)), receipt
+        return _NO_OFFSET, 0
 
-    def _resend_lost(self, confirmed: StateFile, expected: Mark) -> None:
+    def _resend_lost(self, confirmed: StateFile, expected: Offset) -> None:
         """Resend the confirmed records that the sink has lost, if the queue still has them."""
         state = confirmed.state
         from_seq = max(self._last[1], state.since)
@@ -424,9 +424,9 @@ class Forwarder:
 
     def _resend(self, batch: Sequence[Record]) -> None:
         while batch:
-            taken = self._write(batch)
-            self.resent += taken
-            batch = batch[max(1, taken) :]
+            accepted = self._write(batch)
+            self.resent += accepted
+            batch = batch[max(1, accepted) :]
 
 
 def _batches(records: Iterable[Record], max_items: int, max_bytes: int) -> Iterable[list[Record]]:

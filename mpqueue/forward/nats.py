@@ -3,10 +3,10 @@
 Records are published to the subject `mpq.NAME.UUID` with the message id UUID:EPOCH:SEQ:HASH, so the
 server drops late duplicates from an abandoned connection. The server compares ids across subjects
 and acknowledges duplicates as stored. The hash of the subject, time and body prevents it from
-dropping a different item with the same mark. Ids without a hash are also recognized.
+dropping a different item with the same offset. Ids without a hash are also recognized.
 
 A batch is pipelined, so a leader election or a nearly full stream can leave a gap in it. Each
-message therefore names its predecessor, and the sink's mark is the end of the unbroken chain.
+message therefore names its predecessor, and the sink's offset is the end of the unbroken chain.
 Messages after a gap are resent, and the server deduplicates them within `duplicate_window`. Near
 the stream's limits, messages are sent one at a time to avoid gaps.
 
@@ -33,9 +33,9 @@ from nats.js import api
 from nats.js import errors as js_errors
 
 from mpqueue import _native
-from mpqueue._model.mark import Mark
+from mpqueue._model.offset import Offset
 from mpqueue.forward.record import Record, Source
-from mpqueue.forward.sink import RecordRefused, SinkRefused, SinkUnavailable, Terms
+from mpqueue.forward.sink import RecordRefused, SinkOptions, SinkRefused, SinkUnavailable
 from mpqueue.forward.url import redacted, split
 
 T = TypeVar("T")
@@ -44,36 +44,36 @@ STREAM = "mpq"
 """The name of the stream that --create sets up. All queues share it."""
 HEADERS = "Mpq-Headers"
 AFTER = "Mpq-After"
-WHOLE = "Mpq-Whole"
+CONTIGUOUS = "Mpq-Whole"
 
 _GAP_SEARCH_LIMIT = 8192  # The number of messages searched for a gap. A batch must be smaller.
 _OVERHEAD = 512
 _HEADERS_MAX = 65_535
 _TOO_LARGE = (10054, 10097)  # The error codes for an oversized message and for oversized headers.
-_NO_MARK: Mark = (0, 0)
+_NO_OFFSET: Offset = (0, 0)
 
 
 class NatsSubject:
     """A `Sink` that publishes to a JetStream subject."""
 
-    def __init__(self, url: str, terms: Terms) -> None:
+    def __init__(self, url: str, options: SinkOptions) -> None:
         parts = split(url)
         if not parts.hostname or parts.port == 0:
             raise ValueError(f"{redacted(url)!r} has no host; use nats://HOST")
         self.name = redacted(url)
         self.receipt = 0
         self._url = url
-        self._terms = terms
+        self._options = options
         self._loop: asyncio.AbstractEventLoop
         self._thread: threading.Thread | None = None
         self._client: Any = None
         self._stream = ""
         self._subject = ""
         self._uuid = ""
-        self._confirmed: Mark | None = None
-        self._resend_until: Mark = _NO_MARK  # Records up to this mark are resends.
-        self._last: Mark = _NO_MARK
-        self._mark_read = False  # Whether high_water() was called on this connection.
+        self._confirmed: Offset | None = None
+        self._resend_until: Offset = _NO_OFFSET  # Records up to this offset are resends.
+        self._last: Offset = _NO_OFFSET
+        self._offset_read = False  # Whether last_offset() was called on this connection.
         self._inbox = ""
         self._batch_id = 0
         self._writing: asyncio.Task[Any] | None = None
@@ -86,24 +86,24 @@ class NatsSubject:
         """Implement `Sink.open`."""
         self.close()
         self._uuid, self._confirmed = source.uuid, source.confirmed
-        self.receipt, self._mark_read = source.receipt, False
-        self._resend_until = source.confirmed or _NO_MARK
+        self.receipt, self._offset_read = source.receipt, False
+        self._resend_until = source.confirmed or _NO_OFFSET
         self._subject = f"mpq.{source.name}.{source.uuid}"
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
         self._thread.start()
         self._run(self._connect())
 
-    def high_water(self) -> Mark | None:
-        """Implement `Sink.high_water`."""
+    def last_offset(self) -> Offset | None:
+        """Implement `Sink.last_offset`."""
         found, self.receipt = self._run(self._find_last())
-        self._last = found or _NO_MARK
-        self._confirmed, self._mark_read = found, True
+        self._last = found or _NO_OFFSET
+        self._confirmed, self._offset_read = found, True
         return found
 
     def write(self, batch: Sequence[Record]) -> int:
         """Implement `Sink.write`."""
-        return self._run(self._publish(batch[: _GAP_SEARCH_LIMIT // 2]), self._terms.timeout_s)
+        return self._run(self._publish(batch[: _GAP_SEARCH_LIMIT // 2]), self._options.timeout_s)
 
     def close(self) -> None:
         """Implement `Sink.close`."""
@@ -152,7 +152,7 @@ class NatsSubject:
                 allow_reconnect=False,
                 max_reconnect_attempts=1,
                 reconnect_time_wait=0,
-                connect_timeout=self._terms.timeout_s,
+                connect_timeout=self._options.timeout_s,
                 error_cb=on_error,
                 closed_cb=on_close,
                 name=self._subject,
@@ -161,11 +161,11 @@ class NatsSubject:
             raise next(iter(failures), SinkUnavailable("no server can be reached")) from None
         self._inbox = self._client.new_inbox()
         await self._client.subscribe(f"{self._inbox}.*.*", cb=self._note_ack)
-        self._js = self._client.jetstream(timeout=self._terms.timeout_s)
+        self._js = self._client.jetstream(timeout=self._options.timeout_s)
         try:
             self._stream = await self._js.find_stream_name_by_subject(self._subject)
         except js_errors.NotFoundError:
-            if not self._terms.create:
+            if not self._options.create:
                 raise SinkUnavailable(
                     f"no stream matches the subject {self._subject}; pass --create to create one"
                 ) from None
@@ -178,12 +178,12 @@ class NatsSubject:
         config = found.config
         self._readers_remove = config.retention != api.RetentionPolicy.LIMITS
         unread = config.retention == api.RetentionPolicy.INTEREST and not found.state.consumer_count
-        if unread and not self._terms.allow_weak:
+        if unread and not self._options.allow_weak:
             raise SinkUnavailable(
                 f"the stream {self._stream} has interest retention but no consumers, so it would "
                 "discard messages; add a consumer, or pass --allow-weak"
             )
-        if (limit := _discarding_limit(config)) and not self._terms.allow_weak:
+        if (limit := _discarding_limit(config)) and not self._options.allow_weak:
             raise SinkRefused(
                 f"the stream {self._stream} discards unread messages when it reaches {limit}; "
                 "configure it to discard new messages, remove the limit, or pass --allow-weak"
@@ -202,18 +202,18 @@ class NatsSubject:
             with contextlib.suppress(AttributeError):  # The client never connected.
                 client._transport._io_writer.transport.abort()
             with contextlib.suppress(errors.Error, OSError):
-                await asyncio.wait_for(client.close(), self._terms.timeout_s)
+                await asyncio.wait_for(client.close(), self._options.timeout_s)
         others = asyncio.all_tasks() - {asyncio.current_task()}
         for task in others:
             task.cancel()
         await asyncio.gather(*others, return_exceptions=True)
 
-    async def _find_last(self) -> tuple[Mark | None, int]:
-        """Return the mark at the end of the unbroken chain, and its receipt."""
+    async def _find_last(self) -> tuple[Offset | None, int]:
+        """Return the offset at the end of the unbroken chain, and its receipt."""
         last = await self._message(subject=self._subject)
-        if last is not None and self._mark(last) == self._confirmed:
+        if last is not None and self._offset(last) == self._confirmed:
             return self._confirmed, last.seq
-        end = self._confirmed or _NO_MARK
+        end = self._confirmed or _NO_OFFSET
         intact = await self._confirmed_is_intact(last)
         links, receipts, contiguous = await self._chain(last)
         if intact:
@@ -227,28 +227,28 @@ class NatsSubject:
             contiguous = max(contiguous, min(links))
         while contiguous in links:
             contiguous = links[contiguous]
-        return (None, 0) if contiguous == _NO_MARK else (contiguous, receipts[contiguous])
+        return (None, 0) if contiguous == _NO_OFFSET else (contiguous, receipts[contiguous])
 
-    async def _chain(self, last: Any) -> tuple[dict[Mark, Mark], dict[Mark, int], Mark]:
+    async def _chain(self, last: Any) -> tuple[dict[Offset, Offset], dict[Offset, int], Offset]:
         """Read the newest messages.
 
         Returns:
-            The successor of each mark, the receipt of each mark, and the highest mark whose message
-            has the `Mpq-Whole` header.
+            The successor of each offset, the receipt of each offset, and the highest offset whose
+            message has the `Mpq-Whole` header.
         """
-        links: dict[Mark, Mark] = {}
-        receipts: dict[Mark, int] = {}
-        contiguous = _NO_MARK
+        links: dict[Offset, Offset] = {}
+        receipts: dict[Offset, int] = {}
+        contiguous = _NO_OFFSET
         seq, until, back = (last.seq, last.seq + 1, 64) if last else (0, 0, 0)
-        while seq < until and contiguous == _NO_MARK and self._confirmed not in receipts:
+        while seq < until and contiguous == _NO_OFFSET and self._confirmed not in receipts:
             at = seq
             while at < until and (
                 message := await self._message(seq=at, subject=self._subject, next=True)
             ):
-                mark = self._mark(message)
-                links[self._after(message)], receipts[mark] = mark, message.seq
-                if WHOLE in message.headers:
-                    contiguous = max(contiguous, mark)
+                offset = self._offset(message)
+                links[self._after(message)], receipts[offset] = offset, message.seq
+                if CONTIGUOUS in message.headers:
+                    contiguous = max(contiguous, offset)
                 at = message.seq + 1
             if len(links) >= _GAP_SEARCH_LIMIT:
                 break
@@ -263,11 +263,11 @@ class NatsSubject:
         if self._confirmed is None or self.receipt < 0:
             return False
         if self.receipt and (message := await self._message(seq=self.receipt)):
-            return message.subject == self._subject and self._mark(message) >= self._confirmed
+            return message.subject == self._subject and self._offset(message) >= self._confirmed
         # Limits remove the oldest messages first, so an older survivor indicates a loss. A server
         # that crashed may keep its sequence counter even though it lost messages.
-        older = last is not None and self._mark(last) < self._confirmed
-        if older and not self._readers_remove and not self._mark_read:
+        older = last is not None and self._offset(last) < self._confirmed
+        if older and not self._readers_remove and not self._offset_read:
             return False
         state = (await self._js.stream_info(self._stream)).state
         return bool(self.receipt <= state.last_seq and state.messages < state.last_seq)
@@ -283,35 +283,35 @@ class NatsSubject:
         which = _native.xxh64(f"{self._subject}{enqueued_at:.3f}".encode()) ^ _native.xxh64(body)
         return f"{self._uuid}:{epoch}:{seq}:{which:x}"
 
-    def _mark(self, message: Any) -> Mark:
-        uuid, *mark = (message.headers or {}).get("Nats-Msg-Id", "").split(":")
-        if uuid != self._uuid or len(mark) not in (2, 3):
+    def _offset(self, message: Any) -> Offset:
+        uuid, *offset = (message.headers or {}).get("Nats-Msg-Id", "").split(":")
+        if uuid != self._uuid or len(offset) not in (2, 3):
             raise SinkRefused(
                 f"subject {self._subject} has messages from another publisher; use another --name"
             )
-        return int(mark[0]), int(mark[1])
+        return int(offset[0]), int(offset[1])
 
-    def _after(self, message: Any) -> Mark:
+    def _after(self, message: Any) -> Offset:
         epoch, _, seq = message.headers[AFTER].partition(":")
         return int(epoch), int(seq)
 
     async def _publish(self, batch: Sequence[Record]) -> int:
         self._writing = asyncio.current_task()
         batch = self._within_limits(batch)
-        if batch[0].mark < self._resend_until:
+        if batch[0].offset < self._resend_until:
             # _find_last() cannot detect a gap before the first message or the confirmed one.
-            below = [record for record in batch if record.mark < self._resend_until]
-            batch = below[:1] if self._last == _NO_MARK else below
+            below = [record for record in batch if record.offset < self._resend_until]
+            batch = below[:1] if self._last == _NO_OFFSET else below
         if self._bounded and not await self._has_capacity(batch):
             batch = batch[:1]
         # A stream can be restored from a backup without closing this connection.
         if self.receipt and not await self._confirmed_is_intact():
             raise SinkUnavailable("the sink's last record is not the one that it confirmed")
-        taken = await self._send(batch[:-1] or batch)
-        if taken == len(batch) - 1:
+        accepted = await self._send(batch[:-1] or batch)
+        if accepted == len(batch) - 1:
             with contextlib.suppress(RecordRefused):  # The next write reports this record.
-                taken += await self._send(batch[-1:])
-        return taken
+                accepted += await self._send(batch[-1:])
+        return accepted
 
     async def _send(self, batch: Sequence[Record]) -> int:
         self._batch_id += 1
@@ -320,22 +320,22 @@ class NatsSubject:
         self._wanted = len(batch)
         before = self._last
         for number, record in enumerate(batch):
-            mark, body, headers, _ = record
+            offset, body, headers, _ = record
             fields = {"Nats-Msg-Id": self._id(record), AFTER: f"{before[0]}:{before[1]}"}
             if not number:
-                fields[WHOLE] = "1"
+                fields[CONTIGUOUS] = "1"
             if headers:
                 fields[HEADERS] = json.dumps(dict(headers))
             reply = f"{self._inbox}.{self._batch_id}.{number}"
             await self._client.publish(self._subject, body, reply=reply, headers=fields)
-            before = mark
+            before = offset
         await self._settled.wait()
-        taken = self._taken()
-        self._last = self._confirmed = batch[taken - 1].mark
-        self.receipt = self._acks[str(taken - 1)]["seq"]
-        return taken
+        accepted = self._count_accepted()
+        self._last = self._confirmed = batch[accepted - 1].offset
+        self.receipt = self._acks[str(accepted - 1)]["seq"]
+        return accepted
 
-    def _taken(self) -> int:
+    def _count_accepted(self) -> int:
         """Return the length of the batch prefix that the server has acknowledged."""
         for number in range(self._wanted):
             answer = self._acks[str(number)]

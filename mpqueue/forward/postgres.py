@@ -1,10 +1,10 @@
 """The PostgreSQL sink, for libpq URLs such as `postgresql://USER@HOST/DATABASE`.
 
-The table `mpq_message` holds the records of all queues, and `mpq_source` holds each queue's mark.
-Both are updated in one transaction. Readers can delete records without affecting the mark.
+The table `mpq_message` holds the records of all queues, and `mpq_source` holds each queue's offset.
+Both are updated in one transaction. Readers can delete records without affecting the offset.
 
-The mark is updated only if it has the expected value. If an abandoned connection commits late, the
-next write fails and the forwarder reads the mark again.
+The offset is updated only if it has the expected value. If an abandoned connection commits late,
+the next write fails and the forwarder reads the offset again.
 
 Both tables are keyed by UUID. The queue's own UUID is used for the first name under which it sends
 records. Any other name is a separate source, with a UUID derived from the queue's UUID and name.
@@ -27,11 +27,11 @@ import psycopg
 from psycopg import errors, pq, sql
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from mpqueue._model.mark import Mark
+from mpqueue._model.offset import Offset
 from mpqueue._sinks.database import Postgres
 from mpqueue.forward.postgres_copy import Copy
 from mpqueue.forward.record import Record, Source
-from mpqueue.forward.sink import RecordRefused, SinkRefused, SinkUnavailable, Terms
+from mpqueue.forward.sink import RecordRefused, SinkOptions, SinkRefused, SinkUnavailable
 from mpqueue.forward.url import check
 from mpqueue.forward.watchdog import Watchdog
 
@@ -86,18 +86,18 @@ _REFUSALS = (
 class PostgresTables:
     """A `Sink` that copies records into a PostgreSQL table."""
 
-    def __init__(self, url: str, terms: Terms) -> None:
+    def __init__(self, url: str, options: SinkOptions) -> None:
         given = _parse(url)
         place = {key: given.get(key) for key in ("user", "host", "port", "dbname", "options")}
         self.name = "postgresql " + " ".join(f"{k}={v}" for k, v in place.items() if v is not None)
-        self.meanwhile: Callable[[], None] = lambda: None
+        self.prefetch: Callable[[], None] = lambda: None
         self._url = url
-        self._terms = terms
+        self._options = options
         self._session: Any = None
         self._watchdog: Watchdog
         self._queue, self._source_name = uuid.UUID(int=0), ""
         self._warned = False
-        self._mark: Mark = (0, 0)  # The epoch and next sequence number, as in mpq_source.
+        self._offset: Offset = (0, 0)  # The epoch and next sequence number, as in mpq_source.
 
     def open(self, source: Source) -> None:
         """Implement `Sink.open`."""
@@ -107,21 +107,21 @@ class PostgresTables:
             self._session = psycopg.connect(
                 self._url,
                 autocommit=True,
-                connect_timeout=math.ceil(self._terms.timeout_s),
+                connect_timeout=math.ceil(self._options.timeout_s),
                 application_name=f"mpqueue forward {source.name}",
             )
-        self._watchdog = Watchdog(self._session.fileno(), self._terms.timeout_s)
+        self._watchdog = Watchdog(self._session.fileno(), self._options.timeout_s)
         with self._errors(), self._watchdog.limit():
             self._quoted = sql.Literal(source.name).as_bytes(self._session)
             database = Postgres(self._session)
             _, weakness = database.settings()
-            if weakness and not self._terms.allow_weak:
+            if weakness and not self._options.allow_weak:
                 raise SinkRefused(
                     f"the database can lose a commit in a power failure: {weakness}, or pass "
                     "--allow-weak"
                 )
             for table, columns in _TABLES.items():
-                if self._terms.create:
+                if self._options.create:
                     database.create(table, f"CREATE TABLE {table} ({columns})")
             self._queue = self._claim(source)
 
@@ -138,12 +138,12 @@ class PostgresTables:
             f"row {other} of mpq_source is not named {source.name}; use another --name"
         )
 
-    def high_water(self) -> Mark | None:
-        """Implement `Sink.high_water`."""
+    def last_offset(self) -> Offset | None:
+        """Implement `Sink.last_offset`."""
         query = "SELECT epoch, next_seq FROM mpq_source WHERE queue = %s AND name = %s"
         with self._errors(), self._watchdog.limit():
             row = self._session.execute(query, [self._queue, self._source_name]).fetchone()
-        epoch, next_seq = self._mark = row or (0, 0)
+        epoch, next_seq = self._offset = row or (0, 0)
         return (epoch, next_seq - 1) if epoch else None
 
     def write(self, batch: Sequence[Record]) -> int:
@@ -152,11 +152,13 @@ class PostgresTables:
             batch = list(takewhile(lambda record: len(record.body) <= _BODY_MAX, batch))
             if not batch:
                 raise RecordRefused(f"the body exceeds the PostgreSQL limit of {_BODY_MAX} bytes")
-        stored: set[Mark] | None = None
+        stored: set[Offset] | None = None
         with self._errors():
             while True:
-                epoch, seq = batch[-1].mark
-                new = [record for record in batch if record.mark not in stored] if stored else batch
+                epoch, seq = batch[-1].offset
+                new = (
+                    [record for record in batch if record.offset not in stored] if stored else batch
+                )
                 try:
                     with self._watchdog.limit():
                         self._copy((epoch, seq + 1), new)
@@ -165,12 +167,12 @@ class PostgresTables:
                     if not error.sqlstate or _NON_ROW_ERRORS.match(error.sqlstate):
                         raise
                     if isinstance(error, errors.UniqueViolation) and stored is None:
-                        stored = self._stored_marks(batch)
+                        stored = self._stored_offsets(batch)
                     elif len(batch) > 1:
                         batch = batch[: len(batch) // 2]  # Isolate the rejected row.
                     else:
                         with self._watchdog.limit():
-                            self._copy(self._mark, [])  # Raises if the row was not the cause.
+                            self._copy(self._offset, [])  # Raises if the row was not the cause.
                         raise RecordRefused(_line(error)) from error
 
     def close(self) -> None:
@@ -180,9 +182,9 @@ class PostgresTables:
             self._session.close()
             self._session = None
 
-    def _copy(self, mark: Mark, batch: Sequence[Record]) -> None:
+    def _copy(self, offset: Offset, batch: Sequence[Record]) -> None:
         key, name = self._queue.hex.encode(), self._quoted
-        move = _MOVE % (*mark, *self._mark, key, name, CHANNEL.encode(), name)
+        move = _MOVE % (*offset, *self._offset, key, name, CHANNEL.encode(), name)
         copy = Copy(self._session.pgconn, move + _COPY)
         first = _BEGIN + self._rows(batch[:_CHUNK])
         if copy.wait_ready() != 1:
@@ -193,12 +195,12 @@ class PostgresTables:
                 copy.write(self._rows(batch[at : at + _CHUNK]))
             copy.write(_END)
             copy.end()
-            self.meanwhile()
+            self.prefetch()
         absent = len(batch) - copy.wait_committed()
-        self._mark = mark
+        self._offset = offset
         if absent and not self._warned:
             self._warned = True
-            self._terms.say(
+            self._options.on_warning(
                 f"{self.name}: a trigger keeps rows out of mpq_message ({absent} so far), but they "
                 "count as sent; make the trigger RAISE unless it stores them elsewhere"
             )
@@ -220,21 +222,21 @@ class PostgresTables:
             add((begin, middle(seq, len(body)), body, last))
         return b"".join(parts)
 
-    def _stored_marks(self, batch: Sequence[Record]) -> set[Mark]:
-        """Return the marks that are already stored, for example after mpq_source was edited."""
+    def _stored_offsets(self, batch: Sequence[Record]) -> set[Offset]:
+        """Return the offsets that are already stored, for example after mpq_source was edited."""
         with self._watchdog.limit():
             rows = self._session.execute(
                 "SELECT epoch, seq, payload, extract(epoch FROM enqueued_at)::float8 "
                 "FROM mpq_message WHERE queue = %s AND (epoch, seq) BETWEEN (%s, %s) AND (%s, %s)",
-                [self._queue, *batch[0].mark, *batch[-1].mark],
+                [self._queue, *batch[0].offset, *batch[-1].offset],
             )
         found = {(epoch, seq): (payload, when) for epoch, seq, payload, when in rows}
-        for mark, body, _, enqueued_at in batch:
-            payload, when = found.get(mark, (body, enqueued_at))
+        for offset, body, _, enqueued_at in batch:
+            payload, when = found.get(offset, (body, enqueued_at))
             if payload != body or abs(when - enqueued_at) > 1e-3:
                 raise SinkRefused(
-                    f"mpq_message has another item at {mark[0]}:{mark[1]} for queue {self._queue}; "
-                    "move that queue's rows out of the table"
+                    f"mpq_message has another item at {offset[0]}:{offset[1]} for queue "
+                    f"{self._queue}; move that queue's rows out of the table"
                 )
         return set(found)
 

@@ -1,10 +1,10 @@
-"""Compare a sink's last mark with the mark that it previously confirmed, on every connection.
+"""Compare a sink's last offset with the offset that it previously confirmed, on every connection.
 
-- If neither mark exists, all queued items are sent.
-- If the sink is at or past the confirmed mark, items up to its mark are acked without being sent.
-- If the sink is before the confirmed mark, it has lost records. They are resent if the queue's
+- If neither offset exists, all queued items are sent.
+- If the sink is at or past the confirmed offset, the items it has are acked without being sent.
+- If the sink is before the confirmed offset, it has lost records. They are resent if the queue's
   files still contain them, and counted as lost otherwise.
-- If this queue cannot have sent the sink's mark, the sink is refused. This happens when a copy of
+- If this queue cannot have sent the sink's offset, the sink is refused. This happens when a copy of
   the queue uses the same sink, or when the queue was rolled back.
 """
 
@@ -19,16 +19,16 @@ from mpqueue import reader
 from mpqueue._core.forward_state import State
 from mpqueue._core.queue import Queue
 from mpqueue._model import layout
-from mpqueue._model.mark import Mark
-from mpqueue._sinks.offsets import Marks
+from mpqueue._model.offset import Offset
+from mpqueue._sinks.offsets import Offsets
 from mpqueue.forward.record import Record
 from mpqueue.forward.sink import SinkRefused
 from mpqueue.pipeline import ONCE_ID
-from mpqueue.reader.frame import DAMAGED, LOST
+from mpqueue.reader.frame import CORRUPT, LOST
 from mpqueue.reader.segment import list_segments, open_segment
 
 
-def check_mark(queue: Queue[Any], marks: Marks, last: Mark, state: State) -> None:
+def check_offset(queue: Queue[Any], offsets: Offsets, last: Offset, state: State) -> None:
     """Raise SinkRefused if the sink's last record cannot have come from this queue."""
     stats = queue.stats()
     epoch, seq = last
@@ -39,7 +39,7 @@ def check_mark(queue: Queue[Any], marks: Marks, last: Mark, state: State) -> Non
     elif epoch == stats.epoch and last > state.offered and seq >= stats.floor:
         raise _never_sent(queue, last)
     else:
-        known = [*marks.epochs(), stats.epoch]
+        known = [*offsets.epochs(), stats.epoch]
         if epoch in known or epoch < known[0] or epoch == state.epoch:
             return
         reason = "from an epoch that this queue never had (a copy of this queue uses the sink)"
@@ -52,19 +52,20 @@ def check_mark(queue: Queue[Any], marks: Marks, last: Mark, state: State) -> Non
 def check_skipped(queue: Queue[Any], records: Sequence[Record], state: State) -> None:
     """Raise SinkRefused if a record to be skipped was enqueued after all records sent so far.
 
-    This detects a queue that was rolled back without its `forward` file, which marks alone cannot.
+    This detects a queue that was rolled back without its `forward` file, which offsets cannot.
     """
     epoch = queue.stats().epoch
     for record in records:
-        if record.mark[0] == epoch and record.enqueued_at > state.offered_time > 0:
-            raise _never_sent(queue, record.mark)
+        if record.offset[0] == epoch and record.enqueued_at > state.offered_time > 0:
+            raise _never_sent(queue, record.offset)
 
 
-def _never_sent(queue: Queue[Any], mark: Mark) -> SinkRefused:
+def _never_sent(queue: Queue[Any], offset: Offset) -> SinkRefused:
     return SinkRefused(
-        f"{queue.path}: the sink has a record {mark[0]}:{mark[1]}, but this queue never sent that "
-        "item. The queue was replaced by an older copy, or its `forward` file was deleted. The "
-        "items stay queued. Forward under another --name, or to another file if the sink is a file"
+        f"{queue.path}: the sink has a record {offset[0]}:{offset[1]}, but this queue never sent "
+        "that item. The queue was replaced by an older copy, or its `forward` file was deleted. "
+        "The items stay queued. Forward under another --name, or to another file if the sink is "
+        "a file"
     )
 
 
@@ -88,23 +89,23 @@ def missing(queue: Queue[Any], after: int, until: int) -> int:
     """
     total = 0
     with reader.inspect(queue.path) as view:
-        for frame in view.walk(deep=True, settled=True):
+        for frame in view.scan(deep=True, settled=True):
             if frame.seq > until:
                 break
-            if frame.kind in (DAMAGED, LOST):
+            if frame.kind in (CORRUPT, LOST):
                 total += max(0, min(frame.seq + frame.span, until + 1) - max(frame.seq, after + 1))
     return total
 
 
-def retained(queue: Queue[Any], after: Mark, until: Mark) -> Iterator[Record]:
+def retained(queue: Queue[Any], after: Offset, until: Offset) -> Iterator[Record]:
     """Yield the acked records in (after, until] that the queue's files still contain."""
     decode: Any = queue._decode
     with reader.inspect(queue.path) as view:
         for found in view.items(after[1] + 1, unacked_only=False):
-            mark = (found.epoch, found.seq)
-            if mark > until:
+            offset = (found.epoch, found.seq)
+            if offset > until:
                 return
-            if mark <= after or found.state != "settled":
+            if offset <= after or found.state != "settled":
                 continue
             if layout.EXT_NOT_BEFORE in found.extension:  # Its requeued copy was sent instead.
                 continue
@@ -113,4 +114,4 @@ def retained(queue: Queue[Any], after: Mark, until: Mark) -> Iterator[Record]:
                 headers = {ONCE_ID: found.id, **headers}
             if decode is not None:
                 body = decode(SimpleNamespace(body=body, id=found.id, seq=found.seq, settled=True))
-            yield Record(mark, body, headers, found.enqueued_at)
+            yield Record(offset, body, headers, found.enqueued_at)

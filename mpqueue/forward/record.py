@@ -13,8 +13,8 @@ from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from mpqueue._core.consumer import Item
-from mpqueue._model.mark import Mark
-from mpqueue._sinks.offsets import Marks
+from mpqueue._model.offset import Offset
+from mpqueue._sinks.offsets import Offsets
 from mpqueue.pipeline import ONCE_ID
 
 _SEQ, _VALUE, _WHEN = map(attrgetter, ("seq", "value", "enqueued_at"))
@@ -26,8 +26,8 @@ _NO_HEADERS: Mapping[str, str] = MappingProxyType({})
 class Record(NamedTuple):
     """An item as it is passed to a sink."""
 
-    mark: Mark
-    """The epoch and sequence number. Marks increase in queue order."""
+    offset: Offset
+    """The epoch and sequence number. Offsets increase in queue order."""
     body: bytes
     """The stored bytes, decrypted if the queue was opened with its encryption key."""
     headers: Mapping[str, str]
@@ -45,9 +45,9 @@ class Source(NamedTuple):
     """The queue's name in the sink, made of letters, digits, underscores and hyphens."""
     host: str
     """The host name of the queue's machine."""
-    confirmed: Mark | None
-    """The mark of the last record that this sink confirmed, or None."""
-    line: str = ""
+    confirmed: Offset | None
+    """The offset of the last record that this sink confirmed, or None."""
+    origin_uuid: str = ""
     """The UUID of the original queue, which all of its backups share."""
     receipt: int = 0
     """The sink's `receipt` for the confirmed record, 0 if it has none, or -1 if it was lost."""
@@ -58,24 +58,24 @@ class Source(NamedTuple):
 class Records:
     """Convert items with bytes values to records, with a fast path for items without metadata."""
 
-    def __init__(self, marks: Marks) -> None:
-        self._marks = marks
+    def __init__(self, offsets: Offsets) -> None:
+        self._offsets = offsets
 
     def of(self, items: Sequence[Item[Any]]) -> list[Record]:
         """Return the records for reserved items, which must be in sequence order."""
-        marks = self._marks
-        first, last = marks.of(items[0])[0], marks.of(items[-1])[0]
-        if first == last >= marks.first_epoch and not any(map(_EXTENSION, items)):
+        offsets = self._offsets
+        first, last = offsets.of(items[0])[0], offsets.of(items[-1])[0]
+        if first == last >= offsets.first_epoch and not any(map(_EXTENSION, items)):
             keys = zip(repeat(first), map(_SEQ, items))  # Avoid a Python-level loop.
             fields = zip(keys, map(_VALUE, items), repeat(_NO_HEADERS), map(_WHEN, items))
             return list(map(_MAKE, repeat(Record), fields))
         result = []
         for item in items:
-            mark = (first, item.seq) if first == last else marks.of(item)
-            plain = mark[0] >= marks.first_epoch and not item._extension
+            offset = (first, item.seq) if first == last else offsets.of(item)
+            plain = offset[0] >= offsets.first_epoch and not item._extension
             headers = _NO_HEADERS if plain else self._headers_of(item)
-            result.append(Record(mark, item.value, headers, item.enqueued_at))
+            result.append(Record(offset, item.value, headers, item.enqueued_at))
         return result
 
     def _headers_of(self, item: Item[Any]) -> Mapping[str, str]:
-        return item.headers if self._marks.is_own(item) else {ONCE_ID: item.id, **item.headers}
+        return item.headers if self._offsets.is_own(item) else {ONCE_ID: item.id, **item.headers}

@@ -1,7 +1,7 @@
 """The Redis Streams sink, for `redis://HOST/DB`, `rediss://` and `redis+unix:///PATH?db=0`.
 
 Each queue writes to the stream `mpq:NAME:UUID`. A record becomes the entry EPOCH-(SEQ+1), with its
-body in the field `d` and any headers as JSON in `h`. The stream's last id serves as the mark,
+body in the field `d` and any headers as JSON in `h`. The stream's last id serves as the offset,
 because Redis accepts only higher ids and remembers it after the entries are trimmed.
 
 A Lua script writes each batch and stops at the first rejected entry. A pipeline could leave a gap,
@@ -24,9 +24,9 @@ from redis import exceptions as errors
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from mpqueue._model.mark import Mark
+from mpqueue._model.offset import Offset
 from mpqueue.forward.record import Record, Source
-from mpqueue.forward.sink import RecordRefused, SinkRefused, SinkUnavailable, Terms
+from mpqueue.forward.sink import RecordRefused, SinkOptions, SinkRefused, SinkUnavailable
 from mpqueue.forward.url import redacted, split
 
 _OVERHEAD = 1 << 16
@@ -66,7 +66,7 @@ return (#ARGV - 1) / 3
 class RedisStream:
     """A `Sink` that appends to a Redis stream."""
 
-    def __init__(self, url: str, terms: Terms) -> None:
+    def __init__(self, url: str, options: SinkOptions) -> None:
         parts = split(url)
         self.name = redacted(url)
         if parts.scheme != "redis+unix" and not (parts.path.strip("/") or "0").isdecimal():
@@ -74,11 +74,11 @@ class RedisStream:
         for option, value in parse_qsl(parts.query):
             if not _OPTIONS.fullmatch(f"{option}={value}"):
                 raise ValueError(f"{self.name}: the option {option} is unknown or has a bad value")
-        self._terms = terms
+        self._options = options
         self._client: Any = redis.Redis.from_url(
             url.replace("redis+unix:", "unix:", 1),
-            socket_timeout=terms.timeout_s,
-            socket_connect_timeout=terms.timeout_s,
+            socket_timeout=options.timeout_s,
+            socket_connect_timeout=options.timeout_s,
             retry=Retry(NoBackoff(), 0),  # The forwarder must read the offset before any retry.
         )
         pool = self._client.connection_pool
@@ -102,8 +102,8 @@ class RedisStream:
         except errors.RedisError as error:
             raise _sink_error(error) from error
 
-    def high_water(self) -> Mark | None:
-        """Implement `Sink.high_water`."""
+    def last_offset(self) -> Offset | None:
+        """Implement `Sink.last_offset`."""
         try:
             found = self._client.xinfo_stream(self._key)
         except errors.ResponseError as error:
@@ -120,7 +120,7 @@ class RedisStream:
     def write(self, batch: Sequence[Record]) -> int:
         """Implement `Sink.write`."""
         arguments: list[bytes | str] = []
-        for mark, body, headers, _ in batch:
+        for offset, body, headers, _ in batch:
             if len(body) > self._body_max:
                 if arguments:
                     break
@@ -128,13 +128,13 @@ class RedisStream:
                     f"a body of {len(body)} bytes is too large for Redis; raise proto-max-bulk-len"
                 )
             text = json.dumps(dict(headers)) if headers else ""
-            arguments += (f"{mark[0]}-{mark[1] + 1}", body, text)
+            arguments += (f"{offset[0]}-{offset[1] + 1}", body, text)
         try:
-            taken = int(self._add(keys=[self._key], args=[self._last_id, *arguments]))
+            accepted = int(self._add(keys=[self._key], args=[self._last_id, *arguments]))
         except errors.RedisError as error:
             raise _sink_error(error) from error
         self._last_id = arguments[-3]
-        return taken
+        return accepted
 
     def close(self) -> None:
         """Implement `Sink.close`."""
@@ -157,12 +157,12 @@ class RedisStream:
         if info.get("role") == "slave":  # A failover may promote it, so this is retried.
             raise SinkUnavailable("the server is a replica; forward to the primary")
         policy = settings.get("maxmemory-policy") or info.get("maxmemory_policy", "")
-        if not policy and not self._terms.allow_weak:
+        if not policy and not self._options.allow_weak:
             raise SinkRefused(
                 "cannot read maxmemory-policy to check that the server does not evict keys; "
                 "permit the INFO command, or pass --allow-weak"
             )
-        if policy.startswith("allkeys") and not self._terms.allow_weak:
+        if policy.startswith("allkeys") and not self._options.allow_weak:
             raise SinkRefused(
                 f"maxmemory-policy is {policy}, so Redis may evict the stream; run "
                 "CONFIG SET maxmemory-policy noeviction, or pass --allow-weak"
@@ -170,7 +170,7 @@ class RedisStream:
         volatile = settings.get("appendonly") == "no" or info.get("aof_enabled") == 0
         if volatile and not self._warned:
             self._warned = True
-            self._terms.say(
+            self._options.on_warning(
                 f"{self.name}: the server has no append-only file, so a crash loses entries since "
                 "the last snapshot; run CONFIG SET appendonly yes, and set retain for the queue"
             )

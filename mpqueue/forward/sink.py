@@ -1,8 +1,8 @@
 """The sink interface, its exceptions, and the lookup of sinks by URL.
 
-A sink stores the mark of its last record. After any error the forwarder reads that mark and resumes
-after it, which makes delivery exactly once. A sink must therefore never retry a write by itself,
-and a failed write must leave a prefix of the batch.
+A sink stores the offset of its last record. After any error the forwarder reads that offset and
+resumes after it, which makes delivery exactly once. A sink must therefore never retry a write by
+itself, and a failed write must leave a prefix of the batch.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from functools import partial
 from importlib import import_module
 from typing import NamedTuple, Protocol
 
-from mpqueue._model.mark import Mark
+from mpqueue._model.offset import Offset
 from mpqueue._util import log
 from mpqueue._util.extras import library
 from mpqueue.exceptions import MpqueueError
@@ -31,7 +31,7 @@ _MODULES = {
     "rediss": "redis",
     "redis+unix": "redis",
 }
-"""Maps each built-in URL scheme to the module that defines its `make(url, terms)`."""
+"""Maps each built-in URL scheme to the module that defines its `make(url, options)`."""
 
 _CLIENTS = {"nats": "nats", "postgres": "psycopg", "redis": "redis"}
 """The client library of each module. The extra that installs it is named after the module."""
@@ -60,9 +60,9 @@ class RecordRefused(SinkError):
 class Sink(Protocol):
     """A destination for records. Its methods are called from one thread and raise `SinkError`.
 
-    A sink may define two optional attributes. The forwarder sets `meanwhile` to a function that
+    A sink may define two optional attributes. The forwarder sets `prefetch` to a function that
     prefetches the next batch, which `write()` may call before it waits for the server. `receipt` is
-    the server's own integer position of the last record reported by `high_water()` or `write()`.
+    the server's own integer position of the last record reported by `last_offset()` or `write()`.
     The forwarder saves it and passes it back in `Source.receipt`.
     """
 
@@ -76,28 +76,28 @@ class Sink(Protocol):
             source: The queue that is being forwarded.
         """
 
-    def high_water(self) -> Mark | None:
-        """Return the mark of the last record stored for this queue, or None if there was none."""
+    def last_offset(self) -> Offset | None:
+        """Return the offset of the last record stored for this queue, or None if there was none."""
 
     def write(self, batch: Sequence[Record]) -> int:
         """Store records durably and in order.
 
         Args:
-            batch: Records with ascending marks above the last result of `high_water()`.
+            batch: Records with ascending offsets above the last result of `last_offset()`.
 
         Returns:
             The number of records stored, counted from the start of the batch.
 
         Raises:
             RecordRefused: The first record can never be stored.
-            SinkUnavailable: The write failed. The next `high_water()` shows how much was stored.
+            SinkUnavailable: The write failed. The next `last_offset()` shows how much was stored.
         """
 
     def close(self) -> None:
         """Close the connection. This method must not raise."""
 
 
-class Terms(NamedTuple):
+class SinkOptions(NamedTuple):
     """The options that `open_sink()` passes to a sink along with its URL."""
 
     create: bool = False
@@ -106,7 +106,7 @@ class Terms(NamedTuple):
     """Accept server settings that can lose confirmed records."""
     timeout_s: float = 10.0
     """Seconds to wait for a response."""
-    say: Callable[[str], object] = partial(log.warn, "%s")
+    on_warning: Callable[[str], object] = partial(log.warn, "%s")
     """Receives warnings for the operator."""
 
 
@@ -116,19 +116,19 @@ def open_sink(
     create: bool = False,
     allow_weak: bool = False,
     timeout: float = 10.0,
-    say: Callable[[str], object] | None = None,
+    on_warning: Callable[[str], object] | None = None,
 ) -> Sink:
     """Create the sink for a URL.
 
     The scheme selects a built-in sink or an entry point in the `mpqueue.sinks` group. An entry
-    point must refer to a callable that takes the URL and a `Terms` object.
+    point must refer to a callable that takes the URL and a `SinkOptions` object.
 
     Args:
         url: The destination, for example ``redis://HOST/0``.
         create: Create the tables or the stream if necessary.
         allow_weak: Accept server settings that can lose confirmed records.
         timeout: Seconds to wait for a response.
-        say: Receives warnings for the operator. By default they are logged.
+        on_warning: Receives warnings for the operator. By default they are logged.
 
     Returns:
         A sink that is not yet connected.
@@ -139,9 +139,9 @@ def open_sink(
     """
     if not timeout > 0:
         raise ValueError(f"timeout must be greater than 0 seconds, not {timeout}")
-    terms = Terms(create, allow_weak, timeout)
-    if say is not None:
-        terms = terms._replace(say=say)
+    options = SinkOptions(create, allow_weak, timeout)
+    if on_warning is not None:
+        options = options._replace(on_warning=on_warning)
     scheme, colon, _ = url.partition(":")
     if not colon:
         raise ValueError("the destination is not a URL; use a URL such as redis://HOST/0")
@@ -150,13 +150,13 @@ def open_sink(
         if name in _CLIENTS:
             library(_CLIENTS[name], name, "this sink")
         module = import_module(f"mpqueue.forward.{name}")
-        return module.make(url, terms)  # type: ignore[no-any-return]
+        return module.make(url, options)  # type: ignore[no-any-return]
     from importlib.metadata import entry_points
 
     found = {point.value: point for point in entry_points(group=GROUP, name=scheme)}
     if len(found) == 1:
         (point,) = found.values()
-        return point.load()(url, terms)  # type: ignore[no-any-return]
+        return point.load()(url, options)  # type: ignore[no-any-return]
     if found:
         raise ValueError(f"several packages register the scheme {scheme!r}: {', '.join(found)}")
     known = ", ".join(_MODULES)

@@ -63,7 +63,7 @@ class QueueListener(logging.handlers.QueueListener):
         ...     run_application()
     """
 
-    given_up: int
+    dead_lettered: int
     """The number of records that this listener has dead-lettered."""
 
     def __init__(
@@ -73,14 +73,14 @@ class QueueListener(logging.handlers.QueueListener):
         respect_handler_level: bool = False,
         max_attempts: int = 5,
     ) -> None:
-        require_uninitialized(self, "given_up")
+        require_uninitialized(self, "dead_lettered")
         if max_attempts < 1:
             raise ValueError(f"max_attempts must be at least 1, not {max_attempts}")
         given: Any = queue
         super().__init__(given, *handlers, respect_handler_level=respect_handler_level)
         self._thread: threading.Thread | None = None
         self._max_attempts = max_attempts
-        self.given_up = 0
+        self.dead_lettered = 0
 
     def start(self) -> None:
         """Take the consumer role and start the thread.
@@ -250,7 +250,7 @@ class QueueListener(logging.handlers.QueueListener):
             item.dead_letter(reason)
         except (mpqueue.MpqueueError, OSError):
             return False
-        self.given_up += 1
+        self.dead_lettered += 1
         self._previous_failed = True
         text = (
             f"log record {item.id} {reason}: {str(error)[:200]}; it was dead-lettered, see "

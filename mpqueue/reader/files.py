@@ -43,7 +43,7 @@ class Meta(NamedTuple):
     """The newest valid slot of the meta file. Times are Unix time in nanoseconds.
 
     `keys` holds the ID and check value of each encryption key, oldest first. `files_uuid` is shared
-    by a queue and all its backups. A copied queue gets a new `uuid`, and `lives` lists
+    by a queue and all its backups. A copied queue gets a new `uuid`, and `previous_uuids` lists
     each earlier UUID with the last epoch in which it was used, oldest first.
     """
 
@@ -63,11 +63,11 @@ class Meta(NamedTuple):
     keys: tuple[tuple[int, bytes], ...]
     dedup_mask: bytes
     files_uuid: str
-    lives: tuple[tuple[str, int], ...]
+    previous_uuids: tuple[tuple[str, int], ...]
 
     def uuid_in(self, epoch: int) -> str:
         """Return the UUID that appears in the IDs of items put during `epoch`."""
-        return next((uuid for uuid, last in self.lives if epoch <= last), self.uuid)
+        return next((uuid for uuid, last in self.previous_uuids if epoch <= last), self.uuid)
 
 
 class Cursor(NamedTuple):
@@ -250,7 +250,7 @@ def _meta(values: Mapping[str, Any]) -> Meta:
         keys=_keys(values["keys"], values["keys_count"]),
         dedup_mask=values["dedup_mask"],
         files_uuid=values["uuid"].hex(),
-        lives=tuple((entry["uuid"].hex(), entry["epoch"]) for entry in previous_uuids),
+        previous_uuids=tuple((entry["uuid"].hex(), entry["epoch"]) for entry in previous_uuids),
     )
 
 

@@ -14,7 +14,7 @@ from mpqueue.reader.loss_bounds import LossBounds
 ITEM = "item"
 GAP = "gap"
 CLAIMED = "claimed"
-DAMAGED = "damaged"
+CORRUPT = "corrupt"
 LOST = "lost"
 TORN = "torn"
 PAD = "pad"
@@ -28,7 +28,7 @@ class Frame(NamedTuple):
     - ITEM: a published item.
     - GAP: space that a producer claimed but never published.
     - CLAIMED: a frame that a live producer is still writing.
-    - DAMAGED: a frame with a valid header whose body fails its checksum.
+    - CORRUPT: a frame with a valid header whose body fails its checksum.
     - LOST: items whose frames cannot be found.
     - TORN: corrupt or missing items above the durable watermark, and the rest of their batch.
     """

@@ -14,7 +14,7 @@ from mpqueue._util.init_once import require_uninitialized
 from mpqueue.reader.acks import Acks
 from mpqueue.reader.control import Control, Liveness, Member, members, read_control
 from mpqueue.reader.files import Cursor, Finding, Meta, read_cursor, read_meta, xxh64
-from mpqueue.reader.frame import CLAIMED, DAMAGED, GAP, ITEM, LOST, TORN, Frame, Source
+from mpqueue.reader.frame import CLAIMED, CORRUPT, GAP, ITEM, LOST, TORN, Frame, Source
 from mpqueue.reader.loss_bounds import read_loss_bounds
 from mpqueue.reader.scan import Scan
 from mpqueue.reader.segment import open_segment
@@ -66,18 +66,18 @@ class Counts(NamedTuple):
         ready: Published items that are not settled.
         gaps: Frames that a producer claimed but never published.
         claimed: Frames that a live producer is still writing.
-        damaged: Items whose body fails its checksum.
+        corrupt: Items whose body fails its checksum.
         lost: Items whose frames cannot be found.
         torn: Unflushed items that a power failure left incomplete. The next open discards them.
         settled: Settled items above the ack floor.
-        depth: The sum of `ready`, `gaps`, `claimed`, `damaged` and `lost`.
+        depth: The sum of `ready`, `gaps`, `claimed`, `corrupt` and `lost`.
         backlog_bytes: The size of the frames counted in `depth`, including their headers.
     """
 
     ready: int
     gaps: int
     claimed: int
-    damaged: int
+    corrupt: int
     lost: int
     torn: int
     settled: int
@@ -190,7 +190,7 @@ class Inspection:
         result.update({name: getattr(self.cursor, name) for name in names})
         return result
 
-    def walk(self, *, deep: bool = False, settled: bool = False) -> Scan:
+    def scan(self, *, deep: bool = False, settled: bool = False) -> Scan:
         """Return an iterable over the frames, starting with the segment of the ack floor.
 
         Args:
@@ -207,7 +207,7 @@ class Inspection:
             OSError: A segment cannot be read.
         """
         tally = Tally(self.acks)
-        for frame in self.walk():
+        for frame in self.scan():
             tally.add(frame)
         return tally.counts(self.acks.acked_above_floor())
 
@@ -227,11 +227,11 @@ class Inspection:
         segment = None
         unreadable: list[Frame] = []
         try:
-            for frame in self.walk(settled=not unacked_only):
+            for frame in self.scan(settled=not unacked_only):
                 if frame.seq < (from_seq or 0):
                     continue
                 if frame.kind != ITEM:
-                    if frame.kind in (DAMAGED, LOST) and unsettled(frame, self.acks):
+                    if frame.kind in (CORRUPT, LOST) and unsettled(frame, self.acks):
                         unreadable.append(frame)
                     continue
                 settled = self.acks.acked(frame.seq)
@@ -318,7 +318,7 @@ class Tally:
     def __init__(self, acks: Acks) -> None:
         """Start with all counts at zero."""
         self._acks = acks
-        self._pending = dict.fromkeys((ITEM, GAP, CLAIMED, DAMAGED, LOST, TORN), 0)
+        self._pending = dict.fromkeys((ITEM, GAP, CLAIMED, CORRUPT, LOST, TORN), 0)
         self.backlog_bytes = 0
         self.settled = 0
         self.epoch = 0
@@ -356,7 +356,7 @@ class Tally:
             ready=pending[ITEM],
             gaps=pending[GAP],
             claimed=pending[CLAIMED],
-            damaged=pending[DAMAGED],
+            corrupt=pending[CORRUPT],
             lost=pending[LOST],
             torn=pending[TORN],
             settled=settled,

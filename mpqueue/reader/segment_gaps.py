@@ -75,13 +75,13 @@ def missing_before(
     ended = first_seq if into.roll is None else min(into.roll.previous_seq, first_seq)
     floor_position = source.acks.floor_position
     if into.generation != layout.position_parts(floor_position)[0] and ended > expected:
-        made = not found_frame and floor_position == layout.position(into.generation - 1, 0)
+        new_file = not found_frame and floor_position == layout.position(into.generation - 1, 0)
         start = layout.position(into.generation, layout.SEGMENT_FIRST)
-        if made:
+        if new_file:
             at = (into.generation, layout.SEGMENT_FIRST, 0)
         else:
             at = (*layout.position_parts(end), 0)
-        frames.append(_hole(TORN if made and source.torn(start) else LOST, expected, ended, at))
+        frames.append(_hole(TORN if new_file and source.torn(start) else LOST, expected, ended, at))
         expected = ended
     return frames, expected
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from mpqueue._model import layout
 from mpqueue.reader.files import xxh64
-from mpqueue.reader.frame import CLAIMED, DAMAGED, GAP, ITEM, LOST, PAD, TORN, Frame, Source
+from mpqueue.reader.frame import CLAIMED, CORRUPT, GAP, ITEM, LOST, PAD, TORN, Frame, Source
 from mpqueue.reader.segment import SegmentFile
 
 _HEADER = struct.Struct("<QQIHHQQQ")
@@ -134,7 +134,7 @@ class SegmentScan:
             elif code == layout.READY and offset + extent <= stop:
                 body = data[at + 48 : at + 48 + ext + length]
                 intact = hashed(body, (seed + seq * layout.SEED_SEQ) & mask) == body_hash
-                kind = ITEM if intact else DAMAGED
+                kind = ITEM if intact else CORRUPT
             else:
                 kind = self._kind(offset, values)
                 stop = 0
@@ -170,11 +170,11 @@ class SegmentScan:
         torn = self._source.torn(layout.position(self._segment.generation, offset))
         shows_use = kind == ITEM or code == layout.GAP
         shows_use |= (
-            kind == DAMAGED and (code == layout.READY or not torn) and offset == self._start
+            kind == CORRUPT and (code == layout.READY or not torn) and offset == self._start
         )
         if shows_use and self.first_valid_seq < 0:
             self.first_valid_seq = seq
-        if kind == DAMAGED and torn and not self._source.acks.acked(seq):
+        if kind == CORRUPT and torn and not self._source.acks.acked(seq):
             return TORN if code == layout.READY else GAP
         return kind
 
@@ -230,7 +230,7 @@ class SegmentScan:
             body_hash = int.from_bytes(self._segment.read(offset + 40, 8), "little")
         if self._body_is_valid(offset, values, body_hash):
             return ITEM
-        return GAP if code == layout.CLAIMED else DAMAGED
+        return GAP if code == layout.CLAIMED else CORRUPT
 
     def _body_is_valid(self, offset: int, values: tuple[int, ...], body_hash: int) -> bool:
         body = self._segment.read(offset + layout.FRAME_HEADER, values[3] + values[2])
@@ -272,7 +272,7 @@ class SegmentScan:
             pending.clear()
 
         for index, frame in enumerate(batch):
-            seq, item = frame.seq, frame.kind in (ITEM, DAMAGED)
+            seq, item = frame.seq, frame.kind in (ITEM, CORRUPT)
             first = bool(frame.flags & layout.FLAG_BATCH_FIRST)
             follows = not first and seq == following
             known = not first and ((follows and intact) or acked(seq - 1))

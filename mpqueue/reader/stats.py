@@ -23,7 +23,7 @@ from mpqueue.reader.files import xxh64
 from mpqueue.reader.inspect import Inspection, extension
 from mpqueue.reader.segment import QUEUE_FILE_NAME, SegmentFile, open_segment
 
-_DAMAGED = 1  # A flag in the size field of a ring entry. The segment is corrupt and is not reused.
+_CORRUPT = 1  # A flag in the size field of a ring entry. The segment is corrupt and is not reused.
 _KEPT_MAX = 64
 
 _SUMMED = (
@@ -176,7 +176,7 @@ def read_segments(view: Inspection) -> list[SegmentState]:
     apart = control.values["read_seq"] > control.consumer["floor"]
 
     def state(generation: int, size: int) -> str:
-        if size & _DAMAGED:
+        if size & _CORRUPT:
             return "damaged"
         if generation >= tail:
             return "written" if generation == tail else "prepared"
@@ -186,8 +186,8 @@ def read_segments(view: Inspection) -> list[SegmentState]:
 
     live, kept = _files(control.values, control.raw, tail)
     return [
-        *(SegmentState(number, size & ~_DAMAGED, state(number, size)) for number, size in live),
-        *(SegmentState(number, size & ~_DAMAGED, "kept") for number, size in kept),
+        *(SegmentState(number, size & ~_CORRUPT, state(number, size)) for number, size in live),
+        *(SegmentState(number, size & ~_CORRUPT, "kept") for number, size in kept),
     ]
 
 
@@ -271,7 +271,7 @@ def _disk_bytes(path: Path) -> int:
     return total
 
 
-Files = list[tuple[int, int]]  # Pairs of generation and size. The size includes the _DAMAGED flag.
+Files = list[tuple[int, int]]  # Pairs of generation and size. The size includes the _CORRUPT flag.
 
 
 def _files(values: Mapping[str, Any], raw: bytes, tail: int) -> tuple[Files, Files]:

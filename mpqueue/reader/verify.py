@@ -16,7 +16,7 @@ from mpqueue._util.plural import count
 from mpqueue.exceptions import MpqueueError
 from mpqueue.reader.acks import Acks
 from mpqueue.reader.files import Finding, check_keys
-from mpqueue.reader.frame import DAMAGED, GAP, LOST, TORN, Frame
+from mpqueue.reader.frame import CORRUPT, GAP, LOST, TORN, Frame
 from mpqueue.reader.inspect import Counts, Inspection, Tally, unsettled
 from mpqueue.reader.scan import Scan
 from mpqueue.reader.segment import QUEUE_FILE_NAME, SEGMENT_NAME, list_segments, open_segment
@@ -39,7 +39,7 @@ class SegmentCount(NamedTuple):
     items: int
     settled: int
     gaps: int
-    damaged: int
+    corrupt: int
     lost: int
     torn: int
     backlog_bytes: int
@@ -69,7 +69,7 @@ class Report(NamedTuple):
     stated: Mapping[str, int]
 
     @property
-    def damage(self) -> bool:
+    def corrupt(self) -> bool:
         """Whether any finding is an error."""
         return any(finding.severity == "error" for finding in self.findings)
 
@@ -80,12 +80,17 @@ class Report(NamedTuple):
             "uuid": self.uuid,
             "live_control": self.trusted,
             "deep": self.deep,
-            "damage": self.damage,
-            "counts": self.counts._asdict(),
+            "damage": self.corrupt,
+            "counts": counts_as_dict(self.counts),
             "stated": dict(self.stated),
-            "segments": [segment._asdict() for segment in self.segments],
+            "segments": [counts_as_dict(segment) for segment in self.segments],
             "findings": [finding._asdict() for finding in self.findings],
         }
+
+
+def counts_as_dict(counts: Counts | SegmentCount) -> dict[str, int]:
+    """Return the counts under the names that JSON output uses."""
+    return {"damaged" if name == "corrupt" else name: n for name, n in counts._asdict().items()}
 
 
 def _dead_letters(path: Path, deep: bool) -> list[Finding]:
@@ -109,7 +114,7 @@ def verify(path: str | bytes | os.PathLike[str] | os.PathLike[bytes], deep: bool
         deep: Verify the checksum of every body. If false, check only headers, which is faster.
 
     Returns:
-        A report whose `damage` attribute is true if any error was found.
+        A report whose `corrupt` attribute is true if any error was found.
 
     Raises:
         NotAQueue: The directory does not contain a queue.
@@ -125,7 +130,7 @@ def verify(path: str | bytes | os.PathLike[str] | os.PathLike[bytes], deep: bool
         findings = list(inspection.findings)
         findings += _dead_letters(inspection.path / "dead", deep)
         findings += _structure(inspection)
-        scan = inspection.walk(deep=deep)
+        scan = inspection.scan(deep=deep)
         tallies: dict[int, Tally] = {}
         tally = Tally(inspection.acks)
         generation = -1
@@ -135,7 +140,7 @@ def verify(path: str | bytes | os.PathLike[str] | os.PathLike[bytes], deep: bool
                 generation = frame.generation
                 tally = tallies.setdefault(generation, Tally(inspection.acks))
             pending = tally.add(frame)
-            if frame.kind in (DAMAGED, LOST, TORN, GAP):
+            if frame.kind in (CORRUPT, LOST, TORN, GAP):
                 bad.append((frame, pending))
         for summary in scan.segments:
             findings += summary.findings
@@ -183,7 +188,7 @@ def _frame_finding(frame: Frame, pending: int, absent: Mapping[int, int]) -> lis
         return [Finding("note", name, frame.offset, frame.seq, text)]
     if frame.kind == TORN and frame.flags & layout.FLAG_BATCH:
         text = f"item {frame.seq} belongs to an incomplete batch"
-    elif frame.kind == DAMAGED or (frame.kind == TORN and frame.length):
+    elif frame.kind == CORRUPT or (frame.kind == TORN and frame.length):
         text = f"the body of item {frame.seq} ({frame.length} bytes) fails its checksum"
     elif frame.kind == LOST and (first := _next_absent(frame, absent)):
         name = layout.segment_name(first)
@@ -217,10 +222,10 @@ def _frame_finding(frame: Frame, pending: int, absent: Mapping[int, int]) -> lis
 def _absent(scan: Scan) -> dict[int, int]:
     """Return the runs of missing segments as a mapping from first generation to length."""
     runs: dict[int, int] = {}
-    there = {summary.generation for summary in scan.segments}
+    present = {summary.generation for summary in scan.segments}
     first = 0
     for generation in range(max(scan.first_generation, 1), scan.last_generation + 1):
-        if generation in there:
+        if generation in present:
             first = 0
             continue
         first = first or generation
@@ -333,7 +338,7 @@ def _per_segment(scan: Scan, tallies: Mapping[int, Tally], acks: Acks) -> tuple[
                 items=counts.ready + counts.claimed,
                 settled=counts.settled,
                 gaps=counts.gaps,
-                damaged=counts.damaged,
+                corrupt=counts.corrupt,
                 lost=counts.lost,
                 torn=counts.torn,
                 backlog_bytes=counts.backlog_bytes,

@@ -85,7 +85,7 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
             ):
                 self._record_failure(seq, "the lease expired")
                 self._return(seq)
-                self.queue._tally["expired_leases"] += 1
+                self.queue._counters["expired_leases"] += 1
 
     # ---- reserving
 
@@ -250,8 +250,8 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
         with self._lock:
             self._check()
             queue._counts[item.seq] = item.attempts
-            queue._tally["delivered_items"] += 1
-            queue._tally["redelivered_items"] += item.attempts > 1
+            queue._counters["delivered_items"] += 1
+            queue._counters["redelivered_items"] += item.attempts > 1
             if queue.lease_timeout is not None:
                 self._lease(item.seq, delivery, queue.lease_timeout)
         return item
@@ -364,8 +364,8 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
             finally:
                 self._return_all(visited)
         with self._lock:
-            self.queue._tally["skipped_items"] += len(below)
-            self.queue._tally["acked_items"] -= len(below)
+            self.queue._counters["skipped_items"] += len(below)
+            self.queue._counters["acked_items"] -= len(below)
         return len(below)
 
     def skip(self) -> int | None:
@@ -375,11 +375,11 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
             return None
         item.ack()
         with self._lock:
-            tally = self.queue._tally
-            tally["skipped_items"] += 1
-            tally["acked_items"] -= 1
-            tally["delivered_items"] -= 1
-            tally["redelivered_items"] -= item.attempts > 1
+            counters = self.queue._counters
+            counters["skipped_items"] += 1
+            counters["acked_items"] -= 1
+            counters["delivered_items"] -= 1
+            counters["redelivered_items"] -= item.attempts > 1
         return item.seq
 
     def wait(self, timeout: float | None = None) -> bool:
@@ -477,7 +477,7 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
                 if (delivery := self._in_flight.pop(seq, None)) is not None:
                     delivery.acked = acked
                     queue._depth -= 1
-                    queue._tally["acked_items"] += 1
+                    queue._counters["acked_items"] += 1
                 queue._counts.pop(seq, None)
                 self._failures.pop(seq, None)
             queue._wants_space = False
@@ -503,20 +503,20 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
         queue = self.queue
         if delay is None:
             delay = self._backoff(item)
-        later = entries.delayed(item._entry, delay) if delay else None
+        delayed = entries.delayed(item._entry, delay) if delay else None
         with self._lock:
             self._check()
             current = self._has(item)
             if current:
                 self._record_failure(item.seq, reason)
-                queue._tally["nacked_items"] += 1
-                if later is None:
+                queue._counters["nacked_items"] += 1
+                if delayed is None:
                     self._return(item.seq)
                 else:
                     self._begin_commit([item.seq])
-        if current and delay and later is not None:
+        if current and delay and delayed is not None:
             try:
-                queue._commit_or_raise([(key_of(queue._prefix, item.seq), entries.pack(later))])
+                queue._commit_or_raise([(key_of(queue._prefix, item.seq), entries.pack(delayed))])
             except BaseException:
                 self._abort_commit([item.seq])
                 raise
@@ -662,7 +662,7 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
         _checked(item)._rejected = True
         self._move(item, self.queue, 0, attempts=item.attempts.to_bytes(4, "little"))
         with self._lock:
-            self.queue._tally["moved_items"] += item._moved
+            self.queue._counters["moved_items"] += item._moved
 
     def park(self, item: StoreItem[T]) -> None:
         """Move an item to the dead-letter queue until `unpark` is called.
@@ -697,7 +697,7 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
             more["history"] = extension.pack_history(*failures)
         self._move(item, self.queue._dead_queue, 0, **more)
         with self._lock:
-            self.queue._tally["dead_items"] += item._moved
+            self.queue._counters["dead_items"] += item._moved
 
     def _redrive(
         self, items: tuple[StoreItem[T], ...], queue: stores.StoreQueue[Any], timeout: float | None

@@ -12,7 +12,7 @@ from typing_extensions import TypeVar
 from mpqueue import stores
 from mpqueue._core.dead_letters import DeadLetter, DeadLetters, _letter_of
 from mpqueue.stores import entry as entries
-from mpqueue.stores.entry import LETTERS, key_of, seq_of
+from mpqueue.stores.entry import DEAD_LETTERS, key_of, seq_of
 from mpqueue.stores.item import StoreItem
 
 T = TypeVar("T", default=bytes)
@@ -36,8 +36,8 @@ class StoreDeadLetters(DeadLetters[T], Generic[T]):
     def letters(self) -> Iterator[DeadLetter]:
         """Yield all dead letters, oldest first, without removing them."""
         seq = 0
-        while (found := self._dead_queue.store.seek(key_of(LETTERS, seq))) is not None:
-            if found[0][:1] != LETTERS:
+        while (found := self._dead_queue.store.seek(key_of(DEAD_LETTERS, seq))) is not None:
+            if found[0][:1] != DEAD_LETTERS:
                 return
             seq = seq_of(found[0])
             consumer: Any = SimpleNamespace(queue=self._dead_queue)
@@ -45,7 +45,7 @@ class StoreDeadLetters(DeadLetters[T], Generic[T]):
             yield _letter_of(item, self._queue._cipher)
             seq += 1
 
-    def _role(self, queue: Any) -> Any:
+    def _open_consumer(self, queue: Any) -> Any:
         return queue.consumer()
 
     def _bounds(self, queue: Any) -> tuple[int, int]:

@@ -22,7 +22,7 @@ FORMAT = 1
 
 META = b"\0"
 ITEMS = b"\1"
-LETTERS = b"\2"
+DEAD_LETTERS = b"\2"
 ATTEMPTS = b"\3"
 KEYS = b"\4"
 """Key prefixes. All except META are followed by a big-endian sequence number."""

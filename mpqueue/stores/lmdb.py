@@ -17,7 +17,7 @@ from typing import Any
 from mpqueue._util.extras import library
 from mpqueue.exceptions import NoSpace
 from mpqueue.stores.base import Op, abandon_if_lost, lock_file
-from mpqueue.stores.entry import ITEMS, LETTERS
+from mpqueue.stores.entry import DEAD_LETTERS, ITEMS
 
 __all__ = ["LmdbStore"]
 
@@ -81,15 +81,15 @@ class LmdbStore:
                 written = removed = 0
                 for key, value in ops:
                     if value is None:
-                        was_there = transaction.delete(key)
+                        existed = transaction.delete(key)
                     else:
-                        was_there = transaction.replace(key, value) is not None
-                    if key.startswith((ITEMS, LETTERS)):
+                        existed = transaction.replace(key, value) is not None
+                    if key.startswith((ITEMS, DEAD_LETTERS)):
                         written += value is not None
-                        removed += was_there
+                        removed += existed
                 if written:
-                    facts = transaction.stat()
-                    used = facts["psize"] * sum(facts[kind] for kind in _PAGES)
+                    stat = transaction.stat()
+                    used = stat["psize"] * sum(stat[kind] for kind in _PAGES)
                     if used > self._size * (1 if written > removed else 2):
                         raise self._full()
         except self._lmdb.MapFullError as error:

@@ -52,7 +52,7 @@ from mpqueue.stores.consumer import POLL_S, StoreConsumer
 from mpqueue.stores.dead import StoreDeadLetters
 from mpqueue.stores.dedup import DedupWindow, checked
 from mpqueue.stores.entry import ATTEMPTS, CIPHERS, ITEMS, KEYS, META, Entry, key_of, seq_of
-from mpqueue.stores.stats import Tally, stats_of
+from mpqueue.stores.stats import Counters, stats_of
 
 T = TypeVar("T", default=bytes)
 
@@ -151,7 +151,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         ) = None
         self._dead_queue._encode = self._dead_queue._decode = None
         self._dead_queue._sealed = False
-        self._dead_queue._start(entries.LETTERS)
+        self._dead_queue._start(entries.DEAD_LETTERS)
         _OPEN[id(store)] = self
 
     def _set_codec(self, codec: Codec[T] | str | None) -> None:
@@ -212,7 +212,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         counts = self.store.seek(ATTEMPTS) if prefix == ITEMS else None
         # Stored counts must be deleted with their items, because sequence numbers can be reused.
         self._has_counts = bool(self.max_attempts or (counts and counts[0][:1] == ATTEMPTS))
-        self._tally = Tally()
+        self._counters = Counters()
         self._init_tasks(auto_ack)
         last = self.store.seek_back(key_of(prefix, (1 << 64) - 1))
         found = last is not None and last[0][:1] == prefix
@@ -292,7 +292,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         except Full:
             if drop:
                 with self._lock_state:
-                    self._tally["dropped_items"] += 1
+                    self._counters["dropped_items"] += 1
                 return None
             raise
 
@@ -363,15 +363,15 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
             if names is not None:
                 return self._append_keyed(bodies, names, timeout)
             return self._append(bodies, timeout)
-        most = min(self.capacity or layout.BATCH_MAX, layout.BATCH_MAX)
+        limit = min(self.capacity or layout.BATCH_MAX, layout.BATCH_MAX)
         deadline = _deadline(timeout)
         ranges: list[range] = []
         seqs: list[int] = []
-        for at in range(0, len(bodies), most):
-            part, left = bodies[at : at + most], _left(deadline)
+        for at in range(0, len(bodies), limit):
+            part, left = bodies[at : at + limit], _left(deadline)
             try:
                 if names is not None:
-                    seqs += self._append_keyed(part, names[at : at + most], left)
+                    seqs += self._append_keyed(part, names[at : at + limit], left)
                 else:
                     ranges.append(self._append(part, left))
             except Exception as error:
@@ -397,12 +397,12 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         cipher = self._cipher
         stored = keys if cipher is None else [key and cipher.encrypt_key(key) for key in keys]
         hashes = self._dedup.hashes(stored, self.path)
-        whole = [
+        keyed = [
             (body, ext if key is None else ext + extension.pack({layout.EXT_KEY: key}))
             for (body, ext), key in zip(bodies, stored, strict=True)
         ]
         deadline = _deadline(timeout)
-        put = self._put(whole, timeout, hashes=hashes)
+        put = self._put(keyed, timeout, hashes=hashes)
         retry = []
         for at, other in put.before.items():
             self._finish(other)
@@ -483,7 +483,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
                     raise Sealed(f"{self.path}: this handle was shut down: open the queue again")
                 if self.capacity is None or self._depth + len(values) <= self.capacity:
                     break
-                self._tally["full"] += not full
+                self._counters["full"] += not full
                 full = True
                 left = _left(deadline)
                 if left is not None and left <= 0:
@@ -511,18 +511,18 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         """Record new deduplication keys and find each duplicate's original. The lock is held."""
         keys = self._dedup
         seqs = {at: put.first + number for number, at in enumerate(fresh)}
-        mine = {hashes[at]: seq for at, seq in seqs.items()}
+        own = {hashes[at]: seq for at, seq in seqs.items()}
         for at, name in enumerate(hashes):  # Look up duplicates before new keys evict old ones.
             if at not in seqs and name is not None:
-                seqs[at], other = (mine[name], None) if name in mine else keys.find(name)
+                seqs[at], other = (own[name], None) if name in own else keys.find(name)
                 if other is not None:
                     put.before[at] = other
-        for name, seq in mine.items():
+        for name, seq in own.items():
             if name is not None:
                 put.ops += keys.remember(name, seq, put)
                 put.names.append(name)
         put.seqs = [seqs[at] for at in range(len(hashes))]
-        self._tally["duplicate_items"] += len(hashes) - len(fresh)
+        self._counters["duplicate_items"] += len(hashes) - len(fresh)
 
     def _finish(self, put: _Put) -> None:
         while not put.done:
@@ -548,7 +548,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
                         self._depth -= put.count
                         self._space.notify_all()
                     else:
-                        self._tally["enqueued_items"] += put.count
+                        self._counters["enqueued_items"] += put.count
                 self._items.notify_all()
 
         self._commit([op for put in puts for op in put.ops], on_done)
@@ -573,7 +573,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
                 self.store.commit(ops, durable)
                 if durable:
                     with self._lock_state:
-                        self._tally.flushed(time.monotonic() - began)
+                        self._counters.flushed(time.monotonic() - began)
                 break
             except _NOT_WRITTEN as error:
                 failure = error
@@ -641,8 +641,10 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
     def qsize(self) -> int:
         """Return the number of ready items, including delayed ones not yet read by a consumer."""
         with self._lock_state:
-            taken = self._consumer
-            return self._depth - (len(taken._in_flight) + len(taken._delayed) if taken else 0)
+            consumer = self._consumer
+            return self._depth - (
+                len(consumer._in_flight) + len(consumer._delayed) if consumer else 0
+            )
 
     def stats(self) -> Stats:
         """Return the statistics since the queue was opened. Fields that do not apply are zero."""
@@ -683,7 +685,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         if writes and self._poison is not None:
             raise Poisoned(self._poison_errno, self._poison)
 
-    def _still_there(self) -> None:
+    def _check_exists(self) -> None:
         self._check()
 
     def flush(self) -> None:

@@ -19,10 +19,10 @@ from mpqueue.stores.entry import key_of, seq_of
 if TYPE_CHECKING:
     from mpqueue.stores.queue import StoreQueue
 
-__all__ = ["Tally", "stats_of"]
+__all__ = ["Counters", "stats_of"]
 
 
-class Tally(defaultdict[str, int]):
+class Counters(defaultdict[str, int]):
     """Counters with the same names as in the C extension. Callers hold the queue's lock."""
 
     def __init__(self) -> None:
@@ -35,7 +35,7 @@ class Tally(defaultdict[str, int]):
         self["flushes"] += 1
         self["flush_ns"] += int(seconds * 1e9)
 
-    def values_now(self) -> dict[str, Any]:
+    def snapshot(self) -> dict[str, Any]:
         """Return a copy of the counters, in which missing names default to zero."""
         return defaultdict(int, self, flush_histogram=tuple(self._flushes))
 
@@ -44,7 +44,7 @@ def stats_of(queue: StoreQueue[Any]) -> Stats:
     """Return a snapshot of the statistics. This reads the oldest item from the store."""
     oldest = queue.store.seek(key_of(queue._prefix, 0))
     with queue._lock_state:
-        now = queue._tally.values_now()
+        now = queue._counters.snapshot()
         consumer = queue._consumer
         now.update(
             durability=DURABILITIES.index(queue.durability),

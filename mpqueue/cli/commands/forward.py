@@ -60,7 +60,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         help="how long to wait for a response before reconnecting (default: 10s)",
     )
     parser.add_argument(
-        "--patience",
+        "--retry-timeout",
         metavar="TIME",
         type=arguments.duration,
         help="how long to retry an unavailable sink (default: forever, unless the first "
@@ -103,10 +103,10 @@ def run(args: argparse.Namespace) -> int:
                 name=args.name,
                 batch=args.batch,
                 linger=args.linger,
-                patience=args.patience,
+                retry_timeout=args.retry_timeout,
                 wait=args.wait,
                 strict=args.strict,
-                say=output.report,
+                on_warning=output.report,
             )
         except ValueError as error:
             raise exit_codes.UsageError(str(error)) from None
@@ -141,7 +141,7 @@ def _forward(forwarder: Forwarder, once: bool) -> int:
 
     failed, stopped = True, False
     try:
-        forwarder.run(once=once, alive=alive, interval=notifier.interval)
+        forwarder.run(once=once, heartbeat=alive, interval=notifier.interval)
         failed = False
     except exit_codes.Terminated:
         if once:  # With --once, status 0 must mean that every item was sent.
@@ -154,7 +154,7 @@ def _forward(forwarder: Forwarder, once: bool) -> int:
                 f"{forwarder.sent} sent, {forwarder.skipped} skipped, {forwarder.resent} resent, "
                 f"{forwarder.lost} lost by the sink, {count(forwarder.dead, 'dead letter')}"
             )
-    if forwarder.damaged:
+    if forwarder.loss_events:
         return exit_codes.CORRUPT
     return exit_codes.DEAD_LETTERS if forwarder.dead and not stopped else exit_codes.OK
 
@@ -172,7 +172,7 @@ def _sink(args: argparse.Namespace) -> Sink:
             create=args.create,
             allow_weak=args.allow_weak,
             timeout=args.timeout,
-            say=output.report,
+            on_warning=output.report,
         )
     except (ImportError, ValueError) as error:
         raise exit_codes.UsageError(str(error)) from None

@@ -20,8 +20,8 @@ from mpqueue.cli.support.sd_notify import Notifier
 
 if TYPE_CHECKING:
     import mpqueue
-    from mpqueue._sinks.offsets import Marks
-    from mpqueue._sinks.rotating_file import MarkedFile
+    from mpqueue._sinks.offsets import Offsets
+    from mpqueue._sinks.rotating_file import RotatingFile
 
 BATCH = 1024
 BATCH_BYTES = 8 << 20
@@ -74,8 +74,8 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Write records until the queue is sealed and drained, or is empty with --until-empty."""
-    from mpqueue._sinks.offsets import Marks
-    from mpqueue._sinks.rotating_file import MarkedFile
+    from mpqueue._sinks.offsets import Offsets
+    from mpqueue._sinks.rotating_file import RotatingFile
     from mpqueue.exceptions import Corrupt, Sealed
 
     if args.backups is not None and args.max_bytes is None:
@@ -93,18 +93,18 @@ def run(args: argparse.Namespace) -> int:
         queue.consumer(wait=args.wait) as consumer,
     ):
         try:
-            file = MarkedFile(
+            file = RotatingFile(
                 args.file,
                 queue.uuid,
                 synced=queue.options.durability in ("sync", "group"),
                 max_bytes=args.max_bytes,
                 backups=args.backups,
-                say=output.report,
+                on_warning=output.report,
             )
         except BlockingIOError as error:
             output.report(str(error))
             return exit_codes.BUSY
-        marks = Marks(queue)
+        offsets = Offsets(queue)
         with file:
             if not _last_written_is_unacked(queue, file):
                 file.forget_position()
@@ -125,7 +125,7 @@ def run(args: argparse.Namespace) -> int:
                     if args.until_empty:
                         return code
                     continue
-                if not _write(consumer, items, marks, file, line):
+                if not _write(consumer, items, offsets, file, line):
                     code = code or exit_codes.UNDECODABLE
 
 
@@ -139,7 +139,7 @@ def _open(path: str, key_file: str | None) -> mpqueue.Queue:
     return mpqueue.Queue(path, create=False)
 
 
-def _last_written_is_unacked(queue: mpqueue.Queue, file: MarkedFile) -> bool:
+def _last_written_is_unacked(queue: mpqueue.Queue, file: RotatingFile) -> bool:
     """Return whether the last item in the file is still in the queue.
 
     Only then can written items be redelivered, because they are acked in order. Otherwise the
@@ -159,8 +159,8 @@ def _last_written_is_unacked(queue: mpqueue.Queue, file: MarkedFile) -> bool:
 def _write(
     consumer: mpqueue.Consumer,
     reserved: list[mpqueue.Item],
-    marks: Marks,
-    file: MarkedFile,
+    offsets: Offsets,
+    file: RotatingFile,
     line: Callable[[mpqueue.Item], bytes],
 ) -> bool:
     """Write and ack a batch. Returns False if an undecodable item was dead-lettered."""
@@ -173,7 +173,7 @@ def _write(
         items = in_order(consumer, reserved)
         entries, times, done = [], {}, []
         for item in items:
-            position = marks.of(item)
+            position = offsets.of(item)
             try:
                 if not file.contains(position):
                     entries.append((position, line(item)))

@@ -14,6 +14,7 @@ from mpqueue.cli.monitor import history, html, sampling
 from mpqueue.cli.support import arguments, exit_codes, output
 from mpqueue.reader import inspect
 from mpqueue.reader.stats import read_members, read_stats
+from mpqueue.reader.verify import counts_as_dict
 
 EXAMPLES = """\
 mpqueue stats spool
@@ -146,7 +147,7 @@ def _read_files(path: str, open_error: OSError) -> tuple[mpqueue.Stats | None, d
         output.report(f"cannot recover the queue ({open_error}); counting the items in its files")
         return None, {
             **view.counters,
-            **view.counts()._asdict(),
+            **counts_as_dict(view.counts()),
             "floor": view.acks.floor,
             "options": dict(view.options),
             "attached": [

@@ -30,7 +30,7 @@ def run(args: argparse.Namespace) -> int:
     """Print the findings. Return exit code 5 if unsettled items are corrupt or missing."""
 
     report = verify(args.path, deep=args.deep)
-    code = exit_codes.CORRUPT if report.damage else exit_codes.OK
+    code = exit_codes.CORRUPT if report.corrupt else exit_codes.OK
     if args.json:
         output.print_json(report.as_dict())
         return code
@@ -49,7 +49,7 @@ def run(args: argparse.Namespace) -> int:
             ("intact", counts.ready),
             ("being written", counts.claimed),
             ("gaps", counts.gaps),
-            ("corrupt", counts.damaged),
+            ("corrupt", counts.corrupt),
             ("lost", counts.lost),
             ("torn before flush", counts.torn),
             ("acked out of order", counts.settled),
@@ -58,6 +58,6 @@ def run(args: argparse.Namespace) -> int:
     )
     scope = "headers and bodies" if args.deep else "headers only (use --deep to check bodies)"
     warned = any(finding.severity == "warning" for finding in report.findings)
-    verdict = "CORRUPT" if report.damage else "intact, with warnings" if warned else "intact"
+    verdict = "CORRUPT" if report.corrupt else "intact, with warnings" if warned else "intact"
     print(f"{output.printable(str(report.path))}: {verdict}; checked {scope}")
     return code

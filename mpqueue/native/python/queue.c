@@ -578,8 +578,8 @@ static PyMethodDef queue_methods[] = {
      "_share($self, other, /)\n--\n\nInitialize this object with the handle and decoder of other."},
     {"_producer_blocked", queue_producer_blocked, METH_NOARGS,
      "_producer_blocked($self, /)\n--\n\nWhether a producer has been waiting for space."},
-    {"_shut", queue_shutdown, METH_O,
-     "_shut($self, at_once, /)\n"
+    {"_shutdown", queue_shutdown, METH_O,
+     "_shutdown($self, immediate, /)\n"
      "--\n\n"
      "Reject further puts on this handle. If at_once is true, reject reserves too."},
     {"close", queue_close, METH_NOARGS,
@@ -600,7 +600,7 @@ static PyMethodDef queue_methods[] = {
     {"_add_key", queue_add_encryption_key, METH_VARARGS,
      "Durably add an encryption key record. Returns False if another handle added one first."},
     {"_stats", queue_stats, METH_NOARGS, "Return the raw counters and gauges as a dict."},
-    {"_still_there", queue_check_files_exist, METH_NOARGS,
+    {"_check_exists", queue_check_files_exist, METH_NOARGS,
      "Raise QueueRemoved if the queue's files were deleted or replaced."},
     {"_flush_at_exit", queue_flush_at_exit, METH_NOARGS,
      "_flush_at_exit($self, /)\n--\n\nFlush the items that wait for the interval timer."},
@@ -622,7 +622,7 @@ static PyGetSetDef queue_attributes[] = {
     {"_incarnation", queue_get_incarnation, NULL,
      "The number assigned to this handle when it joined the queue. It is never reused.", NULL},
     {"_semaphore_name", queue_get_semaphore_name, NULL, "Name of the queue's semaphore.", NULL},
-    {"_is_shutdown", queue_get_is_shutdown, NULL, "Whether _shut() was called.", NULL},
+    {"_is_shutdown", queue_get_is_shutdown, NULL, "Whether _shutdown() was called.", NULL},
     {"closed", queue_get_closed, NULL, "Whether this handle has been closed.", NULL},
     {"_cipher", queue_get_cipher, queue_set_cipher,
      "None, or the FieldCipher that encrypts dedup keys and failure reasons.", NULL},

@@ -93,7 +93,7 @@ def test_backup_of_a_busy_queue_is_consistent(spool: Path, tmp_path: Path) -> No
         found = {row[0] for row in contents(Path(result.path))}
         before = {seq for seq, when in accepted.items() if when < began}
         assert before - {seq for seq, when in acked.items() if when < ended} <= found
-        assert verify(result.path).damage == 0
+        assert verify(result.path).corrupt == 0
         with mpqueue.Queue(result.path) as queue:
             stats = queue.stats()
             assert (stats.lost_items, stats.torn_items) == (0, 0)

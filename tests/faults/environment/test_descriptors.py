@@ -104,8 +104,8 @@ with contextlib.suppress(OSError):
 COMMIT = "handle.commit([(b'k', b'v')], True)"
 HANDLES = {
     "log": (
-        "from mpqueue._sinks.rotating_file import MarkedFile\n"
-        "handle = MarkedFile(path, 'q', synced=False)",
+        "from mpqueue._sinks.rotating_file import RotatingFile\n"
+        "handle = RotatingFile(path, 'q', synced=False)",
         "handle.write([((1, 1), b'line')])",
     ),
     "forward": (

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import mpqueue
-from mpqueue._sinks.rotating_file import MarkedFile
+from mpqueue._sinks.rotating_file import RotatingFile
 from mpqueue.cli.support.output import replace_file
 from rig import assert_unchanged, create_queue
 
@@ -57,7 +57,7 @@ def test_similar_names_outlive_the_queue(spool: Path) -> None:
 def test_log_writer_keeps_an_unrelated_mark_file(tmp_path: Path) -> None:
     (tmp_path / "notes.mark").write_text("precious")
     with assert_unchanged(tmp_path), pytest.raises(FileExistsError):
-        MarkedFile(tmp_path / "notes", "queue", synced=False)
+        RotatingFile(tmp_path / "notes", "queue", synced=False)
 
 
 def test_output_cannot_replace_a_queue_file(spool: Path) -> None:
@@ -66,7 +66,7 @@ def test_output_cannot_replace_a_queue_file(spool: Path) -> None:
         with pytest.raises(FileExistsError):
             replace_file(str(spool / "meta"), "metrics")
         with pytest.raises(FileExistsError):
-            MarkedFile(spool / "cursor", "queue", synced=False)
+            RotatingFile(spool / "cursor", "queue", synced=False)
 
 
 def test_rocksdb_refuses_a_directory_with_other_files(tmp_path: Path) -> None:

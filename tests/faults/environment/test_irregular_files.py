@@ -79,7 +79,7 @@ def test_non_regular_file_is_rejected_with_its_name_and_type(
     else:
         (spool / name).unlink()
     shutil.move(tmp_path / "kept", spool / name)
-    assert not verify(spool).damage
+    assert not verify(spool).corrupt
 
 
 @pytest.mark.timeout(60)
@@ -95,4 +95,4 @@ def test_non_regular_segment_counts_as_missing(
     shutil.move(segment, tmp_path / "elsewhere")
     KINDS[kind][1](segment)
     _export(spool)
-    assert verify(spool).damage
+    assert verify(spool).corrupt

@@ -89,7 +89,7 @@ def test_lost_items_are_counted_exactly_and_reported_once(
     _invalidate_control(path, control, monkeypatch)
     verified = verify(path)
     got, reported, now = _take_all(path)
-    assert verified.damage and verified.counts.lost == now.lost_items
+    assert verified.corrupt and verified.counts.lost == now.lost_items
     assert got <= set(range(COUNT)) - set(range(5, 5 + acked))
     assert now.lost_items == reported == COUNT - acked - len(got) > 0
     with mpqueue.Queue(path) as q:

@@ -125,7 +125,7 @@ def test_open_recreates_a_corrupt_preallocated_segment(
     with mpqueue.Queue(path) as q:
         for _ in range(100):
             q.put(BODY, timeout=5)
-        assert not verify(path).damage
+        assert not verify(path).corrupt
         assert _drain(q) == count + 100
         q.put(BODY, timeout=5)
     kept = sorted((path / "corrupt").iterdir()) if (path / "corrupt").exists() else []
@@ -149,7 +149,7 @@ def test_running_producers_skip_a_corrupt_preallocated_segment(
         for _ in range(60):
             second.put(BODY, timeout=5)
             q.put(BODY, timeout=5)
-        assert not verify(path).damage
+        assert not verify(path).corrupt
         assert _drain(second) == count + 120
         for _ in range(10):  # The skipped segment must be reclaimed and never reused.
             for _ in range(60):
@@ -169,7 +169,7 @@ def test_rebuild_after_a_skipped_segment_finds_every_item(tmp_path: Path, fault:
         q.put(BODY, timeout=5)
     q.close()
     (path / "control").unlink()
-    assert not verify(path).damage
+    assert not verify(path).corrupt
     with mpqueue.Queue(path) as q:
         assert _drain(q) == count + 100
     mpqueue.destroy(path)
@@ -203,7 +203,7 @@ def test_replacing_the_active_segment_with_a_directory_loses_only_its_items(tmp_
     q.close()
     _directory(preallocated)
     report = verify(path)
-    assert report.damage
+    assert report.corrupt
     assert report.counts.lost + report.counts.ready == count + 60
     losses: list[int] = []
     with mpqueue.Queue(path) as q:

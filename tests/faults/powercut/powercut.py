@@ -190,7 +190,7 @@ def _verdict(path: str) -> str:
     bad = [
         f"{found.file}: {found.message}" for found in report.findings if found.severity != "note"
     ]
-    if report.damage or bad:
+    if report.corrupt or bad:
         return "verify: " + "; ".join(bad or ["damage"])
     return "clean"
 

@@ -138,7 +138,7 @@ def _stop_in_put(q: mpqueue.Queue, pid: int) -> None:
         os.kill(pid, signal.SIGSTOP)
         os.waitid(os.P_PID, pid, os.WSTOPPED)
         with mpqueue.inspect(q.path) as view:
-            if any(frame.kind == CLAIMED for frame in view.walk()):
+            if any(frame.kind == CLAIMED for frame in view.scan()):
                 return
         with q.consumer() as c:
             _drain(c)

@@ -115,7 +115,7 @@ def test_forwarder_reconnects_to_a_stalled_server(
     """When the server resumes, it still executes requests from the abandoned connection."""
     q = open_queue()
     q.put(b"0")
-    arguments = ["--batch", 100, "--patience", "60s"]
+    arguments = ["--batch", 100, "--retry-timeout", "60s"]
     process = forward(broker.url, *broker.extra, "--timeout", "200ms", *arguments)
     wait_until(lambda: len(q) == 0)
     broker.pause()
@@ -137,7 +137,7 @@ def test_timeout_applies_to_writes_larger_than_the_socket_buffers(
     while True:
         with contextlib.suppress(SinkUnavailable):  # Connecting can time out on a busy machine.
             sink.open(source)
-            sink.high_water()
+            sink.last_offset()
             break
     broker.pause()
     try:
@@ -220,7 +220,7 @@ def test_rollback_between_batches_is_detected(
     once(broker.url, *broker.extra)
     broker.snapshot()
     q.put(b"2")
-    running = Forwarder(q, open_sink(broker.url), say=lambda text: None)
+    running = Forwarder(q, open_sink(broker.url), on_warning=lambda text: None)
     lost = False
 
     def between() -> None:
@@ -232,7 +232,7 @@ def test_rollback_between_batches_is_detected(
         if running.resent or running.sent > 1:
             q.seal()
 
-    running.run(alive=between)
+    running.run(heartbeat=between)
     assert bodies(broker, q) == [b"1", b"2", *more]
 
 

@@ -74,7 +74,7 @@ def test_random_kills_cause_no_loss_duplication_or_reordering(
     print(f"MPQ_FORWARD_SEED={seed}")
     rng = random.Random(seed)
     q = open_queue(capacity=1000)
-    arguments = [*broker.extra, "--batch", "50", "--timeout", "5s", "--patience", "60s"]
+    arguments = [*broker.extra, "--batch", "50", "--timeout", "5s", "--retry-timeout", "60s"]
     if isinstance(broker, Postgres):
         # Disabling fsync speeds up restarts. It is safe because only processes are killed.
         with broker.client() as client:

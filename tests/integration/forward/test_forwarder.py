@@ -30,13 +30,13 @@ class MemorySink:
     def open(self, source: forward.Source) -> None:
         self.opened.append(source)
 
-    def high_water(self) -> forward.Mark | None:
-        return self.records[-1].mark if self.records else None
+    def last_offset(self) -> forward.Offset | None:
+        return self.records[-1].offset if self.records else None
 
     def write(self, batch: Sequence[forward.Record]) -> int:
         if self.errors:
             raise self.errors.pop(0)
-        assert not self.records or batch[0].mark > self.records[-1].mark
+        assert not self.records or batch[0].offset > self.records[-1].offset
         self.records += batch[: self.max_per_write]
         return min(len(batch), self.max_per_write)
 
@@ -53,7 +53,7 @@ def no_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def run(q: mpqueue.Queue, sink: MemorySink, **options: object) -> forward.Forwarder:
-    forwarder = forward.Forwarder(q, sink, say=lambda text: None, **options)
+    forwarder = forward.Forwarder(q, sink, on_warning=lambda text: None, **options)
     forwarder.run(once=True)
     return forwarder
 
@@ -64,7 +64,7 @@ def test_partial_write_acks_the_accepted_items_and_retries_the_rest(open_queue: 
     q.put_many([b"%d" % n for n in range(10)])
     sink.max_per_write = 3
     sink.errors = [forward.SinkUnavailable("not now")] * 5  # This exceeds max_attempts.
-    assert run(q, sink, patience=60).sent == 10
+    assert run(q, sink, retry_timeout=60).sent == 10
     assert sink.bodies() == [b"%d" % n for n in range(10)]
     assert len(q) == len(q.dead) == 0
     assert len(sink.opened) == 6
@@ -73,10 +73,10 @@ def test_partial_write_acks_the_accepted_items_and_retries_the_rest(open_queue: 
 @pytest.mark.usefixtures("no_backoff")
 def test_prefetched_batch_does_not_overtake_a_failed_batch(open_queue: OpenQueue) -> None:
     class PrefetchingSink(MemorySink):
-        meanwhile = staticmethod(lambda: None)
+        prefetch = staticmethod(lambda: None)
 
         def write(self, batch: Sequence[forward.Record]) -> int:
-            self.meanwhile()
+            self.prefetch()
             in_flight.append(len(q) - q.qsize())
             return super().write(batch)
 
@@ -114,11 +114,11 @@ def test_leases_do_not_expire_during_a_slow_write(open_queue: OpenQueue) -> None
 def test_initial_connection_failure_is_raised(open_queue: OpenQueue) -> None:
     q, sink = open_queue(), MemorySink()
     q.put(b"1")
-    sink.high_water = lambda: (_ for _ in ()).throw(forward.SinkUnavailable("no such host"))
+    sink.last_offset = lambda: (_ for _ in ()).throw(forward.SinkUnavailable("no such host"))
     with pytest.raises(forward.SinkUnavailable, match="no such host"):
         run(q, sink)
     with pytest.raises(forward.SinkUnavailable, match="no such host"):
-        run(q, sink, patience=0.01)
+        run(q, sink, retry_timeout=0.01)
     assert len(q) == 1
 
 
@@ -138,7 +138,7 @@ def test_redriven_items_keep_their_identity_and_are_sent_in_queue_order(
     run(q, sink)
     assert sink.bodies() == [b"2", b"1", b"3"]
     assert [record.headers for record in sink.records] == [{}, {"once-id": name}, {}]
-    assert len({record.mark[0] for record in sink.records}) == 1
+    assert len({record.offset[0] for record in sink.records}) == 1
     sink.records = sink.records[:1]
     assert run(q, sink).resent == 2
     assert [record.headers for record in sink.records] == [{}, {"once-id": name}, {}]
@@ -253,7 +253,7 @@ def test_restored_backup_resumes_from_the_offset_of_the_original(
             raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):  # Interrupt between items 2 and 3.
-        forward.Forwarder(q, sink, batch=1).run(once=True, alive=stop)
+        forward.Forwarder(q, sink, batch=1).run(once=True, heartbeat=stop)
     with mpqueue.Queue(tmp_path / "monday") as restored:
         assert restored.uuid != q.uuid
         restored.put(b"4")
@@ -347,7 +347,7 @@ def test_metrics_include_forwarding_counters(open_queue: OpenQueue, spool: Path)
     q.checkpoint()
     q.put(b"waits")
     sink.records = sink.records[:1]
-    lost = forward.Forwarder(q, sink, say=lambda text: None)
+    lost = forward.Forwarder(q, sink, on_warning=lambda text: None)
     lost.check()
     found = metrics.read(spool).values
     assert (found["forward_lag_items"], found["forward_sent_items"]) == (1, 20)
@@ -418,7 +418,7 @@ class Paper:
         self.name = url
         print(url, terms.create)
     def open(self, source): pass
-    def high_water(self): return None
+    def last_offset(self): return None
     def write(self, batch):
         print(*(record.body.decode() for record in batch))
         return len(batch)

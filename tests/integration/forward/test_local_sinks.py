@@ -108,7 +108,7 @@ def test_command_exit_status_determines_the_outcome(
     bodies = [b"%d" % n for n in range(20)]
     q.put_many([*bodies[:10], b"unwanted", *bodies[10:], b"later"])
     command = COMMAND.replace("\n", "\nrm -f batch\n", 1)
-    text = once(command, "--patience", "60s", code=9)
+    text = once(command, "--retry-timeout", "60s", code=9)
     assert "21 sent" in text
     assert "ended with exit status 1" in text
     assert [line["body"] for line in lines(tmp_path / "got")] == [
@@ -119,9 +119,9 @@ def test_command_exit_status_determines_the_outcome(
     q.put(b"stays")
     assert "cannot be run" in once("exec:/no/such/command", code=7)
     assert "took longer" in once(
-        "exec:sleep 1000", "--timeout", "10ms", "--patience", "0s", code=74
+        "exec:sleep 1000", "--timeout", "10ms", "--retry-timeout", "0s", code=74
     )
-    assert "SIGKILL" in once("exec:kill -9 $$", "--patience", "0s", code=74)
+    assert "SIGKILL" in once("exec:kill -9 $$", "--retry-timeout", "0s", code=74)
     once("exec:", code=2)
     assert len(q) == 1
 
@@ -131,7 +131,14 @@ def test_command_is_killed_after_the_timeout(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     open_queue().put(b"1")
-    once("exec:sleep 1000 & echo $! >pid; wait", "--timeout", "500ms", "--patience", "0s", code=74)
+    once(
+        "exec:sleep 1000 & echo $! >pid; wait",
+        "--timeout",
+        "500ms",
+        "--retry-timeout",
+        "0s",
+        code=74,
+    )
     pid = int((tmp_path / "pid").read_text())
     while os.path.exists(f"/proc/{pid}"):
         if "Z" in Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2]:

@@ -88,8 +88,8 @@ def test_recreating_the_stream_while_connected_causes_a_resend(
 
     q = open_queue()
     q.put(b"1")
-    running = Forwarder(q, open_sink(nats.url, create=True), say=lambda text: None)
-    running.run(once=True, alive=between)
+    running = Forwarder(q, open_sink(nats.url, create=True), on_warning=lambda text: None)
+    running.run(once=True, heartbeat=between)
     assert bodies(nats, q) == [b"1", b"2"]
 
 
@@ -147,7 +147,7 @@ def test_offset_is_found_without_id_hashes_or_a_saved_receipt(nats: Nats) -> Non
     def last(confirmed: tuple[int, int] | None) -> object:
         sink = open_sink(nats.url)
         sink.open(Source("uuid", "name", "host", confirmed))
-        found = sink.high_water()
+        found = sink.last_offset()
         sink.close()
         return found
 
@@ -168,7 +168,7 @@ def test_disconnect_during_the_check_before_a_batch_raises(
     q.put_many([b"1", b"2"])
     sink = open_sink(nats.proxy_url(proxy.port), create=True, timeout=60)
     with pytest.raises(SinkUnavailable, match="was closed"):
-        Forwarder(q, sink, batch=1, patience=0).run(once=True, alive=between)
+        Forwarder(q, sink, batch=1, retry_timeout=0).run(once=True, heartbeat=between)
     proxy.close()
 
 

@@ -51,7 +51,7 @@ def test_outage_longer_than_the_deduplication_window_causes_no_duplicates(
 
     sink.write = drop_response  # type: ignore[method-assign]
     with pytest.raises(SinkUnavailable):
-        Forwarder(q, sink, batch=10, patience=0, say=lambda text: None).run(once=True)
+        Forwarder(q, sink, batch=10, retry_timeout=0, on_warning=lambda text: None).run(once=True)
     assert len(q) == 30
     wait_for_id_expiry(nats)
     forwarder = Forwarder(q, open_sink(nats.url), batch=10)
@@ -83,9 +83,9 @@ def test_message_dropped_from_the_middle_of_a_batch_is_resent(
         return int(await publish(batch))
 
     sink._publish = drop_one  # type: ignore[attr-defined]
-    sink._terms = sink._terms._replace(timeout_s=0.5)  # type: ignore[attr-defined]
+    sink._options = sink._options._replace(timeout_s=0.5)  # type: ignore[attr-defined]
     with pytest.raises(SinkUnavailable):
-        Forwarder(q, sink, patience=0, say=lambda text: None).run(once=True)
+        Forwarder(q, sink, retry_timeout=0, on_warning=lambda text: None).run(once=True)
     forwarder = Forwarder(q, open_sink(nats.url))
     forwarder.run(once=True)
     assert (forwarder.skipped, forwarder.sent) == (2, 4)
@@ -102,9 +102,9 @@ def test_permanently_rejected_items_are_dead_lettered(nats: Nats, open_queue: Op
     for body in (b"1", b"2"):
         q.put(b"wordy", headers={"a": "\u00e9" * 11000})
         q.put(body)
-    Forwarder(q, open_sink(nats.url), patience=0).run(once=True)
+    Forwarder(q, open_sink(nats.url), retry_timeout=0).run(once=True)
     q.put_many([b"3", bytes(5000), b"4"])
-    Forwarder(q, open_sink(nats.url), patience=0).run(once=True, alive=narrow)
+    Forwarder(q, open_sink(nats.url), retry_timeout=0).run(once=True, heartbeat=narrow)
     assert bodies(nats, q) == [b"1", b"2", b"3", b"4"]
     assert [letter.body for letter in q.dead] == [b"wordy", b"wordy", bytes(5000)]
 
@@ -118,7 +118,7 @@ def test_rejected_message_is_resent_even_if_later_messages_were_stored(
     from nats.aio.client import Client
 
     def run() -> None:
-        Forwarder(q, open_sink(nats.url, create=True), patience=0).run(once=True)
+        Forwarder(q, open_sink(nats.url, create=True), retry_timeout=0).run(once=True)
 
     async def force_rejection(client: Any, subject: str, body: bytes, **options: Any) -> None:
         if body == refused:

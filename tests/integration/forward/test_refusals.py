@@ -262,12 +262,12 @@ def test_writer_with_a_stale_offset_writes_nothing(
     first, second = (open_sink(server.url, create=True) for _ in range(2))
     for sink in (first, second):
         sink.open(Source(uuid, "orders", "host", None, uuid))
-        assert sink.high_water() is None
+        assert sink.last_offset() is None
     records = [Record((1, seq), b"%d" % seq, {}, 1e9) for seq in (1, 2, 3)]
     assert first.write(records[:2]) == 2
     with pytest.raises(SinkUnavailable):
         second.write(records[:1])
-    assert second.high_water() == (1, 2)
+    assert second.last_offset() == (1, 2)
     assert second.write(records[2:]) == 1
     assert [record.body for record in server.stored(uuid)] == [b"1", b"2", b"3"]
     for sink in (first, second):
@@ -315,7 +315,7 @@ def test_row_rejected_by_a_constraint_or_trigger_is_dead_lettered(
     client.execute(rule)
     same = secrets.token_bytes(5000)
     q.put_many([same, same, b"other"])
-    once(url, "--patience", "0s", code=9)
+    once(url, "--retry-timeout", "0s", code=9)
     assert [letter.body for letter in q.dead] == [same]
     client.execute("DELETE FROM mpq_source")  # Force a resend of rows that already exist.
     once(url)
@@ -356,7 +356,7 @@ def test_item_larger_than_the_stream_limit_is_dead_lettered(
     q.put_many([b"1", bytes(5000), b"2"])
     for server in run_server("nats"):
         server.call(lambda js: js.add_stream(name="mpq", subjects=["mpq.>"], max_msg_size=4096))
-        assert "max_msg_size" in once(server.url, "--patience", "0s", code=9)
+        assert "max_msg_size" in once(server.url, "--retry-timeout", "0s", code=9)
         assert [record.body for record in server.stored(q.uuid)] == [b"1", b"2"]
     assert len(q.dead) == 1
 

@@ -96,7 +96,7 @@ AROUND = {
         """
         from collections.abc import Sequence
         from typing import Protocol
-        from mpqueue.forward import Mark, Record, Source
+        from mpqueue.forward import Offset, Record, Source
         """,
         "",
     ),

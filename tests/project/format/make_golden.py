@@ -198,7 +198,7 @@ def describe(path: Path) -> dict[str, Any]:
                 }
                 for record in view.items()
             ],
-            "damaged": report.counts.damaged,
+            "damaged": report.counts.corrupt,
             "gaps": report.counts.gaps,
             "sealed": view.meta.sealed,
             "ack_window": view.options["ack_window"],

@@ -68,8 +68,8 @@ def test_the_reader_finds_what_was_stored(unpacked: tuple[Path, dict[str, Any]],
     assert [record.id for record in records] == [item["id"] for item in expected["items"]]
     report = verify(path)
     assert report.counts.ready == len(records)
-    assert report.counts.damaged == expected["damaged"]
-    assert report.damage == bool(expected["damaged"])
+    assert report.counts.corrupt == expected["damaged"]
+    assert report.corrupt == bool(expected["damaged"])
     assert contents(path) == before
 
 
@@ -97,7 +97,7 @@ def test_the_core_drains_what_the_reader_found(
     assert stats.depth == 0
     assert sum(loss.lost_items for loss in losses) == expected["damaged"]
     report = verify(path)
-    assert not report.damage
+    assert not report.corrupt
     assert report.counts.depth == 0
 
 

@@ -94,7 +94,7 @@ def test_no_file_holds_plaintext_while_open_and_when_closed(
     q.checkpoint()
     q.close()
     assert_no_secrets()
-    assert not verify(spool, deep=True).damage, "verify must work without a key"
+    assert not verify(spool, deep=True).corrupt, "verify must work without a key"
 
 
 def test_dead_letters_hold_no_plaintext_even_if_the_exception_quotes_it(
@@ -435,7 +435,7 @@ def test_flipped_bit_raises_corrupt_or_codec_error_if_the_checksum_matches(
             left.ack()
             stats = q.stats()
             assert (stats.lost_items, stats.items_skipped) == ((0, 1) if rehash else (1, 0))
-        assert rehash != verify(spool).damage or not rehash
+        assert rehash != verify(spool).corrupt or not rehash
         mpqueue.destroy(spool)
 
 

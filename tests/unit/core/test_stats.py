@@ -436,7 +436,7 @@ def test_counts_are_exact_under_kills(open_queue: OpenQueue, spool: Path, durabi
             worker.stdout.close()
         stats = q.stats()
         report = verify(spool)
-        assert not report.damage
+        assert not report.corrupt
         assert stats.depth == report.counts.depth == report.stated["depth"]
         assert stats.backlog_bytes == report.counts.backlog_bytes
         assert stats.items_enqueued == stats.items_settled + stats.depth

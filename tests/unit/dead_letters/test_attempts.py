@@ -190,7 +190,7 @@ def test_full_dead_letter_queue_neither_loses_nor_blocks_items(
         with pytest.raises(mpqueue.Sealed):
             c.reserve()  # This call retries the pending moves until they succeed.
     assert sorted(letter.body for letter in q.dead) == [b"first", b"second", b"third"]
-    assert not verify(q.path).damage
+    assert not verify(q.path).corrupt
 
 
 def test_item_stays_in_flight_when_dead_lettering_fails(open_queue: OpenQueue) -> None:

@@ -267,11 +267,11 @@ def test_verify_and_repair_cover_the_dead_letters(spool: Path) -> None:
     data[data.index(b"harmed")] ^= 1
     segment.write_bytes(data)
     report = verify(spool)
-    assert report.damage
+    assert report.corrupt
     assert {finding.file for finding in report.findings} == {f"dead/{segment.name}"}
     repaired = mpqueue.repair(spool)
     assert (repaired.lost_items, repaired.items) == (1, 2)
-    assert not verify(spool).damage
+    assert not verify(spool).corrupt
     with mpqueue.Queue(spool) as q:
         assert bodies(q) == [b"whole", b"whole too"]
         with mpqueue.Queue(spool / "dead"), pytest.raises(mpqueue.QueueInUse):

@@ -234,7 +234,7 @@ def test_keys_outlive_their_frames(
         assert {key: q.put(b"", key=key) for key in kept} == kept
         assert (q.stats().keys_remembered, q.stats().keys_damaged) == (50, 0)
         q.close()
-    assert not verify(spool).damage
+    assert not verify(spool).corrupt
     q = open_queue()
     assert q.put(b"", key="k14") > max(later.values())
 

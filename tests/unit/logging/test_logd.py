@@ -294,13 +294,13 @@ def test_exit_codes(
 def test_busy_queue_or_locked_file_exits_with_busy(
     open_queue: OpenQueue, spool: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from mpqueue._sinks import rotating_file as marked
+    from mpqueue._sinks import rotating_file
 
     q = open_queue()
     with q.consumer():
         assert _run(spool, tmp_path / "out") == exit_codes.BUSY
-    monkeypatch.setattr(marked, "_LOCK_WAIT_S", 0.0)
-    with marked.MarkedFile(tmp_path / "out", "another queue", synced=False):
+    monkeypatch.setattr(rotating_file, "_LOCK_WAIT_S", 0.0)
+    with rotating_file.RotatingFile(tmp_path / "out", "another queue", synced=False):
         assert _run(spool, tmp_path / "out") == exit_codes.BUSY
 
 
@@ -345,8 +345,8 @@ def test_logd_survives_external_rotation_with_sighup(
 
 def test_items_written_before_a_reboot_are_not_repeated(spool: Path, tmp_path: Path) -> None:
     """Simulate a crash between saving the sink offset and the ack, then a reboot (a new epoch)."""
-    from mpqueue._sinks.offsets import Marks
-    from mpqueue._sinks.rotating_file import MarkedFile
+    from mpqueue._sinks.offsets import Offsets
+    from mpqueue._sinks.rotating_file import RotatingFile
 
     def log(*messages: str) -> None:
         handler = QueueHandler(spool, segment_size=1 << 20)
@@ -360,10 +360,10 @@ def test_items_written_before_a_reboot_are_not_repeated(spool: Path, tmp_path: P
     log("0", "1", "2", "3", "4")
     with mpqueue.Queue(spool) as q, q.consumer() as consumer:
         items = consumer.reserve_many(3)
-        marks = Marks(q)
-        with MarkedFile(file, q.uuid, synced=True) as marked:
-            times = {marks.of(item): item.enqueued_at for item in items}
-            marked.write([(mark, b"%d\n" % n) for n, mark in enumerate(times)], times)
+        offsets = Offsets(q)
+        with RotatingFile(file, q.uuid, synced=True) as output:
+            times = {offsets.of(item): item.enqueued_at for item in items}
+            output.write([(mark, b"%d\n" % n) for n, mark in enumerate(times)], times)
     (spool / "control").unlink()
     log("5", "6")
     with mpqueue.inspect(spool) as view:
@@ -424,7 +424,7 @@ def test_a_full_disk_uses_no_attempts(
 
     open_queue(max_attempts=1).put(b"kept")
     with monkeypatch.context() as patch:
-        patch.setattr("mpqueue._sinks.rotating_file.MarkedFile._write_all", full)
+        patch.setattr("mpqueue._sinks.rotating_file.RotatingFile._write_all", full)
         assert _run(spool, tmp_path / "out", "--raw") == exit_codes.IO_ERROR
     assert _run(spool, tmp_path / "out", "--raw") == exit_codes.OK
     assert list(_lines(tmp_path / "out")) == ["kept"]

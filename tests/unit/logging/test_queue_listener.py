@@ -229,7 +229,7 @@ def test_record_that_cannot_be_formatted_is_dead_lettered(open_queue: OpenQueue)
         while len(q):  # stop() would leave a failing record to the next listener
             pass
     assert stream.getvalue() == "r1 with\n"
-    assert listener.given_up == 1 and len(q.dead) == 1 and len(q) == 0
+    assert listener.dead_lettered == 1 and len(q.dead) == 1 and len(q) == 0
     assert [record.name for record in errors] == ["app"] * 3 + ["mpqueue.logging"]
     assert handler.handleError == errors.append, "the original handleError must be restored"
 

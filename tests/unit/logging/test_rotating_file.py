@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 from disk import Disk, SimulatedCrash
-from mpqueue._sinks import rotating_file as marked
-from mpqueue._sinks.rotating_file import MarkedFile
+from mpqueue._sinks import rotating_file
+from mpqueue._sinks.rotating_file import RotatingFile
 
 PROOF = os.environ.get("MPQ_PROOF") == "1"
 SEEDS = 6 if PROOF else 1
@@ -49,7 +49,7 @@ class Source:
 
 def _write(disk: Disk, source: Source, rng: random.Random, **options: object) -> None:
     """Run the writer until it has acked every entry or crashes."""
-    with MarkedFile(disk.directory / "out", "queue", **options) as file:
+    with RotatingFile(disk.directory / "out", "queue", **options) as file:
         ready = source.ready()
         while ready:
             batch, ready = ready[: (size := rng.randint(1, 4))], ready[size:]
@@ -93,7 +93,7 @@ def _crash_at_every_step(
                 place = tmp_path / f"{seed}-{mode}-{at}"
                 place.mkdir()
                 disk, source = Disk(place), Source()
-                monkeypatch.setattr(marked, "os", disk)
+                monkeypatch.setattr(rotating_file, "os", disk)
                 died = 0
                 for step in (at, rng.randint(1, 30)):
                     disk.arm(step, mode)
@@ -139,7 +139,7 @@ def test_each_entry_is_written_once_after_any_power_failure(
 ) -> None:
     boots = iter(range(1_000_000))
     boot = next(boots)
-    monkeypatch.setattr(marked, "boot_id", lambda: f"boot {boot}")
+    monkeypatch.setattr(rotating_file, "boot_id", lambda: f"boot {boot}")
 
     def cut(disk: Disk, source: Source, rng: random.Random) -> None:
         nonlocal boot
@@ -180,8 +180,8 @@ def test_kill_during_rotation_keeps_the_configured_backups(
 # ---- changes made by other programs -------------------------------------------------------------
 
 
-def _open(path: Path, **options: object) -> MarkedFile:
-    return MarkedFile(path, "queue", **{"synced": False, **options})
+def _open(path: Path, **options: object) -> RotatingFile:
+    return RotatingFile(path, "queue", **{"synced": False, **options})
 
 
 def test_existing_file_is_appended_to_on_a_new_line(tmp_path: Path) -> None:
@@ -230,7 +230,7 @@ def test_file_with_a_reused_inode_is_not_truncated(tmp_path: Path) -> None:
     with path.open("r+b") as same:  # Replace the contents but keep the inode.
         same.write(b"something else, and longer than what the mark speaks of\n")
     messages: list[str] = []
-    _open(path, say=messages.append).close()
+    _open(path, on_warning=messages.append).close()
     assert path.read_bytes().endswith(b"speaks of\n")
     assert len(messages) == 1 and "changed" in messages[0]
 
@@ -244,9 +244,9 @@ def test_unsynced_file_is_not_truncated_after_a_power_failure(
         file.write([((1, 1), b"first\n")])
     with path.open("ab") as more:
         more.write(b"second\nthi")
-    monkeypatch.setattr(marked, "boot_id", lambda: "another")
+    monkeypatch.setattr(rotating_file, "boot_id", lambda: "another")
     messages: list[str] = []
-    _open(path, say=messages.append).close()
+    _open(path, on_warning=messages.append).close()
     assert path.read_bytes() == b"first\nsecond\nthi\n"
     assert len(messages) == 1
 
@@ -257,7 +257,7 @@ def test_offset_from_a_synced_run_does_not_truncate_a_later_unsynced_run(
 ) -> None:
     """The unsynced run's lines and acks may be durable even if its offsets are lost or torn."""
     disk = Disk(tmp_path)
-    monkeypatch.setattr(marked, "os", disk)
+    monkeypatch.setattr(rotating_file, "os", disk)
     path = disk.directory / "out"
     with _open(path, synced=True) as file:
         file.write([((1, 1), b"first\n")])
@@ -266,9 +266,9 @@ def test_offset_from_a_synced_run_does_not_truncate_a_later_unsynced_run(
     mark = disk.directory / "out.mark"
     left = bytearray(disk.flushed(mark))
     if torn is not None:
-        left[torn * marked.SLOT + 20] ^= 1
+        left[torn * rotating_file.SLOT + 20] ^= 1
     mark.write_bytes(left)
-    monkeypatch.setattr(marked, "boot_id", lambda: "another")
+    monkeypatch.setattr(rotating_file, "boot_id", lambda: "another")
     _open(path, synced=True).close()
     assert path.read_bytes() == b"first\nsecond\n"
 
@@ -281,7 +281,7 @@ def test_corrupt_offset_slot_falls_back_to_the_other_slot(tmp_path: Path) -> Non
         file.write([((1, 2), b"second\n")])
     mark = tmp_path / "out.mark"
     newest = bytearray(mark.read_bytes())
-    newest[marked.SLOT * ((turn + 1) % 2) + 30] ^= 1
+    newest[rotating_file.SLOT * ((turn + 1) % 2) + 30] ^= 1
     mark.write_bytes(newest)
     with _open(path) as file:
         assert file.contains((1, 1)) and not file.contains((1, 2))
@@ -326,7 +326,7 @@ def test_offsets_of_another_queue_are_ignored(tmp_path: Path) -> None:
     with _open(path) as file:
         file.write([((1, 1), b"first\n")])
     messages: list[str] = []
-    with MarkedFile(path, "other", synced=False, say=messages.append) as file:
+    with RotatingFile(path, "other", synced=False, on_warning=messages.append) as file:
         assert not file.contains((1, 1))
     assert len(messages) == 1 and "another queue" in messages[0]
 

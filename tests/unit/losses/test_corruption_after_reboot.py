@@ -33,8 +33,8 @@ def check_rebuild(path: Path, missing: list[bytes], survivors: list[bytes], torn
     (path / "control").unlink(missing_ok=True)
     expected = (0, len(missing)) if torn else (len(missing), 0)
     report = verify(path)
-    assert (report.counts.damaged + report.counts.lost, report.counts.torn) == expected
-    assert (report.counts.ready, report.damage) == (len(survivors), not torn)
+    assert (report.counts.corrupt + report.counts.lost, report.counts.torn) == expected
+    assert (report.counts.ready, report.corrupt) == (len(survivors), not torn)
     repair = mpqueue.repair(path, dry_run=True)
     assert (repair.lost_items, repair.torn_items) == expected
     losses: list[mpqueue.Corrupt] = []

@@ -52,7 +52,7 @@ def test_records_contain_all_stored_fields(image: Image) -> None:
     assert records[1].id == f"{UUID.hex}:{EPOCH}:2"
     assert records[1].attempts == 5
     assert records[0].enqueued_at == 1_700_000_000
-    assert verify(image.path).damage is False
+    assert verify(image.path).corrupt is False
 
 
 def _open_files() -> set[str]:
@@ -84,7 +84,7 @@ def test_inspection_closes_its_descriptors(image: Image) -> None:
     assert len(ours()) == 2
     del items
     assert not ours()
-    walk = inspect(image.path).walk()
+    walk = inspect(image.path).scan()
     assert len(list(walk)) == 3
     del walk
     assert not ours()
@@ -120,7 +120,7 @@ def test_scan_crosses_padding_and_epochs(image: Image) -> None:
     report = verify(image.path)
     assert report.counts.lost == 0
     assert [segment.items for segment in report.segments] == [1, 1]
-    assert not report.damage
+    assert not report.corrupt
 
 
 @pytest.mark.parametrize("live", [False, True])
@@ -146,9 +146,9 @@ def test_flipped_bit_loses_at_most_one_item(image: Image, live: bool) -> None:
             seq for seq in range(1, 21) if seq != number + 1
         ]
         report = verify(image.path)
-        assert report.counts.ready + report.counts.damaged + report.counts.lost == 20
+        assert report.counts.ready + report.counts.corrupt + report.counts.lost == 20
         assert report.counts.ready == len(found)
-        assert report.damage == (len(found) < 20)
+        assert report.corrupt == (len(found) < 20)
         flip(file, place, bit)
 
 
@@ -208,7 +208,7 @@ def test_a_missing_segment_is_counted_from_the_next_ones_roll_record(image: Imag
     assert seqs(image.path) == [1, 2, 3, 4, 9, 10, 11, 12]
     report = verify(image.path)
     assert report.counts.lost == 4
-    assert report.damage
+    assert report.corrupt
 
 
 @pytest.mark.parametrize("live", [False, True])
@@ -233,13 +233,13 @@ def test_missing_segments_are_reported_with_their_item_range(
     if live:
         image.live()
     image.write()
-    assert not verify(image.path).damage
+    assert not verify(image.path).corrupt
     for generation in gone:
         (image.path / name(generation)).unlink()
     pending = [seq for seq in range(2, 13) if seq != 3]
     lost = [seq for seq in pending if (seq - 1) // 4 + 1 in gone]
     report = verify(image.path)
-    assert report.damage
+    assert report.corrupt
     assert (report.counts.lost, report.counts.depth) == (len(lost), len(pending))
     (finding,) = [f for f in report.findings if f.severity == "error"]
     assert finding.file == name(gone[0])
@@ -274,7 +274,7 @@ def test_erased_start_of_the_floor_segment_counts_as_lost(
     (image.path / name()).write_bytes(data)
     report = verify(image.path)
     assert report.counts.lost == (4 if whole else 2)
-    assert report.damage
+    assert report.corrupt
 
 
 @pytest.mark.parametrize("rolled", [False, True])
@@ -294,7 +294,7 @@ def test_corruption_before_padding_at_the_floor_is_not_a_loss(image: Image, roll
     data[first:end] = bytes(end - first)
     (image.path / name()).write_bytes(data)
     report = verify(image.path)
-    assert (report.counts.lost, report.counts.ready, report.damage) == (0, 1, False)
+    assert (report.counts.lost, report.counts.ready, report.corrupt) == (0, 1, False)
     settled = [finding.seq for finding in report.findings if "only settled" in finding.message]
     assert settled == ([1] if rolled else [])  # Only the roll record identifies those items.
     assert seqs(image.path) == [6]
@@ -311,7 +311,7 @@ def test_missing_segment_below_the_floor_is_not_a_loss(image: Image) -> None:
     image.write()
     (image.path / name()).unlink()
     report = verify(image.path)
-    assert (report.counts.lost, report.counts.ready, report.damage) == (0, 4, False)
+    assert (report.counts.lost, report.counts.ready, report.corrupt) == (0, 4, False)
 
 
 def test_seqs_that_an_epoch_skipped_are_not_lost(image: Image) -> None:
@@ -369,7 +369,7 @@ def test_abandoned_claim_is_a_gap_unless_found_intact_after_a_reboot(image: Imag
     assert seqs(image.path) == [1, 5]
     report = verify(image.path)
     assert (report.counts.ready, report.counts.gaps, report.counts.depth) == (2, 3, 5)
-    assert not report.damage
+    assert not report.corrupt
     (image.path / "control").unlink()
     assert seqs(image.path) == [1, 2, 5]
     assert verify(image.path).counts.gaps == 2
@@ -395,12 +395,12 @@ def test_an_incomplete_batch_counts_only_below_the_watermark(image: Image) -> No
     segment.put(b"c", flags=LAST)
     image.write()
     report = verify(image.path)
-    assert (report.counts.ready, report.counts.gaps, report.damage) == (0, 0, False)
+    assert (report.counts.ready, report.counts.gaps, report.corrupt) == (0, 0, False)
     assert (report.counts.torn, report.counts.depth) == (3, 0)
     image.durable_position = segment.end
     image.write()
     report = verify(image.path)
-    assert (report.counts.ready, report.counts.damaged, report.damage) == (2, 1, True)
+    assert (report.counts.ready, report.counts.corrupt, report.corrupt) == (2, 1, True)
     assert seqs(image.path) == [1, 3]
 
 
@@ -473,7 +473,7 @@ def test_poison_and_unknown_files_are_reported(image: Image) -> None:
     image.write()
     (image.path / "notes.txt").write_text("mine")
     report = verify(image.path)
-    assert report.damage
+    assert report.corrupt
     assert any("poisoned" in finding.message for finding in report.findings)
     assert any(finding.file == "notes.txt" for finding in report.findings)
     assert report.as_dict()["damage"] is True
@@ -503,7 +503,7 @@ def test_corrupt_header_and_roll_record_fall_back_to_their_copies(image: Image) 
     flip(image.path / name(), layout.SEGMENT_ROLL_A + 20)
     report = verify(image.path)
     assert report.counts.ready == 1
-    assert not report.damage
+    assert not report.corrupt
     assert {finding.offset for finding in report.findings if finding.file == name()} == {
         0,
         layout.SEGMENT_ROLL_A,
@@ -544,7 +544,7 @@ def test_seqs_settled_by_a_repair_are_not_lost_again(image: Image) -> None:
     image.live()
     image.write()
     report = verify(image.path)
-    assert (report.counts.ready, report.counts.lost, report.damage) == (2, 0, False)
+    assert (report.counts.ready, report.counts.lost, report.corrupt) == (2, 0, False)
 
 
 def test_random_bytes_never_break_the_reader(image: Image) -> None:

@@ -149,8 +149,8 @@ def test_active_queue_is_never_reported_as_corrupt(tmp_path: Path) -> None:
         assert busy.stdout.readline() == b"1\n"
         for _ in range(30):
             report = verify(path)
-            assert not report.damage, report.findings
-            assert report.counts.lost == report.counts.damaged == 0
+            assert not report.corrupt, report.findings
+            assert report.counts.lost == report.counts.corrupt == 0
             with inspect(path) as view:
                 assert all(len(record.body) < 50 for record in view.items())
                 assert view.unreadable == 0
@@ -181,7 +181,7 @@ def test_items_acked_during_verify_are_not_reported_as_lost(
         monkeypatch.setattr(module, "_structure", settle_most)
         report = verify(path)
         assert queue.stats().segments_removed + queue.stats().kept_segments > 0
-        assert not report.damage, report.findings
+        assert not report.corrupt, report.findings
         assert report.counts.lost == 0
         assert report.counts.ready >= 14
 
@@ -210,7 +210,7 @@ def test_deleted_segments_lose_only_their_own_items(tmp_path: Path, rng: random.
         lost = {seq for seq, generation in place.items() if generation in generations}
         report = verify(path)
         assert report.counts.lost == len(lost)
-        assert report.damage == bool(lost)
+        assert report.corrupt == bool(lost)
         with inspect(path) as view:
             assert {record.seq for record in view.items()} == place.keys() - lost
 
@@ -264,7 +264,7 @@ def test_trailing_bytes_in_a_segment_cause_only_a_warning(tmp_path: Path) -> Non
         with file.open("ab") as end:
             end.write(b"\xff" * 100)
     report = verify(path, deep=True)
-    assert not report.damage
+    assert not report.corrupt
     assert {finding.severity for finding in report.findings} == {"warning"}
     assert len({finding.file for finding in report.findings}) == len(report.findings)
     with mpqueue.Queue(path) as queue, queue.consumer() as consumer:

@@ -148,8 +148,8 @@ def test_reader_and_core_agree(source: Path, faults: list[Fault], copied: bool) 
             opened = verify(path).counts
             found, lost = drain(path)
             assert found == expected
-            assert opened.damaged + opened.lost == lost - lost_at_open
-            assert lost == report.counts.damaged + report.counts.lost
+            assert opened.corrupt + opened.lost == lost - lost_at_open
+            assert lost == report.counts.corrupt + report.counts.lost
             assert verify(path).counts.depth == 0
         finally:
             if not copied:
@@ -180,7 +180,7 @@ def test_corruption_at_the_start_of_an_epoch_loses_one_item(
     at = layout.SEGMENT_FIRST + place
     data[at : at + 20] = b"\xff" * 20
     last.write_bytes(data)
-    assert verify(spool).counts.lost + verify(spool).counts.damaged == 1
+    assert verify(spool).counts.lost + verify(spool).counts.corrupt == 1
     with (
         mpqueue.Queue(spool, create=False) as queue,
         queue.consumer(on_loss=lambda _: None) as consumer,

@@ -168,8 +168,8 @@ def check(
         assert opened.torn == 0
         assert opened.depth == stats.depth
         assert stats.torn_items - torn_before == before.counts.torn
-        assert opened.damaged + opened.lost + lost_at_open == (
-            before.counts.damaged + before.counts.lost
+        assert opened.corrupt + opened.lost + lost_at_open == (
+            before.counts.corrupt + before.counts.lost
         )
         found = []
         with queue.consumer(on_loss=lambda _: None) as consumer:
@@ -180,7 +180,7 @@ def check(
         assert before.counts.ready == len(expected)
         stats = queue.stats()
         assert stats.depth == 0
-        assert stats.lost_items - lost_before == before.counts.damaged + before.counts.lost
+        assert stats.lost_items - lost_before == before.counts.corrupt + before.counts.lost
         assert stats.torn_items - torn_before == before.counts.torn
         after = verify(path)
         assert (after.counts.depth, after.counts.torn) == (0, 0)
