@@ -182,7 +182,7 @@ def test_queue_with_two_corrupt_meta_slots_is_rejected_unchanged(
     (tmp_path / "meta").write_bytes(corrupt)
     with assert_unchanged(tmp_path), pytest.raises(mpqueue.FormatError) as refused:
         action(tmp_path)
-    assert_message(refused.value, tmp_path, "damaged|neither", "backup|export|repair")
+    assert_message(refused.value, tmp_path, "corrupt|neither", "backup|export|repair")
     (tmp_path / "meta").write_bytes(intact)
     assert drain(tmp_path) == [b"precious"]
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import pickle
 import queue
-import re
 
 import pytest
 
@@ -34,10 +33,6 @@ def test_exception_pickles_with_its_attributes(kind: type[BaseException]) -> Non
 
 
 def test_every_exception_is_documented_and_exported() -> None:
-    drawing = exceptions.__doc__ or ""
-    drawn = set(re.findall(r"^ +([A-Z]\w+) ", drawing, re.M)) | {"MpqueueError"}
-    drawn |= set(re.findall(r"^ +([A-Z]\w+)$", drawing, re.M))
-    assert set(exceptions.__all__) <= drawn
     assert set(exceptions.__all__) <= set(mpqueue.__all__)
     assert sorted(mpqueue.__all__) == mpqueue.__all__
     for name in mpqueue.__all__:

@@ -394,7 +394,7 @@ def test_arrays_of_python_objects_are_rejected(q: mpqueue.Queue, dtype: Any) -> 
             batch.append(array)
 
     for put in (q.put, lambda array: q.put_many([array]), in_a_batch):
-        with pytest.raises(TypeError, match="holds objects"):
+        with pytest.raises(TypeError, match="contains Python objects"):
             put(np.zeros(2, dtype))
     assert len(q) == 0
     q.put_many([np.zeros(2, [("Order", "i8")]), np.zeros(2, "M8[s]")])

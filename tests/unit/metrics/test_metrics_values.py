@@ -5,8 +5,8 @@ The output is parsed independently by prometheus_client, and by promtool if it i
 
 from __future__ import annotations
 
-import ast
 import hashlib
+import inspect
 import os
 import re
 import shutil
@@ -15,7 +15,6 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from itertools import pairwise
 from pathlib import Path
 
 import prometheus_client
@@ -31,8 +30,6 @@ from mpqueue import metrics, reader
 from mpqueue._model import layout
 from mpqueue.reader import control as reader_control
 from mpqueue.reader.stats import read_members, read_stats
-
-ROOT = Path(__file__).resolve().parents[3]
 
 Key = tuple[str, tuple[tuple[str, str], ...]]
 
@@ -76,15 +73,8 @@ def expected(stats: mpqueue.Stats, label: str) -> dict[Key, float]:
 
 def documented_kinds() -> dict[str, str]:
     """Map each Stats field to the metric type at the start of its docstring."""
-    tree = ast.parse((ROOT / "mpqueue/_model/stats.py").read_text())
-    (body,) = (node.body for node in tree.body if getattr(node, "name", "") == "Stats")
-    kinds = {}
-    for field, text in pairwise(body):
-        if isinstance(field, ast.AnnAssign) and isinstance(text, ast.Expr):
-            assert isinstance(field.target, ast.Name)
-            word = str(ast.literal_eval(text.value)).partition(":")[0].lower()
-            kinds[field.target.id] = word if word in ("counter", "gauge") else ""
-    return kinds
+    entries = re.findall(r"^    (\w+): (Counter|Gauge|)", inspect.getdoc(mpqueue.Stats), re.M)
+    return {field: kind.lower() for field, kind in entries}
 
 
 def fingerprint(path: Path) -> str:
