@@ -46,9 +46,10 @@ target_link_options(mpqcore PUBLIC -pthread)
 
 find_package(Python 3.11 REQUIRED COMPONENTS Interpreter Development.SABIModule)
 python_add_library(_native MODULE WITH_SOABI USE_SABI 3.11
-  python/ack.c python/array.c python/consumer.c python/dead_letter.c python/delay.c
-  python/encryption_keys.c python/headers.c python/item.c python/lease.c python/loss.c
-  python/module.c python/options.c python/put.c python/put_dedup.c python/put_imported.c
-  python/queue.c python/reserve_many.c python/reserved.c python/role.c python/stats.c)
+  python/ack.c python/arguments.c python/array.c python/consumer.c python/dead_letter.c
+  python/delay.c python/encryption_keys.c python/error.c python/handle.c python/headers.c
+  python/item.c python/lease.c python/loss.c python/module.c python/options.c python/put.c
+  python/put_dedup.c python/put_imported.c python/queue.c python/reserve_many.c python/reserved.c
+  python/role.c python/stats.c python/waiter.c)
 target_link_libraries(_native PRIVATE mpqcore)
 install(TARGETS _native DESTINATION mpqueue)

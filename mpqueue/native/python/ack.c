@@ -1,4 +1,6 @@
-/* ack.c - The Consumer methods ack, ack_many, ack_up_to, rewind and checkpoint. */
+/* ack.c - The Consumer methods ack, ack_many, ack_up_to, rewind, checkpoint and requeue.
+ *
+ * I1. ack_many checks the owner of every item before it acks any of them. */
 #include "python/module.h"
 
 PyObject *consumer_ack(PyObject *object, PyObject *const *args, Py_ssize_t nargs, PyObject *kwnames)
@@ -30,10 +32,8 @@ static int many_ack(struct consumer_object *self, PyObject *items, bool durable)
     PyObject *(*const at)(PyObject *, Py_ssize_t) =
         PyList_CheckExact(items) ? PyList_GetItem : PyTuple_GetItem;
     uint64_t *numbers = PyMem_Malloc((size_t)count * (2 * sizeof *numbers + sizeof(void *)));
-    if (!numbers) {
-        PyErr_NoMemory();
-        return -1;
-    }
+    if (!numbers)
+        return FAIL_NO_MEMORY();
     uint64_t *tokens = numbers + count;
     struct item_object **owners = (void *)(tokens + count);
     /* Skip acked items, which the core reports as stale once they leave the ack window. */
@@ -64,8 +64,7 @@ static int many_ack(struct consumer_object *self, PyObject *items, bool durable)
         return -1;
     if (status == MPQ_OK)
         return 0;
-    error_raise(self->state, status, &error);
-    return -1;
+    return FAIL_STATUS(self->state, status, &error);
 }
 
 PyObject *consumer_ack_many(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
@@ -107,9 +106,8 @@ PyObject *consumer_ack_up_to(PyObject *object, PyObject *number)
     return PyLong_FromUnsignedLongLong(acked);
 }
 
-PyObject *consumer_rewind(PyObject *object, PyObject *ignored)
+PyObject *consumer_rewind(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
-    (void)ignored;
     struct consumer_object *self = (struct consumer_object *)object;
     struct role *role = role_of(self);
     if (!role)
@@ -122,9 +120,8 @@ PyObject *consumer_rewind(PyObject *object, PyObject *ignored)
     return Py_BuildValue("(KK)", (unsigned long long)items, (unsigned long long)bytes);
 }
 
-PyObject *consumer_checkpoint(PyObject *object, PyObject *ignored)
+PyObject *consumer_checkpoint(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
-    (void)ignored;
     struct consumer_object *self = (struct consumer_object *)object;
     struct role *role = role_of(self);
     if (!role)
@@ -135,7 +132,23 @@ PyObject *consumer_checkpoint(PyObject *object, PyObject *ignored)
     mpq_status status = mpq_checkpoint(role->consumer, &waiter.call, &error);
     status = waiter_end(&waiter, status);
     events_report((struct queue_object *)self->queue);
-    if (status != MPQ_OK)
-        return error_raise(self->state, status, &error);
-    Py_RETURN_NONE;
+    return none_or_raise(self->state, status, &error);
+}
+
+PyObject *consumer_requeue(PyObject *object, PyObject *one)
+{
+    struct consumer_object *self = (struct consumer_object *)object;
+    struct item_object *item = item_check_owner(self, one);
+    if (!item)
+        return NULL;
+    struct mpq_error error;
+    item->rejected = 1;
+    PyThreadState *thread = PyEval_SaveThread();
+    const mpq_status status = mpq_requeue(item->role->consumer, item->seq, item->token, &error);
+    PyEval_RestoreThread(thread);
+    if (status == MPQ_OK || status == MPQ_STALE || status == MPQ_CORRUPT)
+        item->settled = 1;
+    if (status == MPQ_OK)
+        Py_RETURN_NONE;
+    return error_raise_item(self->state, status, &error);
 }

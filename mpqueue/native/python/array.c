@@ -1,7 +1,9 @@
 /* array.c - Put the rows of a buffer as items, and reserve items as rows without copying.
  *
  * A run is a series of equal-length items that are adjacent in one segment. This file handles
- * only bytes. NumPy support is in mpqueue/_core/arrays.py. */
+ * only bytes. NumPy support is in mpqueue/_core/arrays.py.
+ *
+ * I1. A run that cannot be exported is nacked. */
 #include "python/module.h"
 
 /* Queue._put_rows(data, size, atomic, timeout, delay). Every `size` bytes become one item. */
@@ -54,10 +56,8 @@ static int run_wait(struct consumer_object *self, struct mpq_run *run, uint64_t 
                 return -1;
             continue;
         }
-        if (status != MPQ_EMPTY && status != MPQ_AGAIN) {
-            error_raise(self->state, status, &error);
-            return -1;
-        }
+        if (status != MPQ_EMPTY && status != MPQ_AGAIN)
+            return FAIL_STATUS(self->state, status, &error);
         if (last || (status == MPQ_EMPTY && timeout == 0))
             return 0;
         const int more = wait_for_items(self, deadline);
@@ -81,7 +81,7 @@ static bool run_export(struct reserved_object *self, const struct mpq_run *run)
     self->stride = run->stride;
     self->length = run->length;
     self->count = run->count;
-    self->data = item_exporter(self->role->state, self->role, &all);
+    self->data = item_exporter(self->role, &all);
     return self->data && item_intact(self->role, &all);
 }
 

@@ -1,12 +1,15 @@
 /* consumer.c - The Consumer type: opening, reserving and closing. Acks are in ack.c.
  *
  * A reserve that finds an item immediately keeps the GIL and does not read the clock. Otherwise
- * it sleeps in the core for short intervals and runs Python's signal handlers between them. */
+ * it sleeps in the core for short intervals and runs Python's signal handlers between them.
+ *
+ * I1. A pending loss is raised before another item is reserved. */
 #include "python/module.h"
 
 /* Bodies up to this size are verified and copied in one pass. Larger ones are copied in a separate
  * step with the GIL released. */
 #define ONE_PASS_BYTES (2u << 20)
+#define PEEK_MAX 65536u
 
 /* ---- waiting --------------------------------------------------------------------------------- */
 
@@ -24,24 +27,6 @@ static mpq_status operation_try(struct role *role, enum operation operation,
     case OP_SKIP: return mpq_skip(role->consumer, &item->seq, error);
     default: return mpq_reserve_into(role->consumer, range, buffer, item, error);
     }
-}
-
-int wait_for_items(struct consumer_object *self, uint64_t deadline)
-{
-    struct mpq_call call = {.deadline_ns = deadline};
-    struct mpq_error error;
-    PyThreadState *thread = PyEval_SaveThread();
-    mpq_status status = mpq_reserve_wait(self->role->consumer, &call, &error);
-    PyEval_RestoreThread(thread);
-    if (PyErr_CheckSignals() < 0)
-        return -1;
-    events_report((struct queue_object *)self->queue);
-    if (status == MPQ_OK)
-        return 1;
-    if (status == MPQ_TIMEOUT)
-        return 0;
-    error_raise(self->state, status, &error);
-    return -1;
 }
 
 /* Retries an operation until it succeeds or times out. Returns 1 on success, 2 if the buffer is
@@ -66,10 +51,8 @@ static int operation_wait(struct consumer_object *self, enum operation operation
             /* Only a reserve or skip moves past corruption and reports it to on_loss. */
             if (operation == OP_WAIT)
                 return 1;
-            if (operation == OP_PEEK) {
-                error_raise(self->state, status, &error);
-                return -1;
-            }
+            if (operation == OP_PEEK)
+                return FAIL_STATUS(self->state, status, &error);
             if (loss_report(self, &error, false) < 0)
                 return -1;
             continue;
@@ -78,7 +61,7 @@ static int operation_wait(struct consumer_object *self, enum operation operation
                 return 0;
             break;
         case MPQ_AGAIN: break;
-        default: error_raise(self->state, status, &error); return -1;
+        default: return FAIL_STATUS(self->state, status, &error);
         }
         if (last)
             return 0;
@@ -151,9 +134,8 @@ static PyObject *consumer_reserve_range(PyObject *object, PyObject *args)
     return item ? Py_BuildValue("(Nz)", item, obstacles[range.obstacle]) : NULL;
 }
 
-static PyObject *consumer_end_seq(PyObject *object, PyObject *ignored)
+static PyObject *consumer_end_seq(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
-    (void)ignored;
     struct role *role = role_of((struct consumer_object *)object);
     if (!role)
         return NULL;
@@ -164,9 +146,8 @@ static PyObject *consumer_end_seq(PyObject *object, PyObject *ignored)
                             : error_raise(role->state, status, &error);
 }
 
-static PyObject *consumer_at_end(PyObject *object, PyObject *ignored)
+static PyObject *consumer_at_end(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
-    (void)ignored;
     struct role *role = role_of((struct consumer_object *)object);
     if (!role)
         return NULL;
@@ -203,9 +184,8 @@ static PyObject *consumer_take(PyObject *object, PyObject *const *args, Py_ssize
     return NULL;
 }
 
-static PyObject *consumer_peek(PyObject *object, PyObject *ignored)
+static PyObject *consumer_peek(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
-    (void)ignored;
     struct consumer_object *self = (struct consumer_object *)object;
     struct mpq_item item;
     int found;
@@ -237,9 +217,8 @@ static PyObject *consumer_wait(PyObject *object, PyObject *const *args, Py_ssize
     return PyBool_FromLong(found > 0);
 }
 
-static PyObject *consumer_skip(PyObject *object, PyObject *ignored)
+static PyObject *consumer_skip(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
-    (void)ignored;
     struct mpq_item item;
     int found = operation_wait((struct consumer_object *)object, OP_SKIP, 0, NULL, NULL, &item);
     if (found > 0)
@@ -249,27 +228,86 @@ static PyObject *consumer_skip(PyObject *object, PyObject *ignored)
     Py_RETURN_NONE;
 }
 
-/* ---- ownership and closing ------------------------------------------------------------------- */
-
-struct item_object *item_check_owner(struct consumer_object *self, PyObject *object)
+static PyObject *consumer_next_delay(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
-    if (!PyObject_TypeCheck(object, self->state->item_type)) {
-        PyErr_Format(PyExc_TypeError, "only an Item can be acked or nacked, not %R",
-                     (PyObject *)Py_TYPE(object));
+    struct consumer_object *self = (struct consumer_object *)object;
+    struct role *role = role_of(self);
+    if (!role)
         return NULL;
-    }
-    struct item_object *item = (struct item_object *)object;
-    if (!role_of(self))
-        return NULL;
-    if (LIKELY(item->role == self->role))
-        return item;
-    struct mpq_error error = {.pid = -1};
-    (void)snprintf(error.message, sizeof error.message,
-                   "item %llu was delivered by another consumer; settle it through that consumer",
-                   (unsigned long long)item->seq);
-    error_raise(self->state, MPQ_STALE, &error);
-    return NULL;
+    if (self->pending) /* the next reserve raises this error without waiting */
+        return PyFloat_FromDouble(0.0);
+    uint64_t ns;
+    struct mpq_error error;
+    const mpq_status status = mpq_next_delay(role->consumer, &ns, &error);
+    if (status != MPQ_OK)
+        return error_raise(self->state, status, &error);
+    if (ns == UINT64_MAX)
+        Py_RETURN_NONE;
+    return PyFloat_FromDouble((double)ns / 1e9);
 }
+
+static PyObject *consumer_peek_many(PyObject *object, PyObject *number)
+{
+    struct consumer_object *self = (struct consumer_object *)object;
+    uint64_t wanted;
+    struct role *role = role_of(self);
+    if (!role || number_parse(number, "n", &wanted) < 0)
+        return NULL;
+    const uint32_t count = wanted < PEEK_MAX ? (uint32_t)wanted : PEEK_MAX;
+    struct mpq_item *items = PyMem_Malloc((count + 1) * sizeof *items);
+    if (!items)
+        return PyErr_NoMemory();
+    uint32_t found = 0;
+    struct mpq_error error;
+    PyThreadState *thread = PyEval_SaveThread();
+    const mpq_status status = mpq_peek_many(role->consumer, items, count, &found, &error);
+    PyEval_RestoreThread(thread);
+    PyObject *list = status == MPQ_OK ? PyList_New(0) : error_raise(self->state, status, &error);
+    for (uint32_t i = 0; i < found; i++) {
+        if (!list) {
+            mpq_segment_release(items[i].segment);
+            continue;
+        }
+        PyObject *item = item_wrap(self, &items[i], NULL, true);
+        if ((!item && PyErr_Occurred()) || (item && PyList_Append(list, item) < 0))
+            Py_CLEAR(list);
+        Py_XDECREF(item);
+    }
+    PyMem_Free(items);
+    return list;
+}
+
+static PyObject *consumer_discard_until(PyObject *object, PyObject *number)
+{
+    struct consumer_object *self = (struct consumer_object *)object;
+    uint64_t seq, dropped = 0;
+    struct role *role = role_of(self);
+    if (!role || number_parse(number, "seq", &seq) < 0)
+        return NULL;
+    struct mpq_error error;
+    PyThreadState *thread = PyEval_SaveThread();
+    const mpq_status status = mpq_discard_until(role->consumer, seq, &dropped, &error);
+    PyEval_RestoreThread(thread);
+    if (status != MPQ_OK)
+        return error_raise(self->state, status, &error);
+    return PyLong_FromUnsignedLongLong(dropped);
+}
+
+static PyObject *consumer_fileno(PyObject *object, PyObject *Py_UNUSED(ignored))
+{
+    struct consumer_object *self = (struct consumer_object *)object;
+    struct role *role = role_of(self);
+    if (!role)
+        return NULL;
+    struct mpq_error error;
+    int fd;
+    mpq_status status = mpq_consumer_fd(role->consumer, &fd, &error);
+    if (status != MPQ_OK)
+        return error_raise(self->state, status, &error);
+    return PyLong_FromLong(fd);
+}
+
+/* ---- closing --------------------------------------------------------------------------------- */
 
 static int role_close(struct consumer_object *self)
 {
@@ -286,8 +324,7 @@ static int role_close(struct consumer_object *self)
     PyEval_RestoreThread(thread);
     if (status == MPQ_OK || status == MPQ_FORKED || status == MPQ_CLOSED)
         return 0;
-    error_raise(self->state, status, &error);
-    return -1;
+    return FAIL_STATUS(self->state, status, &error);
 }
 
 static PyObject *consumer_close(PyObject *object, PyObject *ignored)
@@ -316,29 +353,24 @@ static PyObject *consumer_close(PyObject *object, PyObject *ignored)
 
 /* ---- attributes ------------------------------------------------------------------------------ */
 
-static PyObject *consumer_get_closed(PyObject *object, void *closure)
+static PyObject *consumer_get_closed(PyObject *object, void *Py_UNUSED(closure))
 {
-    (void)closure;
     struct role *role = ((struct consumer_object *)object)->role;
     return PyBool_FromLong(!role || role_check(role, NULL) != MPQ_OK ||
                            mpq_consumer_is_closed(role->consumer));
 }
 
-static PyObject *consumer_get_on_loss(PyObject *object, void *closure)
+static PyObject *consumer_get_on_loss(PyObject *object, void *Py_UNUSED(closure))
 {
-    (void)closure;
     PyObject *on_loss = ((struct consumer_object *)object)->on_loss;
     return Py_NewRef(on_loss ? on_loss : Py_None);
 }
 
-static int consumer_set_on_loss(PyObject *object, PyObject *value, void *closure)
+static int consumer_set_on_loss(PyObject *object, PyObject *value, void *Py_UNUSED(closure))
 {
-    (void)closure;
     struct consumer_object *self = (struct consumer_object *)object;
-    if (value && value != Py_None && !PyCallable_Check(value)) {
-        PyErr_Format(PyExc_TypeError, "on_loss must be callable or None, not %R", value);
-        return -1;
-    }
+    if (value && value != Py_None && !PyCallable_Check(value))
+        return FAIL(PyExc_TypeError, "on_loss must be callable or None, not %R", value);
     PyObject *old = self->on_loss;
     self->on_loss = value && value != Py_None ? Py_NewRef(value) : NULL;
     Py_XDECREF(old);
@@ -347,10 +379,9 @@ static int consumer_set_on_loss(PyObject *object, PyObject *value, void *closure
 
 /* ---- type ------------------------------------------------------------------------------------ */
 
-static PyObject *consumer_new(PyTypeObject *type, PyObject *args, PyObject *kwargs)
+static PyObject *consumer_new(PyTypeObject *type, PyObject *Py_UNUSED(args),
+                              PyObject *Py_UNUSED(kwargs))
 {
-    (void)args;
-    (void)kwargs;
     struct state *state = state_of(type);
     allocfunc allocate = (allocfunc)PyType_GetSlot(type, Py_tp_alloc);
     struct consumer_object *self = state ? (struct consumer_object *)allocate(type, 0) : NULL;
@@ -377,8 +408,7 @@ static int consumer_adopt(struct consumer_object *self, struct queue_object *que
     (void)waiter_end(&waiter, status); /* an interrupted open leaves nothing to clean up */
     if (status != MPQ_OK) {
         PyMem_Free(role);
-        error_raise(self->state, status, &error);
-        return -1;
+        return FAIL_STATUS(self->state, status, &error);
     }
     role->references = 1;
     role->handle = handle;
@@ -401,18 +431,14 @@ static int consumer_init(PyObject *object, PyObject *args, PyObject *kwargs)
         return -1;
     if (wait && wait != Py_None && timeout_parse(wait, &timeout) < 0)
         return -1;
-    if (self->role || self->opening) { /* checked last because parsing can run Python code */
-        PyErr_SetString(PyExc_TypeError, "this consumer is already open");
-        return -1;
-    }
+    if (self->role || self->opening) /* checked last because parsing can run Python code */
+        return FAIL(PyExc_TypeError, "this consumer is already open");
     self->typed = ((struct queue_object *)queue)->decode != NULL;
     PyTypeObject *base = self->typed ? self->state->typed_item_type : self->state->item_type;
     PyTypeObject *type = items ? (PyTypeObject *)items : base;
-    if (!PyType_IsSubtype(type, base)) {
-        PyErr_Format(PyExc_TypeError, "item_type must be %s or a subclass of it",
-                     self->typed ? "TypedItem" : "Item");
-        return -1;
-    }
+    if (!PyType_IsSubtype(type, base))
+        return FAIL(PyExc_TypeError, "item_type must be %s or a subclass of it",
+                    self->typed ? "TypedItem" : "Item");
     self->views = views != 0;
     Py_CLEAR(self->items);
     self->items = (PyTypeObject *)Py_NewRef((PyObject *)type);
@@ -450,20 +476,14 @@ static int consumer_clear(PyObject *object)
 
 static void consumer_dealloc(PyObject *object)
 {
-    PyTypeObject *type = Py_TYPE(object);
     struct consumer_object *self = (struct consumer_object *)object;
     PyObject_GC_UnTrack(object);
-    Py_CLEAR(self->on_loss);
-    Py_CLEAR(self->pending);
+    (void)consumer_clear(object);
     role_release(self->role);
     Py_CLEAR(self->queue);
     Py_CLEAR(self->items);
-    freefunc release = (freefunc)PyType_GetSlot(type, Py_tp_free);
-    release(object);
-    Py_DECREF(type);
+    object_free(object);
 }
-
-#define FAST(function) (PyCFunction)(void (*)(void))(function), METH_FASTCALL | METH_KEYWORDS
 
 static PyObject *consumer_owns(PyObject *object, PyObject *item)
 {
@@ -611,7 +631,7 @@ static PyMethodDef consumer_methods[] = {
      "Keep a dead letter reserved until the consumer closes, without counting an attempt."},
     {"_report_losses", consumer_report_losses, METH_NOARGS,
      "Pass any losses that have not been reported yet to on_loss."},
-    {"nack", (PyCFunction)(void (*)(void))consumer_nack, METH_FASTCALL | METH_KEYWORDS,
+    {"nack", FAST(consumer_nack),
      "nack($self, /, item, delay=None, *, reason=None)\n--\n\n"
      "Return an item to the queue after a failed attempt. See :meth:`Item.nack`.\n\n"
      "Args:\n"

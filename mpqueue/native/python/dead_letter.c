@@ -1,6 +1,9 @@
 /* dead_letter.c - Nack with a failure reason, dead-letter an item, and redrive dead letters.
  *
- * To redrive is to move a dead letter back to the queue that it came from. */
+ * To redrive is to move a dead letter back to the queue that it came from.
+ *
+ * I1. An item is marked as rejected even if the arguments of its nack are invalid, so that an
+ *     enclosing `with` block does not ack it. */
 #include "python/module.h"
 
 /* Returns a reason as UTF-8, encrypted if the queue is encrypted, or NULL with an exception set.
@@ -68,6 +71,32 @@ void item_record_failure(struct item_object *item, PyObject *type, PyObject *val
     if (text)
         record_reason(item, PyBytes_AsString(text), PyBytes_Size(text));
     Py_XDECREF(text);
+}
+
+int item_nack(struct item_object *item, uint64_t delay_ns)
+{
+    item->rejected = 1;
+    struct mpq_error error;
+    mpq_status status = role_check(item->role, &error);
+    if (LIKELY(status == MPQ_OK)) {
+        struct mpq_consumer *consumer = item->role->consumer;
+        if (delay_ns == DELAY_FROM_BACKOFF)
+            delay_ns = mpq_backoff(item->role->handle->queue, item->attempts);
+        if (LIKELY(delay_ns == 0)) {
+            status = mpq_nack(consumer, item->seq, item->token, &error);
+        } else {
+            PyThreadState *thread = PyEval_SaveThread();
+            status = mpq_nack_delayed(consumer, item->seq, item->token, item->attempts, delay_ns,
+                                      &error);
+            PyEval_RestoreThread(thread);
+        }
+    }
+    if (status == MPQ_OK || status == MPQ_STALE)
+        item->settled = 1;
+    if (status == MPQ_OK)
+        return 0;
+    error_raise_item(item->role->state, status, &error);
+    return -1;
 }
 
 static PyObject *nack_with_reason(struct item_object *item, PyObject *delay, PyObject *reason)

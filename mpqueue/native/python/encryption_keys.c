@@ -45,9 +45,8 @@ PyObject *module_read_meta(PyObject *module, PyObject *path)
     return meta_info_tuple(&info);
 }
 
-PyObject *queue_encryption_keys(PyObject *object, PyObject *ignored)
+PyObject *queue_encryption_keys(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
-    (void)ignored;
     struct queue_object *self = (struct queue_object *)object;
     struct handle *handle = handle_if_open(self);
     struct mpq_meta_info info;
@@ -67,11 +66,8 @@ static int key_set(struct mpq_encryption_key *key, unsigned id, PyObject *check)
     Py_ssize_t length;
     if (PyBytes_AsStringAndSize(check, &bytes, &length) < 0)
         return -1;
-    if (length != (Py_ssize_t)sizeof key->check) {
-        PyErr_SetString(PyExc_ValueError,
-                        "the check value of an encryption key must be 16 bytes long");
-        return -1;
-    }
+    if (length != (Py_ssize_t)sizeof key->check)
+        return FAIL(PyExc_ValueError, "the check value of an encryption key must be 16 bytes long");
     *key = (struct mpq_encryption_key){.id = id};
     memcpy(key->check, bytes, sizeof key->check);
     return 0;

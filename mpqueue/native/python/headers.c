@@ -1,7 +1,9 @@
 /* headers.c - Convert user headers to and from an entry in a frame's extension.
  *
  * The core has verified the extension's checksum, but the decoder still checks every length
- * because another program may have written the frame. */
+ * because another program may have written the frame.
+ *
+ * I1. Encoded headers never exceed EXTENSION_MAX bytes. */
 #include "python/module.h"
 
 #define ENTRY_HEADER 4u /* u16 type, u16 length */
@@ -23,11 +25,9 @@ static const char *header_utf8(PyObject *string, PyObject *key, size_t *length)
     Py_ssize_t size = 0;
     const char *text = PyUnicode_AsUTF8AndSize(string, &size);
     *length = (size_t)size;
-    if (!text && PyErr_ExceptionMatches(PyExc_UnicodeEncodeError)) {
-        PyErr_Clear();
+    if (!text && PyErr_ExceptionMatches(PyExc_UnicodeEncodeError))
         PyErr_Format(PyExc_ValueError, "header %R cannot be encoded as UTF-8; nothing was put",
                      key);
-    }
     return text;
 }
 
@@ -70,11 +70,9 @@ int headers_encode(PyObject *headers, uint8_t **ext, uint16_t *ext_length)
     *ext_length = 0;
     PyObject *pairs = PyMapping_Items(headers);
     if (!pairs) {
-        if (PyErr_ExceptionMatches(PyExc_AttributeError)) {
-            PyErr_Clear();
+        if (PyErr_ExceptionMatches(PyExc_AttributeError))
             PyErr_Format(PyExc_TypeError, "headers must be a mapping of str to str, not %R",
                          headers);
-        }
         return -1;
     }
     uint8_t *buffer = NULL;

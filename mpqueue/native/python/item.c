@@ -2,7 +2,9 @@
  *
  * An Item represents one delivery. It cannot be part of a reference cycle, so it is not tracked
  * by the garbage collector. A TypedItem also holds a decoded value and is tracked. A View keeps
- * a segment mapped for a zero-copy body, and can outlive its item, consumer and queue. */
+ * a segment mapped for a zero-copy body, and can outlive its item, consumer and queue.
+ *
+ * I1. An Item that is deallocated while in flight returns to the queue. */
 #include <errno.h>
 
 #include "python/module.h"
@@ -14,21 +16,6 @@ struct view_object {
 };
 
 /* ---- settling -------------------------------------------------------------------------------- */
-
-int role_sync(struct role *role, bool durable)
-{
-    /* The preceding ack checked that the role is open, and the GIL is still held (module.h I3). */
-    if (LIKELY(!durable && !mpq_ack_needs_sync(role->consumer)))
-        return 0;
-    struct mpq_error error;
-    PyThreadState *thread = PyEval_SaveThread();
-    mpq_status status = mpq_consumer_sync(role->consumer, &error);
-    PyEval_RestoreThread(thread);
-    if (status == MPQ_OK)
-        return 0;
-    error_raise(role->state, status, &error);
-    return -1;
-}
 
 int item_ack(struct item_object *item, bool durable)
 {
@@ -44,32 +31,6 @@ int item_ack(struct item_object *item, bool durable)
         item->acked = 1;
         return role_sync(item->role, durable);
     }
-    error_raise_item(item->role->state, status, &error);
-    return -1;
-}
-
-int item_nack(struct item_object *item, uint64_t delay_ns)
-{
-    item->rejected = 1;
-    struct mpq_error error;
-    mpq_status status = role_check(item->role, &error);
-    if (LIKELY(status == MPQ_OK)) {
-        struct mpq_consumer *consumer = item->role->consumer;
-        if (delay_ns == DELAY_FROM_BACKOFF)
-            delay_ns = mpq_backoff(item->role->handle->queue, item->attempts);
-        if (LIKELY(delay_ns == 0)) {
-            status = mpq_nack(consumer, item->seq, item->token, &error);
-        } else {
-            PyThreadState *thread = PyEval_SaveThread();
-            status = mpq_nack_delayed(consumer, item->seq, item->token, item->attempts, delay_ns,
-                                      &error);
-            PyEval_RestoreThread(thread);
-        }
-    }
-    if (status == MPQ_OK || status == MPQ_STALE)
-        item->settled = 1;
-    if (status == MPQ_OK)
-        return 0;
     error_raise_item(item->role->state, status, &error);
     return -1;
 }
@@ -121,14 +82,8 @@ static void item_dropped(struct item_object *item)
 /* ---- construction ---------------------------------------------------------------------------- */
 
 /* Copies from a segment are guarded because the file may have been truncated since verification. */
-static PyObject *bytes_copy(const struct mpq_item *item, const uint8_t *from, size_t length)
+int body_copy_out(void *to, const uint8_t *from, size_t length)
 {
-    if (LIKELY(item->segment == NULL))
-        return PyBytes_FromStringAndSize((const char *)from, (Py_ssize_t)length);
-    PyObject *bytes = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)length);
-    if (!bytes)
-        return NULL;
-    char *to = PyBytes_AsString(bytes);
     bool intact;
     if (LIKELY(length <= GIL_BYTES)) {
         intact = mpq_copy_out(to, from, length);
@@ -137,11 +92,22 @@ static PyObject *bytes_copy(const struct mpq_item *item, const uint8_t *from, si
         intact = mpq_copy_out(to, from, length);
         PyEval_RestoreThread(thread);
     }
-    if (UNLIKELY(!intact)) {
+    if (LIKELY(intact))
+        return 0;
+    errno = EFAULT;
+    PyErr_SetFromErrno(PyExc_OSError);
+    return -1;
+}
+
+static PyObject *bytes_copy(const struct mpq_item *item, const uint8_t *from, size_t length)
+{
+    if (LIKELY(item->segment == NULL))
+        return PyBytes_FromStringAndSize((const char *)from, (Py_ssize_t)length);
+    PyObject *bytes = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)length);
+    if (!bytes)
+        return NULL;
+    if (body_copy_out(PyBytes_AsString(bytes), from, length) < 0)
         Py_CLEAR(bytes);
-        errno = EFAULT;
-        PyErr_SetFromErrno(PyExc_OSError);
-    }
     return bytes;
 }
 
@@ -150,7 +116,7 @@ static PyObject *body_copy(const struct mpq_item *item)
     return bytes_copy(item, item->body, item->length);
 }
 
-PyObject *item_exporter(struct state *state, struct role *role, const struct mpq_item *item)
+PyObject *item_exporter(struct role *role, const struct mpq_item *item)
 {
     const uint8_t *body;
     struct mpq_segment *segment = NULL; /* an empty item may have no segment */
@@ -158,7 +124,7 @@ PyObject *item_exporter(struct state *state, struct role *role, const struct mpq
         segment = mpq_item_view(role->consumer, item, &body);
     if (!segment) /* a copy also satisfies the guarantee of a read-only view */
         return body_copy(item);
-    struct view_object *view = PyObject_New(struct view_object, state->view_type);
+    struct view_object *view = PyObject_New(struct view_object, role->state->view_type);
     if (view) {
         view->segment = segment;
         view->body = body;
@@ -171,7 +137,7 @@ PyObject *item_exporter(struct state *state, struct role *role, const struct mpq
 
 static PyObject *body_view(struct consumer_object *consumer, const struct mpq_item *item)
 {
-    PyObject *exporter = item_exporter(consumer->state, consumer->role, item);
+    PyObject *exporter = item_exporter(consumer->role, item);
     PyObject *memory = exporter ? PyMemoryView_FromObject(exporter) : NULL;
     Py_XDECREF(exporter);
     return memory;
@@ -349,9 +315,8 @@ static PyObject *item_set_prefetched(PyObject *object, PyObject *flag)
     Py_RETURN_NONE;
 }
 
-static PyObject *item_skip(PyObject *object, PyObject *ignored)
+static PyObject *item_skip(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
-    (void)ignored;
     struct item_object *self = (struct item_object *)object;
     struct mpq_error error;
     mpq_status status = role_check(self->role, &error);
@@ -363,9 +328,8 @@ static PyObject *item_skip(PyObject *object, PyObject *ignored)
     Py_RETURN_NONE;
 }
 
-static PyObject *item_enter(PyObject *object, PyObject *ignored)
+static PyObject *item_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
-    (void)ignored;
     struct item_object *self = (struct item_object *)object;
     if (LIKELY(item_in_flight(self)))
         return Py_NewRef(object);
@@ -407,13 +371,11 @@ static PyObject *item_exit(PyObject *object, PyObject *args)
     Py_RETURN_FALSE;
 }
 
-static PyObject *item_reduce(PyObject *object, PyObject *ignored)
+static PyObject *item_reduce(PyObject *Py_UNUSED(object), PyObject *Py_UNUSED(ignored))
 {
-    (void)object;
-    (void)ignored;
-    PyErr_SetString(PyExc_TypeError, "cannot pickle an Item; send its body and id instead, and ack "
-                                     "it in the process that reserved it");
-    return NULL;
+    return PyErr_Format(PyExc_TypeError,
+                        "cannot pickle an Item; send its body and id instead, and ack "
+                        "it in the process that reserved it");
 }
 
 static PyObject *item_array(PyObject *object, PyObject *args, PyObject *kwargs)
@@ -438,17 +400,8 @@ static PyObject *item_repr(PyObject *object)
 
 /* ---- attributes ------------------------------------------------------------------------------ */
 
-static uint64_t little_u64(const uint8_t *at)
+static PyObject *item_get_id(PyObject *object, void *Py_UNUSED(closure))
 {
-    uint64_t value = 0;
-    for (int i = 7; i >= 0; i--)
-        value = value << 8 | at[i];
-    return value;
-}
-
-PyObject *item_get_id(PyObject *object, void *closure)
-{
-    (void)closure;
     struct item_object *self = (struct item_object *)object;
     uint64_t epoch = self->epoch, seq = self->origin_seq;
     const uint8_t *uuid = mpq_item_uuid(self->role->handle->queue, epoch);
@@ -459,8 +412,8 @@ PyObject *item_get_id(PyObject *object, void *closure)
                                (size_t)PyBytes_Size(self->ext), MPQ_EXT_ORIGIN, &length);
         if (origin && length >= 32) {
             uuid = origin;
-            epoch = little_u64(origin + 16);
-            seq = little_u64(origin + 24);
+            memcpy(&epoch, origin + 16, sizeof epoch);
+            memcpy(&seq, origin + 24, sizeof seq);
         }
     }
     char text[33];
@@ -469,15 +422,57 @@ PyObject *item_get_id(PyObject *object, void *closure)
                                 (unsigned long long)seq);
 }
 
-static PyObject *item_get_enqueued_at(PyObject *object, void *closure)
+/* An import may store "ID" for an item without a key, or "ID\0KEY" when another item has the same
+ * key. Returns the key that the producer gave, or None. */
+static PyObject *without_id(PyObject *item, PyObject *stored)
 {
-    (void)closure;
+    char *key;
+    Py_ssize_t length, size;
+    if (PyBytes_AsStringAndSize(stored, &key, &length) < 0)
+        return NULL;
+    if (length <= 32 || key[32] != ':')
+        return Py_NewRef(stored);
+    PyObject *id = item_get_id(item, NULL), *result = NULL;
+    const char *text = id ? PyUnicode_AsUTF8AndSize(id, &size) : NULL;
+    const Py_ssize_t prefix = (Py_ssize_t)strlen(key); /* The ID may end with "@LOCATION". */
+    if (text && (strcspn(key, "@") != (size_t)size || memcmp(text, key, (size_t)size) != 0))
+        result = Py_NewRef(stored);
+    else if (text && length > prefix + 1)
+        result = PyBytes_FromStringAndSize(key + prefix + 1, length - prefix - 1);
+    else if (text)
+        result = Py_NewRef(Py_None);
+    Py_XDECREF(id);
+    return result;
+}
+
+static PyObject *item_get_key(PyObject *object, void *Py_UNUSED(closure))
+{
+    const struct item_object *self = (const struct item_object *)object;
+    size_t length;
+    const uint8_t *key =
+        self->ext ? mpq_extension_find((const uint8_t *)PyBytes_AsString(self->ext),
+                                       (size_t)PyBytes_Size(self->ext), MPQ_EXT_KEY, &length)
+                  : NULL;
+    if (!key)
+        Py_RETURN_NONE;
+    PyObject *cipher = self->role->handle->cipher;
+    PyObject *stored = cipher ? PyObject_CallMethod(cipher, "decrypt_key", "y#", (const char *)key,
+                                                    (Py_ssize_t)length)
+                              : PyBytes_FromStringAndSize((const char *)key, (Py_ssize_t)length);
+    if (!stored || stored == Py_None)
+        return stored;
+    PyObject *result = without_id(object, stored);
+    Py_DECREF(stored);
+    return result;
+}
+
+static PyObject *item_get_enqueued_at(PyObject *object, void *Py_UNUSED(closure))
+{
     return PyFloat_FromDouble((double)((struct item_object *)object)->enqueued_at / 1e9);
 }
 
-static PyObject *item_get_headers(PyObject *object, void *closure)
+static PyObject *item_get_headers(PyObject *object, void *Py_UNUSED(closure))
 {
-    (void)closure;
     struct item_object *self = (struct item_object *)object;
     if (!self->ext)
         return PyDict_New();
@@ -485,30 +480,26 @@ static PyObject *item_get_headers(PyObject *object, void *closure)
                           (size_t)PyBytes_Size(self->ext));
 }
 
-static PyObject *item_get_rejected(PyObject *object, void *closure)
+static PyObject *item_get_rejected(PyObject *object, void *Py_UNUSED(closure))
 {
-    (void)closure;
     const struct item_object *self = (struct item_object *)object;
     return PyBool_FromLong(self->rejected && !self->acked);
 }
 
-static int item_set_rejected(PyObject *object, PyObject *value, void *closure)
+static int item_set_rejected(PyObject *object, PyObject *value, void *Py_UNUSED(closure))
 {
-    (void)closure;
     ((struct item_object *)object)->rejected = value == Py_True;
     return 0;
 }
 
-static PyObject *item_get_extension(PyObject *object, void *closure)
+static PyObject *item_get_extension(PyObject *object, void *Py_UNUSED(closure))
 {
-    (void)closure;
     PyObject *ext = ((struct item_object *)object)->ext;
     return ext ? Py_NewRef(ext) : PyBytes_FromStringAndSize(NULL, 0);
 }
 
-static PyObject *item_get_settled(PyObject *object, void *closure)
+static PyObject *item_get_settled(PyObject *object, void *Py_UNUSED(closure))
 {
-    (void)closure;
     struct item_object *self = (struct item_object *)object;
     /* The reservation may have ended through ack_up_to, rewind or lease expiry. */
     if (!self->settled && role_check(self->role, NULL) == MPQ_OK)
@@ -522,10 +513,8 @@ int typed_decode(struct typed_object *typed)
 {
     if (typed->value)
         return 0;
-    if (!typed->decode) { /* the decoder was unset or cleared by the garbage collector */
-        PyErr_SetString(PyExc_AttributeError, "this item has no decoder");
-        return -1;
-    }
+    if (!typed->decode) /* the decoder was unset or cleared by the garbage collector */
+        return FAIL(PyExc_AttributeError, "this item has no decoder");
     PyObject *decode = Py_NewRef(typed->decode);
     PyObject *value = PyObject_CallFunctionObjArgs(decode, (PyObject *)typed, NULL);
     Py_DECREF(decode);
@@ -538,9 +527,8 @@ int typed_decode(struct typed_object *typed)
     return 0;
 }
 
-static PyObject *typed_get_value(PyObject *object, void *closure)
+static PyObject *typed_get_value(PyObject *object, void *Py_UNUSED(closure))
 {
-    (void)closure;
     struct typed_object *typed = (struct typed_object *)object;
     return typed_decode(typed) < 0 ? NULL : Py_NewRef(typed->value);
 }
@@ -572,7 +560,7 @@ static void typed_dealloc(PyObject *object)
 /* ---- types ----------------------------------------------------------------------------------- */
 
 static PyMethodDef item_methods[] = {
-    {"ack", (PyCFunction)(void (*)(void))item_method_ack, METH_FASTCALL | METH_KEYWORDS,
+    {"ack", FAST(item_method_ack),
      "ack($self, /, durable=False)\n"
      "--\n\n"
      "Mark the item as processed and remove it from the queue.\n\n"
@@ -591,7 +579,7 @@ static PyMethodDef item_methods[] = {
      "    item = consumer.reserve()\n"
      "    process(item.value)\n"
      "    item.ack()"},
-    {"nack", (PyCFunction)(void (*)(void))item_method_nack, METH_FASTCALL | METH_KEYWORDS,
+    {"nack", FAST(item_method_nack),
      "nack($self, /, delay=None, *, reason=None)\n"
      "--\n\n"
      "Return the item to the queue after a failed attempt.\n\n"
@@ -613,8 +601,7 @@ static PyMethodDef item_methods[] = {
      "        item.nack(delay=30, reason=str(error))\n"
      "    else:\n"
      "        item.ack()"},
-    {"dead_letter", (PyCFunction)(void (*)(void))item_method_dead_letter,
-     METH_FASTCALL | METH_KEYWORDS,
+    {"dead_letter", FAST(item_method_dead_letter),
      "dead_letter($self, /, reason='rejected')\n"
      "--\n\n"
      "Move the item to the dead-letter queue.\n\n"
@@ -771,10 +758,8 @@ static int view_buffer(PyObject *object, Py_buffer *buffer, int flags)
 
 static void view_dealloc(PyObject *object)
 {
-    PyTypeObject *type = Py_TYPE(object);
     mpq_segment_release(((struct view_object *)object)->segment);
-    PyObject_Free(object);
-    Py_DECREF(type);
+    object_free(object);
 }
 
 static PyType_Slot view_slots[] = {

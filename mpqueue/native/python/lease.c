@@ -5,10 +5,8 @@ PyObject *item_extend_lease(PyObject *object, PyObject *seconds)
 {
     struct item_object *item = (struct item_object *)object;
     uint64_t ns;
-    if (seconds == Py_None) {
-        PyErr_SetString(PyExc_TypeError, "extend_lease() takes a number of seconds, not None");
-        return NULL;
-    }
+    if (seconds == Py_None)
+        return PyErr_Format(PyExc_TypeError, "extend_lease() takes a number of seconds, not None");
     if (timeout_parse(seconds, &ns) < 0) {
         if (PyErr_ExceptionMatches(PyExc_ValueError))
             PyErr_Format(PyExc_ValueError, "extend_lease() takes a number of seconds >= 0, not %R",

@@ -2,7 +2,9 @@
  *
  * A call that finds corruption after reserving some items returns them and leaves the error
  * pending for the next call. If the consumer closes first, the error is passed to on_loss.
- * Without on_loss, it is only logged. */
+ * Without on_loss, it is only logged.
+ *
+ * I1. A pending error is chained to a newer one, never replaced by it. */
 #include "python/module.h"
 
 /* Holds a reference during the call because the callback may unset consumer.on_loss. */
@@ -65,9 +67,8 @@ static int loss_report_pending(struct consumer_object *self)
     return loss_report(self, &error, false);
 }
 
-PyObject *consumer_report_losses(PyObject *object, PyObject *ignored)
+PyObject *consumer_report_losses(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
-    (void)ignored;
     struct consumer_object *self = (struct consumer_object *)object;
     if (!self->role || role_check(self->role, NULL) != MPQ_OK)
         Py_RETURN_NONE;

@@ -32,6 +32,9 @@
 #define LIKELY(x) __builtin_expect(!!(x), 1)
 #define UNLIKELY(x) __builtin_expect(!!(x), 0)
 
+/* The function and flags of a PyMethodDef entry that parses with arguments_parse. */
+#define FAST(function) (PyCFunction)(void (*)(void))(function), METH_FASTCALL | METH_KEYWORDS
+
 #define FOREVER UINT64_MAX
 #define ARGUMENTS_MAX 7
 #define DELAY_ENTRY 16u /* size in bytes of the extension entry for a due time */
@@ -146,9 +149,52 @@ struct reserved_object {
     char rejected; /* a nack had invalid arguments, so it is unknown which items may be acked */
 };
 
+/* The size of an extension entry: type, length and value, padded to a multiple of 8 bytes. */
+#define ENTRY_BYTES(length) ((4u + (size_t)(length) + 7u) & ~(size_t)7u)
+
+/* Writes an extension entry, unless its value is empty. Returns the position of the next one. */
+static inline uint8_t *entry_write(uint8_t *at, uint16_t type, const void *value, size_t length)
+{
+    const uint16_t head[2] = {type, (uint16_t)length};
+    if (length == 0)
+        return at;
+    memset(at, 0, ENTRY_BYTES(length));
+    memcpy(at, head, sizeof head);
+    memcpy(at + sizeof head, value, length);
+    return at + ENTRY_BYTES(length);
+}
+
+static inline PyObject *range_new(uint64_t first, uint64_t count)
+{
+    return PyObject_CallFunction((PyObject *)&PyRange_Type, "KK", (unsigned long long)first,
+                                 (unsigned long long)(first + count));
+}
+
+/* Frees an instance of a heap type and releases its reference to the type. */
+static inline void object_free(PyObject *object)
+{
+    PyTypeObject *type = Py_TYPE(object);
+    freefunc release = (freefunc)PyType_GetSlot(type, Py_tp_free);
+    release(object);
+    Py_DECREF(type);
+}
+
+/* Formats a UUID as 32 hex digits and returns `text`. */
+static inline const char *uuid_text(const uint8_t *uuid, char text[33])
+{
+    for (int i = 0; i < 16; i++)
+        (void)snprintf(text + 2 * i, 3, "%02x", uuid[i]);
+    return text;
+}
+
 /* ---- module.c */
 
 struct state *state_of(PyTypeObject *type);
+
+/* ---- arguments.c */
+
+/* Interns the argument names and the values of on_full. */
+int arguments_intern(struct state *state);
 /* Stores METH_FASTCALL | METH_KEYWORDS arguments in signature order. Omitted ones are NULL. */
 int arguments_parse(struct state *state, enum signature_index index, PyObject *const *args,
                     Py_ssize_t nargs, PyObject *kwnames, PyObject **out);
@@ -158,6 +204,9 @@ int timeout_parse(PyObject *object, uint64_t *timeout_ns);
 int number_parse(PyObject *object, const char *name, uint64_t *number);
 int flag_parse(PyObject *object, bool *flag);
 uint64_t deadline_after(uint64_t timeout_ns);
+
+/* ---- error.c */
+
 /* Returns a new exception object for a status without raising it. */
 PyObject *error_create(struct state *state, mpq_status status, const struct mpq_error *error);
 /* Raises the exception for a status and returns NULL. For MPQ_INTERRUPTED, the exception that
@@ -173,7 +222,22 @@ static inline bool is_exit_request(PyObject *type)
            PyErr_GivenExceptionMatches(type, PyExc_SystemExit);
 }
 
-void uuid_text(const uint8_t *uuid, char text[33]);
+/* Sets the `accepted` attribute of the current exception and returns NULL. */
+PyObject *raise_with_accepted(uint64_t accepted);
+/* Appends the number of accepted items to the error message of a non-atomic put_many. */
+void error_set_accepted(mpq_status status, struct mpq_error *error, uint32_t done, uint32_t count);
+/* Raises the exception for a status with a printf-style message, and returns NULL. */
+PyObject *error_format(struct state *state, mpq_status status, const char *format, ...)
+    __attribute__((format(printf, 3, 4)));
+/* Returns None for MPQ_OK. Otherwise behaves like error_raise. */
+PyObject *none_or_raise(struct state *state, mpq_status status, const struct mpq_error *error);
+
+/* These raise an exception and evaluate to -1, for use in functions that return an int. */
+#define FAIL(type, ...) (PyErr_Format(type, __VA_ARGS__), -1)
+#define FAIL_STATUS(state, status, error) (error_raise(state, status, error), -1)
+#define FAIL_NO_MEMORY() (PyErr_NoMemory(), -1)
+
+/* ---- waiter.c */
 
 /* The state of a blocking core call, which releases the GIL and periodically runs Python's
  * signal handlers. A handler that closed the queue or consumer would deadlock, because the close
@@ -194,11 +258,10 @@ void waiter_begin(struct waiter *waiter, struct handle *handle, struct role *rol
 void waiter_begin_put(struct waiter *waiter, struct queue_object *queue, uint64_t deadline_ns);
 /* Reacquires the GIL. Returns `status`, or MPQ_INTERRUPTED if a signal handler raised. */
 mpq_status waiter_end(struct waiter *waiter, mpq_status status);
-/* Joins the queue after a fork, so that the read-only call that follows does not block while
- * holding the GIL. Fails only if a signal handler raised. */
-int handle_join(struct handle *handle);
 /* Returns whether this thread is inside a blocking call on the handle, and on `role` if given. */
 bool waiter_is_active(const struct handle *handle, const struct role *role);
+/* Waits for the flush identified by `ticket`, with the GIL released. */
+mpq_status flush_wait(struct queue_object *self, uint64_t ticket, struct mpq_error *error);
 
 /* ---- options.c */
 
@@ -219,6 +282,9 @@ int options_set(PyObject *dict, struct mpq_options *options, uint32_t *given);
 /* ---- queue.c */
 
 extern PyType_Spec queue_spec;
+
+/* ---- handle.c */
+
 void handle_release(struct handle *handle);
 /* Passes pending events to Queue._report_events for logging. An exception from that method is
  * reported as unraisable so that it does not fail the current operation. */
@@ -229,7 +295,10 @@ struct handle *handle_if_open(struct queue_object *queue);
 struct handle *handle_of(struct queue_object *queue);
 /* Raises and returns false if the control file was truncated or overwritten, in which case the
  * values just read from it are invalid. */
-bool control_is_valid(struct state *state, struct handle *handle);
+bool control_is_valid(struct handle *handle);
+/* Joins the queue after a fork, so that the read-only call that follows does not block while
+ * holding the GIL. Fails only if a signal handler raised. */
+int handle_join(struct handle *handle);
 
 /* ---- put.c: METH_FASTCALL | METH_KEYWORDS methods of Queue */
 
@@ -245,13 +314,7 @@ PyObject *queue_put_encoded(PyObject *object, PyObject *const *args, Py_ssize_t 
 PyObject *queue_claim(PyObject *object, PyObject *args);
 PyObject *queue_await_flush(PyObject *object, PyObject *number);
 
-/* Waits for the flush identified by `ticket`, with the GIL released. */
-mpq_status flush_wait(struct queue_object *self, uint64_t ticket, struct mpq_error *error);
-/* Sets the `accepted` attribute of the current exception and returns NULL. */
-PyObject *raise_with_accepted(uint64_t accepted);
 PyObject *module_body_of(PyObject *module, PyObject *object);
-/* Appends the number of accepted items to the error message of a non-atomic put_many. */
-void error_set_accepted(mpq_status status, struct mpq_error *error, uint32_t done, uint32_t count);
 
 struct put_batch { /* the items of one put_many */
     PyObject *objects; /* a tuple; keeps the bytes alive */
@@ -279,7 +342,6 @@ mpq_status dedup_claim(struct queue_object *self, const struct mpq_item_in *in, 
                        struct mpq_error *error);
 /* Validates a deduplication key as put() would. */
 PyObject *queue_check_key(PyObject *object, PyObject *key);
-PyObject *item_get_key(PyObject *item, void *closure);
 /* Implements put_many(keys=...). Returns a list with the sequence number of each item. */
 PyObject *batch_put_dedup(struct queue_object *self, struct put_batch *batch, PyObject *key_list,
                           bool atomic, uint64_t timeout);
@@ -297,10 +359,6 @@ int delay_parse(PyObject *object, uint64_t otherwise, uint64_t *delay_ns);
 /* Appends a due time to *ext, which is NULL or was allocated with PyMem_Malloc. Does nothing if
  * delay_ns is 0. */
 int delay_append(uint64_t delay_ns, uint8_t **ext, struct mpq_item_in *in);
-PyObject *consumer_requeue(PyObject *object, PyObject *one);
-PyObject *consumer_next_delay(PyObject *object, PyObject *ignored);
-PyObject *consumer_peek_many(PyObject *object, PyObject *number);
-PyObject *consumer_discard_until(PyObject *object, PyObject *number);
 
 /* ---- put_imported.c */
 
@@ -330,6 +388,7 @@ PyObject *consumer_ack_many(PyObject *object, PyObject *const *args, Py_ssize_t 
 PyObject *consumer_ack_up_to(PyObject *object, PyObject *number);
 PyObject *consumer_rewind(PyObject *object, PyObject *ignored);
 PyObject *consumer_checkpoint(PyObject *object, PyObject *ignored);
+PyObject *consumer_requeue(PyObject *object, PyObject *one);
 
 /* ---- stats.c */
 
@@ -349,7 +408,12 @@ static inline void role_release(struct role *role)
 mpq_status role_check(const struct role *role, struct mpq_error *error);
 /* Returns the consumer's role, or raises Closed if the consumer is not open. */
 struct role *role_of(struct consumer_object *consumer);
-PyObject *consumer_fileno(PyObject *object, PyObject *ignored);
+/* Waits until acks are on disk if `durable` or the durability policy requires it. */
+int role_sync(struct role *role, bool durable);
+/* Casts to an Item. Raises TypeError for other types and StaleItem for another consumer's item. */
+struct item_object *item_check_owner(struct consumer_object *self, PyObject *object);
+/* Waits for one interval. Returns 1 if the caller should retry, 0 on timeout, or -1 on error. */
+int wait_for_items(struct consumer_object *self, uint64_t deadline);
 
 /* ---- loss.c */
 
@@ -379,6 +443,7 @@ void item_record_failure(struct item_object *item, PyObject *type, PyObject *val
 /* Returns the stored description of an exception as bytes. Returns NULL without raising if the
  * queue does not record failures or the text cannot be built. */
 PyObject *failure_text(const struct role *role, PyObject *type, PyObject *value);
+int item_nack(struct item_object *item, uint64_t delay_ns);
 
 /* ---- reserve_many.c, array.c */
 
@@ -406,8 +471,6 @@ void reserved_unreserve(struct reserved_object *self);
 
 /* ---- consumer.c, item.c */
 
-/* Waits for one interval. Returns 1 if the caller should retry, 0 on timeout, or -1 on error. */
-int wait_for_items(struct consumer_object *self, uint64_t deadline);
 extern PyType_Spec consumer_spec;
 extern PyType_Spec item_spec;
 extern PyType_Spec typed_item_spec;
@@ -419,7 +482,7 @@ extern PyType_Spec view_spec;
 PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *item, PyObject *body,
                     bool peeked);
 /* Returns a View of the body, or a copy if the segment cannot be mapped. */
-PyObject *item_exporter(struct state *state, struct role *role, const struct mpq_item *item);
+PyObject *item_exporter(struct role *role, const struct mpq_item *item);
 /* Checks that a body that was just copied or mapped is valid, since other threads may have run.
  * Returns false without an exception if the item was settled, and the caller should retry.
  * Returns false with an exception if the consumer was closed or the control file was
@@ -427,14 +490,10 @@ PyObject *item_exporter(struct state *state, struct role *role, const struct mpq
 bool item_intact(struct role *role, const struct mpq_item *item);
 /* Nacks an item that a failed call could not return, without a backoff or a warning. */
 void item_unreserve(struct item_object *item);
-/* Casts to an Item. Raises TypeError for other types and StaleItem for another consumer's item. */
-struct item_object *item_check_owner(struct consumer_object *self, PyObject *object);
 /* Decodes and caches the value of a TypedItem unless it is already cached. */
 int typed_decode(struct typed_object *typed);
-PyObject *item_get_id(PyObject *item, void *closure);
 int item_ack(struct item_object *item, bool durable);
-int item_nack(struct item_object *item, uint64_t delay_ns);
-/* Waits until acks are on disk if `durable` or the durability policy requires it. */
-int role_sync(struct role *role, bool durable);
+/* Copies bytes out of a segment. A large copy releases the GIL. */
+int body_copy_out(void *to, const uint8_t *from, size_t length);
 
 #endif

@@ -1,4 +1,6 @@
-/* options.c - Convert C structures to dicts, and dicts to queue options, using field tables. */
+/* options.c - Convert C structures to dicts, and dicts to queue options, using field tables.
+ *
+ * I1. Every field in a table is an integer of 32 or 64 bits. */
 #include "python/module.h"
 
 #define OPTION(name, bit)                                                                          \
@@ -46,11 +48,9 @@ static int field_set(const struct field *field, void *to, PyObject *value)
     if (wide == UINT64_MAX && PyErr_Occurred())
         return -1;
     uint32_t narrow = (uint32_t)wide;
-    if (field->size == sizeof narrow && narrow != wide) {
-        PyErr_Format(PyExc_ValueError, "option %s must be less than 2**32, not %R", field->name,
-                     value);
-        return -1;
-    }
+    if (field->size == sizeof narrow && narrow != wide)
+        return FAIL(PyExc_ValueError, "option %s must be less than 2**32, not %R", field->name,
+                    value);
     if (field->size == sizeof narrow)
         memcpy((char *)to + field->offset, &narrow, sizeof narrow);
     else
@@ -63,11 +63,9 @@ static int backoff_set(struct mpq_options *options, PyObject *steps)
     Py_ssize_t count = PyTuple_Size(steps);
     if (count < 0)
         return -1;
-    if (count > (Py_ssize_t)MPQ_BACKOFF_MAX) {
-        PyErr_Format(PyExc_ValueError, "backoff must have at most %d steps, not %zd",
-                     (int)MPQ_BACKOFF_MAX, count);
-        return -1;
-    }
+    if (count > (Py_ssize_t)MPQ_BACKOFF_MAX)
+        return FAIL(PyExc_ValueError, "backoff must have at most %d steps, not %zd",
+                    (int)MPQ_BACKOFF_MAX, count);
     options->backoff_count = (uint32_t)count;
     for (Py_ssize_t i = 0; i < count; i++) {
         options->backoff_ns[i] = PyLong_AsUnsignedLongLong(PyTuple_GetItem(steps, i));
@@ -83,12 +81,10 @@ static int codec_set(struct mpq_options *options, PyObject *name)
     const char *text = PyUnicode_AsUTF8AndSize(name, &length);
     if (!text)
         return -1;
-    if ((size_t)length >= sizeof options->codec || strlen(text) != (size_t)length) {
-        PyErr_Format(PyExc_ValueError,
-                     "a codec name must have at most %d bytes and no NUL character, not %R",
-                     (int)sizeof options->codec - 1, name);
-        return -1;
-    }
+    if ((size_t)length >= sizeof options->codec || strlen(text) != (size_t)length)
+        return FAIL(PyExc_ValueError,
+                    "a codec name must have at most %d bytes and no NUL character, not %R",
+                    (int)sizeof options->codec - 1, name);
     memset(options->codec, 0, sizeof options->codec);
     memcpy(options->codec, text, (size_t)length);
     return 0;
@@ -100,10 +96,8 @@ int options_set(PyObject *dict, struct mpq_options *options, uint32_t *given)
     PyObject *key, *value;
     while (PyDict_Next(dict, &at, &key, &value)) {
         size_t i = 0;
-        if (!PyUnicode_Check(key)) {
-            PyErr_SetString(PyExc_TypeError, "option names must be str");
-            return -1;
-        }
+        if (!PyUnicode_Check(key))
+            return FAIL(PyExc_TypeError, "option names must be str");
         if (PyUnicode_CompareWithASCIIString(key, "backoff_ns") == 0) {
             if (backoff_set(options, value) < 0)
                 return -1;
@@ -118,10 +112,8 @@ int options_set(PyObject *dict, struct mpq_options *options, uint32_t *given)
         }
         while (i < OPTION_FIELDS && PyUnicode_CompareWithASCIIString(key, option_fields[i].name))
             i++;
-        if (i == OPTION_FIELDS) {
-            PyErr_Format(PyExc_TypeError, "unknown option '%U'", key);
-            return -1;
-        }
+        if (i == OPTION_FIELDS)
+            return FAIL(PyExc_TypeError, "unknown option '%U'", key);
         if (field_set(&option_fields[i], options, value) < 0)
             return -1;
         *given |= option_fields[i].given;

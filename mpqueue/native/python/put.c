@@ -2,7 +2,9 @@
  *
  * A put publishes its items and then waits for a flush if the durability policy requires one.
  * Putting a small bytes object without waiting keeps the GIL and allocates only the returned
- * int. */
+ * int.
+ *
+ * I1. The handle is checked after encoding, because an encoder can close the queue. */
 #include "python/module.h"
 
 #define BATCH_WITH_GIL 64 /* a batch with more items is copied with the GIL released */
@@ -48,9 +50,8 @@ static int body_get_buffer(PyObject *object, Py_buffer *view, int flags)
     return -1;
 }
 
-PyObject *module_body_of(PyObject *module, PyObject *object)
+PyObject *module_body_of(PyObject *Py_UNUSED(module), PyObject *object)
 {
-    (void)module;
     Py_buffer view;
     if (body_get_buffer(object, &view, PyBUF_FULL_RO) < 0)
         return NULL;
@@ -80,42 +81,15 @@ body_borrow(struct state *state, PyObject *object, struct mpq_item_in *in, Py_bu
         size = view->len;
     }
     if (UNLIKELY((uint64_t)size > UINT32_MAX)) {
-        struct mpq_error error = {.pid = -1};
-        (void)snprintf(
-            error.message, sizeof error.message,
-            "an item of %zd bytes is too large for the file format (4 GiB); split the item", size);
         if (view->obj)
             PyBuffer_Release(view);
-        view->obj = NULL;
-        error_raise(state, MPQ_TOO_LARGE, &error);
+        error_format(
+            state, MPQ_TOO_LARGE,
+            "an item of %zd bytes is too large for the file format (4 GiB); split the item", size);
         return -1;
     }
     in->length = (uint32_t)size;
     return 0;
-}
-
-mpq_status flush_wait(struct queue_object *self, uint64_t ticket, struct mpq_error *error)
-{
-    struct waiter waiter;
-    /* In a signal handler, waiting for a concurrent close would deadlock, because that close
-     * waits for the interrupted call. */
-    const bool nested = waiter_is_active(self->handle, NULL);
-    waiter_begin(&waiter, self->handle, NULL, nested ? 0 : FOREVER);
-    const mpq_status status = mpq_put_flush(self->handle->queue, ticket, &waiter.call, error);
-    return waiter_end(&waiter, status);
-}
-
-PyObject *raise_with_accepted(uint64_t accepted)
-{
-    PyObject *type, *value, *traceback;
-    PyErr_Fetch(&type, &value, &traceback);
-    PyErr_NormalizeException(&type, &value, &traceback);
-    PyObject *count = PyLong_FromUnsignedLongLong(accepted);
-    if (!count || PyObject_SetAttrString(value, "accepted", count) < 0)
-        PyErr_Clear();
-    Py_XDECREF(count);
-    PyErr_Restore(type, value, traceback);
-    return NULL;
 }
 
 /* ---- one item -------------------------------------------------------------------------------- */
@@ -221,8 +195,7 @@ static int on_full_parse(struct state *state, PyObject *object, bool *drop)
         if (PyUnicode_Compare(object, state->raise) == 0)
             return 0;
     }
-    PyErr_Format(PyExc_ValueError, "on_full must be 'raise' or 'drop', not %R", object);
-    return -1;
+    return FAIL(PyExc_ValueError, "on_full must be 'raise' or 'drop', not %R", object);
 }
 
 PyObject *queue_put(PyObject *object, PyObject *const *args, Py_ssize_t nargs, PyObject *kwnames)
@@ -368,23 +341,17 @@ static int batch_init(struct queue_object *self, PyObject *items, PyObject *enco
                       struct put_batch *batch)
 {
     memset(batch, 0, sizeof *batch);
-    if (PyBytes_Check(items) || PyUnicode_Check(items)) {
-        PyErr_SetString(PyExc_TypeError, "put_many() takes an iterable of items, not one item");
-        return -1;
-    }
+    if (PyBytes_Check(items) || PyUnicode_Check(items))
+        return FAIL(PyExc_TypeError, "put_many() takes an iterable of items, not one item");
     batch->objects = bodies_collect(items, encode);
     if (!batch->objects)
         return -1;
     Py_ssize_t count = PyTuple_Size(batch->objects);
-    if ((uint64_t)count > UINT32_MAX) {
-        PyErr_SetString(PyExc_OverflowError, "put_many() takes fewer than 2**32 items");
-        return -1;
-    }
+    if ((uint64_t)count > UINT32_MAX)
+        return FAIL(PyExc_OverflowError, "put_many() takes fewer than 2**32 items");
     batch->in = PyMem_Malloc((size_t)count * sizeof *batch->in);
-    if (!batch->in) {
-        PyErr_NoMemory();
-        return -1;
-    }
+    if (!batch->in)
+        return FAIL_NO_MEMORY();
     for (Py_ssize_t i = 0; i < count; i++) {
         PyObject *object = PyTuple_GetItem(batch->objects, i);
         Py_buffer view;
@@ -394,8 +361,7 @@ static int batch_init(struct queue_object *self, PyObject *items, PyObject *enco
             if (!batch->views &&
                 !(batch->views = PyMem_Calloc((size_t)count, sizeof *batch->views))) {
                 PyBuffer_Release(&view);
-                PyErr_NoMemory();
-                return -1;
+                return FAIL_NO_MEMORY();
             }
             batch->views[i] = view;
         }
@@ -424,12 +390,6 @@ static mpq_status batch_claim(struct queue_object *self, const struct mpq_item_i
     return status;
 }
 
-static PyObject *range_new(uint64_t first, uint64_t count)
-{
-    return PyObject_CallFunction((PyObject *)&PyRange_Type, "KK", (unsigned long long)first,
-                                 (unsigned long long)(first + count));
-}
-
 PyObject *batch_put_atomic(struct queue_object *self, struct put_batch *batch, uint64_t timeout)
 {
     uint64_t first, ticket;
@@ -447,15 +407,6 @@ PyObject *batch_put_atomic(struct queue_object *self, struct put_batch *batch, u
     if (status != MPQ_OK)
         return error_raise(self->state, status, &error);
     return range_new(first, batch->count);
-}
-
-void error_set_accepted(mpq_status status, struct mpq_error *error, uint32_t done, uint32_t count)
-{
-    if (status == MPQ_INTERRUPTED) /* a Python exception is set and *error is unused */
-        return;
-    const size_t used = strlen(error->message);
-    snprintf(error->message + used, sizeof error->message - used,
-             "; %u of %u items were already put", done, count);
 }
 
 PyObject *batch_put_split(struct queue_object *self, struct put_batch *batch, uint64_t timeout)

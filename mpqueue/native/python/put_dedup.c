@@ -1,10 +1,10 @@
 /* put_dedup.c - Puts with deduplication keys.
  *
  * A str key is equivalent to its UTF-8 bytes. The key is stored in the frame's extension, and
- * the core skips an item whose key it has already accepted. */
+ * the core skips an item whose key it has already accepted.
+ *
+ * I1. If the handle has a cipher, a key is encrypted before the core sees it. */
 #include "python/module.h"
-
-#define KEY_SPACE(length) ((4u + (length) + 7u) & ~(size_t)7u)
 
 /* Validates a key and points *bytes at memory that the key object owns. */
 static int key_bytes(PyObject *key, const char **bytes, size_t *length)
@@ -22,24 +22,13 @@ static int key_bytes(PyObject *key, const char **bytes, size_t *length)
             return -1;
         }
     } else {
-        PyErr_Format(PyExc_TypeError, "key must be bytes or str, not %R", (PyObject *)Py_TYPE(key));
-        return -1;
+        return FAIL(PyExc_TypeError, "key must be bytes or str, not %R", (PyObject *)Py_TYPE(key));
     }
-    if (size == 0 || size > (Py_ssize_t)MPQ_DEDUP_KEY_MAX) {
-        PyErr_Format(PyExc_ValueError, "key must have 1 to %d bytes, not %zd",
-                     (int)MPQ_DEDUP_KEY_MAX, size);
-        return -1;
-    }
+    if (size == 0 || size > (Py_ssize_t)MPQ_DEDUP_KEY_MAX)
+        return FAIL(PyExc_ValueError, "key must have 1 to %d bytes, not %zd",
+                    (int)MPQ_DEDUP_KEY_MAX, size);
     *length = (size_t)size;
     return 0;
-}
-
-static void key_write(uint8_t *at, const char *bytes, size_t length)
-{
-    const uint16_t head[2] = {MPQ_EXT_KEY, (uint16_t)length};
-    memset(at, 0, KEY_SPACE(length));
-    memcpy(at, head, sizeof head);
-    memcpy(at + sizeof head, bytes, length);
 }
 
 /* Validates a key and returns its stored form as bytes; NULL with an exception set. */
@@ -61,19 +50,14 @@ static int stored_append(PyObject *stored, uint8_t **ext, uint16_t *ext_length)
     if (!bytes)
         return -1;
     const size_t length = (size_t)PyBytes_Size(stored);
-    const size_t total = *ext_length + KEY_SPACE(length);
-    if (total > EXTENSION_MAX) {
-        PyErr_SetString(
-            PyExc_ValueError,
-            "headers and key exceed 61,440 bytes; move large values into the item's body");
-        return -1;
-    }
+    const size_t total = *ext_length + ENTRY_BYTES(length);
+    if (total > EXTENSION_MAX)
+        return FAIL(PyExc_ValueError,
+                    "headers and key exceed 61,440 bytes; move large values into the item's body");
     uint8_t *grown = PyMem_Realloc(*ext, total);
-    if (!grown) {
-        PyErr_NoMemory();
-        return -1;
-    }
-    key_write(grown + *ext_length, bytes, length);
+    if (!grown)
+        return FAIL_NO_MEMORY();
+    entry_write(grown + *ext_length, MPQ_EXT_KEY, bytes, length);
     *ext = grown;
     *ext_length = (uint16_t)total;
     return 0;
@@ -131,51 +115,6 @@ PyObject *queue_check_key(PyObject *object, PyObject *key)
     Py_RETURN_NONE;
 }
 
-/* An import may store "ID" for an item without a key, or "ID\0KEY" when another item has the same
- * key. Returns the key that the producer gave, or None. */
-static PyObject *without_id(PyObject *item, PyObject *stored)
-{
-    char *key;
-    Py_ssize_t length, size;
-    if (PyBytes_AsStringAndSize(stored, &key, &length) < 0)
-        return NULL;
-    if (length <= 32 || key[32] != ':')
-        return Py_NewRef(stored);
-    PyObject *id = item_get_id(item, NULL), *result = NULL;
-    const char *text = id ? PyUnicode_AsUTF8AndSize(id, &size) : NULL;
-    const Py_ssize_t prefix = (Py_ssize_t)strlen(key); /* The ID may end with "@LOCATION". */
-    if (text && (strcspn(key, "@") != (size_t)size || memcmp(text, key, (size_t)size) != 0))
-        result = Py_NewRef(stored);
-    else if (text && length > prefix + 1)
-        result = PyBytes_FromStringAndSize(key + prefix + 1, length - prefix - 1);
-    else if (text)
-        result = Py_NewRef(Py_None);
-    Py_XDECREF(id);
-    return result;
-}
-
-PyObject *item_get_key(PyObject *object, void *closure)
-{
-    (void)closure;
-    const struct item_object *self = (const struct item_object *)object;
-    size_t length;
-    const uint8_t *key =
-        self->ext ? mpq_extension_find((const uint8_t *)PyBytes_AsString(self->ext),
-                                       (size_t)PyBytes_Size(self->ext), MPQ_EXT_KEY, &length)
-                  : NULL;
-    if (!key)
-        Py_RETURN_NONE;
-    PyObject *cipher = self->role->handle->cipher;
-    PyObject *stored = cipher ? PyObject_CallMethod(cipher, "decrypt_key", "y#", (const char *)key,
-                                                    (Py_ssize_t)length)
-                              : PyBytes_FromStringAndSize((const char *)key, (Py_ssize_t)length);
-    if (!stored || stored == Py_None)
-        return stored;
-    PyObject *result = without_id(object, stored);
-    Py_DECREF(stored);
-    return result;
-}
-
 /* ---- batches --------------------------------------------------------------------------------- */
 
 /* Returns a tuple with the stored form of each key; NULL with an exception set. */
@@ -210,7 +149,7 @@ static uint8_t *keys_encode(PyObject *keys, struct put_batch *batch)
         const Py_ssize_t length = PyBytes_Size(key);
         if (length < 0)
             return NULL;
-        total += batch->in[i].ext_length + KEY_SPACE((size_t)length);
+        total += batch->in[i].ext_length + ENTRY_BYTES(length);
     }
     uint8_t *buffer = PyMem_Malloc(total), *at = buffer;
     if (!buffer) {
@@ -225,9 +164,9 @@ static uint8_t *keys_encode(PyObject *keys, struct put_batch *batch)
         const size_t length = (size_t)PyBytes_Size(key);
         if (in->ext_length != 0)
             memcpy(at, in->ext, in->ext_length);
-        key_write(at + in->ext_length, PyBytes_AsString(key), length);
+        entry_write(at + in->ext_length, MPQ_EXT_KEY, PyBytes_AsString(key), length);
         in->ext = at;
-        in->ext_length = (uint16_t)(in->ext_length + KEY_SPACE(length));
+        in->ext_length = (uint16_t)(in->ext_length + ENTRY_BYTES(length));
         at += in->ext_length;
     }
     return buffer;
@@ -276,11 +215,9 @@ PyObject *batch_put_dedup(struct queue_object *self, struct put_batch *batch, Py
     bool needs_flush = false;
     struct mpq_error error;
     mpq_status status = MPQ_OK;
-    if (PyUnicode_Check(key_list) || PyBytes_Check(key_list)) {
-        PyErr_SetString(PyExc_TypeError,
-                        "keys must be an iterable with a key for each item, not one key");
-        return NULL;
-    }
+    if (PyUnicode_Check(key_list) || PyBytes_Check(key_list))
+        return PyErr_Format(PyExc_TypeError,
+                            "keys must be an iterable with a key for each item, not one key");
     PyObject *keys = keys_stored(self->handle, key_list);
     uint8_t *buffer = keys ? keys_encode(keys, batch) : NULL;
     PyObject *seqs = buffer ? PyList_New(0) : NULL;

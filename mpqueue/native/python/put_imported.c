@@ -1,22 +1,12 @@
 /* put_imported.c - Preserve the metadata of an item that is imported from another queue.
  *
  * The metadata uses the same extension entries as an item that was moved within a queue, so
- * other code needs no special case for imported items. */
+ * other code needs no special case for imported items.
+ *
+ * I1. The entries fit in the part of the 16-bit length that EXTENSION_MAX leaves free. */
 #include "python/module.h"
 
-#define ENTRY(length) ((4u + (size_t)(length) + 7u) & ~(size_t)7u)
 #define HISTORY_MAX 2017 /* two timestamps, two texts of 1,000 bytes and a NUL separator */
-
-static uint8_t *entry_write(uint8_t *at, uint16_t type, const void *value, size_t length)
-{
-    const uint16_t head[2] = {type, (uint16_t)length};
-    if (length == 0)
-        return at;
-    memset(at, 0, ENTRY(length));
-    memcpy(at, head, sizeof head);
-    memcpy(at + sizeof head, value, length);
-    return at + ENTRY(length);
-}
 
 int imported_metadata_append(PyObject *metadata, uint8_t **ext, struct mpq_item_in *in)
 {
@@ -30,18 +20,15 @@ int imported_metadata_append(PyObject *metadata, uint8_t **ext, struct mpq_item_
     const bool valid_history = history_length > 16 && history_length <= HISTORY_MAX &&
                                memchr(history + 16, 0, (size_t)history_length - 16) != NULL;
     if ((origin_length != 0 && origin_length != 32) || (history_length != 0 && !valid_history) ||
-        not_before > mpq_wall_ns() + DELAY_MAX_NS) {
-        PyErr_SetString(PyExc_ValueError,
-                        "the imported item has an invalid origin, failure history or due time");
-        return -1;
-    }
-    const size_t max_bytes = in->ext_length + ENTRY(32) + ENTRY(8) + ENTRY(4) + ENTRY(HISTORY_MAX);
+        not_before > mpq_wall_ns() + DELAY_MAX_NS)
+        return FAIL(PyExc_ValueError,
+                    "the imported item has an invalid origin, failure history or due time");
+    const size_t max_bytes = in->ext_length + ENTRY_BYTES(32) + ENTRY_BYTES(8) + ENTRY_BYTES(4) +
+                             ENTRY_BYTES(HISTORY_MAX);
     /* EXTENSION_MAX leaves enough of the 16-bit length for these entries. */
     uint8_t *grown = PyMem_Realloc(*ext, max_bytes);
-    if (!grown) {
-        PyErr_NoMemory();
-        return -1;
-    }
+    if (!grown)
+        return FAIL_NO_MEMORY();
     uint8_t *at = grown + in->ext_length;
     at = entry_write(at, MPQ_EXT_ORIGIN, origin, (size_t)origin_length);
     at = entry_write(at, MPQ_EXT_NOT_BEFORE, &not_before, not_before != 0 ? 8 : 0);

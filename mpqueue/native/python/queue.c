@@ -1,88 +1,19 @@
-/* queue.c - The Queue type: opening, closing and options. Puts are in put.c. */
+/* queue.c - The Queue type: opening, closing and options. Puts are in put.c.
+ *
+ * I1. A Queue keeps its handle until it is deallocated, even after close(). */
 #include "python/module.h"
-
-/* ---- handles --------------------------------------------------------------------------------- */
-
-void handle_release(struct handle *handle)
-{
-    if (!handle || --handle->references)
-        return;
-    /* A flush error cannot be raised here, but the core records it for all processes. */
-    struct mpq_call call = {.deadline_ns = FOREVER};
-    PyThreadState *thread = PyEval_SaveThread();
-    (void)mpq_close(handle->queue, &call, NULL);
-    mpq_free(handle->queue);
-    PyEval_RestoreThread(thread);
-    Py_XDECREF(handle->cipher);
-    PyMem_Free(handle);
-}
-
-struct handle *handle_of(struct queue_object *queue)
-{
-    if (LIKELY(queue->handle != NULL))
-        return queue->handle;
-    struct mpq_error error = {.message = "this queue was never opened", .pid = -1};
-    error_raise(queue->state, MPQ_CLOSED, &error);
-    return NULL;
-}
-
-struct handle *handle_if_open(struct queue_object *queue)
-{
-    struct handle *handle = handle_of(queue);
-    if (LIKELY(handle && !handle->closing))
-        return handle;
-    if (handle) {
-        struct mpq_error error = {.pid = -1};
-        (void)snprintf(error.message, sizeof error.message,
-                       "%s: this handle was closed; open the queue again", mpq_path(handle->queue));
-        error_raise(queue->state, MPQ_CLOSED, &error);
-    }
-    return NULL;
-}
-
-void events_report(struct queue_object *queue)
-{
-    struct mpq_event_info info;
-    if (queue->handle->closing || PyErr_Occurred())
-        return;
-    uint32_t events = mpq_events_take(queue->handle->queue, &info);
-    if (LIKELY(!events))
-        return;
-    PyObject *done = PyObject_CallMethod((PyObject *)queue, "_report_events", "IKKKKKs",
-                                         (unsigned)events, (unsigned long long)info.lost_items,
-                                         (unsigned long long)info.lost_bytes,
-                                         (unsigned long long)info.lock_holder_pid,
-                                         (unsigned long long)info.torn_items,
-                                         (unsigned long long)info.recovered_at_most,
-                                         mpq_status_name(info.dead_status));
-    if (!done)
-        PyErr_WriteUnraisable((PyObject *)queue);
-    Py_XDECREF(done);
-}
 
 /* ---- options --------------------------------------------------------------------------------- */
 
-bool control_is_valid(struct state *state, struct handle *handle)
+static PyObject *queue_options(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
-    struct mpq_error error;
-    if (handle->closing)
-        return true;
-    mpq_status status = mpq_check_control(handle->queue, &error);
-    if (status != MPQ_OK)
-        (void)error_raise(state, status, &error);
-    return status == MPQ_OK;
-}
-
-static PyObject *queue_options(PyObject *object, PyObject *ignored)
-{
-    (void)ignored;
     struct handle *handle = handle_of((struct queue_object *)object);
     if (!handle)
         return NULL;
     struct mpq_options options = handle->last_options;
     if (!handle->closing)
         mpq_options_get(handle->queue, &options);
-    if (!control_is_valid(((struct queue_object *)object)->state, handle))
+    if (!control_is_valid(handle))
         return NULL;
     return options_dict(&options);
 }
@@ -93,10 +24,8 @@ static PyObject *queue_set_options(PyObject *object, PyObject *dict)
     struct handle *handle = handle_if_open(self);
     if (!handle)
         return NULL;
-    if (!PyDict_Check(dict)) {
-        PyErr_SetString(PyExc_TypeError, "options must be a dict");
-        return NULL;
-    }
+    if (!PyDict_Check(dict))
+        return PyErr_Format(PyExc_TypeError, "options must be a dict");
     struct mpq_options options;
     struct mpq_error error;
     uint32_t given = 0;
@@ -107,30 +36,24 @@ static PyObject *queue_set_options(PyObject *object, PyObject *dict)
     waiter_begin(&waiter, handle, NULL, FOREVER);
     mpq_status status = mpq_options_set(handle->queue, given, &options, &waiter.call, &error);
     status = waiter_end(&waiter, status);
-    if (status != MPQ_OK)
-        return error_raise(self->state, status, &error);
-    Py_RETURN_NONE;
+    return none_or_raise(self->state, status, &error);
 }
 
 /* ---- operations ------------------------------------------------------------------------------ */
 
-static PyObject *queue_check_files_exist(PyObject *object, PyObject *ignored)
+static PyObject *queue_check_files_exist(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
-    (void)ignored;
     struct queue_object *self = (struct queue_object *)object;
     struct handle *handle = handle_if_open(self);
     struct mpq_error error;
     if (!handle)
         return NULL;
     mpq_status status = mpq_check_files_exist(handle->queue, &error);
-    if (status != MPQ_OK)
-        return error_raise(self->state, status, &error);
-    Py_RETURN_NONE;
+    return none_or_raise(self->state, status, &error);
 }
 
-static PyObject *queue_flush(PyObject *object, PyObject *ignored)
+static PyObject *queue_flush(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
-    (void)ignored;
     struct queue_object *self = (struct queue_object *)object;
     struct handle *handle = handle_if_open(self);
     if (!handle)
@@ -141,9 +64,7 @@ static PyObject *queue_flush(PyObject *object, PyObject *ignored)
     mpq_status status = mpq_flush(handle->queue, &waiter.call, &error);
     status = waiter_end(&waiter, status);
     events_report(self);
-    if (status != MPQ_OK)
-        return error_raise(self->state, status, &error);
-    Py_RETURN_NONE;
+    return none_or_raise(self->state, status, &error);
 }
 
 static PyObject *queue_set_sealed(PyObject *object, bool sealed)
@@ -157,20 +78,16 @@ static PyObject *queue_set_sealed(PyObject *object, bool sealed)
     waiter_begin(&waiter, handle, NULL, FOREVER);
     mpq_status status = mpq_seal(handle->queue, !sealed, &waiter.call, &error);
     status = waiter_end(&waiter, status);
-    if (status != MPQ_OK)
-        return error_raise(self->state, status, &error);
-    Py_RETURN_NONE;
+    return none_or_raise(self->state, status, &error);
 }
 
-static PyObject *queue_seal(PyObject *object, PyObject *ignored)
+static PyObject *queue_seal(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
-    (void)ignored;
     return queue_set_sealed(object, true);
 }
 
-static PyObject *queue_unseal(PyObject *object, PyObject *ignored)
+static PyObject *queue_unseal(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
-    (void)ignored;
     return queue_set_sealed(object, false);
 }
 
@@ -186,14 +103,11 @@ static PyObject *queue_shutdown(PyObject *object, PyObject *at_once)
     waiter_begin(&waiter, handle, NULL, FOREVER);
     mpq_status status = mpq_shutdown(handle->queue, now, &waiter.call, &error);
     status = waiter_end(&waiter, status);
-    if (status != MPQ_OK)
-        return error_raise(self->state, status, &error);
-    Py_RETURN_NONE;
+    return none_or_raise(self->state, status, &error);
 }
 
-static PyObject *queue_get_is_shutdown(PyObject *object, void *closure)
+static PyObject *queue_get_is_shutdown(PyObject *object, void *Py_UNUSED(closure))
 {
-    (void)closure;
     struct handle *handle = ((struct queue_object *)object)->handle;
     return PyBool_FromLong(handle && mpq_is_shut_down(handle->queue));
 }
@@ -201,10 +115,9 @@ static PyObject *queue_get_is_shutdown(PyObject *object, void *closure)
 static PyObject *queue_share(PyObject *object, PyObject *source)
 {
     struct queue_object *self = (struct queue_object *)object;
-    if (self->handle || self->decode || !PyObject_TypeCheck(source, self->state->queue_type)) {
-        PyErr_SetString(PyExc_TypeError, "only a new Queue can share the handle of another Queue");
-        return NULL;
-    }
+    if (self->handle || self->decode || !PyObject_TypeCheck(source, self->state->queue_type))
+        return PyErr_Format(PyExc_TypeError,
+                            "only a new Queue can share the handle of another Queue");
     struct queue_object *other = (struct queue_object *)source;
     self->handle = handle_if_open(other);
     if (!self->handle)
@@ -214,16 +127,14 @@ static PyObject *queue_share(PyObject *object, PyObject *source)
     Py_RETURN_NONE;
 }
 
-static PyObject *queue_producer_blocked(PyObject *object, PyObject *ignored)
+static PyObject *queue_producer_blocked(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
-    (void)ignored;
     struct handle *handle = handle_if_open((struct queue_object *)object);
     return handle ? PyBool_FromLong(mpq_producer_blocked(handle->queue)) : NULL;
 }
 
-static PyObject *queue_close(PyObject *object, PyObject *ignored)
+static PyObject *queue_close(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
-    (void)ignored;
     struct queue_object *self = (struct queue_object *)object;
     struct handle *handle = self->handle;
     if (!handle)
@@ -250,9 +161,8 @@ static PyObject *queue_close(PyObject *object, PyObject *ignored)
     Py_RETURN_NONE;
 }
 
-static PyObject *queue_flush_at_exit(PyObject *object, PyObject *ignored)
+static PyObject *queue_flush_at_exit(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
-    (void)ignored;
     struct queue_object *self = (struct queue_object *)object;
     if (!self->handle || self->handle->closing)
         Py_RETURN_NONE;
@@ -260,9 +170,7 @@ static PyObject *queue_flush_at_exit(PyObject *object, PyObject *ignored)
     PyThreadState *thread = PyEval_SaveThread();
     const mpq_status status = mpq_flush_at_exit(self->handle->queue, &error);
     PyEval_RestoreThread(thread);
-    if (status != MPQ_OK)
-        return error_raise(self->state, status, &error);
-    Py_RETURN_NONE;
+    return none_or_raise(self->state, status, &error);
 }
 
 static PyObject *queue_open_semaphore(PyObject *object, PyObject *args)
@@ -279,10 +187,8 @@ static PyObject *queue_open_semaphore(PyObject *object, PyObject *args)
     Py_RETURN_NONE;
 }
 
-static PyObject *queue_report_events(PyObject *object, PyObject *args)
+static PyObject *queue_report_events(PyObject *Py_UNUSED(object), PyObject *Py_UNUSED(args))
 {
-    (void)object;
-    (void)args;
     Py_RETURN_NONE;
 }
 
@@ -303,89 +209,71 @@ static int queue_set_hook(PyObject *object, PyObject *value, void *closure)
     return 0;
 }
 
-static PyObject *queue_get_cipher(PyObject *object, void *closure)
+static PyObject *queue_get_cipher(PyObject *object, void *Py_UNUSED(closure))
 {
-    (void)closure;
     const struct handle *handle = handle_of((struct queue_object *)object);
     return handle ? Py_NewRef(handle->cipher ? handle->cipher : Py_None) : NULL;
 }
 
-static int queue_set_cipher(PyObject *object, PyObject *value, void *closure)
+static int queue_set_cipher(PyObject *object, PyObject *value, void *Py_UNUSED(closure))
 {
-    (void)closure;
     struct handle *handle = handle_of((struct queue_object *)object);
     if (!handle)
         return -1;
-    if (handle->cipher) {
-        PyErr_SetString(PyExc_AttributeError, "_cipher can be set only once");
-        return -1;
-    }
+    if (handle->cipher)
+        return FAIL(PyExc_AttributeError, "_cipher can be set only once");
     handle->cipher = value != Py_None ? Py_XNewRef(value) : NULL;
     return 0;
 }
 
-static PyObject *queue_get_uuid(PyObject *object, void *closure)
+static PyObject *queue_get_uuid(PyObject *object, void *Py_UNUSED(closure))
 {
-    (void)closure;
     struct handle *handle = handle_of((struct queue_object *)object);
-    if (!handle)
-        return NULL;
     char text[33];
-    uuid_text(mpq_uuid(handle->queue), text);
-    return PyUnicode_FromString(text);
+    return handle ? PyUnicode_FromString(uuid_text(mpq_uuid(handle->queue), text)) : NULL;
 }
 
-static PyObject *queue_get_files_uuid(PyObject *object, void *closure)
+static PyObject *queue_get_files_uuid(PyObject *object, void *Py_UNUSED(closure))
 {
-    (void)closure;
     struct handle *handle = handle_of((struct queue_object *)object);
-    if (!handle)
-        return NULL;
     char text[33];
-    uuid_text(mpq_files_uuid(handle->queue), text);
-    return PyUnicode_FromString(text);
+    return handle ? PyUnicode_FromString(uuid_text(mpq_files_uuid(handle->queue), text)) : NULL;
 }
 
-static PyObject *queue_get_incarnation(PyObject *object, void *closure)
+static PyObject *queue_get_incarnation(PyObject *object, void *Py_UNUSED(closure))
 {
-    (void)closure;
     struct handle *handle = handle_of((struct queue_object *)object);
     return handle ? PyLong_FromUnsignedLongLong(mpq_incarnation(handle->queue)) : NULL;
 }
 
-static PyObject *queue_get_path(PyObject *object, void *closure)
+static PyObject *queue_get_path(PyObject *object, void *Py_UNUSED(closure))
 {
-    (void)closure;
     struct handle *handle = handle_of((struct queue_object *)object);
     return handle ? PyUnicode_DecodeFSDefault(mpq_path(handle->queue)) : NULL;
 }
 
-static PyObject *queue_get_semaphore_name(PyObject *object, void *closure)
+static PyObject *queue_get_semaphore_name(PyObject *object, void *Py_UNUSED(closure))
 {
-    (void)closure;
     struct handle *handle = handle_of((struct queue_object *)object);
     return handle ? PyUnicode_FromString(mpq_semaphore_name(handle->queue)) : NULL;
 }
 
-static PyObject *queue_get_closed(PyObject *object, void *closure)
+static PyObject *queue_get_closed(PyObject *object, void *Py_UNUSED(closure))
 {
-    (void)closure;
     struct handle *handle = ((struct queue_object *)object)->handle;
     return PyBool_FromLong(!handle || handle->closing);
 }
 
 /* ---- type ------------------------------------------------------------------------------------ */
 
-static int queue_truth(PyObject *object)
+static int queue_truth(PyObject *Py_UNUSED(object))
 {
-    (void)object;
     return 1;
 }
 
-static PyObject *queue_new(PyTypeObject *type, PyObject *args, PyObject *kwargs)
+static PyObject *queue_new(PyTypeObject *type, PyObject *Py_UNUSED(args),
+                           PyObject *Py_UNUSED(kwargs))
 {
-    (void)args;
-    (void)kwargs;
     struct state *state = state_of(type);
     allocfunc allocate = (allocfunc)PyType_GetSlot(type, Py_tp_alloc);
     struct queue_object *self = state ? (struct queue_object *)allocate(type, 0) : NULL;
@@ -404,19 +292,15 @@ static int queue_init(PyObject *object, PyObject *args, PyObject *kwargs)
     if (!PyArg_ParseTupleAndKeywords(args, kwargs, "y|pO!z:Queue", names, &open.path, &create,
                                      &PyDict_Type, &options, &open.allow_filesystem))
         return -1;
-    if (self->handle) {
-        PyErr_SetString(PyExc_TypeError, "this queue is already open");
-        return -1;
-    }
+    if (self->handle)
+        return FAIL(PyExc_TypeError, "this queue is already open");
     open.create = create != 0;
     mpq_options_default(&open.options);
     if (options && options_set(options, &open.options, &open.given) < 0)
         return -1;
     struct handle *handle = PyMem_Calloc(1, sizeof *handle);
-    if (!handle) {
-        PyErr_NoMemory();
-        return -1;
-    }
+    if (!handle)
+        return FAIL_NO_MEMORY();
     struct mpq_error error;
     struct waiter waiter;
     waiter_begin(&waiter, NULL, NULL, FOREVER);
@@ -424,8 +308,7 @@ static int queue_init(PyObject *object, PyObject *args, PyObject *kwargs)
     (void)waiter_end(&waiter, status); /* an interrupted open leaves nothing to clean up */
     if (status != MPQ_OK) {
         PyMem_Free(handle);
-        error_raise(self->state, status, &error);
-        return -1;
+        return FAIL_STATUS(self->state, status, &error);
     }
     handle->references = 1;
     handle->state = self->state;
@@ -451,17 +334,12 @@ static int queue_clear(PyObject *object)
 
 static void queue_dealloc(PyObject *object)
 {
-    PyTypeObject *type = Py_TYPE(object);
     struct queue_object *self = (struct queue_object *)object;
     PyObject_GC_UnTrack(object);
     (void)queue_clear(object);
     handle_release(self->handle);
-    freefunc release = (freefunc)PyType_GetSlot(type, Py_tp_free);
-    release(object);
-    Py_DECREF(type);
+    object_free(object);
 }
-
-#define FAST(function) (PyCFunction)(void (*)(void))(function), METH_FASTCALL | METH_KEYWORDS
 
 static PyMethodDef queue_methods[] = {
     {"put", FAST(queue_put),

@@ -1,7 +1,9 @@
 /* reserve_many.c - Consumer.reserve_many and reserve_buffer.
  *
  * Both reserve items in chunks until they reach their limit or the linger time ends. The linger
- * time is how long a call waits for more items after it has the first one. */
+ * time is how long a call waits for more items after it has the first one.
+ *
+ * I1. An item that was reserved but cannot be returned to the caller is nacked. */
 #include "python/module.h"
 
 #define CHUNK 256u /* maximum number of items per core call */
@@ -196,10 +198,8 @@ PyObject *consumer_reserve_many(PyObject *object, PyObject *const *args, Py_ssiz
     if (given[1] && given[1] != Py_None &&
         number_parse(given[1], "max_bytes", &collector.bytes_max) < 0)
         return NULL;
-    if (wanted < 1 || (given[1] && given[1] != Py_None && !collector.bytes_max)) {
-        PyErr_SetString(PyExc_ValueError, "reserve_many() requires n >= 1 and max_bytes >= 1");
-        return NULL;
-    }
+    if (wanted < 1 || (given[1] && given[1] != Py_None && !collector.bytes_max))
+        return PyErr_Format(PyExc_ValueError, "reserve_many() requires n >= 1 and max_bytes >= 1");
     if (!role_of(self) || loss_raise(self) < 0)
         return NULL;
     collector.wanted = (uint64_t)wanted;

@@ -6,8 +6,6 @@
  *
  * I1. Items that are still in flight when the batch is deallocated are nacked with a warning.
  * I2. Only the creating thread can access a buffer until reserved_end is called. */
-#include <errno.h>
-
 #include "python/module.h"
 
 #define CHUNK 256u /* maximum number of items per core call */
@@ -45,10 +43,8 @@ static int entries_grow(struct reserved_object *self, size_t count)
         return 0;
     const size_t capacity = count < 2 * self->capacity ? 2 * self->capacity : count;
     struct reserved_entry *entries = PyMem_Realloc(self->entries, capacity * sizeof *entries);
-    if (!entries) {
-        PyErr_NoMemory();
-        return -1;
-    }
+    if (!entries)
+        return FAIL_NO_MEMORY();
     self->entries = entries;
     self->capacity = capacity;
     return 0;
@@ -83,20 +79,8 @@ static int body_add(struct reserved_object *self, const struct mpq_item *item)
             return -1;
         to = reserved_buffer(self).data;
     }
-    bool whole;
-    if (item->length <= GIL_BYTES) {
-        whole = mpq_copy_out(to, item->body, item->length);
-    } else {
-        /* No other thread can access the buffer yet (I2), so the GIL can be released. */
-        PyThreadState *thread = PyEval_SaveThread();
-        whole = mpq_copy_out(to, item->body, item->length);
-        PyEval_RestoreThread(thread);
-    }
-    if (!whole) {
-        errno = EFAULT;
-        PyErr_SetFromErrno(PyExc_OSError);
+    if (body_copy_out(to, item->body, item->length) < 0) /* I2 */
         return -1;
-    }
     if (item_intact(self->role, item))
         return 1;
     return PyErr_Occurred() ? -1 : 0;
@@ -188,12 +172,10 @@ static void settle_all(struct reserved_object *self, struct settling *settling)
 
 static int index_of(struct reserved_object *self, PyObject *object, Py_ssize_t *index)
 {
-    if (PyBool_Check(object)) {
-        PyErr_SetString(
+    if (PyBool_Check(object))
+        return FAIL(
             PyExc_TypeError,
             "expected positions, not a boolean mask; convert the mask with numpy.flatnonzero()");
-        return -1;
-    }
     *index = PyNumber_AsSsize_t(object, PyExc_IndexError);
     if (*index == -1 && PyErr_Occurred())
         return -1;
@@ -201,17 +183,15 @@ static int index_of(struct reserved_object *self, PyObject *object, Py_ssize_t *
         *index += (Py_ssize_t)self->count;
     if (*index >= 0 && (size_t)*index < self->count)
         return 0;
-    PyErr_Format(PyExc_IndexError, "position %R is out of range for a batch of %zu items", object,
-                 self->count);
-    return -1;
+    return FAIL(PyExc_IndexError, "position %R is out of range for a batch of %zu items", object,
+                self->count);
 }
 
 static int done_allocate(struct reserved_object *self)
 {
     if (self->done || (self->done = PyMem_Calloc(self->count, 1)))
         return 0;
-    PyErr_NoMemory();
-    return -1;
+    return FAIL_NO_MEMORY();
 }
 
 /* Converts an index, slice or iterable of indexes to an array, which the caller must free. */
@@ -332,7 +312,6 @@ void reserved_unreserve(struct reserved_object *self)
 
 static void reserved_dealloc(PyObject *object)
 {
-    PyTypeObject *type = Py_TYPE(object);
     struct reserved_object *self = (struct reserved_object *)object;
     const size_t dropped = count_in_flight(self, false);
     if (dropped) {
@@ -343,16 +322,14 @@ static void reserved_dealloc(PyObject *object)
                              "%zu reserved items of %s were dropped without ack or nack and will "
                              "be delivered again; use a `with` block, or call ack() or nack()",
                              dropped, mpq_path(self->role->handle->queue)) < 0)
-            PyErr_WriteUnraisable((PyObject *)type);
+            PyErr_WriteUnraisable((PyObject *)Py_TYPE(object));
         PyErr_Restore(kind, value, traceback);
     }
     PyMem_Free(self->entries);
     PyMem_Free(self->done);
     Py_XDECREF(self->data);
     role_release(self->role);
-    freefunc release = (freefunc)PyType_GetSlot(type, Py_tp_free);
-    release(object);
-    Py_DECREF(type);
+    object_free(object);
 }
 
 /* ---- methods --------------------------------------------------------------------------------- */
@@ -382,9 +359,8 @@ static PyObject *reserved_nack(PyObject *object, PyObject *args, PyObject *kwarg
     Py_RETURN_NONE;
 }
 
-static PyObject *reserved_enter(PyObject *object, PyObject *ignored)
+static PyObject *reserved_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
-    (void)ignored;
     return refuse_settled((struct reserved_object *)object, "enter") ? NULL : Py_NewRef(object);
 }
 
@@ -409,13 +385,11 @@ static PyObject *reserved_exit(PyObject *object, PyObject *args)
     Py_RETURN_FALSE;
 }
 
-static PyObject *reserved_reduce(PyObject *object, PyObject *ignored)
+static PyObject *reserved_reduce(PyObject *Py_UNUSED(object), PyObject *Py_UNUSED(ignored))
 {
-    (void)object;
-    (void)ignored;
-    PyErr_SetString(PyExc_TypeError, "cannot pickle reserved items; send their bodies instead, and "
-                                     "ack them in the process that reserved them");
-    return NULL;
+    return PyErr_Format(PyExc_TypeError,
+                        "cannot pickle reserved items; send their bodies instead, and "
+                        "ack them in the process that reserved them");
 }
 
 static Py_ssize_t reserved_length(PyObject *object)
@@ -426,18 +400,16 @@ static Py_ssize_t reserved_length(PyObject *object)
 static PyObject *reserved_item(PyObject *object, Py_ssize_t index)
 {
     struct reserved_object *self = (struct reserved_object *)object;
-    if (index < 0 || (size_t)index >= self->count) {
-        PyErr_Format(PyExc_IndexError, "position %zd is out of range for a batch of %zu items",
-                     index, self->count);
-        return NULL;
-    }
+    if (index < 0 || (size_t)index >= self->count)
+        return PyErr_Format(PyExc_IndexError,
+                            "position %zd is out of range for a batch of %zu items", index,
+                            self->count);
     if (self->entries) {
         /* The application can resize the buffer through memoryview.obj. */
-        if ((size_t)PyByteArray_Size(self->data) < self->used) {
-            PyErr_SetString(PyExc_BufferError,
-                            "the buffer of this batch was truncated; do not resize batch.data.obj");
-            return NULL;
-        }
+        if ((size_t)PyByteArray_Size(self->data) < self->used)
+            return PyErr_Format(
+                PyExc_BufferError,
+                "the buffer of this batch was truncated; do not resize batch.data.obj");
         const uint64_t from = index ? self->entries[index - 1].end : 0;
         return PyBytes_FromStringAndSize(PyByteArray_AsString(self->data) + from,
                                          (Py_ssize_t)(self->entries[index].end - from));
@@ -473,25 +445,21 @@ static PyObject *numbers_new(const struct reserved_object *self, bool offsets)
     return cast;
 }
 
-static PyObject *reserved_get_seqs(PyObject *object, void *closure)
+static PyObject *reserved_get_seqs(PyObject *object, void *Py_UNUSED(closure))
 {
-    (void)closure;
     struct reserved_object *self = (struct reserved_object *)object;
     if (self->entries)
         return numbers_new(self, false);
-    return PyObject_CallFunction((PyObject *)&PyRange_Type, "KK", (unsigned long long)self->seq,
-                                 (unsigned long long)(self->seq + self->count));
+    return range_new(self->seq, self->count);
 }
 
-static PyObject *reserved_get_offsets(PyObject *object, void *closure)
+static PyObject *reserved_get_offsets(PyObject *object, void *Py_UNUSED(closure))
 {
-    (void)closure;
     return numbers_new((struct reserved_object *)object, true);
 }
 
-static PyObject *reserved_get_settled(PyObject *object, void *closure)
+static PyObject *reserved_get_settled(PyObject *object, void *Py_UNUSED(closure))
 {
-    (void)closure;
     return PyBool_FromLong(count_in_flight((struct reserved_object *)object, true) == 0);
 }
 

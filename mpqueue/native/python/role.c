@@ -1,4 +1,6 @@
-/* role.c - Lifetime of the role: the core consumer that a Consumer shares with its items. */
+/* role.c - The role: the core consumer that a Consumer shares with its items.
+ *
+ * I1. A role holds a reference to its handle, so the core queue outlives the core consumer. */
 #include "python/module.h"
 
 void role_destroy(struct role *role)
@@ -39,17 +41,51 @@ struct role *role_of(struct consumer_object *consumer)
     return NULL;
 }
 
-PyObject *consumer_fileno(PyObject *object, PyObject *ignored)
+int role_sync(struct role *role, bool durable)
 {
-    (void)ignored;
-    struct consumer_object *self = (struct consumer_object *)object;
-    struct role *role = role_of(self);
-    if (!role)
-        return NULL;
+    /* The preceding ack checked that the role is open, and the GIL is still held (module.h I3). */
+    if (LIKELY(!durable && !mpq_ack_needs_sync(role->consumer)))
+        return 0;
     struct mpq_error error;
-    int fd;
-    mpq_status status = mpq_consumer_fd(role->consumer, &fd, &error);
-    if (status != MPQ_OK)
-        return error_raise(self->state, status, &error);
-    return PyLong_FromLong(fd);
+    PyThreadState *thread = PyEval_SaveThread();
+    mpq_status status = mpq_consumer_sync(role->consumer, &error);
+    PyEval_RestoreThread(thread);
+    if (status == MPQ_OK)
+        return 0;
+    return FAIL_STATUS(role->state, status, &error);
+}
+
+struct item_object *item_check_owner(struct consumer_object *self, PyObject *object)
+{
+    if (!PyObject_TypeCheck(object, self->state->item_type)) {
+        PyErr_Format(PyExc_TypeError, "only an Item can be acked or nacked, not %R",
+                     (PyObject *)Py_TYPE(object));
+        return NULL;
+    }
+    struct item_object *item = (struct item_object *)object;
+    if (!role_of(self))
+        return NULL;
+    if (LIKELY(item->role == self->role))
+        return item;
+    error_format(self->state, MPQ_STALE,
+                 "item %llu was delivered by another consumer; settle it through that consumer",
+                 (unsigned long long)item->seq);
+    return NULL;
+}
+
+int wait_for_items(struct consumer_object *self, uint64_t deadline)
+{
+    struct mpq_call call = {.deadline_ns = deadline};
+    struct mpq_error error;
+    PyThreadState *thread = PyEval_SaveThread();
+    mpq_status status = mpq_reserve_wait(self->role->consumer, &call, &error);
+    PyEval_RestoreThread(thread);
+    if (PyErr_CheckSignals() < 0)
+        return -1;
+    events_report((struct queue_object *)self->queue);
+    if (status == MPQ_OK)
+        return 1;
+    if (status == MPQ_TIMEOUT)
+        return 0;
+    return FAIL_STATUS(self->state, status, &error);
 }

@@ -1,4 +1,6 @@
-/* stats.c - Convert a queue's statistics and member table to Python objects. */
+/* stats.c - Convert a queue's statistics and member table to Python objects.
+ *
+ * I1. A closed handle reports the statistics that were saved when its close began. */
 #include "python/module.h"
 
 #define STAT(name)                                                                                 \
@@ -77,24 +79,17 @@ static const struct field stats_fields[] = {
     STAT(durability),
 };
 
-/* A closed handle keeps the snapshot that was taken when close began. */
-static void stats_read(struct handle *handle, struct mpq_stats *stats)
+PyObject *queue_stats(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
-    if (handle->closing)
-        *stats = handle->last;
-    else
-        mpq_stats_get(handle->queue, stats);
-}
-
-PyObject *queue_stats(PyObject *object, PyObject *ignored)
-{
-    (void)ignored;
     struct handle *handle = handle_of((struct queue_object *)object);
     if (!handle || handle_join(handle) < 0)
         return NULL;
     struct mpq_stats stats;
-    stats_read(handle, &stats);
-    if (!control_is_valid(((struct queue_object *)object)->state, handle))
+    if (handle->closing) /* I1 */
+        stats = handle->last;
+    else
+        mpq_stats_get(handle->queue, &stats);
+    if (!control_is_valid(handle))
         return NULL;
     PyObject *dict =
         fields_dict(stats_fields, sizeof stats_fields / sizeof stats_fields[0], &stats);
@@ -110,13 +105,11 @@ Py_ssize_t queue_length(PyObject *object)
     if (!handle || handle_join(handle) < 0)
         return -1;
     const uint64_t depth = handle->closing ? handle->last.depth : mpq_depth(handle->queue);
-    return control_is_valid(((struct queue_object *)object)->state, handle) ? (Py_ssize_t)depth
-                                                                            : -1;
+    return control_is_valid(handle) ? (Py_ssize_t)depth : -1;
 }
 
-PyObject *queue_members(PyObject *object, PyObject *ignored)
+PyObject *queue_members(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
-    (void)ignored;
     struct handle *handle = handle_if_open((struct queue_object *)object);
     if (!handle || handle_join(handle) < 0 || !handle_if_open((struct queue_object *)object))
         return NULL;
@@ -134,8 +127,7 @@ PyObject *queue_members(PyObject *object, PyObject *ignored)
             break;
         capacity = count + 16;
     }
-    PyObject *members =
-        control_is_valid(((struct queue_object *)object)->state, handle) ? PyList_New(0) : NULL;
+    PyObject *members = control_is_valid(handle) ? PyList_New(0) : NULL;
     for (uint32_t i = 0; members && i < count; i++) {
         const struct mpq_member_info *info = &infos[i];
         PyObject *command =
