@@ -237,6 +237,7 @@ static mpq_status snapshot_guarded(struct mpq_consumer *consumer, struct mpq_err
 /* The caller holds cursor_mutex. */
 static mpq_status write_slot(struct mpq_consumer *consumer, struct mpq_error *error)
 {
+    MPQ_ASSERT_PTHREAD_LOCKED(&consumer->cursor_mutex);
     struct mpq_queue *queue = consumer->queue;
     mpq_io *io = queue->io;
     if (consumer->cursor_file.number < 0) /* Another thread closed the consumer. */

@@ -1,5 +1,7 @@
 /* inflight.c - Basic operations on the consumer state: entry checks, the redelivery heap and
- * counters. */
+ * counters.
+ *
+ * I1. The redelivery heap changes only while consumer->mutex is held. */
 #include "ack/inflight.h"
 
 #include "base/array.h"

@@ -1,9 +1,10 @@
-/* recount.c - Recompute the settled totals after corruption of the ack window or the log. */
+/* recount.c - Recompute the settled totals after corruption of the ack window or the log.
+ *
+ * I1. The settled totals never exceed the totals of the tail. */
 #include "ack/recount.h"
 
 #include "shm/control.h"
 #include "shm/handle.h"
-#include "shm/sigbus.h"
 #include "log/frame.h"
 #include "log/segment.h"
 #include "ack/ack.h"
@@ -51,11 +52,7 @@ void mpq_recount(struct mpq_consumer *consumer)
     for (; generation <= MPQ_POSITION_GEN(tail.position); generation++) {
         if (generation < oldest)
             continue;
-        mpq_guarded_lock(queue);
-        struct mpq_segment *segment = mpq_segment_map(queue, generation, NULL);
-        if (segment != NULL)
-            mpq_segment_retain(segment);
-        mpq_guarded_unlock(queue);
+        struct mpq_segment *segment = mpq_segment_acquire(queue, generation, NULL);
         if (segment == NULL)
             continue;
         uint64_t offset = generation == MPQ_POSITION_GEN(record->floor_position)

@@ -1,10 +1,11 @@
-/* reread.c - Read an item from its frame, verifying a previously scanned frame again. */
+/* reread.c - Read an item from its frame, verifying a previously scanned frame again.
+ *
+ * I1. A frame that is read again must have the expected sequence number and valid checksums. */
 #include "ack/reread.h"
 
 #include <string.h>
 
 #include "shm/handle.h"
-#include "shm/sigbus.h"
 #include "log/frame.h"
 #include "log/segment.h"
 #include "ack/ack.h"
@@ -20,11 +21,7 @@ struct mpq_segment *mpq_consumer_segment(struct mpq_consumer *consumer, uint64_t
     if (consumer->segment != NULL && consumer->segment->generation == generation)
         return consumer->segment;
     struct mpq_queue *queue = consumer->queue;
-    mpq_guarded_lock(queue);
-    struct mpq_segment *segment = mpq_segment_map(queue, generation, error);
-    if (segment != NULL)
-        mpq_segment_retain(segment);
-    mpq_guarded_unlock(queue);
+    struct mpq_segment *segment = mpq_segment_acquire(queue, generation, error);
     if (segment == NULL)
         return NULL;
     mpq_segment_release(consumer->segment);

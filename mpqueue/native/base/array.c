@@ -1,4 +1,6 @@
-/* array.c - Growable arrays of 64-bit integers. */
+/* array.c - Growable arrays of 64-bit integers.
+ *
+ * I1. A failed allocation leaves the array unchanged. */
 #include "base/array.h"
 
 #include <string.h>

@@ -1,4 +1,6 @@
-/* descriptor.c - Verify and reopen long-lived file descriptors. See descriptor.h. */
+/* descriptor.c - Verify and reopen long-lived file descriptors. See descriptor.h.
+ *
+ * I1. A stored number is returned or closed only if it still refers to our file description. */
 #include "base/descriptor.h"
 
 #include <errno.h>

@@ -1,4 +1,4 @@
-/* descriptor.h - file descriptors that stay open between calls.
+/* descriptor.h - File descriptors that stay open between calls.
  *
  * A process that daemonizes closes every descriptor and reuses the numbers for its own files. A
  * stored number is therefore verified before each use and before it is closed. */

@@ -1,4 +1,6 @@
-/* error.c - Status names and the formatting of error messages. */
+/* error.c - Status names and the formatting of error messages.
+ *
+ * I1. A message is always NUL-terminated, and shortening it preserves its end. */
 #include "base/error.h"
 
 #include <errno.h>

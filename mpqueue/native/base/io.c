@@ -1,10 +1,11 @@
-/* io.c - The production I/O table, which consists of thin wrappers around system calls. */
+/* io.c - The production I/O table, which consists of thin wrappers around system calls.
+ *
+ * I1. Queue files are opened close-on-exec, and never as descriptor 0, 1 or 2. */
 #include "base/io.h"
 
 #include <dirent.h>
 #include <errno.h>
 #include <fcntl.h>
-#include <limits.h>
 #include <linux/fs.h>
 #include <linux/futex.h>
 #include <pthread.h>
@@ -25,6 +26,7 @@
 
 #include "include/mpq.h"
 #include "base/names.h"
+#include "base/util.h"
 
 #define NS 1000000000ULL
 
@@ -69,9 +71,8 @@ static void inherit_owner(int fd, int dirfd, bool inside_queue)
 
 /* Refuses symbolic links and special files inside the queue directory. Otherwise a user with
  * write access could redirect a privileged process to another file, or block it on a FIFO. */
-static int sys_open(mpq_io *io, int dirfd, const char *name, int flags, mode_t mode)
+static int sys_open(MPQ_UNUSED mpq_io *io, int dirfd, const char *name, int flags, mode_t mode)
 {
-    (void)io;
     const bool inside = dirfd != AT_FDCWD;
     struct stat now;
     if (reserve_standard_streams() != 0)
@@ -90,42 +91,36 @@ static int sys_open(mpq_io *io, int dirfd, const char *name, int flags, mode_t m
     return fd;
 }
 
-static int sys_close(mpq_io *io, int fd)
+static int sys_close(MPQ_UNUSED mpq_io *io, int fd)
 {
-    (void)io;
     return close(fd);
 }
 
 /* The tag is the description's I/O signal number, which has no effect without O_ASYNC. */
-static int sys_tag(mpq_io *io, int fd, int value)
+static int sys_tag(MPQ_UNUSED mpq_io *io, int fd, int value)
 {
-    (void)io;
     if (value > 0)
         (void)fcntl(fd, F_SETSIG, value);
     return fcntl(fd, F_GETSIG);
 }
 
-static int sys_rmdir(mpq_io *io, int dirfd, const char *name)
+static int sys_rmdir(MPQ_UNUSED mpq_io *io, int dirfd, const char *name)
 {
-    (void)io;
     return unlinkat(dirfd, name, AT_REMOVEDIR);
 }
 
-static int sys_rename(mpq_io *io, int dirfd, const char *from, const char *to)
+static int sys_rename(MPQ_UNUSED mpq_io *io, int dirfd, const char *from, const char *to)
 {
-    (void)io;
     return renameat(dirfd, from, dirfd, to);
 }
 
-static int sys_link(mpq_io *io, int dirfd, const char *from, const char *to)
+static int sys_link(MPQ_UNUSED mpq_io *io, int dirfd, const char *from, const char *to)
 {
-    (void)io;
     return linkat(dirfd, from, dirfd, to, 0);
 }
 
-static int sys_unlink(mpq_io *io, int dirfd, const char *name)
+static int sys_unlink(MPQ_UNUSED mpq_io *io, int dirfd, const char *name)
 {
-    (void)io;
     const int rc = unlinkat(dirfd, name, 0);
     if (rc != 0 && errno == EISDIR && mpq_name_kind(name) == MPQ_NAME_NEW_META)
         return unlinkat(dirfd, name, AT_REMOVEDIR); /* left by a kill in sys_mkdir() */
@@ -162,10 +157,8 @@ static int sys_list(mpq_io *io, int dirfd, int (*each)(void *arg, const char *na
     return rc;
 }
 
-static int stop_at_first(void *arg, const char *name)
+static int stop_at_first(MPQ_UNUSED void *arg, MPQ_UNUSED const char *name)
 {
-    (void)arg;
-    (void)name;
     return 1;
 }
 
@@ -242,43 +235,37 @@ static int stat_without_times(int fd, const char *name, int flags, struct stat *
     return fstatat(fd, name, out, flags);
 }
 
-static int sys_stat(mpq_io *io, int dirfd, const char *name, struct stat *out)
+static int sys_stat(MPQ_UNUSED mpq_io *io, int dirfd, const char *name, struct stat *out)
 {
-    (void)io;
     return stat_without_times(dirfd, name, AT_SYMLINK_NOFOLLOW, out);
 }
 
-static int sys_fstat(mpq_io *io, int fd, struct stat *out)
+static int sys_fstat(MPQ_UNUSED mpq_io *io, int fd, struct stat *out)
 {
-    (void)io;
     return stat_without_times(fd, "", AT_EMPTY_PATH, out);
 }
 
 /* Use this only on files that are rarely written; see stat_without_times(). */
-static uint64_t sys_ctime_ns(mpq_io *io, int fd)
+static uint64_t sys_ctime_ns(MPQ_UNUSED mpq_io *io, int fd)
 {
-    (void)io;
     struct stat now;
     if (fstat(fd, &now) != 0)
         return 0;
     return (uint64_t)now.st_ctim.tv_sec * NS + (uint64_t)now.st_ctim.tv_nsec;
 }
 
-static int sys_statfs(mpq_io *io, int fd, struct statfs *out)
+static int sys_statfs(MPQ_UNUSED mpq_io *io, int fd, struct statfs *out)
 {
-    (void)io;
     return fstatfs(fd, out);
 }
 
-static int sys_chmod(mpq_io *io, int fd, mode_t mode)
+static int sys_chmod(MPQ_UNUSED mpq_io *io, int fd, mode_t mode)
 {
-    (void)io;
     return fchmod(fd, mode);
 }
 
-static int sys_no_cow(mpq_io *io, int fd)
+static int sys_no_cow(MPQ_UNUSED mpq_io *io, int fd)
 {
-    (void)io;
     int flags = 0;
     if (ioctl(fd, FS_IOC_GETFLAGS, &flags) != 0)
         return -1;
@@ -288,9 +275,8 @@ static int sys_no_cow(mpq_io *io, int fd)
     return ioctl(fd, FS_IOC_SETFLAGS, &flags);
 }
 
-static int sys_allocate(mpq_io *io, int fd, uint64_t bytes)
+static int sys_allocate(MPQ_UNUSED mpq_io *io, int fd, uint64_t bytes)
 {
-    (void)io;
     int rc;
     do {
         rc = posix_fallocate(fd, 0, (off_t)bytes);
@@ -302,15 +288,13 @@ static int sys_allocate(mpq_io *io, int fd, uint64_t bytes)
     return 0;
 }
 
-static ssize_t sys_pread(mpq_io *io, int fd, void *data, size_t bytes, uint64_t offset)
+static ssize_t sys_pread(MPQ_UNUSED mpq_io *io, int fd, void *data, size_t bytes, uint64_t offset)
 {
-    (void)io;
     return pread(fd, data, bytes, (off_t)offset);
 }
 
-static uint64_t sys_data_end(mpq_io *io, int fd, uint64_t from)
+static uint64_t sys_data_end(MPQ_UNUSED mpq_io *io, int fd, uint64_t from)
 {
-    (void)io;
     for (off_t end = (off_t)from;;) {
         const off_t data = lseek(fd, end, SEEK_DATA);
         if (data < 0)
@@ -321,113 +305,95 @@ static uint64_t sys_data_end(mpq_io *io, int fd, uint64_t from)
     }
 }
 
-static ssize_t sys_pwrite(mpq_io *io, int fd, const void *data, size_t bytes, uint64_t offset)
+static ssize_t sys_pwrite(MPQ_UNUSED mpq_io *io, int fd, const void *data, size_t bytes,
+                          uint64_t offset)
 {
-    (void)io;
     return pwrite(fd, data, bytes, (off_t)offset);
 }
 
-static int sys_datasync(mpq_io *io, int fd)
+static int sys_datasync(MPQ_UNUSED mpq_io *io, int fd)
 {
-    (void)io;
     return fdatasync(fd);
 }
 
-static int sys_sync(mpq_io *io, int fd)
+static int sys_sync(MPQ_UNUSED mpq_io *io, int fd)
 {
-    (void)io;
     return fsync(fd);
 }
 
-static void *sys_map(mpq_io *io, int fd, size_t bytes, bool writable)
+static void *sys_map(MPQ_UNUSED mpq_io *io, int fd, size_t bytes, bool writable)
 {
-    (void)io;
     void *address = mmap(NULL, bytes, PROT_READ | (writable ? PROT_WRITE : 0), MAP_SHARED, fd, 0);
     return address == MAP_FAILED ? NULL : address;
 }
 
-static int sys_unmap(mpq_io *io, void *address, size_t bytes)
+static int sys_unmap(MPQ_UNUSED mpq_io *io, void *address, size_t bytes)
 {
-    (void)io;
     return munmap(address, bytes);
 }
 
-static int sys_advise(mpq_io *io, void *address, size_t bytes, int advice)
+static int sys_advise(MPQ_UNUSED mpq_io *io, void *address, size_t bytes, int advice)
 {
-    (void)io;
     return madvise(address, bytes, advice);
 }
 
-static int sys_msync(mpq_io *io, void *address, size_t bytes)
+static int sys_msync(MPQ_UNUSED mpq_io *io, void *address, size_t bytes)
 {
-    (void)io;
     return msync(address, bytes, MS_SYNC);
 }
 
 static struct flock byte_range(short type, uint64_t offset, uint64_t bytes)
 {
-    struct flock range;
-    memset(&range, 0, sizeof range);
-    range.l_type = type;
-    range.l_whence = SEEK_SET;
-    range.l_start = (off_t)offset;
-    range.l_len = (off_t)bytes;
-    return range;
+    return (struct flock){
+        .l_type = type, .l_whence = SEEK_SET, .l_start = (off_t)offset, .l_len = (off_t)bytes};
 }
 
-static int sys_lock(mpq_io *io, int fd, short type, uint64_t offset, uint64_t bytes)
+static int sys_lock(MPQ_UNUSED mpq_io *io, int fd, short type, uint64_t offset, uint64_t bytes)
 {
-    (void)io;
     struct flock range = byte_range(type, offset, bytes);
     return fcntl(fd, F_OFD_SETLK, &range);
 }
 
-static int sys_locked(mpq_io *io, int fd, uint64_t offset)
+static int sys_locked(MPQ_UNUSED mpq_io *io, int fd, uint64_t offset)
 {
-    (void)io;
     struct flock range = byte_range(F_WRLCK, offset, 1);
     if (fcntl(fd, F_OFD_GETLK, &range) != 0)
         return -1;
     return range.l_type == F_UNLCK ? 0 : 1;
 }
 
-static int sys_futex_wait(mpq_io *io, _Atomic uint32_t *word, uint32_t value, uint64_t timeout_ns)
+static int sys_futex_wait(MPQ_UNUSED mpq_io *io, _Atomic uint32_t *word, uint32_t value,
+                          uint64_t timeout_ns)
 {
-    (void)io;
     struct timespec timeout = {(time_t)(timeout_ns / NS), (long)(timeout_ns % NS)};
     return (int)syscall(SYS_futex, word, FUTEX_WAIT, value, &timeout, NULL, 0);
 }
 
-static int sys_futex_wake(mpq_io *io, _Atomic uint32_t *word, int count)
+static int sys_futex_wake(MPQ_UNUSED mpq_io *io, _Atomic uint32_t *word, int count)
 {
-    (void)io;
     return (int)syscall(SYS_futex, word, FUTEX_WAKE, count, NULL, NULL, 0);
 }
 
-static void *sys_sem_open(mpq_io *io, const char *name)
+static void *sys_sem_open(MPQ_UNUSED mpq_io *io, const char *name)
 {
-    (void)io;
     sem_t *sem = sem_open(name, 0);
     return sem == SEM_FAILED ? NULL : sem;
 }
 
-static int sys_sem_close(mpq_io *io, void *sem)
+static int sys_sem_close(MPQ_UNUSED mpq_io *io, void *sem)
 {
-    (void)io;
     return sem_close(sem);
 }
 
-static uint64_t sys_monotonic_ns(mpq_io *io)
+static uint64_t sys_monotonic_ns(MPQ_UNUSED mpq_io *io)
 {
-    (void)io;
     struct timespec now;
     clock_gettime(CLOCK_MONOTONIC, &now);
     return (uint64_t)now.tv_sec * NS + (uint64_t)now.tv_nsec;
 }
 
-static uint64_t sys_wall_ns(mpq_io *io)
+static uint64_t sys_wall_ns(MPQ_UNUSED mpq_io *io)
 {
-    (void)io;
     struct timespec now;
     clock_gettime(CLOCK_REALTIME, &now);
     return (uint64_t)now.tv_sec * NS + (uint64_t)now.tv_nsec;
@@ -440,9 +406,8 @@ static int sys_sem_wait(mpq_io *io, void *sem, uint64_t timeout_ns)
     return sem_clockwait(sem, CLOCK_MONOTONIC, &deadline);
 }
 
-static int sys_sem_post(mpq_io *io, void *sem)
+static int sys_sem_post(MPQ_UNUSED mpq_io *io, void *sem)
 {
-    (void)io;
     int value = 0;
     /* Skip the post if one is pending, so that unused wake-ups do not accumulate. */
     if (sem_getvalue(sem, &value) == 0 && value > 0)
@@ -450,30 +415,26 @@ static int sys_sem_post(mpq_io *io, void *sem)
     return sem_post(sem);
 }
 
-static void sys_pause(mpq_io *io, uint64_t ns)
+static void sys_pause(MPQ_UNUSED mpq_io *io, uint64_t ns)
 {
-    (void)io;
     struct timespec time = {(time_t)(ns / NS), (long)(ns % NS)};
     (void)clock_nanosleep(CLOCK_MONOTONIC, 0, &time, NULL);
 }
 
-static int sys_event_create(mpq_io *io)
+static int sys_event_create(MPQ_UNUSED mpq_io *io)
 {
-    (void)io;
     if (reserve_standard_streams() != 0)
         return -1;
     return eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
 }
 
-static int sys_event_set(mpq_io *io, int fd)
+static int sys_event_set(MPQ_UNUSED mpq_io *io, int fd)
 {
-    (void)io;
     return eventfd_write(fd, 1);
 }
 
-static int sys_event_clear(mpq_io *io, int fd)
+static int sys_event_clear(MPQ_UNUSED mpq_io *io, int fd)
 {
-    (void)io;
     eventfd_t count;
     return eventfd_read(fd, &count);
 }
@@ -498,29 +459,25 @@ static int sys_boot_id(mpq_io *io, char out[40])
     return 0;
 }
 
-static int sys_random(mpq_io *io, void *data, size_t bytes)
+static int sys_random(MPQ_UNUSED mpq_io *io, void *data, size_t bytes)
 {
-    (void)io;
     return getrandom(data, bytes, 0) == (ssize_t)bytes ? 0 : -1;
 }
 
-static void *sys_alloc(mpq_io *io, size_t bytes)
+static void *sys_alloc(MPQ_UNUSED mpq_io *io, size_t bytes)
 {
-    (void)io;
     return calloc(1, bytes);
 }
 
-static void sys_free(mpq_io *io, void *memory)
+static void sys_free(MPQ_UNUSED mpq_io *io, void *memory)
 {
-    (void)io;
     free(memory);
 }
 
 /* Starts a thread with asynchronous signals blocked, so that they go to the application's
  * threads. */
-static int sys_spawn(mpq_io *io, pthread_t *thread, void *(*run)(void *), void *arg)
+static int sys_spawn(MPQ_UNUSED mpq_io *io, pthread_t *thread, void *(*run)(void *), void *arg)
 {
-    (void)io;
     sigset_t all, before;
     sigfillset(&all);
     sigdelset(&all, SIGBUS);

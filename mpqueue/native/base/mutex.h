@@ -8,6 +8,7 @@
 #define MPQ_BASE_MUTEX_H
 
 #include <assert.h>
+#include <pthread.h>
 #include <stdatomic.h>
 #include <stdbool.h>
 #include <stddef.h>
@@ -34,6 +35,9 @@ extern __thread char mpq_thread_marker __attribute__((tls_model("initial-exec"))
 /* Assert that the calling thread holds, or does not hold, the mutex. */
 #define MPQ_ASSERT_LOCKED(mutex) assert(MPQ_MUTEX_OWNED(mutex))
 #define MPQ_ASSERT_UNLOCKED(mutex) assert(!MPQ_MUTEX_OWNED(mutex))
+
+/* Asserts that a pthread mutex is locked. POSIX offers no way to ask which thread holds it. */
+#define MPQ_ASSERT_PTHREAD_LOCKED(mutex) assert(pthread_mutex_trylock(mutex) != 0)
 
 void mpq_mutex_wait(struct mpq_mutex *mutex);
 

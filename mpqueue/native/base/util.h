@@ -13,6 +13,9 @@
 /* Prevents inlining. Code inlined into a caller of sigsetjmp cannot keep variables in registers. */
 #define MPQ_NOINLINE __attribute__((noinline))
 
+/* Marks a parameter that a callback must accept but does not need. */
+#define MPQ_UNUSED __attribute__((unused))
+
 #define MPQ_MS 1000000ULL
 #define MPQ_MILLION 1000000u
 

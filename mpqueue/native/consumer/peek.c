@@ -1,6 +1,8 @@
 /* peek.c - Inspect or discard upcoming items without delivering them.
  *
- * These operations advance the scan as a reserve does, but add the items to the ready heap. */
+ * These operations advance the scan as a reserve does, but add the items to the ready heap.
+ *
+ * I1. Peeking does not count as a delivery attempt. */
 #include <stdlib.h>
 #include <string.h>
 

@@ -167,7 +167,6 @@ mpq_status mpq_close(struct mpq_queue *queue, const struct mpq_call *call, struc
 mpq_status mpq_flush_at_exit(struct mpq_queue *queue, struct mpq_error *error);
 /* Frees a closed handle. A forked child may also free an open handle that it inherited. */
 void mpq_free(struct mpq_queue *queue);
-bool mpq_is_closed(const struct mpq_queue *queue);
 
 /* Reads the current options, including changes made by other processes. */
 void mpq_options_get(struct mpq_queue *queue, struct mpq_options *options);

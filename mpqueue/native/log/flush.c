@@ -72,17 +72,6 @@ struct snapshot {
     uint64_t bytes;
 };
 
-struct mpq_segment *mpq_flush_map(struct mpq_queue *queue, uint64_t generation,
-                                  struct mpq_error *error)
-{
-    mpq_guarded_lock(queue);
-    struct mpq_segment *segment = mpq_segment_map(queue, generation, error);
-    if (segment != NULL)
-        mpq_segment_retain(segment);
-    mpq_guarded_unlock(queue);
-    return segment;
-}
-
 static bool is_reclaimed(struct mpq_queue *queue, uint64_t generation)
 {
     return generation < mpq_load(queue->control->oldest_generation);
@@ -166,7 +155,7 @@ static mpq_status take_snapshot(struct mpq_queue *queue, struct snapshot *snap,
         }
         if (MPQ_POSITION_OFF(position) < MPQ_SEGMENT_FIRST)
             position = MPQ_POSITION(generation, MPQ_SEGMENT_FIRST);
-        struct mpq_segment *segment = mpq_flush_map(queue, generation, error);
+        struct mpq_segment *segment = mpq_segment_acquire(queue, generation, error);
         if (segment == NULL) {
             if (is_reclaimed(queue, generation) ||
                 (error->status == MPQ_CORRUPT && generation < MPQ_POSITION_GEN(tail.position))) {
@@ -251,7 +240,7 @@ static mpq_status write_out(struct mpq_queue *queue, const struct snapshot *snap
         uint64_t to = generation == last ? MPQ_POSITION_OFF(snap->tail) : UINT64_MAX;
         if (to <= MPQ_SEGMENT_FIRST)
             continue; /* The segment has no frames. */
-        struct mpq_segment *segment = mpq_flush_map(queue, generation, error);
+        struct mpq_segment *segment = mpq_segment_acquire(queue, generation, error);
         if (segment == NULL) {
             if (is_reclaimed(queue, generation) || error->status == MPQ_CORRUPT)
                 continue;

@@ -15,10 +15,6 @@ void mpq_redirty(struct mpq_segment *segment, uint64_t from, uint64_t to);
 /* Returns the flush ticket that a put must wait for after publishing, or 0 if it need not wait. */
 uint64_t mpq_flush_ticket(struct mpq_queue *queue, uint64_t items_after);
 
-/* Maps a segment and returns a new reference to it. The caller must not hold queue->mutex. */
-struct mpq_segment *mpq_flush_map(struct mpq_queue *queue, uint64_t generation,
-                                  struct mpq_error *error);
-
 /* Flushes the handle's remaining items during close. No other call may be in progress. */
 mpq_status mpq_flush_on_close(struct mpq_queue *queue, struct mpq_error *error);
 

@@ -76,11 +76,9 @@ enum mpq_frame_result mpq_frame_read(const struct mpq_queue *queue,
         return MPQ_FRAME_END;
     const uint64_t seed = mpq_header_seed(queue->hash_seed, segment->generation, offset);
     load_header(segment, offset, &info->header);
-    info->corrected = false;
     if (MPQ_UNLIKELY(header_hash(&info->header, seed) != info->header.header_hash)) {
         if (!correct_bit_error(&info->header, seed))
             return MPQ_FRAME_CORRUPT;
-        info->corrected = true;
     }
     return plausible(segment, offset, min_seq, info) ? MPQ_FRAME_VALID : MPQ_FRAME_CORRUPT;
 }
@@ -117,7 +115,6 @@ bool mpq_frame_check_candidate(const struct mpq_queue *queue, const struct mpq_s
     const uint64_t seed = mpq_header_seed(queue->hash_seed, segment->generation, offset);
     if (header_hash(&info->header, seed) != info->header.header_hash || info->code == MPQ_PAD)
         return false;
-    info->corrected = false;
     return info->code == MPQ_GAP || (live && info->code == MPQ_CLAIMED) ||
            mpq_body_is_valid(queue, segment, offset, &info->header);
 }

@@ -18,7 +18,6 @@ struct mpq_frame_info {
     struct mpq_frame header; /* a copy; `state` was loaded with acquire ordering */
     uint64_t extent;
     unsigned code; /* the decoded state, or MPQ_PAD if MPQ_FLAG_PAD is set */
-    bool corrected; /* one bit of the header was wrong */
 };
 
 static inline uint64_t mpq_header_seed(uint64_t hash_seed, uint64_t generation, uint64_t offset)

@@ -310,6 +310,17 @@ struct mpq_segment *mpq_segment_map(struct mpq_queue *queue, uint64_t generation
     return segment;
 }
 
+struct mpq_segment *mpq_segment_acquire(struct mpq_queue *queue, uint64_t generation,
+                                        struct mpq_error *error)
+{
+    mpq_guarded_lock(queue);
+    struct mpq_segment *segment = mpq_segment_map(queue, generation, error);
+    if (segment != NULL)
+        mpq_segment_retain(segment);
+    mpq_guarded_unlock(queue);
+    return segment;
+}
+
 /* ---- preparing segment files before they are used */
 
 /* Returns the number of segments from the oldest through `generation`. */

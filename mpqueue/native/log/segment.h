@@ -16,6 +16,10 @@ bool mpq_segment_parse_name(const char *name, uint64_t *generation);
 struct mpq_segment *mpq_segment_map(struct mpq_queue *queue, uint64_t generation,
                                     struct mpq_error *error);
 
+/* Maps a segment and returns a new reference to it. The caller must not hold queue->mutex. */
+struct mpq_segment *mpq_segment_acquire(struct mpq_queue *queue, uint64_t generation,
+                                        struct mpq_error *error);
+
 /* Returns the segment's existing mapping, or NULL if it is not mapped. */
 static inline struct mpq_segment *mpq_segment_mapped(struct mpq_queue *queue, uint64_t generation)
 {

@@ -14,7 +14,7 @@
 
 #include "shm/control.h"
 #include "shm/handle.h"
-#include "log/flush.h"
+#include "log/segment.h"
 
 static const uint32_t places[2] = {MPQ_SEGMENT_WATERMARK_A, MPQ_SEGMENT_WATERMARK_B};
 
@@ -69,7 +69,7 @@ int mpq_watermark_write(struct mpq_queue *queue, bool sync)
     if (MPQ_POSITION_OFF(record.position) < MPQ_SEGMENT_FIRST ||
         generation < mpq_load(queue->control->oldest_generation))
         return 0;
-    struct mpq_segment *segment = mpq_flush_map(queue, generation, NULL);
+    struct mpq_segment *segment = mpq_segment_acquire(queue, generation, NULL);
     if (segment == NULL)
         return 0; /* It is safe to skip the record (I3). */
     /* Writers take no lock. One that may have overwritten a newer record stores it again. */

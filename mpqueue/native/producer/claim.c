@@ -408,6 +408,7 @@ static bool map_missing(struct mpq_queue *queue, uint64_t generation, uint64_t *
 static void skip_corrupt_segment(struct mpq_queue *queue, struct mpq_tail_snapshot *tail,
                                  uint64_t corrupt, const uint64_t *entered, uint64_t now_ns)
 {
+    MPQ_ASSERT_HEADER_LOCKED(queue);
     roll(queue, tail, entered, now_ns);
     tail->position = MPQ_POSITION(corrupt, 0);
     mpq_tail_write(queue->control, tail);

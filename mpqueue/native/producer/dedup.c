@@ -362,11 +362,7 @@ static uint64_t claimant_of(struct mpq_queue *queue, struct mpq_dedup_batch *key
 {
     const uint64_t generation = MPQ_POSITION_GEN(keyed->wait_position);
     const uint64_t offset = MPQ_POSITION_OFF(keyed->wait_position);
-    mpq_guarded_lock(queue);
-    struct mpq_segment *segment = mpq_segment_map(queue, generation, error);
-    if (segment != NULL)
-        mpq_segment_retain(segment);
-    mpq_guarded_unlock(queue);
+    struct mpq_segment *segment = mpq_segment_acquire(queue, generation, error);
     if (segment == NULL) {
         keyed->lost_generation = generation; /* The consumer will count the lost items. */
         *status = error->status == MPQ_CORRUPT ? MPQ_OK : error->status;

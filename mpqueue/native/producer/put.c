@@ -2,7 +2,9 @@
  * flush ticket that the durability policy requires.
  *
  * A small put holds queue->mutex from claim to publication. A large put releases it during the
- * copy, which is safe because the put owns its frames and holds a reference to the segment. */
+ * copy, which is safe because the put owns its frames and holds a reference to the segment.
+ *
+ * I1. A flush ticket is taken only after the frames are published. */
 #include "producer/put.h"
 
 #include "base/error.h"

@@ -79,7 +79,8 @@ static int body_add(struct reserved_object *self, const struct mpq_item *item)
             return -1;
         to = reserved_buffer(self).data;
     }
-    if (body_copy_out(to, item->body, item->length) < 0) /* I2 */
+    /* No other thread can access the buffer yet (I2), so the GIL can be released. */
+    if (body_copy_out(to, item->body, item->length) < 0)
         return -1;
     if (item_intact(self->role, item))
         return 1;

@@ -85,7 +85,7 @@ PyObject *queue_stats(PyObject *object, PyObject *Py_UNUSED(ignored))
     if (!handle || handle_join(handle) < 0)
         return NULL;
     struct mpq_stats stats;
-    if (handle->closing) /* I1 */
+    if (handle->closing)
         stats = handle->last;
     else
         mpq_stats_get(handle->queue, &stats);

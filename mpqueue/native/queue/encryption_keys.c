@@ -1,7 +1,9 @@
 /* encryption_keys.c - Read and extend the list of encryption key ids and check values in meta.
  *
  * A check value shows whether a process has the right key without revealing the key. A process
- * compares check values before it joins the queue, so opening with a wrong key changes nothing. */
+ * compares check values before it joins the queue, so opening with a wrong key changes nothing.
+ *
+ * I1. A key is added only if the newest stored key is still the one that the caller saw. */
 #include <string.h>
 
 #include "base/error.h"

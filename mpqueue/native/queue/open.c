@@ -302,7 +302,8 @@ static mpq_status map_live_control(struct mpq_queue *queue, struct mpq_error *er
     return status;
 }
 
-mpq_status mpq_attach(struct mpq_queue *queue, const struct mpq_call *call, struct mpq_error *error)
+static mpq_status attach(struct mpq_queue *queue, const struct mpq_call *call,
+                         struct mpq_error *error)
 {
     struct mpq_file_lock open_lock = MPQ_NO_FILE_LOCK, members_lock = MPQ_NO_FILE_LOCK;
     mpq_status status =
@@ -402,7 +403,7 @@ static mpq_status open_and_attach(struct mpq_queue *queue, const struct mpq_open
     if (status == MPQ_OK)
         status = mpq_options_check_match(queue, args->given, &args->options, error);
     if (status == MPQ_OK)
-        status = mpq_attach(queue, call, error);
+        status = attach(queue, call, error);
     if (status == MPQ_SYSTEM && directory_is_gone(queue))
         status =
             mpq_fail(error, MPQ_REMOVED,

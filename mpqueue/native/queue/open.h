@@ -1,4 +1,4 @@
-/* open.h - Open a queue in two steps, for administrative operations. */
+/* open.h - Open a queue without joining it, for administrative operations. */
 #ifndef MPQ_QUEUE_OPEN_H
 #define MPQ_QUEUE_OPEN_H
 
@@ -7,7 +7,5 @@
 /* Opens the directory and, unless directory_only is set, meta. Does not join the queue. */
 mpq_status mpq_handle_open(const struct mpq_open_args *args, bool directory_only,
                            struct mpq_queue **queue, struct mpq_error *error);
-mpq_status mpq_attach(struct mpq_queue *queue, const struct mpq_call *call,
-                      struct mpq_error *error);
 
 #endif

@@ -1,4 +1,6 @@
-/* set_options.c - Change the options of an open queue, durably and for all processes. */
+/* set_options.c - Change the options of an open queue, durably and for all processes.
+ *
+ * I1. New options are validated and written to meta before they take effect in control. */
 #include <string.h>
 
 #include "base/error.h"

@@ -105,6 +105,7 @@ static mpq_status check_not_renamed(struct mpq_queue *queue, struct mpq_error *e
 
 static mpq_status open_dead(struct mpq_consumer *consumer, struct mpq_error *error)
 {
+    MPQ_ASSERT_PTHREAD_LOCKED(&consumer->dead_letters->mutex);
     struct mpq_queue *queue = consumer->queue;
     mpq_io *io = queue->io;
     const struct mpq_call call = {io->monotonic_ns(io) + RETRY_NS, NULL, NULL};
@@ -192,6 +193,7 @@ static mpq_status settle_moved(struct mpq_consumer *consumer, uint64_t seq, stru
 static mpq_status move(struct mpq_consumer *consumer, uint64_t seq, const char *reason,
                        size_t reason_length, struct mpq_error *error)
 {
+    MPQ_ASSERT_PTHREAD_LOCKED(&consumer->dead_letters->mutex);
     static const struct mpq_call nonblocking = {0, NULL, NULL};
     mpq_io *io = consumer->queue->io;
     struct mpq_failure failure;

@@ -5,13 +5,16 @@
  * - A dead letter records the enqueue time, attempts, reason and failure history.
  * - A copy at the tail records the due time, attempts and failure history.
  * - A redriven item drops its attempts and history, unless it was parked.
- * - A dead letter that moves within the dead-letter queue keeps all of its entries. */
+ * - A dead letter that moves within the dead-letter queue keeps all of its entries.
+ *
+ * I1. A copy put by mpq_item_copy_put is durable on success, under every durability policy. */
 #include "retry/item_copy.h"
 
 #include <string.h>
 
 #include "base/error.h"
 #include "shm/handle.h"
+#include "shm/sigbus.h"
 #include "ack/failure.h"
 
 #define EXT_MAX 65528u
@@ -167,6 +170,7 @@ mpq_status mpq_item_copy_create(struct mpq_queue *from, const struct mpq_item *i
                                 const struct mpq_copy_args *args, struct mpq_item_copy **out,
                                 struct mpq_error *error)
 {
+    MPQ_ASSERT_MAY_SLEEP(from);
     mpq_io *io = from->io;
     const uint32_t capacity = (uint32_t)mpq_min64(EXT_MAX, item->ext_length + ADDED_MAX);
     struct mpq_item_copy *copy = io->alloc(io, sizeof *copy + capacity + item->length);
@@ -204,6 +208,7 @@ mpq_status mpq_item_copy_create(struct mpq_queue *from, const struct mpq_item *i
 mpq_status mpq_item_copy_put(struct mpq_queue *to, const struct mpq_item_copy *copy,
                              const struct mpq_call *call, uint64_t *seq, struct mpq_error *error)
 {
+    MPQ_ASSERT_MAY_SLEEP(to);
     static const struct mpq_call unbounded = {UINT64_MAX, NULL, NULL};
     uint64_t ticket = 0;
     mpq_status status = mpq_put(to, &copy->in, call, seq, &ticket, error);

@@ -2,7 +2,9 @@
  *
  * A lock belongs to an open file description. Normally only a mapping keeps that description
  * alive, so a stray close() cannot release the lock and a forked child does not inherit it.
- * Where that does not work, a descriptor stays open instead. This is called a weak lock. */
+ * Where that does not work, a descriptor stays open instead. This is called a weak lock.
+ *
+ * I1. A lock is reported as acquired only after a second description has seen it held. */
 #include "shm/file_lock.h"
 
 #include <errno.h>
@@ -15,23 +17,30 @@
 #include "shm/sigbus.h"
 #include "shm/wait.h"
 
-static int meta_open(struct mpq_queue *queue)
+static int close_and_fail(mpq_io *io, int fd, int os_errno)
+{
+    io->close(io, fd);
+    errno = os_errno;
+    return -1;
+}
+
+/* Locks a range through a new description of meta. Returns 0 with *fd open, 1 if the range is
+ * already locked, or -1 with errno set. */
+static int open_and_lock(struct mpq_queue *queue, uint64_t offset, uint64_t bytes, int *fd)
 {
     mpq_io *io = queue->io;
-    int fd = io->open(io, mpq_dir_fd(queue), "meta", O_RDWR, 0);
-    if (fd < 0)
+    *fd = io->open(io, mpq_dir_fd(queue), "meta", O_RDWR, 0);
+    if (*fd < 0)
         return -1;
     struct stat now;
-    if (io->fstat(io, fd, &now) != 0) {
-        io->close(io, fd);
-        return -1;
-    }
-    if (now.st_ino != queue->meta_inode || now.st_dev != queue->meta_device) {
-        io->close(io, fd);
-        errno = ESTALE;
-        return -1;
-    }
-    return fd;
+    if (io->fstat(io, *fd, &now) != 0)
+        return close_and_fail(io, *fd, errno);
+    if (now.st_ino != queue->meta_inode || now.st_dev != queue->meta_device)
+        return close_and_fail(io, *fd, ESTALE);
+    if (io->lock(io, *fd, F_WRLCK, offset, bytes) == 0)
+        return 0;
+    (void)close_and_fail(io, *fd, errno);
+    return errno == EAGAIN || errno == EACCES ? 1 : -1;
 }
 
 int mpq_file_lock_try(struct mpq_queue *queue, uint64_t offset, uint64_t bytes,
@@ -39,22 +48,13 @@ int mpq_file_lock_try(struct mpq_queue *queue, uint64_t offset, uint64_t bytes,
 {
     mpq_io *io = queue->io;
     *file_lock = MPQ_NO_FILE_LOCK;
-    int fd = meta_open(queue);
-    if (fd < 0)
-        return -1;
-    if (io->lock(io, fd, F_WRLCK, offset, bytes) != 0) {
-        int saved = errno;
-        io->close(io, fd);
-        errno = saved;
-        return saved == EAGAIN || saved == EACCES ? 1 : -1;
-    }
+    int fd;
+    int rc = open_and_lock(queue, offset, bytes, &fd);
+    if (rc != 0)
+        return rc;
     void *map = io->map(io, fd, MPQ_PAGE, false);
-    if (map == NULL) {
-        int saved = errno;
-        io->close(io, fd);
-        errno = saved;
-        return -1;
-    }
+    if (map == NULL)
+        return close_and_fail(io, fd, errno);
     mpq_exclude_from_fork(io, map, MPQ_PAGE);
     io->close(io, fd);
     file_lock->map = map;
@@ -64,22 +64,12 @@ int mpq_file_lock_try(struct mpq_queue *queue, uint64_t offset, uint64_t bytes,
      * description). Lock again and keep the descriptor open. */
     io->unmap(io, map, MPQ_PAGE);
     file_lock->map = NULL;
-    fd = meta_open(queue);
-    if (fd < 0)
-        return -1;
-    if (io->lock(io, fd, F_WRLCK, offset, bytes) != 0) {
-        int saved = errno;
-        io->close(io, fd);
-        errno = saved;
-        return saved == EAGAIN || saved == EACCES ? 1 : -1;
-    }
+    rc = open_and_lock(queue, offset, bytes, &fd);
+    if (rc != 0)
+        return rc;
     const int held = io->locked(io, mpq_meta_fd(queue), offset);
-    if (held != 1) {
-        const int failed = held < 0 ? errno : ENOLCK;
-        io->close(io, fd);
-        errno = failed;
-        return -1;
-    }
+    if (held != 1)
+        return close_and_fail(io, fd, held < 0 ? errno : ENOLCK);
     mpq_descriptor_adopt(io, &file_lock->file, fd);
     return 0;
 }

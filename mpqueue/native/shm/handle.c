@@ -1,4 +1,6 @@
-/* handle.c - Identity of an open queue, and the events that are reported to its caller. */
+/* handle.c - Identity of an open queue, and the events that are reported to its caller.
+ *
+ * I1. The UUID in an item's id depends only on the epoch in which the item was written. */
 #include "shm/handle.h"
 
 #include <fcntl.h>
@@ -42,11 +44,6 @@ void mpq_load_identity(struct mpq_queue *queue, const struct mpq_meta_slot *meta
 const char *mpq_semaphore_name(const struct mpq_queue *queue)
 {
     return queue->semaphore_name;
-}
-
-bool mpq_is_closed(const struct mpq_queue *queue)
-{
-    return atomic_load(&queue->closing) != 0;
 }
 
 const uint8_t *mpq_uuid(const struct mpq_queue *queue)

@@ -272,7 +272,9 @@ static uint32_t adjust_thread_calls(const struct mpq_queue *queue, int change)
     return thread_calls[at].calls += (uint32_t)change;
 }
 
-mpq_status mpq_rejoin(struct mpq_queue *queue, const struct mpq_call *call, struct mpq_error *error)
+/* Joins a forked child as a new member. Acquires the open lock. */
+static mpq_status rejoin(struct mpq_queue *queue, const struct mpq_call *call,
+                         struct mpq_error *error)
 {
     if (mpq_load(queue->control_truncated) != 0)
         return mpq_fail_truncated(queue, error);
@@ -353,7 +355,7 @@ mpq_status mpq_enter_for_close(struct mpq_queue *queue, const struct mpq_call *c
     while (mpq_forked(queue)) {
         if (atomic_load(&queue->closing) != 0)
             break;
-        mpq_status status = mpq_rejoin(queue, call, error);
+        mpq_status status = rejoin(queue, call, error);
         if (status != MPQ_OK && status != MPQ_AGAIN)
             return status;
     }

@@ -11,10 +11,6 @@ bool mpq_member_is_dead(struct mpq_queue *queue, uint64_t incarnation);
 mpq_status mpq_join(struct mpq_queue *queue, struct mpq_error *error);
 void mpq_leave(struct mpq_queue *queue);
 
-/* Joins a forked child as a new member. Acquires the open lock. */
-mpq_status mpq_rejoin(struct mpq_queue *queue, const struct mpq_call *call,
-                      struct mpq_error *error);
-
 /* Empties the member table. The caller has exclusive access, so all entries are stale. */
 void mpq_members_clear(struct mpq_queue *queue);
 

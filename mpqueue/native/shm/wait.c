@@ -66,7 +66,7 @@ void mpq_wake(struct mpq_queue *queue, _Atomic uint32_t *event, _Atomic uint32_t
     (void)queue->io->futex_wake(queue->io, event, INT_MAX);
 }
 
-void mpq_wake_one(struct mpq_queue *queue, _Atomic uint32_t *event, _Atomic uint32_t *flag)
+static void wake_one(struct mpq_queue *queue, _Atomic uint32_t *event, _Atomic uint32_t *flag)
 {
     if (atomic_load(flag) == 0)
         return;
@@ -89,8 +89,8 @@ void mpq_wake_flush_tickets(struct mpq_queue *queue, uint64_t number, bool in_or
 {
     struct mpq_control *control = queue->control;
     const unsigned served = number & 1, next = served ^ 1;
-    (in_order ? mpq_wake_one : mpq_wake)(queue, &control->flush_event[next],
-                                         &control->flush_waiting[next]);
+    (in_order ? wake_one : mpq_wake)(queue, &control->flush_event[next],
+                                     &control->flush_waiting[next]);
     mpq_wake(queue, &control->flush_event[served], &control->flush_waiting[served]);
 }
 

@@ -32,9 +32,6 @@ mpq_status mpq_wait_sleep(struct mpq_queue *queue, const struct mpq_waiter *wait
 /* Wakes all waiters. Call this after changing the state that they wait for. */
 void mpq_wake(struct mpq_queue *queue, _Atomic uint32_t *event, _Atomic uint32_t *flag);
 
-/* Wakes one waiter. */
-void mpq_wake_one(struct mpq_queue *queue, _Atomic uint32_t *event, _Atomic uint32_t *flag);
-
 /* Like mpq_wait_sleep, but without an event that can end the sleep early. */
 mpq_status mpq_pause(struct mpq_queue *queue, const struct mpq_call *call, uint64_t interval_ns,
                      struct mpq_error *error);
