@@ -29,8 +29,8 @@
 #include "log/segment.h"
 #include "producer/dedup.h"
 
-#define STAMP_TICKS (1u << 15) /* how long a clock reading is reused, in CPU ticks (about 10 us)   \
-                                */
+/* How long a clock reading is reused, in CPU ticks (about 10 us). */
+#define STAMP_TICKS (1u << 15)
 #define PREFETCH_BYTES 512u
 #define ROLL_MAX 16u /* maximum number of segments by which one claim advances the tail */
 
