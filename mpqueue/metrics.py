@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import mpqueue
 from mpqueue import reader
 from mpqueue._core import forward_state
-from mpqueue._model.stats import Histogram, Stats
+from mpqueue._model.stats import Histogram
 from mpqueue.reader.stats import read_stats
 
 if TYPE_CHECKING:
@@ -278,19 +278,14 @@ def read(path: StrPath) -> Reading:
             else:
                 values = dict(vars(stats))
                 values["queue"] = values.pop("durability")
-            values.update(_forwarded(name, view.meta.files_uuid, stats))
+            state = forward_state.read(name, view.meta.files_uuid)
     except (mpqueue.MpqueueError, OSError, ValueError) as error:
         return Reading(queue, {"up": 0}, error)
-    return Reading(queue, {**values, "up": 1, "live": stats is not None}, None)
-
-
-def _forwarded(directory: str, uuid: str, stats: Stats | None) -> Iterator[tuple[str, object]]:
-    state = forward_state.read(directory, uuid)
     if state is not None and state.sink:
+        values.update(forward_sent_items=state.sent, forward_sink_lost=state.lost)
         if stats is not None:
-            yield "forward_lag_items", stats.depth
-        yield "forward_sent_items", state.sent
-        yield "forward_sink_lost", state.lost
+            values["forward_lag_items"] = stats.depth
+    return Reading(queue, {**values, "up": 1, "live": stats is not None}, None)
 
 
 def read_all(paths: Iterable[StrPath], report: Report | None = None) -> list[Reading]:
@@ -373,7 +368,7 @@ def render(
         if not openmetrics:  # Format 0.0.4 has suffixes in family names and has no info type.
             name += {"counter": "_total", "info": "_info"}.get(kind, "")
             kind = "gauge" if kind == "info" else kind
-        lines.append(f"# HELP {name} {_escaped(family.help, quotes=openmetrics)}")
+        lines.append(f"# HELP {name} {family.help}")
         lines.append(f"# TYPE {name} {kind}")
         if openmetrics and family.unit:
             lines.append(f"# UNIT {name} {family.unit}")
@@ -385,9 +380,8 @@ def render(
     return "\n".join(lines) + "\n"
 
 
-def _escaped(text: str, quotes: bool = True) -> str:
-    text = text.replace("\\", "\\\\").replace("\n", "\\n")
-    return text.replace('"', '\\"') if quotes else text
+def _escaped(text: str) -> str:
+    return text.replace("\\", "\\\\").replace("\n", "\\n").replace('"', '\\"')
 
 
 def _number(value: float) -> str:

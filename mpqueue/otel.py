@@ -137,7 +137,7 @@ class Traced:
         Returns:
             The item's sequence number, or None if the item was dropped.
         """
-        with self._call("put", "send", trace.SpanKind.PRODUCER, self._sent) as (span, attributes):
+        with self._call("put", "send", trace.SpanKind.PRODUCER) as (span, attributes):
             seq: int | None = self.queue.put(
                 item, block, timeout, on_full=on_full, headers=inject(headers)
             )
@@ -253,14 +253,9 @@ class Traced:
 
     def _exit_item(self, item: mpqueue.Item, error: BaseException | None) -> None:
         """Settle the item at the end of a `process` block, unless the block already did."""
-        if item.settled:
-            return
-        if error is None:
-            self._settle("ack", item, lambda: item.__exit__(None, None, None))
-        else:
-            self._settle(
-                "nack", item, lambda: item.__exit__(type(error), error, error.__traceback__)
-            )
+        if not item.settled:
+            raised = (type(error), error, error.__traceback__) if error is not None else (None,) * 3
+            self._settle("ack" if error is None else "nack", item, lambda: item.__exit__(*raised))
 
     def _settle(self, name: str, item: mpqueue.Item, operation: Callable[[], object]) -> None:
         with self._call(name, "settle", trace.SpanKind.CLIENT) as (span, _):
@@ -272,54 +267,38 @@ class Traced:
     ) -> list[mpqueue.Item]:
         attributes = self._attributes("reserve", "receive")
         start_ns, start = time.time_ns(), time.perf_counter()
-        failed: BaseException | None = None
-        items: list[mpqueue.Item] = []
+
+        def record(items: list[mpqueue.Item]) -> trace.Span:
+            """Start the span retroactively, because a call that times out should not have one."""
+            self._duration.record(time.perf_counter() - start, attributes)
+            details: Attributes = {"messaging.batch.message_count": len(items)} if batch else {}
+            if items and not batch:
+                details = _item_attributes(items[0])
+            return self._tracer.start_span(
+                f"receive {self.name}",
+                kind=trace.SpanKind.CLIENT,
+                attributes={**attributes, **details},
+                links=[link for item in items for link in _links(extract(item))],
+                start_time=start_ns,
+            )
+
         try:
-            items += [item for item in operation() if item is not None]
+            items = [item for item in operation() if item is not None]
         except mpqueue.Sealed:
             raise
         except BaseException as error:
-            failed = error
             attributes["error.type"] = _error_type(error)
+            with record([]) as span:
+                _record_error(span, error)
             raise
-        finally:
-            if items or failed is not None:
-                self._duration.record(time.perf_counter() - start, attributes)
-                self._receive_span(items, batch, attributes, start_ns, failed)
         if items:
+            record(items).end()
             self._consumed.add(len(items), attributes)
         return items
 
-    def _receive_span(
-        self,
-        items: list[mpqueue.Item],
-        batch: bool,
-        attributes: Attributes,
-        start_ns: int,
-        failed: BaseException | None,
-    ) -> None:
-        """Record the span retroactively, because a call that times out should not have one."""
-        details: Attributes = {"messaging.batch.message_count": len(items)} if batch else {}
-        if items and not batch:
-            details = _item_attributes(items[0])
-        span = self._tracer.start_span(
-            f"receive {self.name}",
-            kind=trace.SpanKind.CLIENT,
-            attributes={**attributes, **details},
-            links=[link for item in items for link in _links(extract(item))],
-            start_time=start_ns,
-        )
-        if failed is not None:
-            _record_error(span, failed)
-        span.end()
-
     @contextlib.contextmanager
     def _call(
-        self,
-        name: str,
-        kind: str,
-        span_kind: trace.SpanKind,
-        counter: api_metrics.Counter | None = None,
+        self, name: str, kind: str, span_kind: trace.SpanKind
     ) -> Iterator[tuple[trace.Span, Attributes]]:
         """Trace and time a call. The caller may set "error.type" in the yielded attributes."""
         attributes = self._attributes(name, kind)
@@ -341,8 +320,8 @@ class Traced:
                 raise
             finally:
                 self._duration.record(time.perf_counter() - start, attributes)
-                if counter is not None:
-                    counter.add(1, attributes)
+                if kind == "send":
+                    self._sent.add(1, attributes)
 
     def _attributes(self, name: str, kind: str) -> Attributes:
         return {
@@ -367,12 +346,7 @@ def _links(context: Context | None) -> list[trace.Link]:
 
 
 def _error_type(error: BaseException) -> str:
-    kind = type(error)
-    return (
-        kind.__qualname__
-        if kind.__module__ == "builtins"
-        else f"{kind.__module__}.{kind.__qualname__}"
-    )
+    return f"{type(error).__module__}.{type(error).__qualname__}".removeprefix("builtins.")
 
 
 def _record_error(span: trace.Span, error: BaseException) -> None:
@@ -412,24 +386,16 @@ def observe(
         raise ValueError("observe() requires at least one queue path")
     meter = api_metrics.get_meter("mpqueue", str(mpqueue.__version__), meter_provider)
     cache = _ReadingCache([os.path.abspath(os.fsdecode(path)) for path in paths], report)
+    counter, gauge = meter.create_observable_counter, meter.create_observable_gauge
     for family in metrics.FAMILIES:
         name = f"mpqueue.{family.field}"
-        if family.kind == "counter":
-            meter.create_observable_counter(
-                name, [cache.callback(family.field)], _unit(family), family.help
-            )
-        elif family.kind == "gauge":
-            meter.create_observable_gauge(
-                name, [cache.callback(family.field)], _unit(family), family.help
-            )
+        if family.kind in ("counter", "gauge"):
+            create = counter if family.kind == "counter" else gauge
+            create(name, [cache.callback(family.field)], _unit(family), family.help)
         elif family.kind == "histogram":
             name = name.removesuffix("_seconds")
-            meter.create_observable_counter(
-                f"{name}.count", [cache.callback(family.field, "count")], "{flush}", "Flushes."
-            )
-            meter.create_observable_counter(
-                f"{name}.sum", [cache.callback(family.field, "sum")], "s", family.help
-            )
+            counter(f"{name}.count", [cache.callback(family.field, "count")], "{flush}", "Flushes.")
+            counter(f"{name}.sum", [cache.callback(family.field, "sum")], "s", family.help)
 
 
 def _unit(family: metrics.Family) -> str:

@@ -24,9 +24,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         return 128 + signals.number if signals.number and watchdog.stdout_stalled else code
     except (KeyboardInterrupt, exit_codes.Terminated) as interrupt:
         _drop_output()
-        return 128 + (
-            signal.SIGTERM if isinstance(interrupt, exit_codes.Terminated) else signal.SIGINT
-        )
+        return 128 + (signal.SIGINT if isinstance(interrupt, KeyboardInterrupt) else signal.SIGTERM)
     finally:
         watchdog.stop()
 
@@ -40,11 +38,6 @@ def _run(words: list[str]) -> int:
             args.usage_error(f"unrecognized arguments: {' '.join(rest)}{hint}")
         code = int(args.run(args))
         sys.stdout.flush()
-    except SystemExit as end:  # Raised by argparse, whose output may still be buffered.
-        code = end.code if isinstance(end.code, int) else 2
-        if code == 0:
-            code = _flush_stdout()
-        raise SystemExit(code) from None
     except BrokenPipeError:
         return 128 + signal.SIGPIPE
     except Exception as error:
@@ -58,18 +51,6 @@ def _run(words: list[str]) -> int:
         except (OSError, ValueError):
             _drop_output()
     return code
-
-
-def _flush_stdout() -> int:
-    """Flush stdout and return the resulting exit code."""
-    try:
-        sys.stdout.flush()
-    except BrokenPipeError:
-        return 128 + signal.SIGPIPE
-    except OSError as error:
-        output.report(output.describe_error(error))
-        return exit_codes.for_error(error)
-    return 0
 
 
 def _drop_output() -> None:

@@ -1,7 +1,8 @@
 """Build the argument parser and its help text.
 
-Each subcommand is a module in `mpqueue.cli.commands`. To keep startup fast, only the module of the
-requested subcommand is imported.
+Each subcommand is a module in `mpqueue.cli.commands` that defines `configure(parser)` to add its
+arguments, `run(args)` to return its exit code, and `EXAMPLES` for --help and the man page. To keep
+startup fast, only the module of the requested subcommand is imported.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import re
 import sys
 import textwrap
 from collections.abc import Sequence
-from typing import Any, Protocol, cast
+from typing import Any
 
 import mpqueue
 from mpqueue.cli.support import exit_codes
@@ -66,19 +67,6 @@ mpqueue exec jobs -j 4 -- ./handle.sh
 _UNITS = "Write times as 50ms, 10s, 5m, 1h or 7d, and sizes as 64K, 16M or 1G."
 
 
-class Subcommand(Protocol):
-    """The interface of a subcommand's module."""
-
-    EXAMPLES: str
-    """Shell commands to show in --help and the man page."""
-
-    def configure(self, parser: argparse.ArgumentParser) -> None:
-        """Add the subcommand's arguments to `parser`."""
-
-    def run(self, args: argparse.Namespace) -> int:
-        """Run the subcommand and return its exit code."""
-
-
 class Parser(argparse.ArgumentParser):
     """An argument parser whose help includes examples and groups the subcommands."""
 
@@ -124,8 +112,7 @@ class Parser(argparse.ArgumentParser):
 
     def _print_message(self, message: str, file: Any = None) -> None:
         # argparse ignores write errors, which would turn a failed --help into exit code 0.
-        if message:
-            (file or sys.stderr).write(message)
+        print(message, end="", file=file or sys.stderr, flush=True)
 
 
 def _section(title: str, lines: list[str]) -> str:
@@ -158,7 +145,7 @@ def build_parser(configured: Sequence[str] | None = None) -> Parser:
         parser.subcommands[name] = child
         if configured is None or name in configured:
             module = "import_" if name == "import" else name
-            subcommand = cast(Subcommand, importlib.import_module(f"mpqueue.cli.commands.{module}"))
+            subcommand = importlib.import_module(f"mpqueue.cli.commands.{module}")
             subcommand.configure(child)
             child.examples = textwrap.dedent(subcommand.EXAMPLES).strip()
             child.set_defaults(run=subcommand.run, usage_error=child.error)
@@ -175,6 +162,7 @@ class _Print(argparse.Action):
             print(_man_page(), end="")
         else:
             print(f"mpqueue {mpqueue.__version__}")
+        sys.stdout.flush()
         parser.exit()
 
 

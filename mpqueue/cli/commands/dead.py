@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import argparse
-import base64
+import dataclasses
 import json
 import os
 import time
-from collections.abc import Callable
 from itertools import islice
 from typing import Any
 
 import mpqueue
 from mpqueue._core.dead_letters import DeadLetter, letters_of
+from mpqueue._util.json_bytes import text_or_base64
 from mpqueue._util.plural import count
-from mpqueue.cli.support import arguments, exit_codes, key_file, output
+from mpqueue.cli.support import arguments, exit_codes, key_file, output, queues
 from mpqueue.exceptions import CodecError, Full
 from mpqueue.reader import inspect
 
@@ -25,15 +25,13 @@ mpqueue dead retry jobs --all
 mpqueue dead drop jobs --older 30d
 """
 
-_ACTIONS = ("list", "show", "retry", "drop")
-
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Add the subcommand's arguments to `parser`."""
     parser.add_argument(
         "action",
         metavar="ACTION",
-        choices=_ACTIONS,
+        choices=("list", "show", "retry", "drop"),
         help="list (print one line each), show (print all fields), retry (move back into the "
         "queue) or drop (delete permanently)",
     )
@@ -72,7 +70,7 @@ def run(args: argparse.Namespace) -> int:
         args.path, args.seqs = default_path, [int(args.path), *args.seqs]
     if args.action != "drop" and (args.older is not None or args.keep is not None):
         raise exit_codes.UsageError(f"dead {args.action}: --older and --keep apply only to drop")
-    return {"list": _list, "show": _show, "retry": _retry, "drop": _drop}[args.action](args)
+    return _print_selected(args) if args.action in ("list", "show") else _remove_selected(args)
 
 
 class _Selection:
@@ -100,14 +98,15 @@ class _Selection:
         return code or (exit_codes.EMPTY if self._missing else exit_codes.OK)
 
 
-def _each(args: argparse.Namespace, show: Callable[[DeadLetter], None]) -> int:
-    """Call `show` for each selected dead letter, using read-only access to the files."""
+def _print_selected(args: argparse.Namespace) -> int:
+    """Print the selected dead letters, using read-only access to the files."""
+    show = _print_json if args.json else _print_line if args.action == "list" else _print_all
     selection = _Selection(args)
     code = exit_codes.EMPTY
     with inspect(args.path) as view:
         decryptor = key_file.reader(view, args.key_file)
         dead = view.path / "dead"
-        if not (dead / "meta").exists():
+        if not queues.exists(dead):
             return selection.exit_code(code)
     cipher = None if decryptor is None else decryptor.fields
     with inspect(dead) as view:
@@ -118,17 +117,9 @@ def _each(args: argparse.Namespace, show: Callable[[DeadLetter], None]) -> int:
                 output.report(str(error))
                 code = exit_codes.UNDECODABLE
                 continue
-            show(type(letter)(**{**vars(letter), "body": body}))
+            show(dataclasses.replace(letter, body=body))
             code = exit_codes.OK if code == exit_codes.EMPTY else code
     return selection.exit_code(code)
-
-
-def _list(args: argparse.Namespace) -> int:
-    return _each(args, _print_json if args.json else _print_line)
-
-
-def _show(args: argparse.Namespace) -> int:
-    return _each(args, _print_json if args.json else _print_all)
 
 
 def _print_json(letter: DeadLetter) -> None:
@@ -151,7 +142,7 @@ def _print_all(letter: DeadLetter) -> None:
     for name, value in _as_json(letter).items():
         rows[name] = "-" if value is None else value
         if name.endswith("_at") and value is not None:
-            rows[name] = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(value))
+            rows[name] = output.utc_time(value)
     output.print_table([(name, output.printable(str(value))) for name, value in rows.items()])
     print()
 
@@ -159,27 +150,18 @@ def _print_all(letter: DeadLetter) -> None:
 def _open(args: argparse.Namespace) -> mpqueue.Queue[bytes]:
     """Open the queue. An encryption key is needed only to select dead letters by reason."""
     if args.key_file is None and args.reason is None:
-        return arguments.open_queue(args.path)
+        return queues.open_raw(args.path)
     return key_file.open_queue(args.path, args.key_file)
 
 
-def _retry(args: argparse.Namespace) -> int:
-    _require_selection(args, bool(args.seqs or args.reason is not None or args.all or args.count))
-    selection = _Selection(args)
-    with _open(args) as queue:
-        before = len(queue.dead)
-        try:
-            number = queue.dead.redrive(selection.or_all(), limit=args.count)
-        except Full:
-            output.report(f"the queue is full; {len(queue.dead)} of {before} dead letters remain")
-            raise
-    return selection.exit_code(_report(args, "put back", number))
-
-
-def _drop(args: argparse.Namespace) -> int:
+def _remove_selected(args: argparse.Namespace) -> int:
+    """Retry or drop the selected dead letters, and report how many there were."""
     by_age = args.older is not None or args.keep is not None
-    by_choice = bool(args.seqs or args.reason is not None or args.all or args.count)
-    _require_selection(args, by_age or by_choice)
+    by_choice = args.seqs or args.reason is not None or args.all or args.count
+    if not (by_age or by_choice):
+        raise exit_codes.UsageError(
+            f"dead {args.action}: select dead letters with SEQ, --reason, -n or --all"
+        )
     if by_age and by_choice:
         raise exit_codes.UsageError(
             "dead drop: --older and --keep cannot be combined with SEQ, --reason, -n or --all; "
@@ -187,35 +169,30 @@ def _drop(args: argparse.Namespace) -> int:
         )
     selection = _Selection(args)
     with _open(args) as queue:
-        if by_age:
+        if args.action == "retry":
+            number = _retry(queue.dead, selection, args.count)
+        elif by_age:
             number = queue.dead.sweep(older=args.older, keep=args.keep)
         else:
             number = queue.dead.drop(selection.or_all(), limit=args.count)
-    return selection.exit_code(_report(args, "dropped", number))
-
-
-def _require_selection(args: argparse.Namespace, chosen: bool) -> None:
-    if not chosen:
-        raise exit_codes.UsageError(
-            f"dead {args.action}: select dead letters with SEQ, --reason, -n or --all"
-        )
-
-
-def _report(args: argparse.Namespace, what: str, number: int) -> int:
+    outcome = "put back" if args.action == "retry" else "dropped"
     if args.json:
-        output.print_json({what.replace(" ", "_"): number})
+        output.print_json({outcome.replace(" ", "_"): number})
     else:
-        output.report(f"{number} {what}")
-    return exit_codes.OK if number else exit_codes.EMPTY
+        output.report(f"{number} {outcome}")
+    return selection.exit_code(exit_codes.OK if number else exit_codes.EMPTY)
+
+
+def _retry(letters: mpqueue.DeadLetters, selection: _Selection, limit: int | None) -> int:
+    before = len(letters)
+    try:
+        return letters.redrive(selection.or_all(), limit=limit)
+    except Full:
+        output.report(f"the queue is full; {len(letters)} of {before} dead letters remain")
+        raise
 
 
 def _as_json(letter: DeadLetter) -> dict[str, Any]:
     """Convert a dead letter to a JSON object, using body_base64 if the body is not UTF-8."""
-    value = dict(vars(letter))
-    body = letter.body
-    del value["body"]
-    try:
-        value["body"] = body.decode()
-    except UnicodeDecodeError:
-        value["body_base64"] = base64.b64encode(body).decode()
-    return value
+    fields = {name: value for name, value in vars(letter).items() if name != "body"}
+    return fields | text_or_base64("body", letter.body)

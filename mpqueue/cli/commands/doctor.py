@@ -10,8 +10,12 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from rich.table import Column, Table
+from rich.text import Text
+
 from mpqueue._core import semaphore
 from mpqueue._util.plural import count
+from mpqueue.cli.monitor import render
 from mpqueue.cli.support import arguments, exit_codes, output
 from mpqueue.reader import Inspection, Report, inspect, verify
 from mpqueue.reader.stats import read_stats
@@ -24,6 +28,11 @@ mpqueue doctor spool --json
 # The label and color for each level.
 _LEVELS = {"ok": ("ok", "green"), "warning": ("warning", "yellow"), "damage": ("error", "red")}
 _UNSUPPORTED = ("nfs", "cifs", "smb", "9p", "fuse", "virtiofs", "ceph", "gluster", "afs", "lustre")
+_LIMITATIONS = {
+    "tmpfs": "tmpfs is stored in memory, so a reboot or power failure loses all items",
+    "overlay": "segment files cannot be reused on overlayfs; put the queue on a mounted volume",
+    "btrfs": "on btrfs, disable copy-on-write with `chattr +C DIR` before creating the queue",
+}
 _UNWRAPPED_WIDTH = 10_000  # Redirected output has one line per finding.
 _MAX_AGE_S = 300
 """Older items cause a warning. docs/_static/prometheus-rules.yml uses the same threshold."""
@@ -55,11 +64,6 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _table(advice: Sequence[Advice]) -> list[str]:
-    from rich.table import Column, Table
-    from rich.text import Text
-
-    from mpqueue.cli.monitor import render
-
     table = Table.grid(*(Column(overflow="fold") for _ in range(3)), padding=(0, 2, 0, 0))
     for entry in advice:
         table.add_row(Text(*_LEVELS[entry.level]), entry.topic, output.printable(entry.text))
@@ -111,25 +115,14 @@ def _location(view: Inspection) -> Iterator[Advice]:
     if kind.startswith(_UNSUPPORTED):
         text = f"{kind} does not support coherent shared mappings; move the queue to a local disk"
         yield Advice("warning", "filesystem", text)
-    elif kind == "tmpfs":
-        text = "tmpfs is stored in memory, so a reboot or power failure loses all items"
-        yield Advice("warning", "filesystem", text)
-    elif kind == "overlay":
-        text = "segment files cannot be reused on overlayfs; put the queue on a mounted volume"
-        yield Advice("warning", "filesystem", text)
-    elif kind == "btrfs":
-        text = "on btrfs, disable copy-on-write with `chattr +C DIR` before creating the queue"
-        yield Advice("warning", "filesystem", text)
+    elif kind in _LIMITATIONS:
+        yield Advice("warning", "filesystem", _LIMITATIONS[kind])
     else:
         yield Advice("ok", "filesystem", f"{kind} has no known limitations")
-    holes = [
-        file.name
-        for file in sorted(view.path.glob("segment-*"))
-        if file.stat().st_blocks * 512 < file.stat().st_size
-    ]
-    if holes:
+    segments = (file.stat() for file in view.path.glob("segment-*"))
+    if sparse := sum(segment.st_blocks * 512 < segment.st_size for segment in segments):
         text = (
-            f"{count(len(holes), 'segment', 'are')} not fully allocated, so a put can fail partway "
+            f"{count(sparse, 'segment', 'are')} not fully allocated, so a put can fail partway "
             "if the disk fills up"
         )
         yield Advice("warning", "space", text)
@@ -249,8 +242,6 @@ def _history(view: Inspection) -> Iterator[Advice]:
 def _backlog(view: Inspection, report: Report) -> Iterator[Advice]:
     counts = report.counts
     text = f"{count(counts.depth, 'unsettled item')} ({output.human_bytes(counts.backlog_bytes)})"
-    capacity = view.options["capacity"]
-    limit = view.options["max_bytes"]
     now = read_stats(view)
     if now is not None:  # Unlike a scan of the files, live statistics exclude delayed items.
         age = now.oldest_ready_age_seconds
@@ -259,9 +250,8 @@ def _backlog(view: Inspection, report: Report) -> Iterator[Advice]:
         age = 0.0 if oldest is None else max(0.0, time.time() - oldest.enqueued_at)
     if age:
         text += f"; the oldest is {output.human_time(age)} old"
-    full = (capacity and counts.depth >= 0.8 * capacity) or (
-        limit and counts.backlog_bytes >= 0.8 * limit
-    )
+    usage = {"capacity": counts.depth, "max_bytes": counts.backlog_bytes}
+    full = any(used >= 0.8 * view.options[key] for key, used in usage.items() if view.options[key])
     if full:
         text += "; the queue is at least 80% full, so puts may soon block or fail"
     yield Advice("warning" if full or age > _MAX_AGE_S else "ok", "backlog", text)

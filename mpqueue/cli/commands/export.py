@@ -22,17 +22,11 @@ mpqueue export jobs --frame full | ssh host mpqueue import jobs --frame full
 def configure(parser: argparse.ArgumentParser) -> None:
     """Add the subcommand's arguments to `parser`."""
     arguments.add_path(parser)
-    parser.add_argument(
-        "--from",
-        dest="start",
-        metavar="SEQ",
-        type=arguments.seq,
-        help="start at this sequence number (default: the oldest item)",
-    )
+    arguments.add_start(parser)
     parser.add_argument(
         "--settled", action="store_true", help="include acked items that are still on disk"
     )
-    framing.add_format(parser, "jsonl", ("jsonl", "frame"), ("u32", "full"))
+    framing.add_format(parser, "jsonl", export=True)
     parser.add_argument(
         "--allow-plaintext", action="store_true", help="allow --frame u32 for an encrypted queue"
     )
@@ -61,7 +55,6 @@ def run(args: argparse.Namespace) -> int:
                 "the items as plaintext; use --frame full, or pass --allow-plaintext"
             )
         decryptor = key_file.reader(view, args.key_file)
-        source = framing.Source(view.meta.uuid, codec)
         for stored in view.items(args.start, unacked_only=not args.settled):
             try:
                 record = key_file.decrypted(stored, decryptor)
@@ -69,7 +62,7 @@ def run(args: argparse.Namespace) -> int:
                 output.report(f"{error}; it was left out")
                 code = exit_codes.UNDECODABLE
                 continue
-            export_format.write(out, record, source, args.format)
+            export_format.write(out, record, args.format, view.meta.uuid, codec)
         output.sync_stdout()  # The user may destroy the queue next.
         if _has_dead_letters(view.path):
             output.report(

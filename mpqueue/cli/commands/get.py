@@ -62,7 +62,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         help="how to handle an item that cannot be decoded or decrypted: stop exits, keep leaves "
         "it queued and continues, skip deletes it, and dead dead-letters it (default: stop)",
     )
-    framing.add_format(parser, "lines", ("lines", "null", "jsonl", "frame"))
+    framing.add_format(parser, "lines")
     key_file.add_key_file(parser)
 
 
@@ -75,8 +75,7 @@ def run(args: argparse.Namespace) -> int:
         key_file.open_queue(args.path, args.key_file) as queue,
         queue.consumer(wait=args.wait) as consumer,
     ):
-        source = framing.Source(queue.uuid, queue.options.codec)
-        writer = _ItemWriter(consumer, source, args.format, args.undecodable, single=limit == 1)
+        writer = _ItemWriter(consumer, args.format, args.undecodable, single=limit == 1)
         while not limit or writer.done < limit:
             wanted = min(limit - writer.done, BATCH) if limit else BATCH
             try:
@@ -98,18 +97,11 @@ def run(args: argparse.Namespace) -> int:
 class _ItemWriter:
     """Writes and acks items, and records the errors that determine the exit code."""
 
-    def __init__(
-        self,
-        consumer: mpqueue.Consumer,
-        source: framing.Source,
-        form: str,
-        policy: str,
-        single: bool,
-    ) -> None:
+    def __init__(self, consumer: mpqueue.Consumer, form: str, policy: str, single: bool) -> None:
         self._separator = None if single else framing.SEPARATORS.get(form)
         self._consumer = consumer
         self._durable = consumer.queue.options.durability != "none"
-        self._source = source
+        self._uuid = consumer.queue.uuid
         self._form = form
         self._policy = policy
         self._kept: list[mpqueue.Item] = []  # Held in flight until exit to prevent redelivery.
@@ -144,7 +136,7 @@ class _ItemWriter:
                     "be read as several items; it stays queued. Use --jsonl or --frame u32"
                 )
                 break
-            framing.write_item(out, item, body, self._form, self._source)
+            framing.write_item(out, item, body, self._form, self._uuid)
             written.append(item)
         out.flush()
         if self._durable:

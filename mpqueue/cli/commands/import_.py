@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import argparse
 import itertools
-import os
 import sys
 from collections.abc import Iterator, Sequence
 from typing import Any
 
 import mpqueue
+from mpqueue._model import extension
 from mpqueue._util.plural import count
 from mpqueue.cli.formats import export_format, framing, other_queues
-from mpqueue.cli.support import arguments, exit_codes, key_file, output
+from mpqueue.cli.support import arguments, exit_codes, key_file, output, queues
 from mpqueue.codecs.registry import lookup
 from mpqueue.exceptions import Full, LockTimeout, MpqueueError
 from mpqueue.reader import inspect
@@ -33,7 +33,7 @@ _REPEATED = ", so repeating this import would put items twice; resume it with --
 def configure(parser: argparse.ArgumentParser) -> None:
     """Add the subcommand's arguments to `parser`."""
     arguments.add_path(parser)
-    framing.add_format(parser, "jsonl", ("jsonl", "frame"), ("u32", "full"))
+    framing.add_format(parser, "jsonl", export=True)
     parser.add_argument(
         "--from",
         dest="source",
@@ -70,7 +70,7 @@ def run(args: argparse.Namespace) -> int:
         batches = export_format.read(sys.stdin.fileno(), args.format, _max_item(args.path))
         first = next(filter(None, batches), [])
         batches = itertools.chain([first], batches)
-        if first and first[0].codec and not _exists(args.path):
+        if first and first[0].codec and not queues.exists(args.path):
             # Recording a name runs no code: an unsafe codec is used only by callers that name it.
             defaults["codec"] = first[0].codec.removesuffix("+aes")
             if args.key_file is None:
@@ -83,17 +83,13 @@ def run(args: argparse.Namespace) -> int:
             for entries in batches:
                 importer.put(entries)
         finally:
-            output.report(importer.report())
+            output.report(importer.summary())
     return exit_codes.OK
-
-
-def _exists(path: str) -> bool:
-    return os.path.exists(os.path.join(path, "meta"))
 
 
 def _max_item(path: str) -> int:
     """Return the size of the largest item that is worth reading."""
-    if not _exists(path):
+    if not queues.exists(path):
         return framing.FRAME_MAX
     with inspect(path) as view:
         return int(view.meta.options["max_item"])
@@ -161,7 +157,7 @@ class _Importer:
             key = entry.key if self._window else None
             self._claim(entry, key)
             return key
-        identity = export_format.id_as_key(entry.metadata.origin)
+        identity = extension.unpack_origin(entry.metadata.origin).encode()
         if entry.location:
             identity += b"@" + entry.location
         if entry.key is None:
@@ -248,11 +244,9 @@ class _Importer:
             self._warned.add(text)
             output.report(f"{self._queue.path}: {text}")
 
-    def report(self) -> str:
+    def summary(self) -> str:
         """Return a summary of how many items were put and skipped."""
-        own = self._queue._incarnation
-        members = (m.items_enqueued for m in self._queue.members() if m.incarnation == own)
-        put = next(members, self._put)
+        put = queues.put_count(self._queue, self._put)
         text = f"{self._queue.path}: {count(put, 'item', 'were')} put"
         if self._done > put:
             text += f", {self._done - put} already imported"

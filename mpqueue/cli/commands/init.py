@@ -30,15 +30,8 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Create the queue. An existing queue keeps its stored options."""
-    given = arguments.environment_options()
-    for name in arguments.OPTIONS:
-        value = getattr(args, name)
-        if value is not None:
-            given[name] = value
-    codec = None
-    if args.key_file is not None:
-        name = key_file.encrypted_name(given.get("codec", "bytes"))
-        codec = key_file.codec(name, args.key_file)
-    with arguments.create_queue(args.path, given, codec) as queue:
+    given = {name: value for name in arguments.OPTIONS if (value := vars(args)[name]) is not None}
+    options = arguments.environment_options() | given
+    with key_file.create(args.path, args.key_file, options) as queue:
         output.report(f"{queue.path}: queue {queue.uuid} is ready")
     return exit_codes.OK

@@ -70,10 +70,8 @@ def run(args: argparse.Namespace) -> int:
 
 def _serve(address: tuple[str, int], paths: list[str], report: metrics.Report) -> None:
     """Print the server's URL and serve requests until SIGINT or SIGTERM."""
-    try:
+    with exit_codes.as_usage_error(ImportError):
         prometheus = library("prometheus_client", "prometheus", "--listen")
-    except ImportError as error:
-        raise exit_codes.UsageError(str(error)) from None
     registry = prometheus.CollectorRegistry()
     registry.register(metrics.Collector(*paths, report=report))
     host, port = address

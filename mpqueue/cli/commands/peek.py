@@ -29,19 +29,9 @@ def configure(parser: argparse.ArgumentParser) -> None:
         default=10,
         help="show at most N items (default: 10)",
     )
-    parser.add_argument(
-        "--from",
-        dest="start",
-        metavar="SEQ",
-        type=arguments.seq,
-        help="start at this sequence number (default: the oldest item)",
-    )
-    parser.add_argument(
-        *("--jsonl", "--json"),
-        dest="json",
-        action="store_true",
-        help="print one JSON object per line, with the complete body",
-    )
+    arguments.add_start(parser)
+    text = "print one JSON object per line, with the complete body"
+    parser.add_argument("--jsonl", "--json", action="store_true", help=text)
     key_file.add_key_file(parser)
 
 
@@ -51,11 +41,10 @@ def run(args: argparse.Namespace) -> int:
     code = exit_codes.OK
     with inspect(args.path) as view:
         decryptor = key_file.reader(view, args.key_file)
-        opaque = decryptor is None and key_file.is_encrypted(view.meta.options["codec"])
-        marker: dict[str, object] = {"ciphertext": True} if opaque else {}
-        source = framing.Source(view.meta.uuid, view.meta.options["codec"])
-        if decryptor is not None:  # Keeps `import` from storing the output as plaintext.
-            marker["codec"] = source.codec
+        codec = view.meta.options["codec"]
+        marker: dict[str, object] = {}
+        if key_file.is_encrypted(codec):  # Lets `import` refuse ciphertext, or plaintext storage.
+            marker = {"ciphertext": True} if decryptor is None else {"codec": codec}
         for stored in islice(view.items(args.start), args.count):
             shown += 1
             try:
@@ -64,18 +53,15 @@ def run(args: argparse.Namespace) -> int:
                 output.report(str(error))
                 code = exit_codes.UNDECODABLE
                 continue
-            if args.json:
-                print(
-                    json.dumps(
-                        framing.as_json(record, record.body) | source.fields(record) | marker
-                    )
-                )
+            if args.jsonl:
+                print(json.dumps(framing.as_json(record, record.body, view.meta.uuid) | marker))
             else:
-                print(_line(record, record.body))
+                print(_line(record))
     return code if shown else exit_codes.EMPTY
 
 
-def _line(record: Record, body: bytes) -> str:
+def _line(record: Record) -> str:
+    body = record.body
     age = output.human_time(max(0.0, time.time() - record.enqueued_at))
     text = body[:60].decode("utf-8", "backslashreplace")
     more = "..." if len(body) > 60 else ""

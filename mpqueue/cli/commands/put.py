@@ -10,7 +10,7 @@ from collections.abc import Sequence
 import mpqueue
 from mpqueue._util.plural import count
 from mpqueue.cli.formats import framing
-from mpqueue.cli.support import arguments, exit_codes, key_file, output
+from mpqueue.cli.support import arguments, exit_codes, key_file, output, queues
 from mpqueue.exceptions import Full
 
 EXAMPLES = """
@@ -25,7 +25,7 @@ mpqueue put jobs --file report.pdf --header kind=report --delay 10m
 def configure(parser: argparse.ArgumentParser) -> None:
     """Add the subcommand's arguments to `parser`."""
     arguments.add_path(parser)
-    framing.add_format(parser, "lines", ("lines", "null", "jsonl", "frame"))
+    framing.add_format(parser, "lines")
     parser.set_defaults(
         format=None,  # Lets run() detect an explicit format, which conflicts with --file.
         hint="items are read from stdin, as in: echo hello | mpqueue put PATH",
@@ -86,16 +86,6 @@ class _BatchWriter:
         self.accepted = 0
         self.dropped = 0
 
-    def stored_count(self) -> int:
-        """Return the number of items that this process added to the queue.
-
-        The queue's own counter is preferred, because `accepted` includes deduplicated items and
-        can miss a put that a signal interrupted.
-        """
-        own = self._queue._incarnation
-        entries = (m.items_enqueued for m in self._queue.members() if m.incarnation == own)
-        return next(entries, self.accepted)
-
     def put(self, entries: list[framing.Entry]) -> None:
         """Put the entries in order, batching those that have no headers or delay of their own."""
         plain: list[framing.Entry] = []
@@ -144,8 +134,7 @@ class _BatchWriter:
             self._put_one(entry, None, wait)
 
     def _put_one(self, entry: framing.Entry, headers: dict[str, str] | None, wait: bool) -> None:
-        problem = framing.headers_problem(headers) if headers else ""
-        if problem:
+        if headers and (problem := framing.headers_problem(headers)):
             raise exit_codes.UsageError(problem)
         try:
             seq = self._queue.put(
@@ -194,7 +183,8 @@ def run(args: argparse.Namespace) -> int:
                 for entries in framing.read_batches(sys.stdin.fileno(), form, max_size, key_from):
                     writer.put(entries)
         except BaseException:
-            output.report(f"{count(writer.stored_count(), 'item', 'were')} put before stopping")
+            stored = queues.put_count(queue, writer.accepted)
+            output.report(f"{count(stored, 'item', 'were')} put before stopping")
             raise
     if writer.dropped:
         output.report(f"{count(writer.dropped, 'item', 'were')} dropped: {args.path} was full")
@@ -204,12 +194,13 @@ def run(args: argparse.Namespace) -> int:
 def _headers(texts: Sequence[str]) -> dict[str, str]:
     headers: dict[str, str] = {}
     for text in texts:
-        key, value = _header(text)
+        key, separator, value = text.partition("=")
+        if not separator or not key:
+            raise exit_codes.UsageError(f"--header {text!r} is not NAME=VALUE")
         if key in headers:
             raise exit_codes.UsageError(f"--header {key!r} is given twice")
         headers[key] = value
-    problem = framing.headers_problem(headers)
-    if problem:
+    if problem := framing.headers_problem(headers):
         raise exit_codes.UsageError(f"--header: {problem}")
     return headers
 
@@ -230,13 +221,3 @@ def _keys(args: argparse.Namespace) -> tuple[str | None, bytes | None]:
     if key_from is not None and args.format != "jsonl":
         key_from = key_from.replace("\\t", "\t")
     return key_from, key
-
-
-def _header(text: str) -> tuple[str, str]:
-    key, separator, value = text.partition("=")
-    if not separator or not key:
-        raise exit_codes.UsageError(f"--header {text!r} is not NAME=VALUE")
-    problem = framing.headers_problem({key: value})
-    if problem:
-        raise exit_codes.UsageError(f"--header {key!r}: {problem}")
-    return key, value

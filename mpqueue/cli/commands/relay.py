@@ -8,13 +8,13 @@ from __future__ import annotations
 import argparse
 import contextlib
 import os
-from typing import TYPE_CHECKING, Any
+import sqlite3
+from collections.abc import Iterator
+from typing import Any
 
 from mpqueue._util.extras import library
 from mpqueue.cli.support import arguments, exit_codes, key_file, output
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+from mpqueue.outbox import Relay
 
 EXAMPLES = """\
 mpqueue relay spool --sqlite app.db
@@ -30,7 +30,6 @@ def configure(parser: argparse.ArgumentParser) -> None:
     where.add_argument(
         "--postgres",
         metavar="CONNINFO",
-        type=_conninfo,
         help='a libpq connection string; pass "" to use PGHOST, PGUSER, PGPASSWORD and so on',
     )
     parser.add_argument(
@@ -59,18 +58,8 @@ def configure(parser: argparse.ArgumentParser) -> None:
     arguments.add_wait(parser, "wait for another relay to exit")
 
 
-def _conninfo(text: str) -> str:
-    try:
-        text.encode()
-    except UnicodeEncodeError:
-        raise argparse.ArgumentTypeError(f"{text!r} is not valid UTF-8") from None
-    return text
-
-
 def run(args: argparse.Namespace) -> int:
     """Relay rows and print a summary. The exit code is 9 if the queue refused a row."""
-    from mpqueue.outbox import Relay
-
     if os.environ.get("MPQUEUE_KEY_FILE"):
         raise exit_codes.UsageError(
             "MPQUEUE_KEY_FILE is set, but relay cannot encrypt; unset it to relay plaintext"
@@ -97,8 +86,6 @@ def run(args: argparse.Namespace) -> int:
 def _connection(args: argparse.Namespace) -> Iterator[Any]:
     """Open the database connection, and translate its errors into OSError."""
     if args.sqlite is not None:
-        import sqlite3
-
         if not os.path.isfile(args.sqlite):
             raise exit_codes.UsageError(f"--sqlite {args.sqlite}: there is no such file")
         try:
@@ -107,12 +94,10 @@ def _connection(args: argparse.Namespace) -> Iterator[Any]:
         except sqlite3.Error as error:
             raise OSError(f"{args.sqlite}: {error}") from error
         return
-    try:
+    with exit_codes.as_usage_error(ImportError):
         psycopg = library("psycopg", "postgres", "--postgres")
-    except ImportError as error:
-        raise exit_codes.UsageError(str(error)) from None
     try:
         with contextlib.closing(psycopg.connect(args.postgres, autocommit=True)) as session:
             yield session
-    except psycopg.Error as error:
+    except (psycopg.Error, UnicodeEncodeError) as error:
         raise OSError(f"PostgreSQL: {' '.join(str(error).split())}") from error

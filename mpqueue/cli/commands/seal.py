@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 
-from mpqueue.cli.support import arguments, exit_codes
+from mpqueue.cli.support import arguments, exit_codes, queues
 
 EXAMPLES = """
 mpqueue seal jobs
@@ -20,7 +20,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Durably seal or unseal the queue."""
-    with arguments.open_queue(args.path) as queue:
+    with queues.open_raw(args.path) as queue:
         if args.undo:
             queue.unseal()
         else:

@@ -6,8 +6,7 @@ import argparse
 import os
 from typing import Any
 
-from mpqueue.cli.support import arguments, exit_codes
-from mpqueue.exceptions import MpqueueError
+from mpqueue.cli.support import arguments, exit_codes, queues
 
 EXAMPLES = """
 mpqueue set jobs max_attempts=5 backoff=1s,30s,5m
@@ -43,17 +42,10 @@ def run(args: argparse.Namespace) -> int:
             raise exit_codes.UsageError(
                 f"{text!r} is not OPTION=VALUE, where OPTION is one of: {known}"
             )
-        try:
+        with exit_codes.as_usage_error(argparse.ArgumentTypeError, prefix=f"{name}: "):
             given[name] = arguments.OPTIONS[name].parse(value)
-        except (argparse.ArgumentTypeError, ValueError) as error:
-            raise exit_codes.UsageError(f"{name}: {error}") from None
-    with arguments.open_queue(path) as queue:
-        try:
-            queue.set_options(**arguments.option_values(given))
-        except MpqueueError:
-            raise
-        except (TypeError, ValueError) as error:
-            raise exit_codes.UsageError(str(error)) from None
+    with queues.open_raw(path) as queue, exit_codes.as_usage_error(TypeError, ValueError):
+        queue.set_options(**arguments.option_values(given))
     return exit_codes.OK
 
 

@@ -11,7 +11,7 @@ from typing import Any
 import mpqueue
 from mpqueue._util.plural import count
 from mpqueue.cli.monitor import history, html, sampling
-from mpqueue.cli.support import arguments, exit_codes, output
+from mpqueue.cli.support import arguments, exit_codes, output, queues
 from mpqueue.reader import inspect
 from mpqueue.reader.stats import read_members, read_stats
 from mpqueue.reader.verify import counts_as_dict
@@ -126,7 +126,7 @@ def _document(
 
 def _read_attached(path: str) -> tuple[mpqueue.Stats | None, dict[str, Any]]:
     """Open the queue, which recovers it if necessary, and return its Stats and JSON document."""
-    with arguments.open_queue(path) as queue:
+    with queues.open_raw(path) as queue:
         members, stats = queue.members(), queue.stats()
         # Exclude this command's own handle. It has no entry if the member table is full.
         others = [member for member in members if member.incarnation != queue._incarnation]

@@ -9,7 +9,7 @@ import time
 from typing import Any
 
 from mpqueue import metrics
-from mpqueue.cli.monitor import sampling
+from mpqueue.cli.monitor import sampling, terminal
 from mpqueue.cli.support import arguments, exit_codes, output
 
 EXAMPLES = """\
@@ -27,7 +27,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--interval",
         metavar="TIME",
-        type=_interval,
+        type=arguments.positive_duration,
         default=1.0,
         help="time between updates, over which rates are averaged (default: 1s)",
     )
@@ -35,8 +35,6 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Show an interactive display on a terminal, or print one report per interval."""
-    from mpqueue.cli.monitor import terminal  # Imports rich, which is slow to load.
-
     paths = list({metrics.label(path): path for path in args.paths}.values())
     if not (args.once or args.json) and output.supports_ansi(sys.stdout):
         terminal.show(paths, args.interval)
@@ -85,10 +83,3 @@ def _queue_json(change: sampling.Change) -> dict[str, Any]:
 def _finite(bound: float) -> float | None:
     """Replace infinity, which JSON cannot represent, with None."""
     return None if bound == float("inf") else bound
-
-
-def _interval(text: str) -> float:
-    seconds = arguments.duration(text)
-    if not 0.001 <= seconds <= 86400:
-        raise argparse.ArgumentTypeError(f"must be between 1ms and 1d, got {text!r}")
-    return seconds

@@ -15,7 +15,6 @@ from typing import Any, BinaryIO
 
 from mpqueue._model import extension, layout
 from mpqueue.cli.formats import framing
-from mpqueue.cli.support.exit_codes import UsageError
 from mpqueue.reader.inspect import Record
 
 KEY_WINDOW = 100_000
@@ -29,18 +28,18 @@ _NS_MAX = 1 << 63
 _COPIED = (layout.EXT_HEADERS, layout.EXT_NOT_BEFORE, layout.EXT_HISTORY)
 
 
-def write(out: BinaryIO, record: Record, source: framing.Source, form: str) -> None:
-    """Write one decrypted record without flushing."""
+def write(out: BinaryIO, record: Record, form: str, uuid: str, codec: str) -> None:
+    """Write one decrypted record without flushing. `uuid` and `codec` describe its queue."""
     body = record.body
     if form != "full":
-        framing.write_item(out, record, body, form, source, codec=source.codec)
+        framing.write_item(out, record, body, form, uuid, codec=codec)
         return
     entries = {
         layout.EXT_ORIGIN: extension.pack_origin(record.id),
-        layout.EXT_CONTENT_TYPE: source.codec.encode(),
+        layout.EXT_CONTENT_TYPE: codec.encode(),
+        layout.EXT_ENQUEUED: struct.pack("<Q", _ns(record.enqueued_at)),
     }
-    entries[layout.EXT_ENQUEUED] = struct.pack("<Q", _ns(record.enqueued_at))
-    if location := source.fields(record).get("location"):
+    if location := framing.location_of(record, uuid):
         entries[_EXT_LOCATION] = location.encode()
     if record.attempts:
         entries[layout.EXT_ATTEMPTS] = struct.pack("<I", record.attempts)
@@ -55,99 +54,72 @@ def write(out: BinaryIO, record: Record, source: framing.Source, form: str) -> N
 def read(descriptor: int, form: str, max_size: int) -> Iterator[list[framing.Entry]]:
     """Like `framing.read_batches`, but also parse each item's metadata."""
     if form == "u32":
-        yield from framing.read_batches(descriptor, form, max_size)
-        return
-    full = form == "full"
-    convert = _from_frame if full else _from_line
-    max_length = max_size + EXTENSION_MAX + 4 if full else framing.json_line_max(max_size)
-    number = 0
-    for parts in framing.read_batches(descriptor, "u32" if full else "lines", max_length):
-        entries = []
-        for part in parts:
-            number += 1
-            try:
-                if part.body.strip():
-                    entries.append(convert(part.body, number))
-            except UsageError:
-                yield entries  # The valid entries before the error are still put.
-                raise
-        yield entries
+        return framing.read_batches(descriptor, form, max_size)
+    if form == "full":
+        frames = framing.read_frames(descriptor, max_size + EXTENSION_MAX + 4)
+        return framing.parse_batches(frames, _from_frame)
+    return framing.read_json_lines(descriptor, max_size, _from_json)
 
 
-def id_as_key(origin: bytes) -> bytes:
-    """Convert a packed item id to a deduplication key."""
-    return extension.unpack_origin(origin).encode()
-
-
-def _from_line(line: bytes, number: int) -> framing.Entry:
-    value = framing.parse_object(line, number)
-    entry = framing.parse_entry(value, number)
+def _from_json(value: Mapping[str, Any]) -> framing.Entry:
+    entry = framing.parse_entry(value)
     metadata = framing.Metadata(
-        _origin_of(value, number),
-        _time(value.get("enqueued_at") or 0, "an enqueued_at", number),
-        _ns(entry.due_at or 0),
-        _attempts(value, number),
-        _history(value, number),
+        _origin_of(value),
+        _time(value.get("enqueued_at") or 0, "an enqueued_at"),
+        _if_future(_ns(entry.due_at or 0)),
+        _attempts(value),
+        _history(value),
     )
-    location = _location(value.get("location", ""), number)
-    return _entry(entry.body, entry.headers, _key(value, number), metadata, entry.codec, location)
+    location = _location(value.get("location", ""))
+    return entry._replace(key=_key(value), metadata=metadata, location=location)
 
 
-def _from_frame(frame: bytes, number: int) -> framing.Entry:
+def _from_frame(frame: bytes) -> framing.Entry:
     length = int.from_bytes(frame[:4], "little")
     entries = extension.unpack(frame[4 : 4 + length])
     if len(frame) < 4 + length or len(entries.get(layout.EXT_ORIGIN, b"")) not in (0, 32):
-        raise framing.input_error(number, "is not a full frame as written by `export --frame full`")
+        raise framing.InvalidEntry("is not a full frame as written by `export --frame full`")
 
     metadata = framing.Metadata(
         entries.get(layout.EXT_ORIGIN, b""),
         extension.integer(entries, layout.EXT_ENQUEUED),
-        extension.integer(entries, layout.EXT_NOT_BEFORE),
+        _if_future(extension.integer(entries, layout.EXT_NOT_BEFORE)),
         extension.integer(entries, layout.EXT_ATTEMPTS),
         entries.get(layout.EXT_HISTORY, b""),
     )
-    found = extension.unpack_headers(entries.get(layout.EXT_HEADERS, b""))
+    headers = extension.unpack_headers(entries.get(layout.EXT_HEADERS, b"")) or None
     codec = entries.get(layout.EXT_CONTENT_TYPE, b"").decode("ascii", "replace") or None
-    location = _location(entries.get(_EXT_LOCATION, b"").decode("latin-1"), number)
-    return _entry(
-        frame[4 + length :], found or None, entries.get(layout.EXT_KEY), metadata, codec, location
-    )
+    location = _location(entries.get(_EXT_LOCATION, b"").decode("latin-1"))
+    body, key = frame[4 + length :], entries.get(layout.EXT_KEY)
+    return framing.Entry(body, headers, key, metadata=metadata, codec=codec, location=location)
 
 
-def _entry(
-    body: bytes,
-    found: Mapping[str, str] | None,
-    key: bytes | None,
-    metadata: framing.Metadata,
-    codec: str | None,
-    location: bytes,
-) -> framing.Entry:
-    if metadata.not_before <= time.time_ns():
-        metadata = metadata._replace(not_before=0)
-    return framing.Entry(body, found, key, metadata=metadata, codec=codec, location=location)
+def _if_future(due_ns: int) -> int:
+    """Return the due time, or 0 for no delay if it has already passed."""
+    return due_ns if due_ns > time.time_ns() else 0
 
 
-def _location(text: object, number: int) -> bytes:
+def _location(text: object) -> bytes:
     if not isinstance(text, str) or not _LOCATION.fullmatch(text):
-        raise framing.input_error(number, "has a location that is not UUID:SEQ")
+        raise framing.InvalidEntry("has a location that is not UUID:SEQ")
     return text.encode()
 
 
 # ---- fields of a line ---------------------------------------------------------------------------
 
 
-def _origin_of(value: Mapping[str, Any], number: int) -> bytes:
+def _origin_of(value: Mapping[str, Any]) -> bytes:
     name = value.get("id")
     if name is None:
         return b""
     if not isinstance(name, str) or not _ID.fullmatch(name):
-        raise framing.input_error(
-            number, "has an id that is not an mpqueue id (use `mpqueue put --jsonl` for such input)"
+        raise framing.InvalidEntry(
+            "has an id that is not an mpqueue id (use `mpqueue put --jsonl` for such input)"
         )
     return extension.pack_origin(name)
 
 
-def _key(value: Mapping[str, Any], number: int) -> bytes | None:
+def _key(value: Mapping[str, Any]) -> bytes | None:
     key: Any = value.get("key")
     try:
         if "key_base64" in value:
@@ -155,18 +127,18 @@ def _key(value: Mapping[str, Any], number: int) -> bytes | None:
         elif key is not None:
             key = key.encode()
     except (AttributeError, TypeError, ValueError):
-        raise framing.input_error(number, "has a key that is not valid text or base64") from None
-    return None if key is None else framing.checked_key(key, number)
+        raise framing.InvalidEntry("has a key that is not valid text or base64") from None
+    return None if key is None else framing.checked_key(key)
 
 
-def _attempts(value: Mapping[str, Any], number: int) -> int:
+def _attempts(value: Mapping[str, Any]) -> int:
     found = value.get("attempts", 0)
     if not isinstance(found, int) or not 0 <= found < 1 << 32:
-        raise framing.input_error(number, "has attempts that are not an unsigned 32-bit integer")
+        raise framing.InvalidEntry("has attempts that are not an unsigned 32-bit integer")
     return found
 
 
-def _history(value: Mapping[str, Any], number: int) -> bytes:
+def _history(value: Mapping[str, Any]) -> bytes:
     found = value.get("failures")
     if found is None:
         return b""
@@ -174,15 +146,14 @@ def _history(value: Mapping[str, Any], number: int) -> bytes:
         (first_at, first), (last_at, last) = found
         texts = [text.encode()[:1000] for text in (first, last)]
     except (AttributeError, TypeError, ValueError):
-        reason = "has failures that are not two [time, reason] pairs"
-        raise framing.input_error(number, reason) from None
-    times = [_time(when, "a failure time", number) for when in (first_at, last_at)]
+        raise framing.InvalidEntry("has failures that are not two [time, reason] pairs") from None
+    times = [_time(when, "a failure time") for when in (first_at, last_at)]
     return extension.pack_history(*zip(times, texts, strict=True))
 
 
-def _time(seconds: Any, what: str, number: int) -> int:
+def _time(seconds: Any, what: str) -> int:
     if not isinstance(seconds, (int, float)) or not 0 <= seconds < _NS_MAX / 1e9:
-        raise framing.input_error(number, f"has {what} that is not a Unix time in seconds")
+        raise framing.InvalidEntry(f"has {what} that is not a Unix time in seconds")
     return _ns(seconds)
 
 

@@ -8,7 +8,7 @@ import json
 import os
 import struct
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, BinaryIO, NamedTuple
 
 from mpqueue._model import extension, layout
@@ -51,7 +51,7 @@ class Entry(NamedTuple):
     codec: str | None = None
     """The codec of the queue that it was exported from, if known. The body is decrypted."""
     location: bytes = b""
-    """Where the item was exported from, if it had moved since its first put. See `Source`."""
+    """Where the item was exported from, if it had moved since its first put. See `location_of`."""
 
     def delay(self, minimum: float | None = None) -> float | None:
         """Return the seconds until the item is due, but at least `minimum`. None means no delay."""
@@ -59,52 +59,28 @@ class Entry(NamedTuple):
         return max(left, minimum or 0.0) if left > 0 else minimum
 
 
-class Source(NamedTuple):
-    """The queue from which items are being read."""
-
-    uuid: str
-    codec: str
-
-    def fields(self, item: Any) -> dict[str, str]:
-        """Return the extra JSON fields that `import` needs to handle the item safely.
-
-        An item keeps its id when it moves between queues. Its current "location" lets `import`
-        distinguish an item that has come back from a repeat of the same input.
-        """
-        fields = {}
-        uuid, _, seq = item.id.split(":")
-        if (uuid, int(seq)) != (self.uuid, item.seq):
-            fields["location"] = f"{self.uuid}:{item.seq}"
-        return fields
+class InvalidEntry(Exception):
+    """An input line or frame is invalid. The message continues the sentence "line N ..."."""
 
 
-def add_format(
-    parser: argparse.ArgumentParser,
-    default: str | None,
-    formats: tuple[str, ...],
-    frames: tuple[str, ...] = ("u32",),
-) -> None:
-    """Add mutually exclusive format options that set `args.format`."""
+def add_format(parser: argparse.ArgumentParser, default: str | None, export: bool = False) -> None:
+    """Add the options that set `args.format`. `export` selects the formats of export and import."""
     group = parser.add_mutually_exclusive_group()
     texts = {
         "lines": "one item per line",
         "null": "each item ends with a NUL byte",
         "jsonl": "one JSON object per line, with body (or body_base64), headers and other metadata",
     }
-    for name, text in texts.items():
-        if name in formats:
-            mark = " (default)" if name == default else ""
-            group.add_argument(
-                f"--{name}", dest="format", action="store_const", const=name, help=text + mark
-            )
-    if "frame" in formats:
-        group.add_argument(
-            "--frame",
-            dest="format",
-            choices=frames,
-            help="binary format; u32 prefixes each body with its 32-bit little-endian length"
-            + (", and full also includes the metadata" if "full" in frames else ""),
-        )
+    for name in ["jsonl"] if export else texts:
+        text = texts[name] + (" (default)" if name == default else "")
+        group.add_argument(f"--{name}", dest="format", action="store_const", const=name, help=text)
+    group.add_argument(
+        "--frame",
+        dest="format",
+        choices=("u32", "full") if export else ("u32",),
+        help="binary format; u32 prefixes each body with its 32-bit little-endian length"
+        + (", and full also includes the metadata" if export else ""),
+    )
     parser.set_defaults(format=default)
 
 
@@ -122,34 +98,42 @@ def read_batches(
     Raises:
         UsageError: The input is malformed.
     """
+    if form == "jsonl":
+        return read_json_lines(descriptor, max_size, lambda value: parse_entry(value, key_from))
     if form == "u32":
-        yield from _read_frames(descriptor, max_size)
-        return
-    separator = b"\0" if form == "null" else b"\n"
+        batches = read_frames(descriptor, max_size)
+    else:
+        batches = _read_split(descriptor, SEPARATORS[form], max_size, max_size)
+    if key_from is None:
+        return ([Entry(body, None) for body in batch] for batch in batches)
+    return parse_batches(batches, lambda body: Entry(body, None, _prefix(body, key_from)))
+
+
+def read_json_lines(
+    descriptor: int, max_size: int, parse: Callable[[Mapping[str, Any]], Entry]
+) -> Iterator[list[Entry]]:
+    """Like `read_batches`, but convert each JSON object with `parse`. Blank lines are ignored."""
+    max_length = 6 * max_size + 16 * HEADERS_MAX  # An escaped byte takes up to six characters.
+    batches = _read_split(descriptor, b"\n", max_length, max_size)
+    return parse_batches(batches, lambda line: parse(_parse_object(line)) if line.strip() else None)
+
+
+def parse_batches(
+    batches: Iterator[list[bytes]], parse: Callable[[bytes], Entry | None]
+) -> Iterator[list[Entry]]:
+    """Parse each line or frame, and convert InvalidEntry to a UsageError with its position."""
     number = 0
-    max_length = max_size if form != "jsonl" else json_line_max(max_size)
-    for parts in _read_split(descriptor, separator, max_length, max_size):
-        if form != "jsonl" and key_from is None:
-            yield [Entry(part, None) for part in parts]
-            continue
+    for batch in batches:
         entries = []
-        for part in parts:
+        for part in batch:
             number += 1
             try:
-                if form != "jsonl":
-                    assert key_from is not None
-                    entries.append(Entry(part, None, _prefix(part, key_from, number)))
-                elif part.strip():
-                    entries.append(parse_entry(parse_object(part, number), number, key_from))
-            except UsageError:
+                if entry := parse(part):
+                    entries.append(entry)
+            except InvalidEntry as error:
                 yield entries  # The valid entries before the error are still put.
-                raise
+                raise UsageError(f"line {number} {error}; the lines before it were put") from None
         yield entries
-
-
-def json_line_max(max_size: int) -> int:
-    """Return the length limit of a JSON line. An escaped byte takes up to six characters."""
-    return 6 * max_size + 16 * HEADERS_MAX
 
 
 def _read(descriptor: int) -> bytes:
@@ -172,96 +156,89 @@ def _read_split(
                 f"({max_size}); check the format (--null, --frame u32, --file) or raise max_item "
                 "with `mpqueue set`"
             )
-        if not parts:
-            continue
-        complete = [b"".join(pending), *parts[:-1]]
-        pending = [parts[-1]]
-        size = len(parts[-1])
-        yield complete
-    rest = b"".join(pending)
-    if rest:
+        if parts:
+            yield [b"".join(pending), *parts[:-1]]
+            pending, size = [parts[-1]], len(parts[-1])
+    if rest := b"".join(pending):
         yield [rest]
 
 
-def _read_frames(descriptor: int, max_size: int) -> Iterator[list[Entry]]:
+def read_frames(descriptor: int, max_size: int) -> Iterator[list[bytes]]:
+    """Yield the complete length-prefixed frames from each read, without their prefixes."""
     pending = bytearray()
     while chunk := _read(descriptor):
         pending += chunk
-        entries: list[Entry] = []
+        frames: list[bytes] = []
         offset = 0
         while len(pending) - offset >= 4:
             (length,) = struct.unpack_from("<I", pending, offset)
             if length > max_size:
-                yield entries
+                yield frames
                 raise UsageError(
                     f"a frame declares {length} bytes, more than max_item ({max_size}); check that "
                     "the input consists of u32 frames"
                 )
             if len(pending) - offset - 4 < length:
                 break
-            entries.append(Entry(bytes(pending[offset + 4 : offset + 4 + length]), None))
+            frames.append(bytes(pending[offset + 4 : offset + 4 + length]))
             offset += 4 + length
         del pending[:offset]
-        if entries:
-            yield entries
+        if frames:
+            yield frames
     if pending:
         raise UsageError("the input ends inside a frame; the items before it were put")
 
 
-def _prefix(part: bytes, separator: str, number: int) -> bytes:
+def _prefix(part: bytes, separator: str) -> bytes:
     key, found, _ = part.partition(os.fsencode(separator))
     if not found:
-        raise input_error(number, f"has no {separator!r} to mark the end of its key")
-    return checked_key(key, number)
+        raise InvalidEntry(f"has no {separator!r} to mark the end of its key")
+    return checked_key(key)
 
 
-def _field(value: Mapping[str, Any], path: str, number: int) -> bytes:
+def _field(value: Mapping[str, Any], path: str) -> bytes:
     found: Any = value
     for name in path.split("."):
         found = found.get(name) if isinstance(found, dict) else None
     if isinstance(found, int) and not isinstance(found, bool):
         found = str(found)
     if not isinstance(found, str):
-        raise input_error(
-            number, f"has no field {path!r} with a string or integer to use as its key"
-        )
+        raise InvalidEntry(f"has no field {path!r} with a string or integer to use as its key")
     try:
-        return checked_key(found.encode(), number)
+        return checked_key(found.encode())
     except UnicodeEncodeError:
-        raise input_error(number, f"has a field {path!r} that is not valid Unicode") from None
+        raise InvalidEntry(f"has a field {path!r} that is not valid Unicode") from None
 
 
-def checked_key(key: bytes, number: int) -> bytes:
-    """Return the deduplication key, or raise UsageError if its length is invalid."""
+def checked_key(key: bytes) -> bytes:
+    """Return the deduplication key, or raise InvalidEntry if its length is invalid."""
     if not 1 <= len(key) <= KEY_MAX:
-        raise input_error(number, f"has a key of {len(key)} bytes (must be 1 to {KEY_MAX:,})")
+        raise InvalidEntry(f"has a key of {len(key)} bytes (must be 1 to {KEY_MAX:,})")
     return key
 
 
-def parse_object(line: bytes, number: int) -> dict[str, Any]:
-    """Parse input line `number` as a JSON object, or raise UsageError."""
+def _parse_object(line: bytes) -> dict[str, Any]:
     try:
         value = json.loads(line)
     except (ValueError, RecursionError):
         value = None
     if not isinstance(value, dict):
-        raise input_error(number, "is not a JSON object")
+        raise InvalidEntry("is not a JSON object")
     return value
 
 
-def parse_entry(value: Mapping[str, Any], number: int, key_from: str | None = None) -> Entry:
-    """Convert a parsed JSON line to an entry, or raise UsageError."""
+def parse_entry(value: Mapping[str, Any], key_from: str | None = None) -> Entry:
+    """Convert a parsed JSON line to an entry, or raise InvalidEntry."""
     if value.get("ciphertext"):
-        raise input_error(number, "is ciphertext (read the source queue with --key-file)")
+        raise InvalidEntry("is ciphertext (read the source queue with --key-file)")
     codec = value.get("codec")
     if not isinstance(codec, str | None):
-        raise input_error(number, "has a codec that is not a string")
+        raise InvalidEntry("has a codec that is not a string")
     headers = value.get("headers")
-    problem = headers_problem(headers) if headers is not None else ""
-    if problem:
-        raise input_error(number, f"cannot be put: {problem}")
-    key = None if key_from is None else _field(value, key_from, number)
-    return Entry(_body(value, number), headers or None, key, _due_at(value, number), codec=codec)
+    if headers is not None and (problem := headers_problem(headers)):
+        raise InvalidEntry(f"cannot be put: {problem}")
+    key = None if key_from is None else _field(value, key_from)
+    return Entry(_body(value), headers or None, key, _due_at(value), codec=codec)
 
 
 def check_codec(source: str | None, target: str, allow_plaintext: bool = False) -> None:
@@ -281,33 +258,28 @@ def check_codec(source: str | None, target: str, allow_plaintext: bool = False) 
         )
 
 
-def _due_at(value: Mapping[str, Any], number: int) -> float | None:
+def _due_at(value: Mapping[str, Any]) -> float | None:
     found = value.get("due_at")
     if found is None:
         return None
     if not isinstance(found, (int, float)) or not 0 <= found <= time.time() + DURATION_MAX:
-        raise input_error(number, "has a due_at that is not a Unix time or is over 30 years away")
+        raise InvalidEntry("has a due_at that is not a Unix time or is over 30 years away")
     return found
 
 
-def _body(value: Mapping[str, Any], number: int) -> bytes:
+def _body(value: Mapping[str, Any]) -> bytes:
     given = [name for name in ("body", "body_base64") if name in value]
     if len(given) != 1:
-        raise input_error(number, "needs exactly one of body and body_base64")
+        raise InvalidEntry("needs exactly one of body and body_base64")
     text = value[given[0]]
     if not isinstance(text, str):
-        raise input_error(number, f"has a {given[0]} that is not a string")
+        raise InvalidEntry(f"has a {given[0]} that is not a string")
     try:
         return text.encode() if given == ["body"] else base64.b64decode(text, validate=True)
     except UnicodeEncodeError:
-        raise input_error(number, "has a body that is not valid Unicode") from None
+        raise InvalidEntry("has a body that is not valid Unicode") from None
     except ValueError:
-        raise input_error(number, "has a body_base64 that is not valid base64") from None
-
-
-def input_error(number: int, why: str) -> UsageError:
-    """Return the error for an invalid input line or frame."""
-    return UsageError(f"line {number} {why}; the lines before it were put")
+        raise InvalidEntry("has a body_base64 that is not valid base64") from None
 
 
 def headers_problem(headers: Any) -> str:
@@ -325,7 +297,17 @@ def headers_problem(headers: Any) -> str:
     return f"headers take more than {HEADERS_MAX:,} bytes" if size > HEADERS_MAX else ""
 
 
-def as_json(item: Any, body: bytes) -> dict[str, Any]:
+def location_of(item: Any, uuid: str) -> str:
+    """Return "UUID:SEQ" for an item in the queue `uuid`, or "" if the item has never moved.
+
+    An item keeps its id when it moves between queues. Its current location lets `import`
+    distinguish an item that has come back from a repeat of the same input.
+    """
+    origin, _, seq = item.id.split(":")
+    return "" if (origin, int(seq)) == (uuid, item.seq) else f"{uuid}:{item.seq}"
+
+
+def as_json(item: Any, body: bytes, uuid: str) -> dict[str, Any]:
     """Convert an Item or a Record to a JSON object, using base64 for a non-UTF-8 body or key."""
     value: dict[str, Any] = {
         "seq": item.seq,
@@ -342,21 +324,17 @@ def as_json(item: Any, body: bytes) -> dict[str, Any]:
     if item.key is not None:
         value.update(text_or_base64("key", item.key))
     value.update(text_or_base64("body", body))
+    if location := location_of(item, uuid):
+        value["location"] = location
     return value
 
 
-def write_item(
-    out: BinaryIO, item: Any, body: bytes, form: str, source: Source, **fields: str
-) -> None:
-    """Write one item without flushing. `fields` are added to a JSON line."""
+def write_item(out: BinaryIO, item: Any, body: bytes, form: str, uuid: str, **fields: str) -> None:
+    """Write one item of the queue `uuid` without flushing. `fields` are added to a JSON line."""
     if form == "jsonl":
-        text = json.dumps(as_json(item, body) | source.fields(item) | fields, ensure_ascii=False)
+        text = json.dumps(as_json(item, body, uuid) | fields, ensure_ascii=False)
         out.write(text.encode("utf-8", "surrogatepass") + b"\n")
-        return
-    if form == "u32":
-        out.write(struct.pack("<I", len(body)))
-    out.write(body)
-    if form == "lines":
-        out.write(b"\n")
-    elif form == "null":
-        out.write(b"\0")
+    elif form == "u32":
+        out.writelines((struct.pack("<I", len(body)), body))
+    else:
+        out.writelines((body, SEPARATORS[form]))

@@ -67,7 +67,7 @@ def _lines(now: sampling.Snapshot, past: Sequence[history.Sample]) -> Iterator[s
     yield '<meta name="viewport" content="width=device-width, initial-scale=1">'
     yield f"<title>{title}</title><style>{_STYLE}</style></head><body>"
     yield f"<h1>{title}</h1>"
-    when = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime())
+    when = output.utc_time(time.time())
     yield f'<p class="dim">mpqueue {html.escape(str(mpqueue.__version__))}, {when}</p>'
     if now.stats is None:
         reason = now.error or sampling.NOT_LIVE
@@ -83,7 +83,7 @@ def _lines(now: sampling.Snapshot, past: Sequence[history.Sample]) -> Iterator[s
     yield from _segments(now)
     yield from _losses(Path(now.queue))
     yield from _members(now)
-    yield from _all(now)
+    yield from _all_statistics(now.stats)
     yield "</body></html>"
 
 
@@ -208,51 +208,41 @@ def _losses(path: Path) -> Iterator[str]:
     if not rows:
         return
     yield f"<h2>Quarantined files: {len(rows)}</h2><table>"
-    yield "<tr><th>time</th><th>segment</th><th>offset</th><th>bytes</th></tr>"
+    yield _row("time", "segment", "offset", "bytes", tag="th")
     for match, size in rows:
-        when = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(int(match[1]) // 10**9))
-        offset = f"{int(match[3]):,}" if match[3] else "the whole file"
-        yield f"<tr><td>{when}</td><td>{int(match[2])}</td><td>{offset}</td><td>{size:,}</td></tr>"
+        offset = int(match[3]) if match[3] else "the whole file"
+        yield _row(output.utc_time(int(match[1]) // 10**9), str(int(match[2])), offset, size)
     yield "</table>"
 
 
 def _members(now: sampling.Snapshot) -> Iterator[str]:
     yield f"<h2>Members: {len(now.members)}</h2>"
-    yield '<div class="wide"><table><tr>'
-    names = (
-        "command",
-        "pid",
-        "role",
-        "state",
-        "put",
-        "queue full",
-        "waits",
-        "flushes",
-        "unflushed",
-    )
-    yield "".join(f"<th>{name}</th>" for name in names) + "</tr>"
+    yield '<div class="wide"><table>'
+    activity = ("put", "queue full", "waits", "flushes", "unflushed")
+    yield _row("command", "pid", "role", "state", *activity, tag="th")
     for member in sorted(now.members, key=lambda m: (not m.alive, not m.consumer, m.incarnation)):
-        cells = (
-            html.escape(output.printable(member.command)),
+        yield _row(
+            output.printable(member.command),
             str(member.pid),
             "consumer" if member.consumer else "producer",
             "alive" if member.alive else "dead",
-            *(f"{n:,}" for n in (member.items_enqueued, member.full, member.waits, member.flushes)),
+            *(member.items_enqueued, member.full, member.waits, member.flushes),
             output.human_bytes(member.unsynced_bytes),
         )
-        yield "<tr>" + "".join(f"<td>{cell}</td>" for cell in cells) + "</tr>"
     yield "</table></div>"
 
 
-def _all(now: sampling.Snapshot) -> Iterator[str]:
-    assert now.stats is not None
+def _all_statistics(stats: mpqueue.Stats) -> Iterator[str]:
     yield "<h2>All statistics</h2><table>"
-    for name, value in vars(now.stats).items():
-        if isinstance(value, mpqueue.Histogram):
-            continue
-        text = f"{value:,}" if type(value) is int else str(value)
-        yield f"<tr><td>{name}</td><td>{html.escape(text)}</td></tr>"
+    for name, value in vars(stats).items():
+        if not isinstance(value, mpqueue.Histogram):
+            yield _row(name, value)
     yield "</table>"
+
+
+def _row(*cells: object, tag: str = "td") -> str:
+    texts = (f"{cell:,}" if type(cell) is int else html.escape(str(cell)) for cell in cells)
+    return "<tr>" + "".join(f"<{tag}>{text}</{tag}>" for text in texts) + "</tr>"
 
 
 def _legend(entries: Iterable[tuple[str, str]]) -> str:

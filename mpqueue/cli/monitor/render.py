@@ -28,7 +28,7 @@ def width(default: int) -> int:
 
 def lines(renderable: RenderableType, columns: int) -> list[str]:
     """Lay out `renderable` in the given width, in color if stdout supports it."""
-    color = output.supports_ansi(sys.stdout) and not os.environ.get("NO_COLOR")
+    color = output.uses_color()
     buffer = io.StringIO()
     Console(
         file=buffer,

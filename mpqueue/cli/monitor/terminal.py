@@ -19,6 +19,7 @@ from rich.text import Text
 
 from mpqueue.cli.monitor import render, sampling
 from mpqueue.cli.support import output
+from mpqueue.cli.support.signals import SignalPipe
 
 CELLS = {
     "settled": ("s", "dim"),
@@ -173,14 +174,15 @@ def _sanitize(text: str) -> str:
 
 def show(paths: Sequence[str], interval: float) -> None:
     """Refresh the display every `interval` seconds until the user quits or interrupts it."""
-    with _Screen() as screen:
+    # A signal handler can interrupt a write to stdout, so only the main loop redraws the screen.
+    with SignalPipe(signal.SIGWINCH, signal.SIGTSTP) as signals, _Screen() as screen:
         before = [sampling.try_snapshot(path) for path in paths]
         changes = [sampling.change(old, old) for old in before]
         history = [deque[int](maxlen=_HISTORY_MAX) for _ in paths]
         due = time.monotonic() + min(interval, 0.2)  # Show the first rates quickly.
         while True:
             screen.draw(changes, interval)
-            if screen.wait(due - time.monotonic()):
+            if screen.wait(signals, due - time.monotonic()):
                 return
             if time.monotonic() >= due:
                 now = [sampling.try_snapshot(path) for path in paths]
@@ -197,24 +199,11 @@ class _Screen:
 
     def __enter__(self) -> _Screen:
         self._keyboard = sys.stdin.fileno() if sys.stdin.isatty() else None
-        # A handler can interrupt a write to stdout, so it must not write there itself. The
-        # handlers do nothing, and wait() reads the signal numbers from the wakeup pipe.
-        self._signals, self._wakeup = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-        self._old_wakeup = signal.set_wakeup_fd(self._wakeup, warn_on_full_buffer=False)
-        self._old_handlers = {
-            number: signal.signal(number, lambda *_: None)
-            for number in (signal.SIGWINCH, signal.SIGTSTP)
-        }
         self._set_up()
         return self
 
     def __exit__(self, *_: object) -> None:
         self._restore()
-        for number, handler in self._old_handlers.items():
-            signal.signal(number, handler)
-        signal.set_wakeup_fd(self._old_wakeup)
-        os.close(self._signals)
-        os.close(self._wakeup)
 
     def draw(self, changes: Sequence[sampling.Change], interval: float) -> None:
         """Redraw the screen, omitting the lines that do not fit."""
@@ -229,11 +218,11 @@ class _Screen:
         lines = [f"\x1b[K{line}" for line in lines[:-1]] + [f"\x1b[J{lines[-1]}"]
         print("\x1b[H" + "\n".join(lines), end="\x1b[H", flush=True)
 
-    def wait(self, seconds: float) -> bool:
+    def wait(self, signals: SignalPipe, seconds: float) -> bool:
         """Wait for a key press, a signal or the timeout. Return True if the user pressed q."""
-        watched = [fd for fd in (self._signals, self._keyboard) if fd is not None]
+        watched = [fd for fd in (signals.descriptor, self._keyboard) if fd is not None]
         ready, _, _ = select.select(watched, [], [], max(0.0, seconds))
-        if self._signals in ready and signal.SIGTSTP in os.read(self._signals, 512):
+        if signals.descriptor in ready and signal.SIGTSTP in signals.read():
             self._restore()
             os.kill(os.getpid(), signal.SIGSTOP)
             self._set_up()

@@ -5,23 +5,17 @@ from __future__ import annotations
 import argparse
 import os
 import re
-import warnings
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, NamedTuple
+from functools import partial
+from typing import Any, NamedTuple
 
-import mpqueue
-from mpqueue.cli.support.exit_codes import UsageError
-from mpqueue.cli.support.output import report
-
-if TYPE_CHECKING:
-    from mpqueue.codecs import Codec
+from mpqueue.cli.support import exit_codes
 
 DURATION_MAX = 1_000_000_000
 SIZE_MAX = COUNT_MAX = (1 << 63) - 1
 SEQ_MAX = (1 << 64) - 1
 
-_SECONDS = {"ns": 1e-9, "us": 1e-6, "ms": 1e-3, "": 1.0, "s": 1.0, "m": 60.0, "h": 3600.0}
-_SECONDS["d"] = 86400.0
+_SECONDS = {"ns": 1e-9, "us": 1e-6, "ms": 1e-3, "": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}
 _BYTES = {"": 1, "K": 1 << 10, "M": 1 << 20, "G": 1 << 30, "T": 1 << 40}
 
 
@@ -34,6 +28,13 @@ def duration(text: str) -> float:
     if seconds > DURATION_MAX:
         raise argparse.ArgumentTypeError(f"{text!r} is more than {DURATION_MAX} seconds")
     return seconds
+
+
+def positive_duration(text: str) -> float:
+    """Like `duration`, but reject zero."""
+    if seconds := duration(text):
+        return seconds
+    raise argparse.ArgumentTypeError(f"must be greater than zero, got {text!r}")
 
 
 def delays(text: str) -> tuple[float, ...]:
@@ -110,10 +111,7 @@ def _path(text: str) -> str:
 
 
 def _or_none(convert: Callable[[str], Any]) -> Callable[[str], Any]:
-    def optional(text: str) -> Any:
-        return None if text == "none" else convert(text)
-
-    return optional
+    return lambda text: None if text == "none" else convert(text)
 
 
 class Option(NamedTuple):
@@ -217,12 +215,10 @@ def environment_options() -> dict[str, Any]:
     """Parse queue options from MPQUEUE_DURABILITY, MPQUEUE_SEGMENT_SIZE and similar variables."""
     given = {}
     for name, option in OPTIONS.items():
-        text = os.environ.get("MPQUEUE_" + name.upper())
-        if text:
-            try:
+        variable = f"MPQUEUE_{name.upper()}"
+        if text := os.environ.get(variable):
+            with exit_codes.as_usage_error(argparse.ArgumentTypeError, prefix=f"{variable}: "):
                 given[name] = option.parse(text)
-            except (argparse.ArgumentTypeError, ValueError) as error:
-                raise UsageError(f"MPQUEUE_{name.upper()}: {error}") from None
     return given
 
 
@@ -261,36 +257,31 @@ def add_wait(
     parser: argparse.ArgumentParser, what: str = "wait while another process is the consumer"
 ) -> None:
     """Add --wait to a subcommand that needs an exclusive role, such as the consumer's."""
-    parser.add_argument(
-        "--wait",
-        metavar="TIME",
-        type=duration,
-        default=0.0,
-        help=f"how long to {what} (default: 0s)",
-    )
+    add_time(parser, "--wait", f"how long to {what}", default="0s")
 
 
-def open_queue(path: str) -> mpqueue.Queue:
-    """Open an existing queue in raw mode, where items are bytes regardless of the codec."""
-    return mpqueue.Queue(path, create=False, raw=True)
+def add_start(parser: argparse.ArgumentParser) -> None:
+    """Add --from to a subcommand that reads items directly from the files."""
+    text = "start at this sequence number (default: the oldest item)"
+    parser.add_argument("--from", dest="start", metavar="SEQ", type=seq, help=text)
 
 
-def create_queue(
-    path: str, given: Mapping[str, Any], codec: Codec[Any] | None = None
-) -> mpqueue.Queue[Any]:
-    """Create or open a queue with the parsed options `given`, and report any that are ignored.
+def add_durability(parser: argparse.ArgumentParser) -> None:
+    """Add --durability to a subcommand that creates a temporary queue."""
+    text = "durability policy: sync, group, interval[:50ms] or none"
+    add_option(parser, "--durability", text, type=durability, metavar="POLICY", default="group")
 
-    Pass `codec` for an encrypted queue. Otherwise the queue is opened in raw mode.
-    An invalid option raises UsageError.
+
+def add_option(parser: argparse.ArgumentParser, flag: str, text: str, **settings: Any) -> None:
+    """Add an option with the help `text`, followed by its default if it has one.
+
+    Write the default as a user would, for example "20ms". argparse converts it like any value.
     """
-    try:
-        values = option_values(given)
-        with warnings.catch_warnings(action="always", category=RuntimeWarning):
-            warnings.showwarning = lambda message, *_, **__: report(f"warning: {message}")
-            if codec is not None:
-                return mpqueue.Queue(path, **{**values, "codec": codec})
-            return mpqueue.Queue(path, raw=True, **values)
-    except mpqueue.MpqueueError:
-        raise
-    except (TypeError, ValueError) as error:
-        raise UsageError(str(error)) from None
+    if "default" in settings:
+        text += f" (default: {settings['default']})".replace("%", "%%")
+    parser.add_argument(flag, help=text, **settings)
+
+
+add_time = partial(add_option, type=duration, metavar="TIME")
+add_size = partial(add_option, type=size, metavar="SIZE")
+add_count = partial(add_option, type=positive_int, metavar="N")

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Iterator
+
 from mpqueue import exceptions
 
 OK = 0
@@ -46,6 +49,17 @@ class UsageError(Exception):
 
 class WorkerFailed(Exception):
     """A child process of the subcommand failed."""
+
+
+@contextlib.contextmanager
+def as_usage_error(*kinds: type[Exception], prefix: str = "") -> Iterator[None]:
+    """Convert the given exceptions to UsageError. An MpqueueError keeps its own exit code."""
+    try:
+        yield
+    except exceptions.MpqueueError:
+        raise
+    except kinds as error:
+        raise UsageError(f"{prefix}{error}") from None
 
 
 def for_error(error: BaseException) -> int:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import mpqueue
 from mpqueue import _native
 from mpqueue._model import extension, layout
-from mpqueue.cli.support import arguments, exit_codes, output
+from mpqueue.cli.support import arguments, exit_codes, output, queues
 from mpqueue.exceptions import CodecError, KeyMismatch
 
 if TYPE_CHECKING:
@@ -60,11 +60,6 @@ def is_encrypted(name: str) -> bool:
     return name.endswith(_AES)
 
 
-def encrypted_name(name: str) -> str:
-    """Return the codec name with encryption as its outermost layer."""
-    return name if is_encrypted(name) else name + _AES
-
-
 def codec(name: str, key_file: str) -> Aes[Any]:
     """Return a codec that applies only the encryption layer of the codec `name`.
 
@@ -74,10 +69,8 @@ def codec(name: str, key_file: str) -> Aes[Any]:
 
     inner = Bytes()
     inner.name = name.removesuffix(_AES)
-    try:
+    with exit_codes.as_usage_error(ImportError, TypeError, ValueError):
         return Aes(inner, key_file=key_file)
-    except (ImportError, TypeError, ValueError) as error:
-        raise exit_codes.UsageError(str(error)) from None
 
 
 def stored_codec(path: str) -> str:
@@ -88,7 +81,7 @@ def stored_codec(path: str) -> str:
 def _parent_queue(path: str) -> str | None:
     """If `path` is a dead-letter queue, return the path of the queue that it belongs to."""
     parent, name = os.path.split(os.path.realpath(path))
-    return parent if name == "dead" and os.path.exists(os.path.join(parent, "meta")) else None
+    return parent if name == "dead" and queues.exists(parent) else None
 
 
 def open_queue(path: str, key_file: str | None) -> mpqueue.Queue[bytes]:
@@ -96,7 +89,7 @@ def open_queue(path: str, key_file: str | None) -> mpqueue.Queue[bytes]:
     name = stored_codec(path)
     check(path, name, key_file)
     if key_file is None:
-        return arguments.open_queue(path)
+        return queues.open_raw(path)
     if parent := _parent_queue(path):
         raise exit_codes.UsageError(
             f"{path}: encrypted dead letters cannot be consumed directly; read them with "
@@ -105,20 +98,26 @@ def open_queue(path: str, key_file: str | None) -> mpqueue.Queue[bytes]:
     return mpqueue.Queue(path, create=False, codec=codec(name, key_file))
 
 
+def create(path: str, key_file: str | None, options: dict[str, Any]) -> mpqueue.Queue[Any]:
+    """Like `queues.create`, but add encryption to the codec if a key file is given."""
+    if key_file is None:
+        return queues.create(path, options)
+    aes = codec(options.get("codec", "bytes"), key_file)
+    return queues.create(path, {**options, "codec": aes}, raw=False)
+
+
 def open_or_create(path: str, key_file: str | None, **defaults: Any) -> mpqueue.Queue[Any]:
     """Like `open_queue`, but create a missing queue and report that on stderr.
 
     The options of a new queue come from the environment, falling back to `defaults`.
     """
-    exists = os.path.exists(os.path.join(path, "meta"))
-    options = {} if exists else {**defaults, **arguments.environment_options()}
-    name = stored_codec(path) if exists else options.get("codec", "bytes")
-    if exists or key_file is None:
-        check(path, name, key_file)
-    aes = None if key_file is None else codec(encrypted_name(name), key_file)
-    queue = arguments.create_queue(path, options, aes)
-    if not exists:
-        output.report(f"{queue.path}: created a new queue")
+    if queues.exists(path):
+        return open_queue(path, key_file)
+    options = defaults | arguments.environment_options()
+    if key_file is None:
+        check(path, options.get("codec", "bytes"), None)
+    queue = create(path, key_file, options)
+    output.report(f"{queue.path}: created a new queue")
     return queue
 
 
@@ -147,9 +146,9 @@ def reader(view: Inspection, key_file: str | None) -> Decryptor | None:
         with mpqueue.inspect(parent) as parent_view:
             return reader(parent_view, key_file)
     aes = codec(name, key_file)
-    look = (meta.files_uuid, name, meta.keys, meta.dedup_mask)
-    aes.ring.verify(look, path)
-    return Decryptor(aes.bind(meta.files_uuid), FieldCipher(aes.ring, look))
+    key_state = (meta.files_uuid, name, meta.keys, meta.dedup_mask)
+    aes.ring.verify(key_state, path)
+    return Decryptor(aes.bind(meta.files_uuid), FieldCipher(aes.ring, key_state))
 
 
 def decrypted_body(record: Record | DeadLetter, decryptor: Decryptor | None) -> bytes:

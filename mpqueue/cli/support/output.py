@@ -8,6 +8,7 @@ import os
 import stat
 import sys
 import tempfile
+import time
 from collections.abc import Iterator
 from typing import Any, TextIO
 
@@ -73,19 +74,16 @@ def replace_file(path: str, text: str) -> None:
     directory, name = os.path.split(path)
     # The suffix keeps node_exporter, which reads every *.prom file, away from the temporary file.
     with attribute_errors_to(path):
-        descriptor, temporary = tempfile.mkstemp(
-            prefix=f".{name}.", suffix=".tmp", dir=directory or "."
-        )
-    try:
-        with attribute_errors_to(path):
-            with open(descriptor, "w", encoding="utf-8", errors="strict") as file:
+        descriptor, temporary = tempfile.mkstemp(".tmp", f".{name}.", directory or ".")
+        try:
+            with open(descriptor, "w", encoding="utf-8") as file:
                 os.fchmod(descriptor, 0o644)  # The reader usually runs as another user.
                 file.write(text)
             os.replace(temporary, path)
-    except BaseException:
-        with contextlib.suppress(OSError):
-            os.unlink(temporary)
-        raise
+        except BaseException:
+            with contextlib.suppress(OSError):
+                os.unlink(temporary)
+            raise
 
 
 def print_json(value: Any) -> None:
@@ -98,11 +96,14 @@ def supports_ansi(stream: TextIO) -> bool:
     return stream.isatty() and os.environ.get("TERM", "dumb") not in ("dumb", "")
 
 
+def uses_color() -> bool:
+    """Return whether stdout supports color and NO_COLOR is not set."""
+    return supports_ansi(sys.stdout) and not os.environ.get("NO_COLOR")
+
+
 def color(text: str, code: str) -> str:
-    """Apply an ANSI color to `text` if stdout supports it and NO_COLOR is not set."""
-    if os.environ.get("NO_COLOR") or not supports_ansi(sys.stdout):
-        return text
-    return f"\x1b[{code}m{text}\x1b[0m"
+    """Apply an ANSI color to `text` if color is enabled."""
+    return f"\x1b[{code}m{text}\x1b[0m" if uses_color() else text
 
 
 def print_table(rows: list[tuple[str, Any]]) -> None:
@@ -114,11 +115,10 @@ def print_table(rows: list[tuple[str, Any]]) -> None:
 
 def human_bytes(value: float) -> str:
     """Format a byte count, for example as "1.5 MiB"."""
-    for unit in ("B", "KiB", "MiB", "GiB"):
-        if value < 1024 or unit == "GiB":
-            return f"{value:.0f} {unit}" if unit == "B" else f"{value:.1f} {unit}"
-        value /= 1024
-    raise AssertionError
+    for unit, size in (("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)):
+        if value >= size:
+            return f"{value / size:.1f} {unit}"
+    return f"{value:.0f} B"
 
 
 def item_name(identity: str) -> str:
@@ -127,6 +127,11 @@ def item_name(identity: str) -> str:
     Unlike the current sequence number, this survives retries and dead-lettering.
     """
     return identity.rpartition(":")[2]
+
+
+def utc_time(seconds: float) -> str:
+    """Format a Unix time as a date and time in UTC."""
+    return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(seconds))
 
 
 def human_time(seconds: float) -> str:

@@ -37,12 +37,9 @@ class Notifier:
         """Send assignments such as `READY=1` or `STOPPING=1`, ignoring delivery errors."""
         if not self._address:
             return
-        with (
-            contextlib.suppress(OSError),
-            socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as sender,
-        ):
-            sender.settimeout(1.0)
-            sender.sendto("\n".join(assignments).encode(), self._address)
+        with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
+            sock.settimeout(1.0)
+            sock.sendto("\n".join(assignments).encode(), self._address)
 
     def heartbeat(self, status: str = "") -> None:
         """Ping the watchdog if a ping is due, and send a changed status at most once per second."""

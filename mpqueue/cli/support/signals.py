@@ -1,4 +1,4 @@
-"""Turn SIGINT and SIGTERM into exceptions while a subcommand runs."""
+"""Deliver signals to a subcommand, either as exceptions or through a pipe."""
 
 from __future__ import annotations
 
@@ -7,12 +7,45 @@ import signal
 import sys
 import time
 from types import FrameType
+from typing import Self
 
 from mpqueue.cli.support import exit_codes
 from mpqueue.cli.support.watchdog import watchdog
 
 DUPLICATE_WINDOW_S = 0.1
 """Signals this close together count as one. timeout(1) signals both its child and its group."""
+
+
+def not_ignored(*numbers: int) -> list[int]:
+    """Filter out ignored signals, which must stay ignored under nohup and in background jobs."""
+    return [number for number in numbers if signal.getsignal(number) is not signal.SIG_IGN]
+
+
+class SignalPipe:
+    """Context manager in which the given signals make `descriptor` readable."""
+
+    def __init__(self, *numbers: int) -> None:
+        self._numbers = numbers
+
+    def __enter__(self) -> Self:
+        self.descriptor, self._write_fd = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
+        self._previous_fd = signal.set_wakeup_fd(self._write_fd, warn_on_full_buffer=False)
+        self._previous = {number: signal.signal(number, self._handle) for number in self._numbers}
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        for number, handler in self._previous.items():
+            signal.signal(number, handler)
+        signal.set_wakeup_fd(self._previous_fd)
+        os.close(self.descriptor)
+        os.close(self._write_fd)
+
+    def read(self) -> bytes:
+        """Return the numbers of the signals that arrived. `descriptor` must be readable."""
+        return os.read(self.descriptor, 4096)
+
+    def _handle(self, number: int, frame: FrameType | None) -> None:
+        """Do nothing by default. The interpreter writes the signal number to the pipe."""
 
 
 class Interrupts:
@@ -22,11 +55,8 @@ class Interrupts:
 
     def __enter__(self) -> None:
         self._hook = sys.unraisablehook
-        self._previous = {
-            number: signal.getsignal(number)
-            for number in (signal.SIGINT, signal.SIGTERM)
-            if signal.getsignal(number) is not signal.SIG_IGN
-        }
+        numbers = not_ignored(signal.SIGINT, signal.SIGTERM)
+        self._previous = {number: signal.getsignal(number) for number in numbers}
         sys.unraisablehook = self._unraisable
         for number in self._previous:
             signal.signal(number, self._raise)

@@ -52,10 +52,8 @@ class StartBarrier:
         self._arrivals, self._arrive = os.pipe()
         self._start, self._go = os.pipe()
 
-    def __enter__(self) -> StartBarrier:
-        return self
-
-    def __exit__(self, *_: object) -> None:
+    def close(self) -> None:
+        """Close the pipes."""
         for descriptor in (self._arrivals, self._arrive, self._start, self._go):
             os.close(descriptor)
 

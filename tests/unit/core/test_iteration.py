@@ -17,7 +17,6 @@ import mpqueue
 from conftest import OpenQueue
 from mpqueue.aio import AsyncQueue
 from mpqueue.cli.commands.get import _ItemWriter
-from mpqueue.cli.formats.framing import Source
 from mpqueue.stores import MemoryStore, StoreQueue
 
 Filled = Callable[..., tuple[Any, Any]]
@@ -207,5 +206,5 @@ def test_the_get_command_skips_only_the_undecodable_item(open_queue: OpenQueue) 
     with q.consumer() as c:
         earlier, undecodable = c.reserve_many(2)
         earlier.release()
-        _ItemWriter(c, Source(q.uuid, "json"), "lines", "skip", single=False).write([undecodable])
+        _ItemWriter(c, "lines", "skip", single=False).write([undecodable])
         assert [item.value for item in c.drain(ack="on_read")] == [1]

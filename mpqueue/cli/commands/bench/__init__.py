@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 import os
 import platform
@@ -17,7 +18,7 @@ from typing import Any
 import mpqueue
 from mpqueue.cli.commands.bench import report
 from mpqueue.cli.commands.doctor import filesystem
-from mpqueue.cli.support import arguments, exit_codes, output, subprocesses
+from mpqueue.cli.support import arguments, exit_codes, output, queues, subprocesses
 
 EXAMPLES = """\
 mpqueue bench /var/spool
@@ -59,16 +60,10 @@ def configure(parser: argparse.ArgumentParser) -> None:
         metavar="N",
         help=f"items per put call, up to {BATCH_MAX:,} (default: 1)",
     )
-    parser.add_argument(
-        "--durability",
-        type=arguments.durability,
-        default=("group", None),
-        metavar="D",
-        help="durability policy: sync, group, interval[:50ms] or none (default: group)",
-    )
+    arguments.add_durability(parser)
     parser.add_argument(
         "--seconds",
-        type=_positive_duration,
+        type=arguments.positive_duration,
         default=3.0,
         metavar="TIME",
         help="duration of the benchmark (default: 3s)",
@@ -76,23 +71,16 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--json", action="store_true", help="print the results as JSON")
 
 
-def _positive_duration(text: str) -> float:
-    seconds = arguments.duration(text)
-    if seconds == 0:
-        raise argparse.ArgumentTypeError(f"must be greater than zero, got {text!r}")
-    return seconds
-
-
 def run(args: argparse.Namespace) -> int:
     """Benchmark a new queue, delete it and print the results."""
     load = round(os.getloadavg()[0], 1)
     with tempfile.TemporaryDirectory(prefix="mpqueue-bench-") as name:
         path = args.path or str(Path(name) / "queue")
-        if os.path.exists(os.path.join(path, "meta")):
+        if queues.exists(path):
             raise exit_codes.UsageError(f"{path} already contains a queue; choose another path")
         if os.path.isdir(path):  # Keep the directory itself, and whatever it contains.
             path = tempfile.mkdtemp(prefix="mpqueue-bench-", dir=path)
-        with arguments.create_queue(path, {"durability": args.durability}) as queue:
+        with queues.create(path, {"durability": args.durability}) as queue:
             max_item = queue.options.max_item
         try:
             if args.size > max_item:
@@ -121,7 +109,7 @@ def _readable(value: Any) -> str:
 
 def _measure(path: str, work: Path, args: argparse.Namespace) -> dict[str, Any]:
     consumer = subprocesses.start(_consume, path, work / "consumer")
-    with subprocesses.StartBarrier() as barrier:
+    with contextlib.closing(subprocesses.StartBarrier()) as barrier:
         load = (barrier, args.size, args.batch, args.seconds)
         producers = [
             subprocesses.start(_produce, path, work / f"producer-{index}", *load)

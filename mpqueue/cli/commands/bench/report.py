@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import statistics
+import tempfile
 import time
 from collections.abc import Iterator
 from typing import Any
@@ -23,10 +24,9 @@ _GUARANTEES = {
 
 def flush_us(directory: str) -> float:
     """Return the median time of a small write followed by fdatasync, in microseconds."""
-    path = os.path.join(directory, f".mpqueue-bench-{os.getpid()}")
     times: list[float] = []
-    fd = os.open(path, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o600)
-    try:
+    with tempfile.NamedTemporaryFile(prefix=".mpqueue-bench-", dir=directory) as file:
+        fd = file.fileno()
         os.posix_fallocate(fd, 0, _RECORD * _PROBES)
         os.fsync(fd)
         end = time.perf_counter() + _PROBE_SECONDS
@@ -34,9 +34,6 @@ def flush_us(directory: str) -> float:
             os.pwrite(fd, b"\1" * _RECORD, _RECORD * len(times))
             os.fdatasync(fd)
             times.append(time.perf_counter() - start)
-    finally:
-        os.close(fd)
-        os.unlink(path)
     return statistics.median(times) * 1e6
 
 

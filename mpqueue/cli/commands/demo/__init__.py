@@ -21,10 +21,13 @@ from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any
 
+from rich.console import Console
+from rich.progress import BarColumn, Progress
+
 import mpqueue
 from mpqueue.cli.commands.demo import workers
 from mpqueue.cli.commands.demo.workers import Job, Ledger
-from mpqueue.cli.support import arguments, exit_codes, output, subprocesses
+from mpqueue.cli.support import arguments, exit_codes, output, queues, subprocesses
 
 EXAMPLES = """\
 mpqueue demo
@@ -43,13 +46,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         nargs="*",
         help="text files to enqueue, one item per line (default: the Python standard library)",
     )
-    parser.add_argument(
-        "--durability",
-        type=arguments.durability,
-        default=("group", None),
-        metavar="D",
-        help="durability policy: sync, group, interval[:50ms] or none (default: group)",
-    )
+    arguments.add_durability(parser)
     parser.add_argument(
         "--batch",
         type=arguments.positive_int,
@@ -74,9 +71,9 @@ def run(args: argparse.Namespace) -> int:
     with tempfile.TemporaryDirectory(prefix="mpqueue-demo-") as name:
         work = Path(name)
         path = args.path or str(work / "queue")
-        if os.path.exists(os.path.join(path, "meta")):
+        if queues.exists(path):
             raise exit_codes.UsageError(f"{path} already contains a queue; choose another path")
-        arguments.create_queue(path, {"durability": args.durability}).close()
+        queues.create(path, {"durability": args.durability}).close()
         shares = [files[index::PRODUCERS] for index in range(PRODUCERS)]
         try:
             oracle = [workers.digests_of(share) for share in shares]
@@ -98,12 +95,8 @@ def run(args: argparse.Namespace) -> int:
 
 def library_files() -> list[Path]:
     """Return the source files of the running interpreter's standard library."""
-    root = Path(os.__file__).parent
-    return [
-        file
-        for file in sorted(root.rglob("*.py"))
-        if "site-packages" not in file.parts and file.is_file()
-    ]
+    files = sorted(Path(os.__file__).parent.rglob("*.py"))
+    return [file for file in files if "site-packages" not in file.parts and file.is_file()]
 
 
 class Demo:
@@ -116,6 +109,7 @@ class Demo:
         self._total = sum(job.totals)
         self._ledgers = [Ledger(job.work, index) for index in range(PRODUCERS)]
         self._kills = {"producer": 0, "consumer": 0}
+        job.log.touch()
 
     def run(self) -> dict[str, Any]:
         """Run until all lines are consumed and return the results."""
@@ -132,8 +126,8 @@ class Demo:
         with _progress(self._total) as show_progress:
             while consumer.exitcode is None or not sealed:
                 wait([p.sentinel for p in (*producers, consumer) if p.exitcode is None], 0.05)
-                delivered = self._delivered()
-                show_progress(self._pushed()[1], delivered)
+                delivered = self._job.log.stat().st_size // workers.RECORD.size
+                show_progress(self._put_counts()[1], delivered)
                 # Kill each victim, at an arbitrary instruction, after a third of its work.
                 own = self._ledgers[VICTIM].read()[1]
                 if 3 * own >= totals[VICTIM] > 1 and not self._kills["producer"]:
@@ -146,47 +140,29 @@ class Demo:
                     with mpqueue.Queue(self._job.queue, create=False) as queue:
                         queue.seal()
                     sealed = True
-                self._check(producers, consumer, sealed)
+                subprocesses.check(producers, "producer")
+                subprocesses.check([consumer], "consumer")
         return self._result(time.monotonic() - started)
 
     def _start(self, work: Any, *values: Any) -> BaseProcess:
         return subprocesses.start(work, self._job, *values)
 
     def _kill(self, process: BaseProcess, role: str) -> None:
-        assert process.pid is not None
-        with suppress(ProcessLookupError):
-            os.kill(process.pid, signal.SIGKILL)
+        process.kill()
         process.join()
         self._kills[role] += process.exitcode == -signal.SIGKILL
 
-    @staticmethod
-    def _check(producers: list[BaseProcess], consumer: BaseProcess, sealed: bool) -> None:
-        """Raise WorkerFailed if a worker exited unexpectedly."""
-        subprocesses.check(producers, "producer")
-        subprocesses.check([consumer], "consumer")
-        if consumer.exitcode == 0 and not sealed:
-            raise exit_codes.WorkerFailed(
-                f"consumer {consumer.pid} exited before the queue was sealed"
-            )
-
-    def _pushed(self) -> tuple[int, int]:
-        numbers = [ledger.read() for ledger in self._ledgers]
-        return sum(number[0] for number in numbers), sum(number[1] for number in numbers)
-
-    def _delivered(self) -> int:
-        try:
-            size = workers.log_path(self._job.work).stat().st_size
-        except FileNotFoundError:
-            return 0
-        return size // workers.RECORD.size
+    def _put_counts(self) -> tuple[int, int]:
+        """Return the total numbers of attempted and accepted lines."""
+        attempted, accepted = zip(*(ledger.read() for ledger in self._ledgers), strict=True)
+        return sum(attempted), sum(accepted)
 
     def _result(self, seconds: float) -> dict[str, Any]:
         """Read the consumer's log and account for every input line."""
         seen = [bytearray(total) for total in self._job.totals]
         seqs: set[int] = set()
         delivered = repeated = twice = altered = 0
-        log = workers.log_path(self._job.work)
-        data = log.read_bytes() if log.exists() else b""
+        data = self._job.log.read_bytes()
         data = data[: len(data) - len(data) % workers.RECORD.size]
         for seq, number, producer, intact in workers.RECORD.iter_unpack(data):
             delivered += 1
@@ -201,12 +177,12 @@ class Demo:
             else:
                 seen[producer][number] = 1
         lost = sum(marks.count(0) for marks in seen)
-        pushed, accepted = self._pushed()
+        attempted, accepted = self._put_counts()
         with mpqueue.Queue(self._job.queue, create=False) as queue:
             stats = queue.stats()
         return {
             "lines": self._total,
-            "pushed": pushed,
+            "pushed": attempted,
             "accepted": accepted,
             "accepted_unheard": twice,
             "delivered": delivered,
@@ -239,9 +215,6 @@ def _progress(total: int) -> Iterator[Callable[[int, int], None]]:
 
         yield log
         return
-
-    from rich.console import Console
-    from rich.progress import BarColumn, Progress
 
     # Workers are forked while the bars are shown, so rich must not start a thread or replace the
     # standard streams.

@@ -14,6 +14,7 @@ import time
 from array import array
 from collections.abc import Iterable, Iterator
 from hashlib import blake2b
+from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
@@ -32,6 +33,11 @@ class Job(NamedTuple):
     files: list[list[Path]]
     totals: list[int]
     batch: int
+
+    @property
+    def log(self) -> Path:
+        """The consumer's delivery log."""
+        return self.work / "delivered"
 
 
 def lines_of(files: Iterable[Path]) -> Iterator[bytes]:
@@ -61,24 +67,16 @@ class Ledger:
 
     def __init__(self, work: Path, producer: int) -> None:
         """Open the ledger, creating it if necessary."""
-        self._descriptor = os.open(
-            work / f"ledger-{producer}", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600
-        )
+        self._descriptor = os.open(work / f"ledger-{producer}", os.O_RDWR | os.O_CREAT, 0o600)
 
     def read(self) -> tuple[int, int]:
         """Return the numbers of attempted and accepted lines."""
         data = os.pread(self._descriptor, _LEDGER.size, 0)
-        pushed, accepted = _LEDGER.unpack(data) if data else (0, 0)
-        return int(pushed), int(accepted)
+        return _LEDGER.unpack(data) if data else (0, 0)
 
-    def write(self, pushed: int, accepted: int) -> None:
+    def write(self, attempted: int, accepted: int) -> None:
         """Update both counts in one small write, which SIGKILL cannot leave half done."""
-        os.pwrite(self._descriptor, _LEDGER.pack(pushed, accepted), 0)
-
-
-def log_path(work: Path) -> Path:
-    """Return the path of the consumer's delivery log."""
-    return work / "delivered"
+        os.pwrite(self._descriptor, _LEDGER.pack(attempted, accepted), 0)
 
 
 def produce(job: Job, producer: int, stop_at: int) -> None:
@@ -87,21 +85,16 @@ def produce(job: Job, producer: int, stop_at: int) -> None:
     Unless `stop_at` is negative, pause after that many lines and wait to be killed.
     """
     ledger = Ledger(job.work, producer)
-    pushed, accepted = ledger.read()
+    attempted, accepted = ledger.read()
+    lines = islice(enumerate(lines_of(job.files[producer])), accepted, job.totals[producer])
+    bodies = (TAG.pack(producer, number) + line for number, line in lines)
     with mpqueue.Queue(job.queue, create=False) as queue:
-        batch: list[bytes] = []
-        for number, line in enumerate(lines_of(job.files[producer])):
-            if number < accepted:
-                continue
-            batch.append(TAG.pack(producer, number) + line)
-            if len(batch) < job.batch and number + 1 < job.totals[producer]:
-                continue
-            pushed += len(batch)
-            ledger.write(pushed, accepted)
+        while batch := list(islice(bodies, job.batch)):
+            attempted += len(batch)
+            ledger.write(attempted, accepted)
             queue.put_many(batch, atomic=False)
             accepted += len(batch)
-            ledger.write(pushed, accepted)
-            batch = []
+            ledger.write(attempted, accepted)
             if 0 <= stop_at <= accepted:
                 _wait_to_be_killed()
 
@@ -112,7 +105,7 @@ def consume(job: Job, digests: list[array[int]], stop_at: int) -> None:
     Unless `stop_at` is negative, pause after that many items and wait to be killed.
     """
     parent = os.getppid()
-    log = os.open(log_path(job.work), os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    log = os.open(job.log, os.O_WRONLY | os.O_APPEND)
     written = os.fstat(log).st_size // RECORD.size
     with mpqueue.Queue(job.queue, create=False) as queue, queue.consumer(wait=30) as consumer:
         while os.getppid() == parent:

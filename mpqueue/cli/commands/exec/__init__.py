@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import argparse
-import selectors
+import contextlib
 import shutil
 
 from mpqueue._util.process_reaper import ProcessReaper
@@ -52,7 +52,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         help="pass up to N ready items to each command, as lines unless another format is given; "
         "a failed batch is split in half and retried (default: one item with no separator)",
     )
-    framing.add_format(parser, None, ("lines", "null", "jsonl", "frame"))
+    framing.add_format(parser, None)
     parser.add_argument(
         "--max-attempts",
         metavar="N",
@@ -70,7 +70,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--timeout",
         metavar="TIME",
-        type=_above_zero,
+        type=arguments.positive_duration,
         help="send SIGTERM to a command's process group after this time (default: no limit)",
     )
     parser.add_argument(
@@ -96,13 +96,6 @@ def configure(parser: argparse.ArgumentParser) -> None:
     key_file.add_key_file(parser)
 
 
-def _above_zero(text: str) -> float:
-    seconds = arguments.duration(text)
-    if seconds == 0:
-        raise argparse.ArgumentTypeError(f"the timeout must be above 0, not {text!r}")
-    return seconds
-
-
 def run(args: argparse.Namespace) -> int:
     """Run the worker until it stops. Exit with 9 if any item was dead-lettered."""
     if not args.command:
@@ -114,12 +107,8 @@ def run(args: argparse.Namespace) -> int:
         key_file.open_queue(args.path, args.key_file) as queue,
         queue.consumer(wait=args.wait, views=True) as consumer,
         Signals() as signals,
-        selectors.PollSelector() as selector,
         ProcessReaper() as reaper,
+        contextlib.closing(Worker(args, queue, consumer, signals, reaper, notifier)) as worker,
     ):
-        worker = Worker(args, queue, consumer, signals, selector, reaper, notifier)
-        try:
-            worker.run()
-        finally:
-            worker.close()
+        worker.run()
     return worker.exit_code()

@@ -16,17 +16,13 @@ from mpqueue.cli.commands.exec.stderr_relay import StderrRelay
 
 PREFIX = b"MPQUEUE_H_"
 VARIABLES = ("ID", "SEQ", "ATTEMPT", "ENQUEUED_AT", "SOURCE", "KEY", "HEADERS", "COUNT")
+_NAMES = frozenset(f"MPQUEUE_{name}".encode() for name in VARIABLES)
 
 
-def base_environment(base: Mapping[bytes, bytes], path: str) -> dict[bytes, bytes]:
+def base_environment(path: str) -> dict[bytes, bytes]:
     """Return the environment for all commands, without item variables from an enclosing exec."""
-    found = {
-        name: value
-        for name, value in base.items()
-        if not name.startswith(PREFIX) and name not in _NAMES
-    }
-    found[b"MPQUEUE_SOURCE"] = os.fsencode(path)
-    return found
+    names = (name for name in os.environb if not name.startswith(PREFIX) and name not in _NAMES)
+    return {name: os.environb[name] for name in names} | {b"MPQUEUE_SOURCE": os.fsencode(path)}
 
 
 def item_environment(item: mpqueue.Item) -> dict[bytes, bytes]:
@@ -54,9 +50,6 @@ def item_environment(item: mpqueue.Item) -> dict[bytes, bytes]:
     return found
 
 
-_NAMES = frozenset(f"MPQUEUE_{name}".encode() for name in VARIABLES)
-
-
 class Command:
     """A running command and the items that it is processing."""
 
@@ -79,25 +72,25 @@ class Command:
         self.deadline: float | None = None
         """The monotonic time at which to send the next SIGTERM or SIGKILL."""
         self.pipe = relay.open_pipe()
-        stdin = -1
         try:
-            stdin = _memory_file(body)
-            self._process = subprocess.Popen(
-                argv,
-                stdin=stdin,
-                stderr=self.pipe.writing,
-                env={**environ, TOKEN_VARIABLE: reaper.token},
-                process_group=0,
-                # The reaper's pipe must stay open until exec(), when O_CLOEXEC closes it.
-                close_fds=False,
-            )
+            # The input is an in-memory file. A pipe would block if the command did not read it.
+            with open(os.memfd_create("mpqueue-item"), "wb") as stdin:
+                stdin.write(body)
+                stdin.seek(0)
+                self._process = subprocess.Popen(
+                    argv,
+                    stdin=stdin,
+                    stderr=self.pipe.writing,
+                    env={**environ, TOKEN_VARIABLE: reaper.token},
+                    process_group=0,
+                    # The reaper's pipe must stay open until exec(), when O_CLOEXEC closes it.
+                    close_fds=False,
+                )
         except BaseException:
             relay.close_pipe(self.pipe)
             raise
         finally:
             os.close(self.pipe.writing)
-            if stdin >= 0:
-                os.close(stdin)
         self.pid = self._process.pid
         """The process id, which is also the process group id."""
         reaper.toggle(self.pid)
@@ -123,17 +116,3 @@ class Command:
         self.pipe.read()
         self._reaper.toggle(self.pid)
         return self._process.wait()
-
-
-def _memory_file(body: bytes | memoryview) -> int:
-    """Return an in-memory file with `body`. A pipe would block if the command did not read it."""
-    descriptor = os.memfd_create("mpqueue-item")
-    try:
-        rest = memoryview(body)
-        while len(rest):
-            rest = rest[os.write(descriptor, rest) :]
-        os.lseek(descriptor, 0, os.SEEK_SET)
-    except BaseException:
-        os.close(descriptor)
-        raise
-    return descriptor

@@ -7,14 +7,14 @@ pipes, but the worker continues to handle timeouts, leases and signals.
 from __future__ import annotations
 
 import os
-import selectors
+from collections.abc import Callable, Iterator
+from select import PIPE_BUF, POLLIN, POLLOUT
 
 from mpqueue.cli.support import output
 
 STDERR = 2
 CHUNK = 1 << 16  # The default capacity of a pipe.
-ATOMIC = 4096  # A writable pipe accepts this many bytes without blocking (PIPE_BUF).
-FULL = 1 << 18
+BUFFER_MAX = 1 << 18
 TAIL = 400
 
 
@@ -46,8 +46,7 @@ class StderrPipe:
 class StderrRelay:
     """Writes the commands' stderr and the worker's own messages to stderr in arrival order."""
 
-    def __init__(self, selector: selectors.BaseSelector) -> None:
-        self._selector = selector
+    def __init__(self) -> None:
         self._pipes: set[StderrPipe] = set()
         self._pending = bytearray()
         self._broken = False
@@ -61,7 +60,14 @@ class StderrRelay:
     @property
     def full(self) -> bool:
         """Whether the buffer is over its limit, which pauses reading from the commands."""
-        return len(self._pending) > FULL
+        return len(self._pending) > BUFFER_MAX
+
+    def poll_targets(self) -> Iterator[tuple[int, int, Callable[[], object]]]:
+        """Yield the (descriptor, poll event, callback) triples that the event loop must watch."""
+        if self._pending:
+            yield STDERR, POLLOUT, self._flush_chunk
+        if not self.full:
+            yield from ((pipe.reading, POLLIN, pipe.read) for pipe in self._pipes)
 
     def report(self, text: str) -> None:
         """Buffer a diagnostic on a line of its own."""
@@ -72,30 +78,19 @@ class StderrRelay:
         """Create and register a pipe for one command's stderr."""
         pipe = StderrPipe(self)
         self._pipes.add(pipe)
-        if not self.full:
-            self._selector.register(pipe.reading, selectors.EVENT_READ, pipe.read)
         return pipe
 
     def close_pipe(self, pipe: StderrPipe) -> None:
         """Unregister a pipe and close its read end."""
-        if pipe in self._pipes:
-            self._pipes.remove(pipe)
-            self._set_polling(pipe, False)
-            os.close(pipe.reading)
-            pipe.reading = -1
+        self._pipes.remove(pipe)
+        os.close(pipe.reading)
+        pipe.reading = -1
 
     def write(self, chunk: bytes) -> None:
         """Buffer output for stderr, or discard it if an earlier write failed."""
-        if self._broken:
-            return
-        self._mid_line = not chunk.endswith(b"\n")
-        if not self._pending:
-            self._selector.register(STDERR, selectors.EVENT_WRITE, self._flush_chunk)
-        before = self.full
-        self._pending += chunk
-        if self.full and not before:
-            for pipe in self._pipes:
-                self._set_polling(pipe, False)
+        if not self._broken:
+            self._mid_line = not chunk.endswith(b"\n")
+            self._pending += chunk
 
     def close(self) -> None:
         """Close all pipes."""
@@ -103,21 +98,8 @@ class StderrRelay:
             self.close_pipe(pipe)
 
     def _flush_chunk(self) -> None:
-        before = self.full
-        try:
-            del self._pending[: os.write(STDERR, self._pending[:ATOMIC])]
+        try:  # A writable pipe accepts PIPE_BUF bytes without blocking.
+            del self._pending[: os.write(STDERR, self._pending[:PIPE_BUF])]
         except OSError:
             self._broken = True
             self._pending.clear()
-        if not self._pending:
-            self._selector.unregister(STDERR)
-        if before and not self.full:
-            for pipe in self._pipes:
-                self._set_polling(pipe, True)
-
-    def _set_polling(self, pipe: StderrPipe, enabled: bool) -> None:
-        known = pipe.reading in self._selector.get_map()
-        if enabled and not known:
-            self._selector.register(pipe.reading, selectors.EVENT_READ, pipe.read)
-        if known and not enabled:
-            self._selector.unregister(pipe.reading)

@@ -18,14 +18,14 @@ import errno
 import io
 import math
 import os
-import selectors
+import select
 import signal
 import time
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 
 import mpqueue
-from mpqueue._util.plural import count as count_of
+from mpqueue._util.plural import count
 from mpqueue._util.process_reaper import ProcessReaper
 from mpqueue.cli.commands.exec.process import Command, base_environment, item_environment
 from mpqueue.cli.commands.exec.signals import Signals
@@ -46,6 +46,7 @@ RETRY = (os.EX_TEMPFAIL,)
 REJECT = (os.EX_DATAERR, 100)
 CANNOT_RUN = (126, 127)
 _NOT_STARTED = (errno.ENOENT, errno.EACCES, errno.ENOEXEC, errno.ENOTDIR, errno.EISDIR)
+_SLEEP_MAX_S = 86_400  # poll() rejects timeouts of more than about 24 days.
 
 
 class Worker:
@@ -57,32 +58,27 @@ class Worker:
         queue: mpqueue.Queue,
         consumer: mpqueue.Consumer,
         signals: Signals,
-        selector: selectors.BaseSelector,
         reaper: ProcessReaper,
         notifier: Notifier,
     ) -> None:
         self._args = args
         self._queue = queue
-        self._source = framing.Source(queue.uuid, queue.options.codec)
         self._consumer = consumer
         self._signals = signals
-        self._selector = selector
         self._reaper = reaper
         self._notifier = notifier
-        self._relay = StderrRelay(selector)
-        self._environ = base_environment(os.environb, queue.path)
+        self._relay = StderrRelay()
+        self._environ = base_environment(queue.path)
         self._running: dict[int, Command] = {}
         self._batches: deque[Sequence[mpqueue.Item]] = deque()  # Reserved, but not yet started.
         self._leases: dict[mpqueue.Item, float] = {}
         self._extend_at = math.inf
         self._grace_ends = math.inf
         self._stopping = False
-        self._polling = False
         self._error: Exception | None = None
         self._corrupt = self._undecodable = False
         self._done = self._failed = self._dead = 0
         self._dead_before = queue.stats().dead_items
-        selector.register(signals.descriptor, selectors.EVENT_READ, signals.drain)
 
     def run(self) -> None:
         """Process items until the queue is finished, a signal arrives, or an error occurs."""
@@ -99,8 +95,8 @@ class Worker:
                 self._stopping or (exhausted and self._args.until_empty and self._is_empty())
             ):
                 break
-            self._sleep(self._next_deadline())
-        self._set_polling(False)
+            # If no command can start, watching for ready items would spin the loop.
+            self._sleep(self._next_deadline(), watch_queue=exhausted)
         self._recount_dead()
         self._relay.report(self._summary())
         while self._relay.pending:  # After a second signal, try only one non-blocking write.
@@ -122,8 +118,8 @@ class Worker:
 
     def _summary(self) -> str:
         return (
-            f"{self._done} done, {count_of(self._failed, 'failed attempt')}, "
-            f"{count_of(self._dead, 'dead letter')}"
+            f"{self._done} done, {count(self._failed, 'failed attempt')}, "
+            f"{count(self._dead, 'dead letter')}"
         )
 
     def close(self) -> None:
@@ -153,10 +149,20 @@ class Worker:
         times += (each.deadline for each in self._running.values() if each.deadline is not None)
         return min(times)
 
-    def _sleep(self, until: float) -> None:
-        timeout = None if until == math.inf else max(0.0, until - time.monotonic())
-        for key, _ in self._selector.select(timeout):
-            key.data()
+    def _sleep(self, until: float, watch_queue: bool = False) -> None:
+        """Wait for an event or the monotonic time `until`, and relay any stderr output."""
+        poller = select.poll()
+        poller.register(self._signals.descriptor, select.POLLIN)
+        callbacks: dict[int, Callable[[], object]] = {self._signals.descriptor: self._signals.read}
+        for descriptor, event, callback in self._relay.poll_targets():
+            poller.register(descriptor, event)
+            callbacks[descriptor] = callback
+        if watch_queue:
+            poller.register(self._consumer, select.POLLIN)
+        timeout = min(max(0.0, until - time.monotonic()), _SLEEP_MAX_S)
+        for descriptor, _ in poller.poll(1000 * timeout):
+            if descriptor in callbacks:
+                callbacks[descriptor]()
 
     def _handle_signals(self) -> None:
         if self._signals.number and not self._stopping:
@@ -184,7 +190,7 @@ class Worker:
             while self._batches:
                 self._release(self._batches.popleft())
             if self._running and (error is not None or self._signals.number):
-                number = count_of(len(self._running), "command")
+                number = count(len(self._running), "command")
                 self._relay.report(f"shutting down; waiting for {number}")
 
     def _enforce_deadlines(self, now: float) -> None:
@@ -219,27 +225,14 @@ class Worker:
 
     def _start_commands(self) -> bool:
         """Start as many commands as allowed. Return True if the queue ran out of ready items."""
-        exhausted = False
-        while not exhausted and self._can_start():
+        while not self._stopping and len(self._running) < self._args.jobs and not self._relay.full:
             if self._batches:
                 self._start(self._batches.popleft())
             elif items := self._reserve():
                 self._group(items)
             else:
-                exhausted = not self._stopping
-        self._set_polling(exhausted)
-        return exhausted
-
-    def _set_polling(self, enabled: bool) -> None:
-        """Poll the consumer only while a command can start, or a ready item would spin the loop."""
-        if enabled and not self._polling:
-            self._selector.register(self._consumer, selectors.EVENT_READ, lambda: None)
-        if self._polling and not enabled:
-            self._selector.unregister(self._consumer)
-        self._polling = enabled
-
-    def _can_start(self) -> bool:
-        return not self._stopping and len(self._running) < self._args.jobs and not self._relay.full
+                return not self._stopping
+        return False
 
     def _reserve(self) -> list[mpqueue.Item]:
         """Reserve the next batch, which is empty if no item is ready or the worker is stopping."""
@@ -322,7 +315,7 @@ class Worker:
             return next(iter(bodies.values()))
         written = io.BytesIO()
         for item, body in bodies.items():
-            framing.write_item(written, item, bytes(body), form or "lines", self._source)
+            framing.write_item(written, item, bytes(body), form or "lines", self._queue.uuid)
         return written.getbuffer()
 
     def _could_not_start(self, items: Sequence[mpqueue.Item], error: OSError) -> None:
@@ -347,6 +340,7 @@ class Worker:
 
     def _settle(self, command: Command, code: int) -> None:
         items = command.items
+        cause = f"exit status {code}" if code >= 0 else f"killed by {_signal_name(-code)}"
         if command.cancelled:
             self._release(items)
         elif command.timed_out:
@@ -357,23 +351,15 @@ class Worker:
                 self._consumer.ack_many(items)
                 self._done += len(items)
         elif code in RETRY:
-            delays = self._backoff() or DELAYS
-            self._retry(items, delays, f"{_describe(items)}: exit status {code}")
+            self._retry(items, self._backoff() or DELAYS, f"{_describe(items)}: {cause}")
         elif code in REJECT and len(items) == 1:
-            self._relay.report(f"{_describe(items)}: exit status {code}; dead-lettered")
-            self._dead_letter(
-                items[0], self._failure_reason(f"exit status {code}", command.pipe.tail)
-            )
+            self._relay.report(f"{_describe(items)}: {cause}; dead-lettered")
+            self._dead_letter(items[0], _failure_reason(cause, command.pipe.tail))
         elif code in CANNOT_RUN:
             self._release(items)
-            self._stop(
-                exit_codes.UsageError(
-                    f"exec: {self._args.command[0]}: exit status {code}, which means that it "
-                    f"cannot be run; {_describe_kept(items)}"
-                )
-            )
+            text = f"{self._args.command[0]}: {cause}, which means that it cannot be run"
+            self._stop(exit_codes.UsageError(f"exec: {text}; {_describe_kept(items)}"))
         else:
-            cause = f"exit status {code}" if code > 0 else f"killed by {_signal_name(-code)}"
             self._handle_failure(items, cause, command.pipe.tail)
 
     def _handle_failure(self, items: Sequence[mpqueue.Item], cause: str, tail: bytes) -> None:
@@ -384,8 +370,8 @@ class Worker:
             return
         (item,) = items
         limit = self._max_attempts()
-        text = f"item {output.item_name(item.id)}: {cause}, attempt {item.attempts} of {limit}"
-        failure = self._failure_reason(cause, tail)
+        text = f"{_describe(items)}: {cause}, attempt {item.attempts} of {limit}"
+        failure = _failure_reason(cause, tail)
         if item.attempts < limit:
             self._retry(items, self._backoff(), text, failure)
             return
@@ -459,23 +445,21 @@ class Worker:
 
     def _max_attempts(self) -> int:
         """Return the number of attempts after which an item is dead-lettered."""
-        queue_limit = self._queue.options.max_attempts
-        override: int | None = self._args.max_attempts
-        if queue_limit is None:
-            return ATTEMPTS if override is None else override
-        return queue_limit if override is None else min(override, queue_limit)
+        limits = (self._queue.options.max_attempts, self._args.max_attempts)
+        return min((limit for limit in limits if limit is not None), default=ATTEMPTS)
 
-    def _failure_reason(self, cause: str, tail: bytes) -> str:
-        """Append the end of the command's stderr to a failure reason."""
-        text = " ".join(tail.decode("utf-8", "replace").split())
-        return f"{cause}: {output.printable(text)}" if text else cause
+
+def _failure_reason(cause: str, tail: bytes) -> str:
+    """Append the end of the command's stderr to a failure reason."""
+    text = " ".join(tail.decode("utf-8", "replace").split())
+    return f"{cause}: {output.printable(text)}" if text else cause
 
 
 def _describe(items: Sequence[mpqueue.Item]) -> str:
     first = output.item_name(items[0].id)
     if len(items) == 1:
         return f"item {first}"
-    return f"{count_of(len(items), 'item')}, {first} to {output.item_name(items[-1].id)}"
+    return f"{count(len(items), 'item')}, {first} to {output.item_name(items[-1].id)}"
 
 
 def _describe_kept(items: Sequence[mpqueue.Item]) -> str:
