@@ -390,7 +390,7 @@ def observe(
     for family in metrics.FAMILIES:
         name = f"mpqueue.{family.field}"
         if family.kind in ("counter", "gauge"):
-            create = counter if family.kind == "counter" else gauge
+            create: Callable[..., object] = counter if family.kind == "counter" else gauge
             create(name, [cache.callback(family.field)], _unit(family), family.help)
         elif family.kind == "histogram":
             name = name.removesuffix("_seconds")

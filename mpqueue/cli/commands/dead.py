@@ -46,19 +46,13 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--reason", metavar="TEXT", help="select dead letters with exactly this reason"
     )
-    parser.add_argument(
-        "-n",
-        dest="count",
-        metavar="N",
-        type=arguments.positive_int,
-        help="select only the oldest N matches (default: no limit)",
+    arguments.add_count(
+        parser, "-n", "select only the oldest N matches (default: no limit)", dest="count"
     )
     parser.add_argument("--all", action="store_true", help="retry or drop every dead letter")
-    parser.add_argument(
-        "--older", metavar="TIME", type=arguments.duration, help="drop dead letters older than this"
-    )
+    arguments.add_time(parser, "--older", "drop dead letters older than this")
     keep = arguments.int_range(0, arguments.COUNT_MAX)
-    parser.add_argument("--keep", metavar="N", type=keep, help="drop all but the newest N")
+    arguments.add_count(parser, "--keep", "drop all but the newest N", type=keep)
     parser.add_argument("--json", action="store_true", help="print the results as JSON")
     key_file.add_key_file(parser)
 

@@ -7,14 +7,11 @@ from __future__ import annotations
 
 import argparse
 import os
-from typing import TYPE_CHECKING
 
 from mpqueue._util.plural import count
 from mpqueue.cli.support import arguments, exit_codes, key_file, output
 from mpqueue.cli.support.sd_notify import Notifier
-
-if TYPE_CHECKING:
-    from mpqueue.forward import Forwarder, Sink
+from mpqueue.forward import Forwarder, Sink, SinkLost, SinkRefused, SinkUnavailable, open_sink
 
 EXAMPLES = """\
 mpqueue forward spool redis://broker/0
@@ -38,32 +35,21 @@ def configure(parser: argparse.ArgumentParser) -> None:
         metavar="N",
         help="the queue's name in the sink (default: the last name used, or the directory name)",
     )
-    parser.add_argument(
+    arguments.add_count(
+        parser,
         "--batch",
-        metavar="N",
+        "maximum number of items per batch",
         type=arguments.int_range(1, 100_000),
         default=512,
-        help="maximum number of items per batch (default: 512)",
     )
-    parser.add_argument(
-        "--linger",
-        metavar="TIME",
-        type=arguments.duration,
-        default=0.02,
-        help="how long to wait for a batch to fill (default: 20ms)",
+    arguments.add_time(parser, "--linger", "how long to wait for a batch to fill", default="20ms")
+    arguments.add_time(
+        parser, "--timeout", "how long to wait for a response before reconnecting", default="10s"
     )
-    parser.add_argument(
-        "--timeout",
-        metavar="TIME",
-        type=arguments.duration,
-        default=10.0,
-        help="how long to wait for a response before reconnecting (default: 10s)",
-    )
-    parser.add_argument(
+    arguments.add_time(
+        parser,
         "--retry-timeout",
-        metavar="TIME",
-        type=arguments.duration,
-        help="how long to retry an unavailable sink (default: forever, unless the first "
+        "how long to retry an unavailable sink (default: forever, unless the first "
         "connection fails)",
     )
     arguments.add_wait(parser)
@@ -92,11 +78,9 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Forward until SIGTERM, until the queue is sealed and drained, or until --once finishes."""
-    from mpqueue.forward import Forwarder, SinkLost, SinkRefused, SinkUnavailable
-
     sink = _sink(args)
     with key_file.open_queue(args.path, args.key_file) as queue:
-        try:
+        with exit_codes.as_usage_error(ValueError):
             forwarder = Forwarder(
                 queue,
                 sink,
@@ -108,8 +92,6 @@ def run(args: argparse.Namespace) -> int:
                 strict=args.strict,
                 on_warning=output.report,
             )
-        except ValueError as error:
-            raise exit_codes.UsageError(str(error)) from None
         try:
             if args.check:
                 last = forwarder.check()
@@ -160,13 +142,9 @@ def _forward(forwarder: Forwarder, once: bool) -> int:
 
 
 def _sink(args: argparse.Namespace) -> Sink:
-    from mpqueue.forward import open_sink
-
     if not args.url:
         raise exit_codes.UsageError("no URL was given; pass one or set MPQUEUE_FORWARD_URL")
-    if args.timeout == 0:
-        raise exit_codes.UsageError("--timeout must be greater than 0")
-    try:
+    with exit_codes.as_usage_error(ImportError, ValueError):
         return open_sink(
             args.url,
             create=args.create,
@@ -174,5 +152,3 @@ def _sink(args: argparse.Namespace) -> Sink:
             timeout=args.timeout,
             on_warning=output.report,
         )
-    except (ImportError, ValueError) as error:
-        raise exit_codes.UsageError(str(error)) from None

@@ -38,21 +38,20 @@ def _count(text: str) -> int:
 def configure(parser: argparse.ArgumentParser) -> None:
     """Add the subcommand's arguments to `parser`."""
     arguments.add_path(parser)
-    parser.add_argument(
+    arguments.add_count(
+        parser,
         "-n",
+        'get at most N items, or "all" (default: 1, or all with --follow)',
         dest="count",
-        metavar="N",
         type=_count,
-        help='get at most N items, or "all" (default: 1, or all with --follow)',
     )
     parser.add_argument(
         "--follow", action="store_true", help="wait for new items until the queue is sealed"
     )
-    parser.add_argument(
+    arguments.add_time(
+        parser,
         "--timeout",
-        metavar="TIME",
-        type=arguments.duration,
-        help="how long to wait for the next item (default: 0s, or no limit with --follow)",
+        "how long to wait for the next item (default: 0s, or no limit with --follow)",
     )
     arguments.add_wait(parser)
     parser.add_argument(

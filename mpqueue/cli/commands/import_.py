@@ -44,12 +44,12 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--table", metavar="NAME", help="table to read if SOURCE has several queues"
     )
-    parser.add_argument(
+    arguments.add_count(
+        parser,
         "--skip",
-        metavar="N",
+        "skip the first N items, to resume an interrupted import",
         type=arguments.int_range(0, arguments.COUNT_MAX),
         default=0,
-        help="skip the first N items, to resume an interrupted import (default: 0)",
     )
     parser.add_argument(
         "--allow-plaintext",

@@ -12,20 +12,19 @@ import logging
 import os
 import signal
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING
 
-from mpqueue.cli.support import arguments, exit_codes, output
-from mpqueue.cli.support import key_file as keys
+import mpqueue
+from mpqueue import reader
+from mpqueue._sinks.offsets import Offsets, in_order
+from mpqueue._sinks.rotating_file import RotatingFile
+from mpqueue.cli.support import arguments, exit_codes, key_file, output
 from mpqueue.cli.support.sd_notify import Notifier
-
-if TYPE_CHECKING:
-    import mpqueue
-    from mpqueue._sinks.offsets import Offsets
-    from mpqueue._sinks.rotating_file import RotatingFile
+from mpqueue.exceptions import CodecError, Corrupt, Sealed
+from mpqueue.logging import record as records
 
 BATCH = 1024
 BATCH_BYTES = 8 << 20
-DEFAULT = "%(asctime)s %(levelname)s %(name)s[%(process)s] %(message)s"
+DEFAULT_FORMAT = "%(asctime)s %(levelname)s %(name)s[%(process)s] %(message)s"
 _LEASE_S = 86_400.0
 _ESCAPES = str.maketrans({"\\": "\\\\", "\n": "\\n", "\r": "\\r"})
 
@@ -39,24 +38,18 @@ def configure(parser: argparse.ArgumentParser) -> None:
     """Add the subcommand's arguments."""
     arguments.add_path(parser)
     parser.add_argument("--file", metavar="FILE", required=True, help="the file to append to")
-    parser.add_argument(
+    arguments.add_size(
+        parser,
         "--max-bytes",
-        metavar="N",
-        type=arguments.size,
-        help="rotate FILE to FILE.1, FILE.2 and so on before it exceeds this size (default: never)",
+        "rotate FILE to FILE.1, FILE.2 and so on before it exceeds this size (default: never)",
     )
-    parser.add_argument(
-        "--backups",
-        metavar="N",
-        type=arguments.positive_int,
-        help="number of rotated files to keep (default: all)",
-    )
+    arguments.add_count(parser, "--backups", "number of rotated files to keep (default: all)")
     form = parser.add_mutually_exclusive_group()
     form.add_argument(
         "--format",
         metavar="FORMAT",
-        default=DEFAULT,
-        help=f"a logging.Formatter format string (default: {DEFAULT.replace('%', '%%')})",
+        default=DEFAULT_FORMAT,
+        help=f"a logging.Formatter format string (default: {DEFAULT_FORMAT.replace('%', '%%')})",
     )
     form.add_argument("--jsonl", action="store_true", help="write the JSON object of each record")
     form.add_argument("--raw", action="store_true", help="write each body unchanged as a line")
@@ -69,15 +62,11 @@ def configure(parser: argparse.ArgumentParser) -> None:
         "--until-empty", action="store_true", help="exit when no item is ready, instead of waiting"
     )
     arguments.add_wait(parser)
-    keys.add_key_file(parser)
+    key_file.add_key_file(parser)
 
 
 def run(args: argparse.Namespace) -> int:
     """Write records until the queue is sealed and drained, or is empty with --until-empty."""
-    from mpqueue._sinks.offsets import Offsets
-    from mpqueue._sinks.rotating_file import RotatingFile
-    from mpqueue.exceptions import Corrupt, Sealed
-
     if args.backups is not None and args.max_bytes is None:
         raise exit_codes.UsageError("--backups requires --max-bytes, which enables rotation")
     if args.max_bytes == 0:
@@ -129,13 +118,11 @@ def run(args: argparse.Namespace) -> int:
                     code = code or exit_codes.UNDECODABLE
 
 
-def _open(path: str, key_file: str | None) -> mpqueue.Queue:
+def _open(path: str, keys: str | None) -> mpqueue.Queue:
     """Open the queue with its codec if the stored bodies are not text."""
-    import mpqueue
-
-    codec = keys.stored_codec(path)
-    if key_file is not None or codec in ("bytes", "json") or keys.is_encrypted(codec):
-        return keys.open_queue(path, key_file)
+    codec = key_file.stored_codec(path)
+    if keys is not None or codec in ("bytes", "json") or key_file.is_encrypted(codec):
+        return key_file.open_queue(path, keys)
     return mpqueue.Queue(path, create=False)
 
 
@@ -146,8 +133,6 @@ def _last_written_is_unacked(queue: mpqueue.Queue, file: RotatingFile) -> bool:
     position must not be used to skip items: it may come from a copy of the queue, or from before
     the queue's files were rolled back.
     """
-    from mpqueue import reader
-
     if file.position is None:
         return False
     with reader.inspect(queue.path) as view:
@@ -164,9 +149,6 @@ def _write(
     line: Callable[[mpqueue.Item], bytes],
 ) -> bool:
     """Write and ack a batch. Returns False if an undecodable item was dead-lettered."""
-    from mpqueue._sinks.offsets import in_order
-    from mpqueue.exceptions import CodecError
-
     try:
         for item in reserved:
             item.extend_lease(_LEASE_S)
@@ -212,13 +194,9 @@ def _ignore_sighup() -> Iterator[None]:
 
 def _line_formatter(args: argparse.Namespace) -> Callable[[mpqueue.Item], bytes]:
     """Return a function that formats an item, and raises only CodecError."""
-    from mpqueue.logging import record as records
-
-    try:
+    with exit_codes.as_usage_error(ValueError, prefix=f"--format {args.format!r}: "):
         formatter = logging.Formatter(args.format)
-    except ValueError as error:
-        raise exit_codes.UsageError(f"--format {args.format!r}: {error}") from None
-    plain = logging.Formatter(DEFAULT)
+    plain = logging.Formatter(DEFAULT_FORMAT)
 
     def text_of(item: mpqueue.Item) -> str:
         if args.raw:

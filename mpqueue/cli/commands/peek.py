@@ -21,14 +21,7 @@ mpqueue peek jobs --from 1200 -n 1 --jsonl
 def configure(parser: argparse.ArgumentParser) -> None:
     """Add the subcommand's arguments to `parser`."""
     arguments.add_path(parser)
-    parser.add_argument(
-        "-n",
-        dest="count",
-        metavar="N",
-        type=arguments.positive_int,
-        default=10,
-        help="show at most N items (default: 10)",
-    )
+    arguments.add_count(parser, "-n", "show at most N items", dest="count", default=10)
     arguments.add_start(parser)
     text = "print one JSON object per line, with the complete body"
     parser.add_argument("--jsonl", "--json", action="store_true", help=text)

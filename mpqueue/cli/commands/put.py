@@ -45,11 +45,10 @@ def configure(parser: argparse.ArgumentParser) -> None:
         default="block",
         help="whether to wait, fail or drop the new items when the queue is full (default: block)",
     )
-    parser.add_argument(
+    arguments.add_time(
+        parser,
         "--timeout",
-        metavar="TIME",
-        type=arguments.duration,
-        help="how long to wait for free space (default: no limit with --on-full block, else 0s)",
+        "how long to wait for free space (default: no limit with --on-full block, else 0s)",
     )
     parser.add_argument(
         "--key-from",
@@ -58,11 +57,8 @@ def configure(parser: argparse.ArgumentParser) -> None:
         "by the field SPEC, such as headers.order; requires a queue with key_window",
     )
     parser.add_argument("--key", metavar="KEY", help="deduplication key for the --file item")
-    parser.add_argument(
-        "--delay",
-        metavar="TIME",
-        type=arguments.duration,
-        help="delay the delivery of each item by this time (default: 0s)",
+    arguments.add_time(
+        parser, "--delay", "delay the delivery of each item by this time (default: 0s)"
     )
     parser.add_argument(
         "--print-seq", action="store_true", help="print the sequence number of each item"

@@ -38,19 +38,15 @@ def configure(parser: argparse.ArgumentParser) -> None:
         default="mpqueue_outbox",
         help="the outbox table, created if necessary (default: mpqueue_outbox)",
     )
-    parser.add_argument(
+    arguments.add_count(
+        parser,
         "--batch",
-        metavar="N",
+        "maximum number of rows to put before deleting them",
         type=arguments.int_range(1, 100_000),
         default=100,
-        help="maximum number of rows to put before deleting them (default: 100)",
     )
-    parser.add_argument(
-        "--interval",
-        metavar="TIME",
-        type=arguments.duration,
-        default=0.1,
-        help="polling interval while the table is empty (default: 100ms)",
+    arguments.add_time(
+        parser, "--interval", "polling interval while the table is empty", default="100ms"
     )
     parser.add_argument(
         "--until-empty", action="store_true", help="exit when no row is left, instead of waiting"

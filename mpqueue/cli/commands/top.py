@@ -24,12 +24,12 @@ def configure(parser: argparse.ArgumentParser) -> None:
     arguments.add_paths(parser)
     parser.add_argument("--once", action="store_true", help="print one report and exit")
     parser.add_argument("--json", action="store_true", help="print each report as a line of JSON")
-    parser.add_argument(
+    arguments.add_time(
+        parser,
         "--interval",
-        metavar="TIME",
+        "time between updates, over which rates are averaged",
         type=arguments.positive_duration,
-        default=1.0,
-        help="time between updates, over which rates are averaged (default: 1s)",
+        default="1s",
     )
 
 

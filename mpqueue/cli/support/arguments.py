@@ -278,7 +278,7 @@ def add_option(parser: argparse.ArgumentParser, flag: str, text: str, **settings
     Write the default as a user would, for example "20ms". argparse converts it like any value.
     """
     if "default" in settings:
-        text += f" (default: {settings['default']})".replace("%", "%%")
+        text += f" (default: {settings['default']})"
     parser.add_argument(flag, help=text, **settings)
 
 

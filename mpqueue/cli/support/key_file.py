@@ -112,7 +112,9 @@ def open_or_create(path: str, key_file: str | None, **defaults: Any) -> mpqueue.
     The options of a new queue come from the environment, falling back to `defaults`.
     """
     if queues.exists(path):
-        return open_queue(path, key_file)
+        name = stored_codec(path)
+        check(path, name, key_file)
+        return create(path, key_file, {} if key_file is None else {"codec": name})
     options = defaults | arguments.environment_options()
     if key_file is None:
         check(path, options.get("codec", "bytes"), None)

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import contextlib
 import os
-import selectors
+import select
 import signal
 import subprocess
 import sys
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -177,27 +178,19 @@ def test_worker_continues_if_the_reaper_is_killed(rig: Rig, barrier: Barrier) ->
     assert len(rig.q) == 0
 
 
-class _CountingSelector(selectors.PollSelector):
-    waits = 0
-
-    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        _CountingSelector.waits += 1
-        return super().select(timeout)
-
-
 def test_worker_does_not_spin_while_all_items_are_delayed(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(selectors, "PollSelector", _CountingSelector)
+    poll = mock.Mock(wraps=select.poll)  # The worker creates one poll object for each wait.
+    monkeypatch.setattr(select, "poll", poll)
     monkeypatch.chdir(rig.where)
-    _CountingSelector.waits = 0
     rig.q.put_many([b"x"] * 4)
     command = 'echo ${MPQUEUE_ID##*:} >>ran; [ "$MPQUEUE_ATTEMPT" = 2 ]'
     args = ["--until-empty", "--backoff", "1s", "--", "sh", "-c", command]
     assert main(["exec", rig.q.path, *args]) == 0
     order = [int(line) for line in rig.lines("ran")]
     assert order == [1, 2, 3, 4] * 2
-    assert _CountingSelector.waits < 200, "the worker is busy-waiting"
+    assert 0 < poll.call_count < 200, "the worker is busy-waiting"
     assert signal.getsignal(signal.SIGCHLD) is signal.SIG_DFL
 
 

@@ -39,34 +39,28 @@ def configure(parser: argparse.ArgumentParser) -> None:
         nargs="?",
         help="directory on the disk to measure (default: a temporary directory)",
     )
-    parser.add_argument(
+    arguments.add_count(
+        parser,
         "--producers",
+        f"number of producer processes, up to {PRODUCERS_MAX}",
         type=arguments.int_range(1, PRODUCERS_MAX),
         default=2,
-        metavar="N",
-        help=f"number of producer processes, up to {PRODUCERS_MAX} (default: 2)",
     )
-    parser.add_argument(
-        "--size",
-        type=arguments.size,
-        default=256,
-        metavar="SIZE",
-        help="item size in bytes (default: 256)",
-    )
-    parser.add_argument(
+    arguments.add_size(parser, "--size", "item size in bytes", default=256)
+    arguments.add_count(
+        parser,
         "--batch",
+        f"items per put call, up to {BATCH_MAX:,}",
         type=arguments.int_range(1, BATCH_MAX),
         default=1,
-        metavar="N",
-        help=f"items per put call, up to {BATCH_MAX:,} (default: 1)",
     )
     arguments.add_durability(parser)
-    parser.add_argument(
+    arguments.add_time(
+        parser,
         "--seconds",
+        "duration of the benchmark",
         type=arguments.positive_duration,
-        default=3.0,
-        metavar="TIME",
-        help="duration of the benchmark (default: 3s)",
+        default="3s",
     )
     parser.add_argument("--json", action="store_true", help="print the results as JSON")
 

@@ -15,7 +15,7 @@ import tempfile
 import time
 from array import array
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from multiprocessing.connection import wait
 from multiprocessing.process import BaseProcess
 from pathlib import Path
@@ -47,13 +47,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         help="text files to enqueue, one item per line (default: the Python standard library)",
     )
     arguments.add_durability(parser)
-    parser.add_argument(
-        "--batch",
-        type=arguments.positive_int,
-        default=100,
-        metavar="N",
-        help="lines per put call (default: 100)",
-    )
+    arguments.add_count(parser, "--batch", "lines per put call", default=100)
     parser.add_argument(
         "--path",
         metavar="DIR",

@@ -37,28 +37,28 @@ def configure(parser: argparse.ArgumentParser) -> None:
         "without counting an attempt, 65 or 100 dead-letters it, and 126 or 127 stops exec. Any "
         "other status is a failed attempt",
     )
-    parser.add_argument(
+    arguments.add_count(
+        parser,
         "-j",
+        "run at most N commands at once",
         dest="jobs",
-        metavar="N",
         type=arguments.int_range(1, 1024),
         default=1,
-        help="run at most N commands at once (default: 1)",
     )
-    parser.add_argument(
+    arguments.add_count(
+        parser,
         "--batch",
-        metavar="N",
-        type=arguments.int_range(1, BATCH_MAX),
-        help="pass up to N ready items to each command, as lines unless another format is given; "
+        "pass up to N ready items to each command, as lines unless another format is given; "
         "a failed batch is split in half and retried (default: one item with no separator)",
+        type=arguments.int_range(1, BATCH_MAX),
     )
     framing.add_format(parser, None)
-    parser.add_argument(
+    arguments.add_count(
+        parser,
         "--max-attempts",
-        metavar="N",
-        type=arguments.int_range(1, 65535),
-        help="dead-letter an item after N attempts, or after the queue's max_attempts if that is "
+        "dead-letter an item after N attempts, or after the queue's max_attempts if that is "
         f"lower (default: the queue's max_attempts, or {ATTEMPTS} if it is not set)",
+        type=arguments.int_range(1, 65535),
     )
     parser.add_argument(
         "--backoff",
@@ -67,24 +67,22 @@ def configure(parser: argparse.ArgumentParser) -> None:
         help="delays before successive retries, such as 1m,5m,15m, or none; the last delay repeats "
         "(default: the queue's backoff option)",
     )
-    parser.add_argument(
+    arguments.add_time(
+        parser,
         "--timeout",
-        metavar="TIME",
+        "send SIGTERM to a command's process group after this time (default: no limit)",
         type=arguments.positive_duration,
-        help="send SIGTERM to a command's process group after this time (default: no limit)",
     )
-    parser.add_argument(
+    arguments.add_time(
+        parser,
         "--kill-after",
-        metavar="TIME",
-        type=arguments.duration,
-        default=5.0,
-        help="send SIGKILL if a command is still running this long after SIGTERM (default: 5s)",
+        "send SIGKILL if a command is still running this long after SIGTERM",
+        default="5s",
     )
-    parser.add_argument(
+    arguments.add_time(
+        parser,
         "--grace",
-        metavar="TIME",
-        type=arguments.duration,
-        help="after a termination signal, give running commands this long to finish, then "
+        "after a termination signal, give running commands this long to finish, then "
         "terminate them without counting an attempt (default: no limit)",
     )
     parser.add_argument(

@@ -75,13 +75,13 @@ class StderrRelay:
         self.write(b"\n" + line if self._mid_line else line)
 
     def open_pipe(self) -> StderrPipe:
-        """Create and register a pipe for one command's stderr."""
+        """Create a pipe for one command's stderr."""
         pipe = StderrPipe(self)
         self._pipes.add(pipe)
         return pipe
 
     def close_pipe(self, pipe: StderrPipe) -> None:
-        """Unregister a pipe and close its read end."""
+        """Stop relaying a pipe and close its read end."""
         self._pipes.remove(pipe)
         os.close(pipe.reading)
         pipe.reading = -1
