@@ -150,6 +150,7 @@ def test_golden_images_exist() -> None:
         "keyed",
         "later",
         "letters",
+        "restored",
     )
     assert {f"v1/{name}" for name in names} <= set(CASES)
 

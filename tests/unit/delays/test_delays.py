@@ -9,13 +9,16 @@ from __future__ import annotations
 
 import math
 import select
+import signal
+import subprocess
+import sys
 import time
 
 import numpy
 import pytest
 
 import mpqueue
-from conftest import OpenQueue, RunPython
+from conftest import OpenQueue
 
 TICK = 0.001  # Due times are rounded up by less than this many seconds.
 
@@ -58,18 +61,17 @@ def test_due_items_are_delivered_first_and_delayed_items_block_nothing(
         assert (len(q), q.stats().scheduled_items, q.stats().ready_items) == (3, 3, 0)
 
 
-def test_delay_survives_closing_every_handle(open_queue: OpenQueue, run_python: RunPython) -> None:
+@pytest.mark.parametrize(
+    ("ending", "status"),
+    [("q.close()", 0), ("signal.raise_signal(signal.SIGKILL)", -signal.SIGKILL)],
+)
+def test_delay_survives_closing_every_handle(
+    open_queue: OpenQueue, ending: str, status: int
+) -> None:
     q = open_queue()
     path = q.path
-    run_python(
-        """
-        import mpqueue, os, signal, sys
-        q = mpqueue.Queue(sys.argv[1])
-        q.put(b"x", delay=3600)
-        os.kill(os.getpid(), signal.SIGKILL) if len(sys.argv) > 2 else q.close()
-        """,
-        path,
-    )
+    script = "import mpqueue, signal, sys; q = mpqueue.Queue(sys.argv[1]); q.put(b'x', delay=3600)"
+    assert subprocess.call([sys.executable, "-P", "-c", f"{script}; {ending}", path]) == status
     q.close()
     q = open_queue()
     with q.consumer() as c:
