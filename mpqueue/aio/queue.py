@@ -243,12 +243,11 @@ class AsyncQueue(Generic[T]):
         Raises:
             Full: The timeout expired.
             TooLarge: The batch exceeds 4,096 items or half a segment.
+            TypeError: `items` is a single dict, str, bytes or bytearray.
         """
         self._threads.check_process()
         deadline = deadline_of(timeout)
-        encode = self.queue._encode
-        # Copy each body immediately, because a generator may reuse its buffer.
-        bodies = [_native.body_of(item if encode is None else encode(item)) for item in items]
+        bodies = _native.bodies_of(items, self.queue._encode)
         named = None if keys is None else list(keys)
 
         def put(left: float) -> range | list[int]:

@@ -5,11 +5,12 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
+import re
 from collections.abc import Sequence
 from typing import Protocol, TypeAlias
 
 from mpqueue._util import descriptors
-from mpqueue.exceptions import QueueInUse
+from mpqueue.exceptions import NotAQueue, QueueInUse
 
 __all__ = ["Op", "Store", "lock_file"]
 
@@ -50,6 +51,27 @@ class Store(Protocol):
 
     def close(self) -> None:
         """Release the store's resources. This method must be idempotent."""
+
+
+def prepare_directory(path: str, marker: str, leftovers: str) -> None:
+    """Create a private directory, or check that an existing one is empty or contains a store.
+
+    Args:
+        path: The directory.
+        marker: The name of a file that every complete store has.
+        leftovers: A regular expression for the file names of an interrupted creation.
+
+    Raises:
+        NotAQueue: The directory contains other files and no store.
+    """
+    os.makedirs(path, mode=0o700, exist_ok=True)
+    names = os.listdir(path)
+    foreign = [name for name in names if not re.fullmatch(rf"\..*|lost\+found|{leftovers}", name)]
+    if foreign and marker not in names:
+        raise NotAQueue(
+            f"{path}: cannot create a store in a directory that contains other files "
+            f"({foreign[0]!r}); use a new or empty directory",
+        )
 
 
 def lock_file(path: str) -> descriptors.Descriptor:

@@ -16,7 +16,7 @@ from typing import Any
 
 from mpqueue._util.extras import library
 from mpqueue.exceptions import NoSpace
-from mpqueue.stores.base import Op, abandon_if_lost, lock_file
+from mpqueue.stores.base import Op, abandon_if_lost, lock_file, prepare_directory
 from mpqueue.stores.entry import DEAD_LETTERS, ITEMS
 
 __all__ = ["LmdbStore"]
@@ -32,11 +32,12 @@ class LmdbStore:
     LMDB database that is not synced.
 
     Args:
-        path: The directory of the environment. It is created if necessary.
+        path: The directory of the environment. It is created with mode 0700 if necessary.
         map_size: The number of bytes that puts may fill. The space is not preallocated.
 
     Raises:
         ImportError: The ``lmdb`` extra is not installed.
+        NotAQueue: The directory contains other files and no database.
         QueueInUse: The store is already open.
         lmdb.Error: LMDB cannot open the environment.
     """
@@ -44,11 +45,11 @@ class LmdbStore:
     def __init__(self, path: str | os.PathLike[str], *, map_size: int = 1 << 34) -> None:
         self._lmdb: Any = library("lmdb", "lmdb", "LmdbStore")
         self.path = os.path.abspath(path)
-        os.makedirs(self.path, mode=0o700, exist_ok=True)
+        prepare_directory(self.path, "data.mdb", r"in-use|lock\.mdb")
         self._size = map_size
         self._file_lock = lock_file(os.path.join(self.path, "in-use"))
         try:
-            self._env = self._lmdb.open(self.path, map_size=4 * map_size + _SPARE)
+            self._env = self._lmdb.open(self.path, map_size=4 * map_size + _SPARE, mode=0o600)
         except BaseException:
             self._file_lock.close()
             raise

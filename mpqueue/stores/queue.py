@@ -327,10 +327,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
             The sequence numbers as a range, as a list of ranges if `atomic` is false, or as a list
             of integers if `keys` is given.
         """
-        if isinstance(items, (bytes, str)):
-            raise TypeError("put_many() takes an iterable of items, not one item")
-        encode = self._encode
-        bodies = [_native.body_of(item if encode is None else encode(item)) for item in items]
+        bodies = _native.bodies_of(items, self._encode)
         wait = timeout if block else 0
         seqs: range | list[range] | list[int] = self._put_encoded(
             bodies, atomic=atomic, timeout=wait, keys=keys, delay=delay

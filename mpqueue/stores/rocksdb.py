@@ -3,34 +3,17 @@
 from __future__ import annotations
 
 import os
-import re
 import weakref
 from collections.abc import Sequence
 from typing import Any
 
 from mpqueue._util.descriptors import Descriptor
 from mpqueue._util.extras import library
-from mpqueue.exceptions import NotAQueue
-from mpqueue.stores.base import Op, abandon_if_lost, leak, lock_file
+from mpqueue.stores.base import Op, abandon_if_lost, leak, lock_file, prepare_directory
 
 __all__ = ["RocksdbStore"]
 
-# Entries that an empty directory may have, and those of an interrupted creation.
-_ALLOWED = re.compile(
-    r"\..*|lost\+found|LOCK|LOG(\.old\.\d+)?"
-    r"|IDENTITY|MANIFEST-\d+|\d+\.dbtmp|rocksdict-config\.json"
-)
-
-
-def _refuse_foreign_files(path: str) -> None:
-    """RocksDB deletes files whose names resemble its own, so it needs a directory to itself."""
-    names = os.listdir(path) if os.path.isdir(path) else []
-    foreign = [name for name in names if not _ALLOWED.fullmatch(name)]
-    if foreign and "CURRENT" not in names:
-        raise NotAQueue(
-            f"{path}: cannot create a store in a directory that contains other files "
-            f"({foreign[0]!r}); use a new or empty directory",
-        )
+_LEFTOVERS = r"LOCK|LOG(\.old\.\d+)?|IDENTITY|MANIFEST-\d+|\d+\.dbtmp|rocksdict-config\.json"
 
 
 def _abandon_if_unusable(owner: int, lock: Descriptor, db: object) -> bool:
@@ -49,7 +32,7 @@ class RocksdbStore:
     A durable commit syncs the write-ahead log, which also makes all earlier commits durable.
 
     Args:
-        path: The database directory. It is created if necessary.
+        path: The database directory. It is created with mode 0700 if necessary.
 
     Raises:
         ImportError: The ``rocksdb`` extra is not installed.
@@ -60,7 +43,7 @@ class RocksdbStore:
     def __init__(self, path: str | os.PathLike[str]) -> None:
         self._rocks: Any = library("rocksdict", "rocksdb", "RocksdbStore")
         self.path = os.path.realpath(path)  # All symbolic links must lead to the same lock file.
-        _refuse_foreign_files(self.path)
+        prepare_directory(self.path, "CURRENT", _LEFTOVERS)
         self._file_lock = lock_file(f"{self.path}-lock")
         try:
             self._db = self._rocks.Rdict(self.path, self._rocks.Options(raw_mode=True))

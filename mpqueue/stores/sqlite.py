@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import sqlite3
@@ -23,7 +24,7 @@ class SqliteStore:
     A durable commit syncs the write-ahead log, which also makes all earlier commits durable.
 
     Args:
-        path: The database file. It is created if necessary.
+        path: The database file. It is created with mode 0600 if necessary.
 
     Raises:
         QueueInUse: The store is already open.
@@ -34,6 +35,9 @@ class SqliteStore:
         self.path = os.path.realpath(path)  # All symbolic links must lead to the same lock file.
         self._file_lock = lock_file(f"{self.path}-lock")
         try:
+            # Closing an existing file would drop the locks of this process's other connections.
+            with contextlib.suppress(FileExistsError):
+                os.close(os.open(self.path, os.O_CREAT | os.O_EXCL, 0o600))
             self._writer = self._connect()
             self._writer.execute("PRAGMA journal_mode = WAL")
             self._writer.execute(

@@ -64,6 +64,8 @@ static PyMethodDef functions[] = {
      "Return (uuid, codec, encryption key records, dedup mask) without opening the queue."},
     {"body_of", module_body_of, METH_O,
      "Validate a bytes-like item and return an immutable snapshot of it."},
+    {"bodies_of", module_bodies_of, METH_VARARGS,
+     "Validate, encode and snapshot the items of a put_many() call."},
     {"xxh64", module_xxh64, METH_VARARGS,
      "Return the XXH64 hash of data, with an optional seed. The file format uses this hash."},
     {NULL, NULL, 0, NULL},

@@ -315,6 +315,8 @@ PyObject *queue_claim(PyObject *object, PyObject *args);
 PyObject *queue_await_flush(PyObject *object, PyObject *number);
 
 PyObject *module_body_of(PyObject *module, PyObject *object);
+/* Returns a tuple with an encoded snapshot of each item of a put_many. */
+PyObject *module_bodies_of(PyObject *module, PyObject *args);
 
 struct put_batch { /* the items of one put_many */
     PyObject *objects; /* a tuple; keeps the bytes alive */

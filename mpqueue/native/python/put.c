@@ -317,8 +317,12 @@ static void batch_release(struct put_batch *batch)
  * encoded and copied before the next one is requested. */
 static PyObject *bodies_collect(PyObject *items, PyObject *encode)
 {
-    if (!encode && (PyList_CheckExact(items) || PyTuple_CheckExact(items)))
-        return PySequence_Tuple(items);
+    if (PyBytes_Check(items) || PyByteArray_Check(items) || PyUnicode_Check(items) ||
+        PyDict_Check(items))
+        return PyErr_Format(PyExc_TypeError,
+                            "put_many() takes an iterable of items, not one item of %R; "
+                            "use put() or pass a list",
+                            (PyObject *)Py_TYPE(items));
     PyObject *iterator = PyObject_GetIter(items);
     PyObject *bodies = iterator ? PyList_New(0) : NULL, *value;
     while (bodies && (value = PyIter_Next(iterator))) {
@@ -337,13 +341,21 @@ static PyObject *bodies_collect(PyObject *items, PyObject *encode)
     return tuple;
 }
 
+PyObject *module_bodies_of(PyObject *module, PyObject *args)
+{
+    (void)module;
+    PyObject *items, *encode;
+    if (!PyArg_ParseTuple(args, "OO", &items, &encode))
+        return NULL;
+    return bodies_collect(items, encode == Py_None ? NULL : encode);
+}
+
 static int batch_init(struct queue_object *self, PyObject *items, PyObject *encode,
                       struct put_batch *batch)
 {
     memset(batch, 0, sizeof *batch);
-    if (PyBytes_Check(items) || PyUnicode_Check(items))
-        return FAIL(PyExc_TypeError, "put_many() takes an iterable of items, not one item");
-    batch->objects = bodies_collect(items, encode);
+    const bool borrow = !encode && (PyList_CheckExact(items) || PyTuple_CheckExact(items));
+    batch->objects = borrow ? PySequence_Tuple(items) : bodies_collect(items, encode);
     if (!batch->objects)
         return -1;
     Py_ssize_t count = PyTuple_Size(batch->objects);

@@ -69,10 +69,13 @@ def test_output_cannot_replace_a_queue_file(spool: Path) -> None:
             RotatingFile(spool / "cursor", "queue", synced=False)
 
 
-def test_rocksdb_refuses_a_directory_with_other_files(tmp_path: Path) -> None:
-    pytest.importorskip("rocksdict")
-    from mpqueue.stores import RocksdbStore
+@pytest.mark.parametrize(("kind", "library"), [("Rocksdb", "rocksdict"), ("Lmdb", "lmdb")])
+def test_stores_refuse_a_directory_with_other_files(
+    tmp_path: Path, kind: str, library: str
+) -> None:
+    pytest.importorskip(library)
+    from mpqueue import stores
 
     (tmp_path / "000001.sst").write_text("precious")
     with assert_unchanged(tmp_path), pytest.raises(mpqueue.NotAQueue, match=r"000001\.sst"):
-        RocksdbStore(tmp_path)
+        getattr(stores, f"{kind}Store")(tmp_path)

@@ -1,15 +1,18 @@
 """Reused buffers and failed calls must not lose or alter items."""
 
+import asyncio
 import errno
 import io
+import os
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
 import pytest
 
-from conftest import RunPython
-from mpqueue import NoSpace, OptionsMismatch
+from conftest import OpenQueue, RunPython
+from mpqueue import NoSpace, OptionsMismatch, stores
+from mpqueue.aio import AsyncQueue
 from mpqueue.stores import MemoryStore, StoreQueue
 
 
@@ -82,3 +85,31 @@ def test_a_forked_child_leaves_rocksdb_alone(
         store.close()
         """
     )
+
+
+@pytest.mark.parametrize("item", [{"key": 1}, "text", b"bytes", bytearray(b"bytes")])
+def test_put_many_refuses_a_single_item_in_every_api(open_queue: OpenQueue, item: Any) -> None:
+    native = open_queue(codec="json")
+
+    async def put_async(items: Any) -> None:
+        async with AsyncQueue(native) as q:
+            await q.put_many(items)
+
+    with StoreQueue(MemoryStore(), codec="json") as stored:
+        for put in (native.put_many, stored.put_many, lambda items: asyncio.run(put_async(items))):
+            with pytest.raises(TypeError, match="not one item"):
+                put(item)
+
+
+@pytest.mark.parametrize(
+    ("kind", "library"), [("Sqlite", "sqlite3"), ("Lmdb", "lmdb"), ("Rocksdb", "rocksdict")]
+)
+def test_a_new_store_is_private(tmp_path: Path, kind: str, library: str) -> None:
+    pytest.importorskip(library)
+    umask = os.umask(0o022)
+    try:
+        with StoreQueue(getattr(stores, f"{kind}Store")(tmp_path / "store")) as q:
+            q.put(b"secret")
+            assert {path.stat().st_mode & 0o077 for path in tmp_path.iterdir()} == {0}
+    finally:
+        os.umask(umask)
