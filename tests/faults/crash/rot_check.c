@@ -163,7 +163,7 @@ static uint64_t digest(const struct memory *world)
     return sum;
 }
 
-/* Repairs both queues after a dry run. Returns false if the repair failed. */
+/* Repairs both queues after a dry run. Returns false if the dry run refused the files. */
 static bool repaired(struct store *store, uint64_t *lost)
 {
     struct memory *world = &store->world;
@@ -173,9 +173,10 @@ static bool repaired(struct store *store, uint64_t *lost)
     mpq_status status = mpq_repair_queue(MEMORY_ROOT, &world->io, true, &no_wait, &dry, &error);
     if (digest(world) != was)
         failed("a dry run of repair changed files", status, 0);
+    const bool may_refuse = now.file_fault >= 0 && refusal(status);
     if (status == MPQ_OK)
         status = mpq_repair_queue(MEMORY_ROOT, &world->io, false, &no_wait, &report, &error);
-    else if (now.file_fault < 0 || !refusal(status))
+    if (status != MPQ_OK && !may_refuse)
         failed(error.message, status, 0);
     if (memory_leaks(world) != 0)
         failed("repair leaked resources", memory_leaks(world), 0);
