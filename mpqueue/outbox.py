@@ -15,6 +15,7 @@ puts the committed rows into the queue and then deletes them.
 from __future__ import annotations
 
 import json
+import re
 import time
 from collections.abc import Callable, Mapping
 from types import TracebackType
@@ -31,6 +32,8 @@ from mpqueue.pipeline import _identity_headers
 
 __all__ = ["Outbox", "Relay", "TransactionError", "WeakDurability"]
 
+# A SQLite token. The group is empty for a comment.
+_TOKEN = re.compile(r"""--[^\n]*|/\*.*?\*/|('.*?'|".*?"|`.*?`|\[.*?]|\w+|.)""", re.DOTALL)
 _TABLE = "mpqueue_outbox"
 _PUT_TIMEOUT_S = 1.0
 _LOCK_POLL_S = 0.05
@@ -104,9 +107,10 @@ class Outbox:
         """Install triggers that add an item whenever any program changes a row of a table.
 
         The body is a JSON object with the fields `op` ("insert", "update" or "delete"), `table` and
-        `row`. `row` is the new row, or the old row for a delete. In SQLite, blobs are hexadecimal,
-        and this method must be called again after ALTER TABLE. In PostgreSQL, TRUNCATE adds one
-        item whose `op` is "truncate" and whose `row` is null.
+        `row`. `row` is the new row, or the old row for a delete. An update also has `old`, the
+        previous row. In SQLite, blobs are hexadecimal, and this method must be called again after
+        ALTER TABLE or CREATE UNIQUE INDEX. In PostgreSQL, TRUNCATE adds one item whose `op` is
+        "truncate" and whose `row` is null.
 
         Args:
             table: The table to watch.
@@ -137,9 +141,11 @@ class Outbox:
                 f"CREATE OR REPLACE FUNCTION {function}() RETURNS trigger LANGUAGE plpgsql "
                 # The writer's session settings must not round or reformat values.
                 "SET extra_float_digits = 3 SET bytea_output = hex AS $$ "
-                f"BEGIN INSERT INTO {outbox} (body) VALUES (convert_to(json_build_object("
+                f"BEGIN INSERT INTO {outbox} (body) VALUES (convert_to(CASE TG_OP "
+                "WHEN 'UPDATE' THEN json_build_object('op', 'update', 'table', TG_TABLE_NAME, "
+                "'row', to_json(NEW), 'old', to_json(OLD)) ELSE json_build_object("
                 "'op', lower(TG_OP), 'table', TG_TABLE_NAME, 'row', CASE TG_OP WHEN 'DELETE' THEN "
-                "to_json(OLD) ELSE to_json(NEW) END)::text, 'UTF8')); RETURN NULL; END $$",
+                "to_json(OLD) ELSE to_json(NEW) END) END::text, 'UTF8')); RETURN NULL; END $$",
                 f'DROP TRIGGER IF EXISTS "{prefix}" ON {watched}',
                 f'CREATE TRIGGER "{prefix}" AFTER INSERT OR UPDATE OR DELETE ON {watched} '
                 f"FOR EACH ROW EXECUTE FUNCTION {function}()",
@@ -147,7 +153,9 @@ class Outbox:
                 f'CREATE TRIGGER "truncate_{prefix}" AFTER TRUNCATE ON {watched} '
                 f"EXECUTE FUNCTION {function}()",
             ]
-        statements = []
+        return self._sqlite_triggers(table, prefix)
+
+    def _sqlite_triggers(self, table: str, prefix: str) -> list[str]:
         columns = [
             _database.text(row[1])
             for row in self._database.read(f'PRAGMA main.table_xinfo("{table}")')
@@ -157,16 +165,85 @@ class Outbox:
         # A cast to BLOB uses the database encoding, whereas the relay encodes TEXT as UTF-8.
         encoding = _database.text(self._database.read("PRAGMA encoding")[0][0])
         body_type = "BLOB" if encoding == "UTF-8" else "TEXT"
-        for operation, row in (("insert", "NEW"), ("update", "NEW"), ("delete", "OLD")):
-            head = f'{{"op":"{operation}","table":"{table}","row":{{'
-            body = f"'{head}' || {_json_members(row, columns)} || '}}}}'"
+
+        def body(operation: str, **rows: str) -> str:
+            fields = "".join(
+                f""","{name}":{{' || {_json_members(row, columns)} || '}}"""
+                for name, row in rows.items()
+            )
+            return f"""CAST('{{"op":"{operation}","table":"{table}"{fields}}}' AS {body_type})"""
+
+        # By default, REPLACE fires no delete triggers. The rows that conflict with a write are
+        # therefore saved before it, and reported after it if they are gone or overwritten.
+        primary = self._database.read(f'PRAGMA main.index_info("{table}")')  # If WITHOUT ROWID.
+        key = [_database.identifier(_database.text(row[2])) for row in primary] or ["_rowid_"]
+        saved = f'"{prefix}_conflicts"'
+        old, new, live, copy = (
+            ", ".join(f"{row}.{name}" for name in key)
+            for row in ("OLD", "NEW", f'"{table}"', saved)
+        )
+        exists = f'EXISTS (SELECT 1 FROM "{table}" WHERE ({live}) = ({copy}))'
+        deleted = body("delete", row=f'"{table}"')
+        conflicts = " UNION ".join(
+            f'SELECT {live} FROM "{table}" WHERE {condition}'
+            for condition in [f"({live}) = ({new})", *_conflicts(self._database, table, columns)]
+        )
+        save = (
+            f"DELETE FROM {saved} WHERE {exists}; INSERT INTO {saved} SELECT {live}, {deleted} "
+            f'FROM "{table}" WHERE ({live}) IN (SELECT * FROM ({conflicts}))'
+        )
+        add = f'INSERT INTO "{self._name}" (body) SELECT'
+        report = (
+            f"{add} mpqueue_body FROM {saved} WHERE ({new}) = ({copy}) OR NOT {exists}; "
+            f"DELETE FROM {saved}"
+        )
+        forget = f"DELETE FROM {saved} WHERE ({old}) = ({copy})"
+        statements = [
+            f"DROP TABLE IF EXISTS main.{saved}",
+            f"CREATE TABLE main.{saved} ({', '.join(key)}, mpqueue_body)",
+        ]
+        for name, event, action in (
+            ("preinsert", "BEFORE INSERT", save),
+            ("preupdate", "BEFORE UPDATE", f"{save} AND ({live}) != ({old})"),
+            ("insert", "AFTER INSERT", f"{report}; {add} {body('insert', row='NEW')}"),
+            ("update", "AFTER UPDATE", f"{report}; {add} {body('update', row='NEW', old='OLD')}"),
+            ("delete", "AFTER DELETE", f"{forget}; {add} {body('delete', row='OLD')}"),
+        ):
             statements += [
-                f'DROP TRIGGER IF EXISTS main."{prefix}_{operation}"',
-                f'CREATE TRIGGER main."{prefix}_{operation}" AFTER {operation.upper()} '
-                f'ON "{table}" BEGIN INSERT INTO "{self._name}" (body) '
-                f"VALUES (CAST({body} AS {body_type})); END",
+                f'DROP TRIGGER IF EXISTS main."{prefix}_{name}"',
+                f'CREATE TRIGGER main."{prefix}_{name}" {event} ON "{table}" BEGIN {action}; END',
             ]
         return statements
+
+
+def _conflicts(database: Database, table: str, columns: list[str]) -> list[str]:
+    """Return a SQLite condition for each unique index that finds the row conflicting with NEW."""
+    new = ", ".join(f"NEW.{name} AS {name}" for name in map(_database.identifier, columns))
+    indexes = (
+        "SELECT name, sql FROM pragma_index_list(?, 'main') "
+        'LEFT JOIN main.sqlite_master USING (name) WHERE "unique"'
+    )
+    constraint = (
+        """SELECT '(' || group_concat(printf('"%w" COLLATE "%w"', name, coll)) || ')' """
+        "FROM pragma_index_xinfo(?, 'main') WHERE key"
+    )
+    conditions = []
+    for name, sql in database.read(indexes, [table]):
+        # Only the SQL text has the expressions and the WHERE clause of an index.
+        source = _database.text(sql or database.read(constraint, [_database.text(name)])[0][0])
+        terms, depth, tokens = [""], 0, (token or " " for token in _TOKEN.findall(source))
+        for token in tokens:
+            if depth == 1 and token == ")":
+                break
+            if depth == 1 and token == ",":
+                terms.append("")
+            elif depth and not (terms[-1].strip() and token.upper() in ("ASC", "DESC")):
+                terms[-1] += token
+            depth += (token == "(") - (token == ")")
+        where = "".join(token for token in tokens if token.upper() != "WHERE").strip() or "1"
+        equal = [f"({term}) = (SELECT {term} FROM (SELECT {new}))" for term in terms]
+        conditions.append(" AND ".join([*equal, f"({where})"]))
+    return conditions
 
 
 def _json_members(row: str, columns: list[str]) -> str:
@@ -180,7 +257,7 @@ def _json_members(row: str, columns: list[str]) -> str:
         left, right = _json_members(row, columns[:half]), _json_members(row, columns[half:])
         return f"({left} || ',' || {right})"
     name = json.dumps(columns[0]).replace("'", "''")
-    value = f'{row}."' + columns[0].replace('"', '""') + '"'
+    value = f"{row}.{_database.identifier(columns[0])}"
     return (
         f"('{name}:' || CASE typeof({value}) WHEN 'blob' THEN json_quote(hex({value})) "
         # SQLite's conversion is inexact, so 17 digits are not enough for large exponents.

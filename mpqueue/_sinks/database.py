@@ -120,6 +120,11 @@ def _quoted(name: str, pattern: re.Pattern[str], allowed: str) -> str:
     return ".".join(f'"{part}"' for part in name.split("."))
 
 
+def identifier(name: str) -> str:
+    """Quote an arbitrary SQL identifier."""
+    return '"' + name.replace('"', '""') + '"'
+
+
 def _index_name(table: str, columns: str) -> str:
     return f'"{table.rpartition(".")[2]}_{re.sub("[^a-z]+", "_", columns)}"'
 
@@ -143,8 +148,7 @@ def text(value: Any) -> str:
 class Sqlite:
     """The adapter for sqlite3, with any `isolation_level` or `autocommit` setting.
 
-    With autocommit=False a transaction is always open, and sqlite3 does not report whether it has
-    been used. Uncommitted statements therefore become part of the adapter's next transaction.
+    With autocommit=False a transaction is always open. It counts as idle until it has written.
     """
 
     kind = "sqlite"
@@ -157,6 +161,28 @@ class Sqlite:
     def _always_open(self) -> bool:
         """Whether sqlite3 begins a transaction after each commit (autocommit=False, 3.12+)."""
         return getattr(self._connection, "autocommit", None) is False
+
+    def _has_written(self) -> bool:
+        """Return whether the open transaction has written to any attached database.
+
+        sqlite3 does not expose sqlite3_txn_state(), but the first step of a backup reports
+        SQLITE_BUSY if its source has a write transaction.
+        """
+
+        def stop(status: int, _remaining: int, _total: int) -> None:
+            raise StopIteration(status)
+
+        for row in sqlite3.Cursor(self._connection).execute("PRAGMA database_list").fetchall():
+            name = text(row[1])
+            try:
+                with contextlib.closing(sqlite3.connect(":memory:")) as target:
+                    self._connection.backup(target, pages=1, progress=stop, name=name)
+            except StopIteration as step:
+                if step.value == sqlite3.SQLITE_BUSY:
+                    # This raises instead if the cause is another connection's lock.
+                    self.run(f"PRAGMA {identifier(name)}.schema_version")
+                    return True
+        return False
 
     @contextlib.contextmanager
     def transaction(self, before_commit: Callable[[], None] = lambda: None) -> Iterator[None]:
@@ -189,7 +215,7 @@ class Sqlite:
 
     def require_idle(self) -> None:
         """Implement `Database.require_idle`."""
-        if self._connection.in_transaction and not self._always_open:
+        if self._has_written() if self._always_open else self._connection.in_transaction:
             raise TransactionError(
                 "the connection is already in a transaction; commit it or roll it back first"
             )
@@ -226,7 +252,7 @@ class Sqlite:
             return cursor.execute(sql, arguments).fetchall()
         finally:
             cursor.close()
-            if self._always_open and not self._inside:
+            if self._always_open and not self._inside and not self._has_written():
                 self._connection.commit()  # The next query must not reuse this snapshot.
 
     def table(self, name: str) -> str:

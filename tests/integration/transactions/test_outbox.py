@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import logging
+import random
 import sqlite3
 import sys
 from typing import Any
@@ -360,3 +361,71 @@ def test_watch_reports_truncate(postgres: Backend, q: mpqueue.Queue) -> None:
     with Relay(connection, q) as relay:
         relay.step()
     assert list(map(json.loads, _taken(q))) == [{"op": "truncate", "table": "effects", "row": None}]
+
+
+def test_watch_reports_the_old_primary_key(backend: Backend, q: mpqueue.Queue) -> None:
+    connection = backend.connect()
+    connection.execute("CREATE TABLE t (id INTEGER PRIMARY KEY)")
+    connection.execute("INSERT INTO t VALUES (1)")
+    connection.commit()
+    Outbox(connection).watch("t")
+    connection.execute("UPDATE t SET id = 2")
+    connection.commit()
+    (body,) = _relayed(backend, q)
+    assert json.loads(body) == {"op": "update", "table": "t", "row": {"id": 2}, "old": {"id": 1}}
+
+
+@pytest.mark.parametrize("recursive", [0, 1])
+@pytest.mark.parametrize(
+    "schema",
+    [
+        "(a INTEGER PRIMARY KEY, b COLLATE NOCASE UNIQUE, c TEXT UNIQUE)",
+        "(a, b, c UNIQUE, PRIMARY KEY (a, b COLLATE NOCASE)) WITHOUT ROWID",
+        "(a, b, c); CREATE UNIQUE INDEX [(] ON t (lower(b) DESC, /* ) */ max(a, 2)) WHERE t.c > 1",
+    ],
+)
+def test_watched_changes_reproduce_the_table(sqlite: Backend, schema: str, recursive: int) -> None:
+    connection = sqlite.connect()
+    connection.executescript(f"PRAGMA recursive_triggers = {recursive}; CREATE TABLE t {schema}")
+    Outbox(connection).watch("t")
+    statements = [
+        "REPLACE INTO t VALUES (?, ?, ?)",
+        "INSERT OR IGNORE INTO t VALUES (?, ?, ?)",
+        "INSERT INTO t VALUES (?, ?, ?) ON CONFLICT DO UPDATE SET c = c",
+        "UPDATE OR REPLACE t SET a = ?, b = ? WHERE c = ?",
+        "UPDATE OR IGNORE t SET a = ?, b = ? WHERE c = ?",
+        "DELETE FROM t WHERE a = ? AND b > ? AND c > ?",
+    ]
+    pick = random.Random(1).choice
+    for _ in range(500):
+        statement = pick(statements)
+        try:
+            connection.execute(statement, (pick(range(5)), pick("xXyYz"), pick(range(5))))
+        except sqlite3.IntegrityError:
+            # SQLite 3.40 can abort this statement if it fires any delete trigger.
+            assert recursive and statement.startswith("UPDATE OR REPLACE")
+    replica: list[tuple[Any, ...]] = []
+    for (body,) in connection.execute("SELECT body FROM mpqueue_outbox ORDER BY id"):
+        change = json.loads(body)
+        if change["op"] != "insert":
+            replica.remove(tuple(change.get("old", change["row"]).values()))
+        if change["op"] != "delete":
+            replica.append(tuple(change["row"].values()))
+    assert sorted(replica) == sorted(connection.execute("SELECT * FROM t"))
+
+
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="sqlite3 has autocommit from 3.12 on")
+def test_pending_changes_are_not_committed(sqlite: Backend, q: mpqueue.Queue) -> None:
+    connection = sqlite.connect(autocommit=False)
+    with q.consumer() as c:
+        for create in (lambda: Outbox(connection), lambda: Inbox(connection, c)):
+            connection.execute("INSERT INTO effects VALUES (1)")
+            with pytest.raises(TransactionError):
+                create()
+            connection.rollback()
+            create()
+            connection.execute("INSERT INTO effects VALUES (2)")
+            create()  # The table exists now.
+            assert connection.execute("SELECT * FROM effects").fetchall() == [(2,)]
+            connection.rollback()
+    assert sqlite.effects() == []
