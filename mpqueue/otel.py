@@ -389,9 +389,10 @@ def observe(
     counter, gauge = meter.create_observable_counter, meter.create_observable_gauge
     for family in metrics.FAMILIES:
         name = f"mpqueue.{family.field}"
-        if family.kind in ("counter", "gauge"):
-            create: Callable[..., object] = counter if family.kind == "counter" else gauge
-            create(name, [cache.callback(family.field)], _unit(family), family.help)
+        if family.kind == "counter":
+            counter(name, [cache.callback(family.field)], _unit(family), family.help)
+        elif family.kind == "gauge":
+            gauge(name, [cache.callback(family.field)], _unit(family), family.help)
         elif family.kind == "histogram":
             name = name.removesuffix("_seconds")
             counter(f"{name}.count", [cache.callback(family.field, "count")], "{flush}", "Flushes.")

@@ -21,7 +21,7 @@ from mpqueue.cli import SUBCOMMANDS, build_parser, main
 from mpqueue.cli.commands import doctor
 from mpqueue.cli.monitor import sampling, terminal
 from mpqueue.cli.monitor.sampling import histogram_json
-from mpqueue.cli.support import arguments, exit_codes, output
+from mpqueue.cli.support import arguments, exit_codes, output, queues
 from mpqueue.reader import inspect
 
 
@@ -41,7 +41,7 @@ def test_read_only_user_gets_the_same_stats(
     def refuse(path: str) -> mpqueue.Queue:
         raise PermissionError(errno.EACCES, "not for you")
 
-    monkeypatch.setattr(arguments, "open_queue", refuse)
+    monkeypatch.setattr(queues, "open_raw", refuse)
     read_only = _stats(q.path, capsys)
     assert list(as_member) == list(read_only)
     assert as_member["options"] == read_only["options"]
