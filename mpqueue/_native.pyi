@@ -22,7 +22,6 @@ EVENT_LOCK_WAIT: Final[int]
 EVENT_RECOVERED: Final[int]
 EVENT_NO_SEMAPHORE: Final[int]
 EVENT_DEAD: Final[int]
-ROLE_CONSUMER: Final[int]
 
 def destroy(path: bytes, /) -> str: ...
 def repair(
@@ -213,40 +212,6 @@ class Queue(Generic[_T]):
         keys: Iterable[bytes | str | None],
         delay: float | None = None,
     ) -> list[int]: ...
-    @overload
-    def _put_encoded(
-        self,
-        items: Iterable[Buffer],
-        *,
-        atomic: Literal[True] = True,
-        block: bool = True,
-        timeout: float | None = None,
-        keys: None = None,
-        delay: float | tuple[float | None, ...] | None = None,
-    ) -> range: ...
-    @overload
-    def _put_encoded(
-        self,
-        items: Iterable[Buffer],
-        *,
-        atomic: Literal[False],
-        block: bool = True,
-        timeout: float | None = None,
-        keys: None = None,
-        delay: float | tuple[float | None, ...] | None = None,
-    ) -> list[range]: ...
-    @overload
-    def _put_encoded(
-        self,
-        items: Iterable[Buffer],
-        *,
-        atomic: bool = True,
-        block: bool = True,
-        timeout: float | None = None,
-        keys: Iterable[bytes | str | None],
-        delay: float | tuple[float | None, ...] | None = None,
-    ) -> list[int]: ...
-    @overload
     def _put_encoded(
         self,
         items: Iterable[Buffer],

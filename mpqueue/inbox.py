@@ -19,14 +19,12 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Iterable, Iterator
-from types import TracebackType
 from typing import Any, Self, TypeVar
 
 from mpqueue._core.consumer import Consumer, Item
 from mpqueue._sinks import database
 from mpqueue._sinks.database import Connection, TransactionError, WeakDurability
 from mpqueue._util import log
-from mpqueue._util.init_once import require_uninitialized
 from mpqueue.exceptions import Closed, Poisoned, StaleItem
 from mpqueue.pipeline import identity
 
@@ -83,7 +81,6 @@ class Inbox:
         keep: float = _KEEP_S,
         allow_weak: bool = False,
     ) -> None:
-        require_uninitialized(self, "_table")
         if not keep > 0:
             raise ValueError(f"keep must be greater than 0 seconds, not {keep}")
         self._database = database.wrap(connection)
@@ -157,7 +154,7 @@ class Inbox:
                 for item in list(held):
                     if identity(item) in fresh:
                         continue
-                    if self._mark(item):
+                    if self._insert_marker(item):
                         fresh[identity(item)] = item
                     elif self._is_incomplete(item):
                         self._dead_letter(item)
@@ -185,7 +182,7 @@ class Inbox:
     def _key(self, item: Item[Any]) -> tuple[str, str]:
         return self._consumer.queue._files_uuid, identity(item)
 
-    def _mark(self, item: Item[Any]) -> bool:
+    def _insert_marker(self, item: Item[Any]) -> bool:
         # Ids are reused after the queue's files are rolled back. A marker is never older than its
         # item, so an older one belongs to a previous holder of the id and is replaced.
         enqueued_at = item.enqueued_at if identity(item) == item.id else 0.0
@@ -197,7 +194,7 @@ class Inbox:
         marked_at = max(time.time(), enqueued_at)
         return self._database.run(sql, [*self._key(item), _INCOMPLETE, marked_at, enqueued_at]) == 1
 
-    def _unmark(self, item: Item[Any]) -> None:
+    def _delete_marker(self, item: Item[Any]) -> None:
         self._database.run(f"DELETE FROM {self._table} WHERE queue = ? AND id = ?", self._key(item))
 
     def _is_incomplete(self, item: Item[Any]) -> bool:
@@ -208,7 +205,7 @@ class Inbox:
         """Neither skipping nor repeating a partial effect is safe, so an operator must decide."""
         reason = "its inbox transaction was committed before the end of the block"
         item.dead_letter(reason)
-        self._unmark(item)
+        self._delete_marker(item)
         log.warn(
             "item %s was dead-lettered because %s; check its effect, then redrive or drop it",
             item.id,
@@ -229,7 +226,7 @@ class Inbox:
         self._database.run_many(sql, [(item.seq, *self._key(item)) for item in fresh.values()])
         for item in fresh.values():
             if item._rejected:
-                self._unmark(item)
+                self._delete_marker(item)
 
     def _ack(self, item: Item[Any]) -> None:
         try:
@@ -257,14 +254,14 @@ class Inbox:
             if acked:
                 sql = f"UPDATE {table} SET settled_below = ? WHERE queue = ? AND id = ?"
                 self._database.run_many(sql, acked)
-            gone = self._database.run(
+            deleted = self._database.run(
                 f"DELETE FROM {table} WHERE queue = ? AND settled_below <= ?", [queue, now.floor]
             )
-            gone += self._database.run(
+            deleted += self._database.run(
                 f"DELETE FROM {table} WHERE queue = ? AND marked_at < ? AND seq < ?",
                 [queue, time.time() - self._keep, now.floor],
             )
-        self.pruned += gone
+        self.pruned += deleted
         self._acked.clear()
 
     def close(self) -> None:
@@ -274,11 +271,6 @@ class Inbox:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         if kind is None:
             self.close()

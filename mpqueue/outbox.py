@@ -18,7 +18,6 @@ import json
 import re
 import time
 from collections.abc import Callable, Mapping
-from types import TracebackType
 from typing import Any, Self
 
 from mpqueue import _native
@@ -26,7 +25,6 @@ from mpqueue._core.queue import Queue
 from mpqueue._sinks import database as _database
 from mpqueue._sinks.database import Connection, Database, TransactionError, WeakDurability
 from mpqueue._util import log
-from mpqueue._util.init_once import require_uninitialized
 from mpqueue.exceptions import Full, LockTimeout, MpqueueError, TooLarge
 from mpqueue.pipeline import _identity_headers
 
@@ -312,7 +310,6 @@ class Relay:
         batch: int = 100,
         wait: float = 0.0,
     ) -> None:
-        require_uninitialized(self, "_release")
         if not batch >= 1:
             raise ValueError(f"batch must be at least 1, not {batch}")
         _check("wait", wait)
@@ -446,10 +443,5 @@ class Relay:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()

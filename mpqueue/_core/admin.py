@@ -55,9 +55,7 @@ def inspect(path: Path) -> mpqueue.reader.Inspection:
             with mpqueue.inspect("spool") as view:
                 print(view.counts(), [record.body for record in view.items()])
     """
-    from mpqueue import reader
-
-    return reader.inspect(path)
+    return mpqueue.reader.inspect(path)
 
 
 def repair(path: Path, *, dry_run: bool = False) -> Repair:

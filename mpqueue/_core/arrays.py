@@ -5,7 +5,6 @@ To store an entire array as one item, with its dtype and shape, use the "numpy" 
 
 from __future__ import annotations
 
-from functools import cache
 from typing import Any
 
 import numpy
@@ -15,9 +14,8 @@ from mpqueue import _native
 from mpqueue._core.reserved import ReservedArray
 from mpqueue.codecs.arrays import Numpy
 
-__all__ = ["of_item", "put", "reserve"]
-
 _ROWS_MAX = 2**32 - 1
+_NPY = Numpy()
 
 
 def put(
@@ -52,9 +50,7 @@ def reserve(
     """Implement Consumer.reserve_array()."""
     queue = consumer.queue
     _refuse_codec(queue, queue._decode)
-    kind = numpy.dtype(dtype)
-    if kind.hasobject or not 0 < kind.itemsize < 2**32:
-        raise TypeError(f"dtype {kind} must have a nonzero size and contain no Python objects")
+    kind = _plain_dtype(dtype)
     if n < 1:
         raise ValueError(f"reserve_array() requires n >= 1, not {n}")
     found = consumer._reserve_run(ReservedArray, min(n, _ROWS_MAX), kind.itemsize, timeout)
@@ -76,15 +72,13 @@ def of_item(item: _native.Item[Any], dtype: DTypeLike | None) -> NDArray[Any]:
     body: Any = value if isinstance(value, (bytes, bytearray, memoryview)) else item.body
     if dtype is None:
         try:
-            return _npy().decode(body)
+            return _NPY.decode(body)
         except ValueError as error:
             raise ValueError(
                 f"item {item.seq} is not in the .npy format ({error}); "
                 "pass the element type, as in item.array(dtype)"
             ) from None
-    kind = numpy.dtype(dtype)
-    if kind.hasobject or not kind.itemsize:
-        raise TypeError(f"dtype {kind} must have a nonzero size and contain no Python objects")
+    kind = _plain_dtype(dtype)
     if len(body) % kind.itemsize:
         raise ValueError(
             f"item {item.seq} has {len(body)} bytes, which is not a multiple of the size "
@@ -95,9 +89,11 @@ def of_item(item: _native.Item[Any], dtype: DTypeLike | None) -> NDArray[Any]:
     return array
 
 
-@cache
-def _npy() -> Numpy:
-    return Numpy()
+def _plain_dtype(dtype: DTypeLike) -> numpy.dtype[Any]:
+    kind = numpy.dtype(dtype)
+    if kind.hasobject or not 0 < kind.itemsize < 2**32:
+        raise TypeError(f"dtype {kind} must have a nonzero size and contain no Python objects")
+    return kind
 
 
 def _refuse_codec(queue: _native.Queue[Any], hook: object) -> None:

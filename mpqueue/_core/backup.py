@@ -29,9 +29,10 @@ from mpqueue._core import forward_state
 from mpqueue._core.dead_letters import DIRECTORY
 from mpqueue._core.queue import Path as AnyPath
 from mpqueue._core.queue import Queue
+from mpqueue._core.salvage import intact_meta_slots, pack_meta_slot
 from mpqueue._model import layout
 from mpqueue._model.stats import Backup
-from mpqueue._util import descriptors as _files
+from mpqueue._util import descriptors
 from mpqueue.exceptions import InternalError, MpqueueError
 from mpqueue.reader.acks import Acks
 from mpqueue.reader.control import Control, read_control, read_tail
@@ -43,17 +44,6 @@ TRIES = 1000
 STAGING_SUFFIX = ".mpqueue-tmp"
 TEMPORARY_META = "making-meta"
 FILES = ("meta", TEMPORARY_META, "cursor", "keys", forward_state.NAME)
-COUNTERS = (
-    "recoveries",
-    "delivered_items",
-    "redelivered_items",
-    "nacked_items",
-    "loss_events",
-    "lost_segments",
-    "expired_leases",
-    "dead_items",
-    "moved_items",
-)
 
 
 def create_backup(path: AnyPath, destination: AnyPath) -> Backup:
@@ -100,13 +90,13 @@ def _take_snapshots(
     An item that moves between the two is put in the destination before it is acked in the source.
     Reading the acks of both queues first ensures that the item is in at least one snapshot.
     """
-    snapshot = stack.enter_context(_Snapshot(Path(queue.path)))
+    snapshot = stack.enter_context(contextlib.closing(_Snapshot(Path(queue.path))))
     _advance_watermark(queue)
     letters: _Snapshot | None = None
     for _ in range(TRIES):
         snapshot.read_acks()
         if letters is None and queue.dead.queue is not None:
-            letters = stack.enter_context(_Snapshot(Path(queue.dead.path)))
+            letters = stack.enter_context(contextlib.closing(_Snapshot(Path(queue.dead.path))))
             _advance_watermark(queue.dead.queue)
         if letters is not None:
             letters.read_acks()
@@ -126,10 +116,8 @@ class _Snapshot:
         self._end = self._claimed = 0
         self._segments_missing = False
 
-    def __enter__(self) -> _Snapshot:
-        return self
-
-    def __exit__(self, *_: object) -> None:
+    def close(self) -> None:
+        """Unlock the segments."""
         for descriptor in self._files.values():
             os.close(descriptor)
 
@@ -196,15 +184,11 @@ class _Snapshot:
                     if at + layout.WATERMARK.size <= size:
                         os.pwrite(out, bytes(layout.WATERMARK.size), at)
         if self._meta.options["key_window"]:
-            with self._file(target / "keys") as out:
-                _write(out, read_file(self._directory / "keys"))
+            self._write_file(target / "keys", read_file(self._directory / "keys"))
         if with_forward_state:
-            with self._file(target / forward_state.NAME) as out:
-                _write(out, self._forwarded())
-        with self._file(target / "cursor") as out:
-            _write(out, 2 * self._cursor())
-        with self._file(target / TEMPORARY_META) as out:
-            _write(out, 2 * self._newest_meta())
+            self._write_file(target / forward_state.NAME, self._forwarded())
+        self._write_file(target / "cursor", 2 * self._cursor())
+        self._write_file(target / TEMPORARY_META, 2 * self._newest_meta())
         _sync(target)
         (target / TEMPORARY_META).rename(target / "meta")
         _sync(target)
@@ -214,28 +198,28 @@ class _Snapshot:
         try:
             return read_file(self._directory / forward_state.NAME)
         except FileNotFoundError:
-            return forward_state.first(self._directory, self._meta.files_uuid)
+            return forward_state.initial_contents(self._directory, self._meta.files_uuid)
 
     @contextlib.contextmanager
     def _file(self, path: Path) -> Iterator[int]:
-        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-        try:
-            _files.inherit_owner(descriptor, self.owner)
+        flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
+        with descriptors.closing(os.open(path, flags, 0o600)) as descriptor:
+            descriptors.inherit_owner(descriptor, self.owner)
             os.fchmod(descriptor, self._meta.options["mode"])
             yield descriptor
             os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
+
+    def _write_file(self, path: Path, data: bytes) -> None:
+        with self._file(path) as descriptor:
+            while data:  # On a nearly full disk, a write can be partial without failing.
+                data = data[os.write(descriptor, data) :]
 
     def _newest_meta(self) -> bytes:
         """Return the newest `meta` slot, with a new UUID that the first open replaces again.
 
         The file is reread because its high-water marks must cover everything that was copied.
         """
-        data = read_file(self._directory / "meta", 2 * layout.PAGE)
-        slots = (data[: layout.PAGE], data[layout.PAGE :])
-        intact = [slot for slot in slots if slot[-8:] == xxh64(slot[:-8], 0).to_bytes(8, "little")]
-        values = max(map(layout.META_SLOT.unpack, intact), key=itemgetter("number"))
+        values = max(intact_meta_slots(self._directory), key=itemgetter("number"))
         previous = [*self._meta.previous_uuids, (self._meta.uuid, values["epoch"])]
         previous = previous[-layout.MAX_PREVIOUS_UUIDS :]
         values["own_uuid"] = uuid4().bytes
@@ -244,8 +228,7 @@ class _Snapshot:
             layout.PREVIOUS_UUID.pack({"uuid": bytes.fromhex(uuid), "epoch": epoch})
             for uuid, epoch in previous
         )
-        slot = layout.META_SLOT.pack(values)[:-8]
-        return slot + xxh64(slot, 0).to_bytes(8, "little")
+        return pack_meta_slot(values)
 
     def _cursor(self) -> bytes:
         """Return the cursor slot that a consumer would have written for the captured acks."""
@@ -275,7 +258,7 @@ class _Snapshot:
             # missing, because items acked during the snapshot would also be reported.
             "durable_items": self._claimed if self._segments_missing else 0,
         }
-        head.update({name: values[name] for name in COUNTERS})
+        head.update({name: values[name] for name in ("recoveries", *layout.CONSUMER_COUNTERS)})
         entries = (layout.CURSOR_ATTEMPT.pack({"seq": s, "attempts": n}) for s, n in attempts)
         body = layout.CURSOR_SLOT.pack(head) + acks.bitmap(window) + b"".join(entries)
         slot = bytearray(body.ljust(size, b"\0"))
@@ -307,12 +290,6 @@ def _open_locked(path: Path) -> int | None:
     return descriptor
 
 
-def _write(descriptor: int, data: bytes) -> None:
-    """Write all of `data`. On a nearly full disk, write() can be partial without failing."""
-    while data:
-        data = data[os.write(descriptor, data) :]
-
-
 def _copy(source: int, target: int, size: int) -> None:
     at = 0
     while at < size and (part := os.pread(source, min(CHUNK, size - at), at)):
@@ -329,8 +306,7 @@ def _staging_directory(target: Path) -> Iterator[Path]:
         if not _is_leftover(path):
             text = "the temporary path is not a partial backup of this user; move it away"
             raise FileExistsError(errno.EEXIST, text, str(path)) from None
-    lock = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
-    try:
+    with descriptors.directory(path, os.O_NOFOLLOW) as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -344,8 +320,6 @@ def _staging_directory(target: Path) -> Iterator[Path]:
             _clear(path)
             path.rmdir()
             raise
-    finally:
-        os.close(lock)
 
 
 def _publish(directory: Path, target: Path, owner: os.stat_result) -> None:
@@ -354,13 +328,11 @@ def _publish(directory: Path, target: Path, owner: os.stat_result) -> None:
     The owner changes last, so that root never writes into a directory of another user.
     """
     with contextlib.ExitStack() as stack:
-        descriptors = []
-        for path in filter(Path.exists, (directory / DIRECTORY, directory)):
-            descriptors.append(os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW))
-            stack.callback(os.close, descriptors[-1])
+        paths = filter(Path.exists, (directory / DIRECTORY, directory))
+        opened = [stack.enter_context(descriptors.directory(path, os.O_NOFOLLOW)) for path in paths]
         directory.rename(target)
-        for descriptor in descriptors:
-            _files.inherit_owner(descriptor, owner)
+        for descriptor in opened:
+            descriptors.inherit_owner(descriptor, owner)
 
 
 def _is_leftover(path: Path) -> bool:
@@ -389,8 +361,5 @@ def _clear(path: Path) -> None:
 
 
 def _sync(directory: Path) -> None:
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
+    with descriptors.directory(directory) as descriptor:
         os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

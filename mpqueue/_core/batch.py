@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import warnings
-from types import TracebackType
 from typing import Any, Generic, Self, overload
 
 from typing_extensions import Buffer, TypeVar
@@ -12,13 +11,10 @@ from typing_extensions import Buffer, TypeVar
 import mpqueue
 from mpqueue import _native
 from mpqueue._core.stdlib_compat import check_delay
-from mpqueue._util.init_once import require_uninitialized
 from mpqueue.exceptions import Closed, Full, LockTimeout, NoSpace, Sealed, TooLarge
 
 T = TypeVar("T", default=bytes)
 _Entry = tuple[bytes, bytes | str | None, float | None]  # body, key, delay
-
-__all__ = ["Batch"]
 
 
 class Batch(Generic[T]):
@@ -34,7 +30,6 @@ class Batch(Generic[T]):
     __module__ = "mpqueue"
 
     def __init__(self, queue: mpqueue.Queue[T], timeout: float | None) -> None:
-        require_uninitialized(self, "seqs")
         self._queue = queue
         self._timeout = timeout
         self._entries: list[_Entry] = []
@@ -116,12 +111,7 @@ class Batch(Generic[T]):
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         try:
             if kind is None and (self._entries or self.seqs is None):
                 self.commit()
@@ -129,10 +119,9 @@ class Batch(Generic[T]):
             self._entries.clear()
 
     def __del__(self) -> None:
-        entries = getattr(self, "_entries", None)  # It is absent if __init__() raised.
-        if entries and self._pid == os.getpid():
+        if self._entries and self._pid == os.getpid():
             warnings.warn(
-                f"{self._queue.path}: a batch was dropped without commit(): {len(entries)} "
+                f"{self._queue.path}: a batch was dropped without commit(): {len(self._entries)} "
                 "appended items were not put; use `with q.batch()` or call commit()",
                 ResourceWarning,
                 stacklevel=2,

@@ -18,8 +18,7 @@ from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from heapq import nlargest
 from itertools import islice
-from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Generic
+from typing import TYPE_CHECKING, Any, Generic, cast
 
 from typing_extensions import TypeVar
 
@@ -27,15 +26,13 @@ import mpqueue
 from mpqueue._model import extension, layout
 from mpqueue._native import Item
 from mpqueue._util import log
-from mpqueue._util.init_once import require_uninitialized
+from mpqueue.codecs.registry import decode_body
 
 if TYPE_CHECKING:
     from mpqueue.codecs.fields import FieldCipher
     from mpqueue.reader import Inspection
 
 T = TypeVar("T", default=bytes)
-
-__all__ = ["DeadLetter", "DeadLetters"]
 
 DIRECTORY = "dead"
 _BATCH_SIZE = 256  # The number of dead letters that share one flush.
@@ -106,7 +103,6 @@ class DeadLetters(Generic[T]):
     __module__ = "mpqueue"
 
     def __init__(self, queue: mpqueue.Queue[T]) -> None:
-        require_uninitialized(self, "path")
         self._queue = queue
         self.path: str = os.path.join(queue.path, DIRECTORY)
 
@@ -150,12 +146,9 @@ class DeadLetters(Generic[T]):
             FormatError: The files have a newer format or are too corrupt to read.
             OSError: A file could not be read.
         """
-        from mpqueue import reader
-
-        if not os.path.exists(os.path.join(self.path, "meta")):
-            return
-        with reader.inspect(self.path) as view:
-            yield from letters_of(view, self._queue._cipher)
+        if os.path.exists(os.path.join(self.path, "meta")):
+            with mpqueue.reader.inspect(self.path) as view:
+                yield from letters_of(view, self._queue._cipher)
 
     def __iter__(self) -> Iterator[DeadLetter]:
         return self.letters()
@@ -176,11 +169,7 @@ class DeadLetters(Generic[T]):
         Raises:
             CodecError: The body cannot be decoded. `error.item` has only `body`, `id` and `seq`.
         """
-        decode: Any = self._queue._decode
-        if decode is None:
-            return letter.body  # type: ignore[return-value]
-        item = SimpleNamespace(body=letter.body, id=letter.id, seq=letter.seq, settled=True)
-        return decode(item)  # type: ignore[no-any-return]
+        return cast("T", decode_body(self._queue, letter.body, letter.id, letter.seq))
 
     # ---- moving and dropping
 
@@ -487,38 +476,22 @@ def _as_container(select: Any) -> Container[int | str]:
 def letters_of(view: Inspection, cipher: FieldCipher | None = None) -> Iterator[DeadLetter]:
     """Yield the dead letters in an inspection of a `dead/` directory."""
     for record in view.items():
-        yield _letter(
-            record.extension,
-            cipher,
-            seq=record.seq,
-            id=record.id,
-            body=record.body,
-            headers=record.headers,
-            dead_at=record.enqueued_at,
-        )
+        yield letter_of(record, record.extension, cipher)
 
 
-def _letter_of(item: Item[Any], cipher: FieldCipher | None) -> DeadLetter:
-
-    return _letter(
-        extension.unpack(item._extension),
-        cipher,
-        seq=item.seq,
-        id=item.id,
-        body=bytes(item.body),
-        headers=item.headers,
-        dead_at=item.enqueued_at,
-    )
-
-
-def _letter(entries: Mapping[int, bytes], cipher: FieldCipher | None, **known: Any) -> DeadLetter:
+def letter_of(item: Any, entries: Mapping[int, bytes], cipher: FieldCipher | None) -> DeadLetter:
+    """Build a dead letter from a reader record or a store item, and its metadata entries."""
     decrypt = str if cipher is None else cipher.decrypt_reason
     first_at, last_at, first, last = None, None, None, None
     if failures := extension.unpack_history(entries.get(layout.EXT_HISTORY, b"")):
         (first_at, first), (last_at, last) = ((ns / 1e9, text) for ns, text in failures)
     enqueued_at = extension.integer(entries, layout.EXT_ENQUEUED)
     return DeadLetter(
-        **known,
+        seq=item.seq,
+        id=item.id,
+        body=item.body,
+        headers=item.headers,
+        dead_at=item.enqueued_at,
         enqueued_at=enqueued_at / 1e9 if enqueued_at else None,
         reason=decrypt(entries.get(layout.EXT_REASON, b"").decode("utf-8", "replace")),
         attempts=extension.integer(entries, layout.EXT_ATTEMPTS),

@@ -19,13 +19,11 @@ import contextlib
 import os
 import re
 import time
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
+from mpqueue._core.queue import Queue
 from mpqueue._model.offset import Offset
 from mpqueue._util import descriptors, sector_record
-
-if TYPE_CHECKING:
-    from mpqueue._core.queue import Queue
 
 NAME = "forward"
 SYNC_S = 1.0
@@ -79,24 +77,19 @@ def name_of(path: str | os.PathLike[str]) -> str:
     return re.sub(r"[^A-Za-z0-9_-]", "_", os.path.basename(path))[:64] or "queue"
 
 
-def first(path: str | os.PathLike[str], queue: str) -> bytes:
+def initial_contents(path: str | os.PathLike[str], queue: str) -> bytes:
     """Return the file for a backup of a queue that was never forwarded, preserving its name."""
     return sector_record.pack(State(queue, name=name_of(path))._asdict())
 
 
 def read(directory: str | os.PathLike[str], queue: str) -> State | None:
     """Return the state of the queue whose files have the UUID `queue`, or None if it has none."""
-    state = _read(directory)
-    return state if state is not None and state.queue == queue else None
-
-
-def _read(directory: str | os.PathLike[str]) -> State | None:
     try:
         with open(os.path.join(directory, NAME), "rb") as file:
-            values = sector_record.unpack(file.read(sector_record.SIZE))
-        return State(**values) if values is not None else None
-    except (OSError, TypeError):
+            state = sector_record.unpack(file.read(sector_record.SIZE), State)
+    except OSError:
         return None
+    return state if state is not None and state.queue == queue else None
 
 
 class StateFile:

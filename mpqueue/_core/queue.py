@@ -10,12 +10,10 @@ import os
 import time
 import weakref
 from collections.abc import Callable, Iterable
-from types import TracebackType
 from typing import Any, Literal, Self, TypedDict, Unpack, overload
 
 from typing_extensions import TypeVar
 
-import mpqueue
 from mpqueue import _native
 from mpqueue._core import exit_flush, semaphore
 from mpqueue._core.batch import Batch
@@ -35,16 +33,10 @@ from mpqueue._model.options import (
 from mpqueue._model.stats import Member, Stats, member
 from mpqueue._model.stats import from_native as stats_from_native
 from mpqueue._util import log
-from mpqueue._util.init_once import require_uninitialized
 from mpqueue._util.numpy_types import Array
 from mpqueue._util.plural import count
-from mpqueue.exceptions import (
-    Closed,
-    ConsumerBusy,
-    Corrupt,
-    MpqueueError,
-    NotAQueue,
-)
+from mpqueue.codecs import Aes, Codec, registry
+from mpqueue.exceptions import Closed, ConsumerBusy, Corrupt, MpqueueError, NotAQueue
 
 Path = str | bytes | os.PathLike[str] | os.PathLike[bytes]
 T = TypeVar("T", default=bytes)
@@ -76,8 +68,6 @@ class _OpenOptions(TypedDict, total=False):
     mode: int | None
     on_loss: Callable[[Corrupt], object] | None
 
-
-__all__ = ["Path", "Queue", "absolute_path"]
 
 _ALLOW_FILESYSTEM = "MPQUEUE_ALLOW_FILESYSTEM"
 _ROLE_TIMEOUT_S = 10.0  # How long checkpoint() waits for another thread to release the role.
@@ -152,7 +142,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         path: Path,
         *,
         raw: Literal[True],
-        codec: mpqueue.codecs.Codec[Any] | str | None = ...,
+        codec: Codec[Any] | str | None = ...,
         **options: Unpack[_OpenOptions],
     ) -> None: ...
     @overload
@@ -160,7 +150,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         self: Queue[V],
         path: Path,
         *,
-        codec: mpqueue.codecs.Codec[V],
+        codec: Codec[V],
         raw: bool = ...,
         **options: Unpack[_OpenOptions],
     ) -> None: ...
@@ -192,7 +182,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         path: Path,
         *,
         create: bool = True,
-        codec: mpqueue.codecs.Codec[Any] | str | None = None,
+        codec: Codec[Any] | str | None = None,
         raw: bool = False,
         auto_ack: bool = False,
         segment_size: int | None = None,
@@ -217,16 +207,13 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         mode: int | None = None,
         on_loss: Callable[[Corrupt], object] | None = None,
     ) -> None:
-        require_uninitialized(self, "_dead")
         self._given = requested(locals())
         if on_loss is not None and not callable(on_loss):
             raise TypeError("on_loss must be None or a callable that accepts a Corrupt error")
-        self._codec: mpqueue.codecs.Codec[T] | None = None
+        self._codec: Codec[T] | None = None
         self._named = codec
         self._raw = raw
         if codec is not None:
-            from mpqueue.codecs import Aes, registry
-
             if raw and isinstance(codec, Aes):
                 raise ValueError(
                     "raw=True would bypass the Aes codec and store plaintext; pass only one of them"
@@ -272,14 +259,10 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         except (MpqueueError, OSError):
             return  # The queue does not exist yet, or opening it will report the error.
         if meta[1]:
-            from mpqueue.codecs import registry
-
             registry.verify(self._codec, meta, os.fsdecode(path))
 
     def _use_codec(self, name: str) -> None:
         """Install the codec. Encryption keys are rechecked in case the queue was replaced."""
-        from mpqueue.codecs import registry
-
         try:
             if self._codec is None:
                 self._codec = registry.recorded(name, self.path)
@@ -492,7 +475,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
 
     def members(self) -> list[Member]:
         """Return the entries of the member table, which lists up to `max_members` handles."""
-        return [member(entry, _native.ROLE_CONSUMER) for entry in self._members()]
+        return [member(entry) for entry in self._members()]
 
     # ---- the handle
 
@@ -522,12 +505,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def __reduce__(self) -> tuple[Any, ...]:

@@ -3,8 +3,6 @@
 from mpqueue import _native
 from mpqueue._util.numpy_types import Array
 
-__all__ = ["ReservedArray", "ReservedBatch"]
-
 
 class ReservedBatch(_native.Reserved):
     """The bodies of several in-flight items in one buffer.

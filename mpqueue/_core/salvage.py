@@ -28,11 +28,8 @@ from mpqueue.reader.segment import list_segments
 _SEQ_MARGIN = 1 << 32
 
 
-def restore_meta(directory: Path, *, dry_run: bool) -> bool:
+def restore_meta(directory: Path, *, dry_run: bool) -> None:
     """Restore `meta` durably if it is lost and a segment has a snapshot of it.
-
-    Returns:
-        Whether `meta` was restored.
 
     Raises:
         FormatError: `meta` has to be restored but `dry_run` is true, or the segments have a newer
@@ -40,16 +37,18 @@ def restore_meta(directory: Path, *, dry_run: bool) -> bool:
         QueueInUse: A process still has the queue open.
     """
     if not directory.is_dir() or _meta_is_intact(directory):
-        return False
-    with _locked(directory) as directory_fd:
+        return
+    with descriptors.directory(directory) as directory_fd:
+        # Serialize concurrent repairs. The queue's usual locks are on `meta`, which may not exist.
+        fcntl.flock(directory_fd, fcntl.LOCK_EX)
         # A queue that is being destroyed has no meta either, and must not be brought back.
         if _meta_is_intact(directory) or (directory / "destroyed").exists():
-            return False
+            return
         segments = [directory / name for name in list_segments(directory).values()]
         snapshots = ((path, values) for path in reversed(segments) for values in _snapshots(path))
         found = next(snapshots, None)
         if found is None:
-            return False
+            return
         source, values = found
         check_version(source, values["version"])
         if dry_run:
@@ -67,31 +66,30 @@ def restore_meta(directory: Path, *, dry_run: bool) -> bool:
         directory,
         source.name,
     )
-    return True
-
-
-@contextlib.contextmanager
-def _locked(directory: Path) -> Iterator[int]:
-    """Serialize concurrent repairs. The queue's usual locks are on `meta`, which may not exist."""
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX)
-        yield descriptor
-    finally:
-        os.close(descriptor)
 
 
 def _checksum(data: bytes) -> bytes:
     return xxh64(data, 0).to_bytes(8, "little")
 
 
+def pack_meta_slot(values: dict[str, Any]) -> bytes:
+    """Encode a meta slot with its checksum."""
+    slot = layout.META_SLOT.pack(values)[:-8]
+    return slot + _checksum(slot)
+
+
+def intact_meta_slots(directory: Path) -> list[dict[str, Any]]:
+    """Return the fields of each meta slot that passes its checksum."""
+    data = read_file(directory / "meta", 2 * layout.PAGE)
+    slots = (data[: layout.PAGE], data[layout.PAGE :])
+    return [layout.META_SLOT.unpack(slot) for slot in slots if slot[-8:] == _checksum(slot[:-8])]
+
+
 def _meta_is_intact(directory: Path) -> bool:
     try:
-        data = read_file(directory / "meta", 2 * layout.PAGE)
+        return bool(intact_meta_slots(directory))
     except FileNotFoundError:
         return False
-    slots = (data[: layout.PAGE], data[layout.PAGE :])
-    return any(slot[-8:] == _checksum(slot[:-8]) for slot in slots)
 
 
 def _snapshots(segment: Path) -> Iterator[dict[str, Any]]:
@@ -132,13 +130,13 @@ def _require_unused(path: Path) -> None:
 
 def _write_meta(directory: Path, values: dict[str, Any], segment: os.stat_result) -> None:
     """Atomically replace `meta`, with the owner and mode of the segment."""
-    slot = layout.META_SLOT.pack({**values, "seq_mark": values["seq_mark"] + _SEQ_MARGIN})[:-8]
+    slot = pack_meta_slot({**values, "seq_mark": values["seq_mark"] + _SEQ_MARGIN})
     temporary = directory / f"making-{secrets.token_hex(8)}"
     try:
         with open(temporary, "xb") as file:
             os.fchmod(file.fileno(), segment.st_mode & 0o777)
             descriptors.inherit_owner(file.fileno(), segment)
-            file.write(2 * (slot + _checksum(slot)))
+            file.write(2 * slot)
             file.flush()
             os.fsync(file.fileno())
         with contextlib.suppress(FileNotFoundError):  # Repair never discards unreadable data.

@@ -10,9 +10,9 @@ from __future__ import annotations
 import os
 from dataclasses import dataclass
 
-from mpqueue._util import descriptors, log
+import posix_ipc
 
-__all__ = ["Semaphore", "ensure", "identity", "inspect", "unlink"]
+from mpqueue._util import descriptors, log
 
 _warned = False
 
@@ -30,10 +30,10 @@ class Semaphore:
     """
 
     name: str
-    file: str
-    mode: int
-    uid: int
-    identity: tuple[int, int]
+    file: str = ""
+    mode: int = 0
+    uid: int = -1
+    identity: tuple[int, int] = (0, 0)
 
 
 def _file(name: str) -> str:
@@ -49,16 +49,13 @@ def _set_mode(name: str, mode: int, directory: str) -> None:
     path = _file(name)
     if not path:
         return
-    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
-    try:
+    with descriptors.closing(os.open(path, os.O_RDONLY | os.O_NOFOLLOW)) as fd:
         found = os.fstat(fd)
         if found.st_uid == os.geteuid():
             os.fchmod(fd, mode)
             meta = os.stat(os.path.join(directory, "meta"))
             if (found.st_uid, found.st_gid) != (meta.st_uid, meta.st_gid):
                 descriptors.inherit_owner(fd, meta)
-    finally:
-        os.close(fd)
 
 
 def ensure(name: str, mode: int, directory: str) -> bool:
@@ -68,8 +65,6 @@ def ensure(name: str, mode: int, directory: str) -> bool:
     """
     global _warned
     try:
-        import posix_ipc
-
         posix_ipc.Semaphore(name, posix_ipc.O_CREAT, mode=mode, initial_value=0).close()
         _set_mode(name, mode, directory)
     except Exception as error:  # The queue works without a semaphore.
@@ -100,27 +95,19 @@ def identity(name: str) -> tuple[int, int]:
 def inspect(name: str) -> Semaphore | None:
     """Describe the semaphore without creating it. Return None if it cannot be opened."""
     try:
-        import posix_ipc
-
         posix_ipc.Semaphore(name).close()
     except Exception:
         return None
-    path = _file(name)
-    found = os.stat(path) if path else None
-    return Semaphore(
-        name=name,
-        file=path,
-        mode=found.st_mode & 0o777 if found else 0,
-        uid=found.st_uid if found else -1,
-        identity=(found.st_dev, found.st_ino) if found else (0, 0),
-    )
+    if not (path := _file(name)):
+        return Semaphore(name=name)
+    found = os.stat(path)
+    mode = found.st_mode & 0o777
+    return Semaphore(name=name, file=path, mode=mode, uid=found.st_uid, identity=identity(name))
 
 
 def unlink(name: str) -> bool:
     """Remove the semaphore's name and return whether that succeeded. Open handles keep working."""
     try:
-        import posix_ipc
-
         posix_ipc.unlink_semaphore(name)
     except Exception:  # A leftover semaphore is harmless.
         return False

@@ -16,8 +16,6 @@ from mpqueue.exceptions import Closed, ConsumerBusy
 
 T = TypeVar("T", default=bytes)
 
-__all__ = ["StdlibMixin"]
-
 _JOIN_POLL_SECONDS = 0.05
 
 

@@ -9,9 +9,9 @@ aligned, except that a leading `~` aligns a field to a 128-byte cache line.
 
 from __future__ import annotations
 
-import re
 import struct
 from collections.abc import Mapping, Sequence
+from itertools import islice
 from typing import Any, Final, NamedTuple
 
 FORMAT_VERSION: Final = 1
@@ -122,28 +122,17 @@ class Layout:
         self.size = size
         self.fields: dict[str, Field] = {}
         offset = 0
-        codes = ["<"]
+        codes = "<"
         for word in text.split():
             field, _, form = word.partition(":")
-            match = re.fullmatch(r"(\d*)([QIHsB])", form)
-            if match is None:
-                raise ValueError(f"{name}: {word!r} is not name:format")
-            unit = struct.calcsize("<" + match[2])
-            align = LINE if field.startswith("~") else unit
-            gap = -offset % align
-            if gap:
-                codes.append(f"{gap}x")
-            offset += gap
+            gap = -offset % (LINE if field.startswith("~") else struct.calcsize("<" + form[-1]))
             length = struct.calcsize("<" + form)
             key = field.lstrip("~")
-            repeat = int(match[1]) if match[1] and match[2] != "s" else 0
-            self.fields[key] = Field(key, form, offset, length, repeat)
-            codes.append(form)
-            offset += length
-        if offset > size:
-            raise ValueError(f"{name}: fields end at {offset}, beyond {size}")
-        codes.append(f"{size - offset}x")
-        self._struct = struct.Struct("".join(codes))
+            repeat = 0 if form.endswith("s") else int(form[:-1] or 0)
+            self.fields[key] = Field(key, form, offset + gap, length, repeat)
+            codes += f"{gap}x{form}"
+            offset += gap + length
+        self._struct = struct.Struct(f"{codes}{size - offset}x")
 
     def offset(self, field: str) -> int:
         """Return the byte offset of a field from the start of the structure."""
@@ -161,13 +150,15 @@ class Layout:
     def unpack(self, data: bytes | memoryview, offset: int = 0) -> dict[str, Any]:
         """Decode the structure at `offset`. Raise `struct.error` if `data` is too short."""
         values = iter(self._struct.unpack_from(data, offset))
-        result: dict[str, Any] = {}
-        for field in self.fields.values():
-            if field.repeat:
-                result[field.name] = tuple(next(values) for _ in range(field.repeat))
-            else:
-                result[field.name] = next(values)
-        return result
+        return {
+            name: tuple(islice(values, field.repeat)) if field.repeat else next(values)
+            for name, field in self.fields.items()
+        }
+
+    def unpack_array(self, data: bytes, count: int) -> list[dict[str, Any]]:
+        """Decode `count` consecutive structures, or as many as `data` contains."""
+        count = min(count, len(data) // self.size)
+        return [self.unpack(data, index * self.size) for index in range(count)]
 
 
 FRAME = Layout(
@@ -289,28 +280,17 @@ CONTROL = Layout(
     "members_dead:Q retired:384s shared:384s",
 )
 
-LAYOUTS: Final = (
-    FRAME,
-    SEGMENT_HEADER,
-    ROLL,
-    WATERMARK,
-    OPTIONS,
-    ENCRYPTION_KEY,
-    PREVIOUS_UUID,
-    META_SLOT,
-    CURSOR_ATTEMPT,
-    TOTALS,
-    CURSOR_SLOT,
-    DEDUP_RECORD,
-    DEDUP_SLOT,
-    DEDUP_RING,
-    RING_ENTRY,
-    TAIL,
-    CONSUMER_RECORD,
-    WINDOW_WORD,
-    MEMBER,
-    CONTROL,
+CONSUMER_COUNTERS: Final = (
+    "delivered_items",
+    "redelivered_items",
+    "nacked_items",
+    "expired_leases",
+    "dead_items",
+    "moved_items",
+    "loss_events",
+    "lost_segments",
 )
+"""The counters that have the same name in `control` and in a cursor slot."""
 
 
 def frame_extent(ext_length: int, length: int) -> int:

@@ -6,22 +6,11 @@ This module checks types. The C extension checks the range of each option.
 import shlex
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any, Literal
+from typing import Any, Literal, TypedDict
 
 from mpqueue._util import log
 
 Durability = Literal["none", "interval", "group", "sync"]
-
-__all__ = [
-    "DURABILITIES",
-    "NO_CODEC",
-    "Options",
-    "delays_of",
-    "from_native",
-    "requested",
-    "to_native",
-    "warn_if_ignored",
-]
 
 DURABILITIES: tuple[Durability, ...] = ("none", "interval", "group", "sync")
 """The flush policies, indexed by their stored number."""
@@ -30,19 +19,6 @@ NO_CODEC = "bytes"
 """The codec name that is reported for a queue without a codec."""
 
 _SECONDS = ("interval", "ack_linger", "retain", "lease_timeout", "dead_retain")
-_NUMBERS = (
-    "segment_size",
-    "capacity",
-    "max_bytes",
-    "max_item",
-    "max_segments",
-    "keep_segments",
-    "interval_items",
-    "ack_window",
-    "max_members",
-    "max_attempts",
-    "key_window",
-)
 _OPTIONAL = ("capacity", "max_bytes", "lease_timeout", "max_attempts", "dead_retain", "key_window")
 _FIXED = ("segment_size", "ack_window", "max_members", "key_window", "codec", "mode")
 _SECONDS_MAX = 1e9
@@ -123,8 +99,20 @@ class Options:
     mode: int
 
 
+class PutOptions(TypedDict, total=False):
+    """The keyword arguments that the overloads of put() share."""
+
+    headers: Mapping[str, str] | None
+    key: bytes | str | None
+    delay: float | None
+
+
+def _is_number(value: object) -> bool:
+    return isinstance(value, (int, float)) and not isinstance(value, bool)
+
+
 def _nanoseconds(name: str, seconds: float, positive: bool = False) -> int:
-    if isinstance(seconds, bool) or not isinstance(seconds, (int, float)):
+    if not _is_number(seconds):
         raise ValueError(f"option {name} is {seconds!r}: it must be a number of seconds")
     if not 0 <= seconds <= _SECONDS_MAX or (positive and seconds < 1e-9):
         least = "above 0" if positive else "at least 0"
@@ -155,16 +143,6 @@ def delays_of(value: Iterable[float] | None) -> tuple[float, ...] | None:
     return tuple(value)
 
 
-def _millionths(name: str, fraction: float) -> int:
-    if (
-        isinstance(fraction, bool)
-        or not isinstance(fraction, (int, float))
-        or not 0 <= fraction <= 1
-    ):
-        raise ValueError(f"option {name} is {fraction!r}: it must be a number from 0 to 1")
-    return round(fraction * 1e6)
-
-
 def to_native(options: Mapping[str, Any]) -> dict[str, object]:
     """Convert options to their stored form. Raise ValueError or TypeError if one is invalid."""
     stored: dict[str, object] = {}
@@ -180,7 +158,9 @@ def to_native(options: Mapping[str, Any]) -> dict[str, object]:
             delays = delays_of(value) or ()
             stored["backoff_ns"] = tuple(_nanoseconds(name, delay) for delay in delays)
         elif name == "backoff_jitter":
-            stored[name] = _millionths(name, value)
+            if not _is_number(value) or not 0 <= value <= 1:
+                raise ValueError(f"option {name} is {value!r}: it must be a number from 0 to 1")
+            stored[name] = round(value * 1e6)
         elif name == "codec":
             if not isinstance(value, str):
                 raise ValueError(f"option codec is {value!r}: it must be the name of a codec")
@@ -195,7 +175,7 @@ def to_native(options: Mapping[str, Any]) -> dict[str, object]:
             stored[f"{name}_ns" if name in _SECONDS else name] = 0
         elif name in _SECONDS:
             stored[f"{name}_ns"] = _nanoseconds(name, value, optional or name == "interval")
-        elif name in _NUMBERS:
+        elif name in Options.__annotations__:
             stored[name] = _number(name, value, 1 if optional else 0)
         else:
             raise TypeError(f"unknown option {name!r}; see mpqueue.Options")
@@ -204,22 +184,17 @@ def to_native(options: Mapping[str, Any]) -> dict[str, object]:
 
 def from_native(stored: Mapping[str, Any]) -> Options:
     """Convert the stored form to Options."""
-    values: dict[str, Any] = {}
-    for name in Options.__annotations__:
-        if name == "durability":
-            values[name] = DURABILITIES[stored[name]]
-        elif name == "codec":
-            values[name] = stored[name] or NO_CODEC
-        elif name == "backoff":
-            values[name] = tuple(delay / 1e9 for delay in stored["backoff_ns"])
-        elif name == "backoff_jitter":
-            values[name] = stored[name] / 1e6
-        elif name == "mode":
-            values[name] = stored["file_mode"]
-        else:
-            value = stored[f"{name}_ns"] / 1e9 if name in _SECONDS else stored[name]
-            values[name] = None if name in _OPTIONAL and not value else value
-    return Options(**values)
+    values: dict[str, Any] = {
+        **stored,
+        **{name: stored[f"{name}_ns"] / 1e9 for name in _SECONDS},
+        "durability": DURABILITIES[stored["durability"]],
+        "codec": stored["codec"] or NO_CODEC,
+        "backoff": tuple(delay / 1e9 for delay in stored["backoff_ns"]),
+        "backoff_jitter": stored["backoff_jitter"] / 1e6,
+        "mode": stored["file_mode"],
+    }
+    values.update({name: values[name] or None for name in _OPTIONAL})
+    return Options(**{name: values[name] for name in Options.__annotations__})
 
 
 def requested(arguments: Mapping[str, Any]) -> dict[str, Any]:

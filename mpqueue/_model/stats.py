@@ -4,18 +4,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from mpqueue._model import layout
 from mpqueue._model.options import DURABILITIES, Durability
-
-__all__ = [
-    "SYNC_BOUNDS",
-    "Backup",
-    "Histogram",
-    "Member",
-    "Repair",
-    "Stats",
-    "from_native",
-    "member",
-]
 
 SYNC_BOUNDS: tuple[float, ...] = (*(16e-6 * 2**i for i in range(19)), float("inf"))
 """The upper bounds, in seconds, of the buckets of `Stats.sync_duration_seconds`."""
@@ -322,16 +312,8 @@ _RENAMED = {
     "claim_gaps": "gap_items",
     "lock_takeovers": "takeovers",
     "blocked_on_claim": "blocked_on_claim_pid",
-}
-_FLAGS = {
-    "consumer_attached": "consumer_attached",
-    "blocked_on_window": "blocked_on_window",
-    "sealed": "sealed",
     "poisoned": "poison_errno",
     "weak_liveness": "weak",
-    "fault": "fault",
-}
-_SECONDS = {
     "lock_wait_max_seconds": "lock_wait_max_ns",
     "oldest_ready_age_seconds": "oldest_age_ns",
 }
@@ -342,7 +324,7 @@ _MEMBER_SECONDS = ("joined_at", "lock_wait_max_seconds", "flush_seconds")
 def from_native(stored: Mapping[str, Any]) -> Stats:
     """Convert a snapshot from the C extension to Stats."""
     values: dict[str, Any] = {}
-    for name in Stats.__annotations__:
+    for name, kind in Stats.__annotations__.items():
         if name == "durability":
             values[name] = DURABILITIES[stored[name]]
         elif name == "sync_duration_seconds":
@@ -352,19 +334,16 @@ def from_native(stored: Mapping[str, Any]) -> Stats:
                 count=stored["flushes"],
                 sum=stored["flush_ns"] / 1e9,
             )
-        elif name in _FLAGS:
-            values[name] = bool(stored[_FLAGS[name]])
-        elif name in _SECONDS:
-            values[name] = stored[_SECONDS[name]] / 1e9
-        else:
-            values[name] = stored[_RENAMED.get(name, name)]
+        else:  # The float fields are durations, which are stored in nanoseconds.
+            value = stored[_RENAMED.get(name, name)]
+            values[name] = value / 1e9 if kind is float else kind(value)
     return Stats(**values)
 
 
-def member(entry: Sequence[Any], consumer_role: int) -> Member:
+def member(entry: Sequence[Any]) -> Member:
     """Convert a tuple from the C extension, which is in field order, to a Member."""
     values: dict[str, Any] = dict(zip(Member.__annotations__, entry, strict=True))
-    values["consumer"] = bool(values["consumer"] & consumer_role)
+    values["consumer"] = bool(values["consumer"] & layout.ROLE_CONSUMER)
     for name in _MEMBER_SECONDS:
         values[name] /= 1e9
     return Member(**values)

@@ -231,19 +231,13 @@ class Sqlite:
 
     def run(self, sql: str, arguments: Sequence[object] = ()) -> int:
         """Implement `Database.run`."""
-        cursor = sqlite3.Cursor(self._connection)
-        try:
+        with contextlib.closing(sqlite3.Cursor(self._connection)) as cursor:
             return cursor.execute(sql, arguments).rowcount
-        finally:
-            cursor.close()
 
     def run_many(self, sql: str, arguments: Iterable[Sequence[object]]) -> None:
         """Implement `Database.run_many`."""
-        cursor = sqlite3.Cursor(self._connection)
-        try:
+        with contextlib.closing(sqlite3.Cursor(self._connection)) as cursor:
             cursor.executemany(sql, arguments)
-        finally:
-            cursor.close()
 
     def read(self, sql: str, arguments: Sequence[object] = ()) -> list[tuple[Any, ...]]:
         """Implement `Database.read`."""

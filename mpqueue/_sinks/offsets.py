@@ -13,14 +13,13 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
-from mpqueue import reader
 from mpqueue._core.consumer import Consumer, Item
 from mpqueue._core.queue import Queue
 from mpqueue._model import extension, layout
 from mpqueue._model.offset import Offset
 from mpqueue.exceptions import Full
 from mpqueue.reader.files import read_meta
-from mpqueue.reader.segment import list_segments, open_segment
+from mpqueue.reader.segment import read_rolls
 
 _EXTENSION = attrgetter("_extension")
 _FULL_RETRY_S = 1.0
@@ -70,15 +69,8 @@ class Offsets:
 
     def _refresh(self) -> None:
         stats = self._queue.stats()
-        path = Path(self._queue.path)
-        starts = []
-        with reader.inspect(path) as view:
-            for generation in list_segments(path):
-                segment = open_segment(path, generation, view.meta)
-                if segment is not None:
-                    if segment.roll is not None and segment.roll.base_seq < stats.next_seq:
-                        starts.append((segment.roll.base_seq, segment.roll.epoch))
-                    segment.close()
+        rolls = read_rolls(Path(self._queue.path))
+        starts = [(roll.base_seq, roll.epoch) for roll in rolls if roll.base_seq < stats.next_seq]
         self._starts = starts or [(0, stats.epoch)]
         self._until = stats.next_seq
 

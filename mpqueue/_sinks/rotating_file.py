@@ -444,15 +444,8 @@ def source_uuid(path: str | os.PathLike[str]) -> str | None:
 
 def _newest(fd: int) -> Checkpoint | None:
     slots = (os.pread(fd, SLOT, SLOT * number) for number in (0, 1))
-    valid = [saved for saved in map(_parse, slots) if saved is not None]
+    decoded = (sector_record.unpack(slot, Checkpoint) for slot in slots)
+    valid = [saved for saved in decoded if saved is not None]
     if len(valid) == 1:  # The torn slot may have had the flag set.
         return valid[0]._replace(appending=True)
     return max(valid, default=None)
-
-
-def _parse(slot: bytes) -> Checkpoint | None:
-    values = sector_record.unpack(slot)
-    try:
-        return None if values is None else Checkpoint(**values)
-    except TypeError:
-        return None

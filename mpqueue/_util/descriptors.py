@@ -8,8 +8,23 @@ import fcntl
 import itertools
 import os
 import weakref
+from collections.abc import Iterator
 
 _TAGS = itertools.cycle(range(1, 62))
+
+
+@contextlib.contextmanager
+def closing(fd: int) -> Iterator[int]:
+    """Close a file descriptor at the end of a `with` block."""
+    try:
+        yield fd
+    finally:
+        os.close(fd)
+
+
+def directory(path: os.PathLike[str], flags: int = 0) -> contextlib.AbstractContextManager[int]:
+    """Open a directory for the duration of a `with` block."""
+    return closing(os.open(path, os.O_RDONLY | os.O_DIRECTORY | flags))
 
 
 def reserve_standard_streams() -> None:

@@ -1,4 +1,4 @@
-"""Import the libraries that optional extras install."""
+"""Import optional libraries and plugins."""
 
 from importlib import import_module
 from typing import Any
@@ -14,3 +14,16 @@ def library(module: str, extra: str, feature: str = "this codec") -> Any:
             f"pip install 'mpqueue[{extra}]'",
             name=module,
         ) from error
+
+
+def load_plugin(group: str, name: str) -> Any:
+    """Load an entry point, or return None if it is unknown. Raise ValueError if it is ambiguous."""
+    from importlib.metadata import entry_points  # This module is slow to import.
+
+    found = {point.value: point for point in entry_points(group=group, name=name)}
+    if len(found) > 1:
+        raise ValueError(
+            f"the {group} plugin {name!r} is registered by several packages: {', '.join(found)}; "
+            "uninstall all but one"
+        )
+    return next((point.load() for point in found.values()), None)

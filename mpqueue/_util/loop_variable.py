@@ -10,8 +10,6 @@ import dis
 from functools import lru_cache
 from types import CodeType, FrameType
 
-__all__ = ["is_loop_variable"]
-
 _STEPS = ("FOR_ITER", "GET_ANEXT")
 _STORES = ("STORE_FAST", "STORE_NAME", "STORE_DEREF")
 

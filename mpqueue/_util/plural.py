@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-__all__ = ["count"]
-
 _SINGULAR = {"are": "is", "were": "was"}
 
 

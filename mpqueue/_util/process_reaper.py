@@ -10,7 +10,6 @@ import contextlib
 import secrets
 import subprocess
 import sys
-from types import TracebackType
 
 TOKEN_VARIABLE = b"MPQUEUE_EXEC"
 
@@ -66,12 +65,7 @@ class ProcessReaper:
     def __enter__(self) -> ProcessReaper:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def close(self) -> None:

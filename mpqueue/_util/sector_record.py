@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Callable, Mapping
+from typing import TypeVar
 
 from mpqueue import _native
+
+T = TypeVar("T")
 
 SIZE = 512
 """The size of a record in bytes. Disks write a sector of this size atomically."""
@@ -20,13 +22,12 @@ def pack(values: Mapping[str, object]) -> bytes:
     return text + b"%016x\n" % _native.xxh64(text)
 
 
-def unpack(slot: bytes) -> dict[str, Any] | None:
-    """Decode a record, or return None if it is torn or corrupt."""
+def unpack(slot: bytes, kind: Callable[..., T]) -> T | None:
+    """Return `kind(**values)`, or None if the record is corrupt or has different fields."""
     text, check = slot[: SIZE - 17], slot[SIZE - 17 :]
     if check != b"%016x\n" % _native.xxh64(text):
         return None
     try:
-        values = json.loads(text)
-    except ValueError:
+        return kind(**json.loads(text))
+    except (TypeError, ValueError):
         return None
-    return values if isinstance(values, dict) else None

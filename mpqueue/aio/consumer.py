@@ -12,7 +12,6 @@ import contextlib
 from collections import OrderedDict, deque
 from collections.abc import Callable, Coroutine, Iterable
 from functools import partial
-from types import TracebackType
 from typing import Any, Generic, Self, TypeAlias, overload
 
 from typing_extensions import TypeVar
@@ -20,15 +19,12 @@ from typing_extensions import TypeVar
 from mpqueue._core.consumer import Consumer, Item
 from mpqueue._core.iteration import LoopState
 from mpqueue._core.queue import Queue
-from mpqueue._util.init_once import require_uninitialized
 from mpqueue.aio.executor import CloseJob, ThreadPool, deadline_of, next_wait
 from mpqueue.exceptions import Closed, ConsumerBusy, Corrupt, Sealed
 
 T = TypeVar("T", default=bytes)
 R = TypeVar("R")
 Waiters: TypeAlias = OrderedDict[asyncio.Future[Any], Callable[[], Any]]
-
-__all__ = ["AsyncConsumer"]
 
 _YIELD_EVERY = 100
 """After this many consecutive reserves that did not wait, yield to the other tasks."""
@@ -57,14 +53,9 @@ class AsyncConsumer(Generic[T]):
     """
 
     def __init__(
-        self,
-        queue: Queue[T],
-        threads: ThreadPool,
-        wait: float | None,
-        options: dict[str, Any],
+        self, queue: Queue[T], threads: ThreadPool, wait: float | None, options: dict[str, Any]
     ) -> None:
         """Do not call this directly. Use `AsyncQueue.consumer()`."""
-        require_uninitialized(self, "_acks_wait")
         self._queue = queue
         self._threads = threads
         self._standby = wait
@@ -109,12 +100,7 @@ class AsyncConsumer(Generic[T]):
         self._acks_wait = self._queue.options.durability == "sync"
         return self
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         await self.close()
 
     async def close(self) -> None:
@@ -129,15 +115,12 @@ class AsyncConsumer(Generic[T]):
         self._closing = True
         while self._waiters:
             future, _ = self._waiters.popitem(last=False)
-            self._fail_waiter(future)
+            if not future.done():
+                with contextlib.suppress(RuntimeError):  # The future's loop is already closed.
+                    future.set_exception(self._closed_error())
         self._unwatch()
         if self._close_job is not None:
             await self._close_job.wait()
-
-    def _fail_waiter(self, future: asyncio.Future[Any]) -> None:
-        if not future.done():
-            with contextlib.suppress(RuntimeError):  # The future's event loop is already closed.
-                future.set_exception(self._closed_error())
 
     @property
     def closed(self) -> bool:
@@ -372,7 +355,7 @@ class AsyncConsumer(Generic[T]):
         if delay == 0 or (delay is None and not self._queue.options.backoff):
             item.nack(delay, reason=reason)
         else:
-            await self._threads.start(lambda: item.nack(delay, reason=reason))
+            await self._threads.start(item.nack, delay, reason=reason)
 
     def requeue(self, item: Item[T]) -> Coroutine[Any, Any, None]:
         """Move an item to the end of the queue by running `Consumer.requeue` in a thread.
@@ -390,7 +373,6 @@ class AsyncConsumer(Generic[T]):
         return self._requeue(item)
 
     async def _requeue(self, item: Item[T]) -> None:
-        self._threads.check_process()
         await self._threads.start(self.consumer.requeue, item)
 
     def dead_letter(self, item: Item[T], reason: str = "rejected") -> Coroutine[Any, Any, None]:
@@ -410,7 +392,6 @@ class AsyncConsumer(Generic[T]):
         return self._dead_letter(item, reason)
 
     async def _dead_letter(self, item: Item[T], reason: str) -> None:
-        self._threads.check_process()
         await self._threads.start(item.dead_letter, reason)
 
     def __repr__(self) -> str:

@@ -31,7 +31,7 @@ class ThreadPool:
     def __init__(self, path: str) -> None:
         self._path = path
         self._pid = os.getpid()
-        self._pool: ThreadPoolExecutor | None = None
+        self._pool = ThreadPoolExecutor(THREADS, thread_name_prefix="mpqueue-aio")
         self._ended = False
 
     def start(
@@ -47,8 +47,6 @@ class ThreadPool:
             except Exception as error:
                 future.set_exception(error)
             return future
-        if self._pool is None:
-            self._pool = ThreadPoolExecutor(THREADS, thread_name_prefix="mpqueue-aio")
         return loop.run_in_executor(self._pool, partial(function, *args, **kwargs))
 
     def forked(self) -> bool:
@@ -73,8 +71,7 @@ class ThreadPool:
     def end(self) -> None:
         """Shut down the pool without waiting. Jobs that were already submitted still run."""
         self._ended = True
-        if self._pool is not None:
-            self._pool.shutdown(wait=False)
+        self._pool.shutdown(wait=False)
 
 
 class CloseJob:

@@ -10,14 +10,13 @@ from __future__ import annotations
 import asyncio
 import weakref
 from collections.abc import Callable, Iterable, Mapping
-from types import TracebackType
-from typing import Any, Generic, Self, overload
+from typing import Any, Generic, Self, Unpack, overload
 
 from typing_extensions import Buffer, TypeVar
 
 from mpqueue import _native
 from mpqueue._core.queue import Queue
-from mpqueue._util.init_once import require_uninitialized
+from mpqueue._model.options import PutOptions
 from mpqueue.aio.consumer import AsyncConsumer
 from mpqueue.aio.executor import CloseJob, ThreadPool, deadline_of, next_wait
 from mpqueue.aio.put_coordinator import PutCoordinator
@@ -25,8 +24,6 @@ from mpqueue.exceptions import Corrupt, Full
 
 T = TypeVar("T", default=bytes)
 R = TypeVar("R")
-
-__all__ = ["AsyncQueue"]
 
 
 class AsyncQueue(Generic[T]):
@@ -50,7 +47,6 @@ class AsyncQueue(Generic[T]):
 
     def __init__(self, queue: Queue[T]) -> None:
         """Wrap an open queue and take ownership of it."""
-        require_uninitialized(self, "_consumer")
         self.queue: Queue[T] = queue
         self._threads = ThreadPool(queue.path)
         self._close_job = CloseJob(self._threads, queue.close)
@@ -64,20 +60,11 @@ class AsyncQueue(Generic[T]):
         self: AsyncQueue[bytes],
         item: Buffer,
         timeout: float | None = None,
-        *,
-        headers: Mapping[str, str] | None = None,
-        key: bytes | str | None = None,
-        delay: float | None = None,
+        **options: Unpack[PutOptions],
     ) -> int: ...
     @overload
     async def put(
-        self,
-        item: T,
-        timeout: float | None = None,
-        *,
-        headers: Mapping[str, str] | None = None,
-        key: bytes | str | None = None,
-        delay: float | None = None,
+        self, item: T, timeout: float | None = None, **options: Unpack[PutOptions]
     ) -> int: ...
 
     async def put(
@@ -114,14 +101,13 @@ class AsyncQueue(Generic[T]):
         deadline = deadline_of(timeout)
         encode = self.queue._encode
         body: Any = item if encode is None else encode(item)
-        claimed = None
         coordinator = self._get_coordinator()
 
         def try_now() -> tuple[int, int | None] | None:
             return self.queue._claim(body, headers, None, key, delay)
 
-        if not coordinator.waiting:  # Do not overtake puts that are already waiting.
-            claimed = try_now()
+        # Do not overtake puts that are already waiting.
+        claimed = None if coordinator.waiting else try_now()
         if claimed is None:
             # The thread can outlive a canceled put, after which the caller may reuse its buffer.
             body = _native.body_of(body)
@@ -136,23 +122,9 @@ class AsyncQueue(Generic[T]):
         return seq
 
     @overload
-    def put_nowait(
-        self: AsyncQueue[bytes],
-        item: Buffer,
-        *,
-        headers: Mapping[str, str] | None = None,
-        key: bytes | str | None = None,
-        delay: float | None = None,
-    ) -> int: ...
+    def put_nowait(self: AsyncQueue[bytes], item: Buffer, **options: Unpack[PutOptions]) -> int: ...
     @overload
-    def put_nowait(
-        self,
-        item: T,
-        *,
-        headers: Mapping[str, str] | None = None,
-        key: bytes | str | None = None,
-        delay: float | None = None,
-    ) -> int: ...
+    def put_nowait(self, item: T, **options: Unpack[PutOptions]) -> int: ...
 
     def put_nowait(
         self,
@@ -351,24 +323,16 @@ class AsyncQueue(Generic[T]):
             if consumer is not None:
                 await consumer.close()
         finally:
-            await self._end()
-
-    async def _end(self) -> None:
-        try:
-            await self._close_job.wait()
-        finally:
-            self._threads.end()
+            try:
+                await self._close_job.wait()
+            finally:
+                self._threads.end()
 
     async def __aenter__(self) -> Self:
         self._threads.check_process()
         return self
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         await self.close()
 
     def __repr__(self) -> str:

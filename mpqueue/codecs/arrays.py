@@ -8,22 +8,16 @@ and parsed headers are cached.
 from __future__ import annotations
 
 import io
-from collections.abc import MutableMapping
+from functools import lru_cache
 from hashlib import blake2b
 from math import prod
 from typing import TYPE_CHECKING, Any
 
+from mpqueue._util.numpy_types import Array
 from mpqueue.codecs.base import Base
 
 if TYPE_CHECKING:
     import numpy as np
-    from numpy.typing import NDArray
-
-    Array = NDArray[Any]
-else:
-    Array = Any  # NumPy is slow to import, so it is loaded only when the codec is created.
-
-__all__ = ["Numpy"]
 
 _MAGIC = b"\x93NUMPY\x01\x00"
 _CACHE_SIZE = 256
@@ -49,15 +43,11 @@ class Numpy(Base):
         self._np = numpy
         self._dtype = None if dtype is None else numpy.dtype(dtype)
         self.name = "numpy"
-        self._headers: dict[Any, bytes] = {}
-        self._layouts: dict[bytes, tuple[Any, ...]] = {}
+        self._header = lru_cache(_CACHE_SIZE)(self._build_header)
+        self._layout = lru_cache(_CACHE_SIZE)(self._parse_header)
         if self._dtype is not None:
             self._arguments = (self._dtype,)
-            if self._dtype.hasobject:
-                raise TypeError(
-                    f"dtype {self._dtype} holds objects, which require pickle; use a fixed-size "
-                    "dtype"
-                )
+            _reject_objects(self._dtype)
             self.name = f"numpy:{_label(self._dtype)}"
 
     def encode(self, value: Array, /) -> bytes:
@@ -79,49 +69,34 @@ class Numpy(Base):
             )
         fortran = value.flags.f_contiguous and not value.flags.c_contiguous
         plain = numpy.asarray(value.T if fortran else value, order="C")
-        key = (value.dtype, value.shape, fortran)
-        header = self._headers.get(key)
-        if header is None:
-            header = self._header(*key)
-            _cache(self._headers, key, header)
+        header = self._header(value.dtype, value.shape, fortran)
         return b"".join((header, plain.reshape(-1).view(numpy.uint8).data))
 
     def decode(self, body: bytes, /) -> Array:
         """Return a read-only view of the array in `body`. Raise ValueError if it is invalid."""
         length = int.from_bytes(body[8:10], "little")
         header = bytes(body[: 10 + length])
-        layout = self._layouts.get(header)
-        if layout is None:
-            layout = self._layout(header)
-            _cache(self._layouts, header, layout)
-        dtype, shape, order, size = layout
+        dtype, shape, order, size = self._layout(header)
         if len(body) != len(header) + size:
             raise ValueError(f"expected {size} bytes of array data, got {len(body) - len(header)}")
-        array: NDArray[Any] = self._np.ndarray(shape, dtype, body, len(header), order=order)
+        array: Array = self._np.ndarray(shape, dtype, body, len(header), order=order)
         array.flags.writeable = False
         return array
 
-    def _header(self, dtype: np.dtype[Any], shape: tuple[int, ...], fortran: bool) -> bytes:
-        if dtype.hasobject:
-            raise TypeError(
-                f"dtype {dtype} holds objects, which require pickle; use a fixed-size dtype"
-            )
+    def _build_header(self, dtype: np.dtype[Any], shape: tuple[int, ...], fortran: bool) -> bytes:
+        _reject_objects(dtype)
         if not dtype.itemsize:
             raise TypeError(f"dtype {dtype} has an item size of zero and cannot be stored")
         form = self._np.lib.format
         out = io.BytesIO()
-        fields = {
-            "descr": form.dtype_to_descr(dtype),
-            "fortran_order": fortran,
-            "shape": shape,
-        }
+        fields = {"descr": form.dtype_to_descr(dtype), "fortran_order": fortran, "shape": shape}
         form.write_array_header_1_0(out, fields)
         header = out.getvalue()
         if self._layout(header)[0] != dtype:
             raise TypeError(f"dtype {dtype} cannot be written as .npy")
         return header
 
-    def _layout(self, header: bytes) -> tuple[Any, ...]:
+    def _parse_header(self, header: bytes) -> tuple[Any, ...]:
         if not header.startswith(_MAGIC):
             raise ValueError("the body is not an array in .npy format version 1.0")
         try:
@@ -148,7 +123,6 @@ def _label(dtype: np.dtype[Any]) -> str:
     return blake2b(repr(dtype.descr).encode(), digest_size=8).hexdigest()
 
 
-def _cache(cache: MutableMapping[Any, Any], key: Any, value: Any) -> None:
-    if len(cache) >= _CACHE_SIZE:
-        cache.clear()
-    cache[key] = value
+def _reject_objects(dtype: np.dtype[Any]) -> None:
+    if dtype.hasobject:
+        raise TypeError(f"dtype {dtype} holds objects, which need pickle; use a fixed-size dtype")

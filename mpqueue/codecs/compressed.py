@@ -8,8 +8,6 @@ from typing import Any, Generic, Literal, TypeVar, overload
 from mpqueue._util.extras import library
 from mpqueue.codecs.base import Base, Codec
 
-__all__ = ["Zstd"]
-
 T = TypeVar("T")
 
 
@@ -33,10 +31,7 @@ class Zstd(Base, Generic[T]):
 
     @overload
     def __init__(
-        self: Zstd[bytes],
-        inner: Literal["bytes"] = ...,
-        level: int = ...,
-        max_size: int = ...,
+        self: Zstd[bytes], inner: Literal["bytes"] = ..., level: int = ..., max_size: int = ...
     ) -> None: ...
     @overload
     def __init__(self, inner: Codec[T], level: int = ..., max_size: int = ...) -> None: ...

@@ -27,6 +27,7 @@ from __future__ import annotations
 import os
 import struct
 from collections.abc import Mapping
+from functools import lru_cache, partial
 from typing import Any, Generic, Literal, TypedDict, TypeVar, Unpack, overload
 
 from typing_extensions import Buffer
@@ -41,8 +42,6 @@ class _Keys(TypedDict, total=False):
     current: int | None
     key_file: str | bytes | os.PathLike[str] | os.PathLike[bytes] | None
 
-
-__all__ = ["SUFFIX", "Aes"]
 
 T = TypeVar("T")
 
@@ -135,7 +134,7 @@ class Aes(Base, Generic[T]):
                 "cannot pickle a codec created with keys=, because that would expose the keys; "
                 "use key_file="
             )
-        return _from_file, (type(self), self.inner, self.key_file)
+        return partial(type(self), key_file=self.key_file), (self.inner,)
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Aes) and (self.inner, self.ring) == (other.inner, other.ring)
@@ -144,10 +143,6 @@ class Aes(Base, Generic[T]):
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.inner!r}, {self.ring!r})"
-
-
-def _from_file(kind: type[Aes[Any]], inner: Codec[Any], key_file: str) -> Aes[Any]:
-    return kind(inner, key_file=key_file)
 
 
 class _Session:
@@ -173,7 +168,7 @@ class _Bound(Generic[T]):
         self._cipher_of = aead.AESGCM
         self._invalid = library("cryptography.exceptions", "crypto").InvalidTag
         self._session: _Session | None = None
-        self._ciphers: dict[tuple[int, bytes], Any] = {}
+        self._cached_cipher = lru_cache(_CACHE_SIZE)(self._cipher)
 
     def encode(self, value: T, /) -> bytes:
         """Encode `value` with the inner codec and encrypt the result with the current key."""
@@ -201,12 +196,7 @@ class _Bound(Generic[T]):
                 f"the body is not an encrypted item of format version {FORMAT_VERSION}"
             )
         head = bytes(body[: HEAD.size])
-        cipher = self._ciphers.get((id, salt))
-        if cipher is None:
-            cipher = self._cipher(id, salt)
-            if len(self._ciphers) >= _CACHE_SIZE:
-                self._ciphers = {}
-            self._ciphers[id, salt] = cipher
+        cipher = self._cached_cipher(id, salt)
         try:
             plain = cipher.decrypt(nonce, memoryview(body)[HEAD.size :], head + self._context)
         except self._invalid:

@@ -28,8 +28,6 @@ from mpqueue.exceptions import KeyMismatch
 KeyRecord = tuple[str, str, tuple[tuple[int, bytes], ...], bytes]
 """A queue's UUID, codec name, (key ID, check value) pairs from oldest, and dedup mask."""
 
-__all__ = ["KeyRing", "read_keys", "register_keys"]
-
 KEY_BYTES = 32
 ID_MAX = (1 << 32) - 1
 CHECK_BYTES = 16
@@ -88,8 +86,6 @@ class KeyRing(_Unpicklable):
         if not isinstance(other, KeyRing):
             return NotImplemented
         return self.current == other.current and self._keys == other._keys
-
-    __hash__ = None  # type: ignore[assignment]
 
     def derive(self, id: int, salt: bytes, purpose: bytes, length: int) -> _Secret:
         """Derive `length` bytes from key `id`. Raise KeyMismatch if that key is missing."""

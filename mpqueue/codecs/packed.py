@@ -12,8 +12,6 @@ from mpqueue.codecs.base import Base
 from mpqueue.codecs.plain import check_json_keys
 from mpqueue.codecs.schema import fingerprint
 
-__all__ = ["Msgpack", "Msgspec"]
-
 T = TypeVar("T")
 
 

@@ -11,8 +11,6 @@ from typing_extensions import Buffer
 
 from mpqueue.codecs.base import Base
 
-__all__ = ["Bytes", "Json", "UnsafePickle"]
-
 # A JSON key that may have been converted from a number, a bool or None.
 _CONVERTED_KEY = re.compile(rb'"(?:[-0-9][-+.e0-9]*|true|false|null)":')
 

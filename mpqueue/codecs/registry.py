@@ -7,9 +7,11 @@ R1  The name recorded in a queue is untrusted, so it can select only a codec in 
 from __future__ import annotations
 
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 from mpqueue._native import Item, Queue
+from mpqueue._util.extras import load_plugin
 from mpqueue.codecs.arrays import Numpy
 from mpqueue.codecs.base import Codec
 from mpqueue.codecs.compressed import Zstd
@@ -20,8 +22,6 @@ from mpqueue.codecs.keys import KeyRecord, register_keys
 from mpqueue.codecs.packed import Msgpack
 from mpqueue.codecs.plain import Bytes, Json, UnsafePickle
 from mpqueue.exceptions import CodecError, KeyMismatch, OptionsMismatch
-
-__all__ = ["bind", "check", "decoder", "lookup", "name_of", "recorded", "verify"]
 
 _GROUP = "mpqueue.codecs"
 _NAME_MAX = 31
@@ -83,26 +83,16 @@ def lookup(name: str) -> Codec[Any]:
     if name in _NAMED:
         return _NAMED[name]()
     name_of(name)
-    from importlib.metadata import entry_points
-
-    found = {point.value: point for point in entry_points(group=_GROUP, name=name)}
-    if len(found) == 1:
-        (point,) = found.values()
-        codec = point.load()
+    if (codec := load_plugin(_GROUP, name)) is not None:
         if isinstance(codec, type) or not hasattr(codec, "encode"):
             codec = codec()
-        codec = check(codec)
-        if codec.name != name:
+        found = check(codec)
+        if found.name != name:
             raise ValueError(
-                f"the entry point {name!r} provides a codec with another name, {codec.name!r}; "
+                f"the entry point {name!r} provides a codec with another name, {found.name!r}; "
                 "the names must match"
             )
-        return codec
-    if found:
-        raise ValueError(
-            f"codec {name!r} is registered by several packages: {', '.join(found)}; pass a codec "
-            "object instead"
-        )
+        return found
     hint = " The pickle codec is named 'unsafe-pickle'." if name == "pickle" else ""
     known = ", ".join((*_NAMED, "any of them with +zstd"))
     raise ValueError(
@@ -166,6 +156,12 @@ def decoder(codec: Codec[Any], path: str) -> Callable[[Item[Any]], Any]:
             raise _failure(item, name, path, error) from error
 
     return value
+
+
+def decode_body(queue: Any, body: bytes, id: str, seq: int) -> Any:
+    """Decode the stored body of an item that is not in flight with the queue's codec."""
+    item = SimpleNamespace(body=body, id=id, seq=seq, settled=True)
+    return body if queue._decode is None else queue._decode(item)
 
 
 def _failure(item: Item[Any], name: str, path: str, error: Exception) -> CodecError:

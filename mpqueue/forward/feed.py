@@ -52,11 +52,8 @@ class Feed:
 
     def prefetch(self) -> None:
         """Reserve the next batch if the current one is full, which indicates a backlog."""
-        if (
-            self._prefetched is None
-            and self._current
-            and len(self._current.items) == self._max_items
-        ):
+        backlog = self._current and len(self._current.items) == self._max_items
+        if backlog and self._prefetched is None:
             try:
                 self._prefetched = self._reserve(0, 0)
             except (MpqueueError, OSError) as error:

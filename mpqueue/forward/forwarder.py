@@ -12,13 +12,13 @@ sink's offset and are acked without being sent.
 
 from __future__ import annotations
 
-import contextlib
 import math
 import re
 import socket
 import time
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import closing, suppress
 from operator import attrgetter, itemgetter
 from typing import Any
 
@@ -170,7 +170,7 @@ class Forwarder:
                 confirmed.close()
                 feed.release()
                 # The queue dead-letters items by itself when they exceed max_attempts.
-                with contextlib.suppress(MpqueueError):
+                with suppress(MpqueueError):
                     self.dead = self._queue.stats().dead_items - dead_before
 
     def check(self) -> Offset | None:
@@ -186,13 +186,10 @@ class Forwarder:
             SinkUnavailable: The sink cannot be reached.
             SinkRefused: The sink is misconfigured or does not match this queue.
         """
-        with self._queue.consumer(wait=self._wait):
-            confirmed = StateFile(self._queue)
-            try:
-                return self._handshake(confirmed.state)[1]
-            finally:
-                self._sink.close()
-                confirmed.close()
+        with self._queue.consumer(wait=self._wait), closing(self._sink):
+            with closing(StateFile(self._queue)) as confirmed:
+                state = confirmed.state
+            return self._handshake(state)[1]
 
     def _pump(
         self,

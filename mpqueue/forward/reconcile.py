@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 from mpqueue import reader
@@ -21,11 +20,12 @@ from mpqueue._core.queue import Queue
 from mpqueue._model import layout
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.offsets import Offsets
+from mpqueue.codecs.registry import decode_body
 from mpqueue.forward.record import Record
 from mpqueue.forward.sink import SinkRefused
 from mpqueue.pipeline import ONCE_ID
 from mpqueue.reader.frame import CORRUPT, LOST
-from mpqueue.reader.segment import list_segments, open_segment
+from mpqueue.reader.segment import read_rolls
 
 
 def check_offset(queue: Queue[Any], offsets: Offsets, last: Offset, state: State) -> None:
@@ -71,14 +71,8 @@ def _never_sent(queue: Queue[Any], offset: Offset) -> SinkRefused:
 
 def oldest_kept(queue: Queue[Any]) -> int:
     """Return the first sequence number after the reclaimed segments."""
-    path = Path(queue.path)
-    with reader.inspect(path) as view:
-        for generation in list_segments(path):
-            segment = open_segment(path, generation, view.meta)
-            if segment is not None:
-                segment.close()
-                if segment.roll is not None:
-                    return min(segment.roll.base_seq, max(1, segment.roll.previous_seq))
+    if roll := next(read_rolls(Path(queue.path)), None):
+        return min(roll.base_seq, max(1, roll.previous_seq))
     return queue.stats().next_seq
 
 
@@ -99,7 +93,6 @@ def missing(queue: Queue[Any], after: int, until: int) -> int:
 
 def retained(queue: Queue[Any], after: Offset, until: Offset) -> Iterator[Record]:
     """Yield the acked records in (after, until] that the queue's files still contain."""
-    decode: Any = queue._decode
     with reader.inspect(queue.path) as view:
         for found in view.items(after[1] + 1, unacked_only=False):
             offset = (found.epoch, found.seq)
@@ -109,9 +102,7 @@ def retained(queue: Queue[Any], after: Offset, until: Offset) -> Iterator[Record
                 continue
             if layout.EXT_NOT_BEFORE in found.extension:  # Its requeued copy was sent instead.
                 continue
-            body, headers = found.body, found.headers
+            body, headers = decode_body(queue, found.body, found.id, found.seq), found.headers
             if found.id != f"{queue.uuid}:{found.epoch}:{found.seq}":
                 headers = {ONCE_ID: found.id, **headers}
-            if decode is not None:
-                body = decode(SimpleNamespace(body=body, id=found.id, seq=found.seq, settled=True))
             yield Record(offset, body, headers, found.enqueued_at)

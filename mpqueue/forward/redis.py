@@ -106,12 +106,10 @@ class RedisStream:
         """Implement `Sink.last_offset`."""
         try:
             found = self._client.xinfo_stream(self._key)
-        except errors.ResponseError as error:
+        except errors.RedisError as error:
             if "no such key" in str(error).lower():
                 self._last_id = _NO_ID
                 return None
-            raise _sink_error(error) from error
-        except errors.RedisError as error:
             raise _sink_error(error) from error
         last = self._last_id = found["last-generated-id"]
         epoch, _, number = (last.decode() if isinstance(last, bytes) else last).partition("-")
@@ -181,11 +179,7 @@ def _sink_error(error: Exception) -> Exception:
     text = " ".join(str(error).split())
     if "HELLO must be called" in text:
         return SinkRefused("the server requires a password; use redis://:PASSWORD@HOST")
-    refused = (
-        errors.AuthenticationError,
-        errors.AuthorizationError,
-        errors.NoPermissionError,
-    )
+    refused = (errors.AuthenticationError, errors.AuthorizationError, errors.NoPermissionError)
     if isinstance(error, refused) or text.startswith(_REFUSALS):
         return SinkRefused(text)
     return SinkUnavailable(text)

@@ -14,7 +14,7 @@ from typing import NamedTuple, Protocol
 
 from mpqueue._model.offset import Offset
 from mpqueue._util import log
-from mpqueue._util.extras import library
+from mpqueue._util.extras import library, load_plugin
 from mpqueue.exceptions import MpqueueError
 from mpqueue.forward.record import Record, Source
 
@@ -151,14 +151,8 @@ def open_sink(
             library(_CLIENTS[name], name, "this sink")
         module = import_module(f"mpqueue.forward.{name}")
         return module.make(url, options)  # type: ignore[no-any-return]
-    from importlib.metadata import entry_points
-
-    found = {point.value: point for point in entry_points(group=GROUP, name=scheme)}
-    if len(found) == 1:
-        (point,) = found.values()
-        return point.load()(url, options)  # type: ignore[no-any-return]
-    if found:
-        raise ValueError(f"several packages register the scheme {scheme!r}: {', '.join(found)}")
+    if (plugin := load_plugin(GROUP, scheme)) is not None:
+        return plugin(url, options)  # type: ignore[no-any-return]
     known = ", ".join(_MODULES)
     raise ValueError(
         f"no sink has the scheme {scheme!r}; use one of {known}, or install a {GROUP} plugin"

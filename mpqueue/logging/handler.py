@@ -11,16 +11,13 @@ import logging
 import logging.handlers
 import os
 import threading
-from types import SimpleNamespace
 from typing import Any
 
 import mpqueue
 from mpqueue._core.queue import Path
-from mpqueue._util.init_once import require_uninitialized
 from mpqueue._util.plural import count
+from mpqueue.codecs.registry import decode_body
 from mpqueue.logging import record as records
-
-__all__ = ["QueueHandler"]
 
 _DEFERRED_MAX = 100
 _IDLE = (0, 0)
@@ -56,7 +53,6 @@ class QueueHandler(logging.handlers.QueueHandler):
     def __init__(
         self, queue: mpqueue.Queue | Path, *, timeout: float | None = 0.0, **options: Any
     ) -> None:
-        require_uninitialized(self, "_unreported_drops")
         if timeout is not None and not timeout >= 0:
             raise ValueError(f"timeout must be at least 0 seconds or None, not {timeout}")
         self._path: Path | None = None
@@ -181,7 +177,6 @@ def _preserves_bytes(queue: Any) -> bool:
         return True
     probe = records.encode(records.notice(logging.INFO, "probe"))
     try:
-        item = SimpleNamespace(body=bytes(queue._encode(probe)), id="", seq=0, settled=True)
-        return bool(queue._decode(item) == probe)
+        return bool(decode_body(queue, bytes(queue._encode(probe)), "", 0) == probe)
     except Exception:  # A user-defined codec may raise any exception.
         return False

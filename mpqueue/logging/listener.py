@@ -23,10 +23,7 @@ from typing import Any, Self
 import mpqueue
 from mpqueue._core.queue import Path
 from mpqueue._util.backoff import Backoff
-from mpqueue._util.init_once import require_uninitialized
 from mpqueue.logging import record as records
-
-__all__ = ["QueueListener"]
 
 POLL_S = 0.1  # How often an idle listener checks for a stop request.
 PAUSE_S = 0.1  # The first retry delay, which doubles up to PAUSE_MAX_S.
@@ -73,7 +70,6 @@ class QueueListener(logging.handlers.QueueListener):
         respect_handler_level: bool = False,
         max_attempts: int = 5,
     ) -> None:
-        require_uninitialized(self, "dead_lettered")
         if max_attempts < 1:
             raise ValueError(f"max_attempts must be at least 1, not {max_attempts}")
         given: Any = queue
@@ -173,7 +169,7 @@ class QueueListener(logging.handlers.QueueListener):
         except mpqueue.Sealed:
             return False
         except mpqueue.Corrupt as error:
-            self._offer(records.notice(logging.ERROR, f"log records were lost: {error}"), set())
+            self._emit(records.notice(logging.ERROR, f"log records were lost: {error}"), set())
             return True
         if item is None:
             return not stopping
@@ -221,7 +217,7 @@ class QueueListener(logging.handlers.QueueListener):
 
     def _write(self, item: mpqueue.Item, written: set[int]) -> list[BaseException]:
         try:
-            return self._offer(records.from_item(item), written)
+            return self._emit(records.from_item(item), written)
         except mpqueue.CodecError as error:
             return [error]
 
@@ -240,11 +236,11 @@ class QueueListener(logging.handlers.QueueListener):
         probe = records.from_item(item)  # Keeps the fields that formatters and filters need.
         probe.msg = probe.message = f"mpqueue is retrying log record {item.id}"
         probe.exc_text = probe.stack_info = None
-        return any(map(_may_be_outage, self._offer(probe, set(written))))
+        return any(map(_may_be_outage, self._emit(probe, set(written))))
 
     def _dead_letter(self, item: mpqueue.Item, error: BaseException) -> bool:
         """Dead-letter a record and report it. Returns False if it could not be moved."""
-        # The error text may quote the record, and reasons are stored unencrypted.
+        # The error text is omitted because it may quote the record.
         reason = f"cannot be logged: {type(error).__name__}"
         try:
             item.dead_letter(reason)
@@ -257,11 +253,11 @@ class QueueListener(logging.handlers.QueueListener):
             f"`mpqueue dead show {self._consumer.queue.path}`"
         )
         notice = records.notice(logging.ERROR, text)
-        if self._offer(notice, set()) and logging.lastResort is not None:
+        if self._emit(notice, set()) and logging.lastResort is not None:
             logging.lastResort.handle(notice)
         return True
 
-    def _offer(self, record: logging.LogRecord, written: set[int]) -> list[BaseException]:
+    def _emit(self, record: logging.LogRecord, written: set[int]) -> list[BaseException]:
         """Pass a record to the handlers not in `written`, update it, and return the errors."""
         self._written = written
         self._errors = []

@@ -6,14 +6,13 @@ are stored as JSON values if possible, and as strings otherwise.
 
 from __future__ import annotations
 
+import copy
 import json
 import logging
 import time
 from typing import Any
 
 from mpqueue import Item
-
-__all__ = ["decode", "encode"]
 
 _OWN_NAME = "mpqueue.logging"
 
@@ -96,7 +95,7 @@ def encode(record: logging.LogRecord, formatter: logging.Formatter | None = None
     known = vars(record)
     fields = {name: value for name in _COPIED if (value := known.get(name)) is not None}
     if formatter is not None:
-        fields["message"] = formatter.format(_copy(record))
+        fields["message"] = formatter.format(copy.copy(record))
     else:
         fields["message"] = record.getMessage()
         fields["exc_text"] = record.exc_text or (
@@ -107,12 +106,6 @@ def encode(record: logging.LogRecord, formatter: logging.Formatter | None = None
     if extra:
         fields["extra"] = {name: known[name] for name in known if name in extra}
     return _as_json(fields).encode("ascii")
-
-
-def _copy(record: logging.LogRecord) -> logging.LogRecord:
-    result = logging.LogRecord.__new__(type(record))
-    vars(result).update(vars(record))
-    return result
 
 
 def decode(body: bytes) -> logging.LogRecord:

@@ -76,7 +76,7 @@ def read_control(directory: Path, meta: Meta) -> Control | None:
         descriptor = open_file(path)
     except FileNotFoundError:
         return None
-    try:
+    with descriptors.closing(descriptor):
         size = os.fstat(descriptor).st_size
         raw = os.pread(descriptor, size, 0)
         if len(raw) < layout.CONTROL.size:
@@ -96,8 +96,6 @@ def read_control(directory: Path, meta: Meta) -> Control | None:
         except ValueError as error:
             text = f"its {error} record fails its checksum"
             return Control(False, text, values, {}, {}, {}, raw)
-    finally:
-        os.close(descriptor)
     reason = _control_reason(raw, values, meta, directory / "meta")
     totals = dict(zip(layout.TOTALS_FIELDS, consumer.pop("totals"), strict=True))
     return Control(not reason, reason, values, tail, consumer, totals, raw)
@@ -109,12 +107,9 @@ def read_tail(directory: Path) -> tuple[int, int, int]:
     Raises:
         ValueError: The tail record is corrupt.
     """
-    descriptor = open_file(directory / "control")
-    try:
+    with descriptors.closing(open_file(directory / "control")) as descriptor:
         tail = _active(descriptor, "tail_select", "tail", layout.TAIL)
         oldest = os.pread(descriptor, 8, layout.CONTROL.offset("oldest_generation"))
-    finally:
-        os.close(descriptor)
     return tail["position"], tail["items"], int.from_bytes(oldest, "little")
 
 
@@ -129,11 +124,16 @@ def _active(descriptor: int, select: str, name: str, table: layout.Layout) -> di
     for _ in range(STABLE_READS):
         selector = os.pread(descriptor, 8, select_at)
         half = os.pread(descriptor, table.size, base + (selector[0] & 1) * table.size)
-        *words, check = struct.unpack(f"<{table.size // 8}Q", half)
-        if check == layout.record_check(words):
+        if record_is_valid(half):
             # Even if the selector has advanced since, a valid copy is a consistent recent state.
             return table.unpack(half)
     raise ValueError(name)
+
+
+def record_is_valid(data: bytes) -> bool:
+    """Return whether one copy of a double-buffered record passes its checksum."""
+    *words, check = struct.unpack(f"<{len(data) // 8}Q", data)
+    return bool(check == layout.record_check(words))
 
 
 def _control_reason(raw: bytes, values: Mapping[str, Any], meta: Meta, path: Path) -> str:
@@ -192,27 +192,24 @@ class Liveness:
         return self.held(layout.BYTE_MEMBERS + incarnation)
 
 
-def members(control: Control, liveness: Liveness) -> Iterator[Member]:
-    """Yield the entries of the member table that are in use."""
-    base = int(control.values["members_offset"])
-    for index in range(int(control.values["max_members"])):
-        offset = base + index * layout.MEMBER.size
-        if offset + layout.MEMBER.size > len(control.raw):
-            return
-        if not any(control.raw[offset : offset + 8]):
-            continue
-        entry = layout.MEMBER.unpack(control.raw, offset)
-        yield Member(
-            incarnation=entry["incarnation"],
-            pid=entry["pid"],
-            start_time=entry["start_time"],
+def member_entries(control: Control | None) -> Iterator[dict[str, Any]]:
+    """Yield the occupied slots of the member table, including those of dead members."""
+    if control is None:
+        return
+    base = control.values["members_offset"]
+    end = min(base + control.values["max_members"] * layout.MEMBER.size, len(control.raw))
+    for offset in range(base, end - layout.MEMBER.size + 1, layout.MEMBER.size):
+        if any(control.raw[offset : offset + 8]):
+            yield layout.MEMBER.unpack(control.raw, offset)
+
+
+def members(control: Control | None, liveness: Liveness) -> Iterator[Member]:
+    """Yield a Member for each occupied slot of the member table."""
+    for entry in member_entries(control):
+        entry.update(
             command=entry["command"].rstrip(b"\0").decode("utf-8", "replace"),
             role="consumer" if entry["role"] & layout.ROLE_CONSUMER else "producer",
             weak=bool(entry["weak"]),
             alive=liveness.alive(entry["incarnation"]),
-            joined_at=entry["joined_at"],
-            enqueued_items=entry["enqueued_items"],
-            enqueued_bytes=entry["enqueued_bytes"],
-            flushes=entry["flushes"],
-            full=entry["full"],
         )
+        yield Member._make(entry[name] for name in Member._fields)

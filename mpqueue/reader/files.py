@@ -205,15 +205,8 @@ def read_meta(directory: Path) -> tuple[Meta, list[Finding]]:
                 check_version(path, values["version"])
                 good.append(values)
                 continue
-        findings.append(
-            Finding(
-                "warning",
-                "meta",
-                offset,
-                -1,
-                f"slot {'AB'[index]} {problem}; the other slot is used",
-            )
-        )
+        text = f"slot {'AB'[index]} {problem}; the other slot is used"
+        findings.append(Finding("warning", "meta", offset, -1, text))
     if not ours:
         raise NotAQueue(f"{path}: not an mpqueue file; check the path")
     if not good:
@@ -225,41 +218,22 @@ def read_meta(directory: Path) -> tuple[Meta, list[Finding]]:
     return _meta(best), findings
 
 
-def _meta(values: Mapping[str, Any]) -> Meta:
+def _meta(values: dict[str, Any]) -> Meta:
     stages = layout.STAGE_NAMES
     stage = int(values["poison_stage"])
-    used = range(min(values["previous_uuid_count"], layout.MAX_PREVIOUS_UUIDS))
-    previous_uuids = [
-        layout.PREVIOUS_UUID.unpack(values["previous_uuids"], index * layout.PREVIOUS_UUID.size)
-        for index in used
-    ]
-    return Meta(
-        number=values["number"],
-        uuid=values["own_uuid" if previous_uuids else "uuid"].hex(),
-        hash_seed=values["hash_seed"],
-        created_at=values["created_at"],
-        epoch=values["epoch"],
-        seq_mark=values["seq_mark"],
-        generation_mark=values["generation_mark"],
-        inode=values["inode"],
-        device=values["device"],
-        poison_errno=values["poison_errno"],
+    copies = values["previous_uuid_count"]
+    previous = layout.PREVIOUS_UUID.unpack_array(values["previous_uuids"], copies)
+    keys = layout.ENCRYPTION_KEY.unpack_array(values["keys"], values["keys_count"])
+    values.update(
+        uuid=values["own_uuid" if previous else "uuid"].hex(),
         poison_stage=stages[stage] if stage < len(stages) else str(stage),
         sealed=bool(values["sealed"]),
         options=_options(layout.OPTIONS.unpack(values["options"])),
-        keys=_keys(values["keys"], values["keys_count"]),
-        dedup_mask=values["dedup_mask"],
+        keys=tuple((entry["id"], entry["check"]) for entry in keys),
         files_uuid=values["uuid"].hex(),
-        previous_uuids=tuple((entry["uuid"].hex(), entry["epoch"]) for entry in previous_uuids),
+        previous_uuids=tuple((entry["uuid"].hex(), entry["epoch"]) for entry in previous),
     )
-
-
-def _keys(data: bytes, count: int) -> tuple[tuple[int, bytes], ...]:
-    used = range(min(count, layout.MAX_ENCRYPTION_KEYS))
-    entries = (
-        layout.ENCRYPTION_KEY.unpack(data, index * layout.ENCRYPTION_KEY.size) for index in used
-    )
-    return tuple((entry["id"], entry["check"]) for entry in entries)
+    return Meta._make(values[name] for name in Meta._fields)
 
 
 def _options(values: Mapping[str, Any]) -> dict[str, Any]:
@@ -345,9 +319,7 @@ def read_cursor(directory: Path, meta: Meta) -> tuple[Cursor | None, list[Findin
         slot = data[index * size : (index + 1) * size]
         if len(slot) == size and not any(slot):
             continue
-        cursor = (
-            _cursor(directory / "cursor", slot, size, window, meta) if len(slot) == size else None
-        )
+        cursor = _cursor(directory / "cursor", slot, window, meta) if len(slot) == size else None
         if cursor is None:
             text = f"slot {'AB'[index]} is corrupt and is ignored; acked items may be redelivered"
             findings.append(Finding("warning", "cursor", index * size, -1, text))
@@ -356,13 +328,13 @@ def read_cursor(directory: Path, meta: Meta) -> tuple[Cursor | None, list[Findin
     return best, findings
 
 
-def _cursor(path: Path, slot: bytes, size: int, window: int, meta: Meta) -> Cursor | None:
+def _cursor(path: Path, slot: bytes, window: int, meta: Meta) -> Cursor | None:
     values = layout.CURSOR_SLOT.unpack(slot)
     at = layout.CURSOR_SLOT.offset("hash")
     blank = slot[:at] + bytes(8) + slot[at + 8 :]
     if (
         values["magic"] != layout.CURSOR_MAGIC
-        or values["slot_bytes"] != size
+        or values["slot_bytes"] != len(slot)
         or values["window"] != window
         or values["uuid"] != bytes.fromhex(meta.files_uuid)
         or values["attempts_count"] > layout.CURSOR_ATTEMPTS
@@ -371,31 +343,8 @@ def _cursor(path: Path, slot: bytes, size: int, window: int, meta: Meta) -> Curs
         return None
     check_version(path, values["version"])
     start = layout.CURSOR_HEADER + window // 8
-    entries = (
-        layout.CURSOR_ATTEMPT.unpack(slot, start + index * layout.CURSOR_ATTEMPT.size)
-        for index in range(values["attempts_count"])
-    )
-    return Cursor(
-        number=values["number"],
-        floor=values["floor"],
-        floor_position=values["floor_position"],
-        next_seq=values["next_seq"],
-        durable_position=values["durable_position"],
-        epoch=values["epoch"],
-        written_at=values["written_at"],
-        totals=layout.TOTALS.unpack(values["totals"]),
-        bitmap=slot[layout.CURSOR_HEADER : start],
-        attempts={entry["seq"]: entry["attempts"] for entry in entries},
-        delivered_items=values["delivered_items"],
-        redelivered_items=values["redelivered_items"],
-        nacked_items=values["nacked_items"],
-        loss_events=values["loss_events"],
-        lost_segments=values["lost_segments"],
-        full_items=values["full_items"],
-        dropped_items=values["dropped_items"],
-        expired_leases=values["expired_leases"],
-        dead_items=values["dead_items"],
-        moved_items=values["moved_items"],
-        claimed_items=values["claimed_items"],
-        durable_items=values["durable_items"],
-    )
+    entries = layout.CURSOR_ATTEMPT.unpack_array(slot[start:], values["attempts_count"])
+    values["totals"] = layout.TOTALS.unpack(values["totals"])
+    values["bitmap"] = slot[layout.CURSOR_HEADER : start]
+    values["attempts"] = {entry["seq"]: entry["attempts"] for entry in entries}
+    return Cursor._make(values[name] for name in Cursor._fields)

@@ -39,12 +39,12 @@ class Frame(NamedTuple):
     generation: int
     offset: int
     extent: int
-    length: int
-    ext_length: int
-    flags: int
-    enqueued_at: int
-    state: int
-    epoch: int
+    length: int = 0
+    ext_length: int = 0
+    flags: int = 0
+    enqueued_at: int = 0
+    state: int = 0
+    epoch: int = 0
 
     @property
     def position(self) -> int:

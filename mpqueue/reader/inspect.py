@@ -6,14 +6,12 @@ import os
 import struct
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from types import TracebackType
 from typing import Any, NamedTuple, Self
 
 from mpqueue._model import layout
-from mpqueue._util.init_once import require_uninitialized
 from mpqueue.reader.acks import Acks
-from mpqueue.reader.control import Control, Liveness, Member, members, read_control
-from mpqueue.reader.files import Cursor, Finding, Meta, read_cursor, read_meta, xxh64
+from mpqueue.reader.control import Liveness, Member, members, read_control
+from mpqueue.reader.files import read_cursor, read_meta, xxh64
 from mpqueue.reader.frame import CLAIMED, CORRUPT, GAP, ITEM, LOST, TORN, Frame, Source
 from mpqueue.reader.loss_bounds import read_loss_bounds
 from mpqueue.reader.scan import Scan
@@ -98,23 +96,15 @@ class Inspection:
 
     def __init__(self, path: str | bytes | os.PathLike[str] | os.PathLike[bytes]) -> None:
         """Take a snapshot of the queue at `path`. See `inspect` for the exceptions."""
-        require_uninitialized(self, "source")
         name = os.fsdecode(path)
         if not name:
             raise ValueError("path must not be empty; use '.' for the current directory")
         self.path = Path(name).absolute()
-        self.meta: Meta
-        self.findings: list[Finding]
         self.meta, self.findings = read_meta(self.path)
+        # Read the cursor first, so that it is never newer than the control snapshot.
+        self.cursor, findings = read_cursor(self.path, self.meta)
+        self.control = read_control(self.path, self.meta)
         self._liveness = Liveness(self.path)
-        try:
-            # Read the cursor first, so that it is never newer than the control snapshot.
-            self.cursor: Cursor | None
-            self.cursor, findings = read_cursor(self.path, self.meta)
-            self.control: Control | None = read_control(self.path, self.meta)
-        except BaseException:
-            self._liveness.close()
-            raise
         self.findings += findings
         trusted = self.control if self.control is not None and self.control.current else None
         self.acks = Acks(trusted, self.cursor)
@@ -133,12 +123,7 @@ class Inspection:
         """Return this inspection."""
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         """Close this inspection."""
         self.close()
 
@@ -159,36 +144,22 @@ class Inspection:
     @property
     def members(self) -> list[Member]:
         """The handles that are open or whose process died. The list is empty after a reboot."""
-        if self.source.control is None:
-            return []
         return list(members(self.source.control, self._liveness))
 
     @property
     def counters(self) -> dict[str, int]:
         """The lifetime counters. After a reboot, these are the values last saved to disk."""
-        names: tuple[str, ...] = (
-            "delivered_items",
-            "redelivered_items",
-            "nacked_items",
-            "expired_leases",
-            "dead_items",
-            "moved_items",
-            "loss_events",
-            "lost_segments",
-        )
         control = self.source.control
         if control is not None:
             result = dict(control.totals)
-            result.update({name: control.values[name] for name in names})
+            result.update({name: control.values[name] for name in layout.CONSUMER_COUNTERS})
             result["enqueued_items"] = control.tail["items"]
             result["enqueued_bytes"] = control.tail["bytes"]
             return result
         if self.cursor is None:
             return {}
-        result = dict(self.cursor.totals)
-        names += ("full_items", "dropped_items")
-        result.update({name: getattr(self.cursor, name) for name in names})
-        return result
+        names = (*layout.CONSUMER_COUNTERS, "full_items", "dropped_items")
+        return {**self.cursor.totals, **{name: getattr(self.cursor, name) for name in names}}
 
     def scan(self, *, deep: bool = False, settled: bool = False) -> Scan:
         """Return an iterable over the frames, starting with the segment of the ack floor.

@@ -7,11 +7,10 @@ from an earlier boot, only items covered by a completed flush count.
 
 from __future__ import annotations
 
-import struct
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from mpqueue._model import layout
-from mpqueue.reader.control import Control, boot_id
+from mpqueue.reader.control import Control, boot_id, record_is_valid
 from mpqueue.reader.files import Meta, xxh64
 
 
@@ -33,28 +32,20 @@ def read_loss_bounds(control: Control | None, meta: Meta) -> LossBounds:
     """Compute the bounds from the valid records of a control file of the same queue and epoch."""
     if control is None or not _same_queue_and_epoch(control, meta):
         return LossBounds(0, 0, -1)
-    values = control.values
+    values = layout.CONTROL.unpack(control.raw)
     this_boot = values["boot_id"].rstrip(b"\0").decode("ascii", "replace") == boot_id()
-    position = accepted = 0
-    settled = -1
-    base = layout.CONTROL.offset("tail")
-    for at in (base, base + layout.TAIL.size):
-        half = control.raw[at : at + layout.TAIL.size]
-        *words, check = struct.unpack(f"<{layout.TAIL.size // 8}Q", half)
-        if check != layout.record_check(words):
-            continue
-        tail = layout.TAIL.unpack(half)
-        items = tail["items"] if this_boot else min(tail["items"], values["durable_items"])
-        accepted = max(accepted, items)
-        if this_boot:
-            position = max(position, tail["position"])
-    base = layout.CONTROL.offset("consumer_record")
-    for at in (base, base + layout.CONSUMER_RECORD.size):
-        half = control.raw[at : at + layout.CONSUMER_RECORD.size]
-        *words, check = struct.unpack(f"<{layout.CONSUMER_RECORD.size // 8}Q", half)
-        if check == layout.record_check(words):
-            settled = max(settled, layout.CONSUMER_RECORD.unpack(half)["totals"][0])
-    return LossBounds(position, accepted, settled)
+    tails = _valid_copies(values["tail"], layout.TAIL)
+    consumers = _valid_copies(values["consumer_record"], layout.CONSUMER_RECORD)
+    accepted = max((tail["items"] for tail in tails), default=0)
+    settled = max((consumer["totals"][0] for consumer in consumers), default=-1)
+    if not this_boot:
+        return LossBounds(0, min(accepted, values["durable_items"]), settled)
+    return LossBounds(max((tail["position"] for tail in tails), default=0), accepted, settled)
+
+
+def _valid_copies(data: bytes, record: layout.Layout) -> list[dict[str, Any]]:
+    copies = data[: record.size], data[record.size :]
+    return [record.unpack(copy) for copy in copies if record_is_valid(copy)]
 
 
 def _same_queue_and_epoch(control: Control, meta: Meta) -> bool:

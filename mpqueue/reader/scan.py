@@ -28,12 +28,11 @@ W9  If the control file is not current, the scan applies the rules of rebuild_sc
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import NamedTuple
+from contextlib import closing
 
 from mpqueue._model import layout
-from mpqueue.reader.files import Finding
 from mpqueue.reader.frame import LOST, Frame, Source
-from mpqueue.reader.segment import Roll, list_segments, open_segment
+from mpqueue.reader.segment import SegmentFile, list_segments, open_segment
 from mpqueue.reader.segment_gaps import ScannedSegment, missing_before
 from mpqueue.reader.segment_scan import SegmentScan
 
@@ -48,7 +47,7 @@ class Scan:
             source = _with_watermarks(source, names)
         self._source = source
         self._deep = deep
-        self.segments: list[SegmentSummary] = []
+        self.segments: list[SegmentFile] = []  # The scanned files, which are closed again.
         self.next_seq = 0
         # The next sequence number, the position and the epoch after the last frame scanned.
         self._expected, self._end, self._epoch = 0, 0, source.meta.epoch
@@ -90,7 +89,7 @@ class Scan:
             segment = open_segment(self._source.directory, generation, self._source.meta)
             if segment is None:
                 continue
-            try:
+            with closing(segment):
                 roll = segment.roll
                 limit = segment.size
                 if self._tail is not None and generation == self._tail[0]:
@@ -107,7 +106,7 @@ class Scan:
                 # Trust a roll record only if a frame or the tail shows that the segment was used.
                 if roll is not None and (first is not None or self._tail is not None):
                     epoch = roll.epoch
-                    if expected >= 0 and self._truncated(roll, expected, end):
+                    if 0 <= expected < roll.previous_seq and end < roll.previous_end:
                         yield from self._lost(
                             expected, roll.previous_seq, end, roll.previous_end, epoch
                         )
@@ -124,11 +123,7 @@ class Scan:
                     expected = scan.expected
                     end = layout.position(generation, scan.end)
                 last_seq = max(last_seq, scan.last_seq)
-                self.segments.append(
-                    SegmentSummary(generation, segment.name, segment.size, roll, segment.findings)
-                )
-            finally:
-                segment.close()
+                self.segments.append(segment)
         if expected < 0:
             expected, end = self._from_floor()
         self._expected, self._end, self._epoch = max(expected, 0), end, epoch
@@ -146,11 +141,9 @@ class Scan:
             segment = open_segment(source.directory, generation, source.meta)
             if segment is None:
                 continue
-            try:
+            with closing(segment):
                 roll = segment.roll
-                self.segments.append(
-                    SegmentSummary(generation, segment.name, segment.size, roll, segment.findings)
-                )
+                self.segments.append(segment)
                 if segment.size < layout.SEGMENT_FIRST:
                     continue
                 inside = generation == floor_generation and floor_offset > layout.SEGMENT_FIRST
@@ -197,8 +190,6 @@ class Scan:
                 opened.append(
                     ScannedSegment(generation, roll, tail, segment.size, segment.intact, padded)
                 )
-            finally:
-                segment.close()
         self._expected, self._end, self._epoch = expected, end, epoch
         self._nothing_left = not found_frame and not any_file
 
@@ -218,10 +209,6 @@ class Scan:
             segment.close()
         return floor, layout.position(generation, 0)
 
-    @staticmethod
-    def _truncated(roll: Roll, expected: int, end: int) -> bool:
-        return roll.previous_seq > expected and roll.previous_end > end
-
     def _lost(self, first: int, until: int, start: int, stop: int, epoch: int) -> Iterator[Frame]:
         """Yield LOST frames for `range(first, until)`, stored between `start` and `stop`.
 
@@ -238,9 +225,7 @@ class Scan:
                 spans = [(first, min(until, left)), (max(first, right), until)]
         for begin, end in spans:
             if begin < end:
-                yield Frame(
-                    LOST, begin, end - begin, generation, offset, extent, 0, 0, 0, 0, 0, epoch
-                )
+                yield Frame(LOST, begin, end - begin, generation, offset, extent, epoch=epoch)
                 extent = 0
 
     def _lost_at_end(self, pending: int) -> Iterator[Frame]:
@@ -299,13 +284,3 @@ def _with_watermarks(source: Source, generations: Iterable[int]) -> Source:
     return source._replace(
         recorded=best, loss_bounds=source.loss_bounds._replace(accepted=accepted)
     )
-
-
-class SegmentSummary(NamedTuple):
-    """The header information and findings of a scanned segment."""
-
-    generation: int
-    name: str
-    size: int
-    roll: Roll | None
-    findings: list[Finding]

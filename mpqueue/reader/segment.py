@@ -6,12 +6,13 @@ import errno
 import os
 import re
 import stat
+from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
 from mpqueue._model import layout
 from mpqueue._util import descriptors
-from mpqueue.reader.files import Finding, Meta, check_version, open_file, xxh64
+from mpqueue.reader.files import Finding, Meta, check_version, open_file, read_meta, xxh64
 
 SEGMENT_NAME = re.compile(r"segment-([0-9]{12})")
 QUEUE_FILE_NAME = re.compile(
@@ -41,12 +42,8 @@ class Watermark(NamedTuple):
 
 def list_segments(directory: Path) -> dict[int, str]:
     """Return the segment file names by generation, in ascending order."""
-    found = {}
-    for name in os.listdir(directory):
-        match = SEGMENT_NAME.fullmatch(name)
-        if match is not None:
-            found[int(match[1])] = name
-    return dict(sorted(found.items()))
+    matches = filter(None, map(SEGMENT_NAME.fullmatch, sorted(os.listdir(directory))))
+    return {int(match[1]): match[0] for match in matches}
 
 
 class SegmentFile:
@@ -77,7 +74,8 @@ class SegmentFile:
         self.watermark = self._read_watermark(head, meta)
 
     def close(self) -> None:
-        """Close the file. This method is idempotent."""
+        """Close the file and free the buffer. The header fields stay available."""
+        self.discard_buffer()
         self._file.close()
 
     def window(self, offset: int, length: int) -> tuple[bytes, int]:
@@ -108,7 +106,7 @@ class SegmentFile:
             parts.append(part)
             offset += len(part)
             length -= len(part)
-        return parts[0] if len(parts) == 1 else b"".join(parts)
+        return b"".join(parts)
 
     def _read_static(self, path: Path, head: bytes, meta: Meta) -> bool:
         uuid = bytes.fromhex(meta.files_uuid)
@@ -188,6 +186,16 @@ def open_segment(directory: Path, generation: int, meta: Meta) -> SegmentFile | 
         return SegmentFile(directory, generation, meta)
     except FileNotFoundError:
         return None
+
+
+def read_rolls(directory: Path) -> Iterator[Roll]:
+    """Yield the valid roll records of a queue's segments, oldest first."""
+    meta, _ = read_meta(directory)
+    for generation in list_segments(directory):
+        if segment := open_segment(directory, generation, meta):
+            segment.close()
+            if segment.roll is not None:
+                yield segment.roll
 
 
 def refuse_queue_file(path: str) -> None:

@@ -70,7 +70,7 @@ def missing_before(
             torn = source.torn(layout.position(before.generation, before.tail))
             extent = max(0, before.size - before.tail)
             at = (before.generation, before.tail, extent)
-            frames.append(_hole(TORN if torn else LOST, expected, until, at))
+            frames.append(Frame(TORN if torn else LOST, expected, until - expected, *at))
         expected = until
     ended = first_seq if into.roll is None else min(into.roll.previous_seq, first_seq)
     floor_position = source.acks.floor_position
@@ -81,11 +81,7 @@ def missing_before(
             at = (into.generation, layout.SEGMENT_FIRST, 0)
         else:
             at = (*layout.position_parts(end), 0)
-        frames.append(_hole(TORN if new_file and source.torn(start) else LOST, expected, ended, at))
+        kind = TORN if new_file and source.torn(start) else LOST
+        frames.append(Frame(kind, expected, ended - expected, *at))
         expected = ended
     return frames, expected
-
-
-def _hole(kind: str, first: int, until: int, at: tuple[int, int, int]) -> Frame:
-    generation, offset, extent = at
-    return Frame(kind, first, until - first, generation, offset, extent, 0, 0, 0, 0, 0, 0)

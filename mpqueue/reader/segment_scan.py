@@ -83,12 +83,8 @@ class SegmentScan:
 
     def _frames(self) -> Iterator[Frame]:
         """Yield frames without regard to batches. The common case is inlined for speed."""
-        segment, generation, size, limit = (
-            self._segment,
-            self._segment.generation,
-            self._segment.size,
-            self._limit,
-        )
+        segment, limit = self._segment, self._limit
+        generation, size = segment.generation, segment.size
         unpack, hashed, base_seed = _HEADER.unpack_from, xxh64, self._seed
         deep_from = self._deep_from
         codes, mask, per_offset = layout.CODE_OF_BYTE, layout.MASK64, layout.SEED_OFFSET
@@ -193,9 +189,7 @@ class SegmentScan:
         """Return a placeholder for `range(first, until)`, stored from offset `start` to `end`."""
         generation = self._segment.generation
         kind = TORN if self._source.torn(layout.position(generation, start)) else LOST
-        return Frame(
-            kind, first, until - first, generation, start, end - start, 0, 0, 0, 0, 0, self.epoch
-        )
+        return Frame(kind, first, until - first, generation, start, end - start, epoch=self.epoch)
 
     @staticmethod
     def _correct_bit_flip(
@@ -247,13 +241,11 @@ class SegmentScan:
             return batch
         if self._recovering and batch[0].position >= self._source.durable_position():
             return self._all_or_nothing(batch)
-        kinds = {frame.kind for frame in batch}
-        verdict = ""
         if batch[0].kind == GAP and batch[0].flags & layout.FLAG_BATCH_FIRST:
-            verdict = GAP
-        elif CLAIMED in kinds:
-            verdict = CLAIMED
-        return [frame._replace(kind=verdict) for frame in batch] if verdict else batch
+            return [frame._replace(kind=GAP) for frame in batch]
+        if any(frame.kind == CLAIMED for frame in batch):
+            return [frame._replace(kind=CLAIMED) for frame in batch]
+        return batch
 
     def _all_or_nothing(self, batch: list[Frame]) -> list[Frame]:
         """Discard the items of a batch that a power failure left incomplete.
@@ -334,15 +326,19 @@ class SegmentScan:
 
     def _pad_at(self, offset: int, min_seq: int) -> tuple[int, int]:
         """Return the size and sequence number of valid padding at `offset`, or (0, 0)."""
+        values = self._header_at(offset)
+        if values is None or not values[4] & layout.FLAG_PAD or values[1] < min_seq:
+            return 0, 0
+        return layout.frame_extent(values[3], values[2]), values[1]
+
+    def _header_at(self, offset: int) -> tuple[int, ...] | None:
+        """Return the fields of the frame header at `offset`, or None if it is not valid."""
         data = self._segment.read(offset, layout.FRAME_HEADER)
         if len(data) < layout.FRAME_HEADER:
-            return 0, 0
+            return None
         values = _HEADER.unpack(data)
         seed = (self._seed + offset * layout.SEED_OFFSET) & layout.MASK64
-        pad = values[4] & layout.FLAG_PAD and values[1] >= min_seq
-        if not pad or xxh64(data[8:32], seed) != values[6]:
-            return 0, 0
-        return (layout.FRAME_HEADER + values[3] + values[2] + 31) & ~31, values[1]
+        return values if xxh64(data[8:32], seed) == values[6] else None
 
     def _candidates(self, data: bytes, length: int) -> Iterator[int]:
         """Yield the offsets in `data` that hold a plausible sequence number and frame size."""
@@ -359,24 +355,14 @@ class SegmentScan:
         sizes = words[2::4][:count]
         mark = max(self._source.meta.seq_mark, self.last_seq + 1)
         total = (sizes & 0xFFFFFFFF) + ((sizes >> 32) & 0xFFFF)
-        fits = (
-            (seqs > numpy.uint64(max(self.last_seq, 0)))
-            if self.last_seq >= 0
-            else numpy.ones(count, dtype=bool)
-        )
+        fits = seqs >= numpy.uint64(self.last_seq + 1)
         fits &= (seqs <= numpy.uint64(mark)) & (total < numpy.uint64(self._segment.size))
         for index in numpy.nonzero(fits)[0]:
             yield int(index) * 32
 
     def _ends_search(self, offset: int) -> bool:
-        data = self._segment.read(offset, layout.FRAME_HEADER)
-        if len(data) < layout.FRAME_HEADER:
-            return False
-        values: tuple[int, ...] = _HEADER.unpack(data)
-        seed = (self._seed + offset * layout.SEED_OFFSET) & layout.MASK64
-        if xxh64(data[8:32], seed) != values[6] or values[4] & layout.FLAG_PAD:
-            return False
-        if values[1] <= self.last_seq:
+        values = self._header_at(offset)
+        if values is None or values[4] & layout.FLAG_PAD or values[1] <= self.last_seq:
             return False
         code = layout.CODE_OF_BYTE[values[0] & 0xFF]
         if code == layout.GAP:

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from mpqueue._model import layout, stats
+from mpqueue.reader.control import Control, member_entries
 from mpqueue.reader.files import xxh64
 from mpqueue.reader.inspect import Inspection, extension
 from mpqueue.reader.segment import QUEUE_FILE_NAME, SegmentFile, open_segment
@@ -26,24 +27,9 @@ from mpqueue.reader.segment import QUEUE_FILE_NAME, SegmentFile, open_segment
 _CORRUPT = 1  # A flag in the size field of a ring entry. The segment is corrupt and is not reused.
 _KEPT_MAX = 64
 
-_SUMMED = (
-    "full",
-    "waits",
-    "lock_waits",
-    "flushes",
-    "flush_ns",
-    "dropped_items",
-    "duplicate_items",
-)
+_SUMMED = ("full", "waits", "lock_waits", "flushes", "flush_ns", "dropped_items", "duplicate_items")
 _COPIED = (
-    "delivered_items",
-    "redelivered_items",
-    "nacked_items",
-    "expired_leases",
-    "dead_items",
-    "moved_items",
-    "loss_events",
-    "lost_segments",
+    *layout.CONSUMER_COUNTERS,
     "torn_items",
     "segments_made",
     "segments_reused",
@@ -91,11 +77,15 @@ def read_stats(view: Inspection) -> stats.Stats | None:
     totals = {name: value for name, value in control.totals.items() if name != "torn_items"}
     depth = max(0, tail["items"] - totals["settled_items"])
     backlog = max(0, tail["bytes"] - totals["settled_bytes"])
-    member_stats = _member_stats(view)
-    attached = member_stats["consumer_attached"]
-    consumer_stats = _consumer_stats(values, consumer["floor"], attached)
+    member_stats = _member_stats(view, control)
+    # Ignore the gauges that a dead consumer left freed.
+    gauges = values if member_stats["consumer_attached"] else dict.fromkeys(values, 0)
     scheduled = max(0, tail["scheduled"] - consumer["scheduled"] - consumer["due"])
-    scheduled = min(depth, scheduled + (values["delayed_in_place"] if attached else 0))
+    scheduled = min(depth, scheduled + gauges["delayed_in_place"])
+    now = time.time_ns()
+    ready_since = _ready_since(view, consumer, tail["position"], now, gauges["delayed_in_place"])
+    live, kept = _files(values, control.raw, layout.position_parts(tail["position"])[0])
+    capacity = (values["max_segments"] - 1) * (values["segment_size"] - layout.SEGMENT_FIRST)
     numbers: dict[str, Any] = {
         **totals,
         **{name: values[name] for name in _COPIED},
@@ -104,33 +94,25 @@ def read_stats(view: Inspection) -> stats.Stats | None:
         "depth": depth,
         "backlog_bytes": backlog,
         "scheduled_items": scheduled,
-        "ready_items": max(0, depth - consumer_stats["reserved_items"] - scheduled),
+        "ready_items": max(0, depth - gauges["reserved_items"] - scheduled),
         "unsynced_items": min(depth, max(0, tail["items"] - values["durable_items"])),
         "unsynced_bytes": min(backlog, max(0, tail["bytes"] - values["durable_bytes"])),
         "floor": consumer["floor"],
         "next_seq": tail["next_seq"],
         "floor_lag_items": max(0, tail["next_seq"] - consumer["floor"]),
-        "oldest_age_ns": _oldest_age(view, attached and values["delayed_in_place"]) if depth else 0,
-        **_segments(values, control.raw, tail["position"]),
+        "oldest_age_ns": now - next(ready_since, now) if depth else 0,
+        "segments": len(live),
+        "kept_segments": len(kept),
+        "capacity_bytes": values["max_bytes"] or capacity,
         "disk_bytes": _disk_bytes(view.path),
+        "read_seq": max(consumer["floor"], gauges["read_seq"]),
+        "reserved_items": gauges["reserved_items"],
+        "reserved_bytes": gauges["reserved_bytes"],
+        "blocked_on_window": gauges["blocked_on_window"],
         **member_stats,
-        **consumer_stats,
-        **_keys(view),
+        **_keys(control, view.options["key_window"]),
     }
-    if not attached:
-        numbers["blocked_on_claim_pid"] = 0
     return stats.from_native(numbers)
-
-
-def _consumer_stats(values: Mapping[str, Any], floor: int, attached: bool) -> dict[str, int]:
-    """Return the consumer's gauges, ignoring stale values left by a dead consumer."""
-    return {
-        "read_seq": max(floor, values["read_seq"]) if attached else floor,
-        **{
-            name: values[name] if attached else 0
-            for name in ("reserved_items", "reserved_bytes", "blocked_on_window")
-        },
-    }
 
 
 def read_members(view: Inspection) -> list[stats.Member]:
@@ -157,10 +139,9 @@ def read_members(view: Inspection) -> list[stats.Member]:
                 entry["lock_wait_max_ns"],
                 entry["flushes"],
                 entry["flush_ns"],
-            ),
-            layout.ROLE_CONSUMER,
+            )
         )
-        for entry in _entries(view)
+        for entry in member_entries(view.source.control)
         if entry["role"]
     ]
 
@@ -173,7 +154,7 @@ def read_segments(view: Inspection) -> list[SegmentState]:
     tail = layout.position_parts(control.tail["position"])[0]
     floor = layout.position_parts(control.consumer["floor_position"])[0]
     read = layout.position_parts(control.values["read_position"])[0]
-    apart = control.values["read_seq"] > control.consumer["floor"]
+    in_flight = control.values["read_seq"] > control.consumer["floor"]
 
     def state(generation: int, size: int) -> str:
         if size & _CORRUPT:
@@ -182,7 +163,7 @@ def read_segments(view: Inspection) -> list[SegmentState]:
             return "written" if generation == tail else "prepared"
         if generation < floor:
             return "settled"
-        return "reserved" if apart and generation <= read else "ready"
+        return "reserved" if in_flight and generation <= read else "ready"
 
     live, kept = _files(control.values, control.raw, tail)
     return [
@@ -191,23 +172,9 @@ def read_segments(view: Inspection) -> list[SegmentState]:
     ]
 
 
-def _entries(view: Inspection) -> Iterator[dict[str, Any]]:
-    """Yield the occupied slots of the member table, including those of dead members."""
-    control = view.source.control
-    if control is None:
-        return
-    base = int(control.values["members_offset"])
-    end = min(base + int(control.values["max_members"]) * layout.MEMBER.size, len(control.raw))
-    for offset in range(base, end - layout.MEMBER.size + 1, layout.MEMBER.size):
-        if any(control.raw[offset : offset + 8]):
-            yield layout.MEMBER.unpack(control.raw, offset)
-
-
-def _member_stats(view: Inspection) -> dict[str, Any]:
+def _member_stats(view: Inspection, control: Control) -> dict[str, Any]:
     """Return counters summed over current and past members, and the PIDs that `Stats` reports."""
-    control = view.source.control
-    assert control is not None
-    entries = list(_entries(view))
+    entries = list(member_entries(control))
     before = [
         layout.MEMBER.unpack(control.raw, layout.CONTROL.offset(name))
         for name in ("retired", "shared")
@@ -228,32 +195,18 @@ def _member_stats(view: Inspection) -> dict[str, Any]:
         "weak": any(entry["weak"] for entry in present),
         "consumer_attached": attached,
         "consumer_pid": pids.get(holder, 0) if attached else 0,
-        "blocked_on_claim_pid": pids.get(control.values["blocked_on_claim"], 0),
+        "blocked_on_claim_pid": pids.get(control.values["blocked_on_claim"], 0) if attached else 0,
     }
 
 
-def _keys(view: Inspection) -> dict[str, int]:
+def _keys(control: Control, window: int | None) -> dict[str, int]:
     """Return the numbers of stored and corrupt deduplication keys."""
-    control = view.source.control
-    assert control is not None
-    window = int(view.meta.options["key_window"] or 0)
     if not window:
         return {"keys_remembered": 0, "keys_damaged": 0}
     values = control.values
     offset = layout.keys_offset(values["attempts_offset"], values["ack_window"])
     keys = layout.DEDUP_RING.unpack(control.raw, offset)
     return {"keys_remembered": min(keys["count"], window), "keys_damaged": keys["corrupt"]}
-
-
-def _segments(values: Mapping[str, Any], raw: bytes, position: int) -> dict[str, int]:
-    """Return the segment counts and the capacity of the queue in bytes."""
-    live, kept = _files(values, raw, layout.position_parts(position)[0])
-    capacity = (values["max_segments"] - 1) * (values["segment_size"] - layout.SEGMENT_FIRST)
-    return {
-        "segments": len(live),
-        "kept_segments": len(kept),
-        "capacity_bytes": values["max_bytes"] or capacity,
-    }
 
 
 def _disk_bytes(path: Path) -> int:
@@ -278,10 +231,10 @@ def _files(values: Mapping[str, Any], raw: bytes, tail: int) -> tuple[Files, Fil
     """Return the live segments, including the preallocated one, and those kept for reuse."""
     oldest = int(values["oldest_generation"])
     live = range(oldest, tail + 2)[: layout.RING]
-    behind = range(max(0, oldest - _KEPT_MAX), oldest)
+    freed = range(max(0, oldest - _KEPT_MAX), oldest)
     return (
         list(_ring(values, raw, live, layout.RING_PREPARED)),
-        list(_ring(values, raw, behind, layout.RING_KEPT)),
+        list(_ring(values, raw, freed, layout.RING_KEPT)),
     )
 
 
@@ -296,23 +249,13 @@ def _ring(
             yield generation, entry["bytes"]
 
 
-def _oldest_age(view: Inspection, any_delayed: bool) -> int:
-    """Return the age in nanoseconds of the first unsettled item that is not delayed.
-
-    The result is 0 if no such item can be read. `any_delayed` is true if a live consumer has
-    delayed items in memory.
-    """
-    control = view.source.control
-    assert control is not None
-    now = time.time_ns()
-    times = _ready_since(view, control.consumer, control.tail["position"], now, any_delayed)
-    return max(0, now - next(times, now))
-
-
 def _ready_since(
-    view: Inspection, consumer: Mapping[str, Any], tail: int, now: int, any_delayed: bool
+    view: Inspection, consumer: Mapping[str, Any], tail: int, now: int, delayed: int
 ) -> Iterator[int]:
-    """Yield the Unix time in nanoseconds at which each item in the ack window became ready."""
+    """Yield the Unix time in nanoseconds at which each item in the ack window became ready.
+
+    `delayed` is the number of items that a live consumer has delayed in memory.
+    """
     generation, offset = layout.position_parts(consumer["floor_position"])
     seq = consumer["floor"]
     last = seq + view.options["ack_window"]
@@ -327,7 +270,7 @@ def _ready_since(
                         break
                     if view.acks.acked(frame["seq"]):
                         continue
-                    if any_delayed and view.acks.delayed_in_place(frame["seq"]):
+                    if delayed and view.acks.delayed_in_place(frame["seq"]):
                         continue
                     since = frame["enqueued_at"]
                     if frame["flags"] & layout.FLAG_DELAYED:

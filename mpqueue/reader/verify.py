@@ -15,7 +15,7 @@ from mpqueue._model import layout
 from mpqueue._util.plural import count
 from mpqueue.exceptions import MpqueueError
 from mpqueue.reader.acks import Acks
-from mpqueue.reader.files import Finding, check_keys
+from mpqueue.reader.files import Finding, check_keys, read_meta
 from mpqueue.reader.frame import CORRUPT, GAP, LOST, TORN, Frame
 from mpqueue.reader.inspect import Counts, Inspection, Tally, unsettled
 from mpqueue.reader.scan import Scan
@@ -142,8 +142,8 @@ def verify(path: str | bytes | os.PathLike[str] | os.PathLike[bytes], deep: bool
             pending = tally.add(frame)
             if frame.kind in (CORRUPT, LOST, TORN, GAP):
                 bad.append((frame, pending))
-        for summary in scan.segments:
-            findings += summary.findings
+        for segment in scan.segments:
+            findings += segment.findings
         findings += _bounds(inspection, scan)
         later, moved = _reread_acks(inspection)
         findings = [finding for finding in findings if not _below_floor(finding, later)]
@@ -200,29 +200,27 @@ def _frame_finding(frame: Frame, pending: int, absent: Mapping[int, int]) -> lis
         text = f"{items} gone because {frame.extent} bytes are unreadable"
     else:
         text = f"{items} gone because the file is missing or truncated"
+    severity = "note"
     if not pending:
-        return [
-            Finding(
-                "note", name, frame.offset, frame.seq, text + "; only settled items are affected"
-            )
-        ]
-    if frame.kind == TORN:
+        text += "; only settled items are affected"
+    elif frame.kind == TORN:
         text += (
             f"; {count(pending, 'item', 'were')} not known to be flushed when the system stopped; "
             "the next open counts this data as torn and quarantines it"
         )
-        return [Finding("note", name, frame.offset, frame.seq, text)]
-    text += (
-        f"; {pending} lost. The consumer will report the loss once and continue, or run `mpqueue "
-        "repair` to record it now and quarantine the data"
-    )
-    return [Finding("error", name, frame.offset, frame.seq, text)]
+    else:
+        severity = "error"
+        text += (
+            f"; {pending} lost. The consumer will report the loss once and continue, or run "
+            "`mpqueue repair` to record it now and quarantine the data"
+        )
+    return [Finding(severity, name, frame.offset, frame.seq, text)]
 
 
 def _absent(scan: Scan) -> dict[int, int]:
     """Return the runs of missing segments as a mapping from first generation to length."""
     runs: dict[int, int] = {}
-    present = {summary.generation for summary in scan.segments}
+    present = {segment.generation for segment in scan.segments}
     first = 0
     for generation in range(max(scan.first_generation, 1), scan.last_generation + 1):
         if generation in present:
@@ -248,11 +246,9 @@ def _structure(inspection: Inspection) -> list[Finding]:
     """Report an unusable control file, a failed flush, unknown files and quarantined data."""
     findings: list[Finding] = []
     meta, control = inspection.meta, inspection.control
-    if control is None:
-        text = "is missing or too short; the next open rebuilds it from the other files"
-        findings.append(Finding("note", "control", -1, -1, text))
-    elif not control.current:
-        text = f"is not used: {control.reason}; the next open rebuilds it from the other files"
+    if control is None or not control.current:
+        problem = "missing or too short" if control is None else f"not used: {control.reason}"
+        text = f"is {problem}; the next open rebuilds it from the other files"
         findings.append(Finding("note", "control", -1, -1, text))
     failed = meta.poison_errno
     if inspection.source.control is not None:
@@ -288,7 +284,7 @@ def _bounds(inspection: Inspection, scan: Scan) -> list[Finding]:
     """Check the deduplication keys, the unscanned segments and the sequence number bounds."""
     meta = inspection.meta
     findings = check_keys(inspection.path, meta)
-    scanned = {summary.generation for summary in scan.segments}
+    scanned = {segment.generation for segment in scan.segments}
     for generation, name in list_segments(inspection.path).items():
         if generation in scanned:
             continue
@@ -311,13 +307,10 @@ def _bounds(inspection: Inspection, scan: Scan) -> list[Finding]:
     control = inspection.source.control
     if control is not None and control.tail["next_seq"] > meta.seq_mark:
         # The high-water mark may have been raised since the meta file was read, so read it again.
-        marks = inspection.__class__(inspection.path)
-        with marks:
-            if control.tail["next_seq"] > marks.meta.seq_mark:
-                text = (
-                    f"the sequence number high-water mark ({marks.meta.seq_mark}) is below the tail"
-                )
-                findings.append(Finding("error", "meta", -1, control.tail["next_seq"], text))
+        high_water_mark = read_meta(inspection.path)[0].seq_mark
+        if control.tail["next_seq"] > high_water_mark:
+            text = f"the sequence number high-water mark ({high_water_mark}) is below the tail"
+            findings.append(Finding("error", "meta", -1, control.tail["next_seq"], text))
     if inspection.acks.floor > scan.next_seq:
         text = f"the ack floor is beyond the end of the data (sequence number {scan.next_seq})"
         findings.append(Finding("error", "cursor", -1, inspection.acks.floor, text))
@@ -325,7 +318,7 @@ def _bounds(inspection: Inspection, scan: Scan) -> list[Finding]:
 
 
 def _per_segment(scan: Scan, tallies: Mapping[int, Tally], acks: Acks) -> tuple[SegmentCount, ...]:
-    sizes = {summary.generation: summary.size for summary in scan.segments}
+    sizes = {segment.generation: segment.size for segment in scan.segments}
     result = []
     for generation in sorted(sizes.keys() | tallies.keys()):
         tally = tallies.get(generation, Tally(acks))

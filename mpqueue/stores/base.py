@@ -12,8 +12,6 @@ from typing import Protocol, TypeAlias
 from mpqueue._util import descriptors
 from mpqueue.exceptions import NotAQueue, QueueInUse
 
-__all__ = ["Op", "Store", "lock_file"]
-
 Op: TypeAlias = tuple[bytes, bytes | None]
 """A key and its new value. A value of None deletes the key if it exists."""
 

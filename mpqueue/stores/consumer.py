@@ -1,15 +1,13 @@
 """The consumer of a StoreQueue.
 
 Ready items are either at or after the cursor, or in a sorted list of returned items. The lowest seq
-is delivered first. Deliveries are tracked in memory by token, so a stale one cannot settle an item.
+is delivered first. Each delivery is a separate object, so a stale one cannot settle an item.
 """
 
 from __future__ import annotations
 
 import bisect
-import contextlib
 import heapq
-import itertools
 import random
 import threading
 import time
@@ -27,12 +25,10 @@ from mpqueue._model import extension, layout
 from mpqueue.exceptions import Closed, OutOfRange, Poisoned, Sealed, StaleItem
 from mpqueue.stores import entry as entries
 from mpqueue.stores.base import Op
-from mpqueue.stores.entry import ATTEMPTS, ITEMS, Entry, key_of, seq_of
+from mpqueue.stores.entry import ATTEMPTS, ITEMS, Entry, key_of
 from mpqueue.stores.item import Delivery, StoreItem
 
 T = TypeVar("T", default=bytes)
-
-__all__ = ["StoreConsumer"]
 
 TEXT_MAX = 1000  # The maximum stored size of a failure reason, in bytes.
 # Waiters poll at this interval, because finalizers and signal handlers cannot always notify them.
@@ -50,12 +46,12 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
         self._returned: list[int] = []
         self._in_flight: dict[int, Delivery] = {}
         self._delayed: list[tuple[float, int]] = []  # A heap of (due time, seq).
-        self._leases: list[tuple[float, int, int]] = []  # A heap of (expiry time, seq, token).
+        self._leases: list[tuple[float, int]] = []  # A heap of (expiry time, seq).
         # The time and reason of each item's first and latest failure.
         self._failures: dict[int, list[tuple[int, bytes]]] = {}
-        self._tokens = itertools.count(1)
-        self._dropped: deque[StoreItem[T]] = deque()
-        self._lock = queue._lock_state
+        # The seq, delivery and attempt count of each item that the application dropped.
+        self._dropped: deque[tuple[int, Delivery | None, int]] = deque()
+        self._lock = queue._state_lock
         self._reserve_lock = threading.RLock()
 
     def _check(self) -> None:
@@ -67,22 +63,15 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
             raise Closed(f"{self.queue.path}: this consumer was closed")
         self.queue._check()
         while self._dropped:
-            dropped = self._dropped.popleft()
-            if self._has(dropped):
-                del self._in_flight[dropped.seq]
-                due = time.monotonic() + self._backoff(dropped)
-                heapq.heappush(self._delayed, (due, dropped.seq))
-                self.queue._items.notify_all()
+            seq, delivery, attempts = self._dropped.popleft()
+            if self._in_flight.get(seq) is delivery:
+                self._postpone(seq, self._backoff(attempts))
         while self._delayed and self._delayed[0][0] <= time.monotonic():
             bisect.insort(self._returned, heapq.heappop(self._delayed)[1])
         while self._leases and self._leases[0][0] <= time.monotonic():
-            due, seq, token = heapq.heappop(self._leases)
+            due, seq = heapq.heappop(self._leases)
             delivery = self._in_flight.get(seq)
-            if (
-                delivery is not None
-                and (delivery.token, delivery.due) == (token, due)
-                and not delivery.committing
-            ):
+            if delivery is not None and delivery.due == due and not delivery.committing:
                 self._record_failure(seq, "the lease expired")
                 self._return(seq)
                 self.queue._counters["expired_leases"] += 1
@@ -140,10 +129,7 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
                 if queue._sealed and queue._depth == 0:
                     raise Sealed(f"{queue.path}: the queue is sealed and drained")
                 now = time.monotonic()
-                ends = [
-                    now + POLL_S,
-                    *(first[0] for first in (*self._leases[:1], *self._delayed[:1])),
-                ]
+                ends = [now + POLL_S, *(due for due, _ in self._leases[:1] + self._delayed[:1])]
                 if deadline is not None:
                     if deadline <= now:
                         return False
@@ -169,11 +155,9 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
             while True:
                 with self._lock:
                     self._check()
-                    if self.queue._immediate_shutdown:
+                    if self.queue._immediate_shutdown or (seq := self._pop_ready(seqs)) is None:
                         return None
-                    if (seq := self._pop_ready(seqs)) is None:
-                        return None
-                    delivery = self._in_flight[seq] = Delivery(next(self._tokens))
+                    delivery = self._in_flight[seq] = Delivery()
                 try:
                     item = self._read(seq, delivery, deliver)
                 except BaseException:
@@ -194,21 +178,22 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
         entry = entries.unpack(value)
         delivery.size = len(entry.body)
         if (delay := entries.delay_of(entry)) > 0:
-            self._postpone(seq, delay)
+            with self._lock:
+                self._postpone(seq, delay)
             return None
         before = self._attempts(seq, entry)
         if queue.max_attempts is not None and before >= queue.max_attempts:
-            self._dead_letter(StoreItem(self, seq, entry, before, delivery.token), "attempts")
+            self._dead_letter(StoreItem(self, seq, entry, before, delivery), "attempts")
             return None
         if deliver:
-            return self._begin(StoreItem(self, seq, entry, before + 1, delivery.token), delivery)
-        return StoreItem(self, seq, entry, before, 0)
+            return self._begin(StoreItem(self, seq, entry, before + 1, delivery), delivery)
+        return StoreItem(self, seq, entry, before, None)
 
     def _postpone(self, seq: int, delay: float) -> None:
-        with self._lock:
-            del self._in_flight[seq]
-            heapq.heappush(self._delayed, (time.monotonic() + delay, seq))
-            self.queue._items.notify_all()
+        """Turn an item in flight into a delayed item. The caller holds the lock."""
+        del self._in_flight[seq]
+        heapq.heappush(self._delayed, (time.monotonic() + delay, seq))
+        self.queue._items.notify_all()
 
     def next_delay(self) -> float | None:
         """Return the seconds until the next item is ready, or None if none is ready or delayed."""
@@ -223,11 +208,9 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
         with self._lock:
             del self._in_flight[seq]
             written = queue._written
-        found = queue.store.seek(key_of(queue._prefix, seq))
-        if found is not None and found[0][:1] == queue._prefix:
-            written = min(written, seq_of(found[0]))
+        following, _ = next(entries.scan(queue.store, queue._prefix, seq), (written, b""))
         with self._lock:
-            self._cursor = max(self._cursor, written)
+            self._cursor = max(self._cursor, min(written, following))
 
     def _attempts(self, seq: int, entry: Entry) -> int:
         """Return the number of earlier deliveries. The store tracks it only with max_attempts."""
@@ -236,13 +219,11 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
             value = self.queue.store.get(key_of(ATTEMPTS, seq))
             count = None if value is None else int.from_bytes(value, "little")
         if count is None and entry.extension and self.queue._prefix == ITEMS:
-            stored = extension.unpack(entry.extension).get(layout.EXT_ATTEMPTS, b"")
-            count = int.from_bytes(stored, "little")
+            count = extension.integer(extension.unpack(entry.extension), layout.EXT_ATTEMPTS)
         return count or 0
 
     def _begin(self, item: StoreItem[T], delivery: Delivery) -> StoreItem[T]:
         """Record a delivery before the handler runs, so that it counts even after a crash."""
-        item._delivery = delivery
         queue = self.queue
         if queue.max_attempts is not None:
             count = item.attempts.to_bytes(4, "little")
@@ -355,7 +336,7 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
                 with self._lock:
                     for each in (*self._returned, *(each for _, each in self._delayed)):
                         if each < seq:
-                            self._in_flight[each] = Delivery(next(self._tokens))
+                            self._in_flight[each] = Delivery()
                             visited.append(each)
                     self._returned = sorted(each for each in self._returned if each >= seq)
                     self._delayed = sorted(pair for pair in self._delayed if pair[1] >= seq)
@@ -433,11 +414,8 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
                     f"{self.queue.path}: sequence number {seq} was not delivered yet; nothing was "
                     "acked"
                 )
-            below = [
-                each
-                for each, delivery in self._in_flight.items()
-                if each < seq and delivery.received
-            ]
+            in_flight = self._in_flight.items()
+            below = [each for each, delivery in in_flight if each < seq and delivery.received]
             self._begin_commit(below)
         self._settle(below)
         return len(below)
@@ -450,18 +428,16 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
             self._abort_commit(seqs)
             raise Poisoned(queue._poison_errno, queue._poison)
         durable = durable or queue.durability == "sync"
-        failures: list[Exception] = []
 
         def on_done(error: Exception | None) -> None:
             if error is None:
                 self._forget(seqs, acked=True)
             else:
                 self._abort_commit(seqs)
-                failures.append(error)
 
-        queue._commit([op for seq in seqs for op in self._removal(seq)], on_done, durable)
-        if failures:
-            raise failures[0]
+        ops = [op for seq in seqs for op in self._removal(seq)]
+        if failure := queue._commit(ops, on_done, durable):
+            raise failure
 
     def _removal(self, seq: int) -> list[Op]:
         ops: list[Op] = [(key_of(self.queue._prefix, seq), None)]
@@ -489,61 +465,51 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
         self, item: StoreItem[T], delay: float | None = None, *, reason: str | None = None
     ) -> None:
         """Return an item to the queue for redelivery. See `StoreItem.nack`."""
-        self._nack(_checked(item), delay, reason)
-
-    def _backoff(self, item: StoreItem[T]) -> float:
-        queue = self.queue
-        if not queue.backoff:
-            return 0.0
-        step = queue.backoff[min(item.attempts, len(queue.backoff)) - 1]
-        return step * (1 - queue.backoff_jitter * random.random())
-
-    def _nack(self, item: StoreItem[T], delay: float | None, reason: str | None) -> None:
-        item._rejected = True
+        _checked(item)._rejected = True
         queue = self.queue
         if delay is None:
-            delay = self._backoff(item)
+            delay = self._backoff(item.attempts)
         delayed = entries.delayed(item._entry, delay) if delay else None
         with self._lock:
             self._check()
-            current = self._has(item)
-            if current:
-                self._record_failure(item.seq, reason)
-                queue._counters["nacked_items"] += 1
-                if delayed is None:
-                    self._return(item.seq)
-                else:
-                    self._begin_commit([item.seq])
-        if current and delay and delayed is not None:
+            if not self._has(item):
+                item._settled = True
+                self._raise_stale(item)
+            self._record_failure(item.seq, reason)
+            queue._counters["nacked_items"] += 1
+            if delayed is None:
+                self._return(item.seq)
+            else:
+                self._begin_commit([item.seq])
+        if delayed is not None:
             try:
                 queue._commit_or_raise([(key_of(queue._prefix, item.seq), entries.pack(delayed))])
             except BaseException:
                 self._abort_commit([item.seq])
                 raise
-            self._postpone(item.seq, delay)
+            with self._lock:
+                self._postpone(item.seq, delay)
         item._settled = True
-        if not current:
-            self._raise_stale(item)
+
+    def _backoff(self, attempts: int) -> float:
+        queue = self.queue
+        if not queue.backoff:
+            return 0.0
+        step = queue.backoff[min(attempts, len(queue.backoff)) - 1]
+        return step * (1 - queue.backoff_jitter * random.random())
 
     def _release(self, item: StoreItem[T], delay: float) -> None:
         item._rejected = True
         check_delay(delay)
         queue = self.queue
-        with self._lock:
-            self._check()
-            current = self._has(item)
-        if current and queue.max_attempts is not None:
+        if queue.max_attempts is not None and self._holds(item):
             count = (item.attempts - 1).to_bytes(4, "little")
             queue._commit_or_raise([(key_of(ATTEMPTS, item.seq), count)], False)
         with self._lock:
+            self._check()
             if self._has(item):
                 queue._counts[item.seq] = item.attempts - 1
-        self._nack(item, delay, None)
-
-    def _unreserve(self, item: StoreItem[T]) -> None:
-        with contextlib.suppress(StaleItem, Closed):
-            self._release(item, 0)
-        item._settled = True
+        self.nack(item, delay)
 
     def rewind(self) -> tuple[int, int]:
         """Make all items in flight ready again. Return their count and total size in bytes."""
@@ -558,8 +524,7 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
     # ---- items in flight
 
     def _has(self, item: StoreItem[T]) -> bool:
-        delivery = self._in_flight.get(item.seq)
-        return item._consumer is self and delivery is not None and delivery.token == item._token
+        return item._delivery is not None and self._in_flight.get(item.seq) is item._delivery
 
     def _owns(self, item: StoreItem[T]) -> bool:
         return item._consumer is self
@@ -602,9 +567,7 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
 
         A finalizer can run while the lock is held. In that case the next `_check` does the work.
         """
-        copy = StoreItem(self, item.seq, item._entry, item.attempts, 0)
-        copy._token = item._token
-        self._dropped.append(copy)
+        self._dropped.append((item.seq, item._delivery, item.attempts))
         if self._lock.acquire(blocking=False):
             try:
                 self._check()
@@ -612,11 +575,10 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
                 self._lock.release()
 
     def _require(self, item: StoreItem[T]) -> None:
-        """Raise StaleItem unless the item is in flight."""
-        with self._lock:
-            self._check()
-            if not self._has(item):
-                self._raise_stale(item)
+        """Raise StaleItem unless the item is in flight. The caller holds the lock."""
+        self._check()
+        if not self._has(item):
+            self._raise_stale(item)
 
     def _raise_stale(self, item: StoreItem[T]) -> NoReturn:
         raise StaleItem(
@@ -628,24 +590,21 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
 
     def _lease(self, seq: int, delivery: Delivery, seconds: float) -> None:
         delivery.due = time.monotonic() + seconds
-        heapq.heappush(self._leases, (delivery.due, seq, delivery.token))
+        heapq.heappush(self._leases, (delivery.due, seq))
         self.queue._items.notify_all()
 
     def _extend(self, item: StoreItem[T], seconds: float) -> None:
         if not seconds >= 0:
             raise ValueError(f"extend_lease() requires a number of seconds >= 0, got {seconds}")
         with self._lock:
-            self._check()
-            current = self._has(item)
-            if current and self.queue.lease_timeout is not None:
+            self._require(item)
+            if self.queue.lease_timeout is not None:
                 self._lease(item.seq, self._in_flight[item.seq], seconds)
-        if not current:
-            self._raise_stale(item)
 
     def _record_failure(self, seq: int, text: str | None) -> None:
         """Record a failure reason. Only an item's first and latest failures are kept."""
         if self.queue.max_attempts is not None and text is not None:
-            failure = (time.time_ns(), _truncate(self._stored_reason(text)).replace(b"\0", b" "))
+            failure = (time.time_ns(), self._stored_reason(text))
             self._failures[seq] = [self._failures.get(seq, [failure])[0], failure]
 
     def requeue(self, item: StoreItem[T], /) -> None:
@@ -662,7 +621,7 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
         _checked(item)._rejected = True
         self._move(item, self.queue, 0, attempts=item.attempts.to_bytes(4, "little"))
         with self._lock:
-            self.queue._counters["moved_items"] += item._moved
+            self.queue._counters["moved_items"] += 1
 
     def park(self, item: StoreItem[T]) -> None:
         """Move an item to the dead-letter queue until `unpark` is called.
@@ -681,23 +640,25 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
         """
         return self.queue.dead.redrive(parked(select), timeout=timeout)
 
-    def _stored_reason(self, reason: str) -> str:
+    def _stored_reason(self, reason: str) -> bytes:
+        """Encrypt a reason if necessary, and truncate it to TEXT_MAX bytes of valid UTF-8."""
         cipher = self.queue._cipher
-        return reason if cipher is None else cipher.encrypt_reason(reason)
+        text: str = reason if cipher is None else cipher.encrypt_reason(reason)
+        return text.encode(errors="backslashreplace")[:TEXT_MAX].decode(errors="ignore").encode()
 
     def _dead_letter(self, item: StoreItem[T], reason: str) -> None:
         """Move an item to the dead-letter queue. On failure, the item stays in flight."""
         item._rejected = True
         more = {
             "attempts": item.attempts.to_bytes(4, "little"),
-            "reason": _truncate(self._stored_reason(reason)),
+            "reason": self._stored_reason(reason),
             "enqueued": item._entry.enqueued_at.to_bytes(8, "little"),
         }
         if failures := self._failures.get(item.seq):
             more["history"] = extension.pack_history(*failures)
         self._move(item, self.queue._dead_queue, 0, **more)
         with self._lock:
-            self.queue._counters["dead_items"] += item._moved
+            self.queue._counters["dead_items"] += 1
 
     def _redrive(
         self, items: tuple[StoreItem[T], ...], queue: stores.StoreQueue[Any], timeout: float | None
@@ -720,20 +681,17 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
     ) -> None:
         """Append an item to the queue `to` and delete the original in the same commit."""
         with self._lock:
-            self._check()
-            if current := self._has(item):
-                self._begin_commit([item.seq])
-        if not current:
-            self._raise_stale(item)
+            self._require(item)
+            self._begin_commit([item.seq])
         origin = extension.pack_origin(item.id)
         moved: Entry = entries.moved(item._entry, origin, **more)
         within = moved if to is self.queue else None
         try:
-            to._append([(moved.body, moved.extension)], timeout, self._removal(item.seq), within)
+            to._put([(moved.body, moved.extension)], timeout, self._removal(item.seq), within)
         except BaseException:
             self._abort_commit([item.seq])
             raise
-        item._settled = item._moved = True
+        item._settled = True
         self._forget([item.seq])
 
     # ---- checkpointing and closing
@@ -751,14 +709,8 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
             if self.closed:
                 return
             self.closed = True
-            queue._oldest = min(
-                [
-                    *self._in_flight,
-                    *self._returned,
-                    *(seq for _, seq in self._delayed),
-                    self._cursor,
-                ]
-            )
+            delayed = (seq for _, seq in self._delayed)
+            queue._oldest = min([*self._in_flight, *self._returned, *delayed, self._cursor])
             queue._items.notify_all()
 
     def __reduce__(self) -> NoReturn:
@@ -779,8 +731,3 @@ def _checked(item: StoreItem[T]) -> StoreItem[T]:
     if not isinstance(item, StoreItem):
         raise TypeError(f"expected an item of this queue, got {type(item).__name__}")
     return item
-
-
-def _truncate(text: str) -> bytes:
-    """Encode `text` as UTF-8, truncated to TEXT_MAX bytes at a character boundary."""
-    return text.encode("utf-8", "backslashreplace")[:TEXT_MAX].decode("utf-8", "ignore").encode()

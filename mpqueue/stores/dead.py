@@ -10,14 +10,13 @@ from typing import Any, Generic
 from typing_extensions import TypeVar
 
 from mpqueue import stores
-from mpqueue._core.dead_letters import DeadLetter, DeadLetters, _letter_of
+from mpqueue._core.dead_letters import DeadLetter, DeadLetters, letter_of
+from mpqueue._model import extension
 from mpqueue.stores import entry as entries
-from mpqueue.stores.entry import DEAD_LETTERS, key_of, seq_of
+from mpqueue.stores.entry import DEAD_LETTERS
 from mpqueue.stores.item import StoreItem
 
 T = TypeVar("T", default=bytes)
-
-__all__ = ["StoreDeadLetters"]
 
 
 class StoreDeadLetters(DeadLetters[T], Generic[T]):
@@ -35,15 +34,10 @@ class StoreDeadLetters(DeadLetters[T], Generic[T]):
 
     def letters(self) -> Iterator[DeadLetter]:
         """Yield all dead letters, oldest first, without removing them."""
-        seq = 0
-        while (found := self._dead_queue.store.seek(key_of(DEAD_LETTERS, seq))) is not None:
-            if found[0][:1] != DEAD_LETTERS:
-                return
-            seq = seq_of(found[0])
-            consumer: Any = SimpleNamespace(queue=self._dead_queue)
-            item: Any = StoreItem(consumer, seq, entries.unpack(found[1]), 0, 0)
-            yield _letter_of(item, self._queue._cipher)
-            seq += 1
+        consumer: Any = SimpleNamespace(queue=self._dead_queue)
+        for seq, value in entries.scan(self._dead_queue.store, DEAD_LETTERS):
+            item = StoreItem(consumer, seq, entries.unpack(value), 0, None)
+            yield letter_of(item, extension.unpack(item._extension), self._queue._cipher)
 
     def _open_consumer(self, queue: Any) -> Any:
         return queue.consumer()

@@ -18,7 +18,7 @@ from typing import Any
 
 from mpqueue.exceptions import OptionsMismatch
 from mpqueue.stores.base import Op, Store
-from mpqueue.stores.entry import KEYS, key_of, seq_of
+from mpqueue.stores.entry import KEYS, key_of, scan
 
 KEY_MAX = 1024
 
@@ -45,10 +45,8 @@ class DedupWindow:
         if window is None:
             return
         old: list[Op] = []
-        seq = 0
-        while (found := store.seek(key_of(KEYS, seq))) is not None and found[0][:1] == KEYS:
-            seq = seq_of(found[0]) + 1
-            self._known[found[1]] = seq - 1
+        for seq, digest in scan(store, KEYS):
+            self._known[digest] = seq
             old += self._trim()
         if old:
             store.commit(old, False)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import struct
 import time
 import uuid
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 from mpqueue._core.stdlib_compat import check_delay
@@ -69,6 +69,19 @@ def seq_of(key: bytes) -> int:
     return int.from_bytes(key[1:], "big")
 
 
+def scan(store: Store, prefix: bytes, seq: int = 0) -> Iterator[tuple[int, bytes]]:
+    """Yield the sequence numbers and values under a key prefix, starting at `seq`."""
+    while (found := store.seek(key_of(prefix, seq))) and found[0].startswith(prefix):
+        yield seq_of(found[0]), found[1]
+        seq = seq_of(found[0]) + 1
+
+
+def last_seq(store: Store, prefix: bytes) -> int:
+    """Return the highest sequence number under a key prefix, or 0 if there is none."""
+    found = store.seek_back(key_of(prefix, layout.MASK64))
+    return seq_of(found[0]) if found and found[0].startswith(prefix) else 0
+
+
 def pack(entry: Entry) -> bytes:
     """Serialize an entry to a store value."""
     head = _HEAD.pack(entry.enqueued_at, entry.epoch, len(entry.extension))
@@ -108,8 +121,7 @@ def delayed(entry: Entry, delay: float) -> Entry:
     """Return a copy of `entry` that is due `delay` seconds from now."""
     kept = extension.unpack(entry.extension)
     kept.pop(layout.EXT_NOT_BEFORE, None)
-    packed = extension.pack(kept)
-    return entry._replace(extension=packed + pack_delay(delay))
+    return entry._replace(extension=extension.pack(kept) + pack_delay(delay))
 
 
 def moved(entry: Entry, origin: bytes, **more: Any) -> Entry:
@@ -123,8 +135,7 @@ def moved(entry: Entry, origin: bytes, **more: Any) -> Entry:
         kept.pop(kind, None)
     kept.setdefault(layout.EXT_ORIGIN, origin)
     kept.update({getattr(layout, f"EXT_{name.upper()}"): value for name, value in more.items()})
-    packed = extension.pack(kept)
-    return entry._replace(extension=packed)
+    return entry._replace(extension=extension.pack(kept))
 
 
 def begin_epoch(store: Store) -> tuple[str, int, bool]:

@@ -2,31 +2,31 @@
 
 from __future__ import annotations
 
+import contextlib
 import warnings
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any, Generic, Self
 
 from typing_extensions import TypeVar
 
 from mpqueue import stores
 from mpqueue._model import extension, layout
+from mpqueue.exceptions import Closed, StaleItem
 from mpqueue.stores.entry import Entry
 
 T = TypeVar("T", default=bytes)
 
-__all__ = ["StoreItem"]
 
-
+@dataclass(slots=True, eq=False)
 class Delivery:
     """The state of one delivery of an item."""
 
-    __slots__ = ("acked", "committing", "due", "received", "size", "token")
-
-    def __init__(self, token: int) -> None:
-        self.token, self.size, self.due = token, 0, 0.0
-        self.acked = False  # Stored here because ack_up_to() has no access to the item objects.
-        self.received = False  # ack_up_to() skips items that the application has not received.
-        self.committing = False  # A commit is in progress, so lease expiry and rewind() skip it.
+    size: int = 0
+    due: float = 0.0  # The monotonic time at which the lease expires, or 0 without a lease.
+    acked: bool = False  # Stored here because ack_up_to() has no access to the item objects.
+    received: bool = False  # ack_up_to() skips items that the application has not received.
+    committing: bool = False  # A commit is in progress, so lease expiry and rewind() skip it.
 
 
 class StoreItem(Generic[T]):
@@ -37,16 +37,19 @@ class StoreItem(Generic[T]):
     """
 
     def __init__(
-        self, consumer: stores.StoreConsumer[T], seq: int, entry: Entry, attempts: int, token: int
+        self,
+        consumer: stores.StoreConsumer[T],
+        seq: int,
+        entry: Entry,
+        attempts: int,
+        delivery: Delivery | None,
     ) -> None:
         self._consumer = consumer
         self._entry = entry
-        self._token = token
-        self._settled = token == 0  # Token 0 marks a peeked item, which needs no ack or nack.
-        self._delivery: Delivery | None = None
+        self._delivery = delivery
+        self._settled = delivery is None  # A peeked item needs no ack or nack.
         self._on_drop: Callable[[int], bool] | None = None
         self._rejected = False  # The caller tried to nack, release, requeue or dead-letter it.
-        self._moved = False  # Whether the item was requeued, dead-lettered or redriven.
         self._value: tuple[T] | None = None
         self.seq = seq
         """The sequence number of the item."""
@@ -128,7 +131,7 @@ class StoreItem(Generic[T]):
             StaleItem: The reservation has ended.
             Closed: The consumer or the queue is closed.
         """
-        self._consumer._nack(self, delay, reason)
+        self._consumer.nack(self, delay, reason=reason)
 
     def dead_letter(self, reason: str = "rejected") -> None:
         """Move the item to the dead-letter queue, atomically and as durably as a put.
@@ -169,10 +172,13 @@ class StoreItem(Generic[T]):
 
     def _unreserve(self) -> None:
         """Undo the delivery. Do nothing if the item is no longer in flight."""
-        self._consumer._unreserve(self)
+        with contextlib.suppress(StaleItem, Closed):
+            self.release()
+        self._settled = True
 
     def __enter__(self) -> Self:
-        self._consumer._require(self)
+        with self._consumer._lock:
+            self._consumer._require(self)
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: object, _: object) -> None:

@@ -19,10 +19,8 @@ from mpqueue.exceptions import NoSpace
 from mpqueue.stores.base import Op, abandon_if_lost, lock_file, prepare_directory
 from mpqueue.stores.entry import DEAD_LETTERS, ITEMS
 
-__all__ = ["LmdbStore"]
-
 _SPARE = 1 << 20  # Extra bytes for LMDB's internal pages, which matter when map_size is small.
-_PAGES = ("branch_pages", "leaf_pages", "overflow_pages")
+_PAGE_KINDS = ("branch_pages", "leaf_pages", "overflow_pages")
 
 
 class LmdbStore:
@@ -90,7 +88,7 @@ class LmdbStore:
                         removed += existed
                 if written:
                     stat = transaction.stat()
-                    used = stat["psize"] * sum(stat[kind] for kind in _PAGES)
+                    used = stat["psize"] * sum(stat[kind] for kind in _PAGE_KINDS)
                     if used > self._size * (1 if written > removed else 2):
                         raise self._full()
         except self._lmdb.MapFullError as error:

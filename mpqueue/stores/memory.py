@@ -8,8 +8,6 @@ from collections.abc import Sequence
 
 from mpqueue.stores.base import Op
 
-__all__ = ["MemoryStore"]
-
 
 class MemoryStore:
     """A `Store` that keeps its data in memory. Nothing is durable."""
@@ -28,20 +26,16 @@ class MemoryStore:
     def seek(self, key: bytes) -> tuple[bytes, bytes] | None:
         """Return the first (key, value) pair at or after `key`, or None."""
         with self._lock:
-            for at in range(bisect_left(self._keys, key), len(self._keys)):
-                value = self._values.get(self._keys[at])
-                if value is not None:
-                    return self._keys[at], value
-        return None
+            return self._first(range(bisect_left(self._keys, key), len(self._keys)))
 
     def seek_back(self, key: bytes) -> tuple[bytes, bytes] | None:
         """Return the last (key, value) pair at or before `key`, or None."""
         with self._lock:
-            for at in range(bisect_right(self._keys, key) - 1, -1, -1):
-                value = self._values.get(self._keys[at])
-                if value is not None:
-                    return self._keys[at], value
-        return None
+            return self._first(range(bisect_right(self._keys, key) - 1, -1, -1))
+
+    def _first(self, indexes: range) -> tuple[bytes, bytes] | None:
+        keys = (self._keys[index] for index in indexes)
+        return next(((key, self._values[key]) for key in keys if key in self._values), None)
 
     def commit(self, ops: Sequence[Op], durable: bool) -> None:
         """Apply `ops` atomically. See `Store.commit`."""

@@ -20,7 +20,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import copy
 from itertools import repeat
-from typing import Any, Generic, Literal, Self, overload
+from typing import Any, Generic, Literal, Self, Unpack, overload
 from weakref import WeakValueDictionary, finalize, proxy, ref
 
 from typing_extensions import TypeVar
@@ -30,7 +30,7 @@ from mpqueue._core.batch import Batch
 from mpqueue._core.stdlib_compat import StdlibMixin, check_timeout
 from mpqueue._core.tasks import Tasks
 from mpqueue._model import extension, layout
-from mpqueue._model.options import to_native
+from mpqueue._model.options import PutOptions, to_native
 from mpqueue._model.stats import Stats
 from mpqueue.codecs import Aes, Codec, registry
 from mpqueue.exceptions import (
@@ -51,12 +51,10 @@ from mpqueue.stores.base import Op, Store, errno_of
 from mpqueue.stores.consumer import POLL_S, StoreConsumer
 from mpqueue.stores.dead import StoreDeadLetters
 from mpqueue.stores.dedup import DedupWindow, checked
-from mpqueue.stores.entry import ATTEMPTS, CIPHERS, ITEMS, KEYS, META, Entry, key_of, seq_of
+from mpqueue.stores.entry import ATTEMPTS, CIPHERS, ITEMS, KEYS, META, Entry, key_of
 from mpqueue.stores.stats import Counters, stats_of
 
 T = TypeVar("T", default=bytes)
-
-__all__ = ["StoreQueue"]
 
 Durability = Literal["sync", "group", "none"]
 
@@ -77,6 +75,11 @@ class _Put:
         self.names: list[bytes] = []  # The hashes of the new deduplication keys.
         self.seqs: list[int] = []  # In a keyed put, the sequence number for each input item.
         self.before: dict[int, _Put] = {}  # For duplicates, the uncommitted original put by index.
+
+    @property
+    def span(self) -> range:
+        """The sequence numbers of the new items."""
+        return range(self.first, self.first + self.count)
 
 
 class StoreQueue(StdlibMixin[T], Generic[T]):
@@ -144,14 +147,13 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         self._start(ITEMS, auto_ack)
         self._dedup = DedupWindow(store, key_window)
         self._set_codec(codec)
-        self._dead_queue: Any = copy(self)  # The dead-letter queue uses the same store.
-        self._dead_queue._dedup = DedupWindow(store, None)
-        self._dead_queue.capacity = self._dead_queue.lease_timeout = (
-            self._dead_queue.max_attempts
-        ) = None
-        self._dead_queue._encode = self._dead_queue._decode = None
-        self._dead_queue._sealed = False
-        self._dead_queue._start(entries.DEAD_LETTERS)
+        dead = copy(self)  # The dead-letter queue uses the same store.
+        dead._dedup = DedupWindow(store, None)
+        dead.capacity = dead.lease_timeout = dead.max_attempts = None
+        dead._encode = dead._decode = None
+        dead._sealed = False
+        dead._start(entries.DEAD_LETTERS)
+        self._dead_queue: Any = dead
         _OPEN[id(store)] = self
 
     def _set_codec(self, codec: Codec[T] | str | None) -> None:
@@ -202,37 +204,24 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         self._closed = self._is_shutdown = self._wants_space = False
         self._poison: str | None = None
         self._poison_errno = 0
-        self._lock_state = threading.Lock()
-        self._space = threading.Condition(self._lock_state)
-        self._items = threading.Condition(self._lock_state)
+        self._state_lock = threading.Lock()
+        self._space = threading.Condition(self._state_lock)
+        self._items = threading.Condition(self._state_lock)
         self._committing = threading.Lock()
         self._waiting: list[_Put] = []
         self._consumer_ref: Callable[[], StoreConsumer[T] | None] = lambda: None
         self._counts: dict[int, int] = {}  # Delivery counts by sequence number.
-        counts = self.store.seek(ATTEMPTS) if prefix == ITEMS else None
+        counts = prefix == ITEMS and any(entries.scan(self.store, ATTEMPTS))
         # Stored counts must be deleted with their items, because sequence numbers can be reused.
-        self._has_counts = bool(self.max_attempts or (counts and counts[0][:1] == ATTEMPTS))
+        self._has_counts = bool(self.max_attempts or counts)
         self._counters = Counters()
         self._init_tasks(auto_ack)
-        last = self.store.seek_back(key_of(prefix, (1 << 64) - 1))
-        found = last is not None and last[0][:1] == prefix
-        self._next = seq_of(last[0]) + 1 if last is not None and found else 1
+        self._next = entries.last_seq(self.store, prefix) + 1
         if prefix == ITEMS:  # Do not reuse a sequence number that a deduplication key refers to.
-            known = self.store.seek_back(key_of(KEYS, (1 << 64) - 1))
-            if known is not None and known[0][:1] == KEYS:
-                self._next = max(self._next, seq_of(known[0]) + 1)
+            self._next = max(self._next, entries.last_seq(self.store, KEYS) + 1)
         self._written = self._next  # All puts below this number have committed or failed.
-        first = self.store.seek(key_of(prefix, 0)) if found else None
-        self._oldest = seq_of(first[0]) if first is not None else self._next
-        self._depth = self._count(self._oldest) if found else 0
-
-    def _count(self, seq: int) -> int:
-        number = 0
-        while (found := self.store.seek(key_of(self._prefix, seq))) and found[0][
-            :1
-        ] == self._prefix:
-            number, seq = number + 1, seq_of(found[0]) + 1
-        return number
+        self._oldest = next((seq for seq, _ in entries.scan(self.store, prefix)), self._next)
+        self._depth = sum(1 for _ in entries.scan(self.store, prefix))
 
     # ---- putting
 
@@ -244,9 +233,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         timeout: float | None = ...,
         *,
         on_full: Literal["raise"] = ...,
-        headers: Mapping[str, str] | None = ...,
-        key: bytes | str | None = ...,
-        delay: float | None = ...,
+        **options: Unpack[PutOptions],
     ) -> int: ...
     @overload
     def put(
@@ -256,9 +243,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         timeout: float | None = ...,
         *,
         on_full: Literal["raise", "drop"],
-        headers: Mapping[str, str] | None = ...,
-        key: bytes | str | None = ...,
-        delay: float | None = ...,
+        **options: Unpack[PutOptions],
     ) -> int | None: ...
     def put(
         self,
@@ -288,10 +273,10 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
             extension = entries.pack_headers(headers) + entries.pack_delay(delay)
             if key is not None:
                 return self._append_keyed([(body, extension)], [checked(key)], wait)[0]
-            return self._append([(body, extension)], wait).start
+            return self._put([(body, extension)], wait).first
         except Full:
             if drop:
-                with self._lock_state:
+                with self._state_lock:
                     self._counters["dropped_items"] += 1
                 return None
             raise
@@ -329,26 +314,20 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         """
         bodies = _native.bodies_of(items, self._encode)
         wait = timeout if block else 0
-        seqs: range | list[range] | list[int] = self._put_encoded(
-            bodies, atomic=atomic, timeout=wait, keys=keys, delay=delay
-        )
-        return seqs
+        return self._put_encoded(bodies, atomic=atomic, timeout=wait, keys=keys, delay=delay)
 
     def _put_encoded(
         self,
-        items: Sequence[Any],
+        items: Sequence[bytes],
         *,
         atomic: bool = True,
         timeout: float | None = None,
         keys: Iterable[bytes | str | None] | None = None,
         delay: float | tuple[float | None, ...] | None = None,
-    ) -> Any:
+    ) -> range | list[range] | list[int]:
         check_timeout(timeout)
         delays = delay if isinstance(delay, tuple) else repeat(delay, len(items))
-        bodies = [
-            (_native.body_of(item), entries.pack_delay(each))
-            for item, each in zip(items, delays, strict=True)
-        ]
+        bodies = list(zip(items, map(entries.pack_delay, delays), strict=True))
         names = None if keys is None else [None if key is None else checked(key) for key in keys]
         if names is not None and len(names) != len(bodies):
             raise ValueError(
@@ -359,7 +338,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         if atomic:
             if names is not None:
                 return self._append_keyed(bodies, names, timeout)
-            return self._append(bodies, timeout)
+            return self._put(bodies, timeout).span
         limit = min(self.capacity or layout.BATCH_MAX, layout.BATCH_MAX)
         deadline = _deadline(timeout)
         ranges: list[range] = []
@@ -370,7 +349,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
                 if names is not None:
                     seqs += self._append_keyed(part, names[at : at + limit], left)
                 else:
-                    ranges.append(self._append(part, left))
+                    ranges.append(self._put(part, left).span)
             except Exception as error:
                 error.accepted = at  # type: ignore[attr-defined]
                 raise
@@ -413,20 +392,6 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
                 put.seqs[at] = seq
         return put.seqs
 
-    def _append(
-        self,
-        bodies: Sequence[tuple[bytes, bytes]],
-        timeout: float | None,
-        also: Sequence[Op] = (),
-        moved: Entry | None = None,
-    ) -> range:
-        """Put (body, extension) pairs and apply the operations `also` in the same commit.
-
-        `moved` is an entry being requeued, which keeps its time and ignores capacity and sealing.
-        """
-        put = self._put(bodies, timeout, also, moved)
-        return range(put.first, put.first + put.count)
-
     def _put(
         self,
         bodies: Sequence[tuple[bytes, bytes]],
@@ -435,6 +400,10 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         moved: Entry | None = None,
         hashes: Sequence[bytes | None] = (),
     ) -> _Put:
+        """Put (body, extension) pairs and apply the operations `also` in the same commit.
+
+        `moved` is an entry being requeued, which keeps its time and ignores capacity and sealing.
+        """
         if len(bodies) > min(self.capacity or layout.BATCH_MAX, layout.BATCH_MAX):
             raise TooLarge(f"{self.path}: a batch of size {len(bodies)} can never fit; split it")
         for body, _ in bodies:
@@ -466,7 +435,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         bounded: bool,
     ) -> _Put:
         given, full = values, False
-        with self._lock_state:
+        with self._state_lock:
             while True:
                 if hashes:
                     fresh = self._dedup.fresh(hashes)
@@ -488,11 +457,11 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
                 self._wants_space = True
                 woken = self._space.wait(POLL_S if left is None else min(left, POLL_S))
                 if left is None and not woken:
-                    self._lock_state.release()  # The check reads the statistics.
+                    self._state_lock.release()  # The check reads the statistics.
                     try:
                         self._put_blocked()
                     finally:
-                        self._lock_state.acquire()
+                        self._state_lock.acquire()
             put = _Put(self._next, len(values))
             keys = (key_of(self._prefix, put.first + at) for at in range(put.count))
             put.ops = [*zip(keys, values, strict=True), *also]
@@ -529,12 +498,12 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
 
     def _write_waiting(self) -> None:
         """Commit all waiting puts, or only the oldest one under the "sync" policy."""
-        with self._lock_state:
+        with self._state_lock:
             number = 1 if self.durability == "sync" else len(self._waiting)
             puts, self._waiting = self._waiting[:number], self._waiting[number:]
 
         def on_done(error: Exception | None) -> None:
-            with self._lock_state:
+            with self._state_lock:
                 for put in puts:
                     put.error = error
                     put.done = True
@@ -555,8 +524,8 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         ops: Sequence[Op],
         on_done: Callable[[Exception | None], None],
         durable: bool | None = None,
-    ) -> None:
-        """Commit `ops` and call `on_done` with the error, or with None on success.
+    ) -> Exception | None:
+        """Commit `ops`, call `on_done` with the error or with None, and return the same value.
 
         An interrupt such as KeyboardInterrupt is raised only after `on_done` has run.
         """
@@ -569,7 +538,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
             try:
                 self.store.commit(ops, durable)
                 if durable:
-                    with self._lock_state:
+                    with self._state_lock:
                         self._counters.flushed(time.monotonic() - began)
                 break
             except _NOT_WRITTEN as error:
@@ -587,12 +556,11 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         on_done(failure)
         if interrupt is not None:
             raise interrupt
+        return failure
 
     def _commit_or_raise(self, ops: Sequence[Op], durable: bool | None = None) -> None:
-        failures: list[Exception] = []
-        self._commit(ops, lambda error: failures.extend([error] if error else []), durable)
-        if failures:
-            raise failures[0]
+        if failure := self._commit(ops, lambda error: None, durable):
+            raise failure
 
     # ---- consuming
 
@@ -607,7 +575,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         """
         check_timeout(wait)
         deadline = _deadline(wait or 0)
-        with self._lock_state:
+        with self._state_lock:
             self._check()
             while self._consumer is not None:
                 left = _left(deadline)
@@ -637,7 +605,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
 
     def qsize(self) -> int:
         """Return the number of ready items, including delayed ones not yet read by a consumer."""
-        with self._lock_state:
+        with self._state_lock:
             consumer = self._consumer
             return self._depth - (
                 len(consumer._in_flight) + len(consumer._delayed) if consumer else 0
@@ -692,7 +660,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
             FlushFailed: The commit failed.
             Poisoned: An earlier commit failed.
         """
-        with self._lock_state:
+        with self._state_lock:
             self._check(writes=True)
         with self._committing:
             if self._waiting:
@@ -705,10 +673,6 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         if self._prefix == ITEMS:
             self.dead._sweep_quietly()
 
-    def _write_meta(self) -> None:
-        value = entries.pack_meta(self.uuid, self.epoch, self._sealed)
-        self._commit_or_raise([(META, value)], durable=True)
-
     def seal(self) -> None:
         """Durably reject further puts. The consumer gets `Sealed` once the queue is drained."""
         self._set_sealed(True)
@@ -718,14 +682,15 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         self._set_sealed(False)
 
     def _set_sealed(self, sealed: bool) -> None:
-        with self._lock_state:
+        with self._state_lock:
             self._check(writes=True)
             before, self._sealed = self._sealed, sealed
             self._items.notify_all()
             self._space.notify_all()
         with self._committing:
             try:
-                self._write_meta()
+                value = entries.pack_meta(self.uuid, self.epoch, self._sealed)
+                self._commit_or_raise([(META, value)], durable=True)
             except _NOT_WRITTEN:
                 self._sealed = before
                 raise
@@ -742,19 +707,19 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         self._is_shutdown = True
         if immediate:
             self._immediate_shutdown = True
-        if self._lock_state.acquire(timeout=0.05):  # In a signal handler, this thread may hold it.
+        if self._state_lock.acquire(timeout=0.05):  # In a signal handler, this thread may hold it.
             try:
                 self._items.notify_all()
                 self._space.notify_all()
             finally:
-                self._lock_state.release()
+                self._state_lock.release()
 
     def close(self) -> None:
         """Flush and close the queue, but not its store. This method is idempotent.
 
         Blocked calls raise `Closed`. Items in flight are redelivered after the queue is reopened.
         """
-        with self._lock_state:
+        with self._state_lock:
             if self._closed:
                 return
             poisoned = self._poison is not None or self._pid != os.getpid()
@@ -767,7 +732,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
                 self.flush()
         finally:
             for queue in (self, self._dead_queue):
-                with queue._lock_state:
+                with queue._state_lock:
                     queue._closed = True
                     queue._space.notify_all()
                     queue._items.notify_all()

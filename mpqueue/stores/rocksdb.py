@@ -11,8 +11,6 @@ from mpqueue._util.descriptors import Descriptor
 from mpqueue._util.extras import library
 from mpqueue.stores.base import Op, abandon_if_lost, leak, lock_file, prepare_directory
 
-__all__ = ["RocksdbStore"]
-
 _LEFTOVERS = r"LOCK|LOG(\.old\.\d+)?|IDENTITY|MANIFEST-\d+|\d+\.dbtmp|rocksdict-config\.json"
 
 

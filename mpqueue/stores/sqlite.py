@@ -13,8 +13,6 @@ from collections.abc import Sequence
 from mpqueue.exceptions import LockTimeout, NoSpace
 from mpqueue.stores.base import Op, abandon_if_lost, lock_file
 
-__all__ = ["SqliteStore"]
-
 _SELECT = "SELECT key, value FROM pairs WHERE key"
 
 

@@ -14,12 +14,9 @@ from typing import TYPE_CHECKING, Any
 from mpqueue._model.options import DURABILITIES
 from mpqueue._model.stats import SYNC_BOUNDS, Stats, from_native
 from mpqueue.stores import entry as entries
-from mpqueue.stores.entry import key_of, seq_of
 
 if TYPE_CHECKING:
     from mpqueue.stores.queue import StoreQueue
-
-__all__ = ["Counters", "stats_of"]
 
 
 class Counters(defaultdict[str, int]):
@@ -42,8 +39,8 @@ class Counters(defaultdict[str, int]):
 
 def stats_of(queue: StoreQueue[Any]) -> Stats:
     """Return a snapshot of the statistics. This reads the oldest item from the store."""
-    oldest = queue.store.seek(key_of(queue._prefix, 0))
-    with queue._lock_state:
+    oldest = next(entries.scan(queue.store, queue._prefix), None)
+    with queue._state_lock:
         now = queue._counters.snapshot()
         consumer = queue._consumer
         now.update(
@@ -61,9 +58,8 @@ def stats_of(queue: StoreQueue[Any]) -> Stats:
             scheduled_items=0 if consumer is None else len(consumer._delayed),
             read_seq=queue._oldest if consumer is None else consumer._cursor,
         )
-    if oldest is not None and oldest[0][:1] == queue._prefix:
-        entry = entries.unpack(oldest[1])
-        now["floor"] = seq_of(oldest[0])
+    if oldest is not None:
+        now["floor"], entry = oldest[0], entries.unpack(oldest[1])
         if entries.delay_of(entry) <= 0:
             now["oldest_age_ns"] = max(0, time.time_ns() - entry.enqueued_at)
     now["ready_items"] = now["depth"] - now["reserved_items"] - now["scheduled_items"]

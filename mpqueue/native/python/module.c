@@ -118,8 +118,7 @@ static int module_exec(PyObject *module)
         PyModule_AddIntConstant(module, "EVENT_LOCK_WAIT", MPQ_EVENT_LOCK_WAIT) < 0 ||
         PyModule_AddIntConstant(module, "EVENT_RECOVERED", MPQ_EVENT_RECOVERED) < 0 ||
         PyModule_AddIntConstant(module, "EVENT_NO_SEMAPHORE", MPQ_EVENT_NO_SEMAPHORE) < 0 ||
-        PyModule_AddIntConstant(module, "EVENT_DEAD", MPQ_EVENT_DEAD_LETTER_FAILED) < 0 ||
-        PyModule_AddIntConstant(module, "ROLE_CONSUMER", MPQ_ROLE_CONSUMER) < 0)
+        PyModule_AddIntConstant(module, "EVENT_DEAD", MPQ_EVENT_DEAD_LETTER_FAILED) < 0)
         return -1;
 #ifdef NDEBUG
     return PyModule_AddObjectRef(module, "DEBUG", Py_False);

@@ -177,8 +177,8 @@ def test_npy_header_caches_are_bounded() -> None:
     codec = codecs.Numpy()
     for length in range(1000):
         assert codec.decode(codec.encode(numpy.zeros(length, "u1"))).shape == (length,)
-    assert len(codec._headers) <= 256
-    assert len(codec._layouts) <= 256
+    assert codec._header.cache_info().currsize <= 256
+    assert codec._layout.cache_info().currsize <= 256
 
 
 # ---- malformed input ----------------------------------------------------------------------------

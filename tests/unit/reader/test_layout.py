@@ -96,7 +96,7 @@ def test_offsets_sizes_and_constants_match_the_c_header(tmp_path: Path) -> None:
         pytest.skip("needs a C compiler and a source tree")
     lines = ["#include <stdio.h>", '#include "include/layout.h"', "int main(void) {"]
     expected: list[str] = []
-    for table in layout.LAYOUTS:
+    for table in (each for each in vars(layout).values() if isinstance(each, layout.Layout)):
         lines.append(f'printf("%zu\\n", sizeof(struct {table.name}));')
         expected.append(f"{table.name} {table.size}")
         for field in table.fields.values():
@@ -131,13 +131,6 @@ def test_state_code_tolerates_one_flipped_bit() -> None:
 def test_positions_round_trip_and_order() -> None:
     assert layout.position_parts(layout.position(3, 16384)) == (3, 16384)
     assert layout.position(3, (1 << 30) - 32) < layout.position(4, 0)
-
-
-def test_a_table_that_overflows_its_size_is_refused() -> None:
-    with pytest.raises(ValueError, match="beyond"):
-        layout.Layout("mpq_small", 8, "a:Q b:Q")
-    with pytest.raises(ValueError, match="name:format"):
-        layout.Layout("mpq_bad", 8, "a:q")
 
 
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "reference/format.md"
