@@ -1,5 +1,5 @@
-/* checksum.c - XXH64, implemented from the public xxHash specification. The tests compare it
- * with the xxhash package from PyPI. */
+/* checksum.c - The XXH64 hash function, implemented from the public xxHash specification. The tests
+ * compare its results with those of the xxhash package from PyPI. */
 #include "base/checksum.h"
 
 #include "include/mpq.h"

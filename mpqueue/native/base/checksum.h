@@ -1,4 +1,5 @@
-/* checksum.h - Inline XXH64 for the per-frame paths. It can copy and hash in a single pass. */
+/* checksum.h - An inline implementation of XXH64 for code that runs once per frame. It can copy and
+ * hash data in a single pass. */
 #ifndef MPQ_BASE_CHECKSUM_H
 #define MPQ_BASE_CHECKSUM_H
 
@@ -43,9 +44,9 @@ XXH64_INLINE uint64_t xxh64_avalanche(uint64_t hash)
     return hash ^ (hash >> 32);
 }
 
-/* Reads up to 8 bytes and, if `copies` is set, also stores them. The empty asm keeps the
- * compiler from reading the source twice, so the hash matches the copy even if the source
- * changes. */
+/* Returns up to 8 bytes from from[at] and, if `copies` is set, also stores them at to[at]. The
+ * empty asm keeps the compiler from reading the source twice, so the hash matches the copy even if
+ * the source changes. */
 XXH64_INLINE uint64_t xxh64_read(bool copies, uint8_t *to, const uint8_t *from, size_t at,
                                  size_t bytes)
 {
@@ -67,7 +68,8 @@ XXH64_INLINE void xxh64_stripe(uint64_t lanes[4], bool copies, uint8_t *to, cons
     lanes[3] = xxh64_lane(lanes[3], xxh64_read(copies, to, from, at + 24, 8));
 }
 
-/* Prefetch explicitly, because the hardware prefetcher stops at page boundaries. */
+/* How far ahead the hash loop prefetches. It must prefetch explicitly, because the hardware
+ * prefetcher stops at page boundaries. */
 #define XXH64_PREFETCH_BYTES 2048u
 
 XXH64_INLINE uint64_t xxh64_of(bool copies, uint8_t *to, const uint8_t *from, size_t bytes,

@@ -1,6 +1,7 @@
 /* descriptor.c - Verify and reopen long-lived file descriptors. See descriptor.h.
  *
- * I1. A stored number is returned or closed only if it still refers to our file description. */
+ * I1. A stored descriptor number is returned or closed only if it still refers to the open file
+ *     description that mpqueue created. */
 #include "base/descriptor.h"
 
 #include <errno.h>
@@ -32,7 +33,7 @@ static bool is_ours(mpq_io *io, const struct mpq_descriptor *descriptor, int fd)
     struct stat now;
     if (fd < 0 || io->tag(io, fd, 0) != descriptor->tag)
         return false;
-    /* If the filesystem cannot identify the file, the tag alone decides. */
+    /* The tag matches. Also compare the inode and device, unless fstat cannot provide them. */
     return descriptor->inode == 0 || io->fstat(io, fd, &now) != 0 || same_file(descriptor, &now);
 }
 
@@ -58,7 +59,8 @@ int mpq_descriptor_reopen(mpq_io *io, struct mpq_descriptor *descriptor, int dir
     }
     const bool same_number = fd == current;
     (void)io->tag(io, fd, descriptor->tag);
-    /* With the old number, the tag has already published fd to other threads: never close it. */
+    /* If open() returned the number that is already stored, other threads may have started using fd
+     * as soon as it was tagged. It must not be closed in that case. */
     if (same_number || atomic_compare_exchange_strong(&descriptor->number, &current, fd))
         return fd;
     io->close(io, fd);

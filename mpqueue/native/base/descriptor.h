@@ -13,12 +13,12 @@ struct mpq_descriptor {
     uint64_t inode, device; /* 0 if unknown */
 };
 
-/* Takes ownership of fd, which may be -1, and returns it. */
+/* Stores fd in `descriptor`, which takes ownership of it. fd may be -1. Returns fd. */
 int mpq_descriptor_adopt(mpq_io *io, struct mpq_descriptor *descriptor, int fd);
-/* Returns the number, or -1 if the descriptor is not open or no longer ours. */
+/* Returns the stored file descriptor, or -1 if it is not open or other code has closed it. */
 int mpq_descriptor_get(mpq_io *io, const struct mpq_descriptor *descriptor);
-/* Replaces a descriptor that other code closed. Returns -1 unless `name` is still the same file.
- * Thread-safe. */
+/* Returns the stored file descriptor, first reopening `name` if other code has closed the
+ * descriptor. Returns -1 if `name` cannot be opened or is now a different file. Thread-safe. */
 int mpq_descriptor_reopen(mpq_io *io, struct mpq_descriptor *descriptor, int dirfd,
                           const char *name, int flags);
 void mpq_descriptor_close(mpq_io *io, struct mpq_descriptor *descriptor);

@@ -60,8 +60,8 @@ const char *mpq_full_reason_name(uint32_t reason)
 
 #define TEXT_MAX 5120 /* enough for the longest path plus the message */
 
-/* Stores the message. An overlong one is shortened in the middle, which preserves the remedy at
- * its end. */
+/* Copies `text` into error->message. Text that is too long is shortened in the middle, which
+ * preserves the remedy at its end. */
 static void message_set(struct mpq_error *error, const char *text)
 {
     const size_t capacity = sizeof error->message - 1, head = capacity / 3, length = strlen(text);

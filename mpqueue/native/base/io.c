@@ -30,9 +30,9 @@
 
 #define NS 1000000000ULL
 
-/* Opens /dev/null on any of descriptors 0 to 2 that is closed, so that output meant for a standard
- * stream cannot reach a queue file. Moving the descriptor after the open would leave a window in
- * which another thread could write to it. */
+/* Opens /dev/null on any of descriptors 0 to 2 that is closed, so that a queue file never gets one
+ * of those numbers and receives output meant for a standard stream. Renumbering the queue file
+ * after opening it would be too late, because another thread could print in between. */
 static int reserve_standard_streams(void)
 {
     for (int stream = 0; stream <= STDERR_FILENO; stream++) {
@@ -49,9 +49,9 @@ static int reserve_standard_streams(void)
     return 0;
 }
 
-/* Gives a new file the owner and group of the queue, so that its creator does not lock out the
- * other users. They are those of meta or, where there is no meta, of the directory. Only root can
- * change the owner, and other users can only choose a group that they belong to. */
+/* Gives a new file the owner and group of the queue, so that the queue's other users can access the
+ * file. The owner and group are copied from the meta file or, if there is none, from the directory.
+ * Only root can change the owner, and other users can only choose a group that they belong to. */
 static void inherit_owner(int fd, int dirfd, bool inside_queue)
 {
     struct stat model;
@@ -59,8 +59,9 @@ static void inherit_owner(int fd, int dirfd, bool inside_queue)
     if (!inside_queue || fstatat(dirfd, "meta", &model, AT_SYMLINK_NOFOLLOW) != 0) {
         if (fstat(dirfd, &model) != 0)
             return;
-        /* The group of a public directory, or of a parent that the group cannot write to, says
-         * nothing about who shares the queue. */
+        /* Use the directory's group only if that group is likely to share the queue. That is not so
+         * for a world-writable directory such as /tmp, or for a parent directory that the group
+         * cannot write to. */
         const bool shared =
             (model.st_mode & S_IWOTH) == 0 && (inside_queue || (model.st_mode & S_IWGRP) != 0);
         if (!shared && !(root && model.st_uid != 0))
@@ -69,8 +70,9 @@ static void inherit_owner(int fd, int dirfd, bool inside_queue)
     (void)!fchown(fd, root ? model.st_uid : (uid_t)-1, model.st_gid);
 }
 
-/* Refuses symbolic links and special files inside the queue directory. Otherwise a user with
- * write access could redirect a privileged process to another file, or block it on a FIFO. */
+/* Opens a file, but refuses symbolic links and special files inside the queue directory. Otherwise
+ * a user with write access could redirect a privileged process to another file, or block that
+ * process on a FIFO. */
 static int sys_open(MPQ_UNUSED mpq_io *io, int dirfd, const char *name, int flags, mode_t mode)
 {
     const bool inside = dirfd != AT_FDCWD;
@@ -96,7 +98,8 @@ static int sys_close(MPQ_UNUSED mpq_io *io, int fd)
     return close(fd);
 }
 
-/* The tag is the description's I/O signal number, which has no effect without O_ASYNC. */
+/* Sets or reads the tag that identifies an open file description. The tag is stored as the I/O
+ * signal number (F_SETSIG), which has no other effect without O_ASYNC. */
 static int sys_tag(MPQ_UNUSED mpq_io *io, int fd, int value)
 {
     if (value > 0)
@@ -123,7 +126,7 @@ static int sys_unlink(MPQ_UNUSED mpq_io *io, int dirfd, const char *name)
 {
     const int rc = unlinkat(dirfd, name, 0);
     if (rc != 0 && errno == EISDIR && mpq_name_kind(name) == MPQ_NAME_NEW_META)
-        return unlinkat(dirfd, name, AT_REMOVEDIR); /* left by a kill in sys_mkdir() */
+        return unlinkat(dirfd, name, AT_REMOVEDIR); /* a process was killed in sys_mkdir() */
     return rc;
 }
 
@@ -170,8 +173,8 @@ static int set_directory_access(mpq_io *io, int dirfd, const char *name, mode_t 
     const int parent = sys_open(io, fd, "..", O_PATH | O_DIRECTORY, 0);
     struct stat now;
     int rc = -1;
-    /* The parent's owner could have renamed another directory to this name. Root must not give
-     * away its contents. */
+    /* Change the owner and mode only if the directory is empty. The parent's owner could have
+     * renamed another directory to this name, and root must not grant access to its contents. */
     if (parent >= 0 && sys_list(io, fd, stop_at_first, NULL) == 0 && fstat(fd, &now) == 0) {
         inherit_owner(fd, parent, dirfd != AT_FDCWD);
         rc = dirfd == AT_FDCWD ? 0 : fchmod(fd, mode | (now.st_mode & S_ISGID));
@@ -187,7 +190,8 @@ static int sys_mkdir(mpq_io *io, int dirfd, const char *name, mode_t mode)
     if (dirfd == AT_FDCWD) {
         if (mkdirat(dirfd, name, mode) != 0)
             return -1;
-        (void)set_directory_access(io, dirfd, name, mode); /* the caller's open reports errors */
+        /* Errors are ignored here. They surface when the caller opens the directory. */
+        (void)set_directory_access(io, dirfd, name, mode);
         return 0;
     }
     unsigned long long nonce;
@@ -200,7 +204,7 @@ static int sys_mkdir(mpq_io *io, int dirfd, const char *name, mode_t mode)
     int rc = set_directory_access(io, dirfd, temporary, mode);
     if (rc == 0) {
         rc = (int)syscall(SYS_renameat2, dirfd, temporary, dirfd, name, RENAME_NOREPLACE);
-        if (rc != 0 && errno != EEXIST) /* not every filesystem supports the flag */
+        if (rc != 0 && errno != EEXIST) /* not every filesystem supports RENAME_NOREPLACE */
             rc = renameat(dirfd, temporary, dirfd, name);
     }
     if (rc != 0) {
@@ -245,7 +249,8 @@ static int sys_fstat(MPQ_UNUSED mpq_io *io, int fd, struct stat *out)
     return stat_without_times(fd, "", AT_EMPTY_PATH, out);
 }
 
-/* Use this only on files that are rarely written; see stat_without_times(). */
+/* Returns the file's ctime, or 0 on failure. Use this only on files that are rarely written,
+ * because reading timestamps slows down the next flush (see stat_without_times()). */
 static uint64_t sys_ctime_ns(MPQ_UNUSED mpq_io *io, int fd)
 {
     struct stat now;
@@ -409,7 +414,8 @@ static int sys_sem_wait(mpq_io *io, void *sem, uint64_t timeout_ns)
 static int sys_sem_post(MPQ_UNUSED mpq_io *io, void *sem)
 {
     int value = 0;
-    /* Skip the post if one is pending, so that unused wake-ups do not accumulate. */
+    /* Do not post if the semaphore is already positive, so that unused wake-ups do not
+     * accumulate. */
     if (sem_getvalue(sem, &value) == 0 && value > 0)
         return 0;
     return sem_post(sem);

@@ -25,31 +25,34 @@ struct mpq_io {
      * Symbolic links and other file types fail with ELOOP. */
     int (*open)(mpq_io *io, int dirfd, const char *name, int flags, mode_t mode);
     int (*close)(mpq_io *io, int fd);
-    /* Returns the tag of an open file description, 0 if it has none. A value from 1 to MPQ_TAG_MAX
-     * is stored first. */
+    /* Returns the tag of an open file description, or 0 if it has none. A tag is a small number
+     * that lets the core recognize its own descriptors. If `value` is from 1 to MPQ_TAG_MAX, the
+     * tag is first set to `value`. */
     int (*tag)(mpq_io *io, int fd, int value);
-    /* Relative to a descriptor, the directory appears atomically with its owner and exact mode. */
+    /* Creates a directory. Unless dirfd is AT_FDCWD, the directory already has its final owner and
+     * exactly `mode` when its name appears. */
     int (*mkdir)(mpq_io *io, int dirfd, const char *name, mode_t mode);
     int (*rmdir)(mpq_io *io, int dirfd, const char *name);
     int (*rename)(mpq_io *io, int dirfd, const char *from, const char *to);
-    /* Fails if `to` already exists. */
+    /* Creates a hard link. Fails if `to` already exists. */
     int (*link)(mpq_io *io, int dirfd, const char *from, const char *to);
     int (*unlink)(mpq_io *io, int dirfd, const char *name);
     int (*list)(mpq_io *io, int dirfd, int (*each)(void *arg, const char *name), void *arg);
-    /* These two fill in only st_dev, st_ino, st_mode, st_nlink, st_size and st_blocks. */
+    /* stat and fstat fill in only st_dev, st_ino, st_mode, st_nlink, st_size and st_blocks. */
     int (*stat)(mpq_io *io, int dirfd, const char *name, struct stat *out);
     int (*fstat)(mpq_io *io, int fd, struct stat *out);
-    uint64_t (*ctime_ns)(mpq_io *io, int fd); /* 0 if unknown; NULL in simulations */
+    /* Returns the file's ctime, or 0 if unknown. Simulations leave this pointer NULL. */
+    uint64_t (*ctime_ns)(mpq_io *io, int fd);
     int (*statfs)(mpq_io *io, int fd, struct statfs *out);
     int (*chmod)(mpq_io *io, int fd, mode_t mode);
-    /* disables btrfs copy-on-write for a directory's new files */
+    /* Disables btrfs copy-on-write for new files in the directory `fd`. */
     int (*no_cow)(mpq_io *io, int fd);
     /* ---- file contents */
     int (*allocate)(mpq_io *io, int fd, uint64_t bytes); /* reserves disk blocks */
     ssize_t (*pread)(mpq_io *io, int fd, void *data, size_t bytes, uint64_t offset);
     ssize_t (*pwrite)(mpq_io *io, int fd, const void *data, size_t bytes, uint64_t offset);
-    /* Returns the offset, at least `from`, after which the file has no data. Returns UINT64_MAX
-     * if that is unknown. */
+    /* Returns the offset, at least `from`, after which the file contains only holes. Returns
+     * UINT64_MAX if the filesystem cannot tell. */
     uint64_t (*data_end)(mpq_io *io, int fd, uint64_t from);
     int (*datasync)(mpq_io *io, int fd);
     int (*sync)(mpq_io *io, int fd); /* also accepts a directory */
@@ -77,7 +80,8 @@ struct mpq_io {
     /* ---- clocks, randomness, memory and threads */
     uint64_t (*monotonic_ns)(mpq_io *io);
     uint64_t (*wall_ns)(mpq_io *io);
-    int (*boot_id)(mpq_io *io, char out[40]); /* MPQ_BOOT_ID in the environment overrides it */
+    /* Reads the kernel's boot id. The environment variable MPQ_BOOT_ID overrides the id. */
+    int (*boot_id)(mpq_io *io, char out[40]);
     int (*random)(mpq_io *io, void *data, size_t bytes);
     void *(*alloc)(mpq_io *io, size_t bytes); /* returns zeroed memory */
     void (*free)(mpq_io *io, void *memory);
@@ -85,7 +89,7 @@ struct mpq_io {
                  void *arg); /* returns 0 or an errno value */
 };
 
-/* Returned by `spawn` in a single-threaded simulation: the thread is never scheduled. */
+/* `spawn` returns this value in a single-threaded simulation, where the new thread never runs. */
 #define MPQ_SPAWN_SIMULATED (-1)
 
 /* The table that makes real system calls. */
@@ -97,8 +101,8 @@ static inline mode_t mpq_directory_mode(mode_t files)
     return files | ((files & 0444) >> 2);
 }
 
-/* These transfer all of the bytes, retrying after a short transfer or EINTR. They return 0, or
- * -1 with errno set. Reading past the end of the file fails with EIO. */
+/* These functions read or write exactly `bytes` bytes, retrying after a short transfer or EINTR.
+ * They return 0, or -1 with errno set. Reading past the end of the file fails with EIO. */
 int mpq_io_read(mpq_io *io, int fd, void *data, size_t bytes, uint64_t offset);
 int mpq_io_write(mpq_io *io, int fd, const void *data, size_t bytes, uint64_t offset);
 

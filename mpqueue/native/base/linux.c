@@ -69,7 +69,8 @@ struct filesystem {
     const char *name;
 };
 
-/* These filesystems lack coherent shared mappings, or locks that are visible to other machines. */
+/* Filesystems that cannot safely hold a queue, because their shared mappings are not coherent or
+ * their locks are not visible to other machines. */
 static const struct filesystem refused_types[] = {
     {0x6969, "nfs"},        {0x01021997, "9p"},     {0x65735546, "fuse"}, {0x517B, "smb"},
     {0xFE534D42, "smb2"},   {0xFF534D42, "cifs"},   {0x5346414F, "afs"},  {0x73757245, "coda"},

@@ -13,11 +13,11 @@ uint64_t mpq_process_start_time(mpq_io *io, uint64_t pid, char *state);
 /* Returns the inode number of this process's PID namespace, or 0 if it is unknown. */
 uint64_t mpq_process_pid_namespace(mpq_io *io);
 
-/* Stores this process's command name, padded with NUL bytes. It is empty if it is unknown. */
+/* Stores this process's command name, padded with NUL bytes, or an empty string if unknown. */
 void mpq_process_name(mpq_io *io, char name[16]);
 
-/* Sets *name to the type of the filesystem if it cannot safely hold a queue, and otherwise to NULL.
- * Returns 0, or -1 with errno set. */
+/* Checks whether the filesystem that contains `fd` can safely hold a queue. Sets *name to NULL if
+ * it can, and otherwise to the filesystem's type name. Returns 0, or -1 with errno set. */
 int mpq_filesystem_unsupported(mpq_io *io, int fd, const char **name);
 
 /* On btrfs, disables copy-on-write for new files in the directory. Returns 0, or -1 on failure. */
@@ -33,10 +33,10 @@ void mpq_exclude_from_fork(mpq_io *io, void *address, size_t bytes);
 /* Faults pages in for writing. This is only a hint, and has no effect before Linux 5.14. */
 void mpq_prefault_for_write(mpq_io *io, void *address, size_t bytes);
 
-/* Whether a memory access of this thread caused the SIGBUS. Async-signal-safe. */
+/* Returns true if a memory access by this thread caused the SIGBUS. Async-signal-safe. */
 bool mpq_signal_is_fault(const siginfo_t *info);
 
-/* Whether this process sent the signal to itself with raise(). Async-signal-safe. */
+/* Returns true if this process sent the signal to itself with raise(). Async-signal-safe. */
 bool mpq_signal_is_from_raise(const siginfo_t *info);
 
 #endif

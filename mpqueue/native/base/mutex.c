@@ -1,4 +1,6 @@
-/* mutex.c - The contended path of the mutex, which spins, then yields, then sleeps. */
+/* mutex.c - The contended path of the mutex, which spins, then yields, then sleeps.
+ *
+ * I1. A waiter never sleeps without a timeout, because unlocking does not wake it. */
 #include "base/mutex.h"
 
 #include <sched.h>

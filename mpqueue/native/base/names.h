@@ -1,6 +1,7 @@
-/* names.h - the exact names of the files in a queue directory.
+/* names.h - The exact names of the files in a queue directory.
  *
- * Code that deletes or counts directory entries must classify them here. */
+ * Code that deletes or counts directory entries must use these functions to recognize the queue's
+ * files, so that unrelated files are left alone. */
 #ifndef MPQ_BASE_NAMES_H
 #define MPQ_BASE_NAMES_H
 
@@ -17,7 +18,7 @@ enum mpq_name_kind {
 };
 
 enum mpq_name_kind mpq_name_kind(const char *name);
-/* True for the name of a file that the core saves in corrupt/. */
+/* Returns true if `name` has the form that the core uses for the files it saves in corrupt/. */
 bool mpq_name_is_quarantined(const char *name);
 
 #endif

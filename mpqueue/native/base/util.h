@@ -10,7 +10,8 @@
 /* Forces inlining, so that the function is specialized for each caller's constant arguments. */
 #define MPQ_INLINE inline __attribute__((always_inline))
 
-/* Prevents inlining. Code inlined into a caller of sigsetjmp cannot keep variables in registers. */
+/* Prevents inlining. Use this on hot functions whose caller uses sigsetjmp, because inlined code
+ * could not keep its variables in registers there. */
 #define MPQ_NOINLINE __attribute__((noinline))
 
 /* Marks a parameter that a callback must accept but does not need. */

@@ -47,10 +47,11 @@
 
 /* ---- Offsets of byte-range locks, far beyond the end of the file ----------------------------- */
 
-#define MPQ_BYTE_OPEN (1ULL << 61) /* in meta: the open lock, held while joining */
+#define MPQ_BYTE_OPEN (1ULL << 61) /* in meta: the open lock, held while opening the queue */
 #define MPQ_BYTE_CONSUMER ((1ULL << 61) + 1) /* in meta: held by the consumer */
 #define MPQ_BYTE_META ((1ULL << 61) + 2) /* in meta: held while a member writes the file */
-#define MPQ_BYTE_MEMBERS (1ULL << 62) /* in meta: each member locks this + its incarnation */
+/* In meta: each member locks the byte at this offset plus its incarnation. */
+#define MPQ_BYTE_MEMBERS (1ULL << 62)
 #define MPQ_BYTE_VIEWS (1ULL << 61) /* in a segment: read-locked while zero-copy views exist */
 
 /* ---- frames ---------------------------------------------------------------------------------- */
@@ -79,7 +80,7 @@
 
 struct mpq_frame {
     uint64_t state; /* MPQ_STATE(producer's incarnation, state code) */
-    uint64_t seq; /* sequence number; padding stores that of the next item */
+    uint64_t seq; /* the item's sequence number; for padding, the next item's number */
     uint32_t length; /* body size in bytes; for padding, the extent minus 48 */
     uint16_t ext_length; /* size of the extension that precedes the body; a multiple of 8 */
     uint16_t flags;
@@ -108,11 +109,11 @@ _Static_assert(offsetof(struct mpq_frame, header_hash) == 32, "hashed bytes are 
 #define MPQ_EXT_ATTEMPTS 2u /* number of earlier delivery attempts, as a u32 */
 #define MPQ_EXT_ORIGIN 3u /* the item's original ID: u8 uuid[16], u64 epoch, u64 seq */
 #define MPQ_EXT_KEY 4u /* deduplication key, 1 .. MPQ_DEDUP_KEY_MAX bytes */
-#define MPQ_DEDUP_KEY_MAX 1024u /* before encryption, which adds 16 bytes */
+#define MPQ_DEDUP_KEY_MAX 1024u /* maximum size in bytes before encryption, which adds 16 */
 #define MPQ_DEDUP_MASK 32u
 #define MPQ_EXT_HEADERS 5u /* repeated {u16 key_length, u16 value_length, key, value}, UTF-8 */
 #define MPQ_EXT_CONTENT_TYPE 6u /* content type of the body, in UTF-8 */
-#define MPQ_EXT_CODEC 7u /* u32 codec id, u32 key id */
+#define MPQ_EXT_CODEC 7u /* u32 codec id, u32 encryption key id */
 #define MPQ_EXT_REASON 8u /* why the item was dead-lettered, in UTF-8 */
 /* Failure history of a retried item or dead letter: the times of the first and last failures
  * (u64 ns each), followed by the two reasons in UTF-8, separated by a NUL byte. */
@@ -129,13 +130,15 @@ _Static_assert(offsetof(struct mpq_frame, header_hash) == 32, "hashed bytes are 
 #define MPQ_SEGMENT_WATERMARK_B 12800u
 #define MPQ_SEGMENT_FIRST 16384u /* offset of the first frame */
 
-/* A position orders all frames of a queue: generation << 27 | offset / 32. */
+/* A position is a single integer that locates a frame: generation << 27 | offset / 32. Later frames
+ * have higher positions. */
 #define MPQ_POSITION_BITS 27
 #define MPQ_POSITION(gen, off) (((uint64_t)(gen) << MPQ_POSITION_BITS) | ((uint64_t)(off) >> 5))
 #define MPQ_POSITION_GEN(pos) ((uint64_t)(pos) >> MPQ_POSITION_BITS)
 #define MPQ_POSITION_OFF(pos) (((uint64_t)(pos) & ((1ULL << MPQ_POSITION_BITS) - 1)) << 5)
 
-/* The static header is synced before the file gets its final name, and is read-only afterward. */
+/* The static header of a segment. It is synced before the segment file gets its final name, and is
+ * read-only afterward. */
 struct mpq_segment_header {
     uint64_t magic;
     uint32_t version;
@@ -148,16 +151,16 @@ struct mpq_segment_header {
 };
 _Static_assert(sizeof(struct mpq_segment_header) == 128, "segment header is 128 bytes");
 
-/* A producer writes the roll record, under the header lock, when it moves the tail into the
- * segment. */
+/* The roll record describes the queue at the moment when the tail moved into this segment. The
+ * producer that moves the tail writes the record under the header lock. */
 struct mpq_roll {
     uint64_t magic;
     uint64_t generation;
     uint64_t base_seq; /* next sequence number at the time of the roll */
     uint64_t epoch; /* epoch in which this segment's frames were written */
     uint64_t previous_end; /* position just after the last frame that precedes this segment */
-    /* The next sequence number at previous_end. It is below base_seq if a new epoch skipped some
-     * numbers. */
+    /* The sequence number that followed the last frame before this segment. It equals base_seq
+     * unless recovery skipped some numbers when it started a new epoch. */
     uint64_t previous_seq;
     uint64_t durable_position; /* durable watermark at the time of the roll */
     uint64_t entered_at; /* when the tail moved into this segment, in ns since 1970 */
@@ -167,9 +170,12 @@ struct mpq_roll {
 };
 _Static_assert(sizeof(struct mpq_roll) == 128, "roll record is 128 bytes");
 
-struct mpq_watermark { /* optional; stored after a flush, in the segment that contains `position` */
+/* Records how far the queue has been flushed. It is written after a flush, into the segment that
+ * contains `position`. A segment may have no such record. */
+struct mpq_watermark {
     uint64_t position; /* the durable watermark */
-    uint64_t items; /* lifetime count of flushed items; comparable only within `epoch` */
+    /* Lifetime count of flushed items. Counts from different epochs cannot be compared. */
+    uint64_t items;
     uint64_t epoch;
     uint64_t hash; /* checksum of the preceding bytes, seeded with the queue's hash seed */
 };
@@ -177,7 +183,8 @@ _Static_assert(sizeof(struct mpq_watermark) == 32, "watermark record is 32 bytes
 
 /* ---- meta ------------------------------------------------------------------------------------ */
 
-/* generation_mark is raised this far beyond a segment once that segment exists durably. */
+/* When a new segment reaches meta's generation_mark, the mark is raised to that segment's
+ * generation plus this value. This happens only after the segment file is durable. */
 #define MPQ_GENERATION_BLOCK 1024u
 
 #define MPQ_DURABILITY_NONE 0u
@@ -191,7 +198,7 @@ struct mpq_options { /* a value of 0 disables an optional setting */
     uint64_t segment_size; /* bytes, >= 64 KiB, multiple of 4096, <= 1 GiB */
     uint64_t capacity; /* maximum number of unsettled items */
     uint64_t max_bytes; /* limit on the total extent of unsettled frames */
-    uint64_t max_item; /* body size in bytes, <= 2 GiB */
+    uint64_t max_item; /* maximum body size in bytes, <= 2 GiB */
     uint64_t interval_ns;
     uint64_t ack_linger_ns;
     uint64_t retain_ns;
@@ -227,17 +234,19 @@ _Static_assert(sizeof(struct mpq_encryption_key) == 32, "a key's entry is 32 byt
 
 #define MPQ_MAX_PREVIOUS_UUIDS 32u
 
-struct mpq_previous_uuid { /* an identity that the queue had before it was copied */
-    uint8_t uuid[16]; /* used in the ids of items that were put under that identity */
+struct mpq_previous_uuid { /* a UUID of a queue from which this backup descends */
+    uint8_t uuid[16]; /* used in the ids of items that were put into that queue */
     uint64_t epoch; /* last epoch in which the UUID was in use */
 };
 
-struct mpq_meta_slot { /* An update writes and syncs one slot, then the other. */
+/* One of the two copies of the metadata in the meta file. An update writes and syncs one slot, then
+ * the other. */
+struct mpq_meta_slot {
     uint64_t magic;
     uint32_t version;
     uint32_t slot_bytes; /* size of this slot; always 4096 */
-    uint64_t number; /* incremented by every write; the valid slot with the highest one is used */
-    uint8_t uuid[16]; /* stored in the other files too; a backup keeps it */
+    uint64_t number; /* write counter; readers use the valid slot with the higher value */
+    uint8_t uuid[16]; /* identifies the files of this queue; a backup has the same value */
     uint64_t hash_seed;
     uint64_t created_at; /* when the queue was created, in ns since 1970 */
     uint64_t epoch;
@@ -253,14 +262,16 @@ struct mpq_meta_slot { /* An update writes and syncs one slot, then the other. *
     uint8_t own_uuid[16]; /* a backup's own UUID, used in the ids of new items */
     uint32_t previous_uuid_count; /* 0 if the queue is not a backup; own_uuid is then unused */
     uint32_t reserved3;
-    /* The most recent identities, oldest first. If the last entry's epoch equals `epoch`, the
-     * backup has not been opened yet. */
+    /* The most recent UUIDs that the queue had before it was copied, oldest first. If the last
+     * entry's epoch equals `epoch`, the backup has not been opened yet. */
     struct mpq_previous_uuid previous_uuids[MPQ_MAX_PREVIOUS_UUIDS];
     uint8_t reserved[744];
     uint32_t keys_count; /* number of entries in `keys`; 0 if no encryption key has been used */
     uint32_t reserved1;
     struct mpq_encryption_key keys[MPQ_MAX_ENCRYPTION_KEYS]; /* oldest first */
-    uint8_t dedup_mask[MPQ_DEDUP_MASK]; /* the dedup secret, wrapped by the newest key */
+    /* The secret that protects deduplication keys in an encrypted queue, masked with a value
+     * derived from the newest encryption key. See codecs/keys.py. */
+    uint8_t dedup_mask[MPQ_DEDUP_MASK];
     uint8_t reserved2[1488];
     uint64_t hash; /* checksum of the preceding bytes, with seed 0 */
 };
@@ -283,7 +294,9 @@ _Static_assert(offsetof(struct mpq_meta_slot, reserved2) == MPQ_META_SNAPSHOT_BY
 /* ---- cursor ---------------------------------------------------------------------------------- */
 
 #define MPQ_CURSOR_HEADER 512u
-#define MPQ_CURSOR_ATTEMPTS 224u /* attempt counts per slot; the highest counts have priority */
+/* The maximum number of items whose attempt counts a cursor slot stores. If there are more items,
+ * those with the highest counts are stored. */
+#define MPQ_CURSOR_ATTEMPTS 224u
 
 /* A slot contains the header, the ack bitmap and the attempt counts, rounded up to whole pages. */
 #define MPQ_CURSOR_SLOT_BYTES(window)                                                              \
@@ -302,9 +315,9 @@ struct mpq_totals { /* Lifetime counters. The cursor preserves them across syste
     uint64_t settled_bytes; /* total extent of the settled items, where known */
     uint64_t acked_items;
     uint64_t gap_items; /* claims whose producer died or failed */
-    uint64_t lost_items; /* lost to corruption */
+    uint64_t lost_items; /* items lost to corruption */
     uint64_t lost_bytes;
-    uint64_t skipped_items; /* discarded by skip() */
+    uint64_t skipped_items; /* items discarded without an ack, for example by skip() */
     uint64_t torn_items; /* incomplete writes that recovery found above the durable watermark */
 };
 _Static_assert(sizeof(struct mpq_totals) == 64, "totals are 8 words");
@@ -327,7 +340,9 @@ struct mpq_cursor_slot {
     uint64_t nacked_items;
     uint64_t loss_events;
     uint32_t attempts_count;
-    uint32_t window; /* items covered by the bitmap; bit i is seq (floor & ~31) + i */
+    /* The number of items that the ack bitmap covers. Bit i represents the sequence number (floor &
+     * ~31) + i. */
+    uint32_t window;
     uint64_t claimed_items; /* lifetime count; subtract totals.settled_items for the backlog */
     uint64_t claimed_bytes;
     uint64_t durable_items; /* claimed items that a completed flush covered */
@@ -347,9 +362,10 @@ _Static_assert(sizeof(struct mpq_cursor_slot) == MPQ_CURSOR_HEADER, "cursor head
 
 #define MPQ_BATCH_MAX 4096u /* maximum number of items in one claim */
 
-/* The number of slots in the key ring, both in control and in the `keys` file. A key's slot is
- * its number modulo this value. The extra slots keep a claim from overwriting keys that were in
- * the window when it began. */
+/* The number of slots for deduplication keys, both in the control file and in the `keys` file. Keys
+ * are numbered consecutively, and a key's slot is its number modulo this value. The MPQ_BATCH_MAX
+ * extra slots keep a batch from overwriting keys that were still in the window when the batch was
+ * claimed. */
 #define MPQ_DEDUP_SLOTS(window) ((uint64_t)(window) + MPQ_BATCH_MAX)
 
 /* The `keys` file is an array of MPQ_DEDUP_SLOTS records, each with its own checksum. An unused
@@ -362,17 +378,21 @@ struct mpq_dedup_record {
 };
 _Static_assert(sizeof(struct mpq_dedup_record) == 32, "a record never spans two sectors");
 
-struct mpq_dedup_slot { /* A key in the control file. Keys are numbered from 1 in sequence order. */
+/* A deduplication key in the control file. Keys are numbered from 1, in the order of their
+ * items. */
+struct mpq_dedup_slot {
     _Atomic uint64_t hash[2];
     _Atomic uint64_t seq;
-    _Atomic uint64_t position; /* position of the claim's first frame, or a special value below */
+    /* The position of the first frame of the put that added the key, or MPQ_DEDUP_DURABLE or
+     * MPQ_DEDUP_INVALID. */
+    _Atomic uint64_t position;
     _Atomic uint64_t previous; /* number of the next older key in the same bucket, or 0 */
 };
 #define MPQ_DEDUP_DURABLE 0u /* the item is known to be published and durable */
 #define MPQ_DEDUP_INVALID UINT64_MAX /* the claim became a gap, so the key is ignored */
 
-/* Header of the deduplication table, which ends the control file if key_window is set. The
- * buckets and slots follow it. */
+/* The header of the deduplication table, followed by the hash buckets and the slots. The table is
+ * the last part of the control file, and exists only if key_window is set. */
 struct mpq_dedup_ring {
     _Atomic uint64_t count; /* number of the newest key */
     _Atomic uint64_t saved; /* valid keys up to this number have been saved in the `keys` file */
@@ -384,9 +404,12 @@ _Static_assert(sizeof(struct mpq_dedup_ring) == 128, "the dedup header fills one
 /* ---- control --------------------------------------------------------------------------------- */
 
 #define MPQ_LINE 128
-#define MPQ_RING 16384u /* ring entries; entry = generation modulo MPQ_RING */
+/* The size of the segment ring, the table that tracks segment files. A segment's index in the ring
+ * is its generation modulo this value. */
+#define MPQ_RING 16384u
 
-/* States of an entry in the segment ring. The state word also holds the preparer's incarnation. */
+/* States of an entry in the segment ring. The entry's `state` field combines one of these with the
+ * incarnation of the member that prepares the segment file. */
 #define MPQ_RING_EMPTY 0x00u /* no usable file exists for this entry */
 #define MPQ_RING_PREPARING 0x0Fu
 #define MPQ_RING_PREPARED 0x33u /* the file exists durably, and is ready or in use */
@@ -412,7 +435,9 @@ struct mpq_consumer_record { /* written by the consumer process under its mutex 
     _Atomic uint64_t floor;
     _Atomic uint64_t floor_position;
     _Atomic uint64_t word_index; /* index of the ack window word that was updated last */
-    _Atomic uint64_t word_value; /* value of that word; a new consumer repeats the update */
+    /* The new value of that ack window word. A new consumer stores it again, in case the previous
+     * consumer died before updating the word. */
+    _Atomic uint64_t word_value;
     _Atomic uint64_t scheduled; /* lifetime count of settled items with MPQ_FLAG_DELAYED */
     _Atomic uint64_t due; /* unsettled delayed items that the consumer knows to be due */
     _Atomic uint64_t reserved;
@@ -421,21 +446,24 @@ struct mpq_consumer_record { /* written by the consumer process under its mutex 
 };
 _Static_assert(sizeof(struct mpq_consumer_record) == MPQ_LINE, "the record fills one cache line");
 
-/* The ack bits of 32 items: value = (seq / 32) << 32 | bits. If the tag in the upper half or the
- * complement does not match, none of the items counts as acked. */
+/* The ack bits of 32 consecutive items: value = (seq / 32) << 32 | bits, and complement = ~value.
+ * If the upper half of `value` belongs to other sequence numbers, or `complement` is wrong, none of
+ * the 32 items counts as acked. */
 struct mpq_window_word {
     _Atomic uint64_t value;
     _Atomic uint64_t complement;
 };
 
-/* The attempts table has one word per item, at index seq modulo ack_window. The low 16 bits
- * count deliveries, and the next 47 bits are a tag. If the tag does not match seq, the count is
- * 0. The top bit means that the consumer has delayed the item in place, with a deadline that is
- * not stored in the frame. */
+/* The attempts table has one word per item, at index seq modulo ack_window. The low 16 bits count
+ * deliveries. The next 47 bits are a tag that holds the low bits of the item's sequence number. If
+ * the tag belongs to another item, the count is taken to be 0. The top bit means that the item is
+ * delayed in place: its due time is only in the consumer's memory, not in the frame. */
 #define MPQ_ATTEMPTS_DELAYED (1ULL << 63)
 #define MPQ_ATTEMPTS_TAG(seq) (((seq) & ((1ULL << 47) - 1)) << 16)
 
-#define MPQ_HISTOGRAM 20u /* flush time buckets: upper bounds 16 us * 2^i, the last unbounded */
+/* The number of buckets in the histogram of flush durations. Bucket i has an upper bound of 16 us *
+ * 2^i, except that the last bucket is unbounded. */
+#define MPQ_HISTOGRAM 20u
 
 #define MPQ_ROLE_PRODUCER 1u
 #define MPQ_ROLE_CONSUMER 2u
@@ -448,7 +476,9 @@ struct mpq_member {
     _Atomic uint64_t pid_namespace; /* inode of /proc/self/ns/pid */
     char command[16];
     _Atomic uint32_t role;
-    _Atomic uint32_t weak; /* a descriptor holds the member's file lock; see shm/file_lock.c */
+    /* Set if the member's file lock depends on an open descriptor, so that a stray close() can
+     * release the lock. See shm/file_lock.c. */
+    _Atomic uint32_t weak;
     _Atomic uint64_t joined_at; /* when the member joined, in ns since 1970 */
     _Atomic uint64_t enqueued_items;
     _Atomic uint64_t enqueued_bytes;
@@ -487,7 +517,9 @@ struct mpq_control {
     uint64_t epoch;
     uint64_t built_at; /* when this file was created, in ns since 1970 */
     uint64_t identity_hash; /* checksum of the preceding bytes, with seed 0 */
-    _Atomic uint64_t files_stamp; /* detects a restore; updated with meta, 0 = unknown */
+    /* The value of mpq_files_stamp() after the last write to meta, or 0 if unknown. A mismatch
+     * shows that the files were restored from a copy. */
+    _Atomic uint64_t files_stamp;
     uint8_t pad0[72];
 
     /* The header lock (incarnation << 1 | waiters bit) and the tail share one 128-byte block, so
@@ -495,21 +527,24 @@ struct mpq_control {
     _Alignas(MPQ_LINE) _Atomic uint64_t owner;
     _Atomic uint64_t tail_select;
     struct mpq_tail tail[2];
-    /* Rarely changed state that claims check. */
+    /* State that rarely changes. Producers check it when they claim frames. */
     _Alignas(MPQ_LINE) _Atomic uint32_t poison_errno;
     _Atomic uint32_t poison_stage;
     _Atomic uint32_t sealed;
     _Atomic uint32_t fault; /* set when an invariant is violated; all further claims fail */
-    _Atomic uint64_t seq_mark; /* copy of the value in meta; claims stay below it */
+    _Atomic uint64_t seq_mark; /* copy of meta's seq_mark; puts use only numbers below it */
     _Atomic uint64_t config_number; /* incremented whenever the options change */
     _Atomic uint64_t oldest_generation; /* oldest segment in use; only reclamation advances it */
     _Atomic uint64_t epoch_first_seq; /* first sequence number of this epoch */
     _Atomic uint64_t epoch_previous_seq; /* sequence number at which the recovered data ended */
-    _Atomic uint32_t futex_fallback; /* a member has no semaphore and waits on `owner` by futex */
-    _Atomic uint64_t generation_mark; /* never exceeds the value in meta */
+    /* Set if some member has no semaphore and waits for the header lock on a futex. */
+    _Atomic uint32_t futex_fallback;
+    _Atomic uint64_t generation_mark; /* copy of meta's generation_mark; it may lag behind */
     _Atomic uint64_t semaphore_device; /* st_dev of the first opener's semaphore, 0 if unknown */
     _Atomic uint64_t semaphore_inode; /* st_ino of the same semaphore */
-    _Atomic uint64_t spare_generation; /* newest segment prepared beyond the producers' limit */
+    /* The newest segment that was prepared for relocating delayed items while producers had no
+     * segments left. */
+    _Atomic uint64_t spare_generation;
     /* Options that can change while the queue is open. They are not read atomically as a group. */
     _Alignas(MPQ_LINE) _Atomic uint64_t capacity;
     _Atomic uint64_t max_bytes;
@@ -541,10 +576,11 @@ struct mpq_control {
     _Atomic uint64_t reserved_items; /* gauge: items in flight */
     _Atomic uint64_t read_position; /* gauge: position at which the consumer's scan continues */
     _Atomic uint64_t read_seq; /* gauge: next sequence number that the consumer will scan */
-    _Atomic uint64_t oldest_enqueued_at; /* gauge: put time of the item at the ack floor, or 0 */
-    _Atomic uint64_t blocked_on_claim; /* gauge: incarnation whose claim blocks reading, or 0 */
+    _Atomic uint64_t oldest_enqueued_at; /* not used */
+    /* Gauge: the incarnation of the producer whose unpublished frame blocks the consumer, or 0. */
+    _Atomic uint64_t blocked_on_claim;
     _Atomic uint64_t blocked_on_window; /* gauge: 1 while the ack window is full */
-    _Atomic uint64_t cursor_floor; /* floor of the older durable cursor slot */
+    _Atomic uint64_t cursor_floor; /* the ack floor in the older of the two cursor slots */
     _Atomic uint64_t cursor_writes;
     _Atomic uint64_t unreclaimed; /* gauge: files whose removal failed and will be retried */
     _Atomic uint64_t corrupt_saved;
@@ -553,9 +589,11 @@ struct mpq_control {
     _Atomic uint64_t lost_segments; /* files with unsettled items that were missing or unreadable */
     _Atomic uint64_t delayed_in_place; /* gauge: items marked with MPQ_ATTEMPTS_DELAYED */
     /* State shared by the members that flush. */
-    _Alignas(MPQ_LINE) _Atomic uint64_t flush_owner; /* incarnation of the flush leader */
+    /* Incarnation of the member that is flushing on behalf of all waiters, or 0. */
+    _Alignas(MPQ_LINE) _Atomic uint64_t flush_owner;
     _Atomic uint64_t flush_last_waiters[2]; /* the last two incarnations that waited for a flush */
-    _Atomic uint64_t flush_contention; /* nonzero if a third member waited recently */
+    /* Nonzero if more than two members have recently waited for flushes. */
+    _Atomic uint64_t flush_contention;
     _Atomic uint64_t flush_started;
     _Atomic uint64_t flush_done;
     _Atomic uint64_t durable_position; /* the durable watermark */

@@ -147,23 +147,25 @@ struct mpq_open_args {
 MPQ_CHECKED mpq_status mpq_open(const struct mpq_open_args *args, const struct mpq_call *call,
                                 struct mpq_queue **queue, struct mpq_error *error);
 
-/* Opens the named semaphore that is used to wait for the header lock. The caller must have
- * created it. If it is missing or the name is NULL, waits use a futex, which affects only
- * latency. */
+/* Opens the named semaphore that is used to wait for the header lock. The caller must have created
+ * the semaphore. If it does not exist or the name is NULL, the handle waits on a futex instead,
+ * which affects latency but not correctness. */
 void mpq_semaphore_open(struct mpq_queue *queue, const char *semaphore_name);
 /* Records the st_dev and st_ino of the semaphore's file, or zeros if unknown. Call this right
  * after mpq_semaphore_open. If existing members use a different file, for example in another
  * /dev/shm, this handle falls back to a futex and reports MPQ_EVENT_NO_SEMAPHORE. */
 void mpq_semaphore_set_identity(struct mpq_queue *queue, uint64_t device, uint64_t inode);
-/* "/mpq-<32 hex digits of the uuid>"; valid until mpq_free. */
+/* Returns the name of the queue's semaphore, "/mpq-" followed by the UUID in 32 hexadecimal digits.
+ * The string is valid until mpq_free. */
 const char *mpq_semaphore_name(const struct mpq_queue *queue);
 
 /* Flushes this handle's items unless the queue is poisoned, closes its consumer, waits for calls
  * in other threads, and unmaps the files. Segments that are still referenced stay mapped. The
  * handle is closed even if the flush fails. Idempotent. */
 mpq_status mpq_close(struct mpq_queue *queue, const struct mpq_call *call, struct mpq_error *error);
-/* Prepares an open handle for process exit: flushes the items that wait for the interval timer, and
- * makes later puts under that policy wait for their own flush. */
+/* Prepares an open handle for process exit, when the timer thread of the "interval" durability
+ * policy can no longer be relied on. Flushes the items that the timer would have flushed, and makes
+ * later puts under that policy wait for a flush. */
 mpq_status mpq_flush_at_exit(struct mpq_queue *queue, struct mpq_error *error);
 /* Frees a closed handle. A forked child may also free an open handle that it inherited. */
 void mpq_free(struct mpq_queue *queue);
@@ -203,13 +205,14 @@ MPQ_CHECKED mpq_status mpq_encryption_key_add(struct mpq_queue *queue,
 /* Durably seals the queue, so that puts return MPQ_SEALED in every process. `undo` unseals it. */
 MPQ_CHECKED mpq_status mpq_seal(struct mpq_queue *queue, bool undo, const struct mpq_call *call,
                                 struct mpq_error *error);
-/* Makes puts on this handle return MPQ_SEALED, and wakes blocked calls. Its consumer gets
- * MPQ_SEALED once the queue is drained, or immediately if `at_once` is set. No items are
- * removed. A forked child inherits this state. */
+/* Shuts down this handle: its puts return MPQ_SEALED, and its blocked calls are woken. The handle's
+ * consumer gets MPQ_SEALED once the queue is drained, or immediately if `at_once` is set. No items
+ * are removed. The handle stays shut down in a forked child. */
 MPQ_CHECKED mpq_status mpq_shutdown(struct mpq_queue *queue, bool at_once,
                                     const struct mpq_call *call, struct mpq_error *error);
 bool mpq_is_shut_down(const struct mpq_queue *queue);
-/* Whether a producer has waited for space since space was last freed. Advisory. */
+/* Returns true if a producer has waited for space since space was last freed. The result is only a
+ * hint, because the producer may have stopped waiting. */
 bool mpq_producer_blocked(const struct mpq_queue *queue);
 /* Removes the queue's own files, and the directory if it is then empty. Returns MPQ_ATTACHED and
  * removes nothing if any handle is open. Stores the semaphore's name for the caller to unlink. */
@@ -218,7 +221,7 @@ MPQ_CHECKED mpq_status mpq_destroy(const char *path, const struct mpq_io *io,
 
 struct mpq_repair_report {
     uint64_t items, gaps, lost_items, lost_bytes, torn_items;
-    uint64_t quarantined; /* files or extents saved in corrupt/ */
+    uint64_t quarantined; /* number of corrupt files or byte ranges saved in corrupt/ */
     uint32_t cleared_poison, rebuilt;
 };
 /* Runs full crash recovery and verifies every body. Corrupt data is quarantined in corrupt/ and
@@ -268,7 +271,7 @@ const uint8_t *mpq_extension_find(const uint8_t *ext, size_t ext_length, unsigne
 struct mpq_dedup_key { /* the deduplication state of one item */
     uint64_t hash[2];
     uint64_t seq; /* the item's seq, or the original item's seq for a duplicate */
-    uint32_t first_index; /* index of the first item of the call with the same key */
+    uint32_t first_index; /* index of the first item in this batch that has the same key */
     bool has_key; /* an item without a key is never a duplicate */
     bool duplicate;
 };
@@ -278,26 +281,33 @@ struct mpq_dedup_batch { /* the state of one mpq_put_dedup operation */
     struct mpq_item_in *new_items; /* the items that are not duplicates */
     uint32_t count;
     uint32_t new_count; /* length of new_items */
-    uint64_t newest; /* position of the newest original of a duplicate, or 0 if all are durable */
-    uint64_t wait_position; /* position of an unpublished claim with one of the keys */
+    /* The highest position of an existing item that this batch duplicates and that may still need a
+     * flush, or 0 if there is no such item. */
+    uint64_t newest;
+    /* The position of another put that uses one of this batch's keys and may not have finished.
+     * This batch must wait for the outcome of that put. */
+    uint64_t wait_position;
     uint64_t wait_since_ns, lost_generation;
     struct mpq_dedup_key one_key; /* inline storage for a batch of one item */
     struct mpq_item_in one_item;
 };
-/* Prepares a batch from the MPQ_EXT_KEY entries of the items. Returns MPQ_INVALID if the queue
- * has no key_window. `items` must stay valid until mpq_dedup_batch_free. */
+/* Initializes `keyed` for mpq_put_dedup by hashing the items' deduplication keys (MPQ_EXT_KEY).
+ * Returns MPQ_MISMATCH if the queue has no key_window. `items` must stay valid until
+ * mpq_dedup_batch_free. */
 MPQ_CHECKED mpq_status mpq_dedup_batch_init(struct mpq_queue *queue, struct mpq_dedup_batch *keyed,
                                             const struct mpq_item_in *items, uint32_t count,
                                             struct mpq_error *error);
 void mpq_dedup_batch_free(struct mpq_queue *queue, struct mpq_dedup_batch *keyed);
-/* Like mpq_put_batch, but skips items whose key is among the last key_window keys that the queue
- * accepted. The lookup and the claim are atomic. A duplicate gets the original's seq, and causes
- * MPQ_FLUSH if the original is not durable yet. If another producer is writing an item with the
- * same key, waits for it and may return MPQ_LOCK_TIMEOUT. If `call` is NULL, this is a try call. */
+/* Like mpq_put_batch, but skips items whose deduplication key is among the last key_window keys
+ * that the queue accepted. Checking the keys and claiming the frames is one atomic step. A
+ * duplicate gets the original item's seq, and causes MPQ_FLUSH if the original is not durable yet.
+ * If another producer is writing an item with the same key, the call waits for that producer and
+ * may return MPQ_LOCK_TIMEOUT. If `call` is NULL, the call returns instead of waiting. */
 MPQ_CHECKED mpq_status mpq_put_dedup(struct mpq_queue *queue, struct mpq_dedup_batch *keyed,
                                      const struct mpq_call *call, uint64_t *ticket,
                                      struct mpq_error *error);
-/* Returns how many of the leading items fit in one batch. */
+/* Returns how many items from the start of `items` fit in one atomic batch. The result is at least
+ * 1, even if the first item is too large. */
 uint32_t mpq_batch_fit(struct mpq_queue *queue, const struct mpq_item_in *items, uint32_t count);
 
 /* Waits until a flush numbered `ticket` or later completes, and performs it if no other member
@@ -312,7 +322,8 @@ MPQ_CHECKED mpq_status mpq_put_flush(struct mpq_queue *queue, uint64_t ticket,
 /* Makes all published items and the acks of this handle's consumer durable, under any policy. */
 MPQ_CHECKED mpq_status mpq_flush(struct mpq_queue *queue, const struct mpq_call *call,
                                  struct mpq_error *error);
-/* Counts a put that the caller dropped after MPQ_FULL (on_full="drop"). */
+/* Adds `items` to the dropped_items statistic. Call this after discarding items because the queue
+ * was full (on_full="drop"). */
 void mpq_count_dropped(struct mpq_queue *queue, uint64_t items);
 
 /* ---- consuming ------------------------------------------------------------------------------- */
@@ -320,9 +331,9 @@ void mpq_count_dropped(struct mpq_queue *queue, uint64_t items);
 struct mpq_item {
     uint64_t seq;
     uint64_t epoch; /* the epoch in which the item was first put */
-    uint64_t origin_seq; /* the seq of the first put; differs from `seq` after a move */
+    uint64_t origin_seq; /* the original seq; differs from `seq` after a move to the tail */
     uint64_t enqueued_at; /* time of the put, in ns since 1970 */
-    uint64_t token; /* identifies this delivery to ack and nack */
+    uint64_t token; /* identifies this delivery; pass it to mpq_ack or mpq_nack */
     uint32_t attempts; /* number of deliveries, including this one */
     uint32_t length;
     const uint8_t *body; /* points into `segment`, or into the caller's mpq_buffer */
@@ -331,8 +342,8 @@ struct mpq_item {
     struct mpq_segment *segment; /* the caller must release it; NULL if the item was copied */
 };
 
-/* Caller-owned memory that a reserve copies items into, until one does not fit. For small items,
- * a copy is cheaper than a segment reference. */
+/* Caller-owned memory that receives copies of reserved items for as long as they fit. For small
+ * items, copying is cheaper than holding a reference to the segment. */
 struct mpq_buffer {
     uint8_t *data;
     size_t bytes;
@@ -349,8 +360,9 @@ MPQ_CHECKED mpq_status mpq_consumer_open(struct mpq_queue *queue, const struct m
 /* Persists acks and releases the role. Items in flight become ready again. Idempotent. */
 mpq_status mpq_consumer_close(struct mpq_consumer *consumer, struct mpq_error *error);
 void mpq_consumer_free(struct mpq_consumer *consumer);
-/* Removes the loss that the next reserve would have reported and stores it in *error. Returns
- * false if there is none. Call this before closing the consumer. */
+/* Moves a pending MPQ_CORRUPT error, which the next reserve would have returned, into *error.
+ * Returns false if no such error is pending. Call this before closing the consumer, so that the
+ * loss of items is still reported. */
 bool mpq_take_pending_loss(struct mpq_consumer *consumer, struct mpq_error *error);
 bool mpq_consumer_is_closed(const struct mpq_consumer *consumer);
 
@@ -366,18 +378,22 @@ MPQ_CHECKED mpq_status mpq_reserve_try(struct mpq_consumer *consumer, struct mpq
 /* Restricts a reserve to the seqs from `first` up to, but not including, `end`. */
 struct mpq_range {
     uint64_t first, end;
-    /* Set with MPQ_EMPTY: why the scan has not reached `end`. */
+    /* An output that accompanies MPQ_EMPTY. It tells whether an unfinished put or a full ack window
+     * keeps the consumer from reading up to `end`. */
     enum { MPQ_OBSTACLE_NONE, MPQ_OBSTACLE_PUT, MPQ_OBSTACLE_WINDOW } obstacle;
 };
-/* Like mpq_reserve_try. `first` is 0 or follows a delivered seq. A NULL range allows any seq. */
+/* Like mpq_reserve_try, but reserves only items in `range`, and copies the item into `buffer` if it
+ * fits. range->first must be 0 or one more than the seq of a delivered item. A NULL range allows
+ * any item. */
 MPQ_CHECKED mpq_status mpq_reserve_into(struct mpq_consumer *consumer, struct mpq_range *range,
                                         struct mpq_buffer *buffer, struct mpq_item *item,
                                         struct mpq_error *error);
-/* Stores the seq that the next put will get. */
+/* Sets *seq to the sequence number that the next put will get. */
 MPQ_CHECKED mpq_status mpq_end_seq(struct mpq_consumer *consumer, uint64_t *seq,
                                    struct mpq_error *error);
-/* Reserves up to `count` items whose bodies total at most max_bytes (0 means no limit). The
- * first item may exceed the limit. Returns MPQ_OK if *taken > 0. */
+/* Reserves up to `count` items whose bodies total at most max_bytes (0 means no limit), and sets
+ * *taken to their number. The first item may exceed max_bytes. Returns MPQ_OK if at least one item
+ * was reserved. */
 MPQ_CHECKED mpq_status mpq_reserve_many_try(struct mpq_consumer *consumer, struct mpq_item *items,
                                             uint32_t count, uint64_t max_bytes, uint32_t *taken,
                                             struct mpq_error *error);
@@ -394,22 +410,24 @@ struct mpq_run {
     const uint8_t *body; /* the first body, valid until `segment` is released */
     struct mpq_segment *segment; /* one reference, owned by the caller */
 };
-/* Reserves a run. Returns MPQ_OK if run->count > 0, and otherwise leaves run->segment NULL.
- * Returns MPQ_INVALID without reserving if the next item has a different length. */
+/* Reserves up to run->wanted adjacent items whose bodies are run->length bytes long. Returns MPQ_OK
+ * if at least one item was reserved, and otherwise leaves run->segment NULL. Returns MPQ_INVALID
+ * without reserving if the next item has a different length. */
 MPQ_CHECKED mpq_status mpq_reserve_run(struct mpq_consumer *consumer, struct mpq_run *run,
                                        struct mpq_error *error);
-/* Nacks with the queue's backoff but without writing a copy, for finalizers and batches. The
- * item waits in place, and the delay ends when the consumer closes. If `attempts` is 0, the
- * count is read from the queue. */
+/* Nacks an item and delays it by the queue's backoff. Unlike mpq_nack_delayed, this writes no copy
+ * of the item, which suits finalizers and batches. The delay is kept only in memory, so it ends
+ * when the consumer closes. `attempts` is the item's delivery count, or 0 to look it up. */
 MPQ_CHECKED mpq_status mpq_abandon(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                    uint32_t attempts, struct mpq_error *error);
-/* Marks a reserved item that the application has not received yet. mpq_ack_up_to passes over it. */
+/* Sets whether a reserved item is prefetched, which means that the application has not received it
+ * yet. mpq_ack_up_to does not ack prefetched items. */
 void mpq_set_prefetched(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                         bool prefetched);
 /* Removes an item that is in flight and counts it as skipped. */
 MPQ_CHECKED mpq_status mpq_skip_reserved(struct mpq_consumer *consumer, uint64_t seq,
                                          uint64_t token, struct mpq_error *error);
-/* Stores whether the queue is sealed and all remaining items are in flight. */
+/* Sets *at_end to true if the queue is sealed and all remaining items are in flight. */
 MPQ_CHECKED mpq_status mpq_consumer_at_end(struct mpq_consumer *consumer, bool *at_end,
                                            struct mpq_error *error);
 /* Performs the blocking work that mpq_reserve_try deferred, and sleeps for at most 100 ms until
@@ -417,10 +435,11 @@ MPQ_CHECKED mpq_status mpq_consumer_at_end(struct mpq_consumer *consumer, bool *
  * deadline. */
 MPQ_CHECKED mpq_status mpq_reserve_wait(struct mpq_consumer *consumer, const struct mpq_call *call,
                                         struct mpq_error *error);
-/* Gets a descriptor that is readable whenever a reserve might return an item or an error. A
- * reserve, peek or skip that finds nothing resets it. The first call starts a thread that runs
- * until the consumer is closed. The descriptor then stays readable until mpq_consumer_free
- * closes it. The caller must not read or close it. */
+/* Sets *fd to a descriptor that is readable whenever a reserve might return an item or an error.
+ * The descriptor stops being readable when a reserve, peek or skip finds no item. The first call
+ * starts a thread that runs until the consumer is closed. After the consumer is closed, the
+ * descriptor stays readable until mpq_consumer_free closes it. The caller must not read or close
+ * the descriptor. */
 MPQ_CHECKED mpq_status mpq_consumer_fd(struct mpq_consumer *consumer, int *fd,
                                        struct mpq_error *error);
 /* Reads the next ready item without reserving it. Corruption is not counted as a loss. */
@@ -433,12 +452,13 @@ void mpq_segment_release(struct mpq_segment *segment);
 void mpq_segment_retain(struct mpq_segment *segment);
 /* Copies from a mapped item. Returns false if its segment file has been truncated. */
 MPQ_CHECKED bool mpq_copy_out(void *to, const void *from, size_t bytes);
-/* Returns whether data copied or mapped from the item before this call is valid. If not, the
- * item has been settled and its segment file may have been reused. The consumer must be open. */
+/* Checks that the item's segment has not been reclaimed. Call this after copying or mapping the
+ * item's data. If the result is false, the file may have been reused, so the data must be
+ * discarded. The consumer must be open. */
 bool mpq_item_intact(const struct mpq_consumer *consumer, const struct mpq_item *item);
-/* Call this after mpq_item_intact returns false. MPQ_OK means that the item was settled and a
- * retry is safe. MPQ_INTERNAL means that the control file was overwritten and retries would
- * never end. */
+/* Determines why mpq_item_intact returned false. MPQ_OK means that the item was settled normally,
+ * so the caller can go on to read another item. MPQ_INTERNAL means that the control file was
+ * overwritten, so every further read would fail in the same way. */
 MPQ_CHECKED mpq_status mpq_check_item_settled(struct mpq_consumer *consumer,
                                               struct mpq_error *error);
 /* Maps the item's segment again for a zero-copy view and points *body into it. The file is not
@@ -447,11 +467,12 @@ struct mpq_segment *mpq_item_view(struct mpq_consumer *consumer, const struct mp
                                   const uint8_t **body);
 
 /* Acks a delivery without waiting for the disk (see mpq_ack_needs_sync). A repeated ack succeeds
- * while the seq is in the ack window. Returns MPQ_STALE after that, or if the token is stale. */
+ * while the seq is in the ack window. Returns MPQ_STALE if the seq has left the window or the token
+ * is stale. */
 MPQ_CHECKED mpq_status mpq_ack(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                struct mpq_error *error);
-/* Acks several deliveries. If some are stale, acks the others, counts the stale ones in *bad,
- * and returns MPQ_STALE with an error that describes the first. */
+/* Acks several deliveries. Deliveries with stale tokens are skipped and counted in *bad. If there
+ * are any, returns MPQ_STALE with an error that describes the first stale delivery. */
 MPQ_CHECKED mpq_status mpq_ack_many(struct mpq_consumer *consumer, const uint64_t *seqs,
                                     const uint64_t *tokens, uint32_t count, uint32_t *bad,
                                     struct mpq_error *error);
@@ -466,10 +487,11 @@ MPQ_CHECKED mpq_status mpq_consumer_sync(struct mpq_consumer *consumer, struct m
 /* Makes the item ready again immediately, in its original position. */
 MPQ_CHECKED mpq_status mpq_nack(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                 struct mpq_error *error);
-/* Makes the item ready after `ns` by moving it to the tail with its id, attempts and failure
- * history. The move is as durable as a put. If it fails, the item waits in place and the delay
- * ends when the consumer closes. No delay applies once max_attempts is reached. Pass the
- * delivery's `attempts`, or 0 to leave this delivery uncounted. May block. */
+/* Nacks an item and delays its redelivery by `ns` nanoseconds. The item is moved to the tail with
+ * its id, attempts and failure history, as durably as a put. If the move fails, the delay is kept
+ * only in memory and ends when the consumer closes. No delay applies once max_attempts is reached.
+ * Pass the delivery's `attempts`, or 0 if this delivery should not count as an attempt. May
+ * block. */
 MPQ_CHECKED mpq_status mpq_nack_delayed(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                         uint32_t attempts, uint64_t ns, struct mpq_error *error);
 /* Returns the backoff in nanoseconds after the given number of attempts, or 0 if there is none. */
@@ -478,8 +500,8 @@ uint64_t mpq_backoff(struct mpq_queue *queue, uint32_t attempts);
  * MPQ_FULL (no free segment) or MPQ_NO_SPACE, the item is still in flight. May block. */
 MPQ_CHECKED mpq_status mpq_requeue(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                    struct mpq_error *error);
-/* Stores the time until an item is ready: 0 if one is ready now, or UINT64_MAX if none is ready
- * or delayed. Fails with the same statuses as mpq_consumer_peek. */
+/* Sets *ns to the time until the next item is ready: 0 if an item is ready now, or UINT64_MAX if no
+ * item is ready or delayed. Fails with the same statuses as mpq_consumer_peek. */
 MPQ_CHECKED mpq_status mpq_next_delay(struct mpq_consumer *consumer, uint64_t *ns,
                                       struct mpq_error *error);
 /* Like mpq_nack, but does not count the delivery as an attempt. */
@@ -490,10 +512,12 @@ MPQ_CHECKED mpq_status mpq_lease_extend(struct mpq_consumer *consumer, uint64_t 
                                         uint64_t ns, struct mpq_error *error);
 /* Returns whether the delivery is neither settled nor expired. The consumer must be open. */
 bool mpq_is_in_flight(struct mpq_consumer *consumer, uint64_t seq, uint64_t token);
-/* Returns whether mpq_record_failure stores its text, so that callers can avoid building it. */
+/* Returns false if mpq_record_failure would ignore failure descriptions, so that the caller can
+ * avoid the cost of formatting one. */
 bool mpq_records_failures(struct mpq_consumer *consumer);
-/* Records a UTF-8 failure description for the item's dead letter. The first and the latest are
- * kept. Does nothing if the queue has no max_attempts or the token is stale. */
+/* Records a UTF-8 description of why processing failed, which is included if the item becomes a
+ * dead letter. Only the item's first and latest descriptions are kept. Does nothing if the queue
+ * has no max_attempts or the token is stale. */
 MPQ_CHECKED mpq_status mpq_record_failure(struct mpq_consumer *consumer, uint64_t seq,
                                           uint64_t token, const char *text, size_t length,
                                           struct mpq_error *error);
@@ -513,7 +537,8 @@ MPQ_CHECKED mpq_status mpq_redrive(struct mpq_consumer *consumer, const uint64_t
                                    const uint64_t *tokens, uint32_t count, struct mpq_queue *to,
                                    const struct mpq_call *call, uint32_t *moved,
                                    struct mpq_error *error);
-/* Keeps a dead letter in flight until the consumer closes, without counting an attempt. */
+/* Excludes a reserved dead letter from a redrive. The dead letter stays in flight until the
+ * consumer closes, and this delivery does not count as an attempt. */
 MPQ_CHECKED mpq_status mpq_redrive_skip(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                         struct mpq_error *error);
 /* Nacks all items in flight. Their tokens become stale. */
@@ -539,7 +564,8 @@ struct mpq_stats { /* the fields are not read atomically as a group */
     uint64_t gap_items, skipped_items, lost_items, lost_bytes, torn_items, dropped_items;
     uint64_t lost_segments;
     uint64_t duplicate_items; /* puts skipped by deduplication */
-    /* current numbers of valid and corrupt deduplication keys */
+    /* The number of deduplication keys in the window, and the number of corrupt key records that
+     * the last recovery found. */
     uint64_t keys_remembered, keys_damaged;
     uint64_t settled_items, settled_bytes;
     uint64_t depth; /* enqueued - settled */
@@ -548,7 +574,8 @@ struct mpq_stats { /* the fields are not read atomically as a group */
     uint64_t unsynced_items, unsynced_bytes;
     uint64_t floor, next_seq, read_seq, epoch;
     uint64_t floor_lag_items; /* next_seq - floor */
-    uint64_t oldest_age_ns; /* age of the oldest unsettled item, or 0 if there is none */
+    /* Time since the first unsettled item that is not delayed became ready, or 0. */
+    uint64_t oldest_age_ns;
     uint64_t segments, kept_segments, disk_bytes, capacity_bytes;
     uint64_t oldest_generation, tail_generation;
     uint64_t segments_made, segments_reused, segments_removed, unreclaimed;
@@ -563,8 +590,8 @@ struct mpq_stats { /* the fields are not read atomically as a group */
     uint32_t consumer_attached; /* set even if the consumer is not in the member table */
 };
 /* A forked child joins the queue during its first call, and may block while another process is
- * opening the queue. Calls without a struct mpq_call cannot interrupt that wait, so use
- * mpq_ensure_joined before them. */
+ * opening the queue. A function that takes no struct mpq_call cannot be interrupted during that
+ * wait, so call mpq_ensure_joined first. */
 bool mpq_is_joined(const struct mpq_queue *queue);
 MPQ_CHECKED mpq_status mpq_ensure_joined(struct mpq_queue *queue, const struct mpq_call *call,
                                          struct mpq_error *error);
@@ -594,15 +621,18 @@ uint32_t mpq_members(struct mpq_queue *queue, struct mpq_member_info *infos, uin
 #define MPQ_EVENT_LOCK_WAIT (1u << 3) /* waited over 10 s for the header lock */
 #define MPQ_EVENT_RECOVERED (1u << 4)
 #define MPQ_EVENT_NO_SEMAPHORE (1u << 5) /* lock waits fall back to a futex */
-#define MPQ_EVENT_DEAD_LETTER_FAILED (1u << 6) /* see dead_status; the move will be retried */
+/* An item could not be moved to the dead-letter queue, and the move will be retried.
+ * mpq_event_info.dead_status gives the cause. */
+#define MPQ_EVENT_DEAD_LETTER_FAILED (1u << 6)
 struct mpq_event_info {
     uint64_t lost_items, lost_bytes, lock_holder_pid, torn_items, recovered_at_most;
     mpq_status dead_status;
 };
-/* Returns and clears this handle's pending events. Costs one load if there are none. */
+/* Returns and clears this handle's pending events (MPQ_EVENT_* bits), and stores their details in
+ * *info. If no event is pending, the call costs only one memory read. */
 uint32_t mpq_events_take(struct mpq_queue *queue, struct mpq_event_info *info);
 
-const uint8_t *mpq_uuid(const struct mpq_queue *queue); /* 16 bytes */
+const uint8_t *mpq_uuid(const struct mpq_queue *queue); /* returns the queue's 16-byte UUID */
 /* Returns the UUID that a queue shares with its backups. Deduplication state and encrypted items
  * are bound to it. */
 const uint8_t *mpq_files_uuid(const struct mpq_queue *queue);

@@ -1,7 +1,8 @@
 /* disk_usage.c - Measure the size of a queue's files by listing its directory.
  *
- * The segment ring is not sufficient for this, because a process that dies while preparing a
- * segment leaves an untracked file. corrupt/, dead/ and unrelated files are not counted. */
+ * Adding up the segments that the control file lists is not sufficient, because a process that dies
+ * while preparing a segment leaves an unlisted file. corrupt/, dead/ and unrelated files are not
+ * counted. */
 #include "log/disk_usage.h"
 
 #include <errno.h>

@@ -10,7 +10,7 @@
  * I1. A flush takes its number before the snapshot, and the snapshot before msync.
  * I2. flush_mutex is held from the poison check until a failure is recorded, because the kernel
  *     reports a write error only once per open file description.
- * I3. The first flush through a mapping redirties its pages, because a new mapping is not
+ * I3. The first flush through a mapping marks its pages dirty again, because a new mapping is not
  *     notified of earlier write errors.
  *
  * Model: tests/models/spin/flush.pml. */
@@ -35,8 +35,11 @@
 
 #define LEADER_TIMEOUT_MIN_NS (50 * MPQ_MS)
 #define CONTENTION_PUTS 64
-#define UNCONTENDED_CALLS 3 /* two putting threads and one waiting consumer */
-/* Faster flushes get no commit delay, because the timer slack of 50 us would outweigh the gain. */
+/* The most calls that can be active on a handle before its flushes count as contended. This allows
+ * for two putting threads and one waiting consumer. */
+#define UNCONTENDED_CALLS 3
+/* commit_delay() does not sleep if recent flushes were faster than this, because the kernel's timer
+ * slack of 50 us would cost more than the delay saves. */
 #define COMMIT_DELAY_THRESHOLD_NS 100000u
 #define COMMIT_DELAY_MAX_NS 200000u
 
@@ -56,7 +59,8 @@ uint64_t mpq_flush_ticket(struct mpq_queue *queue, uint64_t items_after)
         break;
     default: break;
     }
-    /* This load must follow the publication. Both are sequentially consistent. */
+    /* flush_started must be read after the frames are published, so that the ticket names a flush
+     * that includes them. Both operations are sequentially consistent, which ensures this order. */
     queue->last_put_ticket = atomic_load(&control->flush_started) + 1;
     return mpq_load(control->durability) == MPQ_DURABILITY_SYNC ? MPQ_TICKET_OWN
                                                                 : queue->last_put_ticket;
@@ -65,7 +69,7 @@ uint64_t mpq_flush_ticket(struct mpq_queue *queue, uint64_t items_after)
 /* ---- determining the range to flush */
 
 struct snapshot {
-    uint64_t from; /* first position to write */
+    uint64_t from; /* position at which the flush starts */
     uint64_t tail; /* position of the tail when the snapshot was taken */
     uint64_t complete; /* position of the first unpublished claim, or the tail */
     uint64_t items; /* lifetime count of claimed items, excluding unpublished claims */
@@ -77,13 +81,15 @@ static bool is_reclaimed(struct mpq_queue *queue, uint64_t generation)
     return generation < mpq_load(queue->control->oldest_generation);
 }
 
-/* Turns a claim into gaps if its producer has died. Returns true if the frame has changed. */
+/* Turns an unpublished claim into gaps if its producer has died. Returns true if the producer is
+ * dead, in which case the caller must read the frame again. */
 static bool abandon_dead_claim(struct mpq_queue *queue, struct mpq_segment *segment,
                                uint64_t offset, uint64_t state)
 {
     if (!mpq_member_is_dead(queue, MPQ_STATE_INC(state)))
         return false;
-    /* Before it died, the producer may have published the frame and even reused the file. */
+    /* Read the frame again. Before it died, the producer may have published the frame, and the
+     * segment file may even have been reused. */
     struct mpq_frame_info info;
     if (mpq_frame_read(queue, segment, offset, 0, &info) == MPQ_FRAME_VALID &&
         info.header.state == state)
@@ -114,7 +120,8 @@ static void scan_segment(struct mpq_queue *queue, struct mpq_segment *segment, u
             offset = next;
         }
         if (info.code == MPQ_CLAIMED) {
-            /* Without a consumer, a dead producer's claim would hold the watermark back forever. */
+            /* Turn a dead producer's claim into gaps here. If no consumer is running to do so, the
+             * durable watermark could otherwise never advance past the claim. */
             if (*contiguous && abandon_dead_claim(queue, segment, offset, info.header.state))
                 continue;
             if (*contiguous)
@@ -282,7 +289,7 @@ static void count_flush(struct mpq_queue *queue, uint64_t took_ns)
     mpq_store(control->flush_recent_ns, recent == 0 ? took_ns : (recent * 7 + took_ns) / 8);
 }
 
-/* Returns false if this member was not the leader. */
+/* Gives up the role of flush leader. Returns false if this member was not the leader. */
 static bool release_leadership(struct mpq_queue *queue)
 {
     uint64_t mine = queue->incarnation;
@@ -315,7 +322,8 @@ static mpq_status flush_locked(struct mpq_queue *queue, struct mpq_error *error)
     mpq_atomic_max(&control->flushed_at_ns, ended);
     mpq_members_flushed(queue);
     count_flush(queue, ended - began);
-    /* Do this first, so that a woken waiter can lead the next flush. */
+    /* Give up the leader role before waking the waiters, so that one of them can lead the next
+     * flush. */
     (void)release_leadership(queue);
     mpq_wake_flush_tickets(queue, number, in_order);
     mpq_wake(queue, &control->items_event, &control->items_waiting);
@@ -358,7 +366,7 @@ mpq_status mpq_flush_now(struct mpq_queue *queue, struct mpq_error *error)
 
 /* ---- waiting for the flush that covers a ticket */
 
-/* Succeeds if there is no leader or the leader has died. */
+/* Makes this member the flush leader if there is no live leader. Returns true on success. */
 static bool try_become_leader(struct mpq_queue *queue)
 {
     struct mpq_control *control = queue->control;
@@ -371,16 +379,17 @@ static bool try_become_leader(struct mpq_queue *queue)
 static mpq_status lead_flush(struct mpq_queue *queue, uint64_t ticket, struct mpq_error *error)
 {
     mpq_status status = flush_unless_done(queue, ticket, error);
-    /* This member is still the leader if its flush failed or was not needed. */
+    /* A successful flush has already given up the leader role. If the flush failed or was not
+     * needed, give up the role here and let a waiter take over. */
     if (release_leadership(queue))
         mpq_wake_flush_waiters(queue);
     return status;
 }
 
-/* Estimates whether more than two producers are flushing. Two are faster if they flush
- * concurrently, but three or more are faster with a leader. Threads of this handle count as
- * well, because they would otherwise queue up on flush_mutex. Races only make the estimate less
- * exact. */
+/* Estimates whether more than two producers are flushing. Two producers are faster if each runs its
+ * own flush, but three or more are faster if a leader flushes for all of them. Threads of this
+ * handle also count as producers, because they would otherwise queue up on flush_mutex. No lock is
+ * needed, since a race only makes the estimate less exact. */
 static bool is_contended(struct mpq_queue *queue)
 {
     struct mpq_control *control = queue->control;
@@ -399,9 +408,10 @@ static bool is_contended(struct mpq_queue *queue)
     return contention != 0;
 }
 
-/* Waits briefly so that the producers woken by the previous flush can join this one. Otherwise
- * each flush would cover only half of the producers. This sleeps rather than yields, because
- * yielding could stall all of them for the full time slice of an unrelated process. */
+/* Delays a flush briefly, so that the producers woken by the previous flush can put their next
+ * items in time for it. Otherwise each flush would cover only half of the producers. The delay is a
+ * sleep rather than a yield, because yielding could stall all producers for the full time slice of
+ * an unrelated process. */
 static void commit_delay(struct mpq_queue *queue)
 {
     const uint64_t recent_ns = mpq_load(queue->control->flush_recent_ns);
@@ -516,13 +526,15 @@ mpq_status mpq_flush_on_close(struct mpq_queue *queue, struct mpq_error *error)
         if (status != MPQ_OK && failed == 0)
             failed = error->os_errno != 0 ? error->os_errno : EIO;
     }
-    /* SYNC close result: this store precedes mpq_leave, after which mpq_forked returns true */
+    /* SYNC close result: store the result before mpq_leave runs. After mpq_leave,
+     * wait_for_close_flush stops waiting and must find the result. */
     atomic_store(&queue->close_flush_result, 1 + (uint32_t)failed);
     if (status == MPQ_OK && queue->fork->timer.failed)
-        return mpq_fail_poisoned(queue, error); /* The timer had no caller to report to. */
+        return mpq_fail_poisoned(queue, error); /* Report the timer thread's failed flush. */
     if (failed != 0 || mpq_load(queue->control_truncated) != 0 || mpq_load(queue->removed) != 0)
         return status;
-    /* These items belong to other producers, which may have died with their timers. */
+    /* Under the interval policy, also flush the items of other producers. Those producers may have
+     * died before their timer threads could flush. */
     if (mpq_interval_unsynced(queue) && mpq_flush_now(queue, error) == MPQ_FLUSH_FAILED)
         return MPQ_FLUSH_FAILED;
     if (mpq_load(queue->fork->flushed) || queue->published)
@@ -530,8 +542,8 @@ mpq_status mpq_flush_on_close(struct mpq_queue *queue, struct mpq_error *error)
     return status;
 }
 
-/* Handles a close by another thread between a put and its flush. The final flush of that close
- * covers the put, so this waits for its result. */
+/* Waits for the result of the final flush in mpq_close. A put calls this if another thread closed
+ * the handle after the put published its items, because that final flush covers them. */
 static mpq_status wait_for_close_flush(struct mpq_queue *queue, const struct mpq_call *call,
                                        struct mpq_error *error)
 {
@@ -576,9 +588,9 @@ mpq_status mpq_put_flush(struct mpq_queue *queue, uint64_t ticket, const struct 
         struct mpq_tail_snapshot tail = mpq_tail_read(queue->control);
         uint64_t next = MPQ_POSITION_GEN(tail.position) + 1;
         uint64_t now = queue->io->monotonic_ns(queue->io);
-        /* Prepare the next segment once this one is half full, except after an oversized item.
-         * Another oversized item may follow, and would skip a normal segment and waste its ring
-         * entry. */
+        /* Prepare the next segment once the current one is half full. Do not do so after an item
+         * larger than segment_size. If another such item followed, it would have to skip the
+         * prepared segment, which would still count toward max_segments. */
         if (MPQ_POSITION_OFF(tail.position) > queue->segment_size / 2 &&
             MPQ_POSITION_OFF(tail.position) <= queue->segment_size &&
             !mpq_ring_ready(queue, next) && mpq_ring_has_space(queue, next) &&

@@ -4,15 +4,18 @@
 
 #include "include/mpq.h"
 
-#define MPQ_TICKET_OWN UINT64_MAX /* makes mpq_put_flush run its own flush, not share one */
+/* A special ticket that makes mpq_put_flush run its own flush instead of sharing another put's. */
+#define MPQ_TICKET_OWN UINT64_MAX
 
-/* Flushes all published frames without waiting for a leader. The caller must hold no locks. */
+/* Flushes all published frames in the calling thread, even if another member is already flushing.
+ * The caller must hold no locks. */
 mpq_status mpq_flush_now(struct mpq_queue *queue, struct mpq_error *error);
 
 /* Marks pages dirty without changing their contents, so that the next msync writes them again. */
 void mpq_redirty(struct mpq_segment *segment, uint64_t from, uint64_t to);
 
-/* Returns the flush ticket that a put must wait for after publishing, or 0 if it need not wait. */
+/* Applies the durability policy to a put that has just published its frames. Returns the put's
+ * ticket, the number of the flush that it must wait for, or 0 if it need not wait. */
 uint64_t mpq_flush_ticket(struct mpq_queue *queue, uint64_t items_after);
 
 /* Flushes the handle's remaining items during close. No other call may be in progress. */

@@ -4,7 +4,7 @@
  * which exits as soon as it finds the handle's items flushed.
  *
  * I1. A put returns without a flush only while a timer thread is responsible for its items.
- * I2. The timer's state is in the fork page, so a forked child starts without a timer.
+ * I2. The timer's state is in a page that fork zeroes, so a forked child starts without a timer.
  * I3. A timer dies with its process. Its items are then flushed by the next process that puts,
  *     consumes, opens or closes. */
 #include "log/flush_timer.h"
@@ -36,12 +36,14 @@ static bool timer_pending(const struct mpq_queue *queue)
     return queue->fork->timer.ticket > atomic_load(&queue->control->flush_done);
 }
 
-/* Flushes or sleeps once. Returns false after an error that retrying cannot fix. */
+/* Runs one iteration of the timer thread: flushes if a flush is due, and otherwise sleeps. Returns
+ * false after an error that retrying cannot fix. */
 static bool timer_step(struct mpq_queue *queue)
 {
     struct mpq_flush_timer *timer = &queue->fork->timer;
     uint64_t sleep_ns = time_left_ns(queue);
-    /* Items keep their guarantee if the policy changes after they were put. */
+    /* Also flush if the policy is no longer "interval", because the items that were put under that
+     * policy must still become durable in time. */
     if (sleep_ns == 0 || mpq_load(queue->control->durability) != MPQ_DURABILITY_INTERVAL) {
         const mpq_status status = mpq_flush_now(queue, NULL);
         timer->failed |= status == MPQ_FLUSH_FAILED;
@@ -76,7 +78,9 @@ static void timer_join(struct mpq_flush_timer *timer)
     timer->joinable = false;
 }
 
-/* Makes the timer responsible for everything published so far. The caller holds queue->mutex. */
+/* Arranges for the timer thread to flush all items published so far, starting the thread if
+ * necessary. Returns false if the timer is disabled or cannot start. The caller holds
+ * queue->mutex. */
 static bool timer_arm(struct mpq_queue *queue)
 {
     MPQ_ASSERT_QUEUE_LOCKED(queue);
@@ -109,7 +113,7 @@ bool mpq_interval_unsynced(const struct mpq_queue *queue)
 void mpq_flush_if_due(struct mpq_queue *queue)
 {
     if (mpq_interval_unsynced(queue) && flush_due(queue, mpq_tail_read(queue->control).items))
-        (void)mpq_flush_now(queue, NULL); /* The next put reports a failure. */
+        (void)mpq_flush_now(queue, NULL); /* If the flush fails, the next put reports it. */
 }
 
 void mpq_interval_open(struct mpq_queue *queue)

@@ -4,14 +4,16 @@
 
 #include "include/mpq.h"
 
-/* Returns true if the timer will flush a put, false if the put must wait for a flush. `items` is
- * the lifetime count including that put. The caller holds queue->mutex. */
+/* Tries to leave the flush of a put to the timer thread. Returns false if the put must wait for a
+ * flush instead. `items` is the queue's lifetime count of items, including that put. The caller
+ * holds queue->mutex. */
 bool mpq_interval_defer(struct mpq_queue *queue, uint64_t items);
 
 /* Returns true if the policy is interval and any process has put items that need a flush. */
 bool mpq_interval_unsynced(const struct mpq_queue *queue);
 
-/* Lets the consumer enforce the bounds for producers that have died. */
+/* Flushes if the time or item limit of the interval policy is exceeded. The consumer calls this,
+ * because a producer that has died can no longer flush its own items. */
 void mpq_flush_if_due(struct mpq_queue *queue);
 
 /* Starts the timer if a new handle finds unsynced items. */

@@ -179,8 +179,9 @@ const uint8_t *mpq_extension_find(const uint8_t *ext, size_t ext_length, unsigne
 bool mpq_mark_claim_as_gap(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t offset,
                            const struct mpq_frame_info *first)
 {
-    /* The producer may have published after the caller read the frame and before it died. The
-     * first frame is published last, so if it is READY, the entire batch is. */
+    /* Check the state again, because the producer may have published the frame between the caller's
+     * read and its own death. The first frame of a batch is published last, so if that frame is
+     * READY, the entire batch is published. */
     if (mpq_state_decode(atomic_load(mpq_frame_state((void *)(segment->base + offset)))) ==
         MPQ_READY)
         return false;
@@ -201,7 +202,8 @@ bool mpq_mark_claim_as_gap(struct mpq_queue *queue, struct mpq_segment *segment,
     while (count-- > 0) {
         _Atomic uint64_t *state = mpq_frame_state((void *)(segment->base + offsets[count]));
         uint64_t now = atomic_load(state);
-        /* If the caller is not the consumer, the file may have been reused in the meantime. */
+        /* Change the frame only while it still belongs to the dead producer. Unless the caller is
+         * the consumer, the segment may have been reclaimed and its file reused in the meantime. */
         while (MPQ_STATE_INC(now) == MPQ_STATE_INC(first->header.state) &&
                mpq_state_decode(now) != MPQ_GAP &&
                !atomic_compare_exchange_weak(state, &now, MPQ_STATE(MPQ_STATE_INC(now), MPQ_GAP)))

@@ -38,9 +38,9 @@ static MPQ_INLINE void mpq_prefetch_frame(const uint8_t *at)
     __builtin_prefetch(at + 128);
 }
 
-/* Returns true and fills in *header in the common case: the frame has sequence number `seq` and
- * a valid header, is published and not delayed, and does not extend past `end`. After false, use
- * mpq_frame_read to classify the frame. */
+/* The fast path for reading a frame header into *header. Returns true if the frame has sequence
+ * number `seq` and a valid header, is published and not delayed, and does not extend past `end`. If
+ * the result is false, use mpq_frame_read to classify the frame. */
 static MPQ_INLINE bool mpq_frame_read_fast(const struct mpq_queue *queue,
                                            const struct mpq_segment *segment, uint64_t offset,
                                            uint64_t end, uint64_t seq, struct mpq_frame *header)
@@ -89,18 +89,19 @@ uint64_t mpq_frame_scan(const struct mpq_queue *queue, const struct mpq_segment 
                         uint64_t offset, uint64_t limit, uint64_t min_seq, bool live,
                         struct mpq_frame_info *info);
 
-/* The two steps of mpq_frame_scan. The first is a cheap filter that returns the next offset
- * below `before` with a plausible sequence number, or 0. The second verifies the frame there. */
+/* The two steps of mpq_frame_scan. mpq_frame_next_candidate is a cheap filter that returns the next
+ * offset below `before` with a plausible sequence number, or 0. mpq_frame_check_candidate verifies
+ * the frame at such an offset. */
 uint64_t mpq_frame_next_candidate(const struct mpq_segment *segment, uint64_t offset,
                                   uint64_t before, uint64_t min_seq);
 bool mpq_frame_check_candidate(const struct mpq_queue *queue, const struct mpq_segment *segment,
                                uint64_t offset, uint64_t limit, uint64_t min_seq, bool live,
                                struct mpq_frame_info *info);
 
-/* Finds a run of padding frames that ends exactly at `end`. Returns its offset, or 0 if there is
- * none, and stores its first sequence number in *seq. Numbers that the padding skips were
- * settled when it was written, so they must not be counted as lost to corruption that precedes
- * it. */
+/* Finds a run of padding frames that ends exactly at `end`. Returns the offset of the run, or 0 if
+ * there is none, and stores its first sequence number in *seq. The sequence numbers that the
+ * padding skips were already settled when it was written. They must not be counted as lost if the
+ * data before the padding is corrupt. */
 uint64_t mpq_frame_pads_before(const struct mpq_queue *queue, const struct mpq_segment *segment,
                                uint64_t from, uint64_t end, uint64_t min_seq, uint64_t *seq);
 

@@ -134,8 +134,9 @@ void mpq_segment_release(struct mpq_segment *segment)
     segment->io->free(segment->io, segment);
 }
 
-/* MADV_RANDOM disables readahead for the mapping. MADV_WILLNEED reads ahead without creating
- * large folios, so a later store still dirties only one page. */
+/* Segments are mapped with MADV_RANDOM, which disables automatic readahead, so this requests it
+ * explicitly. MADV_WILLNEED does not create large folios (multi-page units of the page cache), so a
+ * later store still dirties only one page. */
 void mpq_segment_prefetch(const struct mpq_segment *segment, uint64_t from, uint64_t to)
 {
     (void)segment->io->advise(segment->io, segment->base + from, to - from, MADV_WILLNEED);
@@ -162,8 +163,8 @@ void mpq_segment_evict(struct mpq_queue *queue, uint64_t generation)
         evict_slot(queue, generation % MPQ_MAX_MAPPINGS);
 }
 
-/* Mappings of deleted files must be dropped to free their disk blocks. Mappings of kept or
- * reused files remain, which saves page faults in the file's next generation. */
+/* Unmaps deleted segment files, so that the kernel can free their disk blocks. Files that are kept
+ * for reuse stay mapped, which saves page faults when they are used again. */
 void mpq_segments_evict_freed(struct mpq_queue *queue)
 {
     MPQ_ASSERT_QUEUE_LOCKED(queue);
@@ -180,8 +181,9 @@ void mpq_segments_evict_freed(struct mpq_queue *queue)
     }
 }
 
-/* If the table has an unreferenced mapping of this file from an earlier generation, removes and
- * returns it. Comparing inode numbers is safe, because a mapped inode cannot be reassigned. */
+/* Looks in queue->maps for an unused mapping of the file that `now` describes, left from an earlier
+ * generation. Removes and returns that mapping, or returns NULL. Comparing inode numbers is safe,
+ * because the number of a mapped file cannot be reassigned. */
 static struct mpq_segment *take_reusable_mapping(struct mpq_queue *queue, const struct stat *now)
 {
     const uint64_t oldest = mpq_load(queue->control->oldest_generation);
@@ -217,7 +219,8 @@ static mpq_status create_mapping(struct mpq_queue *queue, uint64_t generation, i
         io->free(io, segment);
         return status;
     }
-    /* Read-ahead would make the next sync of one dirty byte write hundreds of KiB. */
+    /* Disable readahead. It groups pages into large units, so that flushing one modified byte would
+     * write hundreds of KiB. */
     (void)io->advise(io, segment->base, segment->bytes, MADV_RANDOM);
     *out = segment;
     return MPQ_OK;
@@ -245,8 +248,9 @@ static mpq_status map_file(struct mpq_queue *queue, uint64_t generation, int fd,
         if (status != MPQ_OK)
             return status;
     }
-    /* Pages that were written back fault again on the next store, so they need another prefault.
-     * Assume writeback if the segment was flushed or was part of a long backlog. */
+    /* Once the kernel has written a page to disk, the next store to it faults again, so the page
+     * must be prefaulted again. Assume that the pages of a reused mapping were written if its
+     * previous generation was flushed or was part of a long backlog. */
     if (mapping_reused &&
         (MPQ_POSITION_GEN(mpq_load(queue->control->durable_position)) >= segment->generation ||
          generation - segment->generation > BACKLOG_SEGMENTS))
@@ -260,7 +264,8 @@ static mpq_status map_file(struct mpq_queue *queue, uint64_t generation, int fd,
     return MPQ_OK;
 }
 
-/* A segment has no items if the tail has not reached it, or skipped it because it was corrupt. */
+/* Returns false if the segment certainly has no items, because the tail has not reached the segment
+ * or has skipped it as corrupt. */
 static bool may_contain_items(struct mpq_queue *queue, uint64_t generation)
 {
     return generation <= MPQ_POSITION_GEN(mpq_tail_position(queue->control)) &&
@@ -282,9 +287,10 @@ struct mpq_segment *mpq_segment_map(struct mpq_queue *queue, uint64_t generation
     if (fd < 0) {
         const int saved = errno;
         const bool has_items = queue->incarnation == 0 || may_contain_items(queue, generation);
-        /* The name refers to something other than a regular file. A symbolic link may point to
-         * the real segment, so if it may have items, report an error instead of counting them as
-         * lost. */
+        /* If the name is not a regular file, report MPQ_CORRUPT, which counts the segment's items
+         * as lost. The exception is a symbolic link (ELOOP) in place of a segment that may have
+         * items. The link may point to the real segment, so that case is reported as a system
+         * error. */
         if (saved == EISDIR || saved == ENXIO || (saved == ELOOP && !has_items)) {
             mpq_fail(error, MPQ_CORRUPT, "%s: %s is not a regular file", queue->path, name);
             if (error != NULL)
@@ -329,16 +335,17 @@ static uint64_t ring_used(const struct mpq_queue *queue, uint64_t generation)
     return generation + 1 - mpq_load(queue->control->oldest_generation);
 }
 
-/* Producers may use max_segments - 1 segments. The last one is reserved for relocating delayed
- * items. */
+/* Returns true if producers may use segment `generation`. They are limited to max_segments - 1
+ * segments, because one segment is reserved for relocating delayed items. */
 bool mpq_ring_has_space(const struct mpq_queue *queue, uint64_t generation)
 {
     return ring_used(queue, generation) <= (uint64_t)mpq_load(queue->control->max_segments) - 1;
 }
 
-/* Relocation may use two segments more than producers. A copy is larger than its original but
- * less than twice as large, so the copies from any one segment fit, even if a crash ended the
- * first spare segment early. */
+/* Returns true if segment `generation` may be used for relocating delayed items. Relocation may use
+ * two segments more than producers. A relocated frame is larger than its original but less than
+ * twice as large, so two segments hold the copies from any one segment, even if a crash left the
+ * first spare segment partly unused. */
 static bool spare_available(const struct mpq_queue *queue, uint64_t generation)
 {
     return ring_used(queue, generation) <= (uint64_t)mpq_load(queue->control->max_segments) + 1;
@@ -385,8 +392,8 @@ static int reuse_kept_file(struct mpq_queue *queue, uint64_t bytes, const char *
             continue;
         int fd = io->open(io, mpq_dir_fd(queue), name, O_RDWR, 0);
         struct stat now;
-        /* A forked child may still have zero-copy views of the file, in which case locking
-         * fails. */
+        /* Reuse the file only if MPQ_BYTE_VIEWS can be locked. The lock fails while any process,
+         * such as a forked child, still has zero-copy views of the file. */
         if (fd >= 0 && io->lock(io, fd, F_WRLCK, MPQ_BYTE_VIEWS, 1) == 0 &&
             io->fstat(io, fd, &now) == 0 && (uint64_t)now.st_size == bytes &&
             io->lock(io, fd, F_UNLCK, MPQ_BYTE_VIEWS, 1) == 0)
@@ -447,10 +454,11 @@ static int store_header(mpq_io *io, int fd, const struct mpq_segment_header *hea
     return rc;
 }
 
-/* Writes the header and links the file to its final name. Sets *installed_bytes to the size of
- * the file with that name, or to 0 if the generation was used and reclaimed in the meantime.
- * This function checks oldest_generation after linking, and reclamation checks the name after
- * advancing oldest_generation, so one of the two always removes a late link. */
+/* Writes the header and links the file to its final name. Sets *installed_bytes to the size of the
+ * file with that name, or to 0 if the generation was used and reclaimed in the meantime. A link for
+ * such a generation is never left behind: this function checks oldest_generation after linking, and
+ * reclamation checks the name after advancing oldest_generation, so at least one of them removes
+ * the link. */
 static mpq_status install_file(struct mpq_queue *queue, int fd, uint64_t generation, uint64_t bytes,
                                const char *name, uint64_t *installed_bytes, struct mpq_error *error)
 {
@@ -501,8 +509,9 @@ static mpq_status install_file(struct mpq_queue *queue, int fd, uint64_t generat
     return MPQ_OK;
 }
 
-/* Raises seq_mark far enough to cover the claims in the new segment. generation_mark is raised
- * only after the file exists, so recovery can conclude that a missing file was deleted. */
+/* Raises the high-water marks in meta, if necessary, to cover a new segment's generation and the
+ * sequence numbers of its items. Call this only after the segment file exists, so that recovery can
+ * conclude that a missing file was deleted. */
 static mpq_status raise_marks(struct mpq_queue *queue, uint64_t generation,
                               const struct mpq_call *call, struct mpq_error *error)
 {
@@ -530,7 +539,8 @@ static mpq_status build(struct mpq_queue *queue, uint64_t generation, uint64_t b
     mpq_status status = mpq_check_files_exist(queue, error);
     if (status != MPQ_OK)
         return status;
-    /* Recovery cannot clean up while the queue stays open, so do it here. */
+    /* Delete the temporary files of members that died while preparing a segment. Recovery also
+     * deletes them, but it does not run while any process has the queue open. */
     (void)io->list(io, mpq_dir_fd(queue), remove_if_orphaned, queue);
     int fd = reuse_kept_file(queue, bytes, name);
     bool reused = fd >= 0;
@@ -552,7 +562,7 @@ static mpq_status build(struct mpq_queue *queue, uint64_t generation, uint64_t b
     uint64_t state = atomic_load(&entry->state);
     while (MPQ_STATE_CODE(state) != MPQ_RING_PREPARED ||
            mpq_load(entry->generation) != generation) {
-        /* The segment was used and reclaimed in the meantime, so leave its ring entry unchanged. */
+        /* If the segment was used and reclaimed in the meantime, leave its ring entry unchanged. */
         if (generation < atomic_load(&control->oldest_generation) ||
             (MPQ_STATE_CODE(state) == MPQ_RING_KEPT && mpq_load(entry->generation) == generation))
             break;
@@ -586,8 +596,8 @@ static void release_entry(struct mpq_queue *queue, struct mpq_ring_entry *entry)
     (void)atomic_compare_exchange_strong(&entry->state, &state, MPQ_STATE(0, MPQ_RING_EMPTY));
 }
 
-/* Reports that the ring is full. The message also counts the empty segments after the tail,
- * which may be too small for an oversized item. */
+/* Fails with MPQ_FULL because max_segments is reached. The message lists preallocated empty
+ * segments separately, because they count toward the limit but may be too small for the item. */
 static mpq_status ring_full(struct mpq_queue *queue, uint64_t generation, uint64_t bytes,
                             struct mpq_error *error)
 {

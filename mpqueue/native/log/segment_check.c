@@ -1,11 +1,12 @@
 /* segment_check.c - Detect and quarantine preallocated segment files that were truncated,
  * overwritten or replaced before their first use.
  *
- * Such a file contains no items. An exclusive open removes it, so that it is created again.
+ * Such a file contains no items. A process that opens an otherwise unused queue removes the file,
+ * so that it is created again.
  * While the queue is open, producers skip its generation instead (see producer/claim.c), because
  * other processes may already have mapped the file.
  *
- * I1. Only empty files are deleted. All others are moved to corrupt/. */
+ * I1. Only zero-length files are deleted. All others are moved to corrupt/. */
 #include "log/segment_check.h"
 
 #include <errno.h>

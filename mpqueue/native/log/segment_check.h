@@ -10,8 +10,8 @@ enum mpq_intact { MPQ_INTACT_NO, MPQ_INTACT_YES, MPQ_INTACT_UNKNOWN };
 /* Checks that the segment is a regular file with a valid header and its original size. */
 enum mpq_intact mpq_segment_intact(struct mpq_queue *queue, uint64_t generation);
 
-/* Moves the segment file to corrupt/, or deletes it if it is empty. Returns true if its name is
- * now unused. */
+/* Moves the segment file to corrupt/, or deletes it if its size is zero. Returns true if no file
+ * with the segment's name remains. */
 bool mpq_segment_quarantine(struct mpq_queue *queue, uint64_t generation);
 
 #endif

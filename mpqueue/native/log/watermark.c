@@ -1,11 +1,11 @@
 /* watermark.c - Record in the segments how far the queue has been flushed.
  *
- * After a reboot, a bad checksum below the durable watermark is corruption and costs one item.
+ * After a reboot, a bad checksum below the durable watermark is corruption, and one item is lost.
  * Above the watermark it may be a torn write, which invalidates its whole batch. Recovery therefore
  * needs a recent watermark even if no consumer has written the cursor.
  *
  * I1. A record is stored only after the flush it describes, so it may reach the disk at any time.
- * I2. A flush does not wait for its record. The kernel writes it back, and closing syncs it.
+ * I2. A flush does not sync its record. Kernel writeback or closing the handle makes it durable.
  * I3. A missing, stale or invalid record only means that less data is known to be flushed. */
 #include "log/watermark.h"
 
@@ -38,7 +38,8 @@ struct mpq_watermark mpq_watermark_read(const struct mpq_queue *queue,
     return best;
 }
 
-/* The counters in control have no checksum, so they are limited by the tail, which has one. */
+/* Builds a watermark record from the counters in the control file, or returns zeros if they are
+ * invalid. The counters have no checksum, so they are checked against the tail, which has one. */
 static struct mpq_watermark current(const struct mpq_queue *queue)
 {
     struct mpq_control *control = queue->control;
@@ -72,7 +73,8 @@ int mpq_watermark_write(struct mpq_queue *queue, bool sync)
     struct mpq_segment *segment = mpq_segment_acquire(queue, generation, NULL);
     if (segment == NULL)
         return 0; /* It is safe to skip the record (I3). */
-    /* Writers take no lock. One that may have overwritten a newer record stores it again. */
+    /* Writers take no lock, so this store may overwrite a newer record from another process. To
+     * repair that, store the record again for as long as the watermark keeps changing. */
     uint64_t stored;
     do {
         store(segment, &record);

@@ -1,15 +1,16 @@
-/* watermark.h - The durable watermark as recorded in the segments. The caller has armed a SIGBUS
- * guard. */
+/* watermark.h - Read and write the records of the durable watermark in the segment files. Callers
+ * must have armed a SIGBUS guard (see shm/sigbus.h). */
 #ifndef MPQ_LOG_WATERMARK_H
 #define MPQ_LOG_WATERMARK_H
 
 #include "include/mpq.h"
 
-/* Returns the segment's newest valid record, or zeros. */
+/* Returns the segment's newest valid watermark record, or a zeroed record if there is none. */
 struct mpq_watermark mpq_watermark_read(const struct mpq_queue *queue,
                                         const struct mpq_segment *segment);
 
-/* Records the current watermark. Returns 0, or the errno of a failed sync. */
+/* Writes the current durable watermark into the segment that contains that position, and syncs the
+ * record if `sync` is set. Returns 0, or the errno of a failed sync. */
 int mpq_watermark_write(struct mpq_queue *queue, bool sync);
 
 #endif

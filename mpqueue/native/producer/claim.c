@@ -3,7 +3,7 @@
  * To claim, a producer holds the header lock, writes CLAIMED frame headers after the tail, and
  * advances the tail with a single store. If it dies before that store, the queue is unchanged.
  * To publish, it changes the frames to READY. It does not wait, acquire locks or check for
- * signals between the two steps. To roll is to move the tail into the next segment.
+ * signals between claiming and publishing. To roll is to move the tail into the next segment.
  *
  * I1. Every frame below the tail has a complete header.
  * I2. Within an epoch, sequence numbers are consecutive and never reused.
@@ -177,16 +177,19 @@ static void touch(struct mpq_segment *segment, uint64_t offset, uint64_t bytes)
                                  memory_order_relaxed);
 }
 
-/* Takes the page fault at the tail before the header lock is acquired. Under the sync and group
- * policies, the last flush has write-protected that page. Under none and interval,
- * mpq_prefault_ahead has already covered all but large claims. */
+/* Touches the pages at the tail before the header lock is acquired, so that no page fault occurs
+ * under the lock. This is needed under the sync and group policies, where each flush write-protects
+ * the tail's page. Under the other policies it is needed only for large claims, because
+ * mpq_prefault_ahead handles the rest. */
 static MPQ_INLINE void prefault_tail(struct mpq_queue *queue, uint64_t bytes, uint32_t count)
 {
     if (!mpq_visible_is_durable(queue) && bytes <= MPQ_PREFAULT_BYTES / 2)
         return;
     const uint64_t position = mpq_tail_position(queue->control);
     struct mpq_segment *active = mpq_segment_mapped(queue, MPQ_POSITION_GEN(position));
-    if (active != NULL) /* Only frame headers are written under the lock. */
+    /* For a single item, touch only the frame header, because the body is written after the lock is
+     * released. */
+    if (active != NULL)
         touch(active, MPQ_POSITION_OFF(position), count == 1 ? MPQ_FRAME_HEADER : bytes);
 }
 
@@ -416,9 +419,10 @@ static void skip_corrupt_segment(struct mpq_queue *queue, struct mpq_tail_snapsh
     atomic_fetch_or(&entry->bytes, MPQ_RING_CORRUPT);
 }
 
-/* The ring can fill up with preallocated segments that are too small for an oversized item
- * (`stuck`). The tail then rolls through them so that they can be reclaimed. Otherwise the put
- * would block until smaller items had filled them. */
+/* Implements mpq_claim. The `stuck` case arises when an item is larger than segment_size, and
+ * preallocated segments that are too small for it have used up max_segments. The tail is then moved
+ * through those empty segments so that they can be reclaimed. Otherwise the put would block until
+ * smaller items had filled them. */
 static MPQ_INLINE mpq_status claim_frames(struct mpq_queue *queue, const struct mpq_item_in *items,
                                           uint32_t count, const struct mpq_lock_wait *wait,
                                           struct mpq_guard *guard, struct mpq_claim *claim,
@@ -436,8 +440,8 @@ static MPQ_INLINE mpq_status claim_frames(struct mpq_queue *queue, const struct 
     claim->enqueued_at = now_ns;
     uint64_t entered[ROLL_MAX + 1];
     uint64_t corrupt = 0;
-    /* Retry once for each segment that must be mapped, and more often if other producers move
-     * the tail. */
+    /* Segments cannot be mapped under the header lock, so the claim is retried after mapping each
+     * one. The limit leaves room for extra retries when other producers move the tail. */
     for (unsigned tries = 0; tries < 2 * ROLL_MAX; tries++) {
         struct mpq_tail_snapshot tail;
         prefault_tail(queue, bytes, count);
@@ -535,8 +539,8 @@ MPQ_NOINLINE void mpq_claim_write(struct mpq_queue *queue, const struct mpq_item
         struct mpq_frame *frame = (void *)(claim->segment->base + offset);
         uint8_t *body = (uint8_t *)frame + MPQ_FRAME_HEADER;
         mpq_prefetch_frame(body + ahead);
-        /* The checksum must cover the stored bytes, because the source may change during the
-         * copy. */
+        /* Compute the checksum from the bytes that are stored in the frame, because another thread
+         * may modify the caller's buffer during the copy. */
         const uint64_t seed = mpq_body_seed(mpq_header_seed(queue->hash_seed, generation, offset),
                                             claim->first_seq + i);
         if (MPQ_LIKELY(item->ext_length == 0)) {

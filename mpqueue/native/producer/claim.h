@@ -12,7 +12,7 @@ enum mpq_need {
     MPQ_NEED_SEGMENT,
     MPQ_NEED_HIGH_WATER_MARK,
     MPQ_NEED_SPACE,
-    MPQ_NEED_DEDUP_WAIT, /* see mpq_dedup_wait */
+    MPQ_NEED_DEDUP_WAIT, /* another put may be writing the same key; call mpq_dedup_wait */
     MPQ_NEED_SMALLER_BATCH /* duplicates were removed from dedup->new_items; retry with the rest */
 };
 
@@ -20,7 +20,7 @@ enum mpq_claim_kind { /* determines which limits apply to a claim */
                       MPQ_CLAIM_PUT, /* a new item; all limits apply */
                       /* a copy of a queued item; only the segment and delayed item limits apply */
                       MPQ_CLAIM_REQUEUE,
-                      /* a copy that frees an old segment; it may use the spare segments */
+                      /* an item moved out of an old segment; it may use the spare segments */
                       MPQ_CLAIM_RELOCATE
 };
 
@@ -35,12 +35,13 @@ struct mpq_claim {
     uint64_t enqueued_at;
     enum mpq_need need; /* the reason for MPQ_AGAIN */
     uint64_t need_generation, need_bytes;
-    bool past_half; /* the next segment should be prepared */
+    bool past_half; /* the segment is over half full, so the next one should be prepared */
 };
 
-/* Returns the maximum number of delayed items. They occupy the ack window, which advances in
- * words of 32 items, so at least one word is reserved for ready items. New puts may use only
- * half of the window, which leaves space for delayed retries. */
+/* Returns the maximum number of delayed items that a claim of this kind may leave in the queue.
+ * Delayed items must not fill the ack window, or ready items could not be delivered. The window
+ * advances in steps of 32 items, so at least 32 places are kept free. New puts may use only half of
+ * the window, which leaves space for delayed retries. */
 static inline uint64_t mpq_max_delayed(uint64_t ack_window, enum mpq_claim_kind kind)
 {
     if (kind == MPQ_CLAIM_PUT)

@@ -183,7 +183,8 @@ static _Atomic uint64_t *bucket_of(const struct mpq_queue *queue, const uint64_t
         queue)[hash[0] & (mpq_dedup_bucket_count(queue->initial_options.key_window) - 1)];
 }
 
-/* These are read before the keys, so the keys of all gaps below `floor` are already invalidated. */
+/* The ack floor, oldest segment and durable watermark, as read before a lookup. Reading them first
+ * guarantees that the key of every gap below `floor` is already marked invalid. */
 struct bounds {
     uint64_t floor, oldest, durable;
 };
@@ -341,9 +342,10 @@ static uint64_t first_key_from(struct mpq_queue *queue, uint64_t seq)
     return low;
 }
 
-/* If a producer reuses the slot concurrently, the position changes and the compare-and-swap
- * fails harmlessly. A key that recovery marked durable stays valid, because a power failure can
- * turn a relocated item into a gap while its copy survives. */
+/* No lock is needed. If a producer reuses the key's slot concurrently, `position` changes and the
+ * compare-and-swap fails harmlessly. A key that recovery marked MPQ_DEDUP_DURABLE is not
+ * invalidated, because a power cut can turn the original frame of a relocated item into a gap while
+ * the item's copy survives. */
 void mpq_dedup_invalidate(struct mpq_queue *queue, uint64_t seq)
 {
     struct mpq_dedup_slot *at = mpq_dedup_slot_at(queue, first_key_from(queue, seq));
@@ -354,9 +356,9 @@ void mpq_dedup_invalidate(struct mpq_queue *queue, uint64_t seq)
 
 /* ---- waiting for an unpublished claim with the same key */
 
-/* Returns the incarnation that has claimed the frame at wait_position, or 0 if the frame is no
- * longer claimed or is unreadable. If that producer has died, sets *dead and turns the claim
- * into gaps. */
+/* Returns the incarnation of the producer that has claimed the frame at wait_position, or 0 if the
+ * frame is no longer claimed or is unreadable. If that producer has died, sets *dead and turns its
+ * claim into gaps. */
 static uint64_t claimant_of(struct mpq_queue *queue, struct mpq_dedup_batch *keyed, bool *dead,
                             mpq_status *status, struct mpq_error *error)
 {
@@ -375,7 +377,8 @@ static uint64_t claimant_of(struct mpq_queue *queue, struct mpq_dedup_batch *key
     } else if (info.code == MPQ_CLAIMED) {
         claimant = MPQ_STATE_INC(info.header.state);
         *dead = mpq_member_is_dead(queue, claimant);
-        /* Mark the gap now. Otherwise recovery could accept both this frame and the new put. */
+        /* Turn the dead producer's claim into gaps before putting the same key again. Otherwise
+         * recovery could accept both frames, which would duplicate the item. */
         if (*dead)
             (void)mpq_mark_claim_as_gap(queue, segment, offset, &info);
     }

@@ -6,24 +6,27 @@
 #include "shm/handle.h"
 #include "producer/claim.h"
 
-/* Looks up the batch's keys under the header lock. Returns MPQ_OK if none of dedup->new_items is
- * a duplicate, and otherwise MPQ_AGAIN with claim->need set. */
+/* Looks up the batch's deduplication keys. The caller holds the header lock. Returns MPQ_OK if none
+ * of dedup->new_items is a duplicate, and otherwise MPQ_AGAIN with claim->need set. */
 mpq_status mpq_dedup_lookup(struct mpq_queue *queue, struct mpq_claim *claim);
 
-/* Inserts the keys of a committed claim before it is published. The caller holds the header
- * lock. */
+/* Adds the deduplication keys of a claim to the table. Call this under the header lock, after
+ * advancing the tail and before publishing the frames. */
 void mpq_dedup_add_claim(struct mpq_queue *queue, const struct mpq_claim *claim);
 
-/* Inserts one key. The caller holds the header lock or has exclusive access to the queue. */
+/* Adds one deduplication key to the table. The caller holds the header lock or has exclusive access
+ * to the queue. */
 void mpq_dedup_append(struct mpq_queue *queue, const uint64_t hash[2], uint64_t seq,
                       uint64_t position);
 
-/* Handles MPQ_NEED_DEDUP_WAIT by mapping the frame that has the same key and, if a live producer
- * is still writing it, sleeping briefly. The caller holds no locks, and retries afterward. */
+/* Waits for another put with the same deduplication key, after a claim has reported
+ * MPQ_NEED_DEDUP_WAIT. Maps that put's frame and sleeps briefly if a live producer is still writing
+ * it. The caller holds no locks, and retries its claim afterward. */
 mpq_status mpq_dedup_wait(struct mpq_queue *queue, struct mpq_dedup_batch *keyed,
                           const struct mpq_call *call, struct mpq_error *error);
 
-/* Invalidates the key of the gap at `seq`, if it has one. Call this before settling the gap. */
+/* Invalidates the deduplication key, if any, of the failed put that left a gap at `seq`, so that
+ * the key can be put again. Call this before settling the gap. */
 void mpq_dedup_invalidate(struct mpq_queue *queue, uint64_t seq);
 void mpq_count_duplicates(struct mpq_queue *queue, const struct mpq_dedup_batch *keyed);
 

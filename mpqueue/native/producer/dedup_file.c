@@ -121,8 +121,8 @@ mpq_status mpq_dedup_save(struct mpq_queue *queue, struct mpq_error *error)
         return MPQ_OK;
     const uint64_t saved = mpq_load(keys->saved),
                    floor = mpq_consumer_record_read(queue->control).floor;
-    /* Include keys that recently left the window unsaved, to clear the stale records in their
-     * slots. */
+    /* Also write the slots of keys that left the window before they were saved. They are written as
+     * zeros, which erases the older records that the file still has in those slots. */
     const uint64_t lookback = queue->initial_options.key_window + MPQ_BATCH_MAX / 2;
     uint64_t count, first, end;
     do { /* Retry if producers may have overwritten slots during the search. */

@@ -65,7 +65,9 @@ static mpq_status attempt_put(struct mpq_queue *queue, const struct mpq_item_in 
                               struct attempt *attempt, struct mpq_error *error)
 {
     struct mpq_guard guard;
-    struct mpq_segment *volatile unlocked = NULL; /* retained while the mutex is released */
+    /* The claim's segment, if the put holds a reference to it in order to copy without
+     * queue->mutex. */
+    struct mpq_segment *volatile unlocked = NULL;
     volatile bool held = true;
     mpq_mutex_lock(&queue->mutex);
     if (MPQ_UNLIKELY(atomic_load_explicit(&queue->closing, memory_order_relaxed) != 0)) {
@@ -158,8 +160,8 @@ static mpq_status attempt_dedup_put(struct mpq_queue *queue, struct mpq_dedup_ba
     return status;
 }
 
-/* Returns MPQ_FLUSH if the caller must call mpq_put_flush, to flush or to prepare the next
- * segment. */
+/* Stores the sequence number and flush ticket of a successful put. Returns MPQ_FLUSH if the caller
+ * must call mpq_put_flush, either to flush or to prepare the next segment, and otherwise MPQ_OK. */
 static mpq_status put_result(const struct attempt *attempt, uint64_t *seq, uint64_t *ticket)
 {
     *seq = attempt->claim.first_seq;
@@ -244,7 +246,8 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
                                                  attempt.claim.need_bytes, call, error);
             is_full = status == MPQ_FULL;
         } else if (status == MPQ_AGAIN && attempt.claim.need == MPQ_NEED_HIGH_WATER_MARK) {
-            /* Verify the tail first, because a corrupt high-water mark would be permanent. */
+            /* The new high-water mark is computed from the tail and can never be lowered, so verify
+             * the tail's checksum first. */
             struct mpq_tail_snapshot tail;
             status =
                 mpq_tail_read_verified(queue->control, &tail)

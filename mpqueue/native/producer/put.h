@@ -1,4 +1,4 @@
-/* put.h - Puts that the core itself makes. */
+/* put.h - The internal put that moves existing items to the tail. */
 #ifndef MPQ_PRODUCER_PUT_H
 #define MPQ_PRODUCER_PUT_H
 

@@ -1,7 +1,7 @@
 /* admin.c - Administrative operations: seal, shut down, repair and destroy.
  *
- * I1. Repair and destroy require exclusive access. They hold the open lock and the whole range of
- *     member bytes, and fail if any other handle has the queue open. */
+ * I1. Repair and destroy require exclusive access. They hold the open lock and lock the byte range
+ *     of all membership locks, so they fail if any other handle has the queue open. */
 #include "queue/admin.h"
 
 #include <errno.h>
@@ -63,7 +63,8 @@ mpq_status mpq_shutdown(struct mpq_queue *queue, bool immediate, const struct mp
         return status;
     if (immediate || mpq_load(queue->shutdown) == MPQ_SHUTDOWN_NONE)
         atomic_store(&queue->shutdown, immediate ? MPQ_SHUTDOWN_IMMEDIATE : MPQ_SHUTDOWN_DRAIN);
-    /* Order the store before the loads of the waiting flags. */
+    /* Make the new shutdown state visible before mpq_wake checks for waiters. Otherwise a thread
+     * that is about to sleep could miss both the state and the wake-up. */
     atomic_thread_fence(memory_order_seq_cst);
     mpq_wake(queue, &queue->control->space_event, &queue->control->space_waiting);
     mpq_wake(queue, &queue->control->items_event, &queue->control->items_waiting);
@@ -111,7 +112,8 @@ static mpq_status fail_attached(struct mpq_queue *queue, const char *action,
     return MPQ_ATTACHED;
 }
 
-/* Opens meta and acquires the open lock and all member bytes, without joining the queue. */
+/* Gains exclusive access to the queue without joining it, by acquiring the open lock and locking
+ * the byte range of all membership locks. Returns MPQ_ATTACHED if any handle is open. */
 static mpq_status acquire_exclusive(struct exclusive *exclusive, const struct mpq_open_args *args,
                                     const struct mpq_call *call, const char *action,
                                     struct mpq_error *error)
@@ -144,8 +146,8 @@ static void release_exclusive(struct exclusive *exclusive)
     mpq_free(exclusive->queue);
 }
 
-/* Saves the acks and the watermark from the control file to the cursor before a repair. If the
- * queue is too corrupt for that, the repair uses the existing cursor. */
+/* Saves the acks and the durable watermark to the cursor file before a repair, by opening and
+ * closing a consumer. If the queue is too corrupt to open, the repair uses the existing cursor. */
 static void persist_acks(const struct mpq_open_args *args, const struct mpq_call *call)
 {
     const struct mpq_call now = {0, call->check, call->arg};
@@ -185,8 +187,8 @@ static mpq_status repair_one(const struct mpq_open_args *args, bool dry_run,
     return status;
 }
 
-/* Repairs the dead-letter queue first. It may be open on its own, and the call must then fail
- * before it changes the main queue. */
+/* The dead-letter queue is repaired before the main queue. A process may have only the dead-letter
+ * queue open, and the call must then fail without having changed the main queue. */
 mpq_status mpq_repair_queue(const char *path, const struct mpq_io *io, bool dry_run,
                             const struct mpq_call *call, struct mpq_repair_report *report,
                             struct mpq_error *error)
@@ -250,12 +252,14 @@ static void remove_directory(mpq_io *io, int dirfd, const char *name,
     (void)io->rmdir(io, dirfd, name);
 }
 
-/* Renaming `meta` to this name is the commit point of a destroy. The holder of that file's open
- * lock removes the other files and then the file itself. If the holder dies, the next destroy or
- * create finishes the job. If it is alive, the creation of a new queue waits for it. */
+/* A destroy takes effect when it renames `meta` to this name. The destroying process, which holds
+ * the open lock on the renamed file, then removes the other files and finally that file. If the
+ * process dies, the next destroy or create removes the remaining files. While the process is alive,
+ * the creation of a new queue waits for it. */
 #define DESTROYED "destroyed"
 
-/* Stores the path of dead/ in `name`. Returns false if it does not exist. */
+/* Stores the path of the dead-letter directory in `name`. Returns false if that directory does not
+ * exist or its path is too long. */
 static bool dead_path(struct mpq_queue *queue, char name[PATH_MAX])
 {
     struct stat now;
@@ -312,7 +316,8 @@ static mpq_status remove_files(struct mpq_queue *queue, struct mpq_error *error)
     return MPQ_OK;
 }
 
-/* Reads a slot of a renamed meta file. Returns MPQ_EMPTY for an unrelated file of the same name. */
+/* Reads a slot from the file `destroyed`, which is the renamed meta file. Returns MPQ_EMPTY if the
+ * file has that name but was not written by mpqueue. */
 static mpq_status read_destroyed(struct mpq_queue *queue, int fd, struct mpq_meta_slot *slot,
                                  struct mpq_error *error)
 {
@@ -386,7 +391,7 @@ static mpq_status destroy(const struct mpq_open_args *args, char semaphore_name[
             status = mpq_fail_errno(error, "%s: cannot sync the directory", args->path);
         else if (status == MPQ_OK)
             status = remove_files(queue, error);
-        /* This fails harmlessly if unrelated files remain. */
+        /* Remove the directory. rmdir fails harmlessly if unrelated files remain. */
         if (status == MPQ_OK)
             (void)queue->io->rmdir(queue->io, AT_FDCWD, args->path);
     }

@@ -87,7 +87,7 @@ static mpq_status open_directory(struct mpq_queue *queue, const struct mpq_open_
     int fd = io->open(io, AT_FDCWD, queue->path, flags, 0);
     if (fd < 0 && errno == ENOENT && args->create) {
         mpq_status status = mpq_options_check(&args->options, error);
-        /* Invalid options must not leave a directory behind. */
+        /* Fail before mkdir, so that invalid options do not leave a directory behind. */
         if (status != MPQ_OK)
             return status;
         const int rc = args->nested ? io->mkdir(io, args->parent_fd, strrchr(queue->path, '/') + 1,
@@ -120,14 +120,15 @@ static mpq_status open_directory(struct mpq_queue *queue, const struct mpq_open_
 struct contents {
     bool allow_foreign;
     bool has_queue_files;
-    char obstacle[NAME_MAX + 1]; /* an entry that prevents creation, or empty */
+    char obstacle[NAME_MAX + 1]; /* name of a file that prevents creating a queue here, or "" */
 };
 
 static int find_obstacle(void *argument, const char *name)
 {
     struct contents *contents = argument;
     const enum mpq_name_kind kind = mpq_name_kind(name);
-    /* A temporary meta file belongs to a concurrent or crashed creation. */
+    /* Ignore entries that do not prevent creating a queue. They include temporary meta files, which
+     * come from another process that is creating the queue or crashed while doing so. */
     if (name[0] == '.' || strcmp(name, "lost+found") == 0 || kind == MPQ_NAME_NEW_META ||
         (kind == MPQ_NAME_FOREIGN && contents->allow_foreign))
         return 0;
@@ -136,7 +137,8 @@ static int find_obstacle(void *argument, const char *name)
     return 0;
 }
 
-/* Lets every user who may use the files use the directory too. Never removes a permission. */
+/* Adds permissions to the queue directory, so that every user whom `file_mode` allows to use the
+ * files can also use the directory. Never removes a permission. */
 static mpq_status share_directory(struct mpq_queue *queue, mode_t file_mode,
                                   struct mpq_error *error)
 {
@@ -164,11 +166,13 @@ static mpq_status create_queue(struct mpq_queue *queue, const struct mpq_open_ar
         status = mpq_destroy_resume(queue, call, old_semaphore, error);
     if (status != MPQ_OK && status != MPQ_EMPTY)
         return status;
-    /* A stray file in dead/ must not stop the consumer from dead-lettering items. */
+    /* Allow unrelated files when creating the dead-letter queue, so that a stray file in dead/ does
+     * not stop the consumer from dead-lettering items. */
     struct contents contents = {.allow_foreign = args->nested};
     if (io->list(io, mpq_dir_fd(queue), find_obstacle, &contents) != 0)
         return mpq_fail_errno(error, "%s: cannot list the directory", queue->path);
-    /* Another process may have created the queue just now, and may even be destroying it. */
+    /* The files that were found are not an obstacle if they belong to a queue that another process
+     * has just created or is destroying. */
     const bool occupied = contents.obstacle[0] != '\0' && !mpq_meta_exists(queue);
     struct stat now;
     if (occupied &&
@@ -240,7 +244,7 @@ static mpq_status sync_acks(struct mpq_queue *queue, struct mpq_error *error)
     if (consumer == NULL)
         return MPQ_OK;
     mpq_status status = mpq_consumer_sync(consumer, error);
-    /* Another thread closed the consumer, which also syncs the acks. */
+    /* It is not an error if another thread closed the consumer, because closing syncs the acks. */
     if (status == MPQ_CLOSED && atomic_load(&queue->closing) == 0)
         status = MPQ_OK;
     mpq_consumer_free(consumer);
@@ -399,7 +403,8 @@ static mpq_status open_and_attach(struct mpq_queue *queue, const struct mpq_open
         if (status == MPQ_EMPTY)
             status = fail_no_queue(queue, "no file `meta`", error);
     }
-    /* Check before attaching, which may run recovery, so that a mismatch changes nothing. */
+    /* Compare the options before attach(), which may run recovery, so that an open with mismatched
+     * options changes nothing. */
     if (status == MPQ_OK)
         status = mpq_options_check_match(queue, args->given, &args->options, error);
     if (status == MPQ_OK)
@@ -408,7 +413,7 @@ static mpq_status open_and_attach(struct mpq_queue *queue, const struct mpq_open
         status =
             mpq_fail(error, MPQ_REMOVED,
                      "%s: the directory was removed while the queue was being opened", queue->path);
-    /* This succeeds only if the directory is still empty. */
+    /* Remove the directory that this failed call created. rmdir does nothing unless it is empty. */
     if (status != MPQ_OK && created_directory)
         (void)queue->io->rmdir(queue->io, AT_FDCWD, queue->path);
     return status;
@@ -480,13 +485,15 @@ static mpq_status last_flush(struct mpq_queue *queue, const struct mpq_call *cal
     return status == MPQ_INTERRUPTED ? MPQ_OK : status;
 }
 
-/* Suppresses MPQ_REMOVED if an earlier call reported it or if the queue was empty. */
+/* Returns the status that mpq_close should report for a flush. MPQ_REMOVED becomes MPQ_OK if an
+ * earlier call already reported the removal, or if the queue had no items to lose. */
 static mpq_status close_status(struct mpq_queue *queue, mpq_status status, bool already_reported)
 {
     return status == MPQ_REMOVED && (already_reported || mpq_depth(queue) == 0) ? MPQ_OK : status;
 }
 
-/* Releases the locks, semaphore and descriptors, which would keep the filesystem busy. */
+/* Releases the membership lock, the semaphore and the descriptors, so that a closed handle does not
+ * prevent unmounting the filesystem. */
 static void release(struct mpq_queue *queue)
 {
     mpq_io *io = queue->io;
@@ -527,7 +534,8 @@ mpq_status mpq_close(struct mpq_queue *queue, const struct mpq_call *call, struc
         mpq_stats_get(queue, &queue->last_stats);
     } else { /* In a forked child, the mutex may be held by a thread of the parent. */
         mpq_mutex_init(&queue->mutex);
-        /* The mapping was not inherited, and its address may have been reused. */
+        /* A forked child does not inherit the mapping that holds the membership lock. Do not unmap
+         * its address, which may now belong to another mapping. */
         queue->member_lock.map = NULL;
     }
     mpq_mutex_lock(&queue->mutex);
@@ -539,8 +547,8 @@ mpq_status mpq_close(struct mpq_queue *queue, const struct mpq_call *call, struc
     if (joined) {
         struct mpq_error local;
         wait_for_calls(queue);
-        /* Also flush the puts that raced with the previous flush or have not yet requested their
-         * own. */
+        /* Flush again for puts in other threads that published after last_flush(), or that have not
+         * called mpq_put_flush yet. */
         const mpq_status flushed =
             mpq_flush_on_close(queue, status == MPQ_OK && error != NULL ? error : &local);
         if (status == MPQ_OK)

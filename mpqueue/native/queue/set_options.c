@@ -80,7 +80,8 @@ mpq_status mpq_options_set(struct mpq_queue *queue, uint32_t given,
         mpq_lock_release(queue);
         mpq_wake(queue, &queue->control->space_event, &queue->control->space_waiting);
         mpq_wake(queue, &queue->control->items_event, &queue->control->items_waiting);
-        /* The new policy also covers the items that the previous one left unsynced. */
+        /* Flush now, so that items put under the previous durability policy also get the guarantee
+         * of the new policy. */
         if ((given & MPQ_GIVEN_DURABILITY) != 0 && set.result.durability != MPQ_DURABILITY_NONE)
             status = mpq_flush(queue, call, error);
     }

@@ -1,5 +1,7 @@
 /* stats.c - Collect a snapshot of the queue's statistics from the control file and the
- * directory. */
+ * directory.
+ *
+ * I1. The consumer record is read before the tail, so a race can only overestimate the depth. */
 #include <string.h>
 
 #include "shm/control.h"
@@ -99,8 +101,9 @@ static uint64_t ready_since(const struct mpq_queue *queue, const struct mpq_segm
     return due > queue->io->wall_ns(queue->io) ? 0 : due;
 }
 
-/* Returns ready_since() for the first item from the floor on that is neither settled nor delayed.
- * `has_in_place_delays` says that a live consumer is delaying some items in memory. */
+/* Finds the first item from `position` on that is neither settled nor delayed, and returns the time
+ * at which it became ready, or 0 if there is no such item. `has_in_place_delays` is set if a live
+ * consumer is delaying some items in memory. */
 static uint64_t oldest_ready(struct mpq_queue *queue, uint64_t position, uint64_t seq,
                              bool has_in_place_delays)
 {
@@ -142,7 +145,7 @@ static uint64_t oldest_age(struct mpq_queue *queue, uint64_t position, uint64_t 
     return since != 0 && now > since ? now - since : 0;
 }
 
-/* Adds the consumer's gauges only if it is alive, because a dead consumer leaves stale values. */
+/* Adds the consumer's gauges to `stats`, unless the consumer has died and left stale values. */
 static void add_consumer(struct mpq_queue *queue, const struct mpq_consumer_snapshot *consumer,
                          struct mpq_stats *stats)
 {
@@ -195,8 +198,8 @@ static void fill(struct mpq_queue *queue, struct mpq_stats *stats)
     stats->scheduled_items += difference(tail.scheduled, consumer.scheduled + consumer.due);
     stats->scheduled_items = mpq_min64(stats->depth, stats->scheduled_items);
     stats->ready_items = difference(stats->depth, stats->reserved_items + stats->scheduled_items);
-    /* Settled items cannot be lost, so cap at the depth. The result is exact if acks are in
-     * order. */
+    /* Count only unsettled items as unsynced, by limiting the count to the depth. The result is
+     * exact if items are acked in order. */
     stats->unsynced_items =
         mpq_min64(stats->depth, difference(tail.items, mpq_load(control->durable_items)));
     stats->unsynced_bytes =
@@ -256,7 +259,7 @@ void mpq_stats_get(struct mpq_queue *queue, struct mpq_stats *stats)
         MPQ_GUARD_DISARM(&guard);
     }
     const uint64_t disk_bytes = mpq_disk_bytes(queue);
-    if (disk_bytes != 0) /* Otherwise keep the estimate from the control file. */
+    if (disk_bytes != 0) /* If measuring failed, keep the estimate from the control file. */
         stats->disk_bytes = disk_bytes;
     mpq_exit(queue);
 }

@@ -161,10 +161,12 @@ void mpq_control_unmap(struct mpq_queue *queue)
 _Static_assert(offsetof(struct mpq_consumer_record, check) == 8 * (CONSUMER_WORDS - 1),
                "check follows the record's words");
 
-/* These loops run on every claim and ack, and their overhead would cost as much as their work. */
+/* Unrolls the loops over a record's words. They run on every claim and ack, where the loop overhead
+ * would cost as much as the loop body. */
 #define UNROLLED _Pragma("GCC unroll 16")
 
-/* Every multiplier is odd, so any single-bit error changes the sum. */
+/* Returns a weighted sum of the words. Every weight is odd, so any single-bit error changes the
+ * sum. */
 static inline uint64_t record_checksum(const uint64_t *words, unsigned count)
 {
     uint64_t sum = MPQ_SEED_OFFSET;
@@ -245,7 +247,8 @@ mpq_status mpq_check_control_identity(struct mpq_queue *queue, struct mpq_error 
     if (MPQ_LIKELY(queue->control == NULL || (queue->control->identity_hash == queue->identity &&
                                               queue->control->magic == MPQ_CONTROL_MAGIC)))
         return MPQ_OK;
-    if (mpq_load(queue->control_truncated) != 0) /* The read above may have faulted. */
+    /* Check again, because reading the control file above may have triggered the SIGBUS handler. */
+    if (mpq_load(queue->control_truncated) != 0)
         return mpq_fail_truncated(queue, error);
     return mpq_fail_overwritten(queue, error);
 }
@@ -261,7 +264,8 @@ mpq_status mpq_check_control(struct mpq_queue *queue, struct mpq_error *error)
 
 mpq_status mpq_fail_overwritten(struct mpq_queue *queue, struct mpq_error *error)
 {
-    /* Stops claims until an exclusive open rebuilds control. */
+    /* Make all puts fail until every process has closed the queue and the next open has rebuilt the
+     * control file. */
     mpq_store(queue->control->fault, 1);
     return mpq_fail(error, MPQ_INTERNAL,
                     "%s: the control file was overwritten while the queue was open; close the "
@@ -285,7 +289,8 @@ void mpq_tail_write(struct mpq_control *control, const struct mpq_tail_snapshot 
     uint64_t select = mpq_load(control->tail_select);
     uint64_t words[TAIL_WORDS] = {now->position, now->next_seq,  now->items,
                                   now->bytes,    now->scheduled, 0};
-    /* Order the previous selector store before the stores below. */
+    /* Make the previous update of tail_select visible before overwriting the inactive half, so that
+     * a reader that is still reading that half retries. */
     atomic_thread_fence(memory_order_release);
     store_half(&control->tail[(select + 1) & 1].position, words, TAIL_WORDS);
     /* SYNC tail: this store commits the claim */

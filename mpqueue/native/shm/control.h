@@ -48,8 +48,9 @@ mpq_status mpq_fail_overwritten(struct mpq_queue *queue, struct mpq_error *error
 /* Commits a new tail. The caller holds the header lock or has exclusive access to the queue. */
 void mpq_tail_write(struct mpq_control *control, const struct mpq_tail_snapshot *now);
 
-/* Returns the end of the sequence numbers issued before `next_seq`. This is `next_seq` itself,
- * except at the start of an epoch, where recovery skips a range of numbers. */
+/* Returns one more than the last sequence number that was issued before `next_seq`. The result is
+ * normally `next_seq` itself. It is lower at the start of an epoch, because recovery skips a range
+ * of numbers. */
 static inline uint64_t mpq_issued_seq_end(const struct mpq_control *control, uint64_t next_seq)
 {
     return next_seq == mpq_load(control->epoch_first_seq) ? mpq_load(control->epoch_previous_seq)
@@ -67,7 +68,8 @@ bool mpq_record_is_valid(const uint64_t *words, unsigned count);
 
 uint64_t mpq_dedup_table_bytes(const struct mpq_options *options);
 
-/* Returns the smallest power of two greater than `window`, or 0 if deduplication is off. */
+/* Returns the number of hash buckets in the deduplication table: the smallest power of two greater
+ * than `window`, or 0 if deduplication is off. */
 static inline uint64_t mpq_dedup_bucket_count(uint32_t window)
 {
     return window == 0 ? 0 : 1ULL << (64 - __builtin_clzll(window));

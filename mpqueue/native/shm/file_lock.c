@@ -4,7 +4,8 @@
  * alive, so a stray close() cannot release the lock and a forked child does not inherit it.
  * Where that does not work, a descriptor stays open instead. This is called a weak lock.
  *
- * I1. A lock is reported as acquired only after a second description has seen it held. */
+ * I1. A lock is reported as acquired only after a test through a second open file description has
+ *     confirmed that the lock is held. */
 #include "shm/file_lock.h"
 
 #include <errno.h>
@@ -24,8 +25,8 @@ static int close_and_fail(mpq_io *io, int fd, int os_errno)
     return -1;
 }
 
-/* Locks a range through a new description of meta. Returns 0 with *fd open, 1 if the range is
- * already locked, or -1 with errno set. */
+/* Opens the meta file again and locks a byte range through the new descriptor. Returns 0 with *fd
+ * open, 1 if the range is already locked, or -1 with errno set. */
 static int open_and_lock(struct mpq_queue *queue, uint64_t offset, uint64_t bytes, int *fd)
 {
     mpq_io *io = queue->io;

@@ -7,19 +7,19 @@
 
 struct mpq_file_lock { /* The lock is held for as long as `map` or `file` exists. */
     void *map;
-    struct mpq_descriptor file; /* open only where a mapping does not keep the lock */
+    struct mpq_descriptor file; /* used only on filesystems where `map` cannot hold the lock */
 };
 
 #define MPQ_NO_FILE_LOCK ((struct mpq_file_lock){.file.number = -1})
 
-/* Returns 0 if the lock was acquired, 1 if it is already held, or -1 with errno set. ESTALE
- * means that the meta file was replaced. */
+/* Tries to lock a byte range of the meta file without waiting. Returns 0 on success, 1 if the range
+ * is already locked, or -1 with errno set. ESTALE means that the meta file was replaced. */
 int mpq_file_lock_try(struct mpq_queue *queue, uint64_t offset, uint64_t bytes,
                       struct mpq_file_lock *file_lock);
 void mpq_file_lock_release(struct mpq_queue *queue, struct mpq_file_lock *file_lock);
 
-/* Polls for the lock on one byte until the call's deadline. Returns MPQ_CLOSED if the handle
- * starts closing. `lock_name` is used in error messages. */
+/* Locks one byte of the meta file, retrying until the call's deadline. Returns MPQ_CLOSED if the
+ * handle starts closing. `lock_name` is used in error messages. */
 mpq_status mpq_file_lock_acquire(struct mpq_queue *queue, uint64_t offset,
                                  const struct mpq_call *call, struct mpq_file_lock *file_lock,
                                  const char *lock_name, struct mpq_error *error);

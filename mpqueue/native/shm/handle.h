@@ -22,24 +22,32 @@
 #include "shm/file_lock.h"
 #include "shm/mapping.h"
 
-#define MPQ_MAX_MAPPINGS 256u /* size of the mapping table, indexed by generation modulo this */
+/* The size of mpq_queue.maps. A segment's index is its generation modulo this value. */
+#define MPQ_MAX_MAPPINGS 256u
 
 struct mpq_flush_timer { /* see flush_timer.c; guarded by queue->mutex */
     pthread_t thread;
-    uint64_t ticket; /* the flush that covers all items left to the timer */
-    _Atomic uint32_t disabled; /* futex word; the handle is closing or the process is exiting */
+    uint64_t ticket; /* the timer runs until the flush with this number has completed */
+    /* Set when the handle is closing or the process is exiting. The timer thread also sleeps on
+     * this word as a futex. */
+    _Atomic uint32_t disabled;
     bool running, joinable;
-    bool failed; /* the thread's flush poisoned the queue; read only after joining it */
+    /* Set if a flush by the timer thread failed. Read this only after joining the thread. */
+    bool failed;
 };
 
-struct mpq_fork_page { /* The kernel zeroes this page in a forked child. */
+/* State that a forked child must not inherit. The kernel zeroes this page in the child. */
+struct mpq_fork_page {
     _Atomic uint64_t incarnation; /* 0 until the handle has joined the queue in this process */
     _Atomic uint64_t joining;
-    _Atomic bool flushed; /* this process ran or waited for a flush, so close syncs the watermark */
+    /* Set once this process has run or waited for a flush. Closing the handle then syncs the
+     * durable watermark record. */
+    _Atomic bool flushed;
     struct mpq_flush_timer timer;
 };
 
-/* The only calls from a lower layer to a higher one. queue/open.c implements them. */
+/* Callbacks through which the lower layers call the higher layers, which they may not call
+ * directly. queue/open.c implements them. */
 struct mpq_callbacks {
     /* Makes the acks of this handle's consumer durable, if the handle has a consumer. */
     mpq_status (*sync_acks)(struct mpq_queue *queue, struct mpq_error *error);
@@ -55,12 +63,14 @@ struct mpq_queue {
     const struct mpq_callbacks *callbacks;
     char *path;
     struct mpq_descriptor directory; /* access this through mpq_dir_fd() */
-    struct mpq_descriptor meta_file; /* use mpq_meta_fd; holds no lock, so it can probe all locks */
+    /* Access this through mpq_meta_fd(). No lock is ever taken through this descriptor, so it can
+     * be used to test any lock, including those of this handle. */
+    struct mpq_descriptor meta_file;
     uint64_t meta_inode, meta_device;
     uint8_t uuid[16]; /* the UUID in the file headers, which a backup shares with its source */
     uint8_t own_uuid[16];
     uint32_t previous_uuid_count;
-    struct mpq_previous_uuid previous_uuids[MPQ_MAX_PREVIOUS_UUIDS]; /* identities before backups */
+    struct mpq_previous_uuid previous_uuids[MPQ_MAX_PREVIOUS_UUIDS]; /* see struct mpq_meta_slot */
     uint64_t hash_seed;
     char semaphore_name[48];
     void *semaphore; /* NULL if the handle waits on a futex instead */
@@ -78,7 +88,9 @@ struct mpq_queue {
     uint32_t window_words;
     uint64_t window_mask; /* ack_window - 1 where that is a power of two, else 0 */
     uint64_t segment_size;
-    struct mpq_options initial_options; /* read at open; control has the current mutable options */
+    /* The options at the time of opening. For options that can change, the control file has the
+     * current values. */
+    struct mpq_options initial_options;
 
     struct mpq_fork_page *fork;
     uint64_t incarnation;
@@ -89,20 +101,23 @@ struct mpq_queue {
 
     struct mpq_mutex mutex;
     pthread_mutex_t flush_mutex;
-    struct mpq_member_bytes *member_bytes; /* see mpq_members_snapshot_bytes; uses flush_mutex */
+    /* The members' byte counts at the start of the current flush. Protected by flush_mutex. */
+    struct mpq_member_bytes *member_bytes;
     struct mpq_segment *maps[MPQ_MAX_MAPPINGS];
     struct mpq_consumer *consumer;
-    /* set under `mutex`; prevents a new consumer from registering */
+    /* Set under `mutex` when mpq_close begins. No consumer can be opened afterward. */
     _Atomic uint32_t close_started;
     _Atomic uint32_t close_finished;
     _Atomic uint32_t closing;
     _Atomic uint32_t shutdown; /* enum mpq_shutdown_mode; affects only this handle */
-    /* 0 until close has flushed, then 1 + errno (1 = success) */
+    /* The result of the final flush in mpq_close: 0 until that flush ends, then 1 for success or 1
+     * + errno for failure. */
     _Atomic uint32_t close_flush_result;
     _Atomic uint32_t removed; /* queue files were deleted or replaced, so claims fail */
-    _Atomic uint32_t control_truncated; /* part of control is a replacement mapping; see sigbus.c */
+    _Atomic uint32_t control_truncated; /* set if the control file was truncated; see sigbus.c */
     _Atomic uint32_t active_calls; /* number of blocking calls in progress */
-    _Atomic uint32_t lock_contentions; /* times the header lock was busy since the last yield */
+    /* How often the header lock was busy since the last sched_yield(). */
+    _Atomic uint32_t lock_contentions;
     bool published; /* this handle has put items, which close may have to flush */
     uint64_t last_put_ticket; /* flush ticket of the latest put; protected by `mutex` */
     uint64_t stamp_ns, stamp_ticks; /* cached wall clock time, and the CPU counter at that time */
@@ -133,14 +148,15 @@ static inline bool mpq_forked(const struct mpq_queue *queue)
     return MPQ_UNLIKELY(mpq_load(queue->fork->incarnation) == 0);
 }
 
-/* These return a verified descriptor, reopened if other code closed it. If that is impossible they
- * return -1, so the system call that receives the result fails with EBADF. */
+/* These functions return a descriptor of the directory, the meta file or the given file. They
+ * reopen the file if other code has closed the descriptor. If reopening fails they return -1, so
+ * the system call that receives the result fails with EBADF. */
 int mpq_dir_fd(struct mpq_queue *queue);
 int mpq_meta_fd(struct mpq_queue *queue);
 int mpq_file_fd(struct mpq_queue *queue, struct mpq_descriptor *file, const char *name);
 
-/* Asserts that the caller holds queue->mutex. Recovery does not need it, because no other thread
- * can use a handle that has not joined yet. */
+/* Asserts that the caller holds queue->mutex, or that the handle has not joined the queue yet.
+ * Until then, which includes recovery, no other thread can use the handle. */
 #define MPQ_ASSERT_QUEUE_LOCKED(queue)                                                             \
     assert(MPQ_MUTEX_OWNED(&(queue)->mutex) || (queue)->incarnation == 0)
 

@@ -92,8 +92,8 @@ void mpq_lock_release(struct mpq_queue *queue)
     uint64_t mine = queue->incarnation << 1;
     if (mpq_guard_top != NULL)
         mpq_guard_top->locked = NULL;
-    /* SYNC owner: this release pairs with the acquire in swap_owner. Unlike a store,
-     * compare-and-swap cannot overwrite another owner. */
+    /* SYNC owner: this release pairs with the acquire in swap_owner. Compare-and-swap is used
+     * because a plain store would also unlock a lock that another member had taken over. */
     if (atomic_compare_exchange_strong(&control->owner, &mine, 0))
         return;
     mine = queue->incarnation << 1 | 1;
@@ -188,9 +188,10 @@ static bool set_or_match(_Atomic uint64_t *word, uint64_t mine)
     return atomic_compare_exchange_strong(word, &found, mine) || found == mine;
 }
 
-/* Returns false if the other members use a different semaphore. Only a member whose device
- * matches may record the inode, so the pair stays consistent if a process dies between the two
- * stores. */
+/* Records the device and inode of this handle's semaphore in the control file, unless another
+ * member has done so. Returns false if the recorded semaphore is a different one. Only a member
+ * whose device matches may record the inode, so the two values stay consistent if a process dies
+ * between the two stores. */
 static bool semaphore_is_shared(struct mpq_queue *queue)
 {
     struct mpq_control *control = queue->control;

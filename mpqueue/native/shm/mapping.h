@@ -13,9 +13,11 @@ struct mpq_segment {
     uint8_t *base;
     uint64_t generation;
     uint64_t bytes;
-    uint64_t inode, device; /* identify the file, so that its mapping can be reused along with it */
+    uint64_t inode, device; /* identify the file, so that a reused file can keep its mapping */
     _Atomic uint32_t references;
-    bool flushed_before; /* if false, the next flush redirties its range and the header pages */
+    /* Set after the first flush through this mapping. That flush marks its pages dirty again, in
+     * case an earlier write of them failed. */
+    bool flushed_before;
     uint64_t read_ahead; /* offset up to which pages were faulted in for reading */
     uint64_t epoch; /* cached from the roll record; 0 until it is first needed */
     uint64_t prefaulted[MPQ_PREFAULT_MAX_CHUNKS / 64]; /* one bit per prefaulted chunk */

@@ -7,7 +7,7 @@
  * I2. Once its byte is unlocked, a member can no longer write to shared memory.
  * I3. Other members only test the lock. They never acquire it.
  * I4. If the test fails with an error, the member is assumed to be alive.
- * I5. A member counts its bytes only after it has published them. */
+ * I5. A member adds to its enqueued_bytes counter only after it has published the frames. */
 #include "shm/member.h"
 
 #include <errno.h>
@@ -38,8 +38,9 @@ int64_t mpq_member_pid(struct mpq_queue *queue, uint64_t incarnation)
     return member == NULL ? -1 : (int64_t)mpq_load(member->pid);
 }
 
-/* A stray close() can release a weak lock, so /proc is checked as well before its owner is
- * declared dead. */
+/* Returns true if the member has a weak lock and /proc shows that its process is still running. A
+ * stray close() can release a weak lock (see file_lock.c), so the missing lock alone does not prove
+ * that the member has died. */
 static bool weak_but_alive(struct mpq_queue *queue, uint64_t incarnation)
 {
     struct mpq_member *member = member_find(queue, incarnation);
@@ -56,7 +57,7 @@ bool mpq_member_is_dead(struct mpq_queue *queue, uint64_t incarnation)
 {
     mpq_io *io = queue->io;
     if (incarnation == queue->incarnation)
-        return false; /* another thread of this process */
+        return false; /* The member is the caller's own handle. */
     if (incarnation == 0 || incarnation > MPQ_INCARNATION_MAX ||
         incarnation > mpq_load(queue->control->next_incarnation))
         return true; /* This incarnation was never assigned, so the value is corrupt. */
@@ -107,8 +108,9 @@ struct mpq_member_bytes {
     uint64_t incarnation, bytes;
 };
 
-/* By I5, a flush covers all bytes that were counted before it read the tail. Member entries are
- * allocated in order, so the first free entry ends the table. */
+/* Saves each member's enqueued_bytes at the start of a flush. Those bytes are already published
+ * (I5), so the flush will cover them. Member entries are allocated in order, so the loop stops at
+ * the first free entry. */
 void mpq_members_snapshot_bytes(struct mpq_queue *queue)
 {
     mpq_io *io = queue->io;
@@ -233,8 +235,9 @@ void mpq_leave(struct mpq_queue *queue)
     mpq_file_lock_release(queue, &queue->member_lock);
 }
 
-/* A forked child holds no lock until it joins. In the meantime another process may have opened
- * the queue exclusively and rebuilt the control file, which leaves the child's mapping stale. */
+/* Fails if the control file is no longer the one that this handle has mapped. A forked child holds
+ * no lock until it joins, so in the meantime another process may have found the queue unused and
+ * rebuilt the control file. */
 static mpq_status check_same_control(struct mpq_queue *queue, struct mpq_error *error)
 {
     struct stat now;
@@ -272,7 +275,8 @@ static uint32_t adjust_thread_calls(const struct mpq_queue *queue, int change)
     return thread_calls[at].calls += (uint32_t)change;
 }
 
-/* Joins a forked child as a new member. Acquires the open lock. */
+/* Makes a forked child join the queue as a new member, and resets the state that the child
+ * inherited. Takes and releases the open lock. */
 static mpq_status rejoin(struct mpq_queue *queue, const struct mpq_call *call,
                          struct mpq_error *error)
 {
@@ -292,7 +296,8 @@ static mpq_status rejoin(struct mpq_queue *queue, const struct mpq_call *call,
         atomic_store(&queue->fork->joining, 0);
         return MPQ_OK;
     }
-    /* The parent's mutexes may have been held by a thread that does not exist here. */
+    /* Reset the mutexes, because another thread of the parent may have held them during the
+     * fork. */
     mpq_mutex_init(&queue->mutex);
     pthread_mutex_init(&queue->flush_mutex, NULL);
     mpq_store(queue->active_calls, adjust_thread_calls(queue, 0));
@@ -312,8 +317,9 @@ static mpq_status rejoin(struct mpq_queue *queue, const struct mpq_call *call,
     if (status == MPQ_OK) {
         status = check_same_control(queue, error);
         if (status == MPQ_OK) {
-            /* A process that opened the queue exclusively after the fork may have replaced the
-             * semaphore. Check before joining, which lets other threads use the handle. */
+            /* After the fork, another process may have found the queue unused and replaced the
+             * semaphore. Verify the semaphore before mpq_join, because other threads can use the
+             * handle as soon as it has joined. */
             mpq_semaphore_verify(queue);
             status = mpq_join(queue, error);
         }
@@ -391,7 +397,7 @@ mpq_status mpq_call_check(struct mpq_queue *queue, const struct mpq_call *call,
         return MPQ_OK;
     mpq_status status = mpq_enter(queue, call, error);
     if (status == MPQ_OK)
-        mpq_exit(queue); /* This call was already counted before the fork. */
+        mpq_exit(queue); /* Undo mpq_enter's increment; active_calls already includes this call. */
     return status;
 }
 

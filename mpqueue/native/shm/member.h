@@ -4,37 +4,42 @@
 
 #include "include/mpq.h"
 
-/* Returns true only if the member has certainly closed its handle or died. That result is final. */
+/* Returns true only if the member has certainly closed its handle or died. A member that was
+ * reported dead never becomes alive again. */
 bool mpq_member_is_dead(struct mpq_queue *queue, uint64_t incarnation);
 
-/* Assigns the handle an incarnation and locks its byte. The caller holds the open lock. */
+/* Makes the handle a member of the queue: assigns it an incarnation and takes the file lock that
+ * shows it is alive. The caller holds the open lock. */
 mpq_status mpq_join(struct mpq_queue *queue, struct mpq_error *error);
 void mpq_leave(struct mpq_queue *queue);
 
 /* Empties the member table. The caller has exclusive access, so all entries are stale. */
 void mpq_members_clear(struct mpq_queue *queue);
 
-/* These maintain each member's unsynced_bytes statistic. A flush calls the first before it reads
- * the tail, and the second after it succeeds. */
+/* These functions maintain each member's unsynced_bytes statistic. A flush calls
+ * mpq_members_snapshot_bytes before it reads the tail, and mpq_members_flushed after it
+ * succeeds. */
 void mpq_members_snapshot_bytes(struct mpq_queue *queue);
 void mpq_members_flushed(struct mpq_queue *queue);
 
-/* Sums the `full` and `dropped_items` counters of current and former members, for the cursor. */
+/* Sums the `full` and `dropped_items` counters of current and former members, so that the totals
+ * can be saved in the cursor file. */
 void mpq_members_sum(struct mpq_queue *queue, uint64_t *full, uint64_t *dropped);
 
 /* Returns the member's process id, or -1 if it is unknown. */
 int64_t mpq_member_pid(struct mpq_queue *queue, uint64_t incarnation);
 
-/* Begins a blocking call, rejoining first after a fork. Fails if the handle is closed. After
- * success, the caller must call mpq_exit. */
+/* Registers a call in progress, so that mpq_close waits for it. In a forked child, first joins the
+ * queue. Fails if the handle is closed. After success, the caller must call mpq_exit. */
 mpq_status mpq_enter(struct mpq_queue *queue, const struct mpq_call *call, struct mpq_error *error);
 
 /* Like mpq_enter, but also succeeds if control was truncated, so that resources can be released. */
 mpq_status mpq_enter_for_close(struct mpq_queue *queue, const struct mpq_call *call,
                                struct mpq_error *error);
 
-/* Runs call->check during a wait. If that runs a signal handler that forks, the child joins as a
- * new member and continues the call. */
+/* Runs the call->check callback during a wait, and returns MPQ_INTERRUPTED if the callback asks to
+ * stop. The callback may run a signal handler that forks. The child then joins as a new member and
+ * continues the call. */
 mpq_status mpq_call_check(struct mpq_queue *queue, const struct mpq_call *call,
                           struct mpq_error *error);
 void mpq_exit(struct mpq_queue *queue);

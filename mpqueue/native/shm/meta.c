@@ -19,8 +19,9 @@
 #include "shm/handle.h"
 #include "shm/wait.h"
 
-/* Out-of-range values count as corruption even if the checksum matches. Slots of other format
- * versions pass, so that the caller can report the version. */
+/* Returns false if a field is out of range, which counts as corruption even if the checksum
+ * matches. A slot of another format version is accepted, so that the caller can report the
+ * unsupported version instead. */
 static bool is_plausible(const struct mpq_meta_slot *slot)
 {
     struct mpq_error ignored;
@@ -93,8 +94,9 @@ static int write_slots(struct mpq_queue *queue, int fd, struct mpq_meta_slot *me
     return 0;
 }
 
-/* cp overwrites meta and cannot preserve its ctime. rsync skips an unchanged meta, but gives
- * control a new inode. */
+/* The stamp combines the meta file's ctime with the control file's inode, so that it detects both
+ * common ways to restore a queue. cp overwrites meta, which changes its ctime. rsync may skip an
+ * unchanged meta, but gives the control file a new inode. */
 uint64_t mpq_files_stamp(struct mpq_queue *queue)
 {
     if (queue->io->ctime_ns == NULL)
@@ -106,7 +108,9 @@ uint64_t mpq_files_stamp(struct mpq_queue *queue)
 mpq_status mpq_meta_write(struct mpq_queue *queue, struct mpq_meta_slot *meta,
                           struct mpq_error *error)
 {
-    if (queue->control != NULL) /* A kill during the write must not look like a restore. */
+    /* The write changes meta's ctime. Clear the stamp first, so that if this process is killed, the
+     * next open does not conclude that the files were restored from a copy. */
+    if (queue->control != NULL)
         mpq_store(queue->control->files_stamp, 0);
     if (write_slots(queue, mpq_meta_fd(queue), meta) == 0) {
         if (queue->control != NULL)
@@ -180,8 +184,8 @@ mpq_status mpq_meta_create(struct mpq_queue *queue, const struct mpq_options *op
         return mpq_fail_errno(error, "%s: cannot create a queue in this directory", queue->path);
     struct stat now;
     mpq_status status = MPQ_OK;
-    /* If several processes create the queue at once, the first link() wins. The winner's open
-     * removes the other temporary files. */
+    /* If several processes create the queue at once, only the first link() succeeds, and all of
+     * them use that meta file. Opening the queue removes any leftover temporary files. */
     if (io->chmod(io, fd, options->file_mode) != 0 || io->fstat(io, fd, &now) != 0 ||
         io->allocate(io, fd, 2 * MPQ_PAGE) != 0) {
         status = mpq_fail_errno(error, "%s: cannot allocate meta", queue->path);
@@ -227,9 +231,9 @@ void mpq_poison(struct mpq_queue *queue, int failed_errno, uint32_t stage)
     mpq_wake_flush_waiters(queue);
     mpq_wake(queue, &control->space_event, &control->space_waiting);
     mpq_wake(queue, &control->items_event, &control->items_waiting);
-    /* This write may fail too, since the disk is failing. Recovery is then triggered by the flag
-     * in control or, after a reboot, by the changed boot id. The wait is limited so that the
-     * caller can report its error promptly. */
+    /* Also record the failure in the meta file. If that write fails too, recovery is still
+     * triggered by poison_errno in the control file or, after a reboot, by the changed boot id. The
+     * wait for the meta lock is limited so that the caller can report its error promptly. */
     struct poison poison = {latch, stage};
     struct mpq_call call = {queue->io->monotonic_ns(queue->io) + 1000 * MPQ_MS, NULL, NULL};
     (void)mpq_meta_update(queue, set_poison, &poison, &call, NULL);
@@ -283,7 +287,8 @@ mpq_status mpq_sync_parent(struct mpq_queue *queue, struct mpq_error *error)
     mpq_io *io = queue->io;
     mpq_status status = MPQ_OK;
     int parent = io->open(io, mpq_dir_fd(queue), "..", O_RDONLY | O_DIRECTORY, 0);
-    /* The parent may belong to another user. Assume that the queue's creator synced it. */
+    /* The parent directory may be unreadable because it belongs to another user. In that case,
+     * assume that the queue's creator has synced it. */
     if (parent < 0)
         return MPQ_OK;
     if (io->sync(io, parent) != 0)

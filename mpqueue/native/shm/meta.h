@@ -6,7 +6,7 @@
 #include "base/io.h"
 
 #define MPQ_SEQ_BLOCK (1ULL << 20)
-#define MPQ_SEQ_MAX (UINT64_MAX / 4) /* a larger value is corrupt even if its checksum matches */
+#define MPQ_SEQ_MAX (UINT64_MAX / 4) /* a higher sequence number is always treated as corrupt */
 
 /* Fails with MPQ_FORMAT because the file `name` has the unsupported format `version`. */
 mpq_status mpq_fail_version(const struct mpq_queue *queue, const char *name, uint32_t version,
@@ -14,7 +14,8 @@ mpq_status mpq_fail_version(const struct mpq_queue *queue, const char *name, uin
 mpq_status mpq_meta_read(struct mpq_queue *queue, struct mpq_meta_slot *meta,
                          struct mpq_error *error);
 
-/* Returns a value that changes when meta is overwritten or control is replaced, 0 if unknown. */
+/* Returns a fingerprint that is used to detect files restored from a copy, or 0 if it cannot be
+ * computed. It changes when the meta file is written or the control file is replaced. */
 uint64_t mpq_files_stamp(struct mpq_queue *queue);
 
 /* Writes and syncs both slots. The caller holds MPQ_BYTE_META or has exclusive access. */
@@ -38,8 +39,9 @@ mpq_status mpq_meta_create(struct mpq_queue *queue, const struct mpq_options *op
 void mpq_poison(struct mpq_queue *queue, int failed_errno, uint32_t stage);
 mpq_status mpq_fail_poisoned(struct mpq_queue *queue, struct mpq_error *error);
 
-/* Durably raises seq_mark and generation_mark to at least the given values. Callers raise them
- * in large steps, so that meta is rarely written. */
+/* Durably raises meta's upper bounds on sequence numbers (seq_mark) and segment generations
+ * (generation_mark) to at least the given values. Callers raise them in large steps, so that the
+ * meta file is rarely written. */
 mpq_status mpq_raise_high_water_marks(struct mpq_queue *queue, uint64_t seq, uint64_t generation,
                                       const struct mpq_call *call, struct mpq_error *error);
 

@@ -4,7 +4,8 @@
 
 #include "include/mpq.h"
 
-/* MPQ_MISMATCH if the queue lacks the requested codec, durability or deduplication. */
+/* Compares the options that the caller specified with those of an existing queue. Returns
+ * MPQ_MISMATCH if the queue has a different codec, weaker durability or a smaller key_window. */
 mpq_status mpq_options_check_match(struct mpq_queue *queue, uint32_t given,
                                    const struct mpq_options *wanted, struct mpq_error *error);
 

@@ -54,7 +54,7 @@ enum entry_state { ENTRY_FREE, ENTRY_FILLING, ENTRY_FULL };
  * Entries are never reused, because another library may have saved one as its previous handler. */
 static struct entry {
     _Atomic int state;
-    struct sigaction outer; /* written once, before the entry is installed */
+    struct sigaction outer; /* the replaced handler; written once, before ours is installed */
 } entries[ENTRIES];
 
 static struct region *region_new(void)
@@ -92,7 +92,8 @@ void mpq_guard_unregister(struct mpq_queue *queue)
             atomic_store(&region->base, 0);
 }
 
-/* Zeroed memory represents an empty queue, except for the fields that are set here. */
+/* Initializes the zeroed memory that has replaced a truncated control mapping, so that it looks
+ * like an empty queue. Zero is a valid value for all fields that are not set here. */
 static void init_replacement(struct mpq_queue *queue)
 {
     struct mpq_control *control = queue->control;
@@ -123,8 +124,8 @@ static bool replace_truncated_pages(uintptr_t address)
     return false;
 }
 
-/* Lets the signal terminate the process. A fault needs no raise(), because it recurs when the
- * handler returns. */
+/* Lets the signal terminate the process. If a memory fault caused the signal, raise() is not
+ * needed, because the faulting instruction runs again when the handler returns. */
 static void take_default_action(int signal_number, bool fault)
 {
     signal(signal_number, SIG_DFL);
@@ -132,9 +133,10 @@ static void take_default_action(int signal_number, bool fault)
         raise(signal_number);
 }
 
-/* Detects handlers that chain to each other in a cycle, before the stack overflows. Each entry
- * chains at most once per signal, so a depth above ENTRIES indicates a cycle. A handler that
- * exits by longjmp leaves this state set, so the depth grows only when the stack is also deeper. */
+/* State for detecting signal handlers that call each other in a cycle, before the stack overflows.
+ * Each of our handlers forwards a signal at most once, so a nesting depth above ENTRIES indicates a
+ * cycle. A handler that exits by longjmp leaves stale values here, so `depth` is incremented only
+ * if the current stack frame is deeper than `frame`. */
 static __thread struct {
     uintptr_t frame; /* stack frame of the innermost chaining handler, or 0 */
     unsigned depth;
@@ -177,16 +179,17 @@ static void on_bus(const struct entry *entry, int signal_number, siginfo_t *info
 {
     struct mpq_guard *guard = mpq_guard_top;
     const bool fault = mpq_signal_is_fault(info);
-    /* A handler installed after ours may have caught the fault and raised it again. The address
-     * is then lost, so no pages can be replaced yet. The next access faults directly into our
-     * handler. */
+    /* A handler installed after ours may have caught the fault and raised the signal again. Such a
+     * signal has no fault address, so no pages can be replaced yet. They are replaced on the next
+     * access, whose fault reaches our handler directly. */
     const bool reraised = guard != NULL && mpq_signal_is_from_raise(info);
     const bool replaced = fault && replace_truncated_pages((uintptr_t)info->si_addr);
     if (guard != NULL && (fault || reraised)) {
         sigset_t bus;
         sigemptyset(&bus);
         sigaddset(&bus, signal_number);
-        (void)pthread_sigmask(SIG_UNBLOCK, &bus, NULL); /* Another handler may have blocked it. */
+        /* Unblock SIGBUS before jumping, because a handler that called ours may have blocked it. */
+        (void)pthread_sigmask(SIG_UNBLOCK, &bus, NULL);
         siglongjmp(guard->jump, 1);
     }
     if (!replaced)
@@ -268,8 +271,8 @@ void mpq_guard_install(void)
     }
 }
 
-/* Turns this thread's unpublished claim into gaps. If that also faults, the state of the frames
- * is unknown, so `fault` is set to stop all further claims. */
+/* Turns this thread's unpublished frames into gaps. If doing so causes another SIGBUS, the state of
+ * the frames is unknown, so control->fault is set to make all further puts fail. */
 static void abandon_claim(struct mpq_guard *guard, struct mpq_queue *queue)
 {
     _Atomic uint64_t *claimed = guard->claimed;

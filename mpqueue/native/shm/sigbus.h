@@ -11,8 +11,8 @@ struct mpq_guard {
     sigjmp_buf jump;
     struct mpq_guard *outer;
     struct mpq_queue *locked; /* the queue whose header lock this thread holds, or NULL */
-    struct mpq_mutex *volatile mutex; /* taken by mpq_guarded_lock */
-    _Atomic uint64_t *claimed; /* state word of a claim not yet published */
+    struct mpq_mutex *volatile mutex; /* the mutex that mpq_guarded_lock acquired, or NULL */
+    _Atomic uint64_t *claimed; /* state field of this thread's first unpublished frame, or NULL */
     uint64_t claimed_state;
     uint32_t claimed_count; /* number of consecutive frames in the claim */
 };
@@ -21,7 +21,8 @@ extern __thread struct mpq_guard *mpq_guard_top __attribute__((tls_model("initia
 
 void mpq_guard_install(void);
 
-/* After a fault, releases the guard's locks and abandons its claim. Returns the error to report. */
+/* Cleans up after a SIGBUS: releases the locks recorded in the guard and turns the thread's
+ * unpublished frames into gaps. Returns the error to report. */
 mpq_status mpq_guard_recover(struct mpq_guard *guard, struct mpq_queue *queue,
                              struct mpq_error *error);
 
@@ -57,8 +58,9 @@ void mpq_guard_register(struct mpq_queue *queue);
 void mpq_guard_unregister(struct mpq_queue *queue);
 mpq_status mpq_fail_truncated(struct mpq_queue *queue, struct mpq_error *error);
 
-/* These assertions read the guard's record of the header lock. The owner word cannot be used,
- * because it is shared memory that another program may overwrite. */
+/* Assert that this thread holds, or does not hold, the header lock. The assertions check the
+ * thread's SIGBUS guard rather than the owner word, because the owner word is in shared memory that
+ * another program may overwrite. */
 #define MPQ_ASSERT_HEADER_LOCKED(queue)                                                            \
     assert(mpq_guard_top != NULL && mpq_guard_top->locked == (queue))
 #define MPQ_ASSERT_HEADER_UNLOCKED(queue)                                                          \

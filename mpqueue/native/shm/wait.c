@@ -36,7 +36,9 @@ static uint64_t sleep_duration(struct mpq_queue *queue, const struct mpq_call *c
 static mpq_status after_sleep(struct mpq_queue *queue, const struct mpq_call *call,
                               struct mpq_error *error)
 {
-    mpq_guard_install(); /* The caller is about to read control without a guard. */
+    /* Reinstall our SIGBUS handler in case another library replaced it during the sleep. The caller
+     * is about to read the control file, which may have been truncated. */
+    mpq_guard_install();
     if (queue->member != NULL)
         atomic_fetch_add_explicit(&queue->member->waits, 1, memory_order_relaxed);
     return mpq_call_check(queue, call, error);
@@ -58,9 +60,9 @@ void mpq_wake(struct mpq_queue *queue, _Atomic uint32_t *event, _Atomic uint32_t
 {
     if (MPQ_LIKELY(atomic_load(flag) == 0))
         return;
-    /* SYNC wait: pairs with the store in mpq_wait_arm. The flag is cleared before the event is
-     * incremented, so a waiter whose flag is cleared has read the old value and cannot stay
-     * asleep. */
+    /* SYNC wait: pairs with the store in mpq_wait_arm. The flag is cleared before *event is
+     * incremented. Any waiter that had set the flag has therefore read the old value of *event, so
+     * its futex wait is either woken or returns immediately. */
     (void)atomic_exchange(flag, 0);
     atomic_fetch_add(event, 1);
     (void)queue->io->futex_wake(queue->io, event, INT_MAX);

@@ -18,13 +18,14 @@ struct mpq_waiter {
     uint32_t value;
 };
 
-/* Sets the waiters flag. The caller must check its condition again before it calls
- * mpq_wait_sleep. No cleanup is needed if it does not sleep. */
+/* Prepares to wait on `event` by reading its value and setting `flag`, which tells mpq_wake that
+ * there is a waiter. The caller must check its condition again before it calls mpq_wait_sleep. No
+ * cleanup is needed if the caller decides not to sleep. */
 struct mpq_waiter mpq_wait_arm(_Atomic uint32_t *event, _Atomic uint32_t *flag);
 
-/* Sleeps until woken, for at most `interval_ns` and not past the call's deadline. Returns
- * MPQ_OK, MPQ_TIMEOUT or MPQ_INTERRUPTED without filling in *error. Any other status means that
- * a signal handler forked and the child could not join, and does fill in *error. */
+/* Sleeps until woken, for at most `interval_ns` and not past the call's deadline. Normally returns
+ * MPQ_OK, MPQ_TIMEOUT or MPQ_INTERRUPTED and leaves *error unchanged. If a signal handler forks and
+ * the child cannot join the queue, returns that failure and fills in *error. */
 mpq_status mpq_wait_sleep(struct mpq_queue *queue, const struct mpq_waiter *waiter,
                           const struct mpq_call *call, uint64_t interval_ns,
                           struct mpq_error *error);
@@ -39,8 +40,9 @@ mpq_status mpq_pause(struct mpq_queue *queue, const struct mpq_call *call, uint6
 /* Wakes every thread that is waiting for a flush. */
 void mpq_wake_flush_waiters(struct mpq_queue *queue);
 
-/* Wakes the waiters of flush `number` and of the next flush. If `in_order` is set, only one
- * waiter of the next flush is woken, and it becomes the leader. */
+/* Wakes the threads that are waiting for flush `number`, which has completed, or for the next
+ * flush. `in_order` means that the previous flush completed before this one. Only one waiter of the
+ * next flush is then woken, so that it can run that flush for the others. */
 void mpq_wake_flush_tickets(struct mpq_queue *queue, uint64_t number, bool in_order);
 
 #endif
