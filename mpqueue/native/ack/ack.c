@@ -1,14 +1,15 @@
 /* ack.c - Settle items in any order, advance the ack floor, and nack items.
  *
  * An item is settled when it is acked, skipped, lost, or found to be a gap. Settlements accumulate
- * in consumer->record. A commit writes that record to the inactive of two copies in the control
- * file and then makes that copy the active one. ack/inflight.h defines the other terms.
+ * in consumer->record. The control file has two copies of that record, of which one is active. A
+ * commit writes the inactive copy and then makes it active. ack/inflight.h defines the other terms.
  *
- * I1. Switching the active copy is the only commit point. The record contains the floor, the totals
- *     and the last modified window word. The word is stored in the window afterwards, and a new
- *     consumer repeats that store.
- * I2. A window word is valid only if its tag matches the sequence number and its complement agrees.
- *     An invalid word means "not acked", so its items are redelivered.
+ * I1. Switching the active copy is the only commit point. The record contains the ack floor, the
+ *     totals and the most recently modified word of the ack window. That word is stored in the
+ *     window after the commit. A new consumer stores it again, in case its predecessor died first.
+ * I2. Each word of the ack window holds 32 ack bits and a tag, which identifies their sequence
+ *     numbers, and is stored with its bitwise complement. If the tag or the complement does not
+ *     match, the items count as not acked and are redelivered.
  * I3. The queue depth (claimed items minus settled items) is exact after every commit.
  *
  * The Spin model is tests/models/spin/cursor.pml. */
@@ -28,8 +29,8 @@ void mpq_entry_link(struct mpq_consumer *consumer, uint64_t seq, uint64_t positi
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     if (consumer->record.floor == consumer->read_seq) {
-        /* All scanned items are settled, so the floor moves to this frame, even if that skips some
-         * sequence numbers. */
+        /* All previously scanned items are settled, so the ack floor moves to this frame, even if
+         * that skips some sequence numbers. */
         consumer->record.floor = seq;
         consumer->record.floor_position = position;
         consumer->record_changed = true;
@@ -56,7 +57,8 @@ void mpq_entry_append(struct mpq_consumer *consumer, uint64_t seq, uint64_t posi
     consumer->read_position = position + (extent >> 5);
 }
 
-/* Moves the floor to the first unsettled entry, or to the read position if there is none. */
+/* Moves the ack floor to the first unsettled entry, or to the read position if every entry is
+ * settled. */
 static void advance_floor(struct mpq_consumer *consumer)
 {
     struct mpq_consumer_snapshot *record = &consumer->record;
@@ -94,7 +96,8 @@ void mpq_settle_commit(struct mpq_consumer *consumer)
     consumer->record_open = false;
     consumer->record_changed = consumer->record_delayed_changed = false;
     if (mpq_load(control->capacity) != 0 || mpq_load(control->max_bytes) != 0 || delayed_changed) {
-        /* Order the commit before the load of the waiting flag. */
+        /* Make the commit visible before mpq_wake() checks for waiting producers. Otherwise a
+         * producer could miss both the freed space and the wakeup. */
         atomic_thread_fence(memory_order_seq_cst);
         mpq_wake(queue, &control->space_event, &control->space_waiting);
     }
@@ -103,7 +106,8 @@ void mpq_settle_commit(struct mpq_consumer *consumer)
     mpq_cursor_writer_notify(consumer);
 }
 
-/* Cancels the lease or delay of an entry. Kept separate so that a plain ack costs one branch. */
+/* Cancels the lease or delay of an entry that is being settled, and updates the totals of delayed
+ * items. This is a separate function so that other acks pay for only one branch. */
 static void clear_deadline(struct mpq_consumer *consumer, struct mpq_entry *entry)
 {
     if (entry->state == MPQ_ENTRY_DELAYED)
@@ -180,8 +184,9 @@ mpq_status mpq_fail_stale(struct mpq_consumer *consumer, uint64_t seq, bool acke
         consumer->queue->path, (unsigned long long)seq);
 }
 
-/* Acks one delivery. The caller commits. If the entry has been reused, the token can no longer be
- * checked, and the delivery is stale unless mpq_ack_up_to() covered it. */
+/* Acks one delivery. The caller must call mpq_settle_commit() afterward. If a later item has reused
+ * the table entry, the token cannot be checked, so the result is MPQ_STALE unless an earlier
+ * mpq_ack_up_to() included this seq. */
 static mpq_status settle_one(struct mpq_consumer *consumer, uint64_t seq, uint64_t token)
 {
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
@@ -198,7 +203,9 @@ static mpq_status settle_one(struct mpq_consumer *consumer, uint64_t seq, uint64
     return MPQ_OK;
 }
 
-/* Acks the leading items that only need a bit set in the open window word. Returns their count. */
+/* The fast path of mpq_ack_many(). Acks items from the start of `seqs` for as long as they have no
+ * lease or delay and belong to the ack window word that is already being modified. Returns the
+ * number of items acked. */
 static uint32_t ack_same_word(struct mpq_consumer *consumer, const uint64_t *seqs,
                               const uint64_t *tokens, uint32_t count)
 {
@@ -317,7 +324,9 @@ mpq_status mpq_entry_release(struct mpq_consumer *consumer, struct mpq_entry *en
     if (!mpq_ready_push(consumer, entry->seq))
         return mpq_fail(error, MPQ_MEMORY, "%s: out of memory", consumer->queue->path);
     entry->state = MPQ_ENTRY_READY;
-    entry->token = 0; /* Invalidate the delivery, even if the item is later skipped. */
+    /* Clear the token so that a late ack of this delivery fails as stale, even if the item has been
+     * skipped by then. */
+    entry->token = 0;
     mpq_count_in_flight(consumer, -1, -(int64_t)entry->extent);
     if (MPQ_UNLIKELY(entry->timer != 0))
         mpq_timer_stop(consumer, entry);

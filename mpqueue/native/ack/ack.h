@@ -7,14 +7,16 @@
 
 enum mpq_settle_kind { MPQ_SETTLE_ACK, MPQ_SETTLE_GAP, MPQ_SETTLE_LOST, MPQ_SETTLE_SKIP };
 
-/* Adds one settlement to the pending consumer record. `bytes` is the size of the frame. */
+/* Settles one item in the consumer's memory. Other processes see the change after
+ * mpq_settle_commit(). `bytes` is the size of the item's frame. */
 void mpq_settle(struct mpq_consumer *consumer, uint64_t seq, uint64_t bytes,
                 enum mpq_settle_kind kind);
 
 /* Advances the floor and publishes the pending settlements in the control file. */
 void mpq_settle_commit(struct mpq_consumer *consumer);
 
-/* Links the entry for `seq` after the newest entry. The caller then initializes it. */
+/* Adds `seq` to the end of the linked list of scanned entries. The caller must then fill in the
+ * entry for `seq`. */
 void mpq_entry_link(struct mpq_consumer *consumer, uint64_t seq, uint64_t position);
 
 /* Creates the entry for a scanned frame and moves the read position past the frame. */
@@ -28,7 +30,8 @@ mpq_status mpq_entry_release(struct mpq_consumer *consumer, struct mpq_entry *en
 mpq_status mpq_fail_stale(struct mpq_consumer *consumer, uint64_t seq, bool acked,
                           struct mpq_error *error);
 
-/* Returns true if `seq` is beyond the ack window because an earlier item is unsettled. */
+/* Returns true if `seq` cannot be delivered yet because it lies beyond the end of the ack window.
+ * The window advances only when the oldest unsettled item is settled. */
 bool mpq_window_blocks(struct mpq_consumer *consumer, uint64_t seq);
 
 #endif

@@ -59,7 +59,7 @@ bool mpq_retried_load(struct mpq_consumer *consumer)
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const uint64_t floor = consumer->record.floor;
     for (uint64_t seq = floor; seq - floor < (uint64_t)consumer->queue->window_words * 32; seq++) {
-        /* The previous consumer's in-place delays ended with that consumer. */
+        /* Clear the flags of delays that existed only in the previous consumer's memory. */
         if (mpq_is_delayed_in_place(consumer->queue, seq))
             mpq_set_delayed_in_place(consumer->queue, seq, false);
         if (mpq_attempts_of(consumer->queue, seq) > 1 && !mpq_is_acked(consumer->queue, seq) &&
@@ -86,7 +86,8 @@ void mpq_attempts_decrement(struct mpq_consumer *consumer, uint64_t seq)
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
     const uint32_t attempts = mpq_attempts_of(queue, seq);
-    if (attempts == 0 || attempts == 0xFFFF) /* A saturated counter stays saturated. */
+    /* A counter that has reached its maximum is no longer exact, so it is not decremented. */
+    if (attempts == 0 || attempts == 0xFFFF)
         return;
     mpq_store(queue->attempts[mpq_window_index(queue, seq)],
               MPQ_ATTEMPTS_TAG(seq) | (attempts - 1));

@@ -7,12 +7,14 @@
 /* Returns the number of deliveries of `seq` that the control file records. */
 uint32_t mpq_attempts_of(const struct mpq_queue *queue, uint64_t seq);
 
-/* An item is delayed in place if its deadline exists only in the consumer's memory and not in its
- * frame. The flag is meaningful only while that consumer is alive. */
+/* Read and write an item's "delayed in place" flag in the control file. The flag means that the
+ * item's due time exists only in the consumer's memory and not in its frame, so the flag is
+ * meaningful only while that consumer is alive. */
 bool mpq_is_delayed_in_place(const struct mpq_queue *queue, uint64_t seq);
 void mpq_set_delayed_in_place(struct mpq_queue *queue, uint64_t seq, bool delayed);
 
-/* Returns mpq_attempts_of() plus the attempts that a copied item inherited from its original. */
+/* Returns the total number of deliveries of an item. If the frame is a copy made by a move, such as
+ * a requeue, this includes the deliveries before the move. */
 uint32_t mpq_attempts_total(const struct mpq_consumer *consumer, const struct mpq_segment *segment,
                             uint64_t offset, const struct mpq_frame *header);
 

@@ -70,8 +70,9 @@ static uint64_t count_unissued(const struct mpq_queue *queue, uint64_t first, ui
     return to > from ? to - from : 0;
 }
 
-/* Returns the first sequence number that could have been stored at `from`. It exceeds read_seq at
- * the start of an epoch. Losses in earlier segments have already been recorded. */
+/* Returns the lowest sequence number that a frame at position `from` could have had. This is
+ * normally consumer->read_seq, but is higher at the start of an epoch, because a new epoch skips
+ * some numbers. Losses in earlier segments have already been recorded. */
 static uint64_t first_seq_at(struct mpq_consumer *consumer, uint64_t from)
 {
     struct mpq_queue *queue = consumer->queue;
@@ -87,8 +88,9 @@ static uint64_t first_seq_at(struct mpq_consumer *consumer, uint64_t from)
     return first;
 }
 
-/* `first` is settled last and holds the floor until then (I2). If this process dies between two
- * commits, the next consumer counts the remaining items. */
+/* The item `first` is settled last, so the ack floor stays at the start of the lost range until the
+ * whole range is counted (I2). If this process dies partway through, the next consumer finds the
+ * range again and counts the remaining items. */
 mpq_status mpq_record_loss(struct mpq_consumer *consumer, uint64_t first, uint64_t from,
                            uint64_t to, uint64_t next_seq, bool extent_known,
                            struct mpq_error *error)
@@ -115,7 +117,8 @@ mpq_status mpq_record_loss(struct mpq_consumer *consumer, uint64_t first, uint64
             lost++;
             mpq_settle(consumer, first, extent, MPQ_SETTLE_LOST);
         }
-        /* Items beyond the window have no ack bit, so the final commit counts them together. */
+        /* Items beyond the ack window cannot be marked as settled individually, so add them
+         * directly to the totals. */
         const uint64_t beyond = next_seq - seq - count_unissued(queue, seq, next_seq);
         lost += beyond;
         consumer->record.totals.settled_items += beyond;
@@ -128,13 +131,16 @@ mpq_status mpq_record_loss(struct mpq_consumer *consumer, uint64_t first, uint64
     if (lost == 0)
         return MPQ_OK;
     mpq_segment_mark_corrupt(queue, MPQ_POSITION_GEN(from));
-    if (!extent_known) /* The byte and delay totals of the lost items are unknown. */
+    /* Recompute the totals, because it is unknown how large the lost items were and how many of
+     * them were delayed. */
+    if (!extent_known)
         mpq_recount(consumer);
     return mpq_report_corruption(consumer, MPQ_POSITION_GEN(from), MPQ_POSITION_OFF(from), lost,
                                  extent, error);
 }
 
-/* Returns the sequence number after a segment's last item, based on later segments or the tail. */
+/* Returns the sequence number that follows the last item of segment `generation`. That segment may
+ * be corrupt, so the number is read from a later segment or from the tail. */
 static uint64_t seq_at_end(struct mpq_consumer *consumer, uint64_t generation,
                            const struct mpq_tail_snapshot *tail)
 {
@@ -230,7 +236,7 @@ void mpq_defer_error_locked(struct mpq_consumer *consumer, const struct mpq_erro
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_error *pending = &consumer->pending_error;
-    /* Combine both losses into one report. */
+    /* If an earlier loss has not been reported yet, report both losses in one error. */
     if (consumer->has_pending_error && pending->status == MPQ_CORRUPT) {
         const uint64_t items = pending->lost_items + error->lost_items;
         const uint64_t bytes = pending->lost_bytes + error->lost_bytes;

@@ -5,8 +5,8 @@
 #include "include/mpq.h"
 
 /* Settles the items [first, next_seq), stored at positions [from, to), as lost, and resumes the
- * scan at `to`. Records nothing during a peek. The totals are recounted unless `extent_known` says
- * that the range is one undelayed frame with a valid header.
+ * scan at `to`. Records nothing during a peek. Pass `extent_known` as true only if the range is one
+ * frame that has a valid header and no delay. Otherwise the totals are recomputed from the log.
  *
  * Returns MPQ_CORRUPT, MPQ_EMPTY if the range is beyond the ack window, or MPQ_OK if no unsettled
  * item was lost. */
@@ -14,7 +14,8 @@ mpq_status mpq_record_loss(struct mpq_consumer *consumer, uint64_t first, uint64
                            uint64_t to, uint64_t next_seq, bool extent_known,
                            struct mpq_error *error);
 
-/* Skips from an invalid header to the next valid frame and records the items between as lost. */
+/* Moves the read position from a corrupt frame header to the next valid frame, and records the
+ * skipped items as lost. `segment` is NULL if the whole file is missing or unusable. */
 mpq_status mpq_skip_corruption(struct mpq_consumer *consumer, struct mpq_segment *segment,
                                struct mpq_error *error);
 
@@ -30,7 +31,7 @@ mpq_status mpq_report_corruption(struct mpq_consumer *consumer, uint64_t generat
 /* Reports corruption that a peek found. The next reserve records the loss. */
 mpq_status mpq_fail_peek_corrupt(struct mpq_queue *queue, struct mpq_error *error);
 
-/* Prevents the segment file from being reused. */
+/* Marks a segment as corrupt, so that reclamation deletes its file instead of reusing it. */
 void mpq_segment_mark_corrupt(struct mpq_queue *queue, uint64_t generation);
 
 /* Saves a loss for the next reserve to report. The _locked variant requires consumer->mutex. */

@@ -4,7 +4,7 @@
  * window, the attempt counts above 1, and the totals.
  *
  * I1. A torn or corrupt slot causes redelivery but never loss, because the older slot is intact.
- * I2. The snapshot is taken under consumer->mutex, which also protects acks.
+ * I2. The state to be written is copied under consumer->mutex, so no ack can change it midway.
  * I3. A new consumer syncs the file before writing, and does not overwrite the newest valid slot.
  * I4. A segment is reclaimed only after the floors in both slots have passed it. */
 #include "ack/cursor.h"
@@ -73,7 +73,9 @@ int mpq_cursor_read(struct mpq_queue *queue, int fd, int index, uint8_t *slot)
                : 1;
 }
 
-/* The file gets its name last, so that a kill cannot leave it inaccessible to other users. */
+/* Creates the cursor file and returns its descriptor, or -1 with errno set. The permissions are set
+ * under a temporary name, so that a killed process cannot leave behind a cursor file that other
+ * users are unable to open. */
 static int create_cursor(struct mpq_queue *queue)
 {
     mpq_io *io = queue->io;
@@ -178,8 +180,9 @@ static void fill_attempts(struct mpq_consumer *consumer, struct mpq_cursor_slot 
     head->attempts_count = count;
 }
 
-/* Returns a number that changes with every delivery, nack and lease expiry. These events ack
- * nothing, but they change counters that the cursor stores. */
+/* Returns a number that changes with every delivery, nack and lease expiry. The cursor file stores
+ * the counts of these events, so a change means that the file is out of date even if no item was
+ * acked. */
 static uint64_t activity_count(const struct mpq_control *control)
 {
     return mpq_load(control->delivered_items) + mpq_load(control->nacked_items) +
@@ -234,7 +237,8 @@ static mpq_status snapshot_guarded(struct mpq_consumer *consumer, struct mpq_err
     return status;
 }
 
-/* The caller holds cursor_mutex. */
+/* Writes the consumer's current state to the older cursor slot and syncs the file. The caller holds
+ * cursor_mutex. */
 static mpq_status write_slot(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     MPQ_ASSERT_PTHREAD_LOCKED(&consumer->cursor_mutex);
@@ -251,8 +255,10 @@ static mpq_status write_slot(struct mpq_consumer *consumer, struct mpq_error *er
         return status;
     const struct mpq_cursor_slot *head = (void *)consumer->cursor_buffer;
     const int slot = consumer->cursor_next;
-    /* The policy `none` does not flush the copy of a retried item. The original may be durable, so
-     * its ack must not reach the disk before the copy does. The policy may have changed since. */
+    /* If items were moved to the tail since the last write, flush their copies first. Otherwise the
+     * ack of an original could reach the disk before its copy, and a power cut would lose the item.
+     * Only the durability policy `none` leaves copies unflushed, but the current policy is not
+     * checked because it may have changed since the move. */
     if (head->moved_items != consumer->moves_flushed &&
         (status = mpq_flush_now(queue, error)) != MPQ_OK) {
         consumer->cursor_dirty = true;
@@ -268,8 +274,8 @@ static mpq_status write_slot(struct mpq_consumer *consumer, struct mpq_error *er
     }
     if (mpq_io_write(io, fd, consumer->cursor_buffer, consumer->cursor_bytes,
                      (uint64_t)slot * consumer->cursor_bytes) != 0) {
-        /* The other slot is intact and the next write retries this one, so the queue is not
-         * poisoned. */
+        /* A failed write does not poison the queue, because the other slot is intact and the next
+         * write goes to the same slot again. */
         consumer->cursor_dirty = true;
         return mpq_fail_errno(error,
                               "%s: writing the cursor failed (recent acks will not survive a "
@@ -343,7 +349,8 @@ mpq_status mpq_cursor_sync_on_close(struct mpq_consumer *consumer, struct mpq_er
         mpq_min64(consumer->slot_floor_position[0], consumer->slot_floor_position[1]);
     if (status == MPQ_OK &&
         MPQ_POSITION_GEN(consumer->record.floor_position) > MPQ_POSITION_GEN(older_floor))
-        /* Update the older slot too, so that its segments can be reclaimed (I4). */
+        /* Write the other slot too, because a segment can be reclaimed only after the ack floors in
+         * both slots have passed it (I4). */
         status = mpq_cursor_write(consumer, error);
     return status;
 }
@@ -358,13 +365,15 @@ static uint64_t floor_generation(const struct mpq_consumer *consumer)
 #define RECLAIM_RETRY_NS (250 * MPQ_MS)
 #define FOREVER_NS (3600000 * MPQ_MS)
 
-/* Returns true if settled segments remain because they are retained or could not be removed. */
+/* Returns true if some fully settled segments have not been freed yet, because the `retain` option
+ * keeps them or because removing them failed. */
 static bool has_unreclaimed(const struct mpq_consumer *consumer)
 {
     return mpq_load(consumer->queue->control->oldest_generation) < consumer->reclaimed;
 }
 
-/* Releases consumer->mutex and waits for a request. Returns false on timeout. */
+/* Sleeps for up to `ns` nanoseconds, with consumer->mutex released, until wake_writer() is called.
+ * Returns false on timeout. */
 static bool writer_wait(struct mpq_consumer *consumer, uint64_t ns)
 {
     mpq_io *io = consumer->queue->io;
@@ -426,7 +435,8 @@ static void *writer_main(void *argument)
         if (status == MPQ_OK && reclaim)
             mpq_reclaim(consumer);
         mpq_mutex_lock(&consumer->mutex);
-        /* Drop a request that arrived during the write and is already satisfied. */
+        /* Another thread may have requested reclamation during the write. Cancel that request if no
+         * segment is left to reclaim. */
         if (floor_generation(consumer) <= consumer->reclaimed)
             consumer->writer_reclaim_requested = false;
     }

@@ -13,7 +13,8 @@
 #include "ack/timer.h"
 
 #define BUCKETS 1024u
-#define NODES_MAX 4096u /* Failures of additional items are not recorded. */
+/* Once this many items have a failure history, failures of other items are not recorded. */
+#define NODES_MAX 4096u
 
 struct node {
     struct node *next;

@@ -20,7 +20,7 @@ void mpq_failure_add(struct mpq_consumer *consumer, uint64_t seq, const char *te
 bool mpq_failure_find(const struct mpq_consumer *consumer, uint64_t seq,
                       struct mpq_failure *failure);
 
-/* Drops the history of `seq`. consumer->failures must not be NULL. */
+/* Deletes the failure history of item `seq`. consumer->failures must not be NULL. */
 void mpq_failure_remove(struct mpq_consumer *consumer, uint64_t seq);
 void mpq_failures_free(struct mpq_consumer *consumer);
 

@@ -1,7 +1,7 @@
-/* inflight.c - Basic operations on the consumer state: entry checks, the redelivery heap and
- * counters.
+/* inflight.c - Basic operations on the consumer state: checks that the consumer is usable, the heap
+ * of items that are ready for delivery, and the counters.
  *
- * I1. The redelivery heap changes only while consumer->mutex is held. */
+ * I1. The ready heap changes only while consumer->mutex is held. */
 #include "ack/inflight.h"
 
 #include "base/array.h"
@@ -143,7 +143,9 @@ void mpq_ready_remove(struct mpq_consumer *consumer, uint64_t seq)
         at++;
     if (at == consumer->ready_count)
         return;
-    for (; at > 0; at = (at - 1) / 2) /* shift its ancestors down, which frees the root */
+    /* Overwrite `seq` by moving each of its ancestors down one level. The root is then redundant,
+     * and mpq_ready_pop() removes it. */
+    for (; at > 0; at = (at - 1) / 2)
         heap[at] = heap[(at - 1) / 2];
     (void)mpq_ready_pop(consumer);
 }

@@ -5,6 +5,8 @@
  * - ack floor: the lowest seq that is not settled.
  * - ack window: a bitmap of the settled items from the floor on, with 32 items in each word.
  * - scan: the consumer's single pass through the frames, in seq order.
+ * - entry: the consumer's in-memory record of one scanned item.
+ * - ready heap: the seqs of the scanned items that are waiting for delivery or redelivery.
  * - token: a number that identifies one delivery of an item.
  * - in flight: delivered, and not yet settled or nacked.
  * - move: copying an item to the tail or to the dead-letter queue, then acking the original. */
@@ -24,19 +26,21 @@ enum mpq_entry_state {
     MPQ_ENTRY_NONE,
     MPQ_ENTRY_IN_FLIGHT,
     MPQ_ENTRY_READY,
-    MPQ_ENTRY_LOST, /* first item of a lost range that is still being counted */
+    MPQ_ENTRY_LOST, /* the first item of a corrupt range whose losses are still being counted */
     MPQ_ENTRY_SETTLED,
     MPQ_ENTRY_DELAYED, /* becomes ready when its timer expires */
-    MPQ_ENTRY_MOVING /* being moved, or waiting to be moved */
+    MPQ_ENTRY_MOVING /* being moved to the tail or the dead-letter queue, or waiting for that */
 };
 
-enum mpq_due { /* how the totals count a frame that has MPQ_FLAG_DELAYED */
+enum mpq_due { /* Whether an item whose frame has a due time is counted as delayed or as ready. */
                MPQ_DUE_NONE, /* The frame has no due time. */
                MPQ_DUE_PENDING,
                MPQ_DUE_NOW /* The due time has passed. */
 };
 
-struct mpq_entry { /* The table of entries is indexed by seq modulo its size. */
+/* The state of one scanned item. Its index in consumer->entries is its seq modulo the table
+ * size. */
+struct mpq_entry {
     uint64_t seq;
     uint64_t position;
     uint64_t next; /* seq of the next scanned frame, or 0 */
@@ -55,7 +59,8 @@ struct mpq_consumer {
     struct mpq_file_lock role_lock;
     _Atomic bool closed;
     _Atomic uint32_t closing; /* set when a close begins */
-    /* Number of moves in progress. Closing waits until they have acked their originals. */
+    /* Number of threads that are moving items. mpq_consumer_close() waits for them, because a move
+     * that copied an item without acking the original would leave a duplicate. */
     _Atomic uint32_t active_moves;
     _Atomic uint32_t close_finished; /* set after the consumer role is released */
     _Atomic uint32_t references; /* held by the opener and by mpq_consumer_retain() callers */
@@ -88,11 +93,14 @@ struct mpq_consumer {
     struct mpq_consumer_snapshot record;
     bool record_open; /* `record` contains uncommitted settlements. */
     bool record_changed; /* The floor or the totals changed since the last commit. */
-    bool record_delayed_changed; /* That change may have freed capacity for delayed items. */
+    /* The totals of delayed items changed, so producers may be able to add more delayed items. */
+    bool record_delayed_changed;
     bool blocked_on_claim, blocked_on_window; /* why the scan stopped */
-    uint64_t claimed_at; /* read position at which a waiting reserve found a live claim */
+    /* The read position at which a waiting reserve found a frame that a live producer had claimed
+     * but not yet published, or 0. */
+    uint64_t claimed_at;
     uint32_t idle_waits; /* consecutive waits that made no progress */
-    bool peeking; /* Losses must not be recorded during this call. */
+    bool peeking; /* A peek is in progress, so corruption must not be recorded as a loss. */
     bool has_pending_error; /* The next reserve must report pending_error. */
     struct mpq_error pending_error;
 
@@ -104,9 +112,11 @@ struct mpq_consumer {
     int cursor_next; /* index of the cursor slot to write next */
     uint64_t slot_floor_position[2];
     uint64_t slot_floor[2];
-    bool cursor_dirty; /* There are acks that no cursor write covers. */
-    uint64_t moves_flushed; /* moved_items in the newest slot: those copies are durable */
-    uint64_t cursor_activity; /* activity_count() at the last snapshot */
+    bool cursor_dirty; /* Some acks have not been written to the cursor file yet. */
+    /* The value of moved_items in the newest cursor slot. The copies that those moves made are
+     * known to be on disk. */
+    uint64_t moves_flushed;
+    uint64_t cursor_activity; /* activity_count() when a cursor slot was last built */
     pthread_mutex_t cursor_mutex; /* serializes cursor writes; acquired before `mutex` */
 
     /* ---- state of the cursor writer thread */
@@ -148,7 +158,8 @@ bool mpq_ready_push(struct mpq_consumer *consumer, uint64_t seq);
 uint64_t mpq_ready_pop(struct mpq_consumer *consumer);
 void mpq_ready_remove(struct mpq_consumer *consumer, uint64_t seq);
 
-/* Returns true after an immediate shutdown, or if input is closed and every item is settled. */
+/* Returns true if the consumer will receive no more items: either the handle was shut down with
+ * `immediate`, or puts are rejected (by a seal or a shutdown) and every item is settled. */
 bool mpq_drained(const struct mpq_consumer *consumer);
 
 /* Fails if the consumer is closed or was inherited through fork(). */
@@ -157,9 +168,10 @@ mpq_status mpq_consumer_check(struct mpq_consumer *consumer, struct mpq_error *e
 /* Like mpq_consumer_check(), but also keeps the handle open until the caller calls mpq_exit(). */
 mpq_status mpq_consumer_enter(struct mpq_consumer *consumer, struct mpq_error *error);
 
-/* Locks consumer->mutex if the consumer is local. A forked child reads its private copy without
- * locking, because a parent thread may have held the mutex at the fork. Pass the result to the
- * unlock function, since a concurrent close can change whether the consumer is local. */
+/* Locks consumer->mutex if mpq_consumer_is_local() is true, and returns whether it locked. A forked
+ * child must not lock, because a thread of the parent may have held the mutex at the fork. Pass the
+ * result to the unlock function, because a concurrent close can change the value of
+ * mpq_consumer_is_local(). */
 bool mpq_consumer_lock_if_local(struct mpq_consumer *consumer);
 void mpq_consumer_unlock_if_local(struct mpq_consumer *consumer, bool local);
 
@@ -188,13 +200,15 @@ void mpq_consumer_unlock_if_local(struct mpq_consumer *consumer, bool local);
     MPQ_GUARD_DISARM(&guard);                                                                      \
     mpq_mutex_unlock(&(consumer)->mutex)
 
-/* False for a consumer that was inherited through fork(), or whose queue is closed. */
+/* Returns true if this process opened the consumer, rather than inheriting it through fork(), and
+ * the consumer's queue handle is still open. */
 bool mpq_consumer_is_local(const struct mpq_consumer *consumer);
 
 /* Returns true if no unsettled items remain other than those in flight. */
 bool mpq_nothing_pending(const struct mpq_consumer *consumer);
 
-/* Adds `by` to the number of delayed entries (invariant I4 of retry/delay.c). */
+/* Adds `by` to the number of delayed entries. If the entry's delay exists only in memory, also adds
+ * `by` to control->delayed_in_place. */
 void mpq_count_delayed(struct mpq_consumer *consumer, const struct mpq_entry *entry, int by);
 
 /* Asserts that the caller holds consumer->mutex, unless it is a forked child. */

@@ -29,8 +29,9 @@ static uint32_t count_kept(const struct mpq_queue *queue, uint64_t oldest)
     return kept;
 }
 
-/* Returns true if another file may be kept for reuse. Kept files count toward max_segments. `live`
- * includes the candidate itself and one preallocated segment. */
+/* Returns true if the file of segment `oldest` can be kept for reuse without exceeding
+ * keep_segments or max_segments. `live` counts the segments from `oldest` to the tail, plus one
+ * preallocated segment. */
 static bool may_keep(const struct mpq_queue *queue, uint64_t oldest)
 {
     const struct mpq_control *control = queue->control;
@@ -57,16 +58,17 @@ static bool free_segment(struct mpq_queue *queue, uint64_t generation, bool *kep
         (errno != EISDIR || !mpq_segment_quarantine(queue, generation)))
         return false;
     if (known) {
-        mpq_store(entry->bytes, 0); /* the file is gone: see mpq_segments_evict_freed */
+        /* A size of 0 tells mpq_segments_evict_freed() that the file was deleted. */
+        mpq_store(entry->bytes, 0);
         atomic_store(&entry->state, MPQ_STATE(0, MPQ_RING_EMPTY));
     }
     atomic_fetch_add_explicit(&control->segments_removed, 1, memory_order_relaxed);
     return true;
 }
 
-/* A stalled producer may link a file under this name after the first unlink but before
- * oldest_generation advances. Either the producer sees the new value and removes the file
- * (log/segment.c), or this second unlink removes it. */
+/* Unlinks a freed segment's name a second time. A stalled producer may create a file with that name
+ * after the first unlink but before oldest_generation advances. Either that producer sees the new
+ * oldest_generation and removes its file (log/segment.c), or this call removes the file. */
 static void unlink_again(struct mpq_queue *queue, uint64_t generation)
 {
     char name[MPQ_NAME_MAX];
@@ -74,7 +76,8 @@ static void unlink_again(struct mpq_queue *queue, uint64_t generation)
     (void)queue->io->unlink(queue->io, mpq_dir_fd(queue), name);
 }
 
-/* Applies the `retain` option, which keeps settled segments unless producers need the space. */
+/* Returns true if the `retain` option requires a settled segment to be kept for longer. The
+ * retention period starts at the first call, and ends early if producers need the space. */
 static bool retained(struct mpq_queue *queue, uint64_t generation)
 {
     struct mpq_control *control = queue->control;
@@ -95,7 +98,7 @@ static void reclaim_segments(struct mpq_consumer *consumer)
 {
     struct mpq_queue *queue = consumer->queue;
     struct mpq_control *control = queue->control;
-    /* The consumer was closed, and another process may have the role now. */
+    /* A closed consumer must not free segments, because another process may be the consumer now. */
     if (consumer->cursor_file.number < 0)
         return;
     uint64_t durable =

@@ -1,6 +1,6 @@
 /* recount.c - Recompute the settled totals after corruption of the ack window or the log.
  *
- * I1. The settled totals never exceed the totals of the tail. */
+ * I1. The totals of settled items and bytes never exceed the totals that producers have claimed. */
 #include "ack/recount.h"
 
 #include "shm/control.h"

@@ -4,7 +4,8 @@
 
 #include "include/mpq.h"
 
-/* Recomputes settled totals from the frames between floor and tail. */
+/* Recomputes the totals of settled items and bytes. It counts the unsettled frames between the ack
+ * floor and the tail, and subtracts them from the totals that producers have claimed. */
 void mpq_recount(struct mpq_consumer *consumer);
 
 #endif

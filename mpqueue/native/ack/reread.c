@@ -67,7 +67,9 @@ void mpq_item_from_frame(struct mpq_consumer *consumer, const struct mpq_scan_re
     } else {
         item->segment = out->segment;
         mpq_segment_retain(out->segment);
-        if (buffer != NULL) /* Buffered items must form a prefix of the batch, so copy no more. */
+        /* Callers expect the items in the buffer to come first in a batch, so once an item does not
+         * fit, no later item may be copied. */
+        if (buffer != NULL)
             buffer->bytes = 0;
     }
     item->body = item->ext + header->ext_length;

@@ -29,11 +29,13 @@ mpq_status mpq_entry_record_loss(struct mpq_consumer *consumer, struct mpq_entry
 mpq_status mpq_item_reread(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                            struct mpq_item *item, struct mpq_error *error);
 
-/* Loads a copied item's original identity and attempt count from its extension. */
+/* If the item is a copy made by a move, sets its epoch, origin_seq and attempts to the values of
+ * the original, which are stored in the frame's extension. */
 void mpq_item_read_origin(struct mpq_item *item);
 
-/* Fills in `item`, copying the data to `buffer` if it fits and retaining the segment otherwise.
- * Copying can raise SIGBUS, so call this function before updating consumer state. */
+/* Fills in `item` from a scanned frame. The extension and body are copied to `buffer` if they fit.
+ * Otherwise `item` points into the segment and holds a reference to it. Copying can raise SIGBUS,
+ * so call this function before updating consumer state. */
 void mpq_item_from_frame(struct mpq_consumer *consumer, const struct mpq_scan_result *out,
                          struct mpq_buffer *buffer, struct mpq_item *item);
 

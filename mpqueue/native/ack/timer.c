@@ -8,8 +8,8 @@
  * I2. A deadline is one word, with the time in the high bits and the entry index in the low bits,
  *     so deadlines compare as integers.
  * I3. Deadlines use the monotonic clock and never expire early.
- * I4. A delay that is not stored in the frame is flagged in the control file for other
- *     processes. */
+ * I4. If an item's delay is not stored in its frame, the item is flagged in the control file, so
+ *     that other processes can tell that it is delayed. */
 #include "ack/timer.h"
 
 #include "shm/handle.h"

@@ -59,8 +59,9 @@ struct mpq_segment *mpq_item_view(struct mpq_consumer *consumer, const struct mp
 
 bool mpq_item_intact(const struct mpq_consumer *consumer, const struct mpq_item *item)
 {
-    /* SYNC reuse: this acquire pairs with the store of oldest_generation in reclaim_segments(). A
-     * producer checks that value before it overwrites the file. */
+    /* SYNC reuse: the caller's reads of the body must complete before oldest_generation is loaded.
+     * This fence pairs with the store in reclaim_segments(). A producer reuses a segment file only
+     * after that store, so the body was intact if the segment has not been freed yet. */
     atomic_thread_fence(memory_order_acquire);
     return mpq_load(consumer->queue->control->oldest_generation) <= item->segment->generation;
 }
@@ -69,8 +70,8 @@ mpq_status mpq_check_item_settled(struct mpq_consumer *consumer, struct mpq_erro
 {
     struct mpq_queue *queue = consumer->queue;
     mpq_status status = mpq_check_control(queue, error);
-    /* Only segments below the floor are freed, so a higher oldest_generation proves that the
-     * control file was overwritten. */
+    /* Only segments below the ack floor are freed. If oldest_generation is above the floor's
+     * segment, the control file must have been overwritten. */
     const bool local = mpq_consumer_lock_if_local(consumer);
     const uint64_t floor = MPQ_POSITION_GEN(consumer->record.floor_position);
     mpq_consumer_unlock_if_local(consumer, local);

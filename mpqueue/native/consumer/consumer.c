@@ -49,9 +49,9 @@ static mpq_status load_state(struct mpq_consumer *consumer, struct mpq_error *er
         return status;
     consumer->record = mpq_consumer_record_read(control);
     struct mpq_consumer_snapshot *record = &consumer->record;
-    record->due = 0; /* The scan counts the due items again. */
-    /* The previous consumer may have died between committing the record and storing the window
-     * word. */
+    record->due = 0; /* This consumer's scan will count the delayed items that are due. */
+    /* Store the record's copy of the last modified ack window word in the window. The previous
+     * consumer may have died after committing the record but before making that store. */
     bool recount = false;
     if (record->word_index < queue->window_words) {
         struct mpq_window_word *word = &queue->window[record->word_index];
@@ -79,7 +79,8 @@ static mpq_status load_state(struct mpq_consumer *consumer, struct mpq_error *er
     return status;
 }
 
-/* Catches SIGBUS at this level so that the caller can still release the role lock. */
+/* Calls load_state() and turns a SIGBUS into an error status, so that the caller can still release
+ * the file lock of the consumer role. */
 static mpq_status load_state_guarded(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     struct mpq_guard guard;
@@ -92,7 +93,8 @@ static mpq_status load_state_guarded(struct mpq_consumer *consumer, struct mpq_e
     return status;
 }
 
-/* The caller holds consumer->mutex or the last reference. */
+/* Releases the consumer's cached segment mappings. The caller holds consumer->mutex or the last
+ * reference to the consumer. */
 static void release_segments(struct mpq_consumer *consumer)
 {
     mpq_segment_release(consumer->segment);
@@ -173,7 +175,9 @@ static mpq_status acquire_role(struct mpq_queue *queue, const struct mpq_call *c
         pthread_mutex_init(&consumer->cursor_mutex, NULL);
         consumer->role_lock = lock;
         consumer->incarnation = queue->incarnation;
-        mpq_mutex_lock(&consumer->mutex); /* a recount can start the cursor writer thread */
+        /* Lock even though the consumer is new, because loading its state can start the cursor
+         * writer thread. */
+        mpq_mutex_lock(&consumer->mutex);
         status = load_state_guarded(consumer, error);
         mpq_mutex_unlock(&consumer->mutex);
     }
@@ -190,7 +194,7 @@ static mpq_status acquire_role(struct mpq_queue *queue, const struct mpq_call *c
         mpq_mutex_unlock(&queue->mutex);
         if (status == MPQ_OK)
             mpq_cursor_writer_start(consumer);
-        /* A recount may have started the thread. */
+        /* Loading the state may have started the cursor writer thread. */
         else
             mpq_cursor_writer_stop(consumer);
     }
@@ -305,7 +309,9 @@ mpq_status mpq_consumer_close(struct mpq_consumer *consumer, struct mpq_error *e
 struct mpq_consumer *mpq_consumer_retain(struct mpq_queue *queue)
 {
     mpq_mutex_lock(&queue->mutex);
-    struct mpq_consumer *consumer = queue->consumer; /* cleared before the consumer is freed */
+    /* The pointer is safe to use, because it is cleared under queue->mutex before the consumer is
+     * freed. */
+    struct mpq_consumer *consumer = queue->consumer;
     if (consumer != NULL)
         atomic_fetch_add(&consumer->references, 1);
     mpq_mutex_unlock(&queue->mutex);

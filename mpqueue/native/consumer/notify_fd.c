@@ -30,8 +30,9 @@
 
 #define FOREVER_NS (3600000 * MPQ_MS)
 
-/* Also returns true if a claim or the ack window blocked the last scan. A wait interval has passed
- * since then, so the reserve should be retried. */
+/* Returns true if the descriptor should become readable because a reserve might return an item or
+ * an error. This includes the case where the last scan stopped at an unpublished frame or at the
+ * end of the ack window, because only another reserve can tell whether the scan can continue. */
 static bool should_signal(const struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
@@ -108,7 +109,8 @@ static mpq_status create_fd(struct mpq_consumer *consumer, struct mpq_error *err
     if (fd < 0)
         return mpq_fail_errno(error, "%s: cannot create an eventfd for fileno()", queue->path);
     mpq_descriptor_adopt(io, &consumer->notify_file, fd);
-    if (consumer->notify_started) { /* Other code closed the previous descriptor. */
+    /* The thread is already running if the application closed the previous eventfd by mistake. */
+    if (consumer->notify_started) {
         signal_fd(consumer);
         return MPQ_OK;
     }
@@ -138,21 +140,24 @@ mpq_status mpq_consumer_fd(struct mpq_consumer *consumer, int *fd, struct mpq_er
     return status;
 }
 
-/* `closing` is already set, so the thread cannot be armed again. */
+/* The caller has already set consumer->closing, so mpq_notify_arm() cannot make the notification
+ * thread wait for items again. */
 void mpq_notify_stop(struct mpq_consumer *consumer)
 {
     struct mpq_queue *queue = consumer->queue;
     mpq_mutex_lock(&consumer->mutex);
     const bool started = consumer->notify_started;
     if (started) {
-        signal_fd(consumer); /* Stay readable so that pollers notice the close. */
+        /* Leave the descriptor readable so that event loops notice the close. */
+        signal_fd(consumer);
         mpq_counter_add(consumer->notify_event, 1);
         (void)queue->io->futex_wake(queue->io, &consumer->notify_event, 1);
     }
     mpq_mutex_unlock(&consumer->mutex);
     if (!started)
         return;
-    /* SYNC wait: the thread loads `closing` after it sets the waiting flag. */
+    /* SYNC wait: the notification thread sets items_waiting before it checks `closing`, so it
+     * either sees `closing` or receives this wakeup. */
     mpq_wake(queue, &queue->control->items_event, &queue->control->items_waiting);
     pthread_join(consumer->notify_thread, NULL);
 }

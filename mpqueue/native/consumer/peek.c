@@ -47,7 +47,8 @@ static mpq_status read_ready(struct mpq_consumer *consumer, struct mpq_item *ite
         return MPQ_MEMORY;
     for (uint32_t i = 0; i < consumer->ready_count && *found < count; i++) {
         struct mpq_item *item = &items[*found];
-        /* Omit items that are corrupt or have reached max_attempts. A reserve handles those. */
+        /* Omit items that are corrupt or have reached max_attempts. A later reserve records them as
+         * lost or moves them to the dead-letter queue. */
         if (mpq_entry_read_item(consumer, mpq_entry_of(consumer, seqs[i]), item, error) != MPQ_OK)
             continue;
         if (limit == 0 || item->attempts < limit)
@@ -76,7 +77,8 @@ mpq_status mpq_peek_many(struct mpq_consumer *consumer, struct mpq_item *items, 
     return status;
 }
 
-/* Skips the ready and delayed entries below `seq`, and returns their count. */
+/* Discards the already scanned items below `seq` that are ready or delayed. Returns the number of
+ * items discarded. */
 static uint64_t discard_scanned(struct mpq_consumer *consumer, uint64_t seq)
 {
     uint64_t dropped = 0;
@@ -136,7 +138,9 @@ mpq_status mpq_next_delay(struct mpq_consumer *consumer, uint64_t *ns, struct mp
     *ns = 0;
     if (status == MPQ_OK)
         mpq_segment_release(item.segment);
-    if (status == MPQ_CORRUPT || status == MPQ_AGAIN) /* A reserve has work to do now. */
+    /* Report a delay of 0, because a reserve is needed now to skip corruption or unblock the
+     * queue. */
+    if (status == MPQ_CORRUPT || status == MPQ_AGAIN)
         return MPQ_OK;
     if (status != MPQ_EMPTY)
         return status;

@@ -39,7 +39,8 @@ static void deliver(struct mpq_consumer *consumer, struct mpq_entry *entry, stru
     mpq_counter_add(control->delivered_items, 1);
     if (MPQ_UNLIKELY(item->attempts > 1)) {
         mpq_counter_add(control->redelivered_items, 1);
-        if (attempts == 2) /* Items with more attempts are already in the list. */
+        /* Add the item to consumer->retried only once, on its second delivery. */
+        if (attempts == 2)
             (void)mpq_retried_add(consumer, item->seq);
     }
     if (MPQ_UNLIKELY(consumer->timers != NULL))
@@ -71,7 +72,8 @@ static mpq_status next_in_range(struct mpq_consumer *consumer, const struct mpq_
                                 struct mpq_scan_result *out, struct mpq_error *error)
 {
     if (consumer->ready_count != 0) {
-        /* The heap cannot be searched in order, but the entry table can. */
+        /* Find the lowest ready item in the range. Search the entry table, because the ready heap
+         * cannot be traversed in seq order. */
         const uint64_t lowest = consumer->ready[0];
         const uint64_t end =
             mpq_min64(mpq_min64(range->end, consumer->read_seq), lowest + consumer->entry_mask + 1);
@@ -111,8 +113,9 @@ mpq_status mpq_scan_ahead(struct mpq_consumer *consumer, struct mpq_error *error
     return MPQ_OK;
 }
 
-/* Finds the first item, starting at *out, that is below max_attempts. Schedules the items before it
- * for the dead-letter queue. */
+/* Advances *out to the first item that has been delivered fewer than max_attempts times. The items
+ * that it passes are scheduled to be moved to the dead-letter queue. Returns MPQ_AGAIN if the
+ * caller should perform those moves first. */
 static mpq_status next_with_attempts_left(struct mpq_consumer *consumer,
                                           const struct mpq_range *range,
                                           struct mpq_scan_result *out, struct mpq_error *error)
@@ -138,7 +141,8 @@ static mpq_status next_with_attempts_left(struct mpq_consumer *consumer,
     return MPQ_OK;
 }
 
-/* Finds the next item to deliver. Returns MPQ_AGAIN if mpq_reserve_wait() must move items first. */
+/* Finds the next item to deliver. Returns MPQ_AGAIN if items must be dead-lettered or relocated
+ * first, which the caller does by calling mpq_reserve_wait(). */
 static inline mpq_status next_ready(struct mpq_consumer *consumer, const struct mpq_range *range,
                                     struct mpq_scan_result *out, struct mpq_error *error)
 {
@@ -152,8 +156,8 @@ static inline mpq_status next_ready(struct mpq_consumer *consumer, const struct 
     return next_with_attempts_left(consumer, range, out, error);
 }
 
-/* Processes expired deadlines. Returns true and sets *error if that fails or if a deferred error is
- * waiting to be reported. */
+/* Makes the items whose lease or delay has expired ready. Returns true and sets *error if that
+ * fails, or if an earlier call saved an error for this call to report. */
 static bool check_pending_slow(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     if (mpq_has_deadlines(consumer) && mpq_process_deadlines(consumer, error) != MPQ_OK)
@@ -183,7 +187,8 @@ static inline void take(struct mpq_consumer *consumer, const struct mpq_scan_res
     deliver(consumer, mpq_entry_of(consumer, seq), item);
 }
 
-/* Also returns MPQ_EMPTY if the next item's body is larger than `maximum` bytes. */
+/* Reserves the next item without using the fast path. Returns MPQ_EMPTY if no item is ready, or if
+ * the next item's body is larger than `maximum` bytes. */
 static mpq_status reserve_one(struct mpq_consumer *consumer, const struct mpq_range *range,
                               struct mpq_item *item, uint64_t maximum, struct mpq_buffer *buffer,
                               struct mpq_error *error)
@@ -318,8 +323,9 @@ mpq_status mpq_reserve_many_try(struct mpq_consumer *consumer, struct mpq_item *
     return mpq_reserve_many_into(consumer, NULL, items, count, max_bytes, taken, error);
 }
 
-/* Adds the next item to the run, followed by any that the fast path can take. Returns MPQ_INVALID
- * without reserving the item if it does not continue the run. */
+/* Reserves the next item and adds it to the run (a series of adjacent items of equal size), then
+ * adds as many more as the fast path can. Returns MPQ_INVALID without reserving the next item if it
+ * has a different size or is not adjacent. */
 static mpq_status extend_run(struct mpq_consumer *consumer, struct mpq_run *run,
                              struct mpq_error *error)
 {

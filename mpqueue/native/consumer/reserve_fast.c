@@ -21,7 +21,8 @@
 #include "retry/delay.h"
 #include "consumer/scan.h"
 
-/* Prefetch distance. New frames are still in the producer's CPU cache. */
+/* How far ahead of the current frame to prefetch. Without prefetching, new frames are slow to read
+ * because they are still in the cache of the producer's CPU. */
 #define PREFETCH_BYTES 1024u
 #define RUN_CHUNK 64u
 #define ANY_LENGTH UINT64_MAX
@@ -33,7 +34,8 @@ struct wanted {
     struct mpq_buffer *buffer; /* NULL to leave the bodies in the segment */
 };
 
-/* Returns true if no other work precedes the next frame and no leases or delays are in use. */
+/* Returns true if the fast path can be used. The consumer must have no redeliveries, errors or dead
+ * letters pending, must not have been blocked or shut down, and must use no leases or delays. */
 static MPQ_INLINE bool fast_path_allowed(const struct mpq_consumer *consumer)
 {
     return (consumer->ready_count | consumer->idle_waits) == 0 && !consumer->has_pending_error &&
@@ -42,8 +44,8 @@ static MPQ_INLINE bool fast_path_allowed(const struct mpq_consumer *consumer)
            mpq_load(consumer->queue->shutdown) != MPQ_SHUTDOWN_IMMEDIATE;
 }
 
-/* Returns the offset at which the current segment's visible frames end, or 0 if the read position
- * is outside that range. */
+/* Returns the offset in the current segment up to which the consumer may read. Returns 0 if the
+ * read position is in another segment or has already reached that offset. */
 static MPQ_INLINE uint64_t visible_end(struct mpq_consumer *consumer)
 {
     const struct mpq_segment *segment = consumer->segment;
@@ -96,7 +98,7 @@ static MPQ_INLINE uint32_t read_items(struct mpq_consumer *consumer, const struc
             break;
         }
         const uint8_t *body = segment->base + offset + MPQ_FRAME_HEADER;
-        /* Avoid cache lines that producers are still writing. */
+        /* Do not prefetch near the tail, where producers are still writing. */
         if (offset + PREFETCH_BYTES + 256 < end)
             mpq_prefetch_frame(body + PREFETCH_BYTES);
         const uint64_t seed =

@@ -1,4 +1,4 @@
-/* reserve_wait.c - Wait for items, and finish the work of dead producers that blocks the consumer.
+/* reserve_wait.c - Wait for items, and unblock the consumer if a producer died during a put.
  *
  * Under the policies `sync` and `group`, the consumer reads only up to the durable watermark, which
  * cannot pass an unfinished claim. The head is the frame at the read position. If its producer died
@@ -25,12 +25,13 @@
 #include "retry/relocate.h"
 #include "consumer/scan.h"
 
-/* Polling takes the tail's cache line away from producers, so the consumer spins only briefly
- * before it sleeps. It never yields, because a thread that has yielded cannot be woken and may have
- * to wait for another process's entire time slice. */
+/* The number of times that the consumer polls for new items before it sleeps. The number is small
+ * because polling takes the tail's cache line away from producers. The consumer does not call
+ * sched_yield(), because a thread that has yielded cannot be woken and may have to wait for another
+ * process's entire time slice. */
 #define SPINS 50
-/* After this many waits without progress (1, 2 and 4 ms), the consumer flushes pending items
- * itself. */
+/* If items remain unflushed after this many waits (of 1, 2 and 4 ms), the consumer flushes them
+ * instead of waiting for their producer to do so. */
 #define WAITS_BEFORE_FLUSH 3
 
 static bool progress_possible(struct mpq_consumer *consumer, bool *pending)
@@ -45,7 +46,9 @@ static bool progress_possible(struct mpq_consumer *consumer, bool *pending)
            !consumer->blocked_on_window;
 }
 
-/* Returns true if the caller should not sleep. Sets *interval_ns to the maximum sleep time. */
+/* Returns true if a reserve could make progress or the consumer is closing, in which case the
+ * caller should not sleep. Sets *pending if the log has unread frames, *waits to the number of
+ * consecutive waits without progress, and *interval_ns to the maximum time to sleep. */
 static bool poll_progress(struct mpq_consumer *consumer, bool *pending, uint32_t *waits,
                           uint64_t *interval_ns)
 {
@@ -60,7 +63,8 @@ static bool poll_progress(struct mpq_consumer *consumer, bool *pending, uint32_t
 
 enum head { HEAD_NONE, HEAD_UNREADABLE, HEAD_VALID };
 
-/* Reads the head frame. Returns HEAD_NONE if there is no frame or it is already visible. */
+/* Reads the header of the frame at the read position, if that frame is waiting for a flush. Returns
+ * HEAD_NONE if there is no frame or the consumer is already allowed to read it. */
 static enum head read_head(struct mpq_consumer *consumer, bool map, struct mpq_segment **segment,
                            uint64_t *offset, struct mpq_frame_info *info)
 {
@@ -97,8 +101,8 @@ bool mpq_head_orphaned(struct mpq_consumer *consumer, bool map)
     return info.code == MPQ_GAP || mpq_member_is_dead(queue, MPQ_STATE_INC(info.header.state));
 }
 
-/* Turns a dead producer's claim at the head into a gap. Returns true if a flush would then move the
- * watermark past the head. */
+/* If a producer claimed the frame at the read position and then died, turns the frame into a gap.
+ * Returns true if the consumer now needs only a flush to be able to read that frame. */
 static bool resolve_head(struct mpq_consumer *consumer)
 {
     struct mpq_queue *queue = consumer->queue;
@@ -143,8 +147,9 @@ static mpq_status check_claim(struct mpq_consumer *consumer, bool *finished,
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     const struct mpq_segment *segment = consumer->segment;
     const uint64_t offset = MPQ_POSITION_OFF(consumer->read_position);
-    /* SYNC wait: this load follows the setting of the waiting flag, and pairs with the
-     * compare-and-swap in mpq_claim_publish(). */
+    /* SYNC wait: the caller set items_waiting before this load of the frame's state. Either the
+     * load sees the compare-and-swap in mpq_claim_publish(), or the producer sees the flag and
+     * wakes this thread. */
     *finished = consumer->blocked_on_claim && segment != NULL &&
                 segment->generation == MPQ_POSITION_GEN(consumer->read_position) &&
                 mpq_state_decode(atomic_load(mpq_frame_state((void *)(segment->base + offset)))) !=
@@ -160,7 +165,8 @@ static mpq_status wait_once(struct mpq_consumer *consumer, const struct mpq_call
     struct mpq_control *control = queue->control;
     bool pending = false, cleared;
     uint32_t waits = 0;
-    /* Do this even in a non-blocking call, so that it finds the items of dead producers. */
+    /* Finish any put that a dead producer left at the read position. This comes before the timeout
+     * is checked, so that a non-blocking reserve also gets past such a frame. */
     mpq_status status = unblock_head(consumer, true, &cleared, error);
     if (status != MPQ_OK || cleared)
         return status;

@@ -56,7 +56,8 @@ static enum step settle_gap(struct mpq_consumer *consumer, struct mpq_scan_resul
     return STEP_CONTINUE;
 }
 
-/* Returns a delayed item if it is due. Otherwise starts its timer and skips it. */
+/* Handles a frame that has a due time. Returns STEP_ITEM if the item is due. Otherwise starts a
+ * timer for the item and lets the scan continue with the next frame. */
 static enum step step_delayed(struct mpq_consumer *consumer, struct mpq_scan_result *out,
                               struct mpq_error *error)
 {
@@ -94,7 +95,8 @@ static enum step step_frame(struct mpq_consumer *consumer, struct mpq_scan_resul
             mpq_store(queue->control->blocked_on_claim, claimant);
             return stop(out, MPQ_EMPTY);
         }
-        /* The frame was published in the meantime, so read it again. */
+        /* If the frame cannot be turned into a gap, it was published in the meantime, so read it
+         * again. */
         if (!mpq_mark_claim_as_gap(queue, out->segment, out->offset, &out->frame))
             return STEP_CONTINUE;
         return settle_gap(consumer, out);
@@ -124,7 +126,8 @@ void mpq_read_ahead(struct mpq_consumer *consumer, struct mpq_segment *segment, 
                       : segment->bytes;
     const uint64_t from = offset & ~(uint64_t)(MPQ_PAGE - 1);
     to = mpq_min64((to + MPQ_PAGE - 1) & ~(uint64_t)(MPQ_PAGE - 1), from + READ_AHEAD);
-    /* A consumer that keeps up sees one new page at a time, and a page fault is cheaper then. */
+    /* Prefetch only if more than two pages are available. For fewer pages, as when the consumer
+     * keeps up with the producers, page faults cost less than the prefetch. */
     if (to > from + 2 * MPQ_PAGE && to <= segment->bytes)
         mpq_segment_prefetch(segment, from, to);
     segment->read_ahead = mpq_max64(to, offset + 1);

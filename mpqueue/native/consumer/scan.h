@@ -13,7 +13,7 @@ uint64_t mpq_visible_limit(const struct mpq_queue *queue);
 mpq_status mpq_scan_next(struct mpq_consumer *consumer, struct mpq_scan_result *out,
                          struct mpq_error *error);
 
-/* Prefetches the segment's pages from `offset`, without passing the visible limit. */
+/* Prefetches the segment's pages from `offset` on, but not beyond mpq_visible_limit(). */
 void mpq_read_ahead(struct mpq_consumer *consumer, struct mpq_segment *segment, uint64_t offset);
 
 #endif

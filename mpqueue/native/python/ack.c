@@ -1,6 +1,6 @@
 /* ack.c - The Consumer methods ack, ack_many, ack_up_to, rewind, checkpoint and requeue.
  *
- * I1. ack_many checks the owner of every item before it acks any of them. */
+ * I1. ack_many acks nothing unless every item was delivered by this consumer. */
 #include "python/module.h"
 
 PyObject *consumer_ack(PyObject *object, PyObject *const *args, Py_ssize_t nargs, PyObject *kwnames)
@@ -23,7 +23,8 @@ PyObject *consumer_ack(PyObject *object, PyObject *const *args, Py_ssize_t nargs
     Py_RETURN_NONE;
 }
 
-/* Acks an exact list or tuple. No Python code runs during the loop, so the list cannot change. */
+/* Acks the Items in `items`, which must be a list or tuple and not a subclass. No Python code runs
+ * during the loop, so the list cannot change. */
 static int many_ack(struct consumer_object *self, PyObject *items, bool durable)
 {
     if (!role_of(self)) /* iterating over the argument may have closed the consumer */
@@ -36,7 +37,8 @@ static int many_ack(struct consumer_object *self, PyObject *items, bool durable)
         return FAIL_NO_MEMORY();
     uint64_t *tokens = numbers + count;
     struct item_object **owners = (void *)(tokens + count);
-    /* Skip acked items, which the core reports as stale once they leave the ack window. */
+    /* Leave out the items that are already acked. A repeated ack must succeed, but the core rejects
+     * it as stale once the ack window has moved past the item. */
     uint32_t unacked = 0;
     for (Py_ssize_t i = 0; i < count; i++) {
         PyObject *object = at(items, i);

@@ -3,7 +3,7 @@
  * A run is a series of equal-length items that are adjacent in one segment. This file handles
  * only bytes. NumPy support is in mpqueue/_core/arrays.py.
  *
- * I1. A run that cannot be exported is nacked. */
+ * I1. If reserved items cannot be returned to the Python caller, they are nacked. */
 #include "python/module.h"
 
 /* Queue._put_rows(data, size, atomic, timeout, delay). Every `size` bytes become one item. */
@@ -40,7 +40,8 @@ PyObject *queue_put_rows(PyObject *object, PyObject *args)
     return result;
 }
 
-/* Returns 1 if items were reserved, 0 on timeout, or -1 with an exception set. */
+/* Reserves a run of adjacent items, waiting up to `timeout` nanoseconds for the first item. Returns
+ * 1 if items were reserved, 0 on timeout, or -1 with an exception set. */
 static int run_wait(struct consumer_object *self, struct mpq_run *run, uint64_t timeout)
 {
     const uint64_t deadline = deadline_after(timeout);
@@ -67,8 +68,9 @@ static int run_wait(struct consumer_object *self, struct mpq_run *run, uint64_t 
     }
 }
 
-/* Exposes the run's memory through `self`. Returns false on failure. If no exception is set,
- * another thread settled the items and the caller should retry. */
+/* Fills in the batch `self` with the items of `run` and a view of their memory. Returns false on
+ * failure. A failure without an exception means that another thread settled the items, and the
+ * caller should reserve again. */
 static bool run_export(struct reserved_object *self, const struct mpq_run *run)
 {
     const struct mpq_item all = {
@@ -85,7 +87,8 @@ static bool run_export(struct reserved_object *self, const struct mpq_run *run)
     return self->data && item_intact(self->role, &all);
 }
 
-/* Consumer._reserve_run(type, n, length, timeout). The result is empty on timeout. */
+/* Implements Consumer._reserve_run(type, n, length, timeout), which reserves up to n adjacent items
+ * of `length` bytes each. Returns a batch of class `type`, which is empty on timeout. */
 PyObject *consumer_reserve_run(PyObject *object, PyObject *args)
 {
     struct consumer_object *self = (struct consumer_object *)object;

@@ -3,7 +3,7 @@
  * A reserve that finds an item immediately keeps the GIL and does not read the clock. Otherwise
  * it sleeps in the core for short intervals and runs Python's signal handlers between them.
  *
- * I1. A pending loss is raised before another item is reserved. */
+ * I1. A Corrupt error that an earlier call saved is raised before another item is reserved. */
 #include "python/module.h"
 
 /* Bodies up to this size are verified and copied in one pass. Larger ones are copied in a separate
@@ -98,7 +98,9 @@ static inline PyObject *item_next(struct consumer_object *self, uint64_t timeout
                                          .bytes = buffer.needed_bytes};
             found = operation_wait(self, OP_RESERVE, 0, range, &buffer, &item);
         }
-        if (LIKELY(found > 0)) { /* this may be a different item if the first one was corrupt */
+        /* The second reserve can return a different item than `body` was sized for, for example if
+         * the first item was corrupt. */
+        if (LIKELY(found > 0)) {
             const bool filled = body && !item.segment && item.length == Py_SIZE(body);
             wrapped = item_wrap(self, &item, filled ? body : NULL, false);
         }
@@ -173,7 +175,8 @@ static PyObject *consumer_take(PyObject *object, PyObject *const *args, Py_ssize
         Py_CLEAR(item); /* an undecodable item must not be acked */
     if (!item || (item_ack((struct item_object *)item, false) == 0 && PyErr_CheckSignals() == 0))
         return item;
-    /* The sync failed or a signal handler raised. The item is acked, so the caller must get it. */
+    /* Syncing the ack failed or a signal handler raised. The item is already acked, so attach it to
+     * the exception, where the caller can still retrieve it. */
     PyObject *type, *value, *traceback;
     PyErr_Fetch(&type, &value, &traceback);
     PyErr_NormalizeException(&type, &value, &traceback);
@@ -234,7 +237,7 @@ static PyObject *consumer_next_delay(PyObject *object, PyObject *Py_UNUSED(ignor
     struct role *role = role_of(self);
     if (!role)
         return NULL;
-    if (self->pending) /* the next reserve raises this error without waiting */
+    if (self->pending) /* The next reserve raises a saved Corrupt error without waiting. */
         return PyFloat_FromDouble(0.0);
     uint64_t ns;
     struct mpq_error error;
@@ -332,7 +335,8 @@ static PyObject *consumer_close(PyObject *object, PyObject *ignored)
     struct consumer_object *self = (struct consumer_object *)object;
     if (!self->role || self->role->close_deferred)
         Py_RETURN_NONE;
-    /* If another thread is closing the consumer, wait for it so that acks are durable on return. */
+    /* Continue even if another thread is already closing the consumer. role_close() waits for that
+     * thread, so the acks are durable when this call returns. */
     PyObject *reported =
         self->role->closing ? Py_NewRef(Py_None) : consumer_report_losses(object, ignored);
     PyObject *type = NULL, *value = NULL, *traceback = NULL;
@@ -390,7 +394,7 @@ static PyObject *consumer_new(PyTypeObject *type, PyObject *Py_UNUSED(args),
     return (PyObject *)self;
 }
 
-/* Acquires the consumer role, waiting up to `timeout` nanoseconds for its current holder. */
+/* Acquires the consumer role, waiting up to `timeout` nanoseconds for another consumer to close. */
 static int consumer_adopt(struct consumer_object *self, struct queue_object *queue,
                           uint64_t timeout)
 {
@@ -545,12 +549,14 @@ static PyMethodDef consumer_methods[] = {
      "Reserve up to n adjacent items of `length` bytes. The result is empty on timeout."},
     {"_reserve_range", consumer_reserve_range, METH_VARARGS,
      "_reserve_range($self, first, end, /)\n--\n\nReserve the lowest ready item in a range of seqs "
-     "without waiting. Returns (item, obstacle)."},
+     "without waiting.\n\n"
+     "Returns (item, obstacle). If item is None, obstacle says what blocks the rest of the\n"
+     "range: 'put' for an unfinished put, 'window' for a full ack window, or None."},
     {"_end_seq", consumer_end_seq, METH_NOARGS,
      "_end_seq($self, /)\n--\n\nReturn the seq that the next put will get."},
     {"_at_end", consumer_at_end, METH_NOARGS,
-     "_at_end($self, /)\n--\n\nReturn whether input has ended and every remaining item is in "
-     "flight."},
+     "_at_end($self, /)\n--\n\n"
+     "Return whether the queue is sealed or shut down and every remaining item is in flight."},
     {"take", FAST(consumer_take),
      "take($self, /, timeout=None)\n"
      "--\n\n"
@@ -593,6 +599,7 @@ static PyMethodDef consumer_methods[] = {
      "Returns:\n"
      "    The item's sequence number, or None if no item is ready.\n\n"
      "Raises:\n"
+     "    Corrupt: See :meth:`reserve`.\n"
      "    Sealed: The queue is sealed and every item is settled."},
     {"ack", FAST(consumer_ack),
      "ack($self, /, item, durable=False)\n"
@@ -611,8 +618,8 @@ static PyMethodDef consumer_methods[] = {
      "    items: An iterable of items reserved by this consumer, in any order.\n"
      "    durable: If true, wait until the acks are on disk. See :meth:`Item.ack`.\n\n"
      "Raises:\n"
-     "    StaleItem: A reservation has ended, in which case the other items are still acked,\n"
-     "        or an item belongs to another consumer, in which case none are."},
+     "    StaleItem: An item's reservation has ended. The other items are still acked.\n"
+     "        Also raised, without acking anything, if an item belongs to another consumer."},
     {"ack_up_to", consumer_ack_up_to, METH_O,
      "ack_up_to($self, seq, /)\n"
      "--\n\n"
@@ -625,8 +632,8 @@ static PyMethodDef consumer_methods[] = {
      "Raises:\n"
      "    OutOfRange: The bound is beyond the items delivered so far. Nothing is acked."},
     {"_redrive", consumer_redrive, METH_VARARGS,
-     "Move a prefix of the given dead letters to a queue and return its length. The result\n"
-     "is 0 if the first dead letter was corrupt."},
+     "Move one batch of dead letters, from the start of the given tuple, to the given queue.\n"
+     "Returns the number moved, which is 0 if the first dead letter was corrupt."},
     {"_redrive_skip", consumer_redrive_skip, METH_O,
      "Keep a dead letter reserved until the consumer closes, without counting an attempt."},
     {"_report_losses", consumer_report_losses, METH_NOARGS,
@@ -659,10 +666,9 @@ static PyMethodDef consumer_methods[] = {
      "--\n\n"
      "Return the time until the next item is ready. A new put can make one ready sooner.\n\n"
      "Returns:\n"
-     "    The time in seconds, 0.0 if an item is ready now, or None if no item is ready or\n"
-     "    delayed.\n\n"
+     "    The time in seconds, 0.0 if :meth:`reserve` has an item or corruption to report\n"
+     "    now, or None if no item is ready, delayed or in flight with a lease.\n\n"
      "Raises:\n"
-     "    Corrupt: See :meth:`peek`.\n"
      "    Sealed: The queue is sealed and every item is settled."},
     {"peek_many", consumer_peek_many, METH_O,
      "peek_many($self, n, /)\n"
@@ -705,12 +711,17 @@ static PyMethodDef consumer_methods[] = {
      "close the descriptor. After :meth:`close` it stays readable until the consumer is\n"
      "garbage-collected.\n\n"
      "The first call starts a background thread that runs until :meth:`close`. A forked\n"
-     "child does not inherit the thread."},
+     "child does not inherit the thread.\n\n"
+     "Raises:\n"
+     "    Closed: The consumer is closed.\n"
+     "    OSError: The descriptor or the thread could not be created."},
     {"close", consumer_close, METH_NOARGS,
      "close($self, /)\n"
      "--\n\n"
      "Persist acks and release the consumer role.\n\n"
-     "Items in flight are delivered again to the next consumer. Closing twice has no effect."},
+     "Items in flight are delivered again to the next consumer. Closing twice has no effect.\n\n"
+     "Raises:\n"
+     "    FlushFailed: The acks could not be written to disk. The consumer is still closed."},
     {"__class_getitem__", Py_GenericAlias, METH_O | METH_CLASS, "Consumer[T], for type checkers."},
     {NULL, NULL, 0, NULL},
 };

@@ -6,8 +6,8 @@
  *     enclosing `with` block does not ack it. */
 #include "python/module.h"
 
-/* Returns a reason as UTF-8, encrypted if the queue is encrypted, or NULL with an exception set.
- * The caller must release *kept, which owns the memory. */
+/* Encodes a failure reason as UTF-8, encrypting it if the handle has a cipher. Returns the bytes,
+ * or NULL with an exception set. The caller must release *kept, which owns the bytes. */
 static const char *reason_encode(const struct role *role, PyObject *object, PyObject **kept,
                                  Py_ssize_t *length)
 {
@@ -33,7 +33,9 @@ static void record_reason(struct item_object *item, const char *text, Py_ssize_t
                                   (size_t)length, NULL);
 }
 
-/* An exception's message may quote the item, and a raw handle cannot encrypt it. */
+/* Returns true if an exception's message may be stored as a failure reason. The message can contain
+ * data from the item, so it must not be stored if the queue is encrypted but this handle has no
+ * encryption key. */
 static bool may_quote(const struct role *role)
 {
     static const char encrypts[] = "+aes";

@@ -1,7 +1,8 @@
 /* encryption_keys.c - Read and add the encryption key records in the meta file.
  *
- * A record holds a key id and a check value, which is used to detect a wrong key. The keys
- * themselves stay in Python and are never passed to the core. */
+ * A record holds a key id and a check value, which is used to detect a wrong encryption key.
+ *
+ * I1. The encryption keys themselves stay in Python and are never passed to the core. */
 #include "python/module.h"
 
 static PyObject *keys_tuple(const struct mpq_meta_info *info)

@@ -74,6 +74,6 @@ int handle_join(struct handle *handle)
     struct waiter waiter;
     waiter_begin(&waiter, handle, NULL, FOREVER);
     const mpq_status status = mpq_ensure_joined(handle->queue, &waiter.call, NULL);
-    /* Other errors are left for the caller's own operation to report. */
+    /* Ignore errors other than an interruption. The caller's next core call reports them. */
     return waiter_end(&waiter, status) == MPQ_INTERRUPTED ? -1 : 0;
 }

@@ -31,7 +31,8 @@ static const char *header_utf8(PyObject *string, PyObject *key, size_t *length)
     return text;
 }
 
-/* Encodes one header after the others. Returns the new end offset, or 0 with an exception set. */
+/* Encodes a (name, value) pair at offset `end` of `buffer`. Returns the offset after the pair, or 0
+ * with an exception set. */
 static size_t pair_append(uint8_t *buffer, size_t end, PyObject *pair)
 {
     PyObject *key = NULL, *value = NULL;

@@ -56,13 +56,15 @@ static bool item_abandon(struct item_object *item)
                MPQ_OK;
 }
 
-/* Returns an unsettled item to the queue when its last reference is gone. The loop that delivered
- * it is notified first, so that the loop raises instead of delivering it again. */
+/* Returns an unsettled item to the queue when its Item is deallocated. If the item came from
+ * iterating over the consumer, on_drop first tells the iterator, which then raises UnsettledItem
+ * instead of delivering the item again. */
 static void item_dropped(struct item_object *item)
 {
     PyObject *type, *value, *traceback;
     PyErr_Fetch(&type, &value, &traceback);
-    bool reported = type != NULL; /* a propagating exception, such as Ctrl-C, needs no warning */
+    /* Do not warn if the item was dropped because of an exception, such as KeyboardInterrupt. */
+    bool reported = type != NULL;
     if (item->on_drop && item_in_flight(item)) {
         PyObject *result = PyObject_CallFunction(item->on_drop, "K", (unsigned long long)item->seq);
         if (!result)
@@ -81,7 +83,8 @@ static void item_dropped(struct item_object *item)
 
 /* ---- construction ---------------------------------------------------------------------------- */
 
-/* Copies from a segment are guarded because the file may have been truncated since verification. */
+/* The segment file may have been truncated since the item was verified. mpq_copy_out() catches the
+ * resulting SIGBUS, which is raised as an OSError. */
 int body_copy_out(void *to, const uint8_t *from, size_t length)
 {
     bool intact;
@@ -122,7 +125,7 @@ PyObject *item_exporter(struct role *role, const struct mpq_item *item)
     struct mpq_segment *segment = NULL; /* an empty item may have no segment */
     if (item->segment)
         segment = mpq_item_view(role->consumer, item, &body);
-    if (!segment) /* a copy also satisfies the guarantee of a read-only view */
+    if (!segment) /* Fall back to a copy, which the caller can use like a read-only view. */
         return body_copy(item);
     struct view_object *view = PyObject_New(struct view_object, role->state->view_type);
     if (view) {
@@ -143,7 +146,8 @@ static PyObject *body_view(struct consumer_object *consumer, const struct mpq_it
     return memory;
 }
 
-/* Reuses freed Items, because allocation accounts for a tenth of the cost of a delivery. */
+/* Allocates an Item, reusing a freed object if possible. Allocation would otherwise account for a
+ * tenth of the cost of a delivery. */
 static struct item_object *item_new(struct state *state, PyTypeObject *type)
 {
     if (UNLIKELY(type != state->item_type)) {
@@ -293,7 +297,8 @@ static PyObject *item_release(PyObject *object, PyObject *args, PyObject *kwargs
     return error_raise_item(self->role->state, status, &error);
 }
 
-/* Used by wrappers that reserved an item but could not pass it to the application. */
+/* Implements Item._unreserve(), which returns the item to the queue without counting an attempt.
+ * Python code calls it for an item that was reserved but never reached the application. */
 static PyObject *item_method_unreserve(PyObject *object, PyObject *args)
 {
     struct item_object *self = (struct item_object *)object;
@@ -353,8 +358,8 @@ static PyObject *item_exit(PyObject *object, PyObject *args)
         item_record_failure(self, PyTuple_GetItem(args, 0), PyTuple_GetItem(args, 1));
         PyObject *kind = PyTuple_GetItem(args, 0);
         const bool exiting = is_exit_request(kind);
-        /* GeneratorExit and cancellation can hide a failure or a timeout, so the backoff applies.
-         */
+        /* Only KeyboardInterrupt and SystemExit skip the backoff. It applies to GeneratorExit and
+         * cancellation, because a failure or a timeout in processing the item can cause them. */
         if (!exiting && !PyErr_GivenExceptionMatches(kind, PyExc_Exception))
             (void)item_abandon(self);
         else if (item_nack(self, exiting ? 0 : DELAY_FROM_BACKOFF) < 0)
@@ -362,7 +367,9 @@ static PyObject *item_exit(PyObject *object, PyObject *args)
         self->settled = 1;
         Py_RETURN_FALSE;
     }
-    if (UNLIKELY(self->rejected)) { /* the rejection failed or is running in another thread */
+    /* The block tried to nack, release, requeue or dead-letter the item, and that call failed or is
+     * still running in another thread. The item must not be acked. */
+    if (UNLIKELY(self->rejected)) {
         (void)item_abandon(self);
         self->settled = 1;
     } else if (item_ack(self, false) < 0) {
@@ -422,8 +429,9 @@ static PyObject *item_get_id(PyObject *object, void *Py_UNUSED(closure))
                                 (unsigned long long)seq);
 }
 
-/* An import may store "ID" for an item without a key, or "ID\0KEY" when another item has the same
- * key. Returns the key that the producer gave, or None. */
+/* Returns the deduplication key that the producer passed, or None, given the stored key. The two
+ * can differ for an imported item: the import may store "ID" (the item id) if the item had no key,
+ * or "ID\0KEY" if another item has the same key. */
 static PyObject *without_id(PyObject *item, PyObject *stored)
 {
     char *key;
@@ -619,6 +627,8 @@ static PyMethodDef item_methods[] = {
      "Args:\n"
      "    dtype: The element type. If None, the body must have been written by the \"numpy\"\n"
      "        codec or `numpy.save()`, and the stored type and shape are used.\n\n"
+     "Returns:\n"
+     "    A `numpy.ndarray` of the data, after any decoding by the queue's codec.\n\n"
      "Raises:\n"
      "    ValueError: The body is not an array of the requested type."},
     {"extend_lease", item_extend_lease, METH_O,
@@ -644,7 +654,8 @@ static PyMethodDef item_methods[] = {
      "--\n\n"
      "Like release(), but ignore errors such as a stale reservation."},
     {"_set_prefetched", item_set_prefetched, METH_O,
-     "_set_prefetched($self, prefetched, /)\n--\n\nWhile True, ack_up_to() passes over the item."},
+     "_set_prefetched($self, prefetched, /)\n--\n\n"
+     "Set whether the application has yet to receive the item. If so, ack_up_to() ignores it."},
     {"_skip", item_skip, METH_NOARGS,
      "_skip($self, /)\n--\n\nRemove the item from the queue and count it as skipped."},
     {"__enter__", item_enter, METH_NOARGS, NULL},
@@ -666,7 +677,8 @@ static PyMemberDef item_members[] = {
     {"attempts", T_UINT, offsetof(struct item_object, attempts), READONLY,
      "The number of delivery attempts, including this one. Peeking does not count."},
     {"_on_drop", T_OBJECT_EX, offsetof(struct item_object, on_drop), 0,
-     "Called with the seq if the item is dropped unsettled. It must not refer to the item."},
+     "A callback that receives the seq if the item is deallocated while in flight. The\n"
+     "callback must not refer to the item, because that cycle would never be collected."},
     {NULL, 0, 0, 0, NULL},
 };
 

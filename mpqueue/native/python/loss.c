@@ -4,10 +4,11 @@
  * pending for the next call. If the consumer closes first, the error is passed to on_loss.
  * Without on_loss, it is only logged.
  *
- * I1. A pending error is chained to a newer one, never replaced by it. */
+ * I1. A pending error is never discarded for a newer error. It becomes that error's __context__. */
 #include "python/module.h"
 
-/* Holds a reference during the call because the callback may unset consumer.on_loss. */
+/* Calls on_loss(exception) and returns -1 if it raised. A reference to the callback is held during
+ * the call, because the callback may unset consumer.on_loss. */
 static int loss_callback(PyObject *on_loss, PyObject *exception)
 {
     PyObject *callable = Py_NewRef(on_loss);

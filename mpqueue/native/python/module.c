@@ -61,7 +61,7 @@ static PyMethodDef functions[] = {
      "Repair the queue at a path. Returns (items, gaps, lost_items, lost_bytes, torn_items,\n"
      "quarantined, cleared_poison, rebuilt)."},
     {"read_meta", module_read_meta, METH_O,
-     "Return (uuid, codec, encryption key records, dedup mask) without opening the queue."},
+     "Return (uuid, codec, encryption key records, deduplication mask) without opening the queue."},
     {"body_of", module_body_of, METH_O,
      "Validate a bytes-like item and return an immutable snapshot of it."},
     {"bodies_of", module_bodies_of, METH_VARARGS,

@@ -2,9 +2,10 @@
  *
  * Only these files include Python.h. They leave all changes to shared memory to the core.
  *
- * A handle is a reference-counted wrapper of the core's queue, and a role is the same for the
- * core's consumer. See include/mpq.h for try call, token, ticket and extension. Unless noted
- * otherwise, a function fails by returning -1 or NULL with a Python exception set.
+ * A handle is a reference-counted wrapper of the core's queue, and a role is a reference-counted
+ * wrapper of the core's consumer. A try call is a core call that does not block. include/mpq.h
+ * defines token, ticket and extension. Unless noted otherwise, a function fails by returning -1 or
+ * NULL with a Python exception set.
  *
  * I1. Reference counts and flags change only while the GIL is held.
  * I2. Try calls may run with the GIL held. Calls that can sleep or sync release it.
@@ -27,7 +28,8 @@
 
 #include "include/mpq.h"
 
-/* The rest of the 16-bit length is reserved for entries that a move adds. */
+/* The maximum size in bytes of the extension that a put can build. The length field has 16 bits,
+ * and the remaining space is reserved for the metadata that requeuing or dead-lettering adds. */
 #define EXTENSION_MAX 61440u
 #define LIKELY(x) __builtin_expect(!!(x), 1)
 #define UNLIKELY(x) __builtin_expect(!!(x), 0)
@@ -74,11 +76,15 @@ struct state {
 struct handle {
     size_t references;
     struct mpq_queue *queue;
-    struct mpq_stats last; /* snapshots taken when close began */
+    /* The statistics and options at the time of close(), which a closed handle continues to
+     * report. */
+    struct mpq_stats last;
     struct mpq_options last_options;
     bool closing; /* set before the core starts to close the queue (I3) */
     PyObject *cipher; /* NULL or a FieldCipher, which must not refer back to the queue */
-    bool close_in_progress, close_deferred; /* see waiter_end */
+    /* close_deferred is set if a signal handler called close() during a blocking call. waiter_end()
+     * then performs the close. */
+    bool close_in_progress, close_deferred;
     struct state *state;
 };
 
@@ -88,8 +94,8 @@ struct role {
     struct mpq_consumer *consumer;
     struct handle *handle;
     struct state *state;
-    bool closing; /* see I3; handle->closing must be checked too */
-    bool close_deferred; /* see waiter_end */
+    bool closing; /* set when the consumer starts to close (I3); also check handle->closing */
+    bool close_deferred; /* A signal handler called close(), and waiter_end() will perform it. */
 };
 
 struct queue_object {
@@ -124,7 +130,8 @@ struct item_object {
     uint32_t attempts;
     char settled;
     char rejected; /* the caller tried to nack, release, requeue or dead-letter the item */
-    char acked; /* allows a repeated ack after the item has left the ack window */
+    /* An ack succeeded, so a repeated ack must succeed even if the core calls it stale. */
+    char acked;
 };
 
 struct typed_object {
@@ -133,26 +140,28 @@ struct typed_object {
     PyObject *value; /* NULL until the body is decoded */
 };
 
-/* A batch of deliveries, stored as either a buffer or a run. See reserved.c. */
+/* A batch of reserved items. It is either a buffer, which holds copies of the bodies, or a run,
+ * which refers to adjacent frames in a segment. See reserved.c. */
 struct reserved_object {
     PyObject_HEAD struct role *role;
     PyObject *data; /* a bytearray for a buffer; bytes or a View for a run */
     struct reserved_entry {
         uint64_t seq, token, end; /* `end` is the offset in `data` just past the body */
     } *entries; /* NULL for a run */
-    uint8_t *done; /* NULL, or a flag per item that is set when it is settled by position */
+    uint8_t *done; /* NULL, or a flag per item that is set by ack(which) and nack(which) */
     uint64_t seq, token, stride; /* run only: first seq, first token, bytes per frame */
     size_t length; /* run only: the size of each body */
     size_t count, capacity; /* number of items, and number of entries allocated */
     size_t used; /* buffer only: the total size of the bodies */
     char settled; /* the batch was settled as a whole */
-    char rejected; /* a nack had invalid arguments, so it is unknown which items may be acked */
+    char rejected; /* A nack had invalid arguments, so the `with` block must not ack any item. */
 };
 
 /* The size of an extension entry: type, length and value, padded to a multiple of 8 bytes. */
 #define ENTRY_BYTES(length) ((4u + (size_t)(length) + 7u) & ~(size_t)7u)
 
-/* Writes an extension entry, unless its value is empty. Returns the position of the next one. */
+/* Writes an extension entry at `at`, unless its value is empty. Returns the address at which to
+ * write the next entry. */
 static inline uint8_t *entry_write(uint8_t *at, uint16_t type, const void *value, size_t length)
 {
     const uint16_t head[2] = {type, (uint16_t)length};
@@ -212,10 +221,12 @@ PyObject *error_create(struct state *state, mpq_status status, const struct mpq_
 /* Raises the exception for a status and returns NULL. For MPQ_INTERRUPTED, the exception that
  * the signal handler raised is kept. */
 PyObject *error_raise(struct state *state, mpq_status status, const struct mpq_error *error);
-/* Like error_raise, but raises ConsumerGone if the item's consumer is closed or was inherited. */
+/* Like error_raise, but raises ConsumerGone if the item's consumer is closed or was inherited
+ * through fork(). */
 PyObject *error_raise_item(struct state *state, mpq_status status, const struct mpq_error *error);
 
-/* These exceptions are not failures of an item, so no backoff applies to them. */
+/* Returns true for KeyboardInterrupt and SystemExit. They do not mean that processing an item
+ * failed, so the item is returned to the queue without a backoff. */
 static inline bool is_exit_request(PyObject *type)
 {
     return PyErr_GivenExceptionMatches(type, PyExc_KeyboardInterrupt) ||
@@ -249,12 +260,13 @@ struct waiter {
     struct handle *handle; /* NULL if the call does not use an open queue */
     struct role *role; /* NULL if the call does not use a consumer */
     PyObject *producer; /* the Queue of a put without a timeout, otherwise NULL */
-    struct waiter *outer; /* the call that this one is nested in through a signal handler */
+    /* the call that was interrupted by the signal handler that made this call, or NULL */
+    struct waiter *outer;
 };
 void waiter_begin(struct waiter *waiter, struct handle *handle, struct role *role,
                   uint64_t deadline_ns);
-/* Begins a put. A put without a deadline calls Queue._put_blocked(), which may raise, as it
- * waits. */
+/* Like waiter_begin, for a put. While a put without a deadline waits for space, it periodically
+ * calls Queue._put_blocked(), which can end the wait by raising an exception. */
 void waiter_begin_put(struct waiter *waiter, struct queue_object *queue, uint64_t deadline_ns);
 /* Reacquires the GIL. Returns `status`, or MPQ_INTERRUPTED if a signal handler raised. */
 mpq_status waiter_end(struct waiter *waiter, mpq_status status);
@@ -272,7 +284,8 @@ struct field {
     uint32_t given; /* for an option, its MPQ_GIVEN_* bit */
 };
 PyObject *fields_dict(const struct field *fields, size_t count, const void *from);
-/* Steals the reference to `value`, which may be NULL with an exception set. */
+/* Sets dict[name] to `value` and steals the reference to `value`. Returns -1 if `value` is NULL, so
+ * the caller can pass the result of a constructor without checking it. */
 int dict_add(PyObject *dict, const char *name, PyObject *value);
 PyObject *numbers_tuple(const uint64_t *numbers, size_t count);
 PyObject *options_dict(const struct mpq_options *options);
@@ -293,11 +306,12 @@ void events_report(struct queue_object *queue);
 struct handle *handle_if_open(struct queue_object *queue);
 /* Returns the handle even if it is closed. Raises Closed if __init__ has not run. */
 struct handle *handle_of(struct queue_object *queue);
-/* Raises and returns false if the control file was truncated or overwritten, in which case the
- * values just read from it are invalid. */
+/* Checks the control file after values were read from it. Raises and returns false if the file was
+ * truncated or overwritten, in which case those values are invalid. */
 bool control_is_valid(struct handle *handle);
-/* Joins the queue after a fork, so that the read-only call that follows does not block while
- * holding the GIL. Fails only if a signal handler raised. */
+/* In a forked child, registers the handle as a new member of the queue, with the GIL released.
+ * Otherwise the next core call would do so, and could block while holding the GIL. Fails only if a
+ * signal handler raised. */
 int handle_join(struct handle *handle);
 
 /* ---- put.c: METH_FASTCALL | METH_KEYWORDS methods of Queue */
@@ -325,7 +339,7 @@ struct put_batch { /* the items of one put_many */
     uint32_t count;
     uint64_t bytes;
     uint8_t delay[DELAY_ENTRY]; /* the extension entry for a delay shared by all items */
-    uint8_t *delays; /* NULL, or one such entry per item */
+    uint8_t *delays; /* NULL, or a separate due-time extension entry for each item */
 };
 
 PyObject *batch_put_atomic(struct queue_object *self, struct put_batch *batch, uint64_t timeout);
@@ -356,7 +370,8 @@ PyObject *batch_put_dedup(struct queue_object *self, struct put_batch *batch, Py
 void batch_set_delay(struct put_batch *batch, uint64_t delay_ns);
 /* Applies a tuple of delays in seconds, one per item. */
 int batch_set_delays(struct put_batch *batch, PyObject *tuple);
-/* Converts 0 to 1e9 seconds to nanoseconds. NULL and None become `otherwise`. */
+/* Converts a delay of between 0 and 1e9 seconds to nanoseconds. If `object` is NULL or None, the
+ * result is `otherwise`. */
 int delay_parse(PyObject *object, uint64_t otherwise, uint64_t *delay_ns);
 /* Appends a due time to *ext, which is NULL or was allocated with PyMem_Malloc. Does nothing if
  * delay_ns is 0. */
@@ -414,13 +429,14 @@ struct role *role_of(struct consumer_object *consumer);
 int role_sync(struct role *role, bool durable);
 /* Casts to an Item. Raises TypeError for other types and StaleItem for another consumer's item. */
 struct item_object *item_check_owner(struct consumer_object *self, PyObject *object);
-/* Waits for one interval. Returns 1 if the caller should retry, 0 on timeout, or -1 on error. */
+/* Waits for items for a short time with the GIL released, then runs signal handlers. Returns 1 if
+ * the caller should try to reserve again, 0 if the deadline has passed, or -1 on error. */
 int wait_for_items(struct consumer_object *self, uint64_t deadline);
 
 /* ---- loss.c */
 
-/* Passes a Corrupt error to on_loss if it is set. Otherwise raises the error, or with `keep`
- * saves it for the next call. */
+/* Reports a loss by passing a Corrupt error to the on_loss callback. If there is no callback,
+ * raises the error, or saves it for the next reserve if `keep` is true. */
 int loss_report(struct consumer_object *self, const struct mpq_error *error, bool keep);
 /* Raises the error that an earlier call saved, if there is one. */
 int loss_raise(struct consumer_object *self);
@@ -442,8 +458,8 @@ PyObject *consumer_redrive(PyObject *object, PyObject *args);
 PyObject *consumer_redrive_skip(PyObject *object, PyObject *one);
 /* Records the exception that ended a `with item:` block, for a later dead letter. Never raises. */
 void item_record_failure(struct item_object *item, PyObject *type, PyObject *value);
-/* Returns the stored description of an exception as bytes. Returns NULL without raising if the
- * queue does not record failures or the text cannot be built. */
+/* Formats an exception as the bytes to store in an item's failure history. Returns NULL without
+ * raising if the queue does not record failures or the text cannot be built. */
 PyObject *failure_text(const struct role *role, PyObject *type, PyObject *value);
 int item_nack(struct item_object *item, uint64_t delay_ns);
 
@@ -485,12 +501,13 @@ PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *ite
                     bool peeked);
 /* Returns a View of the body, or a copy if the segment cannot be mapped. */
 PyObject *item_exporter(struct role *role, const struct mpq_item *item);
-/* Checks that a body that was just copied or mapped is valid, since other threads may have run.
- * Returns false without an exception if the item was settled, and the caller should retry.
- * Returns false with an exception if the consumer was closed or the control file was
- * overwritten. */
+/* Returns true if a body that was just copied or mapped is still valid. Another thread may have
+ * settled the item in the meantime, allowing its segment to be reused. In that case the result is
+ * false without an exception, and the caller should reserve again. The result is false with an
+ * exception if the consumer was closed or the control file was overwritten. */
 bool item_intact(struct role *role, const struct mpq_item *item);
-/* Nacks an item that a failed call could not return, without a backoff or a warning. */
+/* Nacks an item that was reserved but cannot be passed to the application because of an error. No
+ * backoff applies and no warning is issued. */
 void item_unreserve(struct item_object *item);
 /* Decodes and caches the value of a TypedItem unless it is already cached. */
 int typed_decode(struct typed_object *typed);

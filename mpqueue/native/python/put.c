@@ -4,7 +4,8 @@
  * Putting a small bytes object without waiting keeps the GIL and allocates only the returned
  * int.
  *
- * I1. The handle is checked after encoding, because an encoder can close the queue. */
+ * I1. A put checks that the handle is open after encoding, because an encoder can close the
+ *     queue. */
 #include "python/module.h"
 
 #define BATCH_WITH_GIL 64 /* a batch with more items is copied with the GIL released */
@@ -102,7 +103,8 @@ static mpq_status one_claim(struct queue_object *self, const struct mpq_item_in 
     mpq_status status;
     if (LIKELY(in->length <= GIL_BYTES)) {
         status = mpq_put_try(queue, in, seq, ticket, error);
-        /* Only the blocking call below counts a full queue in the statistics. */
+        /* If the queue is full, make the blocking call below even with a timeout of 0, because only
+         * that call counts the rejected put in the statistics. */
         if (LIKELY(status != MPQ_AGAIN && status != MPQ_FULL))
             return status;
     }
@@ -147,7 +149,8 @@ static PyObject *object_put(struct queue_object *self, PyObject *object, uint64_
     PyObject *encoded = NULL, *result = NULL;
     uint8_t *ext = NULL;
     if (self->encode) {
-        PyObject *encode = Py_NewRef(self->encode); /* the encoder may reassign queue._encode */
+        /* Hold a reference during the call, because the encoder may reassign queue._encode. */
+        PyObject *encode = Py_NewRef(self->encode);
         object = encoded = PyObject_CallFunctionObjArgs(encode, object, NULL);
         Py_DECREF(encode);
         if (!encoded)
@@ -232,7 +235,8 @@ PyObject *queue_put_nowait(PyObject *object, PyObject *const *args, Py_ssize_t n
 
 /* ---- two-phase put --------------------------------------------------------------------------- */
 
-/* Queue._claim(). Its docstring in queue.c describes the arguments and the result. */
+/* Implements Queue._claim(), which publishes an encoded body without waiting for its flush. The
+ * docstring in queue.c describes the arguments and the result. */
 PyObject *queue_claim(PyObject *object, PyObject *args)
 {
     struct queue_object *self = (struct queue_object *)object;
@@ -313,8 +317,9 @@ static void batch_release(struct put_batch *batch)
     Py_XDECREF(batch->objects);
 }
 
-/* Returns a tuple of bodies. An iterator or encoder may reuse one mutable object, so each value is
- * encoded and copied before the next one is requested. */
+/* Encodes the values in the iterable `items` and returns their bodies as a tuple. An iterator or
+ * encoder may reuse one mutable object, so each body is copied before the next value is
+ * requested. */
 static PyObject *bodies_collect(PyObject *items, PyObject *encode)
 {
     if (PyBytes_Check(items) || PyByteArray_Check(items) || PyUnicode_Check(items) ||
@@ -390,7 +395,8 @@ static mpq_status batch_claim(struct queue_object *self, const struct mpq_item_i
     struct mpq_queue *queue = self->handle->queue;
     if (with_gil) {
         mpq_status status = mpq_put_batch_try(queue, in, count, first, ticket, error);
-        /* Only the blocking call below counts a full queue in the statistics. */
+        /* If the queue is full, make the blocking call below even with a timeout of 0, because only
+         * that call counts the rejected put in the statistics. */
         if (status != MPQ_AGAIN && status != MPQ_FULL)
             return status;
     }
@@ -438,7 +444,7 @@ PyObject *batch_put_split(struct queue_object *self, struct put_batch *batch, ui
         }
         uint32_t fit = mpq_batch_fit(self->handle->queue, in, batch->count - done);
         if (fit == 0)
-            fit = 1; /* the core reports why the item does not fit */
+            fit = 1; /* Try the put anyway, so that the core reports why the item does not fit. */
         status = batch_claim(self, in, fit, false, deadline, &first, &ticket, &error);
         if (status != MPQ_OK && status != MPQ_FLUSH) {
             error_set_accepted(status, &error, done, batch->count);
@@ -469,7 +475,8 @@ PyObject *batch_put_split(struct queue_object *self, struct put_batch *batch, ui
     return error_raise(self->state, status, &error);
 }
 
-/* If `encoded` is true, the items are bodies and `delay` may be a tuple with one delay per item. */
+/* Implements put_many() and _put_encoded(). If `encoded` is true, the items are already encoded,
+ * and the `delay` argument may be a tuple with one delay per item. */
 static PyObject *many_put(struct queue_object *self, PyObject *encode, bool encoded,
                           PyObject *const *args, Py_ssize_t nargs, PyObject *kwnames)
 {
@@ -507,7 +514,8 @@ PyObject *queue_put_many(PyObject *object, PyObject *const *args, Py_ssize_t nar
                          PyObject *kwnames)
 {
     struct queue_object *self = (struct queue_object *)object;
-    PyObject *encode = Py_XNewRef(self->encode); /* the encoder may reassign queue._encode */
+    /* Hold a reference during the put, because the encoder may reassign queue._encode. */
+    PyObject *encode = Py_XNewRef(self->encode);
     PyObject *result = many_put(self, encode, false, args, nargs, kwnames);
     Py_XDECREF(encode);
     return result;

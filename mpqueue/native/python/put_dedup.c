@@ -3,10 +3,10 @@
  * A str key is equivalent to its UTF-8 bytes. The key is stored in the frame's extension, and
  * the core skips an item whose key it has already accepted.
  *
- * I1. If the handle has a cipher, a key is encrypted before the core sees it. */
+ * I1. If the handle has a cipher, deduplication keys are encrypted before the core sees them. */
 #include "python/module.h"
 
-/* Validates a key and points *bytes at memory that the key object owns. */
+/* Validates a deduplication key and points *bytes at its contents, which the `key` object owns. */
 static int key_bytes(PyObject *key, const char **bytes, size_t *length)
 {
     Py_ssize_t size;
@@ -31,7 +31,8 @@ static int key_bytes(PyObject *key, const char **bytes, size_t *length)
     return 0;
 }
 
-/* Validates a key and returns its stored form as bytes; NULL with an exception set. */
+/* Validates a deduplication key and returns the bytes to store, which are encrypted if the handle
+ * has a cipher. Returns NULL with an exception set on failure. */
 static PyObject *key_stored(const struct handle *handle, PyObject *key)
 {
     const char *bytes;
@@ -117,7 +118,8 @@ PyObject *queue_check_key(PyObject *object, PyObject *key)
 
 /* ---- batches --------------------------------------------------------------------------------- */
 
-/* Returns a tuple with the stored form of each key; NULL with an exception set. */
+/* Applies key_stored() to each deduplication key other than None and returns the results as a
+ * tuple. Returns NULL with an exception set on failure. */
 static PyObject *keys_stored(const struct handle *handle, PyObject *key_list)
 {
     PyObject *keys = PySequence_Tuple(key_list);
@@ -132,7 +134,8 @@ static PyObject *keys_stored(const struct handle *handle, PyObject *key_list)
     return result;
 }
 
-/* Builds the extensions of all items with keys in one buffer, which the caller must free. */
+/* Adds each deduplication key to the extension of its item in the batch. Returns the buffer that
+ * holds the new extensions, which the caller must free after the put. */
 static uint8_t *keys_encode(PyObject *keys, struct put_batch *batch)
 {
     size_t total = 1;
@@ -172,7 +175,7 @@ static uint8_t *keys_encode(PyObject *keys, struct put_batch *batch)
     return buffer;
 }
 
-/* Appends the seqs of one batch. */
+/* Appends the sequence number of each item in the batch `keyed` to the Python list `seqs`. */
 static int seqs_append(PyObject *seqs, const struct mpq_dedup_batch *keyed)
 {
     for (uint32_t i = 0; i < keyed->count; i++) {
@@ -200,7 +203,8 @@ static mpq_status batch_put(struct queue_object *self, const struct mpq_item_in 
     status = waiter_end(&waiter, status);
     events_report(self);
     if ((status == MPQ_OK || status == MPQ_FLUSH) && seqs_append(seqs, &keyed) < 0)
-        status = MPQ_INTERRUPTED; /* propagates the Python exception */
+        /* This status tells the caller that an exception is already set. */
+        status = MPQ_INTERRUPTED;
     if (initialized)
         mpq_dedup_batch_free(queue, &keyed);
     return status;

@@ -3,7 +3,8 @@
  * The metadata uses the same extension entries as an item that was moved within a queue, so
  * other code needs no special case for imported items.
  *
- * I1. The entries fit in the part of the 16-bit length that EXTENSION_MAX leaves free. */
+ * I1. The added entries cannot overflow the extension's 16-bit length field, because the existing
+ *     entries take at most EXTENSION_MAX bytes. */
 #include "python/module.h"
 
 #define HISTORY_MAX 2017 /* two timestamps, two texts of 1,000 bytes and a NUL separator */
@@ -25,7 +26,7 @@ int imported_metadata_append(PyObject *metadata, uint8_t **ext, struct mpq_item_
                     "the imported item has an invalid origin, failure history or due time");
     const size_t max_bytes = in->ext_length + ENTRY_BYTES(32) + ENTRY_BYTES(8) + ENTRY_BYTES(4) +
                              ENTRY_BYTES(HISTORY_MAX);
-    /* EXTENSION_MAX leaves enough of the 16-bit length for these entries. */
+    /* No size check is needed, because EXTENSION_MAX leaves room for these entries (I1). */
     uint8_t *grown = PyMem_Realloc(*ext, max_bytes);
     if (!grown)
         return FAIL_NO_MEMORY();

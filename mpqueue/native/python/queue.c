@@ -194,7 +194,8 @@ static PyObject *queue_report_events(PyObject *Py_UNUSED(object), PyObject *Py_U
 
 /* ---- attributes ------------------------------------------------------------------------------ */
 
-/* `closure` is the offset of the encode or decode field. */
+/* The getter of Queue._encode and Queue._decode. `closure` is the offset of the field in struct
+ * queue_object. */
 static PyObject *queue_get_hook(PyObject *object, void *closure)
 {
     PyObject *hook = *(PyObject **)((char *)object + (size_t)closure);
@@ -360,7 +361,8 @@ static PyMethodDef queue_methods[] = {
      "        `items_dropped`, and waits for space first only if `timeout` is given.\n"
      "    headers: A mapping of str to str that is stored with the item and can be read\n"
      "        without the codec. Headers, key and delay share a limit of 61,440 bytes.\n"
-     "        Headers use 4 bytes, plus 4 bytes and the UTF-8 name and value for each.\n"
+     "        The mapping takes 4 bytes, and each header takes 4 bytes plus the UTF-8 length\n"
+     "        of its name and value.\n"
      "    key: A deduplication key of 1 to 1,024 bytes, as bytes or str. It requires the\n"
      "        `key_window` option. If the key is among the last `key_window` keys, the item\n"
      "        is not added again.\n"
@@ -426,7 +428,7 @@ static PyMethodDef queue_methods[] = {
      "Publish an encoded body without waiting for its flush.\n\n"
      "Returns (seq, ticket). Pass the ticket to _await_flush() unless it is None. If timeout\n"
      "is None, the call returns None instead of blocking. For an import, pass the item's\n"
-     "metadata instead of a delay. The seq of a duplicate is then 0."},
+     "metadata instead of a delay. If an imported item is a duplicate, the seq is 0."},
     {"_check_key", queue_check_key, METH_O, "Validate a deduplication key as put() would."},
     {"_await_flush", queue_await_flush, METH_O,
      "Wait for the flush identified by a ticket from _claim()."},
@@ -449,10 +451,14 @@ static PyMethodDef queue_methods[] = {
      "seal($self, /)\n--\n\n"
      "Stop accepting items from all processes.\n\n"
      "Puts raise :exc:`Sealed` until :meth:`unseal` is called. The consumer receives the\n"
-     "remaining items and then gets :exc:`Sealed` too. The change is durable on return."},
+     "remaining items and then gets :exc:`Sealed` too. The change is durable on return.\n\n"
+     "Raises:\n"
+     "    Closed: This handle is closed."},
     {"unseal", queue_unseal, METH_NOARGS,
      "unseal($self, /)\n--\n\n"
-     "Accept items again after :meth:`seal`. The change is durable on return."},
+     "Accept items again after :meth:`seal`. The change is durable on return.\n\n"
+     "Raises:\n"
+     "    Closed: This handle is closed."},
     {"_share", queue_share, METH_O,
      "_share($self, other, /)\n--\n\nInitialize this object with the handle and decoder of other."},
     {"_producer_blocked", queue_producer_blocked, METH_NOARGS,
@@ -460,7 +466,7 @@ static PyMethodDef queue_methods[] = {
     {"_shutdown", queue_shutdown, METH_O,
      "_shutdown($self, immediate, /)\n"
      "--\n\n"
-     "Reject further puts on this handle. If at_once is true, reject reserves too."},
+     "Reject further puts on this handle. If immediate is true, reject reserves too."},
     {"close", queue_close, METH_NOARGS,
      "close($self, /)\n"
      "--\n\n"
@@ -475,14 +481,15 @@ static PyMethodDef queue_methods[] = {
     {"_options", queue_options, METH_NOARGS, "Return the stored options as a dict."},
     {"_set_options", queue_set_options, METH_O, "Change stored options."},
     {"_keys", queue_encryption_keys, METH_NOARGS,
-     "Return (uuid, codec, encryption key records, dedup mask)."},
+     "Return (uuid, codec, encryption key records, deduplication mask) from the meta file."},
     {"_add_key", queue_add_encryption_key, METH_VARARGS,
      "Durably add an encryption key record. Returns False if another handle added one first."},
     {"_stats", queue_stats, METH_NOARGS, "Return the raw counters and gauges as a dict."},
     {"_check_exists", queue_check_files_exist, METH_NOARGS,
      "Raise QueueRemoved if the queue's files were deleted or replaced."},
     {"_flush_at_exit", queue_flush_at_exit, METH_NOARGS,
-     "_flush_at_exit($self, /)\n--\n\nFlush the items that wait for the interval timer."},
+     "_flush_at_exit($self, /)\n--\n\n"
+     "Flush the items that the \"interval\" durability policy has not written to disk yet."},
     {"_open_semaphore", queue_open_semaphore, METH_VARARGS,
      "Open the semaphore with the given name, st_dev and st_ino (0 if unknown). If the name\n"
      "is None, use a futex instead."},
@@ -504,7 +511,7 @@ static PyGetSetDef queue_attributes[] = {
     {"_is_shutdown", queue_get_is_shutdown, NULL, "Whether _shutdown() was called.", NULL},
     {"closed", queue_get_closed, NULL, "Whether this handle has been closed.", NULL},
     {"_cipher", queue_get_cipher, queue_set_cipher,
-     "None, or the FieldCipher that encrypts dedup keys and failure reasons.", NULL},
+     "None, or the FieldCipher that encrypts deduplication keys and failure reasons.", NULL},
     {"_encode", queue_get_hook, queue_set_hook,
      "None, or a callable that converts a value to a body.",
      (void *)offsetof(struct queue_object, encode)},

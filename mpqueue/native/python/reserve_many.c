@@ -12,7 +12,7 @@ struct collector {
     PyObject *list; /* the Items collected so far, or NULL if there are none */
     struct reserved_object *batch; /* if not NULL, receives the items instead of `list` */
     uint64_t wanted, got;
-    uint64_t prefetched; /* this many of the first items are marked as prefetched */
+    uint64_t prefetched; /* number of items that collector_set_prefetched() has marked */
     uint64_t bytes, bytes_max; /* a bytes_max of 0 means no limit */
 };
 
@@ -83,7 +83,8 @@ static bool collector_at_byte_limit(struct consumer_object *self, const struct c
     return collector->bytes + next.length > collector->bytes_max;
 }
 
-/* Returns whether lingering is pointless because the queue is sealed and has no more items. */
+/* Returns true if the call should stop waiting for more items, because it has at least one item and
+ * the queue is sealed or shut down with nothing left to deliver. */
 static bool collector_complete(struct consumer_object *self, const struct collector *collector)
 {
     bool at_end = false;
@@ -93,7 +94,8 @@ static bool collector_complete(struct consumer_object *self, const struct collec
 
 enum step { STEP_ERROR, STEP_STOP, STEP_CONTINUE, STEP_WAIT };
 
-/* Reserves one chunk. STEP_ERROR means that an exception is set. */
+/* Reserves up to CHUNK items, adds them to the collector, and returns what the caller should do
+ * next. STEP_ERROR means that an exception is set. */
 static enum step collector_step(struct consumer_object *self, struct collector *collector,
                                 bool ready_only)
 {
@@ -122,14 +124,17 @@ static enum step collector_step(struct consumer_object *self, struct collector *
         return ready_only || collector_complete(self, collector) ? STEP_STOP : STEP_WAIT;
     case MPQ_AGAIN: return STEP_WAIT;
     default:
-        if (collector->got && status != MPQ_CLOSED) /* the next call reports the error */
+        /* Return the items collected so far. The next call gets the same error and raises it. */
+        if (collector->got && status != MPQ_CLOSED)
             return STEP_STOP;
         error_raise(self->state, status, &error);
         return STEP_ERROR;
     }
 }
 
-/* While the call lingers, ack_up_to() in another thread must not ack the items collected so far. */
+/* Marks or unmarks the collected items as prefetched, which means that the application has not
+ * received them yet. The mark prevents ack_up_to() in another thread from acking them while this
+ * call waits for more items. */
 static void collector_set_prefetched(struct role *role, struct collector *collector,
                                      bool prefetched)
 {
@@ -211,8 +216,9 @@ PyObject *consumer_reserve_many(PyObject *object, PyObject *const *args, Py_ssiz
     return NULL;
 }
 
-/* Consumer._reserve_buffer(type, n, max_bytes, linger, timeout). The Python caller validates n
- * and max_bytes. A max_bytes of 0 means no limit. */
+/* Implements Consumer._reserve_buffer(type, n, max_bytes, linger, timeout), which reserves items
+ * and copies their bodies into one buffer. The Python caller validates n and max_bytes. A max_bytes
+ * of 0 means no limit. */
 PyObject *consumer_reserve_buffer(PyObject *object, PyObject *args)
 {
     struct consumer_object *self = (struct consumer_object *)object;

@@ -64,11 +64,14 @@ struct mpq_buffer reserved_buffer(struct reserved_object *self)
     };
 }
 
-/* Appends one body. Returns 1 on success, 0 if another thread settled the item, or -1 on error. */
+/* Appends an item's body to the batch's buffer. Returns 1 on success, 0 if another thread settled
+ * the item during the copy, or -1 on error. */
 static int body_add(struct reserved_object *self, const struct mpq_item *item)
 {
     uint8_t *to = reserved_buffer(self).data;
-    if (LIKELY(!item->segment)) { /* the core already copied the body, preceded by any extension */
+    /* The core has already copied the item into the buffer. Move the body down over any extensions
+     * that were copied too. */
+    if (LIKELY(!item->segment)) {
         if (item->body != to)
             memmove(to, item->body, item->length);
         return 1;
@@ -162,7 +165,8 @@ static void settle_add(struct reserved_object *self, struct settling *settling, 
         settle_gathered(self, settling);
 }
 
-/* Adds every item that was not settled by position. The caller then marks the batch as settled. */
+/* Passes every item that has not been acked or nacked individually to settle_add(). The caller must
+ * then call settle_gathered() and mark the batch as settled. */
 static void settle_all(struct reserved_object *self, struct settling *settling)
 {
     if (!self->settled)
@@ -277,7 +281,8 @@ static int settle(struct reserved_object *self, PyObject *which, enum outcome ou
     if (whole)
         settle_all(self, &settling);
     for (Py_ssize_t i = 0; i < count; i++) {
-        if (outcome != OUTCOME_ACK || self->done[positions[i]] != ACKED) /* see many_ack in ack.c */
+        /* Do not repeat an ack, because the core may reject the second ack as stale. */
+        if (outcome != OUTCOME_ACK || self->done[positions[i]] != ACKED)
             settle_add(self, &settling, (size_t)positions[i]);
         self->done[positions[i]] |= DONE;
     }
@@ -406,7 +411,7 @@ static PyObject *reserved_item(PyObject *object, Py_ssize_t index)
                             "position %zd is out of range for a batch of %zu items", index,
                             self->count);
     if (self->entries) {
-        /* The application can resize the buffer through memoryview.obj. */
+        /* The application may have shrunk the bytearray, which it can reach as batch.data.obj. */
         if ((size_t)PyByteArray_Size(self->data) < self->used)
             return PyErr_Format(
                 PyExc_BufferError,
@@ -427,7 +432,8 @@ static PyObject *reserved_item(PyObject *object, Py_ssize_t index)
 
 /* ---- attributes ------------------------------------------------------------------------------ */
 
-/* Returns a buffer's offsets or sequence numbers as a read-only memoryview of 64-bit integers. */
+/* Returns the offsets of the batch's bodies if `offsets` is true, and otherwise the sequence
+ * numbers of its items. The result is a read-only memoryview of 64-bit integers. */
 static PyObject *numbers_new(const struct reserved_object *self, bool offsets)
 {
     const size_t more = offsets ? 1 : 0; /* offsets have an extra leading 0 */

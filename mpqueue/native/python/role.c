@@ -43,7 +43,8 @@ struct role *role_of(struct consumer_object *consumer)
 
 int role_sync(struct role *role, bool durable)
 {
-    /* The preceding ack checked that the role is open, and the GIL is still held (module.h I3). */
+    /* The consumer is known to be open: the caller checked that for its ack and has held the GIL
+     * since then (I3 in module.h). */
     if (LIKELY(!durable && !mpq_ack_needs_sync(role->consumer)))
         return 0;
     struct mpq_error error;

@@ -115,7 +115,8 @@ PyObject *queue_members(PyObject *object, PyObject *Py_UNUSED(ignored))
         return NULL;
     uint32_t capacity = 64, count;
     struct mpq_member_info *infos = NULL;
-    for (;;) { /* members may join between the calls */
+    /* Retry with a larger array until all members fit, since more can join at any time. */
+    for (;;) {
         struct mpq_member_info *larger = PyMem_Realloc(infos, capacity * sizeof *infos);
         if (!larger) {
             PyMem_Free(infos);

@@ -1,7 +1,8 @@
 /* waiter.c - Blocking core calls, which release the GIL and run Python's signal handlers.
  *
  * I1. The waiters of a thread form a stack, because a signal handler can start another call.
- * I2. A close requested by a handler runs only after the thread's calls on that handle end. */
+ * I2. If a signal handler calls close(), the close runs only after the interrupted calls on that
+ *     handle have ended. */
 #include "python/module.h"
 
 static _Thread_local struct waiter *innermost;
@@ -99,8 +100,9 @@ mpq_status waiter_end(struct waiter *waiter, mpq_status status)
 mpq_status flush_wait(struct queue_object *self, uint64_t ticket, struct mpq_error *error)
 {
     struct waiter waiter;
-    /* In a signal handler, waiting for a concurrent close would deadlock, because that close
-     * waits for the interrupted call. */
+    /* If a signal handler made this put during another call on the handle, use a deadline of 0 so
+     * that the flush does not wait for a concurrent close. That close waits for the interrupted
+     * call, so the two would deadlock. */
     const bool nested = waiter_is_active(self->handle, NULL);
     waiter_begin(&waiter, self->handle, NULL, nested ? 0 : FOREVER);
     const mpq_status status = mpq_put_flush(self->handle->queue, ticket, &waiter.call, error);

@@ -1,6 +1,6 @@
 /* generations.c - List the segment files in the directory and remove obsolete ones.
  *
- * I1. A sweep touches only segments older than the oldest generation in use. */
+ * I1. mpq_sweep_segments() touches only segments older than the oldest generation in use. */
 #include "recovery/generations.h"
 
 #include <stdlib.h>

@@ -40,7 +40,8 @@ static bool matches_meta(const struct mpq_control *head, const struct mpq_meta_s
            memcmp(head->uuid, meta->uuid, 16) == 0 && head->epoch == meta->epoch;
 }
 
-/* Each record is stored twice. Totals only increase, so the larger valid copy is the newer one. */
+/* Fills in `bounds` from the tail and the consumer record of the previous control file. Both are
+ * stored twice. Totals only increase, so the valid copy with the larger total is the newer copy. */
 static void read_records(const struct mpq_control *head, bool same_boot,
                          struct mpq_loss_bounds *bounds)
 {

@@ -4,10 +4,10 @@
  * (rebuild_commit.c). It starts a new epoch, whose first claim uses a new segment.
  *
  * I1. Unreadable data is not destroyed.
- * I2. The result is durable before the new control file is renamed into place. A crash during the
- *     rebuild leaves either the old state or the same result.
- * I3. The next sequence number is above every scanned number and at least every recorded high-water
- *     mark. */
+ * I2. The result is durable before the new control file is renamed into place. After a crash during
+ *     the rebuild, the next open either finds the old state or reaches the same result.
+ * I3. No sequence number is issued twice. The next number is higher than that of every scanned
+ *     frame, and no lower than the limits recorded in meta and the cursor file. */
 #include "recovery/rebuild.h"
 
 #include <errno.h>
@@ -117,8 +117,8 @@ static mpq_status run_rebuild(struct mpq_rebuild_state *r, struct mpq_meta_slot 
     return status;
 }
 
-/* A copy made with cp may be sparse. Allocate its holes before mapping it, so that a full disk
- * causes an error instead of SIGBUS. */
+/* Allocates disk space for the holes in sparse segment files, which cp can create. Doing so before
+ * the files are mapped makes a full disk cause an error instead of SIGBUS. */
 static mpq_status fill_holes(struct mpq_queue *queue, const struct mpq_generations *found,
                              struct mpq_error *error)
 {
@@ -131,7 +131,7 @@ static mpq_status fill_holes(struct mpq_queue *queue, const struct mpq_generatio
             (uint64_t)now.st_blocks * 512 >= (uint64_t)now.st_size)
             continue;
         const int fd = io->open(io, mpq_dir_fd(queue), name, O_RDWR, 0);
-        /* The scan reports the error. */
+        /* Skip a file that cannot be opened. mpq_rebuild_scan() reports the error later. */
         if (fd < 0)
             continue;
         const int failed = io->allocate(io, fd, (uint64_t)now.st_size) != 0 ? errno : 0;
@@ -145,7 +145,8 @@ static mpq_status fill_holes(struct mpq_queue *queue, const struct mpq_generatio
     return MPQ_OK;
 }
 
-/* Catches SIGBUS at this level so that mpq_rebuild() can still release its resources. */
+/* Calls run_rebuild() and turns a SIGBUS into an error status, so that mpq_rebuild() can still
+ * release its resources. */
 static mpq_status run_rebuild_guarded(struct mpq_rebuild_state *r, struct mpq_meta_slot *meta,
                                       const char *boot_id, struct mpq_generations *found,
                                       struct mpq_error *error)
@@ -174,7 +175,8 @@ mpq_status mpq_rebuild(struct mpq_queue *queue, struct mpq_meta_slot *meta, cons
         status = mpq_fail(error, MPQ_MEMORY, "%s: out of memory", queue->path);
     else
         r->cursor_fd = -1;
-    if (status == MPQ_OK && options->repair) /* Otherwise mpq_recover has checked them. */
+    /* Only a repair checks the format versions here. For an open, mpq_recover() has done so. */
+    if (status == MPQ_OK && options->repair)
         status = mpq_versions_check(queue, &found, error);
     if (status == MPQ_OK && !options->dry_run)
         status = fill_holes(queue, &found, error);

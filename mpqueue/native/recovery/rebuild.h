@@ -27,23 +27,26 @@ struct mpq_rebuild_state {
     uint64_t next; /* seq expected next */
     uint64_t epoch; /* epoch of the last scanned segment */
     uint64_t last; /* generation that contains the last frame, or 0 */
-    uint64_t end; /* offset after that frame */
+    uint64_t end; /* offset just past the last frame */
     uint64_t scanned; /* position after the last scanned frame or padding */
     uint64_t unsettled, unsettled_bytes, scheduled;
     uint64_t torn, lost, lost_bytes, lost_segments;
-    uint64_t accounted; /* unsettled items and gaps that were found or are known to be missing */
+    /* The number of seqs that were unsettled before the rebuild and that the scan has either found
+     * or counted as missing. */
+    uint64_t accounted;
     uint64_t missing_end; /* items missing after the last frame, for the consumer to report */
     bool missing_head; /* files are missing before the first frame */
     bool any_file; /* A segment at or above the floor has a valid header. */
     bool restored; /* This is the first open of a backup, which does not count as a recovery. */
     struct mpq_loss_bounds bounds; /* from the previous control file */
-    uint64_t batch[MPQ_BATCH_MAX]; /* offsets of an unfinished batch */
-    bool batch_ready[MPQ_BATCH_MAX]; /* which of those frames had been published */
-    uint64_t batch_end; /* offset after the last of them */
+    uint64_t batch[MPQ_BATCH_MAX]; /* offsets of the frames of a partly scanned batch */
+    bool batch_ready[MPQ_BATCH_MAX]; /* whether each frame in `batch` had been published */
+    uint64_t batch_end; /* offset just past the last frame in `batch` */
     uint64_t torn_from, torn_to; /* bytes of the current segment that await quarantine */
     uint32_t batch_count;
-    uint64_t batch_seq; /* next seq of the unfinished batch, or 0 if there is none */
-    bool batch_complete; /* A settled item proves that the batch was once complete. */
+    uint64_t batch_seq; /* seq expected next in the partly scanned batch, or 0 if there is none */
+    /* An item of the current batch is settled, which proves that the whole batch was published. */
+    bool batch_complete;
 };
 
 /* Rebuilds the deduplication table from the `keys` file and the frames, then rewrites the file. */

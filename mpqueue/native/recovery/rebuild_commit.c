@@ -1,7 +1,8 @@
 /* rebuild_commit.c - Make the result of a rebuild durable.
  *
- * mpq_rebuild_commit() writes the segments, then meta, then the cursor, and finally renames the new
- * control file into place. This order implements I2 of rebuild.c. */
+ * I1. The segments, meta and the cursor are made durable, in that order, before the new control
+ *     file is renamed into place.
+ * I2. The deduplication keys are saved before this step removes any segment file. */
 
 #include <errno.h>
 #include <string.h>
@@ -40,8 +41,8 @@ static mpq_status sync_segments(struct mpq_rebuild_state *r, const struct mpq_ge
         int failed = errno;
         mpq_segment_release(segment);
         if (rc != 0) {
-            /* The kernel may now consider these pages clean, so record the failure for the next
-             * open. */
+            /* After a failed msync, the kernel may treat unwritten pages as clean. Poison the queue
+             * so that the next open writes them again. */
             mpq_poison(queue, failed, MPQ_STAGE_SEGMENT);
             mpq_fail(error, MPQ_FLUSH_FAILED, "%s: flushing segment %llu failed: %s", queue->path,
                      (unsigned long long)generation, strerror(failed));
@@ -88,8 +89,8 @@ static mpq_status write_cursor(struct mpq_rebuild_state *r, const struct mpq_tai
     return MPQ_OK;
 }
 
-/* If items are missing at the end of the log, the tail skips one generation. The consumer then
- * finds a missing segment file and reports the loss. */
+/* Computes the tail of the rebuilt queue. If items are missing at the end of the log, the tail
+ * skips one generation, so that the consumer finds a segment file missing and reports the loss. */
 static struct mpq_tail_snapshot compute_tail(const struct mpq_rebuild_state *r,
                                              const struct mpq_meta_slot *meta,
                                              const struct mpq_generations *found)
@@ -100,7 +101,8 @@ static struct mpq_tail_snapshot compute_tail(const struct mpq_rebuild_state *r,
         tail.position = MPQ_POSITION(r->last + 2, 0);
     } else if (r->last != 0) {
         struct mpq_segment *segment = mpq_segment_map(r->queue, r->last, NULL);
-        /* The tail follows the final padding, or the last frame if padding does not fit. */
+        /* The rest of the last segment becomes padding, so the tail is at the segment's end. If
+         * there is no room for a padding frame, the tail directly follows the last frame. */
         uint64_t end = r->end;
         if (segment != NULL && r->end + MPQ_FRAME_HEADER <= segment->bytes)
             end = segment->bytes;
@@ -117,7 +119,9 @@ static struct mpq_tail_snapshot compute_tail(const struct mpq_rebuild_state *r,
         tail.next_seq = mpq_max64(tail.next_seq, meta->seq_mark);
     tail.items = head->totals.settled_items + r->lost + r->unsettled;
     tail.bytes = head->totals.settled_bytes + r->lost_bytes + r->unsettled_bytes;
-    tail.scheduled = r->scheduled; /* The count restarts with only the unsettled delayed items. */
+    /* The total of delayed items is not carried across epochs. It restarts at the number of delayed
+     * items that are still unsettled. */
+    tail.scheduled = r->scheduled;
     return tail;
 }
 
@@ -161,9 +165,9 @@ static void fill_control(struct mpq_rebuild_state *r, const struct mpq_meta_slot
     }
 }
 
-/* Segment files after the last item are deleted if they are empty, or if they are well formed and
- * no items are missing at the end. The others are quarantined, as are earlier files that cannot be
- * mapped. */
+/* Removes the segment files that follow the last item. A file is deleted if it is empty, or if its
+ * header is valid and no items are missing at the end of the log. Otherwise it may contain lost
+ * data and is quarantined. Earlier files that cannot be mapped are also quarantined. */
 static void remove_unused_segments(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                                    uint64_t floor_generation)
 {
@@ -241,13 +245,14 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
     meta->seq_mark = mpq_max64(meta->seq_mark, tail.next_seq + MPQ_SEQ_BLOCK);
     meta->generation_mark = mpq_max64(meta->generation_mark, MPQ_POSITION_GEN(tail.position) + 1);
     meta->poison_errno = meta->poison_stage = 0;
-    /* Persist seq_mark first, so that these numbers are not issued again after another crash. */
+    /* Write meta first. Its seq_mark reserves the sequence numbers of the new epoch, so that they
+     * are not issued again after another crash. */
     status = mpq_meta_write(queue, meta, error);
     if (status == MPQ_OK) {
         mpq_load_identity(queue, meta);
         status = write_cursor(r, &tail, meta->epoch, error);
     }
-    /* This must precede the removal of any segment. */
+    /* Collect the deduplication keys before removing the segments that contain them. */
     if (status == MPQ_OK && queue->dedup != NULL)
         status = mpq_rebuild_dedup(r, found, error);
     if (status != MPQ_OK)
@@ -258,14 +263,16 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
     for (uint32_t i = found->count; i-- > 0;)
         if (found->list[i] >= floor_generation && found->list[i] <= r->last)
             oldest = found->list[i];
-    /* Keep a missing segment at the floor in the ring, so that the consumer reports the loss. */
+    /* If the file of the ack floor's segment is missing, still count that segment as in use, so
+     * that the consumer tries to read it and reports the loss. */
     if (r->last != 0 && floor_generation < oldest && (floor_generation != 0 || r->missing_head))
         oldest = mpq_max64(floor_generation, 1);
     fill_control(r, meta, &tail, oldest);
     remove_unused_segments(r, found, floor_generation);
     fill_ring(r, found, oldest, r->last);
     mpq_sweep_segments(queue, found, oldest);
-    /* The directory's creator may have died before syncing its parent, which durable puts need. */
+    /* Puts are durable only if the queue directory's entry in its parent is on disk. The process
+     * that created the directory may have died before syncing the parent. */
     status = mpq_sync_parent(queue, error);
     if (status != MPQ_OK)
         return status;

@@ -29,7 +29,8 @@ static int by_seq(const void *left, const void *right)
     return (a->seq > b->seq) - (a->seq < b->seq);
 }
 
-/* Sorts the keys by seq, removes duplicates, and keeps the newest `window` keys. */
+/* Sorts the deduplication keys by seq, removes entries with the same seq, and keeps only the newest
+ * `window` keys. */
 static void trim(struct key_list *key_list, uint64_t window)
 {
     uint64_t kept = 0;
@@ -65,7 +66,9 @@ static mpq_status read_file(struct mpq_rebuild_state *r, struct key_list *key_li
     if (fd < 0 && errno != ENOENT)
         return mpq_fail_errno(error, "%s: cannot open the deduplication file `keys`", queue->path);
     if (fd < 0) {
-        key_list->corrupt += found->count != 0; /* A new queue has no `keys` file yet. */
+        /* A missing `keys` file counts as corruption, unless the queue is new and has no
+         * segments. */
+        key_list->corrupt += found->count != 0;
         return MPQ_OK;
     }
     struct stat now;
@@ -98,7 +101,8 @@ static mpq_status read_file(struct mpq_rebuild_state *r, struct key_list *key_li
     return status;
 }
 
-/* Returns the seq that the original put returned, which is lower than `seq` for a copied item. */
+/* Returns the sequence number that the item had when it was first put. This is `seq`, unless the
+ * frame is a copy made by a move, such as a requeue. */
 static uint64_t first_seq(const struct mpq_queue *queue, const uint8_t *ext, size_t ext_length,
                           uint64_t seq)
 {
@@ -113,7 +117,8 @@ static uint64_t first_seq(const struct mpq_queue *queue, const uint8_t *ext, siz
     return first < seq ? first : seq;
 }
 
-/* Collects the keys in a segment. After the rebuild scan, only items are in state MPQ_READY. */
+/* Adds the deduplication keys of a segment's intact items to `key_list`. mpq_rebuild_scan() has
+ * already turned incomplete puts into gaps, so their keys are not included. */
 static void read_frames(struct mpq_rebuild_state *r, struct mpq_segment *segment,
                         struct key_list *key_list)
 {

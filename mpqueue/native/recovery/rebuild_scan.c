@@ -1,7 +1,8 @@
 /* rebuild_scan.c - Scan every frame from the durable ack floor on during a rebuild.
  *
  * The durable watermark is the position up to which the log is known to have been flushed. A
- * segment's roll record stores its first sequence number and where the previous segment ended.
+ * segment's roll record stores its first sequence number and where the previous segment ended. To
+ * close a segment is to account for any items that are missing after its last readable frame.
  *
  * I1. A frame with valid checksums is kept even if it is still marked as claimed, unless its batch
  *     is incomplete.
@@ -22,14 +23,16 @@
 #include "recovery/generations.h"
 #include "recovery/rebuild.h"
 
-/* Returns true if the frame is below the durable watermark and needs no body verification. */
+/* Returns true if the scan can skip the body checksum of the frame at this position. That is the
+ * case below the durable watermark, except during a repair. */
 static bool is_trusted(const struct mpq_rebuild_state *r, uint64_t generation, uint64_t offset)
 {
     return !r->options->repair && MPQ_POSITION(generation, offset) < r->durable;
 }
 
-/* Returns true if a power failure cannot explain missing data at this position, because the
- * watermark or a control file from the current boot covers it. */
+/* Returns true if data that is missing at this position was lost to corruption and not to a power
+ * cut. Either the position is below the durable watermark, or the machine has not rebooted since
+ * the position was written. */
 static bool is_guaranteed(const struct mpq_rebuild_state *r, uint64_t generation, uint64_t offset)
 {
     return MPQ_POSITION(generation, offset) < mpq_max64(r->durable, r->bounds.position);
@@ -79,7 +82,8 @@ static void quarantine_torn(struct mpq_rebuild_state *r, struct mpq_segment *seg
     r->torn_to = 0;
 }
 
-/* Nearby ranges share one file, because corrupt/ keeps only a limited number of files. */
+/* Marks the torn bytes [from, to) to be saved by quarantine_torn(). Nearby ranges are merged and
+ * saved as one file, because corrupt/ keeps only a limited number of files. */
 static void note_torn(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t from,
                       uint64_t to)
 {
@@ -132,8 +136,9 @@ static void count_frame(struct mpq_rebuild_state *r, const struct mpq_frame_info
         r->report->gaps++;
 }
 
-/* Keeps or drops each batch above the watermark as a unit. A settled item proves that a consumer
- * once saw its batch complete. */
+/* Tracks the atomic batch that a frame above the durable watermark belongs to, and turns the whole
+ * batch into gaps if part of it is missing. A batch with a settled item is always kept, because the
+ * consumer could have received that item only after the whole batch was published. */
 static void track_batch(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t offset,
                         const struct mpq_frame_info *info, bool item)
 {
@@ -170,8 +175,9 @@ static void track_batch(struct mpq_rebuild_state *r, struct mpq_segment *segment
     }
 }
 
-/* Counts the missing unsettled items in [r->next, upto) and returns the count. Guaranteed items are
- * left for the consumer to report, or counted as lost by a repair. Other items are torn. */
+/* Records the unsettled items in [r->next, upto) as missing and returns their number. If
+ * `guaranteed` is false, a power cut explains their absence and they count as torn. Otherwise a
+ * repair counts them as lost, and a normal rebuild leaves them for the consumer to report. */
 static uint64_t count_missing(struct mpq_rebuild_state *r, bool guaranteed, uint64_t upto)
 {
     uint64_t count = 0;
@@ -189,7 +195,8 @@ static uint64_t count_missing(struct mpq_rebuild_state *r, bool guaranteed, uint
     return count;
 }
 
-/* Handles the unreadable bytes [from, to), which contained the items [r->next, upto). */
+/* Counts the items [r->next, upto), which were stored in the unreadable bytes [from, to), as
+ * missing. Replaces those bytes with padding unless the consumer is to report the loss (I2). */
 static void handle_missing(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t from,
                            uint64_t to, uint64_t upto)
 {
@@ -207,7 +214,8 @@ static void handle_missing(struct mpq_rebuild_state *r, struct mpq_segment *segm
     mpq_rebuild_pad(r, segment, from, to);
 }
 
-/* `verified` means that the caller has already found the body checksum valid. */
+/* Decides whether a frame with a valid header is an item, a gap or a loss, and updates its state
+ * and the counts. `verified` means that the caller has already found the body checksum valid. */
 static void recover_frame(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t offset,
                           const struct mpq_frame_info *info, bool verified)
 {
@@ -220,10 +228,11 @@ static void recover_frame(struct mpq_rebuild_state *r, struct mpq_segment *segme
         if (verified || mpq_body_is_valid(r->queue, segment, offset, &info->header)) {
             set_state(r, segment, offset, MPQ_READY);
         } else if (guaranteed && !r->options->repair) {
-            /* The consumer records the loss. */
+            /* Leave the corrupt frame in place. The consumer records the loss when it gets
+             * there. */
         } else if (info->code == MPQ_READY && settled_before(r, seq)) {
-            /* The item was intact when it was settled. Turning it into a gap would drop the rest of
-             * its batch. */
+            /* The corrupt item is already settled, so leave it unchanged. Turning it into a gap
+             * would drop the rest of its batch. */
         } else if (!settled_before(r, seq) && guaranteed) {
             quarantine(r, segment, offset, offset + info->extent);
             r->lost++;
@@ -247,8 +256,8 @@ static void recover_frame(struct mpq_rebuild_state *r, struct mpq_segment *segme
     r->next = seq + 1;
 }
 
-/* A producer that was killed during a claim can leave a header whose length covers later items.
- * Returns the offset of a valid frame inside `outer`, or 0. */
+/* Returns the offset of a valid frame that lies within the frame `outer`, or 0 if there is none. A
+ * producer that was killed during a claim can leave a header whose length covers later items. */
 static uint64_t find_nested_frame(struct mpq_rebuild_state *r, struct mpq_segment *segment,
                                   uint64_t offset, const struct mpq_frame_info *outer)
 {
@@ -258,10 +267,12 @@ static uint64_t find_nested_frame(struct mpq_rebuild_state *r, struct mpq_segmen
 }
 
 #define READ_AHEAD (1024u * 1024u)
-/* For larger frames, the scan needs only the page that contains the header. */
+/* The scan prefetches only after frames up to this size. For larger frames, it usually needs just
+ * the page that contains the header. */
 #define SMALL_EXTENT (32u * 1024u)
 
-/* Prefetches pages, because the page cache is cold after a reboot. Returns the end offset. */
+/* Prefetches the segment's pages from `offset` on, because the page cache is empty after a reboot.
+ * Returns the offset at which the prefetched range ends. */
 static uint64_t read_ahead(const struct mpq_segment *segment, uint64_t offset)
 {
     const uint64_t from = offset & ~(uint64_t)(MPQ_PAGE - 1);
@@ -271,8 +282,9 @@ static uint64_t read_ahead(const struct mpq_segment *segment, uint64_t offset)
     return to;
 }
 
-/* Counts consecutive ordinary frames that are trusted and unsettled, which make up most of a
- * backlog. Stops at `end` and returns the offset after the last counted frame. */
+/* The fast path of the scan. Counts consecutive published, unsettled frames below the durable
+ * watermark, which make up most of a backlog. Stops at any other frame or at `end`, and returns the
+ * offset after the last counted frame. */
 static uint64_t scan_fast(struct mpq_rebuild_state *r, const struct mpq_segment *segment,
                           uint64_t from, uint64_t end)
 {
@@ -344,8 +356,9 @@ static void scan_segment(struct mpq_rebuild_state *r, struct mpq_segment *segmen
     quarantine_torn(r, segment);
 }
 
-/* Accounts for the end of a segment, given that its successor says it held the seqs below
- * `upto`. */
+/* Handles the space after a segment's last readable frame. According to the next segment, this
+ * segment held the seqs below `upto`, so those that the scan did not find are counted as
+ * missing. */
 static void close_segment(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t upto)
 {
     uint64_t end = MPQ_SEGMENT_FIRST;
@@ -354,7 +367,8 @@ static void close_segment(struct mpq_rebuild_state *r, struct mpq_segment *segme
     else if (segment->generation == MPQ_POSITION_GEN(r->floor_position))
         end = mpq_max64(end, MPQ_POSITION_OFF(r->floor_position));
     if (end + MPQ_FRAME_HEADER > segment->bytes) {
-        /* An invalid header here means that the file was truncated. */
+        /* No further frame fits in the file. If the segment header does not match the file, the
+         * file was truncated and the remaining items are missing. */
         if (mpq_segment_header_check(r->queue, segment->base, segment->bytes,
                                      segment->generation) != MPQ_OK)
             (void)count_missing(r, is_guaranteed(r, segment->generation, end), upto);
@@ -363,7 +377,8 @@ static void close_segment(struct mpq_rebuild_state *r, struct mpq_segment *segme
     struct mpq_frame_info info;
     bool padded = mpq_frame_read(r->queue, segment, end, r->next, &info) == MPQ_FRAME_VALID &&
                   info.code == MPQ_PAD;
-    /* The segment is complete. An earlier recovery settled any remaining seqs. */
+    /* A segment that ends with padding needs no work. If it lacks any seqs below `upto`, an earlier
+     * recovery has already counted them. */
     if (padded)
         return;
     if (upto > r->next)
@@ -373,7 +388,8 @@ static void close_segment(struct mpq_rebuild_state *r, struct mpq_segment *segme
     quarantine_torn(r, segment);
 }
 
-/* Returns true if both header copies agree and contain another queue's UUID. */
+/* Returns true if the segment belongs to another queue, which means that both copies of its header
+ * are identical and contain a different UUID. */
 static bool is_foreign(const struct mpq_rebuild_state *r, const struct mpq_segment *segment)
 {
     struct mpq_segment_header a, b;
@@ -383,7 +399,8 @@ static bool is_foreign(const struct mpq_rebuild_state *r, const struct mpq_segme
            memcmp(a.uuid, r->queue->uuid, 16) != 0;
 }
 
-/* Fails if meta belongs to a different queue than all segments, so that they are not discarded. */
+/* Fails if every segment belongs to a different queue than the meta file does. The meta file is
+ * then probably the wrong one, and a rebuild would discard all the segments. */
 static mpq_status check_owner(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                               struct mpq_error *error)
 {
@@ -421,7 +438,8 @@ static void init_scan(struct mpq_rebuild_state *r, const struct mpq_generations 
         r->floor = r->bounds.floor;
         r->floor_position = r->bounds.floor_position;
     }
-    /* Watermark records and roll records may be newer than the cursor. */
+    /* The segments also record the durable watermark, and may have a newer value than the
+     * cursor. */
     for (uint32_t i = 0; i < found->count; i++) {
         struct mpq_roll roll;
         struct mpq_segment *segment = mpq_segment_map(r->queue, found->list[i], NULL);
@@ -441,8 +459,8 @@ static void init_scan(struct mpq_rebuild_state *r, const struct mpq_generations 
     r->scanned = r->floor_position;
 }
 
-/* Returns true if no segment remains although meta proves that one was created after the last
- * position that the cursor recorded. */
+/* Returns true if all segment files have disappeared: none was found, although meta shows that a
+ * segment was created after the last position that the cursor file knows of. */
 static bool all_segments_missing(const struct mpq_rebuild_state *r,
                                  const struct mpq_meta_slot *meta)
 {
@@ -457,7 +475,8 @@ static void quarantine_end(struct mpq_rebuild_state *r)
     const uint64_t generation = MPQ_POSITION_GEN(r->durable);
     struct mpq_segment *segment = mpq_segment_map(r->queue, generation, NULL);
     if (segment == NULL || (generation != r->last && !r->options->repair))
-        return; /* A segment without a readable frame is quarantined as a whole. */
+        /* remove_unused_segments() quarantines the whole file if it has no readable frame. */
+        return;
     const uint64_t start = mpq_max64(r->scanned, MPQ_POSITION(generation, MPQ_SEGMENT_FIRST));
     const uint64_t end = mpq_min64(r->durable, MPQ_POSITION(generation, segment->bytes));
     if (start < end)
@@ -487,28 +506,31 @@ static void count_missing_end(struct mpq_rebuild_state *r, const struct mpq_meta
     if (count != 0)
         quarantine_end(r);
     if (r->options->repair) {
-        r->lost += count; /* r->next stays unchanged, so the consumer does not count them again. */
+        /* Do not advance r->next, or the consumer would count these items as lost a second time. */
+        r->lost += count;
         r->lost_segments += count != 0;
         return;
     }
     r->missing_end = count;
     r->unsettled += count;
-    /* Advance past `count` unsettled seqs. None beyond the window is settled, which bounds the loop
-     * even if the count is implausibly large. */
+    /* Advance r->next past `count` unsettled seqs. No seq beyond the ack window can be settled, so
+     * the loop stops there and the remainder is added in one step, however large it is. */
     const uint64_t window_end = r->floor + (uint64_t)r->queue->window_words * 32;
     for (; count != 0 && r->next < window_end; r->next++)
         count -= !settled_before(r, r->next);
     r->next += count;
 }
 
-/* Returns the seq at which the segment before `to` ended, or 0 if `to` has no roll record. */
+/* Returns the seq that follows the last item of the segment before `to`, as recorded in the roll
+ * record of `to`. Returns 0 if that record cannot be read. */
 static uint64_t previous_end_seq(struct mpq_rebuild_state *r, struct mpq_segment *to)
 {
     struct mpq_roll roll;
     return to != NULL && mpq_roll_read(r->queue, to, &roll) ? roll.previous_seq : 0;
 }
 
-/* Seqs that a new epoch skipped were never issued. */
+/* Advances r->next to the segment's first seq if all earlier items are accounted for. A new epoch
+ * skips some seqs, which were never issued and must not be counted as missing. */
 static void skip_to_base(struct mpq_rebuild_state *r, struct mpq_segment *segment,
                          uint64_t first_seq)
 {
@@ -517,8 +539,9 @@ static void skip_to_base(struct mpq_rebuild_state *r, struct mpq_segment *segmen
         r->next = mpq_max64(r->next, mpq_min64(roll.base_seq, first_seq));
 }
 
-/* Closes the segments with indexes [from, to). Segment `to` contains an item, so its roll record is
- * authoritative. The caller accounts for missing files in between. */
+/* Calls close_segment() for the segments found->list[from] to found->list[to - 1]. The segment at
+ * index `to` contains an item, so its record of where the previous segment ended is reliable. The
+ * caller counts the items of any segment files that are missing in between. */
 static mpq_status close_up_to(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                               uint32_t from, uint32_t to, uint64_t first_seq,
                               struct mpq_error *error)
@@ -546,8 +569,9 @@ static mpq_status close_up_to(struct mpq_rebuild_state *r, const struct mpq_gene
     return status;
 }
 
-/* Updates the roll record of `to` to say that the preceding data ended at `next`. This rebuild has
- * counted the missing items as lost or torn, and they must not be counted again. */
+/* Updates the roll record of segment `to` to say that the preceding items ended at seq `next`. This
+ * rebuild has counted the missing items from `next` on as lost or torn, and the update prevents the
+ * consumer or a later rebuild from counting them again. */
 static void settle_before(struct mpq_rebuild_state *r, struct mpq_segment *to, uint64_t next,
                           uint64_t first_seq)
 {
@@ -565,8 +589,9 @@ static void settle_before(struct mpq_rebuild_state *r, struct mpq_segment *to, u
     mpq_roll_write(r->queue, to, &roll);
 }
 
-/* Accounts for everything before segment `i`, whose first item is first_seq. `open` is the index of
- * the first segment that is not closed. */
+/* Counts the items that are missing between the last scanned frame and segment found->list[i],
+ * whose first item is `first_seq`. `open` is the index of the first segment for which
+ * close_segment() has not been called. */
 static mpq_status enter_segment(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                                 uint32_t open, uint32_t i, uint64_t first_seq,
                                 struct mpq_error *error)
@@ -580,14 +605,14 @@ static mpq_status enter_segment(struct mpq_rebuild_state *r, const struct mpq_ge
     if (ended == 0 || ended > first_seq)
         ended = first_seq;
     if (found->list[i] != MPQ_POSITION_GEN(r->floor_position) && ended > r->next) {
-        /* A power failure cannot remove a segment file, so items in a missing file count as lost
-         * rather than torn. However, if the floor is just before this segment, no file is missing
-         * and the items were stored at the start of this one. */
+        /* A power cut cannot remove a segment file, so items in a missing file count as lost rather
+         * than torn. However, if the ack floor is just before this segment, no file is missing, and
+         * the missing items were stored at the start of this segment. */
         const bool here = r->last == 0 && r->floor_position == MPQ_POSITION(found->list[i] - 1, 0);
         const bool guaranteed = !here || is_guaranteed(r, found->list[i], MPQ_SEGMENT_FIRST);
         const bool missing = count_missing(r, guaranteed, ended) != 0 && guaranteed;
         r->missing_head |= missing && r->last == 0;
-        /* Without a repair, the consumer counts the missing files. */
+        /* Only a repair counts the missing files here. Otherwise the consumer counts them later. */
         if (missing && r->options->repair)
             r->lost_segments += found->list[i] - (r->last == 0 ? MPQ_POSITION_GEN(r->floor_position)
                                                                : found->list[i - 1] + 1);
@@ -606,8 +631,9 @@ static mpq_status enter_segment(struct mpq_rebuild_state *r, const struct mpq_ge
     return status;
 }
 
-/* Returns true if the segment contains an item. A header with a single-bit error counts. So does a
- * published first frame with a corrupt body, because its loss must be reported. */
+/* Returns true if the segment contains an item at or after `offset`. A frame whose header has a
+ * single flipped bit counts as an item. So does a published frame at `offset` whose body is
+ * corrupt, because its loss must be reported. */
 static bool has_item(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t offset,
                      struct mpq_frame_info *info)
 {
@@ -625,7 +651,7 @@ mpq_status mpq_rebuild_scan(struct mpq_rebuild_state *r, const struct mpq_genera
 {
     mpq_status status = check_owner(r, found, error);
     init_scan(r, found);
-    uint32_t open = 0; /* index of the first segment that is not closed */
+    uint32_t open = 0; /* index of the first segment that still needs close_segment() */
     while (open < found->count && found->list[open] < MPQ_POSITION_GEN(r->floor_position))
         open++;
     for (uint32_t i = open; i < found->count && status == MPQ_OK; i++) {

@@ -1,9 +1,9 @@
 /* recover.c - Decide whether the first process to open a queue can reuse its control file.
  *
- * The caller has locked the whole range of member bytes, so no other member is alive. The control
- * file is current if it belongs to this queue and this boot, its checksums are valid, and no valid
- * item exists after its tail. The page cache then contains every write, and no scan is needed.
- * Otherwise rebuild.c creates a new control file.
+ * Each member holds a file lock on one byte of a range. The caller has locked that whole range, so
+ * no other member is alive. The control file is current if it belongs to this queue and this boot,
+ * its checksums are valid, and no valid item exists after its tail. The page cache then contains
+ * every write, and no scan is needed. Otherwise rebuild.c creates a new control file.
  *
  * I1. The result of recovery is durable before any process joins the queue. */
 #include "recovery/recover.h"
@@ -57,15 +57,16 @@ static bool identity_matches(const struct mpq_queue *queue, const struct mpq_met
            head->epoch == meta->epoch;
 }
 
-/* Restored files agree with each other, but continuing their epoch would reuse item ids. */
+/* Returns true if the queue's files were replaced with an earlier copy of themselves. Such files
+ * are consistent, but the queue must start a new epoch so that it does not reuse item ids. */
 static bool was_restored(struct mpq_queue *queue)
 {
     const uint64_t recorded = mpq_load(queue->control->files_stamp), now = mpq_files_stamp(queue);
     return recorded != 0 && now != 0 && recorded != now;
 }
 
-/* Returns the offset at which the written data ends. Reading the unwritten remainder would cause a
- * fault for each page and fill the page cache with zeros. */
+/* Returns the offset at which the written part of a segment file ends, or UINT64_MAX if unknown.
+ * The caller stops there, because reading the rest would fill the page cache with zeros. */
 static uint64_t data_end(struct mpq_queue *queue, uint64_t generation, uint64_t from)
 {
     mpq_io *io = queue->io;
@@ -87,8 +88,8 @@ static bool has_item(struct mpq_queue *queue, uint64_t generation, uint64_t offs
     if (segment == NULL)
         return false;
     const uint64_t end = data_end(queue, generation, offset);
-    /* A frame must start before `end`, but a body of zeros may extend into a hole of a sparse
-     * copy. */
+    /* Look for frames that start before `end`, but let them extend past it. In a sparse copy of the
+     * file, a body that consists of zeros may be stored as a hole. */
     for (; (offset = mpq_frame_next_candidate(segment, offset, end, min_seq)) != 0;
          offset += MPQ_FRAME_ALIGN)
         if (mpq_frame_check_candidate(queue, segment, offset, segment->bytes, min_seq, false,
@@ -98,8 +99,9 @@ static bool has_item(struct mpq_queue *queue, uint64_t generation, uint64_t offs
     return false;
 }
 
-/* Sets *active_gone if the tail's segment is missing or truncated. The control file is still
- * current in that case, and shows which items were lost. */
+/* Returns true if the control file is valid and no segment has an item beyond its tail. Sets
+ * *active_gone if the tail's segment is missing or truncated. The result is still true in that
+ * case, because the control file shows which items were lost. */
 static bool control_is_current(struct mpq_queue *queue, const struct mpq_generations *found,
                                bool *active_gone)
 {
@@ -118,7 +120,7 @@ static bool control_is_current(struct mpq_queue *queue, const struct mpq_generat
         if (found->list[i] == active) {
             struct mpq_error error;
             const struct mpq_segment *segment = mpq_segment_map(queue, active, &error);
-            /* The segment cannot be checked now. */
+            /* If a system error prevents checking the segment, do not trust the control file. */
             if (segment == NULL && error.status != MPQ_CORRUPT)
                 return false;
             present |= segment != NULL && segment->bytes >= MPQ_POSITION_OFF(tail.position);
@@ -150,7 +152,9 @@ static uint64_t oldest_needed(struct mpq_queue *queue, const struct mpq_generati
             *status = mpq_fail_errno(error, "%s: cannot read the cursor file", queue->path);
         const struct mpq_cursor_slot *head = (void *)slot;
         oldest = mpq_min64(oldest, rc == 0 ? MPQ_POSITION_GEN(head->floor_position) : 0);
-        if (rc == 0 && head->number >= newest) { /* Only recovery changes torn_items. */
+        /* Restore torn_items from the newest cursor slot. That value is up to date, because only a
+         * rebuild changes it. */
+        if (rc == 0 && head->number >= newest) {
             newest = head->number;
             mpq_store(queue->control->torn_items, head->totals.torn_items);
         }
@@ -203,8 +207,8 @@ static void restore_ring(struct mpq_queue *queue, const struct mpq_generations *
     }
 }
 
-/* Writes the unsynced range again, because a background writeback may have failed unnoticed while
- * no process had the queue open. */
+/* Marks the pages between the durable watermark and the tail as dirty and flushes them. The
+ * kernel's background writeback may have failed unnoticed while no process had the queue open. */
 static mpq_status rewrite_unsynced(struct mpq_queue *queue, struct mpq_error *error)
 {
     struct mpq_control *control = queue->control;
@@ -244,7 +248,7 @@ static void skip_missing_active(struct mpq_queue *queue, const struct mpq_genera
 {
     struct mpq_tail_snapshot tail = mpq_tail_read(queue->control);
     const uint64_t active = MPQ_POSITION_GEN(tail.position);
-    /* preallocated but never used */
+    /* Remove the segments after the tail, which were preallocated but never used. */
     for (uint32_t i = 0; i < found->count; i++)
         if (found->list[i] > active) {
             char name[MPQ_NAME_MAX];
@@ -293,17 +297,18 @@ static mpq_status reuse_control(struct mpq_queue *queue, const struct mpq_meta_s
     mpq_store(control->sealed, meta->sealed);
     mpq_store(control->seq_mark, meta->seq_mark);
     mpq_store(control->generation_mark, meta->generation_mark);
-    /* Otherwise keep the poison state in control, because writing it to meta may have failed. */
+    /* Copy a flush error from meta, but never clear the error in the control file. The attempt to
+     * record that error in meta may itself have failed. */
     if (meta->poison_errno != 0) {
         mpq_store(control->poison_errno, meta->poison_errno);
         mpq_store(control->poison_stage, meta->poison_stage);
     }
     mpq_config_store(control, &meta->options);
-    /* At most one member joins per microsecond, so the clock exceeds every issued incarnation even
-     * if the stored counter is corrupt. */
+    /* Raise the incarnation counter to the current time in microseconds, so that no incarnation is
+     * reused even if the counter is corrupt. At most one member joins per microsecond. */
     mpq_atomic_max(&control->next_incarnation,
                    mpq_max64(meta->epoch, queue->io->wall_ns(queue->io) / 1000));
-    /* No flush tickets are outstanding. */
+    /* No process is waiting for a flush, so the flush counters can restart at 0. */
     mpq_store(control->flush_started, 0);
     mpq_store(control->flush_done, 0);
     mpq_store(control->oldest_generation, oldest);
@@ -376,7 +381,8 @@ static mpq_status reuse_or_rebuild(struct mpq_queue *queue, struct mpq_meta_slot
     return status;
 }
 
-/* Catches SIGBUS at this level so that the caller can still release the open lock. */
+/* Calls reuse_or_rebuild() and turns a SIGBUS into an error status, so that the caller can still
+ * release the open lock. */
 static mpq_status reuse_or_rebuild_guarded(struct mpq_queue *queue, struct mpq_meta_slot *meta,
                                            const char *boot_id, const struct mpq_generations *found,
                                            struct mpq_error *error)

@@ -1,4 +1,4 @@
-/* version.c - refuse a queue in which any file was written by a newer format version.
+/* version.c - Refuse to open a queue if any of its files has a newer format version.
  *
  * The version of meta is checked whenever meta is read. The other files are checked here, before
  * recovery, which would otherwise treat a file that it cannot parse as corrupt and replace it.
@@ -26,7 +26,7 @@ struct prefix {
 /* The location and checksum of the headers in one kind of file. */
 struct file_kind {
     uint64_t magic;
-    uint64_t second_copy; /* offset, or 0 if the header is stored once */
+    uint64_t second_copy; /* offset of the header's second copy, or 0 if there is none */
     uint64_t hash_offset, hashed_bytes, hash_seed;
 };
 
@@ -37,7 +37,8 @@ static uint32_t stated_version(const struct file_kind *kind, const uint8_t *head
     return prefix.magic == kind->magic ? prefix.version : 0;
 }
 
-/* Clears the hash field in `header`, because a cursor slot is hashed with that field zeroed. */
+/* Returns true if the header's checksum is valid. As a side effect, zeroes the checksum field in
+ * `header`, because a cursor slot is hashed with that field zeroed. */
 static bool checksum_is_valid(const struct file_kind *kind, uint8_t *header)
 {
     uint64_t stored;
@@ -46,7 +47,8 @@ static bool checksum_is_valid(const struct file_kind *kind, uint8_t *header)
     return stored == mpq_xxh64(header, kind->hashed_bytes, kind->hash_seed);
 }
 
-/* Returns the newer version that wrote `data`, or 0 if there is no evidence of one. */
+/* Returns the format version in the headers in `data` if it is newer than MPQ_FORMAT_VERSION and
+ * can be trusted (I2). Otherwise returns 0. */
 static uint32_t newer_version(const struct file_kind *kind, uint8_t *data)
 {
     uint8_t *const headers[2] = {data, data + kind->second_copy};

@@ -85,7 +85,8 @@ bool mpq_dead_letter_has_work(const struct mpq_consumer *consumer)
 
 /* ---- opening dead/, with dead->mutex held */
 
-/* dead/ is opened by path. If the queue was renamed, that path may belong to another queue. */
+/* Fails with MPQ_REMOVED if queue->path no longer leads to this queue. The dead-letter queue is
+ * opened by path, so after a rename the dead letters could end up in another queue. */
 static mpq_status check_not_renamed(struct mpq_queue *queue, struct mpq_error *error)
 {
     char name[4096];
@@ -113,7 +114,7 @@ static mpq_status open_dead(struct mpq_consumer *consumer, struct mpq_error *err
     mpq_status status = check_not_renamed(queue, error);
     if (status != MPQ_OK || consumer->dead_letters->queue != NULL)
         return status;
-    /* The path fits, because it is no longer than the one in check_not_renamed(). */
+    /* The path fits in `name`, because check_not_renamed() built a path of the same length. */
     (void)snprintf(name, sizeof name, "%s/" MPQ_DEAD_LETTER_DIR, queue->path);
     struct mpq_open_args args = {.path = name,
                                  .create = true,
@@ -133,14 +134,16 @@ static mpq_status open_dead(struct mpq_consumer *consumer, struct mpq_error *err
     args.options.interval_items = now.interval_items;
     args.options.max_members = now.max_members;
     args.options.file_mode = now.file_mode;
-    /* A selective redrive keeps the unselected items in flight, so it needs a large window. */
+    /* A redrive of selected dead letters keeps the others in flight while it searches, so the
+     * dead-letter queue needs a large ack window. */
     args.options.ack_window = now.ack_window > WINDOW_MAX / 8 ? WINDOW_MAX : now.ack_window * 8;
     memcpy(args.options.codec, now.codec, sizeof now.codec);
     struct mpq_queue *opened;
     status = queue->callbacks->open_child(&args, &call, &opened, error);
     if (status != MPQ_OK)
         return status;
-    /* Use no semaphore. Contention is rare, and a named semaphore would outlive the queue. */
+    /* The dead-letter queue uses a futex instead of a semaphore. Its header lock is rarely
+     * contended, and a named semaphore would be left behind when the queue is deleted. */
     mpq_semaphore_open(opened, NULL);
     consumer->dead_letters->queue = opened;
     return MPQ_OK;
@@ -217,7 +220,7 @@ static mpq_status move(struct mpq_consumer *consumer, uint64_t seq, const char *
     io->free(io, copy);
     if (status == MPQ_OK)
         return settle_moved(consumer, seq, error);
-    /* Reopening the queue may recover from the error. */
+    /* Close the dead-letter queue so that the next move reopens it, which may clear the error. */
     if (status != MPQ_FULL)
         close_dead(consumer->dead_letters);
     return status;
@@ -241,7 +244,7 @@ static void schedule_retry(struct mpq_consumer *consumer, uint64_t seq,
     struct mpq_dead_letters *dead = consumer->dead_letters;
     struct mpq_queue *queue = consumer->queue;
     mpq_mutex_lock(&consumer->mutex);
-    dead->pending[dead->count++] = seq; /* pop_pending() freed this slot. */
+    dead->pending[dead->count++] = seq; /* There is room, because pop_pending() removed `seq`. */
     dead->after_ns = queue->io->monotonic_ns(queue->io) + RETRY_NS;
     const bool report = !dead->reported;
     dead->reported = true;

@@ -8,18 +8,20 @@
 
 #define MPQ_DEAD_LETTER_DIR "dead" /* relative to the queue directory */
 
-/* Schedules the move of a scanned item that is not in flight. Returns false if out of memory. */
+/* Schedules a scanned item that is not in flight to be moved to the dead-letter queue by
+ * mpq_dead_letter_run(). Returns false if out of memory. */
 bool mpq_dead_letter_schedule(struct mpq_consumer *consumer, uint64_t seq);
 bool mpq_dead_letter_has_work(const struct mpq_consumer *consumer);
 
-/* Returns true if a move is scheduled and any retry delay has passed. */
+/* Returns true if an item is waiting to be moved to the dead-letter queue, unless a move failed too
+ * recently to try again. */
 static inline bool mpq_dead_letter_due(const struct mpq_consumer *consumer)
 {
     return MPQ_UNLIKELY(consumer->dead_letters != NULL) && mpq_dead_letter_has_work(consumer);
 }
 
-/* Performs the moves that are due. Returns true if any item was settled. The caller holds no
- * lock. */
+/* Moves the scheduled items to the dead-letter queue. Returns true if any item was moved or was
+ * recorded as lost. The caller holds no lock. */
 bool mpq_dead_letter_run(struct mpq_consumer *consumer);
 void mpq_dead_letter_close(struct mpq_consumer *consumer);
 void mpq_dead_letter_free(struct mpq_consumer *consumer);

@@ -20,7 +20,8 @@
 #include "ack/timer.h"
 #include "retry/lease.h"
 
-/* A smaller change may result from preemption between the two clock reads. */
+/* The wall clock is considered to have been set if it moves by more than this amount relative to
+ * the monotonic clock. Preemption between reading the two clocks can cause smaller differences. */
 #define CLOCK_JUMP_NS (1000 * MPQ_MS)
 
 uint64_t mpq_delay_remaining(const struct mpq_queue *queue, const uint8_t *ext, size_t ext_length,
@@ -31,7 +32,8 @@ uint64_t mpq_delay_remaining(const struct mpq_queue *queue, const uint8_t *ext, 
     const uint8_t *value = mpq_extension_find(ext, ext_length, MPQ_EXT_NOT_BEFORE, &length);
     if (value != NULL && length == sizeof due)
         memcpy(&due, value, sizeof due);
-    /* An enqueue time in the future means that the clock was set back. */
+    /* If the clock was set back to before the put, measure from the time of the put, so that the
+     * remaining delay never exceeds the requested delay. */
     const uint64_t now = mpq_max64(queue->io->wall_ns(queue->io), enqueued_at);
     return due > now ? due - now : 0;
 }

@@ -6,7 +6,8 @@
 #include "ack/inflight.h"
 #include "ack/timer.h"
 
-/* Returns true if leases or delays may exist, so mpq_process_deadlines() must precede delivery. */
+/* Returns true if any item may have a lease or a delay. In that case the caller must call
+ * mpq_process_deadlines() before delivering an item. */
 static inline bool mpq_has_deadlines(const struct mpq_consumer *consumer)
 {
     return MPQ_UNLIKELY(consumer->timers != NULL ||
@@ -33,7 +34,8 @@ static inline bool mpq_deadline_due(const struct mpq_consumer *consumer)
 /* Delays a scanned item that is not in flight by `ns` nanoseconds. Requires mpq_timers_init(). */
 void mpq_delay_begin(struct mpq_consumer *consumer, struct mpq_entry *entry, uint64_t ns);
 
-/* Counts an item as ready in the totals because the due time in its frame has passed. */
+/* Changes the totals to count an item as ready instead of delayed. Call this function when the due
+ * time in the item's frame has passed. */
 void mpq_delay_mark_due(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
 #endif

@@ -19,14 +19,16 @@
 
 #define EXT_MAX 65528u
 #define ENTRY(length) ((4u + (length) + 7u) & ~7u)
-/* Maximum size of the added entries: origin, attempts, time, reason and history. */
+/* The most bytes that a move can add to an extension. The terms are the entries for the original
+ * item id, the attempt count, a timestamp, the reason and the failure history. */
 #define ADDED_MAX                                                                                  \
     (ENTRY(32) + ENTRY(4) + ENTRY(8) + ENTRY(MPQ_FAILURE_TEXT_MAX) +                               \
      ENTRY(17 + 2 * MPQ_FAILURE_TEXT_MAX))
 
 static const char parked[] = MPQ_REASON_PARKED;
 
-struct inherited { /* the original's values for the entries that are rewritten */
+/* Metadata read from the original item's extension, from which the copy's metadata is built. */
+struct inherited {
     bool origin;
     uint32_t attempts;
     uint64_t enqueued_at;
@@ -50,7 +52,8 @@ static bool append(struct mpq_item_copy *copy, uint16_t type, const void *value,
     return true;
 }
 
-/* Copies the entries that never change, and collects the others in `inherited`. */
+/* Reads the original item's extension. Entries that a move does not change are appended to `copy`,
+ * the due time is dropped, and the remaining values are saved in `inherited`. */
 static void inherit_entries(struct mpq_item_copy *copy, const uint8_t *ext, uint32_t length,
                             struct inherited *inherited)
 {
@@ -127,7 +130,7 @@ static void append_history(struct mpq_item_copy *copy, const struct inherited *i
     memcpy(history + 8, &newer->last_ns, 8);
     memcpy(at, inherited->history != NULL ? inherited->history + 16 : (const void *)newer->first,
            mpq_min64(first, MPQ_FAILURE_TEXT_MAX));
-    /* NUL separates the two messages. */
+    /* A NUL separates the two failure messages, so replace any NUL in the first with a space. */
     for (uint8_t *end = at + mpq_min64(first, MPQ_FAILURE_TEXT_MAX); at < end; at++)
         if (*at == 0)
             *at = ' ';
@@ -137,7 +140,9 @@ static void append_history(struct mpq_item_copy *copy, const struct inherited *i
     (void)append(copy, MPQ_EXT_HISTORY, history, (uint16_t)(at - history));
 }
 
-/* Appends the most important entries first, because the extension may run out of space. */
+/* Appends the metadata that args->target requires to the copy's extension, and sets the copy's
+ * enqueue time. The most important entries come first, because the extension may run out of
+ * space. */
 static void append_metadata(struct mpq_item_copy *copy, const struct mpq_queue *from,
                             const struct mpq_item *item, const struct inherited *inherited,
                             const struct mpq_copy_args *args)
@@ -159,7 +164,8 @@ static void append_metadata(struct mpq_item_copy *copy, const struct mpq_queue *
         copy->in.delayed = append(copy, MPQ_EXT_NOT_BEFORE, &args->not_before, 8);
     if (!redrive || inherited->parked)
         append_history(copy, inherited, args->failure);
-    copy->in.enqueued_at = 0; /* A dead letter gets the time of the move. */
+    /* 0 makes the put use the current time, which is the enqueue time that a dead letter needs. */
+    copy->in.enqueued_at = 0;
     if (args->target == MPQ_COPY_TO_TAIL)
         copy->in.enqueued_at = item->enqueued_at;
     else if (redrive)

@@ -1,7 +1,8 @@
 /* redrive.c - Move dead letters back to their original queue.
  *
- * The consumer cannot read further than one ack window past the oldest unsettled dead letter. To
- * reach later ones, a selective redrive moves the unselected dead letters to the tail of dead/.
+ * The consumer cannot read further than one ack window past the oldest unsettled dead letter. A
+ * redrive of selected dead letters therefore moves the others to the tail of the dead-letter queue,
+ * so that the window can advance.
  *
  * I1. Under every durability policy, copies are durable before their originals are acked. A crash
  *     in between leaves both copies, with the same item id.
@@ -63,7 +64,8 @@ static mpq_status gather(struct mpq_consumer *consumer, const uint64_t *seqs,
     return MPQ_OK;
 }
 
-/* Returns how many copies fit in `to` now. The minimum is 1, in which case the put may block. */
+/* Returns how many of the copies the queue `to` currently has room for. Returns 1 even if the queue
+ * is full, so that the caller's put waits for space. */
 static uint32_t count_fitting(struct mpq_queue *to, const struct copies *copies)
 {
     const uint64_t capacity = mpq_load(to->control->capacity);
@@ -129,7 +131,9 @@ mpq_status mpq_redrive(struct mpq_consumer *consumer, const uint64_t *seqs, cons
                             : send(to, &copies, call, moved, error);
     for (uint32_t i = 0; i < copies.count; i++)
         from->io->free(from->io, copies.items[i]);
-    if (status == MPQ_OK) /* Items whose delivery became stale are redelivered with the same id. */
+    /* Ack the dead letters that were copied. If an ack is stale, that dead letter remains, and has
+     * the same item id as its copy. */
+    if (status == MPQ_OK)
         status = mpq_ack_many(consumer, seqs, tokens, *moved, &stale, error);
     mpq_exit(from);
     return status == MPQ_STALE && *moved != 0 ? MPQ_OK : status;

@@ -1,13 +1,14 @@
-/* relocate.c - Relocate delayed items that block the ack floor to the tail.
+/* relocate.c - Move delayed items to the tail when they keep the ack floor from advancing.
  *
  * A delayed item at the ack floor prevents segment reclamation and eventually fills the ack window.
  * When that happens, the item is copied to the tail and the original is acked, as in requeue.c.
  * In-flight items are never relocated.
  *
- * I1. Relocation terminates. Delayed items never fill the whole window, so each pass reaches other
- *     items. A relocation for disk space runs only if at least half of the space is settled.
- * I2. There is space for the copies. Producers leave one segment of the ring for them, and get
- *     MPQ_FULL_PINNED while copies are written there. */
+ * I1. Relocation does not repeat forever. Delayed items never fill the whole ack window, so moving
+ *     them lets the scan reach other items. Items are relocated to free disk space only if settled
+ *     items take up at least half of the space in use.
+ * I2. There is space for the copies. Producers leave one of the max_segments segments for them, and
+ *     puts fail with MPQ_FULL_PINNED while that segment is in use. */
 #include "retry/relocate.h"
 
 #include "shm/control.h"
@@ -25,8 +26,8 @@
 #define BATCH_ITEMS 256u /* maximum items per flush */
 #define RETRY_NS (1000 * MPQ_MS)
 
-/* Returns true if the ring is at least three quarters full and at most half of that is
- * unsettled. */
+/* Returns true if relocation is worthwhile to free disk space: at least three quarters of the
+ * allowed segments are in use, but unsettled items fill at most half of their space. */
 static bool ring_needs_compaction(const struct mpq_consumer *consumer)
 {
     const struct mpq_queue *queue = consumer->queue;
@@ -64,7 +65,8 @@ struct copies {
     uint32_t count;
 };
 
-/* Detaches the delayed items in the floor's segment, stopping at any other unsettled item. */
+/* Selects a batch of delayed items to relocate and marks them as MPQ_ENTRY_MOVING. It starts at the
+ * ack floor and stops at the end of that segment or at an unsettled item that is not delayed. */
 static void gather(struct mpq_consumer *consumer, struct copies *copies)
 {
     uint64_t seq = consumer->record.floor, bytes = 0;
@@ -90,7 +92,8 @@ static void gather(struct mpq_consumer *consumer, struct copies *copies)
     }
 }
 
-/* Returns false on failure. Sets *lost if the item was corrupt and has been recorded as lost. */
+/* Builds an in-memory copy of item `seq` that is due in `left_ns` nanoseconds. Returns false on
+ * failure, and also sets *lost if the item was corrupt and has been recorded as lost. */
 static bool build_copy(struct mpq_consumer *consumer, uint64_t seq, uint64_t left_ns,
                        struct mpq_item_copy **copy, bool *lost)
 {
@@ -115,7 +118,8 @@ static bool build_copy(struct mpq_consumer *consumer, uint64_t seq, uint64_t lef
     return status == MPQ_OK;
 }
 
-/* Drops lost items from the batch. Returns true if all remaining items were copied. */
+/* Builds a copy of each item in the batch, and removes corrupt items from the batch. Returns true
+ * if all remaining items were copied. */
 static bool build_copies(struct mpq_consumer *consumer, struct copies *copies)
 {
     uint32_t kept = 0;

@@ -14,7 +14,8 @@ static inline bool mpq_relocate_due(const struct mpq_consumer *consumer)
     return MPQ_UNLIKELY(consumer->delayed != 0) && mpq_delayed_blocks_floor(consumer);
 }
 
-/* Relocates one batch if needed. Returns true if it tried to. The caller holds no lock. */
+/* Moves one batch of delayed items to the tail if they block the ack floor. Returns true if a move
+ * was attempted, even if it failed. The caller holds no lock. */
 bool mpq_relocate_run(struct mpq_consumer *consumer);
 
 #endif

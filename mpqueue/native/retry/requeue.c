@@ -3,11 +3,12 @@
  * The item is appended again with its original identity, attempt count and due time. Then the
  * original is acked.
  *
- * I1. The copy is durable before the ack (under the policy `none`, before the ack is written to the
- *     cursor). A crash in between leaves both copies, with the same item id.
- * I2. During the move the item is neither in flight nor ready, and the queue is not drained.
- * I3. If a delayed nack cannot write its copy, the item is delayed in place. That delay lasts only
- *     as long as the consumer. */
+ * I1. The copy is durable before the original is acked. Under the durability policy `none`, it is
+ *     durable before that ack is written to the cursor file. A crash in between leaves both the
+ *     original and the copy, with the same item id.
+ * I2. During the move, the item is neither in flight nor ready, but mpq_drained() still counts it.
+ * I3. If a nack with a delay cannot write the copy, the item stays where it is and the delay is
+ *     kept in memory. Such a delay ends when the consumer closes or dies. */
 #include "retry/requeue.h"
 
 #include "base/error.h"
@@ -28,7 +29,8 @@
 
 bool mpq_move_begin(struct mpq_consumer *consumer)
 {
-    /* Either this thread sees `closing`, or mpq_consumer_close() sees the increment. */
+    /* Increment before checking `closing`. Then either this thread sees the close and gives up, or
+     * mpq_consumer_close() sees the move and waits for it. */
     atomic_fetch_add(&consumer->active_moves, 1);
     if (atomic_load(&consumer->closing) == 0)
         return true;
@@ -131,7 +133,9 @@ mpq_status mpq_move_commit(struct mpq_consumer *consumer, const uint64_t *seqs, 
     for (uint32_t i = 0; i < count; i++) {
         struct mpq_entry *entry = mpq_entry_of(consumer, seqs[i]);
         entry->token = 0; /* A later ack of this delivery must fail as stale. */
-        /* Count first: the cursor writer relies on the count even if this process dies here. */
+        /* Count the move before acking the original. The count tells the next cursor write to flush
+         * the copy first, so it must include this move even if the process dies right after the
+         * ack. */
         mpq_counter_add(consumer->queue->control->moved_items, 1);
         mpq_settle(consumer, seqs[i], entry->extent, MPQ_SETTLE_ACK);
     }
@@ -142,8 +146,8 @@ mpq_status mpq_move_commit(struct mpq_consumer *consumer, const uint64_t *seqs, 
 
 /* ---- moving to the tail */
 
-/* Appends a copy of the item. Also returns MPQ_FULL if the due time does not fit in the
- * extension. */
+/* Appends a copy of the item at the tail. Returns MPQ_FULL if the queue has no room for the copy,
+ * or if the item's extension has no room for the due time. */
 static mpq_status copy(struct mpq_consumer *consumer, uint64_t seq, uint64_t delay_ns,
                        bool count_attempt, struct mpq_error *error)
 {
@@ -192,7 +196,8 @@ mpq_status mpq_requeue(struct mpq_consumer *consumer, uint64_t seq, uint64_t tok
     return status;
 }
 
-/* Implements I3. If the timer heap cannot be allocated, the item becomes ready immediately. */
+/* Delays an item with an in-memory timer after copying it to the tail has failed (I3). If the timer
+ * heap cannot be allocated, the item becomes ready immediately. */
 static void delay_in_place(struct mpq_consumer *consumer, uint64_t seq, uint64_t delay_ns,
                            bool count_attempt)
 {
@@ -213,7 +218,8 @@ static void delay_in_place(struct mpq_consumer *consumer, uint64_t seq, uint64_t
     mpq_mutex_unlock(&consumer->mutex);
 }
 
-/* An item with no attempts left is not delayed, because it will be dead-lettered next. */
+/* Returns true if `attempts` has reached max_attempts. Callers do not delay such an item, because
+ * it will be dead-lettered instead of being delivered again. */
 static bool attempts_exhausted(struct mpq_consumer *consumer, uint32_t attempts)
 {
     const uint32_t limit = mpq_load(consumer->queue->control->max_attempts);

@@ -21,12 +21,13 @@ mpq_status mpq_move_detach(struct mpq_consumer *consumer, uint64_t seq, uint64_t
 /* Undoes mpq_move_detach(). The item is in flight again, with a new lease. */
 void mpq_move_abort(struct mpq_consumer *consumer, uint64_t seq);
 
-/* Reads an item that the caller is moving. Sets *failed if it has a failure history. If the frame
- * is corrupt, records the loss and returns MPQ_CORRUPT. */
+/* Reads an item that the caller is moving. If the item has a failure history, copies the history to
+ * *failure and sets *failed. If the frame is corrupt, records the loss and returns MPQ_CORRUPT. */
 mpq_status mpq_move_read_item(struct mpq_consumer *consumer, uint64_t seq, struct mpq_item *item,
                               struct mpq_failure *failure, bool *failed, struct mpq_error *error);
 
-/* Acks the originals after their copies have been written. */
+/* Completes the move of the items `seqs` by acking them. Their copies must already be at the
+ * tail. */
 mpq_status mpq_move_commit(struct mpq_consumer *consumer, const uint64_t *seqs, uint32_t count,
                            struct mpq_error *error);
 
