@@ -260,6 +260,9 @@ mpq_status mpq_dedup_lookup(struct mpq_queue *queue, struct mpq_claim *claim)
         if (found == FOUND_NONE)
             continue;
         if (found != FOUND_ITEM) {
+            /* Remove the duplicates found so far first, because the next attempt skips them. */
+            if (claim->need == MPQ_NEED_SMALLER_BATCH)
+                break;
             keyed->wait_position = position;
             claim->need = MPQ_NEED_DEDUP_WAIT;
             return MPQ_AGAIN;
