@@ -25,9 +25,11 @@ def main() -> int:
     """Run the command line and return its exit code."""
     _open_missing()
     if isinstance(getattr(sys.stdout, "buffer", None), io.RawIOBase):
-        # With PYTHONUNBUFFERED, a short write would silently truncate an item.
+        # PYTHONUNBUFFERED is in effect. Add a buffer, because an unbuffered stream does not retry a
+        # partial write and would silently truncate an item.
         sys.stdout = open(1, "w", buffering=1, encoding=sys.stdout.encoding, closefd=False)
-    # A thread that is blocked on a buffered stderr holds a lock that no signal can interrupt.
+    # Remove stderr's binary buffer. A thread that blocks while writing holds the buffer's lock, and
+    # a signal cannot interrupt another thread that waits for that lock.
     raw = io.FileIO(2, "w", closefd=False)
     sys.stderr = io.TextIOWrapper(raw, sys.stderr.encoding, "backslashreplace", line_buffering=True)
     if hasattr(sys.stdout, "reconfigure"):

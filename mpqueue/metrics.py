@@ -336,7 +336,8 @@ def _samples(family: Family, queue: str, value: object) -> Iterator[Sample]:
         for bound, count in zip(value.bounds, value.counts, strict=True):
             total += count
             yield Sample("_bucket", (*labels, ("le", _number(bound))), total)
-        # value.count can differ from the bucket total while another process records a flush.
+        # Report the sum of the buckets as the count, because value.count can disagree with the
+        # buckets while another process records a flush.
         yield Sample("_count", labels, total)
         yield Sample("_sum", labels, value.sum)
     elif family.kind == "info":
@@ -428,11 +429,21 @@ class Collector:
         self._report = report
 
     def describe(self) -> list[Metric]:
-        """Return the families without samples, so that registration does not read the queues."""
+        """Describe the metrics, so that registering the collector does not read the queues.
+
+        Returns:
+            Every metric family, without samples.
+        """
         return [self._metric(family) for family in FAMILIES]
 
     def collect(self) -> Iterator[Metric]:
-        """Read every queue and yield the metric families. An unreadable queue does not raise."""
+        """Read the metrics of every queue. The registry calls this method on each scrape.
+
+        An unreadable queue appears as ``mpqueue_up 0`` and does not raise an exception.
+
+        Yields:
+            Each metric family that has at least one sample.
+        """
         for family, found in samples(self._paths, self._report):
             metric = self._metric(family)
             for suffix, labels, value in found:

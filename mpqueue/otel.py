@@ -71,9 +71,9 @@ def extract(item: mpqueue.Item) -> Context:
 class Traced:
     """A queue wrapper that records spans and messaging metrics.
 
-    The wrapper is thread-safe. It does not own the queue, so close the queue yourself and call it
-    directly for operations that are not listed here. Each method raises the same exceptions as the
-    method it wraps.
+    The wrapper is thread-safe. It does not own the queue, so close the queue yourself. For
+    operations that the wrapper does not provide, use the queue directly. Each method raises the
+    same exceptions as the method it wraps.
 
     Args:
         queue: An open queue.
@@ -269,7 +269,10 @@ class Traced:
         start_ns, start = time.time_ns(), time.perf_counter()
 
         def record(items: list[mpqueue.Item]) -> trace.Span:
-            """Start the span retroactively, because a call that times out should not have one."""
+            """Record the duration of the finished reserve call, and start a backdated span for it.
+
+            The span is created after the call so that a call that times out produces no span.
+            """
             self._duration.record(time.perf_counter() - start, attributes)
             details: Attributes = {"messaging.batch.message_count": len(items)} if batch else {}
             if items and not batch:

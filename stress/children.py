@@ -22,7 +22,7 @@ _PR_SET_CHILD_SUBREAPER = 36
 
 @dataclass
 class Child:
-    """One process that the storm started."""
+    """A child process of the stress test."""
 
     pid: int
     kind: str

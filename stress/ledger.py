@@ -13,7 +13,7 @@ Readers ignore a truncated line.
                                                    delivered (producer -1: corrupt body)
                      n <ns> <seq>                  about to be nacked, requeued or dead-lettered
                      t <ns> <seq>                  about to be acked
-                     k <ns> <seq>                  its ack returned
+                     k <ns> <seq>                  the item's ack returned
                      e <ns> <seq>                  its ack was refused: the lease had expired
     boots            b <ns>                        all processes were dead, the boot id changed
 

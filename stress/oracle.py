@@ -88,7 +88,8 @@ def _puts(directory: Path, verdict: Verdict) -> Puts:
 def _deliveries(directory: Path, scenario: Scenario, verdict: Verdict) -> list[Delivery]:
     """Return all deliveries in time order, and check that no two consumers overlapped."""
     found: list[Delivery] = []
-    roles: list[tuple[int, int, int]] = []  # from, until, consumer
+    # The periods in which the consumer role was held, as (start time, end time, consumer ID).
+    roles: list[tuple[int, int, int]] = []
     for path in directory.glob("consumer-*"):
         consumer = int(path.name.rpartition("-")[2])
         open_: dict[int, Delivery] = {}

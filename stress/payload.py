@@ -11,8 +11,9 @@ import random
 # One size distribution per kind of producer, as (cumulative percentage, size limit in bytes).
 _SIZES = (
     ((60, 100), (90, 2_000), (98, 8_000), (100, 24_000)),  # mixed sizes
-    ((100, 1),),  # long batches: many headers are written under the header lock
-    ((50, 100), (100, 40_000)),  # long copies between claim and publication
+    # Tiny items in long batches, so that many frame headers are written under the header lock.
+    ((100, 1),),
+    ((50, 100), (100, 40_000)),  # Large items, which lengthen the time between claim and publish.
 )
 KINDS = len(_SIZES)
 SHARED = 0  # the producer id of items that all producers put, with deduplication keys

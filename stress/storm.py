@@ -46,7 +46,7 @@ from ledger import Ledger
 from scenario import CYCLE, Scenario
 
 PRODUCERS = 4
-CONSUMERS = 2  # one of them waits for the role
+CONSUMERS = 2  # One process holds the consumer role while the other waits for it.
 KILLS_PER_BOOT = 40
 FULL_KILLS = 2000
 # The disk is full, or no consumer runs, during the last quarter of every so many kills. The
@@ -55,7 +55,7 @@ OUTAGE_KILLS = {"full_disk": 53, "no_consumer": 67}
 WATCH_SECONDS = 0.02
 STOPPED_SECONDS = 0.2
 PAUSE_SECONDS = (0.001, 0.012)  # between injected faults
-JOBS = 2  # storms at a time
+JOBS = 2  # The number of stress runs to execute in parallel.
 META_UUID = slice(24, 40)
 
 

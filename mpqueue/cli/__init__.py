@@ -16,7 +16,14 @@ __all__ = ["SUBCOMMANDS", "build_parser", "main"]
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run a command line and return its exit code. Help and syntax errors raise SystemExit."""
+    """Run a command line and return its exit code.
+
+    Args:
+        argv: The arguments after the program name. The default is `sys.argv[1:]`.
+
+    Raises:
+        SystemExit: The arguments cannot be parsed, or an option such as --help was handled.
+    """
     signals = Interrupts()
     try:
         with signals:

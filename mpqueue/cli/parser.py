@@ -189,7 +189,8 @@ def _completion_script(shell: str) -> str:
                 vars(action)["complete"] = shtab.FILE
             elif action.metavar == "CMD":
                 vars(action)["complete"] = command_or_file
-    # For a repeatable positional argument, shtab's zsh script would complete only the first value.
+    # Patch shtab's zsh script, which would otherwise complete only the first value of a repeatable
+    # positional argument.
     return re.sub(r'"\(\*\)::?', '"*:', shtab.complete(parser, shell))
 
 

@@ -24,7 +24,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Create the copy atomically. Exit with 5 if some of its items are unreadable."""
+    """Create the backup atomically. Return exit code 5 if some of its items are unreadable."""
     try:
         backup = mpqueue.backup(args.path, args.destination)
     except FileExistsError as error:
@@ -41,7 +41,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _check(path: str) -> int:
-    """Read the copy back, because it inherits any corruption from the source."""
+    """Check the backup for corruption copied from the source queue, and return the exit code."""
     with inspect(path) as view:
         for _ in view.items():
             pass

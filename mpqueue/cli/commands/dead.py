@@ -68,7 +68,10 @@ def run(args: argparse.Namespace) -> int:
 
 
 class _Selection:
-    """A predicate for the selected dead letters that also tracks unmatched sequence numbers."""
+    """A predicate that tests whether a dead letter matches the SEQ and --reason arguments.
+
+    The predicate also records which of the requested sequence numbers it has not seen.
+    """
 
     def __init__(self, args: argparse.Namespace) -> None:
         self._seqs = set(args.seqs)
@@ -82,11 +85,14 @@ class _Selection:
         )
 
     def or_all(self) -> _Selection | None:
-        """Return this predicate, or None if it matches everything, which is faster."""
+        """Return this predicate, or None if it matches everything and filtering can be skipped."""
         return self if self._seqs or self._reason is not None else None
 
     def exit_code(self, code: int) -> int:
-        """Report the requested seqs that do not exist, which turn success into exit code 1."""
+        """Report each requested sequence number that was not found, and return the exit code.
+
+        The result is `code`, except that 0 becomes 1 if a sequence number was not found.
+        """
         for seq in sorted(self._missing):
             output.report(f"there is no dead letter {seq}")
         return code or (exit_codes.EMPTY if self._missing else exit_codes.OK)

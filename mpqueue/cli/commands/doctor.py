@@ -33,9 +33,12 @@ _LIMITATIONS = {
     "overlay": "segment files cannot be reused on overlayfs; put the queue on a mounted volume",
     "btrfs": "on btrfs, disable copy-on-write with `chattr +C DIR` before creating the queue",
 }
-_UNWRAPPED_WIDTH = 10_000  # Redirected output has one line per finding.
+_UNWRAPPED_WIDTH = 10_000  # Wide enough that redirected output has one line per finding.
 _MAX_AGE_S = 300
-"""Older items cause a warning. docs/_static/prometheus-rules.yml uses the same threshold."""
+"""The age of the oldest item, in seconds, above which `doctor` warns about the backlog.
+
+docs/_static/prometheus-rules.yml uses the same threshold.
+"""
 
 
 class Advice(NamedTuple):
@@ -53,7 +56,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Print the findings. Return exit code 5 if any is an error, and 0 for only warnings."""
+    """Print the findings. Return exit code 5 if any finding is an error, and 0 otherwise."""
     advice = list(examine(args.path))
     corrupt = any(entry.level == "damage" for entry in advice)
     if args.json:

@@ -47,7 +47,8 @@ def run(args: argparse.Namespace) -> int:
     code = exit_codes.OK
     with inspect(args.path) as view:
         codec = view.meta.options["codec"]
-        # Ciphertext is bound to its queue, so an export of it could never be imported.
+        # Require the encryption key of an encrypted queue. Ciphertext is bound to its queue, so
+        # exported ciphertext could not be imported into another queue.
         key_file.check(args.path, codec, args.key_file)
         if args.format == "u32" and args.key_file is not None and not args.allow_plaintext:
             raise exit_codes.UsageError(
@@ -63,7 +64,7 @@ def run(args: argparse.Namespace) -> int:
                 code = exit_codes.UNDECODABLE
                 continue
             export_format.write(out, record, args.format, view.meta.uuid, codec)
-        output.sync_stdout()  # The user may destroy the queue next.
+        output.sync_stdout()  # Make the export durable, as the user may destroy the queue next.
         if _has_dead_letters(view.path):
             output.report(
                 f"{args.path}: dead letters are not exported; `mpqueue backup` copies them"

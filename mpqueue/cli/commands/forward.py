@@ -77,7 +77,10 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Forward until SIGTERM, until the queue is sealed and drained, or until --once finishes."""
+    """Forward items until SIGTERM arrives or the queue is sealed and drained.
+
+    With --once, stop as soon as no item is ready. With --check, only test the sink.
+    """
     sink = _sink(args)
     with key_file.open_queue(args.path, args.key_file) as queue:
         with exit_codes.as_usage_error(ValueError):

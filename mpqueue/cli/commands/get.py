@@ -103,7 +103,9 @@ class _ItemWriter:
         self._uuid = consumer.queue.uuid
         self._form = form
         self._policy = policy
-        self._kept: list[mpqueue.Item] = []  # Held in flight until exit to prevent redelivery.
+        # Undecodable items that --undecodable keep holds in flight until exit, so that this process
+        # does not receive them again.
+        self._kept: list[mpqueue.Item] = []
         self.done = 0
         self.corrupt = False
         self.undecodable = False
@@ -139,11 +141,12 @@ class _ItemWriter:
             written.append(item)
         out.flush()
         if self._durable:
-            output.sync_stdout()  # Otherwise a power failure could keep the acks but not the file.
+            # Make the output durable first, or a power cut could lose items that are already acked.
+            output.sync_stdout()
         self._consumer.ack_many(written)
         self.done += len(written)
         if error is not None:
-            # These items were not tried, so they must not move closer to max_attempts.
+            # Release the unwritten items so that this delivery does not count toward max_attempts.
             for item in [*self._kept, *items]:
                 if not item.settled:
                     item.release()
@@ -156,7 +159,10 @@ class _ItemWriter:
         return error is None
 
     def end(self, if_empty: int) -> int:
-        """Release the kept items and return the exit code, or `if_empty` if there were no items."""
+        """Release the items held by --undecodable keep, and return the exit code.
+
+        `if_empty` is the exit code to use if no item was written and no error occurred.
+        """
         for item in self._kept:
             if not item.settled:
                 item.release()

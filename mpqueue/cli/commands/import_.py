@@ -71,7 +71,8 @@ def run(args: argparse.Namespace) -> int:
         first = next(filter(None, batches), [])
         batches = itertools.chain([first], batches)
         if first and first[0].codec and not queues.exists(args.path):
-            # Recording a name runs no code: an unsafe codec is used only by callers that name it.
+            # Give the new queue the codec named in the input. Storing an untrusted name is safe,
+            # because an unsafe codec runs only if the caller requests it explicitly.
             defaults["codec"] = first[0].codec.removesuffix("+aes")
             if args.key_file is None:
                 framing.check_codec(first[0].codec, defaults["codec"], args.allow_plaintext)
@@ -88,7 +89,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _max_item(path: str) -> int:
-    """Return the size of the largest item that is worth reading."""
+    """Return the size limit for input items in bytes, which is max_item if the queue exists."""
     if not queues.exists(path):
         return framing.FRAME_MAX
     with inspect(path) as view:
@@ -98,8 +99,9 @@ def _max_item(path: str) -> int:
 class _Importer:
     """Puts batches of imported items with one flush each, skipping items imported earlier.
 
-    A repeat has the same id and was exported from the same location. The deduplication key does not
-    identify an item, because unrelated items may share a key.
+    An item counts as already imported if an earlier item had the same ID and the same location (see
+    `framing.location_of`). The deduplication key alone does not identify an item, because unrelated
+    items may share a key.
     """
 
     def __init__(self, queue: mpqueue.Queue[Any], skip: int, allow_plaintext: bool) -> None:
@@ -107,7 +109,8 @@ class _Importer:
         self._codec = queue.options.codec
         self._window = queue.options.key_window
         self._allow_plaintext = allow_plaintext
-        self._ids: set[bytes] | None = None  # Ids of stored items with keys, loaded on demand.
+        # The IDs of the stored items that have a deduplication key, loaded on first use.
+        self._ids: set[bytes] | None = None
         self._ticket: int | None = None
         self._to_skip = skip
         self._done = 0
@@ -163,12 +166,16 @@ class _Importer:
         if entry.key is None:
             return self._claim_first(entry, [identity] if self._window else [])
         if entry.location or entry.metadata.origin.startswith(self._uuid):
-            # The item may have been in this queue before, so a known key does not prove a repeat.
+            # The item may have passed through this queue before. The queue could then remember its
+            # deduplication key even though the item has not been imported yet.
             return self._put_qualified(entry, entry.key, identity)
         return self._put_keyed(entry, entry.key, identity)
 
     def _put_qualified(self, entry: framing.Entry, key: bytes, identity: bytes) -> bytes | None:
-        """Put the item with its ID prefixed to its deduplication key. Readers strip the ID."""
+        """Put the item with `identity` prefixed to its deduplication key, and return the key used.
+
+        The prefix is removed when the key is read back.
+        """
         qualified = identity + b"\0" + key
         used = self._claim_first(entry, [qualified, identity])
         if used != qualified:
@@ -198,7 +205,11 @@ class _Importer:
         return self._ids
 
     def _claim_first(self, entry: framing.Entry, candidates: list[bytes]) -> bytes | None:
-        """Put the item with the first deduplication key that fits beside its headers, if any."""
+        """Put the item with the first of the candidate deduplication keys that is short enough.
+
+        Return the key that was used. If no candidate fits, put the item without a key and return
+        None.
+        """
         for key in candidates:
             try:
                 self._claim(entry, key)
@@ -229,7 +240,10 @@ class _Importer:
         return seq != 0
 
     def _warn_of_repeats(self, entry: framing.Entry, key: bytes | None) -> None:
-        """Warn if repeating the import is unsafe. Do so early, in case the process is killed."""
+        """Warn if running the same import again would put items twice.
+
+        The check runs after each item, so that the warning appears even if the import is killed.
+        """
         if self._window is None:
             self._warn("the queue has no key_window" + _REPEATED)
         elif key is None:
@@ -273,7 +287,7 @@ def _entries(
 
 
 def _encode_foreign(item: other_queues.ForeignItem, codec: str, number: int) -> bytes:
-    """Encode a foreign item with the queue's codec, excluding any encryption layer."""
+    """Encode an item from another library with the queue's codec, without encrypting it."""
     name, value = codec.removesuffix("+aes"), item.value
     if name == "bytes" and isinstance(value, str):
         return value.encode()

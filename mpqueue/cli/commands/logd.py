@@ -119,7 +119,10 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _open(path: str, keys: str | None) -> mpqueue.Queue:
-    """Open the queue with its codec if the stored bodies are not text."""
+    """Open the queue so that bytes, JSON and encrypted items are read as plaintext bytes.
+
+    A queue with any other codec is opened with that codec, because its bodies are not text.
+    """
     codec = key_file.stored_codec(path)
     if keys is not None or codec in ("bytes", "json") or key_file.is_encrypted(codec):
         return key_file.open_queue(path, keys)
@@ -127,11 +130,11 @@ def _open(path: str, keys: str | None) -> mpqueue.Queue:
 
 
 def _last_written_is_unacked(queue: mpqueue.Queue, file: RotatingFile) -> bool:
-    """Return whether the last item in the file is still in the queue.
+    """Return whether the last item written to the log file is still unacked in the queue.
 
-    Only then can written items be redelivered, because they are acked in order. Otherwise the
-    position must not be used to skip items: it may come from a copy of the queue, or from before
-    the queue's files were rolled back.
+    Items are acked in order, so an item in the log file can be redelivered only if the last one is
+    unacked. Otherwise, the sink offset (`file.position`) must not be used to skip items, because it
+    may come from a copy of the queue or from before the queue's files were rolled back.
     """
     if file.position is None:
         return False
@@ -167,7 +170,9 @@ def _write(
         file.write(entries, times)
         consumer.ack_many(done)
     except BaseException:
-        for item in reserved:  # A full disk must not count towards the queue's max_attempts.
+        # Release the items, so that a write error such as a full disk does not count toward
+        # max_attempts.
+        for item in reserved:
             item._unreserve()
         raise
     return len(done) == len(items)
@@ -177,7 +182,8 @@ def _write(
 def _ignore_sighup() -> Iterator[None]:
     """Ignore SIGHUP unless the process has a controlling terminal.
 
-    logrotate sends SIGHUP to request a reopen, but every batch already checks for a replaced file.
+    logrotate sends SIGHUP to make a daemon reopen its log file. logd does not need the signal,
+    because it checks on every batch whether the file was replaced.
     """
     try:
         os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NOCTTY | os.O_NONBLOCK))
@@ -193,7 +199,7 @@ def _ignore_sighup() -> Iterator[None]:
 
 
 def _line_formatter(args: argparse.Namespace) -> Callable[[mpqueue.Item], bytes]:
-    """Return a function that formats an item, and raises only CodecError."""
+    """Return a function that formats an item as a line. That function raises only CodecError."""
     with exit_codes.as_usage_error(ValueError, prefix=f"--format {args.format!r}: "):
         formatter = logging.Formatter(args.format)
     plain = logging.Formatter(DEFAULT_FORMAT)

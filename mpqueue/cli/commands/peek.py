@@ -36,7 +36,9 @@ def run(args: argparse.Namespace) -> int:
         decryptor = key_file.reader(view, args.key_file)
         codec = view.meta.options["codec"]
         marker: dict[str, object] = {}
-        if key_file.is_encrypted(codec):  # Lets `import` refuse ciphertext, or plaintext storage.
+        # Mark the JSON output as coming from an encrypted queue, so that `import` can refuse to
+        # import ciphertext or to store decrypted items in an unencrypted queue.
+        if key_file.is_encrypted(codec):
             marker = {"ciphertext": True} if decryptor is None else {"codec": codec}
         for stored in islice(view.items(args.start), args.count):
             shown += 1

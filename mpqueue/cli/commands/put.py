@@ -1,4 +1,4 @@
-"""`mpqueue put`: append items from stdin, as they arrive, or a file as one item."""
+"""`mpqueue put`: put items from stdin as they arrive, or put a whole file as one item."""
 
 from __future__ import annotations
 
@@ -110,7 +110,8 @@ class _BatchWriter:
 
     def _put_plain(self, entries: list[framing.Entry]) -> None:
         rest, wait = entries, self._block
-        # A batch that fails midway does not report the seqs of the items that it accepted.
+        # If put_many() fails midway, it does not report the sequence numbers of the accepted items.
+        # With --print-seq, therefore, put items one at a time if Full can be raised.
         may_fail = self._drop or not self._block or self._timeout is not None
         if len(entries) > 1 and not (self._print and may_fail):
             try:
@@ -151,7 +152,10 @@ class _BatchWriter:
             self._record_accepted((seq,))
 
     def _record_accepted(self, seqs: Sequence[int]) -> None:
-        """Count accepted items before printing their sequence numbers, which can fail."""
+        """Count accepted items, and print their sequence numbers if --print-seq was given.
+
+        The count is updated first, so that it is correct even if printing fails.
+        """
         self.accepted += len(seqs)
         if self._print:
             for seq in seqs:

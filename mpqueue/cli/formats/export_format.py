@@ -1,7 +1,8 @@
 """The formats that `export` writes and `import` reads, which carry each item's metadata.
 
 The default is JSON Lines. With `--frame full`, each item consists of a u32 frame length, a u32
-extension length, the extension and the body. docs/reference/format.md describes extensions.
+extension length, the extension (the item's encoded metadata) and the body. docs/reference/format.md
+describes extensions.
 """
 
 from __future__ import annotations
@@ -95,7 +96,7 @@ def _from_frame(frame: bytes) -> framing.Entry:
 
 
 def _if_future(due_ns: int) -> int:
-    """Return the due time, or 0 for no delay if it has already passed."""
+    """Return `due_ns` if that time is in the future. Otherwise return 0, which means no delay."""
     return due_ns if due_ns > time.time_ns() else 0
 
 

@@ -49,7 +49,7 @@ class Entry(NamedTuple):
     """The earliest delivery time, as Unix time in seconds."""
     metadata: Metadata | None = None
     codec: str | None = None
-    """The codec of the queue that it was exported from, if known. The body is decrypted."""
+    """The codec of the item's source queue, if known. `body` has already been decrypted."""
     location: bytes = b""
     """Where the item was exported from, if it had moved since its first put. See `location_of`."""
 
@@ -64,7 +64,10 @@ class InvalidEntry(Exception):
 
 
 def add_format(parser: argparse.ArgumentParser, default: str | None, export: bool = False) -> None:
-    """Add the options that set `args.format`. `export` selects the formats of export and import."""
+    """Add the options that set `args.format`.
+
+    If `export` is true, offer the formats that the `export` and `import` subcommands support.
+    """
     group = parser.add_mutually_exclusive_group()
     texts = {
         "lines": "one item per line",
@@ -87,7 +90,7 @@ def add_format(parser: argparse.ArgumentParser, default: str | None, export: boo
 def read_batches(
     descriptor: int, form: str, max_size: int = FRAME_MAX, key_from: str | None = None
 ) -> Iterator[list[Entry]]:
-    """Yield the complete entries from each read, so that no item waits for a batch to fill.
+    """Read items from a descriptor, and yield the complete ones after each read() call.
 
     Args:
         descriptor: The file descriptor to read.
@@ -121,7 +124,10 @@ def read_json_lines(
 def parse_batches(
     batches: Iterator[list[bytes]], parse: Callable[[bytes], Entry | None]
 ) -> Iterator[list[Entry]]:
-    """Parse each line or frame, and convert InvalidEntry to a UsageError with its position."""
+    """Apply `parse` to each line or frame, and yield the resulting entries in batches.
+
+    InvalidEntry is converted to a UsageError that gives the number of the line or frame.
+    """
     number = 0
     for batch in batches:
         entries = []
@@ -242,7 +248,11 @@ def parse_entry(value: Mapping[str, Any], key_from: str | None = None) -> Entry:
 
 
 def check_codec(source: str | None, target: str, allow_plaintext: bool = False) -> None:
-    """Raise UsageError if an exported item would change its meaning or lose its encryption."""
+    """Check that an item exported with codec `source` may be put in a queue with codec `target`.
+
+    Raises UsageError if the codecs differ in more than encryption, or if an item from an encrypted
+    queue would be stored unencrypted and `allow_plaintext` is false.
+    """
     if source is None or source == target:
         return
     inner = source.removesuffix("+aes")
@@ -300,8 +310,8 @@ def headers_problem(headers: Any) -> str:
 def location_of(item: Any, uuid: str) -> str:
     """Return "UUID:SEQ" for an item in the queue `uuid`, or "" if the item has never moved.
 
-    An item keeps its id when it moves between queues. Its current location lets `import`
-    distinguish an item that has come back from a repeat of the same input.
+    An item keeps its ID when it moves between queues. With the location, `import` can tell an item
+    that is returning from another queue from an item whose export is being imported twice.
     """
     origin, _, seq = item.id.split(":")
     return "" if (origin, int(seq)) == (uuid, item.seq) else f"{uuid}:{item.seq}"

@@ -64,7 +64,10 @@ def read(path: str, table: str | None) -> Iterator[ForeignItem]:
 
 
 def _convert_errors(path: str, items: Iterator[ForeignItem]) -> Iterator[ForeignItem]:
-    """Convert parse errors to UsageError. A corrupt pickle can raise almost any exception."""
+    """Yield from `items`, converting every error except OSError to UsageError.
+
+    The conversion is this broad because a corrupt pickle can raise almost any exception.
+    """
     try:
         yield from items
     except (UsageError, OSError):
@@ -77,7 +80,7 @@ def _convert_errors(path: str, items: Iterator[ForeignItem]) -> Iterator[Foreign
 
 
 def _chunks(path: Path, first: int, offset: int) -> Iterator[BinaryIO]:
-    """Open the chunk files (q00000, q00001, ...) in order, starting at `offset` in `first`."""
+    """Yield the open chunk files (q00000, ...) in order, from byte `offset` of chunk `first`."""
     numbers = [int(name[1:]) for name in os.listdir(path) if re.fullmatch(r"q\d{5,}", name)]
     oldest = min(numbers, default=0)  # Chunks may have been consumed since `first` was recorded.
     for number in range(max(first, oldest), max(numbers, default=-1) + 1):
@@ -90,7 +93,11 @@ def _chunks(path: Path, first: int, offset: int) -> Iterator[BinaryIO]:
 
 
 def _queuelib(path: Path) -> Iterator[ForeignItem]:
-    """Read to the end of the chunk files, because queuelib updates info.json only on close."""
+    """Yield the items of a queuelib disk queue.
+
+    The chunk files are read to their end. The item count in info.json may be out of date, because
+    queuelib updates that file only on close.
+    """
     number = offset = 0
     if (path / "info.json").exists():
         number, _, offset = json.loads((path / "info.json").read_bytes())["tail"]

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 SAMPLES_MAX = 1440
-"""Enough for one day at one sample per minute."""
+"""The number of samples to keep, which covers one day at one sample per minute."""
 _PAGE_MAX = 1 << 20
 
 

@@ -1,4 +1,4 @@
-"""Render rich objects to lines of text.
+"""Render objects of the `rich` library to lines of text.
 
 Callers print the lines themselves, because rich would exit with status 1 on a broken pipe, and
 status 1 means that the queue is empty.
@@ -16,7 +16,7 @@ from mpqueue.cli.support import output
 
 
 def terminal_size() -> tuple[int, int]:
-    """Return the columns and rows of stdout. Serial lines and some containers report 0 x 0."""
+    """Return the terminal's columns and rows, or 80 x 24 if it reports zero, as serial lines do."""
     columns, rows = os.get_terminal_size(sys.stdout.fileno())
     return columns or 80, rows or 24
 

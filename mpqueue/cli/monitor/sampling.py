@@ -49,7 +49,7 @@ class Snapshot(NamedTuple):
     error: str
     """The reason the queue could not be read, or an empty string."""
     stats: mpqueue.Stats | None
-    """None if the queue is unreadable or awaits recovery."""
+    """The queue's statistics, or None if the queue is unreadable or awaits recovery."""
     options: Mapping[str, Any]
     members: list[mpqueue.Member]
     segments: list[SegmentState]

@@ -199,7 +199,10 @@ FIXED_OPTIONS = ("segment_size", "ack_window", "max_members", "key_window", "cod
 
 
 def option_values(given: Mapping[str, Any]) -> dict[str, Any]:
-    """Convert parsed options to keyword arguments for Queue, splitting "interval:50ms" in two."""
+    """Convert parsed options to keyword arguments for Queue.
+
+    A policy such as "interval:50ms" becomes two arguments, `durability` and `interval`.
+    """
     values = {}
     for name, value in given.items():
         if name == "durability":
@@ -275,7 +278,8 @@ def add_durability(parser: argparse.ArgumentParser) -> None:
 def add_option(parser: argparse.ArgumentParser, flag: str, text: str, **settings: Any) -> None:
     """Add an option with the help `text`, followed by its default if it has one.
 
-    Write the default as a user would, for example "20ms". argparse converts it like any value.
+    Write the default as a user would type it, for example "20ms". argparse passes a string default
+    through the option's `type` function.
     """
     if "default" in settings:
         text += f" (default: {settings['default']})"

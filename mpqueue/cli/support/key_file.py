@@ -40,8 +40,9 @@ def add_key_file(parser: argparse.ArgumentParser) -> None:
 def check(path: str, name: str, key_file: str | None) -> None:
     """Raise KeyMismatch if an encrypted queue has no key file or an unencrypted queue has one.
 
-    Anyone who can write the directory can replace an encrypted queue with a plain one, so the
-    queue's own record must never switch decryption off.
+    `name` is the codec name stored in the queue. An unneeded key file is an error because anyone
+    who can write to the directory could replace an encrypted queue with an unencrypted one.
+    Ignoring the key file would then turn encryption off without the user noticing.
     """
     if key_file is None and is_encrypted(name):
         raise KeyMismatch(
@@ -131,9 +132,9 @@ class Decryptor(NamedTuple):
 
 
 def reader(view: Inspection, key_file: str | None) -> Decryptor | None:
-    """Return the ciphers for a view, or None if no key is given.
+    """Return a Decryptor for the queue that `view` inspects, or None if `key_file` is None.
 
-    Raises KeyMismatch if the keys are not the queue's, or if the queue is not encrypted.
+    Raises KeyMismatch if the encryption keys do not match the queue or the queue is not encrypted.
     """
     meta, path = view.meta, os.fspath(view.path)
     name = meta.options["codec"]
@@ -144,7 +145,7 @@ def reader(view: Inspection, key_file: str | None) -> Decryptor | None:
     from mpqueue.codecs.fields import FieldCipher
 
     check(path, name, key_file)
-    if parent := _parent_queue(path):  # Dead letters keep the ciphertext of their parent queue.
+    if parent := _parent_queue(path):  # Dead letters are encrypted with the parent queue's keys.
         with mpqueue.inspect(parent) as parent_view:
             return reader(parent_view, key_file)
     aes = codec(name, key_file)
@@ -154,7 +155,10 @@ def reader(view: Inspection, key_file: str | None) -> Decryptor | None:
 
 
 def decrypted_body(record: Record | DeadLetter, decryptor: Decryptor | None) -> bytes:
-    """Return the decrypted body, or the stored one without a decryptor. Raises CodecError."""
+    """Decrypt and return the record's body, or return it as stored if `decryptor` is None.
+
+    Raises CodecError if the body cannot be decrypted.
+    """
     if decryptor is None:
         return record.body
     try:
@@ -164,7 +168,11 @@ def decrypted_body(record: Record | DeadLetter, decryptor: Decryptor | None) -> 
 
 
 def decrypted(record: Record, decryptor: Decryptor | None) -> Record:
-    """Return the record with its body, dedup key and failures decrypted. Raises CodecError."""
+    """Return the record with its body, deduplication key and failure reasons decrypted.
+
+    The record is unchanged if `decryptor` is None. Raises CodecError if the body cannot be
+    decrypted.
+    """
     if decryptor is None:
         return record
     entries = dict(record.extension)
@@ -177,6 +185,6 @@ def decrypted(record: Record, decryptor: Decryptor | None) -> Record:
 
 
 def map_failures(history: bytes, convert: Callable[[str], str]) -> bytes:
-    """Apply `convert` to both failure reasons in a history extension."""
+    """Return an encoded failure history with `convert` applied to its first and latest reasons."""
     failures = [(at, convert(text).encode()) for at, text in extension.unpack_history(history)]
     return extension.pack_history(*failures) if failures else history

@@ -35,7 +35,8 @@ def report(text: str) -> None:
 def describe_error(error: BaseException) -> str:
     """Return the message for an error.
 
-    A bare OSError is attributed to stdout, because errors from all other files carry a file name.
+    An OSError with no file name and only the standard errno text is attributed to stdout, because
+    errors from all other files carry a file name.
     """
     text = str(error) or type(error).__name__
     if isinstance(error, OSError) and error.errno is not None and error.filename is None:
@@ -69,10 +70,11 @@ def replace_file(path: str, text: str) -> None:
     refuse_queue_file(path)
     if os.path.exists(path) and not os.path.isfile(path):  # Root could otherwise replace /dev/null.
         raise UsageError(f"{path} is not a regular file; choose another output path")
-    if os.path.islink(path):  # Following it would let the link's owner choose what is overwritten.
+    # Following a symbolic link would let its owner choose which file is overwritten.
+    if os.path.islink(path):
         raise UsageError(f"{path} is a symbolic link; pass the path of the file itself")
     directory, name = os.path.split(path)
-    # The suffix keeps node_exporter, which reads every *.prom file, away from the temporary file.
+    # The .tmp suffix hides the temporary file from node_exporter, which reads every *.prom file.
     with attribute_errors_to(path):
         descriptor, temporary = tempfile.mkstemp(".tmp", f".{name}.", directory or ".")
         try:
@@ -124,7 +126,7 @@ def human_bytes(value: float) -> str:
 def item_name(identity: str) -> str:
     """Return an item's short display name: its original sequence number, taken from its id.
 
-    Unlike the current sequence number, this survives retries and dead-lettering.
+    The original sequence number stays the same when the item is relocated or dead-lettered.
     """
     return identity.rpartition(":")[2]
 

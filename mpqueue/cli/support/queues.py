@@ -34,7 +34,8 @@ def create(path: str, options: Mapping[str, Any], raw: bool = True) -> mpqueue.Q
 def put_count(queue: mpqueue.Queue[Any], estimate: int) -> int:
     """Return the number of items that this handle added, or `estimate` if the member table is full.
 
-    The member table is exact, whereas the caller can miss a put that a signal interrupted.
+    The count in the member table is exact. The caller's own count, `estimate`, can miss a put that
+    stored its item and was then interrupted by a signal.
     """
     own = (member for member in queue.members() if member.incarnation == queue._incarnation)
     return next((member.items_enqueued for member in own), estimate)

@@ -13,11 +13,17 @@ from mpqueue.cli.support import exit_codes
 from mpqueue.cli.support.watchdog import watchdog
 
 DUPLICATE_WINDOW_S = 0.1
-"""Signals this close together count as one. timeout(1) signals both its child and its group."""
+"""Signals that arrive within this many seconds of the first signal count as duplicates.
+
+For example, timeout(1) sends its signal twice: to its child and to the whole process group.
+"""
 
 
 def not_ignored(*numbers: int) -> list[int]:
-    """Filter out ignored signals, which must stay ignored under nohup and in background jobs."""
+    """Return those of the given signals that this process does not currently ignore.
+
+    Installing a handler for an ignored signal would break nohup and shell background jobs.
+    """
     return [number for number in numbers if signal.getsignal(number) is not signal.SIG_IGN]
 
 
@@ -49,7 +55,10 @@ class SignalPipe:
 
 
 class Interrupts:
-    """Context manager in which the first SIGINT or SIGTERM raises and the second exits at once."""
+    """Context manager that raises KeyboardInterrupt on SIGINT and Terminated on SIGTERM.
+
+    A second signal makes the process exit immediately.
+    """
 
     number = 0
 

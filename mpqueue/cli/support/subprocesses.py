@@ -35,7 +35,7 @@ def kill_all() -> None:
 
 
 def check(processes: list[BaseProcess], role: str) -> None:
-    """Raise WorkerFailed if a process exited with an error. Each child reports its own cause."""
+    """Raise WorkerFailed if any of `processes` has failed. Each child prints its own error."""
     for process in processes:
         if process.exitcode:
             raise exit_codes.WorkerFailed(f"{role} {process.pid} failed ({process.exitcode})")
@@ -59,14 +59,17 @@ class StartBarrier:
 
     def wait(self) -> None:
         """Block the calling child until the parent releases it or exits."""
-        os.close(self._go)  # With the parent as the only writer, its exit causes end of file.
+        # Close the child's copy of the write end, so that the read below returns if the parent
+        # exits.
+        os.close(self._go)
         os.write(self._arrive, b".")
         os.read(self._start, 1)
 
     def release(self, processes: list[BaseProcess], timeout: float) -> None:
         """Wait for all `processes` to reach the barrier, then release them.
 
-        Raises WorkerFailed if one exits early or if none arrives for `timeout` seconds.
+        Raises WorkerFailed if a process exits early, or if `timeout` seconds pass without another
+        process reaching the barrier.
         """
         missing = len(processes)
         while missing:

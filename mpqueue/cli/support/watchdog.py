@@ -1,9 +1,10 @@
 """Keep a blocked stdout or stderr from delaying the exit after a termination signal.
 
 A signal interrupts only the write that is in progress. Cleanup code writes again (a summary,
-buffered output) and would block on the same full pipe. After the signal, a timer therefore samples
-both streams and disconnects one that stays full. SIGALRM interrupts the blocked write, and Python
-retries it on the replacement descriptor.
+buffered output) and would block on the same full pipe. After the signal, a timer therefore checks
+periodically whether each stream is writable. A stream that stays full is disconnected: stdout is
+replaced with a broken pipe, and stderr with /dev/null. The timer's SIGALRM interrupts the blocked
+write, and Python retries the write on the replacement descriptor.
 """
 
 from __future__ import annotations
@@ -33,14 +34,14 @@ class OutputWatchdog:
         return self._full_samples.get(STDOUT, 0) >= STALLED_SAMPLES
 
     def start(self) -> None:
-        """Start sampling. Idempotent, and safe to call from a signal handler."""
+        """Start checking the streams periodically. Idempotent, and safe in a signal handler."""
         if not self._full_samples:
             self._full_samples = {STDOUT: 0, STDERR: 0}
             self._previous = signal.signal(signal.SIGALRM, self._sample)
             signal.setitimer(signal.ITIMER_REAL, SAMPLE_S, SAMPLE_S)
 
     def stop(self) -> None:
-        """Stop sampling and restore the previous SIGALRM handler."""
+        """Stop checking the streams and restore the previous SIGALRM handler."""
         if self._full_samples:
             signal.setitimer(signal.ITIMER_REAL, 0)
             signal.signal(signal.SIGALRM, self._previous)
@@ -57,7 +58,8 @@ class OutputWatchdog:
 
 def _disconnect(descriptor: int) -> None:
     if descriptor == STDOUT:
-        # Writes must fail rather than vanish, or an unwritten item could be acked.
+        # Use a broken pipe so that writes fail. With /dev/null, writes would succeed and the
+        # discarded items would be acked.
         reading, replacement = os.pipe()
         os.close(reading)
     else:

@@ -22,7 +22,7 @@ $(eval $(call objects,asan,$(ASAN)))
 
 $(BUILD)/power: $(patsubst %,$(BUILD)/fast/test-%.o,$(POWER)) $(fast_workers) $(fast_core)
 	$(CC) $(FAST) $^ -pthread -o $@
-# Lazy binding would put thousands of the loader's instructions into every first call.
+# Bind symbols at startup, or the first call of each function would step through the dynamic loader.
 $(BUILD)/steps: $(BUILD)/fast/test-steps.o $(BUILD)/fast/test-steps_child.o \
 		$(BUILD)/fast/test-steps_before.o $(BUILD)/fast/test-steps_dead.o \
 		$(BUILD)/fast/test-steps_later.o $(BUILD)/fast/test-trail.o \

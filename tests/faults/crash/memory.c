@@ -383,7 +383,7 @@ static int memory_list(mpq_io *io, int dirfd, int (*each)(void *arg, const char 
     return rc;
 }
 
-/* file: NULL for a directory. */
+/* Fills `out` with the status of `file`, or of `directory` if `file` is NULL. */
 static void describe(const struct memory *w, const struct memory_file *file,
                      enum memory_directory directory, struct stat *out)
 {

@@ -32,20 +32,20 @@ struct memory_file {
     uint64_t inode;
     uint8_t *data;
     uint64_t bytes, capacity;
-    uint32_t holds; /* descriptors and mappings */
+    uint32_t holds; /* number of descriptors and mappings that refer to the file */
     uint32_t links;
     uint8_t *base; /* contents saved by memory_snapshot() */
     uint64_t base_bytes, base_inode;
     char base_name[MEMORY_NAME];
-    bool dirty; /* may differ from base */
+    bool dirty; /* the contents may differ from the snapshot in `base` */
 };
 
 struct memory {
     struct mpq_io io; /* Must be first: callbacks cast the table to this struct. */
     struct memory_file files[MEMORY_FILES];
     struct {
-        struct memory_file *file; /* NULL: a directory */
-        uint64_t description; /* 0 = free slot */
+        struct memory_file *file; /* NULL if the descriptor refers to a directory */
+        uint64_t description; /* ID of the open file description, or 0 if the slot is free */
         enum memory_directory directory; /* used if file is NULL */
     } fds[MEMORY_SLOTS];
     struct {
@@ -54,7 +54,7 @@ struct memory {
         uint64_t description;
     } maps[MEMORY_SLOTS];
     struct {
-        uint64_t owner; /* description; 0 = free slot */
+        uint64_t owner; /* open file description that holds the lock, or 0 if the slot is free */
         uint64_t inode, from, to;
         short type;
     } locks[MEMORY_SLOTS];

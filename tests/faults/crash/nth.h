@@ -16,7 +16,8 @@ struct run {
     uint64_t n;
     struct mpq_queue *a, *b;
     struct mpq_consumer *consumer;
-    uint8_t put[ITEMS], ack[ITEMS]; /* enum fate; ack: KEPT = durable */
+    /* The outcome (enum fate) of each item's put and ack. An ack is KEPT if it is durable. */
+    uint8_t put[ITEMS], ack[ITEMS];
     bool moved[ITEMS]; /* copied to the tail, so it may be delivered twice */
     uint32_t next;
     struct mpq_item out[64];

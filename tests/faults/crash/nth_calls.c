@@ -6,7 +6,7 @@
 
 static bool has_keys(const struct run *run)
 {
-    return run->policy % 2 == 0; /* none and group */
+    return run->policy % 2 == 0; /* true for the durability policies `none` and `group` */
 }
 
 mpq_status attach(struct run *run, struct mpq_queue **queue, struct mpq_error *error)

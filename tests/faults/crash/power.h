@@ -25,7 +25,7 @@ struct oracle {
     uint32_t deliveries[ITEMS_MAX]; /* number of deliveries */
     uint32_t moves[ITEMS_MAX]; /* number of copies to the tail */
     uint32_t batch_first[ITEMS_MAX], batch_count[ITEMS_MAX];
-    uint64_t seq[ITEMS_MAX]; /* 0 = not returned */
+    uint64_t seq[ITEMS_MAX]; /* each item's sequence number, or 0 if its put has not returned */
     /* position of each item's frame, or 0 if its put has not returned */
     uint64_t position[ITEMS_MAX];
     uint64_t max_seq;

@@ -12,9 +12,9 @@
 enum side { QUEUE, LETTERS, SIDES }; /* the main queue and the dead-letter queue */
 
 struct expected {
-    uint64_t seq; /* 0 = never put here */
+    uint64_t seq; /* sequence number, or 0 if the item was never put in this queue */
     uint64_t generation; /* generation of the item's segment */
-    uint64_t ext; /* hash of its extension */
+    uint64_t ext; /* hash of the item's frame extension */
     bool acked;
 };
 
@@ -41,8 +41,8 @@ struct where { /* the injected corruption and its allowed effects */
     const char *file;
     uint64_t offset;
     unsigned bit;
-    int file_fault; /* -1 = a flipped bit */
-    unsigned how; /* OTHER_BOOT, REPAIRED, MOVES, KEYED */
+    int file_fault; /* the fault applied to the file, or -1 if a single bit is flipped */
+    unsigned how; /* bit mask of OTHER_BOOT, REPAIRED, MOVES and KEYED */
     bool hit[SIDES];
     bool last_batch_untraceable; /* Both its segment and the control file are gone. */
     bool refused; /* One of the queues failed to open. */

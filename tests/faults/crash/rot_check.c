@@ -16,7 +16,7 @@ struct seen { /* observations for one queue */
     bool item[ITEMS];
     /* MPQ_CORRUPT results, items in loss events, and redeliveries of acked items */
     uint64_t events, reported, redelivered;
-    struct mpq_stats stats; /* after the drain */
+    struct mpq_stats stats; /* statistics taken after the queue was drained */
 };
 
 /* Returns whether max_attempts may have dead-lettered the item during this check. */

@@ -217,7 +217,7 @@ void build_store(struct store *store)
     put_gap(store, QUEUE, queue);
     put(store, queue, 4, 60);
     put(store, queue, 1, 200);
-    put(store, queue, 1, 50000); /* a segment of its own */
+    put(store, queue, 1, 50000); /* large enough to need its own segment */
     for (uint32_t i = 0; i < 6; i++)
         put(store, queue, 1, 33 + 7 * i);
     consume(store, consumer, "aanandnndddna");

@@ -57,7 +57,10 @@ def stops(scenario: str) -> tuple[str, ...]:
 
 @dataclass(frozen=True)
 class Bug:
-    """`search` occurs once in `file` and is replaced; `command` must then fail."""
+    """A deliberate bug, made by replacing the only occurrence of `search` in `file`.
+
+    `command` is the test that must detect the bug by failing.
+    """
 
     name: str
     file: str
@@ -463,7 +466,7 @@ class Rig:
                 return self.run(build, bug.command)
             shutil.copytree(NATIVE, native)  # preserves mtimes for make
             kind = "asan" if bug.command[0] == "nth" else "fast"
-            others = shutil.ignore_patterns("test_*", "canary")  # of tests/native
+            others = shutil.ignore_patterns("test_*", "canary")  # binaries of tests/native
             shutil.copytree(self.built / kind, build / kind, ignore=others)
             bug.apply(native)
             _make(native, build, build / bug.command[0], "FAST=-O1", "WERROR=")
@@ -509,7 +512,7 @@ def _catches(bug: Bug) -> bool:
     began = time.monotonic()
     try:
         done = _rig.with_bug(bug)
-        # An instrument that cannot even start has caught nothing.
+        # A test program that fails because it cannot start has not detected the bug.
         seen = "replay: " in done.stderr and "is not permitted here" not in done.stderr
         if bug.command[0] == "pytest":
             seen = done.returncode == 1 and "AssertionError" in done.stdout
@@ -546,7 +549,7 @@ def run(bugs: list[Bug], directory: Path, built: Path | None, *, trust: bool) ->
 
 
 def main() -> int:
-    """Runs all bugs, or those whose name contains one of --only."""
+    """Test every seeded bug, or only those whose name contains a string given with --only."""
     parser = argparse.ArgumentParser(description="Seeded bugs that the instruments must catch.")
     parser.add_argument("--only", nargs="*", default=[], help="select bugs by a part of their name")
     parser.add_argument("--built", type=Path, help="existing build directory for the same core")

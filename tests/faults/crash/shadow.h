@@ -26,7 +26,7 @@
 
 struct shadow_file {
     uint64_t inode;
-    int keep; /* descriptor that keeps it readable after unlink */
+    int keep; /* descriptor that keeps the file readable after it is unlinked */
     uint8_t *durable;
     uint64_t durable_bytes, capacity;
     uint8_t *live; /* contents at the time of the crash, read on first use */
@@ -46,7 +46,7 @@ struct shadow_directory { /* names of files and directories */
 };
 
 struct shadow_lock {
-    uint64_t owner; /* description number */
+    uint64_t owner; /* ID of the open file description that holds the lock */
     uint64_t from, to;
     uint64_t inode;
     short type;

@@ -46,7 +46,7 @@ static uint64_t seed_given, random_state;
 static uint64_t stride, points; /* the STRIDE and POINTS arguments */
 static bool copying;
 static const char *points_given;
-static const char *scenario_given; /* NULL: all */
+static const char *scenario_given; /* the scenarios named on the command line, or NULL for all */
 static char **rest_given; /* the arguments after SCENARIO */
 static _Atomic unsigned *next_scenario; /* shared by the workers to balance their load */
 static struct run *current;

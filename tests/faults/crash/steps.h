@@ -13,7 +13,8 @@ enum { NOT, ATTEMPTED, RETURNED, CORRUPTED };
 struct shared { /* mapped by the parent and its children */
     uint8_t put[IDS], ack[IDS], dead[IDS], moved[IDS];
     uint64_t ahead_ns; /* wall clock offset that makes delayed items due for the survivor */
-    uint32_t first[IDS], count[IDS]; /* batch */
+    /* first item ID and size of the batch that contains each item */
+    uint32_t first[IDS], count[IDS];
     char failure[600];
 };
 
@@ -24,7 +25,7 @@ struct scenario {
     bool alone; /* The survivor closes its handle while the child runs. */
     bool new_boot;
     bool stops; /* The child is stopped and resumed instead of killed. */
-    void (*before)(struct run *run); /* the survivor prepares the queue */
+    void (*before)(struct run *run); /* prepares the queue in the process that is not killed */
     void (*setup)(void *run); /* runs in the child before tracing starts */
     void (*op)(void *run); /* the traced operation */
 };
@@ -33,7 +34,7 @@ struct run {
     const struct scenario *scenario;
     struct shared *shared;
     char path[200];
-    uint32_t base, next; /* ids: all below base are settled */
+    uint32_t base, next; /* Item IDs below `base` are settled, and `next` is the next unused ID. */
     uint32_t mine; /* first of the ids that a child may use */
     uint64_t serial;
     /* deliberately corrupted items, each of which must be counted as lost once */
@@ -50,7 +51,7 @@ struct run {
     /* Statistics */
     uint64_t letters, kills, same, missed, takeovers, gaps, half, longest_ns;
     uint64_t instructions;
-    uint64_t at; /* the instruction where a child is killed now */
+    uint64_t at; /* the instruction at which the current child is killed */
 };
 
 /* Returns whether the scenario uses deduplication keys, which is so if its name contains "key". */

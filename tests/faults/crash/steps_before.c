@@ -22,7 +22,8 @@ static uint64_t space_left(const struct run *run)
     return offset < MPQ_SEGMENT_FIRST || offset > 65536 ? 0 : 65536 - offset;
 }
 
-/* The next page-sized put rolls into a segment that is prepared (group) or not (none). */
+/* Fills the segment so that the next page-sized put rolls. The next segment is already prepared
+ * under the `group` policy, but not under `none`. */
 void before_roll(struct run *run)
 {
     survivor_put(run, 1, 0);
@@ -119,7 +120,7 @@ void before_new_place(struct run *run)
     run->corrupted = 0;
 }
 
-/* Leaves a dead owner in the header lock. */
+/* Leaves the header lock held by a process that has died. */
 void before_dead_owner(struct run *run)
 {
     before_few(run);

@@ -37,7 +37,7 @@ pytestmark = [pytest.mark.exhaustive, pytest.mark.crash, pytest.mark.timeout(180
 
 @pytest.fixture
 def built(build: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The directory with the built instruments."""
+    """Return the directory that contains the compiled fault-injection programs."""
     need_sanitizer("address,undefined", build)
     make("faults/crash", build)
     if not os.access("/dev/shm", os.W_OK):

@@ -14,7 +14,7 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
-#define UNTRACEABLE 77 /* a child's exit code */
+#define UNTRACEABLE 77 /* exit code of a child that cannot be traced */
 
 __attribute__((noinline)) void tracer_perform(void (*op)(void *arg), void *arg)
 {

@@ -23,7 +23,7 @@ bool tracer_skip(pid_t child);
 void tracer_finish(pid_t child);
 /* Returns whether the next instruction is a system call. */
 bool tracer_at_call(pid_t child);
-/* The address of the next instruction. */
+/* Returns the address of the next instruction that the traced child will execute. */
 uint64_t tracer_where(pid_t child);
 /* Pins the process to one CPU. Stepping is twice as fast when tracer and child share a CPU. */
 void tracer_pin(unsigned worker);

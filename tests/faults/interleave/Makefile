@@ -12,7 +12,7 @@ HEADERS := $(CORE_HEADERS) $(wildcard $(CRASH)/*.h) $(wildcard *.h)
 .PHONY: all check every clean
 all: $(BUILD)/interleave
 
-# Lazy binding would put thousands of the loader's instructions into every first call.
+# Bind symbols at startup, or the first call of each function would step through the dynamic loader.
 $(BUILD)/interleave: $(SOURCES) $(HEADERS) $(fast_core)
 	$(CC) $(FLAGS) $(FAST) -I$(CRASH) $(SOURCES) $(fast_core) -Wl,-z,now -o $@
 

@@ -19,7 +19,8 @@ struct writing { /* An msync of a segment. The actor stops at its start and its 
 struct shared {
     _Atomic uint64_t clock_ns; /* simulated clock, advanced by every read and sleep */
     uint8_t put[IDS], ack[IDS], out[IDS]; /* out: number of deliveries */
-    uint32_t first[IDS], count[IDS]; /* batch */
+    /* first item ID and size of the batch that contains each item */
+    uint32_t first[IDS], count[IDS];
     _Atomic uint32_t next; /* next item id */
     uint32_t roles; /* number of attempts to open a consumer */
     struct actor_now {

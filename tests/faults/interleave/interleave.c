@@ -88,7 +88,7 @@ static void nearly_full(void)
     }
 }
 
-/* The next page-sized put is the one that prepares the next segment. */
+/* Fills the segment to the point where one more page-sized put prepares the next segment. */
 static void half_full(void)
 {
     for (int i = 0; i < 4; i++)
@@ -277,7 +277,7 @@ static bool one_turn(unsigned index)
 {
     const uint64_t way = next_random() % 100;
     if (way < 75) {
-        uint64_t steps = 1; /* geometric, 32 on average */
+        uint64_t steps = 1; /* drawn from a geometric distribution with a mean of 32 */
         while (next_random() % 32 != 0)
             steps++;
         return referee_steps(&referee, index, steps);

@@ -25,7 +25,8 @@ static uint8_t known[IDS]; /* items already verified to be on disk */
 
 static struct {
     uint64_t generation;
-    uint64_t copied[SEGMENT / MPQ_PAGE]; /* a page never goes back to an older copy */
+    /* When each page was copied, so that an older copy never overwrites a newer one. */
+    uint64_t copied[SEGMENT / MPQ_PAGE];
     uint8_t bytes[SEGMENT];
 } shadow[SHADOWS];
 

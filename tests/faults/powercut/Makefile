@@ -1,4 +1,4 @@
-# Power cuts on a real filesystem (powercut.md). powercut.py calls it.
+# Builds the power-cut test for real filesystems (see powercut.md). powercut.py runs this Makefile.
 BUILD ?= ../../../build/powercut
 include ../../support/core.mk
 

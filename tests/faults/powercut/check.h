@@ -8,9 +8,10 @@
 struct verdict {
     bool failed, absent; /* absent: the cut came before the queue was created */
     char text[600];
-    uint64_t recoveries; /* after the first open */
+    uint64_t recoveries; /* the queue's recovery count after the first open */
     uint32_t delivered, unpromised; /* all deliveries, and those not guaranteed to be durable */
-    uint32_t withdrawn; /* puts that returned under interval or none and did not survive */
+    /* Number of completed puts that the power cut undid, as `interval` and `none` allow. */
+    uint32_t withdrawn;
 };
 
 struct check {
@@ -20,7 +21,7 @@ struct check {
     struct state *state;
     struct verdict *verdict;
     const char *path;
-    uint32_t level; /* 0: after the recording, 1: after a cut inside recovery, ... */
+    uint32_t level; /* 0 after the cut of the workload, plus 1 for each further cut in recovery */
     uint64_t random;
 };
 

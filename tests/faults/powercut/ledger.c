@@ -99,7 +99,7 @@ uint32_t payload_length(uint64_t seed, uint32_t id)
     if (kind < 6)
         return 4 + (uint32_t)(spread % 9000);
     if (kind == 6)
-        return 4 + 60000 + (uint32_t)(spread % 30000); /* a segment of its own */
+        return 4 + 60000 + (uint32_t)(spread % 30000); /* large enough to need its own segment */
     return 4 + (uint32_t)(spread % 900);
 }
 

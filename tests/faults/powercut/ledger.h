@@ -41,11 +41,11 @@ enum feature {
 
 struct item {
     _Atomic uint32_t attempted; /* position before the put; NEVER if not attempted or rejected */
-    _Atomic uint32_t returned; /* after the put */
+    _Atomic uint32_t returned; /* journal position after the put returned */
     _Atomic uint32_t durable; /* first position at which the item is known to be durable */
     _Atomic uint32_t ack_attempted, ack_durable;
     _Atomic uint64_t ack_seq; /* the seq to which ack_durable refers */
-    _Atomic uint64_t seq; /* 0: not returned */
+    _Atomic uint64_t seq; /* sequence number, or 0 if the put has not returned */
     uint32_t first, count; /* first item and size of the batch that contains this item */
 };
 
@@ -55,7 +55,7 @@ struct ledger {
     struct mpq_options options;
     uint32_t mounted; /* first position that can be cut */
     uint32_t ended; /* last position that can be cut */
-    _Atomic uint32_t created; /* position: the queue's first open returned */
+    _Atomic uint32_t created; /* journal position when the queue's first open returned */
     _Atomic uint32_t finished; /* producers that are done */
     _Atomic uint32_t refused, no_space, redriven, expired, reboots;
     struct item items[ITEMS];
@@ -67,7 +67,7 @@ enum promise { NONE, ATTEMPTED, DURABLE };
 struct state {
     uint8_t put[ITEMS], ack[ITEMS];
     uint64_t ack_seq[ITEMS]; /* the seq whose ack is durable */
-    bool exists; /* the queue must be there */
+    bool exists; /* whether the queue must exist after the power cut */
     bool untouched; /* No recovery has run yet, so the loss bound of `interval` applies. */
     bool returned[ITEMS];
     uint64_t seq_max; /* highest sequence number that a put returned */

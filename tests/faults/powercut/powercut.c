@@ -30,11 +30,11 @@
 #include "workload.h"
 
 #define JOURNAL_BYTES (1ull << 30)
-#define LEVELS PRODUCERS /* a cut, and up to three inside recovery */
+#define LEVELS PRODUCERS /* one power cut in the workload, and up to three during recovery */
 
 struct filesystem {
     const char *name, *type, *options;
-    uint64_t atomic_from, atomic_to; /* the superblock */
+    uint64_t atomic_from, atomic_to; /* byte range of the superblock, which is written atomically */
     const char *check[5]; /* the fsck command to run after unmounting */
     uint32_t check_every;
 };

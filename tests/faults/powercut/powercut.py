@@ -74,7 +74,7 @@ VERIFIER = [sys.executable, "-P", str(Path(__file__).resolve()), "--verifier"]
 
 
 class Missing(Exception):
-    """This machine cannot run the instrument."""
+    """This machine lacks a prerequisite of the power-cut test."""
 
 
 class Failed(Exception):
@@ -212,7 +212,8 @@ def _run_program(command: list[str]) -> tuple[int, list[str]]:
                 loop = line.split()[1]
             else:
                 output.append(line.strip())
-    if process.returncode < 0 and loop is not None:  # it could not clean up itself
+    # The process was killed before it could detach its loop device.
+    if process.returncode < 0 and loop is not None:
         subprocess.run(["losetup", "-d", loop], capture_output=True)
     return process.returncode, output
 

@@ -32,7 +32,7 @@ struct entry {
 };
 
 struct store {
-    _Atomic uint32_t position; /* entries received */
+    _Atomic uint32_t position; /* number of journal entries recorded so far */
     uint32_t base; /* entries that are part of the base image */
     uint64_t disk_bytes, data_bytes, data_used;
     /* The range of the filesystem's superblock. It is never torn, because the filesystem could not
@@ -55,7 +55,7 @@ enum mode { ALL, NOTHING, PREFIX, WRITES, SECTORS, TORN, MODES };
 #define SECTOR 512u /* bytes that a torn write keeps or loses together */
 
 struct cut {
-    uint32_t from; /* first entry */
+    uint32_t from; /* index of the first journal entry to apply */
     uint32_t at; /* entries from..at-1 arrived before the cut */
     enum mode mode;
     uint32_t percent; /* of writes (WRITES, TORN) or sectors (SECTORS) that persist */

@@ -317,7 +317,8 @@ static void take(struct worker *worker)
             fail(worker, "delivered an altered item before the cut", MPQ_CORRUPT);
         struct item *item = &worker->ledger->items[id];
         if (ledger->durability >= MPQ_DURABILITY_GROUP)
-            lower(&item->durable, position(worker)); /* visible means durable */
+            /* Under `group` and `sync`, an item is delivered only after it is durable. */
+            lower(&item->durable, position(worker));
         mpq_segment_release(items[i].segment);
         const uint64_t choice = mix(&worker->random) % 100;
         if (choice < 75 && uses(worker, LEASES)) {
@@ -498,7 +499,7 @@ static void write_back_one(struct worker *worker, int folder, const char *name)
 {
     const int file = openat(folder, name, O_RDONLY | O_CLOEXEC);
     if (file < 0)
-        return; /* renamed or removed meanwhile */
+        return; /* The file was renamed or removed after it was listed. */
     const off_t end = lseek(file, 0, SEEK_END);
     if (end > 0) {
         const off_t page = (off_t)(mix(&worker->random) % ((uint64_t)end / PAGE + 1)) * PAGE;

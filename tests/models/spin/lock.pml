@@ -169,7 +169,8 @@ active [MEMBERS] proctype Member() KILLABLE {
           unlock();
           turn++
        od;
-       atomic { alive[me] = false; incarnation_of[_pid] = 0; finished = true } /* leaves */
+       /* The member detaches from the queue. */
+       atomic { alive[me] = false; incarnation_of[_pid] = 0; finished = true }
      } unless { KILLED };
      if
      :: finished -> break

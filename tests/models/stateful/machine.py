@@ -95,7 +95,8 @@ class Machine(RuleBasedStateMachine):
             return
         assert refusal is None
         stats = self.q.stats()
-        assert stats.segments >= self.q.options.max_segments - 1 - 2  # a batch may need two more
+        # The queue can be full below max_segments, because a batch may need two more segments.
+        assert stats.segments >= self.q.options.max_segments - 1 - 2
 
     def received(self, item: mpqueue.Item) -> None:
         self.model.deliver(item.seq, item.body, item.attempts)

@@ -39,7 +39,7 @@ class ExpectedItem:
     state: str = READY
     attempts: int | None = 0  # None if unknown after a reboot
     may_reappear: bool = (
-        False  # a crash may have undone its last ack, or left its copy and its original
+        False  # A crash may have undone the item's ack, or left both the item and its copy.
     )
 
 

@@ -152,7 +152,7 @@ static void test_delayed_item_is_skipped_until_due_then_delivered_in_order(void)
     CHECK_EQ(ns, 0);
     advance_clocks(10 * SECOND + (1 << 18));
     item = reserve_ok(consumer);
-    CHECK_EQ(item.seq, 1); /* before 3 */
+    CHECK_EQ(item.seq, 1); /* Item 1 is now due, so it is delivered before item 3. */
     CHECK_EQ(scheduled(queue), 0);
     ack_ok(consumer, &item);
     item = reserve_ok(consumer);

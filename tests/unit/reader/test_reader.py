@@ -19,7 +19,7 @@ from reader_image import EPOCH, UUID, Image, flip, headers_entry
 FIRST = layout.FLAG_BATCH | layout.FLAG_BATCH_FIRST
 MIDDLE = layout.FLAG_BATCH
 LAST = layout.FLAG_BATCH | layout.FLAG_BATCH_LAST
-DEAD = (1 << 40) + 3  # an incarnation that holds no lock byte
+DEAD = (1 << 40) + 3  # No process holds this incarnation's file lock, so it counts as dead.
 
 
 def seqs(path: Path, **options: bool) -> list[int]:

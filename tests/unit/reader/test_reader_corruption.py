@@ -67,7 +67,7 @@ def corrupt(path: Path, fault: Fault) -> None:
     segments = sorted(file for file in path.iterdir() if file.name.startswith("segment-"))
     victim = segments[fault.segment % len(segments)]
     data = bytearray(victim.read_bytes())
-    if not data:  # truncated before
+    if not data:  # An earlier fault truncated the file to zero bytes.
         return
     place = fault.place * len(data) // 65_536
     other = fault.other * len(data) // 65_536

@@ -72,7 +72,7 @@ def run(args: argparse.Namespace) -> int:
         path = args.path or str(Path(name) / "queue")
         if queues.exists(path):
             raise exit_codes.UsageError(f"{path} already contains a queue; choose another path")
-        if os.path.isdir(path):  # Keep the directory itself, and whatever it contains.
+        if os.path.isdir(path):  # Use a subdirectory, so that cleanup spares the user's files.
             path = tempfile.mkdtemp(prefix="mpqueue-bench-", dir=path)
         with queues.create(path, {"durability": args.durability}) as queue:
             max_item = queue.options.max_item
@@ -149,7 +149,7 @@ def _measure(path: str, work: Path, args: argparse.Namespace) -> dict[str, Any]:
 
 
 def _wait_for(processes: list[BaseProcess], others: list[BaseProcess]) -> None:
-    """Wait for `processes` to exit. Raise WorkerFailed if one of them or of `others` fails."""
+    """Wait for `processes` to exit. Raise WorkerFailed if a process in either list fails."""
     while pending := [process for process in processes if process.exitcode is None]:
         wait([process.sentinel for process in (*pending, *others)])
         subprocesses.check([*processes, *others], "process")

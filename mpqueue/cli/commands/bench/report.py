@@ -9,7 +9,9 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
-_RECORD = 256  # Small enough that most writes go to an existing page, as they do in a queue.
+# The size of each write in flush_us(), in bytes. It is small so that most writes go to an existing
+# page, as they do in a queue.
+_RECORD = 256
 _PROBES = 200
 _PROBE_SECONDS = 0.5
 _INSTANT_US = 30.0  # A faster flush has probably not reached persistent storage.
@@ -72,8 +74,8 @@ def _disk(flush: float) -> str:
 
 def _bottleneck(result: dict[str, Any]) -> str:
     waits = result["durability"] in ("sync", "group")
-    # The probe can overestimate the flush time, so a put also counts as disk-bound if it takes
-    # much longer than copying its data would.
+    # flush_us() can overestimate the flush time, so a put also counts as disk-bound if it takes
+    # much longer than the estimated time to copy its data.
     copying_us = _INSTANT_US + result["batch"] * (1 + result["size"] / 500)
     if waits and result["put_p50_us"] > min(result["flush_us"] / 2, 2 * copying_us):
         if result["durability"] == "sync":

@@ -122,7 +122,7 @@ class Demo:
                 wait([p.sentinel for p in (*producers, consumer) if p.exitcode is None], 0.05)
                 delivered = self._job.log.stat().st_size // workers.RECORD.size
                 show_progress(self._put_counts()[1], delivered)
-                # Kill each victim, at an arbitrary instruction, after a third of its work.
+                # Kill one producer and the consumer when each has done a third of its work.
                 own = self._ledgers[VICTIM].read()[1]
                 if 3 * own >= totals[VICTIM] > 1 and not self._kills["producer"]:
                     self._kill(producers[VICTIM], "producer")
@@ -152,7 +152,7 @@ class Demo:
         return sum(attempted), sum(accepted)
 
     def _result(self, seconds: float) -> dict[str, Any]:
-        """Read the consumer's log and account for every input line."""
+        """Compute the demo's results by comparing the consumer's log with the input lines."""
         seen = [bytearray(total) for total in self._job.totals]
         seqs: set[int] = set()
         delivered = repeated = twice = altered = 0

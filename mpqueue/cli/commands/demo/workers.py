@@ -1,9 +1,9 @@
 """The demo's producer and consumer processes.
 
-The workers record their progress in files so that it survives SIGKILL. A producer updates its
-ledger before and after each put. Its replacement resumes after the last accepted line, so the
-interrupted batch may be put twice. The consumer logs each item before acking it, so every acked
-item is in the log.
+The workers record their progress in files, which survive SIGKILL. A producer updates its progress
+file (the ledger) before and after each put. A restarted producer resumes after the last accepted
+line, so the interrupted batch may be put twice. The consumer logs each item before acking it, so
+every acked item is in the log.
 """
 
 from __future__ import annotations

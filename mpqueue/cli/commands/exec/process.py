@@ -20,7 +20,11 @@ _NAMES = frozenset(f"MPQUEUE_{name}".encode() for name in VARIABLES)
 
 
 def base_environment(path: str) -> dict[bytes, bytes]:
-    """Return the environment for all commands, without item variables from an enclosing exec."""
+    """Return the environment variables that every command receives.
+
+    If this process was started by another `mpqueue exec`, the variables that describe the outer
+    process's item are left out.
+    """
     names = (name for name in os.environb if not name.startswith(PREFIX) and name not in _NAMES)
     return {name: os.environb[name] for name in names} | {b"MPQUEUE_SOURCE": os.fsencode(path)}
 
@@ -28,8 +32,9 @@ def base_environment(path: str) -> dict[bytes, bytes]:
 def item_environment(item: mpqueue.Item) -> dict[bytes, bytes]:
     """Return the environment variables that describe an item.
 
-    Variables cannot contain NUL, so such a key is omitted and such a header appears only in
-    MPQUEUE_HEADERS. If several headers map to the same variable name, the first one is used.
+    Environment variables cannot contain NUL bytes. A deduplication key that contains NUL is
+    omitted, and a header whose value contains NUL appears only in MPQUEUE_HEADERS. If several
+    headers map to the same variable name, the first header is used.
     """
     headers = item.headers
     values = {
@@ -73,7 +78,8 @@ class Command:
         """The monotonic time at which to send the next SIGTERM or SIGKILL."""
         self.pipe = relay.open_pipe()
         try:
-            # The input is an in-memory file. A pipe would block if the command did not read it.
+            # Pass the input in an in-memory file, because writing to a pipe would block the worker
+            # if the command did not read its stdin.
             with open(os.memfd_create("mpqueue-item"), "wb") as stdin:
                 stdin.write(body)
                 stdin.seek(0)
@@ -83,7 +89,8 @@ class Command:
                     stderr=self.pipe.writing,
                     env={**environ, TOKEN_VARIABLE: reaper.token},
                     process_group=0,
-                    # The reaper's pipe must stay open until exec(), when O_CLOEXEC closes it.
+                    # The child keeps the ProcessReaper's pipe open until exec() closes it. If the
+                    # worker dies before then, the reaper waits and so does not miss the child.
                     close_fds=False,
                 )
         except BaseException:
@@ -96,7 +103,7 @@ class Command:
         reaper.toggle(self.pid)
 
     def has_exited(self) -> bool:
-        """Return whether the process has exited. It is not reaped, so its pid cannot be reused."""
+        """Return whether the process has exited, leaving it unreaped so its pid is not reused."""
         flags = os.WEXITED | os.WNOHANG | os.WNOWAIT
         return os.waitid(os.P_PID, self.pid, flags) is not None
 

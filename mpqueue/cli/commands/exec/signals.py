@@ -1,4 +1,7 @@
-"""Record signals for the event loop, so that no exception interrupts it while it settles items."""
+"""Record signals for the event loop of `mpqueue exec`.
+
+The handlers never raise, because an exception could interrupt the loop while it settles items.
+"""
 
 from __future__ import annotations
 

@@ -29,7 +29,10 @@ class StderrPipe:
         os.set_blocking(self.reading, False)
 
     def read(self) -> None:
-        """Relay the available output. The command's children can keep writing after it exits."""
+        """Pass the available output to the relay, and close the pipe at end of file.
+
+        End of file can come after the command has exited, because its children inherit the pipe.
+        """
         if self.reading < 0:
             return
         try:

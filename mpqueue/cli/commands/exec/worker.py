@@ -81,7 +81,10 @@ class Worker:
         self._dead_before = queue.stats().dead_items
 
     def run(self) -> None:
-        """Process items until the queue is finished, a signal arrives, or an error occurs."""
+        """Process items until a termination signal arrives or an error occurs.
+
+        The loop also ends when the queue is empty, if it is sealed or --until-empty was given.
+        """
         self._notifier.notify("READY=1")
         while True:
             self._collect()
@@ -105,12 +108,12 @@ class Worker:
                 break
 
     def _recount_dead(self) -> None:
-        """Include the items that the queue dead-lettered by itself, for example after a crash."""
+        """Update the dead-letter count to include items that the queue itself dead-lettered."""
         with contextlib.suppress(MpqueueError):
             self._dead = max(self._dead, self._queue.stats().dead_items - self._dead_before)
 
     def _is_empty(self) -> bool:
-        """Return whether no delayed item remains. The caller has found no ready item."""
+        """Return whether no delayed item remains. Call this only after finding no ready item."""
         try:
             return self._consumer.next_delay() is None
         except Sealed:
@@ -170,7 +173,9 @@ class Worker:
                 self._grace_ends = time.monotonic() + self._args.grace
             self._stop()
         if watchdog.stdout_stalled and self._args.grace is None:
-            self._grace_ends = 0.0  # The commands share stdout, so they might never finish.
+            # End the grace period now. The commands write to the same stalled stdout, so they might
+            # never finish.
+            self._grace_ends = 0.0
         if self._signals.repeated:
             self._cancel()
 
@@ -215,7 +220,7 @@ class Worker:
         for item, lease in list(self._leases.items()):
             try:
                 item.extend_lease(lease)
-            except StaleItem:  # This is reported when the item is settled.
+            except StaleItem:  # _settling() reports the expired lease later.
                 self._leases.pop(item, None)
             except MpqueueError as error:
                 self._stop(error)
@@ -255,7 +260,11 @@ class Worker:
         return []
 
     def _group(self, items: list[mpqueue.Item]) -> None:
-        """Group items into batches. A final retry runs alone, so no other item can make it fail."""
+        """Group reserved items into batches and add the batches to `_batches`.
+
+        An item on its final retry gets its own batch, so that no other item can make it fail. An
+        item with no attempts left is dead-lettered.
+        """
         limit = self._max_attempts()
         batch = []
         for item in items:
@@ -378,7 +387,9 @@ class Worker:
         self._relay.report(f"{text}; dead-lettered")
         if self._queue.options.max_attempts == limit:
             with self._settling(items):
-                item.nack(0, reason=failure)  # The queue dead-letters it with its failure history.
+                # This was the last attempt, so the nack dead-letters the item together with its
+                # failure history.
+                item.nack(0, reason=failure)
                 self._dead += 1
         else:
             self._dead_letter(item, failure)
@@ -398,7 +409,10 @@ class Worker:
         text: str,
         failure: str | None = None,
     ) -> None:
-        """Schedule a retry. The current attempt counts only if `failure` is given."""
+        """Report `text`, and return the items to the queue to be retried after a delay.
+
+        The current attempt counts toward max_attempts only if a `failure` reason is given.
+        """
         delay = delays[min(items[0].attempts, len(delays)) - 1] if delays else 0.0
         when = f"retrying in {output.human_time(delay)}" if delay else "retrying"
         self._relay.report(f"{text}; {when}")
