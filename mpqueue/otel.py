@@ -108,7 +108,7 @@ class Traced:
             explicit_bucket_boundaries_advisory=DURATIONS,
         )
         self._sent = meter.create_counter(
-            "messaging.client.sent.messages", unit="{message}", description="Items put."
+            "messaging.client.sent.messages", unit="{message}", description="Attempted puts."
         )
         self._consumed = meter.create_counter(
             "messaging.client.consumed.messages", unit="{message}", description="Items reserved."

@@ -46,10 +46,12 @@ def configure(parser: argparse.ArgumentParser) -> None:
     arguments.add_time(
         parser, "--timeout", "how long to wait for a response before reconnecting", default="10s"
     )
-    arguments.add_time(
-        parser,
+    parser.add_argument(
         "--retry-timeout",
-        "how long to retry an unavailable sink (default: forever, unless the first "
+        "--patience",  # Installed service units may still use the former name.
+        type=arguments.duration,
+        metavar="TIME",
+        help="how long to retry an unavailable sink (default: forever, unless the first "
         "connection fails)",
     )
     arguments.add_wait(parser)
