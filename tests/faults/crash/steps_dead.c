@@ -159,5 +159,12 @@ void op_redrive(void *argument)
         /* A duplicate left by an earlier kill is still allowed. */
         shared->moved[id] = before[i] == ATTEMPTED ? ATTEMPTED : RETURNED;
     }
+    /* A kill during this move can duplicate a dead letter, and a later run redrives both copies. */
+    for (uint32_t i = back; i < run->taken; i++)
+        before[i] = shared->moved[id_of(&run->items[i])];
+    for (uint32_t i = back; i < run->taken; i++)
+        shared->moved[id_of(&run->items[i])] = ATTEMPTED;
     redrive(run, back, run->taken - back, run->consumer->queue);
+    for (uint32_t i = back; i < run->taken; i++)
+        shared->moved[id_of(&run->items[i])] = before[i];
 }
