@@ -23,7 +23,7 @@ MS_REMOUNT_RDONLY = 32 | 1
 # Import modules before dropping root, because the new user may be unable to read them.
 DROP_ROOT = """
 import fcntl, logging, posix_ipc
-import mpqueue.reader, mpqueue._model.stats
+import mpqueue.reader, mpqueue._core.salvage
 os.setgid(65534)
 os.setuid(65534)
 def attempt(action):

@@ -43,7 +43,8 @@ def describe() -> dict[str, Any]:
     for parser in build_parser().subcommands.values():
         found[parser.prog] = [action.metavar for action in parser._get_positional_actions()]
         for option in parser._get_optional_actions():
-            found[f"{parser.prog} {option.option_strings[-1]}"] = list(option.choices or ())
+            name = max(option.option_strings, key=len)
+            found[f"{parser.prog} {name}"] = list(option.choices or ())
     for family in importlib.import_module("mpqueue.metrics").FAMILIES:
         found[f"metric {family.name}"] = family.kind
     found.update({f"exit code {codes}": None for codes, _ in exit_codes.DESCRIPTIONS})

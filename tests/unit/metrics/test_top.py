@@ -401,9 +401,9 @@ def test_ctrl_z_is_handled_outside_the_signal_handler(
     """Writing from the handler raises RuntimeError if the signal interrupted another write."""
     sent: list[int] = []
     monkeypatch.setattr(os, "kill", lambda _, number: sent.append(number))
-    with top_screen._Screen() as screen:
+    with top_screen.SignalPipe(signal.SIGTSTP) as signals, top_screen._Screen() as screen:
         capsys.readouterr()
         signal.raise_signal(signal.SIGTSTP)
         assert (capsys.readouterr().out, sent) == ("", [])
-        screen.wait(0)
+        screen.wait(signals, 0)
         assert sent == [signal.SIGSTOP]
