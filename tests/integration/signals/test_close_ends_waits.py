@@ -33,7 +33,7 @@ CALLS: dict[str, tuple[str, Callable[[mpqueue.Queue, mpqueue.Consumer | None], o
     "join": ("full", lambda q, c: q.join()),
     "join with timeout": ("full", lambda q, c: q.join(3600)),
     "standby": ("busy", lambda q, c: q.consumer(wait=3600)),
-    "standby for ever": ("busy", lambda q, c: q.consumer(wait=float("inf"))),
+    "standby forever": ("busy", lambda q, c: q.consumer(wait=float("inf"))),
     "get": ("empty", lambda q, c: q.get()),
     "get with timeout": ("empty", lambda q, c: q.get(timeout=3600)),
     "reserve": ("consumer", lambda q, c: c.reserve()),

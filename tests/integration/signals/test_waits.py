@@ -43,7 +43,7 @@ CALLS = {
     "iteration": ("empty", "next(iter(c))"),
     "get": ("empty", "q.get()"),
     "standby": ("busy", "q.consumer(wait=3600)"),
-    "standby for ever": ("busy", "q.consumer(wait=float('inf'))"),
+    "standby forever": ("busy", "q.consumer(wait=float('inf'))"),
     "join": ("full", "q.join()"),
 }
 

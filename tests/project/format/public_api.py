@@ -43,8 +43,8 @@ def describe() -> dict[str, Any]:
     for parser in build_parser().subcommands.values():
         found[parser.prog] = [action.metavar for action in parser._get_positional_actions()]
         for option in parser._get_optional_actions():
-            name = max(option.option_strings, key=len)
-            found[f"{parser.prog} {name}"] = list(option.choices or ())
+            for name in option.option_strings:
+                found[f"{parser.prog} {name}"] = list(option.choices or ())
     for family in importlib.import_module("mpqueue.metrics").FAMILIES:
         found[f"metric {family.name}"] = family.kind
     found.update({f"exit code {codes}": None for codes, _ in exit_codes.DESCRIPTIONS})
