@@ -202,7 +202,10 @@ class Inbox:
         return bool(self._database.read(sql, [*self._key(item), _INCOMPLETE]))
 
     def _dead_letter(self, item: Item[Any]) -> None:
-        """Neither skipping nor repeating a partial effect is safe, so an operator must decide."""
+        """Dead-letter an item whose effect may have been committed only in part.
+
+        Neither skipping nor repeating such an effect is safe, so an operator must decide.
+        """
         reason = "its inbox transaction was committed before the end of the block"
         item.dead_letter(reason)
         self._delete_marker(item)

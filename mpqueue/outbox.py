@@ -173,7 +173,8 @@ class Outbox:
 
         # By default, REPLACE fires no delete triggers. The rows that conflict with a write are
         # therefore saved before it, and reported after it if they are gone or overwritten.
-        primary = self._database.read(f'PRAGMA main.index_info("{table}")')  # If WITHOUT ROWID.
+        # A WITHOUT ROWID table identifies its rows by the primary key.
+        primary = self._database.read(f'PRAGMA main.index_info("{table}")')
         key = [_database.identifier(_database.text(row[2])) for row in primary] or ["_rowid_"]
         saved = f'"{prefix}_conflicts"'
         old, new, live, copy = (

@@ -129,7 +129,8 @@ class _Snapshot:
     def read_acks(self) -> None:
         """Capture the acks. Items that are acked later remain unacked in the copy."""
         control = read_control(self._directory, self._meta)
-        if control is None or not control.current:  # Unexpected while the queue is open.
+        # This process has the queue open, so the control file should be current.
+        if control is None or not control.current:
             reason = "it is missing" if control is None else control.reason
             raise InternalError(f"{self._directory}: the control file cannot be read: {reason}")
         self._control = control

@@ -14,7 +14,8 @@ from mpqueue._core.stdlib_compat import check_delay
 from mpqueue.exceptions import Closed, Full, LockTimeout, NoSpace, Sealed, TooLarge
 
 T = TypeVar("T", default=bytes)
-_Entry = tuple[bytes, bytes | str | None, float | None]  # body, key, delay
+# A pending item: its body, deduplication key and delay.
+_Entry = tuple[bytes, bytes | str | None, float | None]
 
 
 class Batch(Generic[T]):

@@ -55,7 +55,8 @@ class LoopState(Generic[T]):
                 abandoned = is_loop_variable(caller, item)
             if not abandoned:
                 item._on_drop = _DropRecorder(self)
-            elif not item.settled:  # Another thread may have settled it in the meantime.
+            # Another thread may have settled the item since the check above.
+            elif not item.settled:
                 item.release()
                 self._dropped.append(item.seq)
         del item  # A traceback must not keep the item in flight.

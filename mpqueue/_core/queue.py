@@ -372,7 +372,11 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
             self.dead._sweep_quietly()
 
     def _checkpoint_once(self, may_retry: bool) -> bool:
-        """Try a checkpoint. Return False to retry after a race with another thread for the role."""
+        """Try to checkpoint, and return whether the checkpoint was made.
+
+        False means that another thread was taking or releasing the consumer role at the same time,
+        so the caller should try again.
+        """
         consumer = self._own_consumer()
         try:
             if consumer is not None:
@@ -489,7 +493,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
             FlushFailed: The flush failed. The handle is closed anyway.
             Poisoned: An earlier flush failed. The handle is closed anyway.
         """
-        held = self._own_consumer()  # Keep it alive until the C extension has closed it.
+        held = self._own_consumer()  # Keep the consumer alive until the C extension has closed it.
         try:
             try:
                 if held is not None:

@@ -57,10 +57,12 @@ def warn_at_exit() -> None:
 
 
 def _is_interruption(error: BaseException, step: int) -> bool:
-    """Count a get() (+1) or task_done() (-1) made while `error` is being handled.
+    """Return whether a task_done() call reports work that `error` interrupted.
 
-    Return whether the call belongs to work that was cut short by an exit or a cancellation. This
-    excludes a handler that gets and finishes items itself, for example to drain the queue.
+    `error` is the exception being handled, and `step` is +1 for get() and -1 for task_done(). Only
+    exits and cancellations count as interruptions. An exception handler may get and finish items
+    itself, for example to drain the queue, so a task_done() call that matches a get() made during
+    the same exception is not an interruption.
     """
     if isinstance(error, Exception):
         return False
@@ -76,10 +78,14 @@ class _Delivery:
 
 
 def _choose(same: list[_Delivery]) -> _Delivery:
-    """Choose among deliveries of one object, preferring the caller's own and then a current one."""
+    """Choose the delivery that task_done(value) refers to when several share that value.
+
+    Deliveries to the calling thread come first, and among them one that is still in flight.
+    """
     candidates = [each for each in same if each.thread == get_ident()] or same
     chosen = min(candidates, key=lambda each: each.item.settled)
-    # The callers are indistinguishable, so none may get StaleItem for an item that is acked now.
+    # Expired deliveries of the same item adopt the current delivery. Their task_done() calls then
+    # succeed, which is necessary because there is no way to tell which of the callers was late.
     for each in candidates:
         if each.item.seq == chosen.item.seq:
             each.item = chosen.item
@@ -209,7 +215,8 @@ class Tasks:
                 items.append(self._remove(value))
             if self.deferred == self._count:
                 rest = [each.item for same in self._by_value.values() for each in same]
-                if self._deferred_interrupted:  # It is unknown which of them was interrupted.
+                # Any of the remaining items may be the interrupted one, so ack none of them.
+                if self._deferred_interrupted:
                     self._hold(rest)
                 else:
                     items += rest
@@ -234,7 +241,10 @@ class Tasks:
                 self.finished += 1
 
     def _hold(self, items: list[Any]) -> None:
-        """Leave interrupted items in flight, because `queue.Queue` returns no item twice."""
+        """Keep interrupted items in flight without acking them.
+
+        They are not nacked, because code written for `queue.Queue` does not expect redelivery.
+        """
         self._interrupted.update((item.seq, item) for item in items if not item.settled)
 
     def _retry_interrupted(self) -> None:
@@ -263,9 +273,11 @@ class Tasks:
         return item
 
     def _pause_to_balance(self, queue: StdlibMixin[Any], deadline: float) -> None:
-        """Briefly withhold new items, because the counts of a busy pool never balance by chance.
+        """Briefly withhold new items so that workers finish and deferred acks can be applied.
 
-        Each pause that fails doubles the thresholds, so one slow item costs little throughput.
+        Deferred acks are applied only when no item is in progress, which never happens in a busy
+        pool. Each pause that times out doubles the thresholds for the next one, so one slow item
+        costs little throughput.
         """
         with self._lock:
             now, scale = time.monotonic(), self._pause_scale

@@ -404,7 +404,7 @@ class Postgres:
         if found:
             return
         with self.transaction():
-            # IF NOT EXISTS alone fails when two sessions create it at once.
+            # Take a lock, because concurrent CREATE ... IF NOT EXISTS statements can fail.
             self.run("SELECT pg_advisory_xact_lock(hashtext(?))", ["mpqueue " + table])
             for statement in statements:
                 self.run(statement)

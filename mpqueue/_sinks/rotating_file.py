@@ -360,7 +360,8 @@ class RotatingFile:
             if rebooted and not saved.synced:
                 self._warn(f"{path}: lines may be duplicated or missing after a power failure")
             else:
-                self._resuming = saved.appending or rebooted  # The flag is not flushed.
+                # The `appending` flag is not flushed, so a power cut may have cleared it.
+                self._resuming = saved.appending or rebooted
 
     def _find_inode(self, inode: int) -> str | None:
         """Return the path of the current or rotated file that has this inode."""
@@ -446,6 +447,6 @@ def _newest(fd: int) -> Checkpoint | None:
     slots = (os.pread(fd, SLOT, SLOT * number) for number in (0, 1))
     decoded = (sector_record.unpack(slot, Checkpoint) for slot in slots)
     valid = [saved for saved in decoded if saved is not None]
-    if len(valid) == 1:  # The torn slot may have had the flag set.
+    if len(valid) == 1:  # The torn slot may have recorded that an append was in progress.
         return valid[0]._replace(appending=True)
     return max(valid, default=None)

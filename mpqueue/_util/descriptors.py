@@ -38,7 +38,7 @@ def reserve_standard_streams() -> None:
             fcntl.fcntl(stream, fcntl.F_GETFD)
         except OSError:
             fd = os.open(os.devnull, os.O_RDWR)
-            if fd > 2:  # Another thread was faster.
+            if fd > 2:  # Another thread has already opened this standard descriptor.
                 os.close(fd)
             else:
                 os.set_inheritable(fd, True)

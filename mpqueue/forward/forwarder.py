@@ -277,7 +277,10 @@ class Forwarder:
             raise
 
     def _write(self, records: Sequence[Record]) -> int:
-        """Return the number of records accepted, or 0 if the first was rejected permanently."""
+        """Write records to the sink, and return the number that it accepted.
+
+        The result is 0 if the sink rejected the first record permanently.
+        """
         try:
             accepted = self._sink.write(records)
         except RecordRefused as error:
@@ -374,7 +377,10 @@ class Forwarder:
         return self._sink_offset, getattr(self._sink, "receipt", 0)
 
     def _last_of_original(self, state: State) -> tuple[Offset, int]:
-        """Return the offset and receipt of the last item in this backup that its original sent."""
+        """Find how much of a restored backup the original queue has already forwarded.
+
+        Return the sink offset and receipt of the last such item.
+        """
         for uuid, epoch in reversed(self._offsets.ancestors):
             self._sink.close()
             last, receipt = self._query(uuid, state)

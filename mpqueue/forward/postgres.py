@@ -172,7 +172,8 @@ class PostgresTables:
                         batch = batch[: len(batch) // 2]  # Isolate the rejected row.
                     else:
                         with self._watchdog.limit():
-                            self._copy(self._offset, [])  # Raises if the row was not the cause.
+                            # If the error was not caused by the row, this call raises it again.
+                            self._copy(self._offset, [])
                         raise RecordRefused(_line(error)) from error
 
     def close(self) -> None:

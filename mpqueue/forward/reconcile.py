@@ -100,7 +100,8 @@ def retained(queue: Queue[Any], after: Offset, until: Offset) -> Iterator[Record
                 return
             if offset <= after or found.state != "settled":
                 continue
-            if layout.EXT_NOT_BEFORE in found.extension:  # Its requeued copy was sent instead.
+            # This item was requeued, and its copy was sent instead.
+            if layout.EXT_NOT_BEFORE in found.extension:
                 continue
             body, headers = decode_body(queue, found.body, found.id, found.seq), found.headers
             if found.id != f"{queue.uuid}:{found.epoch}:{found.seq}":

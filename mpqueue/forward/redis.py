@@ -152,7 +152,8 @@ class RedisStream:
             info = self._client.info()  # Managed servers often forbid CONFIG but allow INFO.
         except errors.ResponseError:
             info = {}
-        if info.get("role") == "slave":  # A failover may promote it, so this is retried.
+        # A failover may promote this replica, so the error is treated as temporary.
+        if info.get("role") == "slave":
             raise SinkUnavailable("the server is a replica; forward to the primary")
         policy = settings.get("maxmemory-policy") or info.get("maxmemory_policy", "")
         if not policy and not self._options.allow_weak:

@@ -48,6 +48,7 @@ def redacted(url: str) -> str:
     """Return the URL without its password and its query string, which may also contain secrets."""
     parts = urlsplit(url)
     place = parts.netloc.rpartition("@")
-    user, _, password = place[0].partition(":")  # A user without a password may be a token.
+    # A user name without a password may be a secret token.
+    user, _, password = place[0].partition(":")
     netloc = f"{user}@{place[2]}" if user and password else place[2]
     return urlunsplit((parts.scheme, netloc, parts.path, "", ""))

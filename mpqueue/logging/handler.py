@@ -97,7 +97,8 @@ class QueueHandler(logging.handlers.QueueHandler):
             Full: No space became available within the timeout.
         """
         if self._path is not None and self.queue.closed:
-            self.queue = copy.copy(self.queue)  # Reopens it, accepting changed options.
+            # Copying the handle reopens the queue with its current options.
+            self.queue = copy.copy(self.queue)
         if self._unreported_drops:
             dropped = count(self._unreported_drops, "log record", "were")
             text = f"{dropped} dropped: {self.queue.path} was full"

@@ -319,7 +319,10 @@ def _may_be_outage(error: BaseException) -> bool:
 
 
 def _is_disconnected(handler: logging.Handler) -> bool:
-    """SocketHandler drops records without reporting an error while its peer is unreachable."""
+    """Return whether `handler` is a SocketHandler that has no connection.
+
+    Such a handler drops records without reporting an error.
+    """
     base = logging.handlers.SocketHandler
     if not isinstance(handler, base):
         return False

@@ -127,7 +127,8 @@ def decode(body: bytes) -> logging.LogRecord:
         raise ValueError("the JSON is nested too deeply") from None
     if not isinstance(value, dict):
         raise ValueError("the body is not a JSON object")
-    record = logging.LogRecord.__new__(logging.LogRecord)  # __init__ would describe this process.
+    # Bypass LogRecord.__init__(), which would record this process, not the sender.
+    record = logging.LogRecord.__new__(logging.LogRecord)
     fields = vars(record)
     get = value.get
     for name, kinds in _FIELDS.items():

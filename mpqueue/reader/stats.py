@@ -78,7 +78,7 @@ def read_stats(view: Inspection) -> stats.Stats | None:
     depth = max(0, tail["items"] - totals["settled_items"])
     backlog = max(0, tail["bytes"] - totals["settled_bytes"])
     member_stats = _member_stats(view, control)
-    # Ignore the gauges that a dead consumer left freed.
+    # The gauges of a consumer that has died are stale, so ignore them.
     gauges = values if member_stats["consumer_attached"] else dict.fromkeys(values, 0)
     scheduled = max(0, tail["scheduled"] - consumer["scheduled"] - consumer["due"])
     scheduled = min(depth, scheduled + gauges["delayed_in_place"])

@@ -364,7 +364,14 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
         return item.seq
 
     def wait(self, timeout: float | None = None) -> bool:
-        """Wait up to `timeout` seconds for a ready item, and return whether there is one."""
+        """Wait until an item is ready, without reserving it.
+
+        Args:
+            timeout: The maximum wait in seconds, or None to wait indefinitely.
+
+        Returns:
+            Whether an item is ready.
+        """
         check_timeout(timeout)
         deadline = None if timeout is None else time.monotonic() + timeout
         while self.peek() is None:
@@ -402,7 +409,13 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
                 self._raise_stale(item)
 
     def ack_up_to(self, seq: int) -> int:
-        """Ack all items in flight whose sequence number is below `seq`, and return their count.
+        """Ack all items in flight whose sequence number is below `seq`.
+
+        Args:
+            seq: The first sequence number that is not acked.
+
+        Returns:
+            The number of acked items.
 
         Raises:
             OutOfRange: `seq` is beyond the consumer's read position. Nothing was acked.

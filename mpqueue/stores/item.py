@@ -26,7 +26,8 @@ class Delivery:
     due: float = 0.0  # The monotonic time at which the lease expires, or 0 without a lease.
     acked: bool = False  # Stored here because ack_up_to() has no access to the item objects.
     received: bool = False  # ack_up_to() skips items that the application has not received.
-    committing: bool = False  # A commit is in progress, so lease expiry and rewind() skip it.
+    # The item is being committed, so lease expiry and rewind() must skip it.
+    committing: bool = False
 
 
 class StoreItem(Generic[T]):

@@ -356,7 +356,10 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         return ranges if names is None else seqs
 
     def batch(self, timeout: float | None = None) -> Batch[T]:
-        """Return a context manager that collects items and puts them atomically on exit."""
+        """Return a context manager that collects items and puts them atomically on exit.
+
+        The argument and errors are the same as for `mpqueue.Queue.batch`.
+        """
         check_timeout(timeout)
         return Batch(self, timeout)  # type: ignore[arg-type]
 
@@ -707,7 +710,8 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         self._is_shutdown = True
         if immediate:
             self._immediate_shutdown = True
-        if self._state_lock.acquire(timeout=0.05):  # In a signal handler, this thread may hold it.
+        # The caller may be a signal handler whose own thread holds the lock.
+        if self._state_lock.acquire(timeout=0.05):
             try:
                 self._items.notify_all()
                 self._space.notify_all()
