@@ -215,6 +215,7 @@ STDOUT = {
 }
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("subcommand", STDOUT)
 @pytest.mark.parametrize("stdout", ["broken pipe", "full disk", "closed"])
 def test_an_output_that_cannot_be_written_is_an_error(

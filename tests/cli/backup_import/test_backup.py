@@ -66,6 +66,7 @@ def timestamps(log: Path) -> dict[int, int]:
     return {int(line.split()[0]): int(line.split()[1]) for line in lines}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.crash
 def test_backup_of_a_busy_queue_is_consistent(spool: Path, tmp_path: Path) -> None:
     mpqueue.Queue(spool, **SMALL, max_segments=1000).close()

@@ -52,6 +52,7 @@ def _each_effect_once(scenario: str, directory: str, database: str) -> None:
     assert STATES[scenario] <= set(found["states"])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("scenario", ["inbox", "outbox", "pipeline"])
 def test_effects_are_applied_once_with_sqlite(scenario: str, memory: str) -> None:

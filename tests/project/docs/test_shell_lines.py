@@ -98,6 +98,7 @@ def home(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Path]:
         mpqueue.destroy(meta.parent)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("line", LINES)
 def test_command_runs(line: str, home: Path) -> None:
     if line.startswith(LONG):

@@ -35,6 +35,7 @@ getattr(children, sys.argv[1])(*sys.argv[2:])
 """
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", children.MAKERS)
 @pytest.mark.parametrize("method", METHODS)
 def test_parent_decodes_items_put_by_child_processes(

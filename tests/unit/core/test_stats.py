@@ -415,6 +415,7 @@ def _start(code: str, path: str) -> subprocess.Popen[str]:
     return process
 
 
+@pytest.mark.exhaustive
 @pytest.mark.crash
 @pytest.mark.parametrize("durability", ["none", "group"])
 def test_counts_are_exact_under_kills(open_queue: OpenQueue, spool: Path, durability: str) -> None:
