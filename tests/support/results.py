@@ -23,8 +23,8 @@ ROWS = (  # an instrument, and the unit that follows a count in its summary line
     ("steps", "kills"),
     ("storm", "kills"),
     ("storm", "feature subsets"),
-    ("nth", "runs"),
-    ("rot", "bits flipped"),
+    ("io_errors", "runs"),
+    ("bitrot", "bits flipped"),
     ("seeded", "bugs caught"),
 )
 

@@ -4,12 +4,14 @@
 #   make check      run each briefly; test_instruments.py has the arguments for full runs
 BUILD ?= ../../../build/crash
 include ../../support/core.mk
-POWER := power power_corrupt power_letters power_moves shadow
-ROT := rot rot_store rot_check rot_keys memory
+POWER := power power_corrupt power_dead_letters power_requeue shadow
+BITROT := bitrot bitrot_fixture bitrot_check bitrot_dedup memory
+STEPS := steps steps_child steps_prepare steps_dead_letters steps_delay trail tracer copied
+IO_ERRORS := io_errors io_errors_steps io_errors_dead_letters faulty memory
 HEADERS := $(CORE_HEADERS) $(wildcard *.h)
 
 .PHONY: all check clean
-all: $(BUILD)/power $(BUILD)/steps $(BUILD)/nth $(BUILD)/rot $(BUILD)/rot-asan
+all: $(BUILD)/power $(BUILD)/steps $(BUILD)/io_errors $(BUILD)/bitrot $(BUILD)/bitrot-asan
 
 define objects # name, flags
 $(BUILD)/$(1)/test-%.o: %.c $(HEADERS)
@@ -23,27 +25,22 @@ $(eval $(call objects,asan,$(ASAN)))
 $(BUILD)/power: $(patsubst %,$(BUILD)/fast/test-%.o,$(POWER)) $(fast_workers) $(fast_core)
 	$(CC) $(FAST) $^ -pthread -o $@
 # Bind symbols at startup, or the first call of each function would step through the dynamic loader.
-$(BUILD)/steps: $(BUILD)/fast/test-steps.o $(BUILD)/fast/test-steps_child.o \
-		$(BUILD)/fast/test-steps_before.o $(BUILD)/fast/test-steps_dead.o \
-		$(BUILD)/fast/test-steps_later.o $(BUILD)/fast/test-trail.o \
-		$(BUILD)/fast/test-tracer.o $(BUILD)/fast/test-copied.o $(fast_workers) $(fast_core)
+$(BUILD)/steps: $(patsubst %,$(BUILD)/fast/test-%.o,$(STEPS)) $(fast_workers) $(fast_core)
 	$(CC) $(FAST) $^ -pthread -Wl,-z,now -o $@
-$(BUILD)/rot: $(patsubst %,$(BUILD)/fast/test-%.o,$(ROT)) $(fast_workers) $(fast_core)
+$(BUILD)/bitrot: $(patsubst %,$(BUILD)/fast/test-%.o,$(BITROT)) $(fast_workers) $(fast_core)
 	$(CC) $(FAST) $^ -pthread -o $@
-$(BUILD)/rot-asan: $(patsubst %,$(BUILD)/asan/test-%.o,$(ROT)) $(asan_workers) $(asan_core)
+$(BUILD)/bitrot-asan: $(patsubst %,$(BUILD)/asan/test-%.o,$(BITROT)) $(asan_workers) $(asan_core)
 	$(CC) $(ASAN) $^ -pthread -o $@
-$(BUILD)/nth: $(BUILD)/asan/test-nth.o $(BUILD)/asan/test-nth_calls.o \
-		$(BUILD)/asan/test-nth_letters.o $(BUILD)/asan/test-faulty.o $(BUILD)/asan/test-memory.o \
-		$(asan_workers) $(asan_core)
+$(BUILD)/io_errors: $(patsubst %,$(BUILD)/asan/test-%.o,$(IO_ERRORS)) $(asan_workers) $(asan_core)
 	$(CC) $(ASAN) $^ -pthread -o $@
 
 check: all
 	$(BUILD)/power 1 100 20
 	$(BUILD)/steps 1 70 copies
 	$(BUILD)/steps 1 7 20
-	$(BUILD)/nth
-	$(BUILD)/rot 1 2000
-	$(BUILD)/rot-asan 2 16000
+	$(BUILD)/io_errors
+	$(BUILD)/bitrot 1 2000
+	$(BUILD)/bitrot-asan 2 16000
 
 clean:
 	rm -rf $(BUILD)

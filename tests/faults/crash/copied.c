@@ -175,8 +175,8 @@ static uint64_t names_sum(int fd, uint64_t seed)
             inside = names_sum(openat(fd, entry->d_name, O_RDONLY | O_CLOEXEC), name);
         else if (info.st_size != 0)
             inside = bytes_sum(watch(fd, entry->d_name, &info));
-        const uint64_t whole[2] = {(uint64_t)info.st_size * !S_ISDIR(info.st_mode), inside};
-        sum += mpq_xxh64(whole, sizeof whole, name);
+        const uint64_t summary[2] = {(uint64_t)info.st_size * !S_ISDIR(info.st_mode), inside};
+        sum += mpq_xxh64(summary, sizeof summary, name);
     }
     closedir(directory);
     return sum;

@@ -11,8 +11,8 @@
  * - A durable ack is never undone. No item is duplicated, altered or invented.
  * - A key repeated within key_window returns the original sequence number, also after the crash.
  *   Half of the runs use deduplication keys.
- * - Dead letters (power_letters.c) and requeued items (power_moves.c) survive. Each feature is used
- *   in an eighth of the runs.
+ * - Dead letters (power_dead_letters.c) and requeued items (power_requeue.c) survive. Each feature
+ * is used in an eighth of the runs.
  * - Batches are atomic, nothing is counted as lost, and sequence numbers are not reused.
  * - Corruption is distinguished from torn writes (power_corrupt.c).
  * - A second open needs no recovery.
@@ -43,7 +43,7 @@ static const struct mpq_call no_wait = {0, NULL, NULL};
 static char base[200];
 static int verbose, images; /* images: crash states per seed */
 static uint64_t first_seed, seeds;
-enum { STATES, LETTERS, IN_BOTH, RECUTS, UNDECIDED, FLIPPED, DISCARDED, DISTINCT };
+enum { STATES, DEAD_LETTERS, IN_BOTH, RECUTS, UNDECIDED, FLIPPED, DISCARDED, DISTINCT };
 static struct counters counted;
 
 void fail(const struct run *run, int state, const char *what, uint64_t a, uint64_t b)
@@ -175,7 +175,7 @@ static mpq_status put_items(const struct run *run, struct mpq_queue *queue,
 }
 
 /* Repeats the key of item `id`. Returns the reported sequence number, or 0 if the queue is full. */
-static uint64_t put_again(const struct run *run, int state, struct mpq_queue *queue, uint32_t id)
+static uint64_t repeat_put(const struct run *run, int state, struct mpq_queue *queue, uint32_t id)
 {
     struct mpq_item_in item = {.body = "again", .length = 5};
     struct mpq_error error;
@@ -198,7 +198,7 @@ static void retry(struct run *run, struct mpq_queue *queue, uint32_t id)
     struct oracle *oracle = &run->oracle;
     if (oracle->items - id > run->options.key_window)
         return;
-    const uint64_t seq = put_again(run, -1, queue, id);
+    const uint64_t seq = repeat_put(run, -1, queue, id);
     if (seq != oracle->seq[id])
         fail(run, -1, "a duplicate key was accepted", id, seq);
     if (run->durability >= MPQ_DURABILITY_GROUP && oracle->put[id] == ATTEMPTED)
@@ -316,7 +316,7 @@ static void consume_some(struct run *run)
             fail(run, -1, "delivered an altered item before the crash", id, items[i].seq);
         mpq_segment_release(items[i].segment);
         uint64_t choice = shadow_random(run->world) % 10;
-        if (letters_move(run, &items[i], id) || moves_move(run, &items[i], id))
+        if (dead_letters_move(run, &items[i], id) || moves_move(run, &items[i], id))
             continue;
         if (choice < 7) {
             seqs[acks] = items[i].seq;
@@ -334,7 +334,7 @@ static void consume_some(struct run *run)
             fail(run, -1, error.message, 0, 0);
         acks_durable(oracle);
     }
-    letters_drop(run);
+    dead_letters_drop(run);
 }
 
 static void all_durable(struct oracle *oracle, uint32_t items)
@@ -369,10 +369,10 @@ static void play(struct run *run)
         struct mpq_queue *queue = run->producers[shadow_random(world) % 2];
         uint64_t choice = shadow_random(world) % 100;
         uint32_t items = run->oracle.items;
-        const bool alone = run->consumer == NULL;
+        const bool no_consumer = run->consumer == NULL;
         if (run->options.key_window != 0 && shadow_random(world) % 4 == 0)
             retry_some(run, queue);
-        if (alone && ((choice >= 55 && choice < 85) || (choice >= 90 && choice < 97)))
+        if (no_consumer && ((choice >= 55 && choice < 85) || (choice >= 90 && choice < 97)))
             continue;
         if (choice < 45) {
             put_some(run, queue, 1);
@@ -412,7 +412,7 @@ static void play(struct run *run)
 /* Repeats every key in the window, newest first. The key of an item that did not survive must be
  * accepted once, and all others must be deduplicated. Returns the number accepted. */
 static uint64_t retry_all(const struct run *run, int state, struct mpq_queue *queue,
-                          const uint8_t *seen, const uint8_t *letters, uint64_t above)
+                          const uint8_t *seen, const uint8_t *dead_letters, uint64_t above)
 {
     const struct oracle *oracle = &run->oracle;
     uint64_t fresh = 0;
@@ -420,14 +420,14 @@ static uint64_t retry_all(const struct run *run, int state, struct mpq_queue *qu
         const uint32_t id = oracle->items - 1 - back;
         if (run->options.key_window == 0 || back + fresh >= run->options.key_window)
             break;
-        const uint64_t seq = put_again(run, state, queue, id);
+        const uint64_t seq = repeat_put(run, state, queue, id);
         const bool accepted = seq > above;
         fresh += accepted;
         if (seq == 0)
             break; /* The queue is full. */
-        if (put_again(run, state, queue, id) != seq)
+        if (repeat_put(run, state, queue, id) != seq)
             fail(run, state, "a key was accepted twice", id, seq);
-        const bool gone = !seen[id] && oracle->ack[id] == NOTHING && letters[id] == 0 &&
+        const bool gone = !seen[id] && oracle->ack[id] == NOTHING && dead_letters[id] == 0 &&
                           oracle->dead[id] == NOTHING && !oracle->dropped[id];
         /* Under `none`, the copy at the tail may be lost although the original is settled. */
         const bool copied = oracle->moves[id] != 0 && run->durability == MPQ_DURABILITY_NONE;
@@ -468,7 +468,7 @@ static void drain(const struct run *run, struct shadow *after, int state)
     const struct oracle *oracle = &run->oracle;
     struct mpq_error error;
     mpq_status status;
-    static uint8_t seen[ITEMS_MAX], letters[ITEMS_MAX];
+    static uint8_t seen[ITEMS_MAX], dead_letters[ITEMS_MAX];
     memset(seen, 0, sizeof seen);
     struct mpq_queue *queue = attach(after, &run->options, 0, &status, &error);
     /* Crash only during the open, because the oracle does not track the acks of the drain. */
@@ -516,12 +516,12 @@ static void drain(const struct run *run, struct shadow *after, int state)
     }
     counted.sum[FLIPPED] += reports;
     counted.sum[DISCARDED] += corrupt_check_torn(run, state, queue, seen);
-    letters_drain(run, after, state, queue, consumer, letters);
+    dead_letters_drain(run, after, state, queue, consumer, dead_letters);
     for (uint32_t id = 0; id < oracle->items; id++) {
-        counted.sum[LETTERS] += letters[id];
-        counted.sum[IN_BOTH] += letters[id] != 0 && seen[id];
+        counted.sum[DEAD_LETTERS] += dead_letters[id];
+        counted.sum[IN_BOTH] += dead_letters[id] != 0 && seen[id];
         if (oracle->put[id] == DURABLE && oracle->ack[id] == NOTHING && !oracle->dropped[id] &&
-            !seen[id] && letters[id] == 0)
+            !seen[id] && dead_letters[id] == 0)
             fail(run, state, "an item was lost", id, oracle->seq[id]);
         uint32_t first = oracle->batch_first[id], count = oracle->batch_count[id];
         if (id != first || count < 2)
@@ -529,8 +529,8 @@ static void drain(const struct run *run, struct shadow *after, int state)
         uint32_t there = 0, acked = 0;
         for (uint32_t i = first; i < first + count; i++) {
             there += seen[i] != 0;
-            acked += oracle->ack[i] != NOTHING || oracle->dead[i] != NOTHING || letters[i] != 0 ||
-                     oracle->moves[i] != 0;
+            acked += oracle->ack[i] != NOTHING || oracle->dead[i] != NOTHING ||
+                     dead_letters[i] != 0 || oracle->moves[i] != 0;
         }
         if (acked == 0 && there != 0 && there != count)
             fail(run, state, "only part of a batch survived", first, there);
@@ -545,7 +545,7 @@ static void drain(const struct run *run, struct shadow *after, int state)
         fail(run, state, "the drained queue is still full", 0, 0);
     if (seq <= oracle->max_seq)
         fail(run, state, "a sequence number was reused", seq, oracle->max_seq);
-    const uint64_t fresh = run->flipped ? 0 : retry_all(run, state, queue, seen, letters, seq);
+    const uint64_t fresh = run->flipped ? 0 : retry_all(run, state, queue, seen, dead_letters, seq);
     (void)mpq_consumer_close(consumer, &error);
     (void)mpq_close(queue, &no_timeout, &error);
     mpq_consumer_free(consumer);
@@ -638,7 +638,7 @@ static void run_seed(uint64_t seed)
     run->durability = run->options.durability = (uint32_t)(shadow_random(world) % 4);
     if (seed % 2 != 0)
         run->options.key_window = 1 + (uint32_t)(shadow_random(world) % 100);
-    letters_begin(run);
+    dead_letters_begin(run);
     moves_begin(run);
     world->crash_at = 20 + shadow_random(world) % 900;
     if (setjmp(world->crash) == 0)
@@ -728,7 +728,7 @@ int main(int argc, char **argv)
            "blocks, %llu flipped bits reported, %llu intact items quarantined, %s\n",
            (unsigned long long)first_seed, (unsigned long long)(first_seed + seeds - 1),
            (unsigned long long)total.sum[STATES], (unsigned long long)total.sum[DISTINCT],
-           (unsigned long long)total.sum[LETTERS], (unsigned long long)total.sum[IN_BOTH],
+           (unsigned long long)total.sum[DEAD_LETTERS], (unsigned long long)total.sum[IN_BOTH],
            (unsigned long long)total.sum[RECUTS], (unsigned long long)total.sum[UNDECIDED],
            (unsigned long long)total.sum[FLIPPED], (unsigned long long)total.sum[DISCARDED],
            rc == 0 ? "0 violations" : "FAILED");

@@ -44,10 +44,10 @@ struct run {
     int closed_item; /* the last item of a producer that closed cleanly, or -1 */
     bool flipped; /* closed_item is corrupt in the current crash state */
     bool intact[ITEMS_MAX]; /* unsynced items of batches that reached the current crash state */
-    bool has_letters;
+    bool has_dead_letters;
     bool has_moves;
     /* Separate generators keep these features from changing a seed's other random choices. */
-    uint64_t letters_random, moves_random;
+    uint64_t dead_letters_random, moves_random;
 };
 
 static const struct mpq_call no_timeout = {UINT64_MAX, NULL, NULL};
@@ -69,20 +69,21 @@ bool corrupt_flip(const struct run *run, int state, const char *image);
 uint64_t corrupt_check_torn(const struct run *run, int state, struct mpq_queue *queue,
                             const uint8_t *seen);
 
-/* power_moves.c */
+/* power_requeue.c */
 void moves_begin(struct run *run);
 /* Randomly requeues or delays an in-flight item. Returns whether it did. */
 bool moves_move(struct run *run, const struct mpq_item *item, uint32_t id);
 
-/* power_letters.c */
+/* power_dead_letters.c */
 /* Decides from the seed whether the run uses dead letters and max_attempts. */
-void letters_begin(struct run *run);
+void dead_letters_begin(struct run *run);
 /* Randomly dead-letters an in-flight item. Returns whether it did. */
-bool letters_move(struct run *run, const struct mpq_item *item, uint32_t id);
+bool dead_letters_move(struct run *run, const struct mpq_item *item, uint32_t id);
 /* May drop or redrive a dead letter. */
-void letters_drop(struct run *run);
+void dead_letters_drop(struct run *run);
 /* After a crash, dead-letters one more item, then drains and reopens the dead-letter queue. */
-void letters_drain(const struct run *run, struct shadow *after, int state, struct mpq_queue *queue,
-                   struct mpq_consumer *consumer, uint8_t *letters);
+void dead_letters_drain(const struct run *run, struct shadow *after, int state,
+                        struct mpq_queue *queue, struct mpq_consumer *consumer,
+                        uint8_t *dead_letters);
 
 #endif

@@ -38,10 +38,10 @@ TIMEOUT_S = 600
 EVERYWHERE = ("log/frame.h",)  # Changing these files recompiles the whole core.
 
 POWER = ("power", "1", "1500", "6")
-ROT = ("rot", "1", "4000")
-BITS = (*ROT, "segment-000000000003")  # This segment has short frames of every kind.
-FILE_FAULTS = (*ROT, "files")
-NTH = ("nth", "msync")
+BITROT = ("bitrot", "1", "4000")
+BITS = (*BITROT, "segment-000000000003")  # This segment has short frames of every kind.
+FILE_FAULTS = (*BITROT, "files")
+IO_ERRORS = ("io_errors", "msync")
 BACKUP = ("pytest", "cli/backup_import/test_backup_durability.py")
 
 
@@ -120,7 +120,7 @@ BUGS = (
         "consumer/reserve_fast.c",
         "if (hash != header.body_hash)",
         "if (hash == 0)",
-        (*ROT, "segment-000000000002"),
+        (*BITROT, "segment-000000000002"),
     ),
     Bug(
         "the fast path delivers acked items",
@@ -203,14 +203,14 @@ BUGS = (
         "ack/reclaim.c",
         "        mpq_min64(consumer->slot_floor_position[0], consumer->slot_floor_position[1]);",
         "        mpq_max64(consumer->slot_floor_position[0], consumer->slot_floor_position[1]);",
-        ROT,
+        BITROT,
     ),
     Bug(
         "segments are reclaimed before the cursor is durable",
         "ack/reclaim.c",
         "        mpq_min64(consumer->slot_floor_position[0], consumer->slot_floor_position[1]);",
         "        consumer->record.floor_position;",
-        ROT,
+        BITROT,
     ),
     Bug(
         "the cursor is always written to the same slot",
@@ -253,28 +253,28 @@ BUGS = (
         "producer/claim.c",
         "if (mpq_load(control->poison_errno) != 0)",
         "if (mpq_load(control->poison_errno) != 0 && queue->published)",
-        NTH,
+        IO_ERRORS,
     ),
     Bug(
         "a failed writeback does not poison the queue",
         "log/flush.c",
         "            mpq_poison(queue, failed, MPQ_STAGE_SEGMENT);",
         "            (void)failed;",
-        NTH,
+        IO_ERRORS,
     ),
     Bug(
         "the consumer reads above the durable watermark",
         "consumer/scan.c",
         "    if (mpq_visible_is_durable(queue))\n",
         "    if (0)\n",
-        NTH,
+        IO_ERRORS,
     ),
     Bug(
         "a segment that fails to open is treated as missing",
         "log/segment.c",
         "        } else if (saved != ENOENT) {\n            errno = saved;",
         "        } else if (0) {\n            errno = saved;",
-        ("nth", "open"),
+        ("io_errors", "open"),
     ),
     Bug(
         "recovery derives the next sequence number only from surviving frames",
@@ -460,7 +460,7 @@ class Rig:
                 bug.apply(build / "mpqueue")
                 return self.run(build, bug.command)
             shutil.copytree(NATIVE, native)  # preserves mtimes for make
-            kind = "asan" if bug.command[0] == "nth" else "fast"
+            kind = "asan" if bug.command[0] == "io_errors" else "fast"
             others = shutil.ignore_patterns("test_*", "canary")  # binaries of tests/native
             shutil.copytree(self.built / kind, build / kind, ignore=others)
             bug.apply(native)

@@ -189,7 +189,7 @@ static void compare(struct run *run, const uint8_t *seen)
 }
 
 /* Repeats every put with the same deduplication keys, which must not create duplicates. */
-static void put_again(struct run *run)
+static void repeat_keyed_puts(struct run *run)
 {
     struct mpq_error error;
     const uint32_t next = run->next;
@@ -229,9 +229,9 @@ static void survive(struct run *run)
     survivor_open(run);
     mpq_stats_get(run->home, &before);
     memcpy(puts, run->shared->put, sizeof puts);
-    const bool again = is_keyed(run->scenario), late = again && next_random() % 2 == 0;
-    if (again && !late)
-        put_again(run);
+    const bool keyed = is_keyed(run->scenario), late = keyed && next_random() % 2 == 0;
+    if (keyed && !late)
+        repeat_keyed_puts(run);
     survivor_put(run, 1, 0);
     const struct mpq_call call = soon();
     if (mpq_consumer_open(run->home, &call, &consumer, &error) != MPQ_OK)
@@ -239,7 +239,7 @@ static void survive(struct run *run)
     uint64_t depth = mpq_depth(run->home);
     uint64_t delivered = drain(run, consumer, seen);
     if (late) {
-        put_again(run);
+        repeat_keyed_puts(run);
         survivor_put(run, 1, 0);
         depth += mpq_depth(run->home);
         delivered += drain(run, consumer, seen);
@@ -307,11 +307,11 @@ static const struct scenario scenarios[] = {
     {"checkpoint", 2, false, false, false, before_segments, ack_all, op_checkpoint},
     {"dead-letter", 2, false, false, false, before_no_dead, reserve_remaining, op_dead_letter},
     {"attempts", 2, false, false, false, before_dead, reserve_remaining, op_attempts},
-    {"redrive", 2, false, false, false, before_letters, take_letters, op_redrive},
+    {"redrive", 2, false, false, false, before_dead_letters, take_dead_letters, op_redrive},
     {"lease", 2, false, false, false, before_few, reserve_remaining, op_lease},
-    {"later", 2, false, false, false, before_few, child_open, op_put_delayed},
+    {"put-delayed", 2, false, false, false, before_few, child_open, op_put_delayed},
     {"retry", 2, false, false, false, before_few, reserve_remaining, op_retry},
-    {"unpin", 2, false, false, false, before_pinned, take_pinned, op_relocate},
+    {"relocate", 2, false, false, false, before_pinned, take_pinned, op_relocate},
     {"role", 2, false, false, false, before_few, child_open, op_role},
     {"close", 1, false, false, false, before_few, take_all, op_close},
     {"join", 2, false, false, false, before_few, NULL, child_open},
@@ -368,7 +368,7 @@ static void prepare(struct run *run)
         survivor_open(run);
         scenario->before(run);
     }
-    if (scenario->alone)
+    if (scenario->survivor_closes)
         survivor_close(run);
     if (scenario->before == before_new_place)
         scenario->before(run);
@@ -465,8 +465,8 @@ static void begin(struct run *run, const struct scenario *scenario, const char *
     run->base = run->next = 0;
     run->last_seq = 0;
     run->corrupted = 0;
-    run->letters = run->kills = run->same = run->missed = run->takeovers = run->gaps = run->half =
-        run->longest_ns = 0;
+    run->dead_letters = run->kills = run->same = run->missed = run->takeovers = run->gaps =
+        run->half = run->longest_ns = 0;
     run->instructions = 0;
     random_state = seed_given * 1000003 + (uint64_t)(scenario - scenarios);
     current = run;
@@ -526,7 +526,7 @@ static void run_kill_points(struct run *run, const struct scenario *scenario, co
 #define STATES (1u << 20)
 
 /* Hashes all state that the checks depend on. Returns false if this state was already tested. */
-static bool is_new(const struct run *run, bool alone)
+static bool is_new(const struct run *run, bool no_live_member)
 {
     static uint64_t seen[STATES];
     static const struct run *since;
@@ -536,7 +536,7 @@ static bool is_new(const struct run *run, bool alone)
     since = run;
     of_instruction = run->instructions;
     const uint32_t ids = run->next - run->base;
-    uint64_t hash = mpq_xxh64(&run->shared->put[run->base], ids, alone);
+    uint64_t hash = mpq_xxh64(&run->shared->put[run->base], ids, no_live_member);
     hash = mpq_xxh64(&run->shared->ack[run->base], ids, hash);
     hash = mpq_xxh64(&run->shared->dead[run->base], ids, hash);
     hash = mpq_xxh64(&run->shared->moved[run->base], ids, hash);
@@ -552,8 +552,8 @@ static bool is_new(const struct run *run, bool alone)
 /* Runs the survivor's checks on a copy of the queue, as if the child had died now. */
 static void check_copy(struct run *run)
 {
-    const bool alone = run->home == NULL || next_random() % 4 == 0;
-    if (!is_new(run, alone)) {
+    const bool no_live_member = run->home == NULL || next_random() % 4 == 0;
+    if (!is_new(run, no_live_member)) {
         run->same++;
         return;
     }
@@ -561,7 +561,7 @@ static void check_copy(struct run *run)
     char *name = strrchr(run->path, '/');
     snprintf(name, sizeof run->path - (size_t)(name - run->path), "/copy");
     copied_make(before.path, run->path);
-    const int held = alone ? -1 : copied_hold(run->path, before.home->incarnation);
+    const int held = no_live_member ? -1 : copied_hold(run->path, before.home->incarnation);
     run->home = NULL;
     survive(run);
     survivor_close(run);

@@ -22,7 +22,7 @@ struct run;
 struct scenario {
     const char *name;
     uint32_t durability;
-    bool alone; /* The survivor closes its handle while the child runs. */
+    bool survivor_closes; /* The survivor closes its handle while the child runs. */
     bool new_boot;
     bool stops; /* The child is stopped and resumed instead of killed. */
     void (*before)(struct run *run); /* prepares the queue in the process that is not killed */
@@ -49,7 +49,7 @@ struct run {
     uint32_t taken;
     bool puts_delayed;
     /* Statistics */
-    uint64_t letters, kills, same, missed, takeovers, gaps, half, longest_ns;
+    uint64_t dead_letters, kills, same, missed, takeovers, gaps, half, longest_ns;
     uint64_t instructions;
     uint64_t at; /* the instruction at which the current child is killed */
 };
@@ -74,7 +74,7 @@ mpq_status put(const struct run *run, struct mpq_queue *queue, uint32_t first, u
 /* Reports a violation in the survivor and exits. */
 __attribute__((format(printf, 1, 2), noreturn)) void failed(const char *format, ...);
 void survivor_put(struct run *run, uint32_t count, uint32_t length);
-/* steps_before.c */
+/* steps_prepare.c */
 void before_few(struct run *run);
 void before_roll(struct run *run);
 void before_segments(struct run *run);
@@ -83,16 +83,16 @@ void before_keys(struct run *run);
 void before_lost(struct run *run);
 void before_new_place(struct run *run);
 void before_dead_owner(struct run *run);
-/* steps_dead.c: Drains the dead-letter queue. After an interrupted move, an item may appear there
- * twice, or in both queues. */
+/* steps_dead_letters.c: Drains the dead-letter queue. After an interrupted move, an item may appear
+ * there twice, or in both queues. */
 void drain_dead(struct run *run, uint8_t *seen);
 void before_dead(struct run *run);
 void before_no_dead(struct run *run);
-void before_letters(struct run *run);
-void take_letters(void *run);
+void before_dead_letters(struct run *run);
+void take_dead_letters(void *run);
 void op_redrive(void *run);
 
-/* steps_later.c */
+/* steps_delay.c */
 void delay_begin(struct mpq_io *table, const struct shared *shared);
 void delay_entry(struct mpq_item_in *in, uint8_t ext[16]);
 void before_pinned(struct run *run);

@@ -29,7 +29,7 @@ SHORT_PATHS = (
     *("put-none", "put-interval", "put-group", "put-sync", "put-forked", "roll"),
     *("takeover", "ack", "sync", "join"),
 )
-NTH, FAILURES = ((), 3_000) if PROOF else (("msync",), 20)
+IO_ERRORS, FAILURES = ((), 3_000) if PROOF else (("msync",), 20)
 BIT_STRIDE, FLIPS, FILE_FAULTS = (36, 160_000, 450) if PROOF else (8_000, 10_000, 50)
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.crash, pytest.mark.timeout(1800)]
@@ -89,19 +89,19 @@ def test_a_kill_at_every_seventh_instruction_is_recoverable(built: Path) -> None
 
 
 def test_any_failing_call_is_reported_and_recoverable(built: Path) -> None:
-    out = run(built / "nth", *NTH)
+    out = run(built / "io_errors", *IO_ERRORS)
     assert _count(r"(\d+) runs", out) >= FAILURES
 
 
 def test_a_flipped_bit_costs_one_item_at_most(built: Path) -> None:
-    out = run(built / "rot", 1, BIT_STRIDE)
+    out = run(built / "bitrot", 1, BIT_STRIDE)
     assert _count(r"(\d+) bits flipped", out) >= FLIPS
     assert _count(r"(\d+) file faults", out) >= FILE_FAULTS
 
 
 @pytest.mark.skipif(not PROOF, reason="the same under AddressSanitizer: .ci/run proof")
 def test_corruption_causes_no_invalid_memory_access(built: Path) -> None:
-    out = run(built / "rot-asan", 2, 16_000)
+    out = run(built / "bitrot-asan", 2, 16_000)
     assert _count(r"(\d+) bits flipped", out) >= 4_000
 
 

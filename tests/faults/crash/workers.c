@@ -12,8 +12,8 @@
 
 #define LINE 256
 
-static char alone[LINE];
-static char *replay = alone; /* In a worker, this buffer is shared with the parent. */
+static char local_replay[LINE];
+static char *replay = local_replay; /* In a worker, this buffer is shared with the parent. */
 
 void workers_replay(const char *format, ...)
 {

@@ -206,13 +206,13 @@ static uint64_t place(const struct memory_file *file, uint64_t n)
 static void change(struct memory_file *file, unsigned kind, uint64_t at, uint32_t value,
                    uint64_t length)
 {
-    const uint64_t room = file->bytes - at;
+    const uint64_t available = file->bytes - at;
     const int64_t word = (int32_t)value;
-    length = length < room ? length : room;
+    length = length < available ? length : available;
     switch (kind) {
-    case 0: memcpy(file->data + at, &word, room < 8 ? room : 8); break;
+    case 0: memcpy(file->data + at, &word, available < 8 ? available : 8); break;
     case 1: file->data[at] ^= (uint8_t)(value | 1); break;
-    case 2: memcpy(file->data + at, &value, room < 4 ? room : 4); break;
+    case 2: memcpy(file->data + at, &value, available < 4 ? available : 4); break;
     case 3: memset(file->data + at, (int)value, length); break;
     case 4:
         if (value % file->bytes + length <= file->bytes)

@@ -200,11 +200,11 @@ mpq_status actor_put(struct shared *shared, struct mpq_queue *queue, uint32_t co
 
 /* ---- Programs */
 
-static void report_failure(const struct actor *actor, char letter, mpq_status status,
+static void report_failure(const struct actor *actor, char command, mpq_status status,
                            const struct mpq_error *error)
 {
     char *out = actor->shared->actor[actor->index].failure;
-    snprintf(out, sizeof actor->shared->actor[0].failure, "'%c': %s: %s", letter,
+    snprintf(out, sizeof actor->shared->actor[0].failure, "'%c': %s: %s", command,
              mpq_status_name(status), error->message);
     _exit(3);
 }
@@ -213,15 +213,15 @@ static mpq_status reserve(struct actor *actor, struct mpq_error *error)
 {
     struct shared *shared = actor->shared;
     uint32_t got = 0;
-    struct mpq_item *room = actor->items + actor->taken;
+    struct mpq_item *slots = actor->items + actor->taken;
     const struct mpq_call soon = {mpq_load(shared->clock_ns) + 300 * MPQ_MS, NULL, NULL};
-    mpq_status status = mpq_reserve_many_try(actor->consumer, room, 4, 0, &got, error);
+    mpq_status status = mpq_reserve_many_try(actor->consumer, slots, 4, 0, &got, error);
     while (status == MPQ_EMPTY || status == MPQ_AGAIN) {
         status = mpq_reserve_wait(actor->consumer, &soon, error);
         if (status == MPQ_TIMEOUT)
             return MPQ_OK;
         if (status == MPQ_OK)
-            status = mpq_reserve_many_try(actor->consumer, room, 4, 0, &got, error);
+            status = mpq_reserve_many_try(actor->consumer, slots, 4, 0, &got, error);
     }
     for (uint32_t i = 0; status == MPQ_OK && i < got; i++) {
         const uint32_t id = item_id(&actor->items[actor->taken + i]);
@@ -254,7 +254,7 @@ static mpq_status ack(struct actor *actor, struct mpq_error *error)
     return status;
 }
 
-static mpq_status letter(struct actor *actor, char what, struct mpq_error *error)
+static mpq_status run_command(struct actor *actor, char what, struct mpq_error *error)
 {
     struct shared *shared = actor->shared;
     switch (what) {
@@ -285,7 +285,7 @@ static void run(struct actor *actor, const char *from, const char *to)
 {
     struct mpq_error error;
     for (; from < to; from++) {
-        mpq_status status = letter(actor, *from, &error);
+        mpq_status status = run_command(actor, *from, &error);
         if (status != MPQ_OK)
             report_failure(actor, *from, status, &error);
     }

@@ -115,7 +115,7 @@ static void nothing(void)
 {
 }
 
-enum { ALONE = 1, NEW_BOOT = 2, FIRST_CLAIMED = 4, LONG_WAIT = 8 };
+enum { NO_MEMBERS = 1, NEW_BOOT = 2, FIRST_CLAIMED = 4, LONG_WAIT = 8 };
 
 static void prepare(void (*before)(void), uint32_t durability, unsigned flags)
 {
@@ -124,7 +124,7 @@ static void prepare(void (*before)(void), uint32_t durability, unsigned flags)
         referee_open(&referee);
         before();
     }
-    if ((flags & (ALONE | NEW_BOOT)) != 0)
+    if ((flags & (NO_MEMBERS | NEW_BOOT)) != 0)
         referee_close(&referee);
     if ((flags & NEW_BOOT) != 0)
         setenv("MPQ_BOOT_ID", "another", 1);
@@ -152,7 +152,7 @@ static const struct pair {
     {"late-preparer", 0, LONG_WAIT, half_full, "o|l", "oc|llllllllllllllllllllllllrrrrrrrrrrak"},
     {"open-put", 2, 0, few, "|op", "o|p"},
     {"create-create", 2, 0, nothing, "|op", "|op"},
-    {"open-open", 2, ALONE, few, "|op", "|op"},
+    {"open-open", 2, NO_MEMBERS, few, "|op", "|op"},
     {"rebuild-open", 2, NEW_BOOT, few, "|op", "|op"},
     {"takeover-put", 0, 0, dead_owner, "o|p", "o|p"},
     {"flush-flush", 1, 0, few, "op|f", "op|f"},
@@ -226,7 +226,7 @@ static uint32_t measure(const struct pair *pair, uint32_t spans[SPANS], uint32_t
     return count;
 }
 
-static void whole_pair(const struct pair *pair, uint64_t stride, uint64_t points)
+static void explore_pair(const struct pair *pair, uint64_t stride, uint64_t points)
 {
     static uint32_t spans[SPANS];
     const struct tally was = referee.counters;
@@ -266,7 +266,7 @@ static const struct cast {
     {0, nearly_full, {"o|lpl", "o|ll", "|olx"}},
     {0, three_segments, {"o|plpl", "ocrrrrrrrr|akrak", "o|lllp"}},
     {0, few, {"oc|raray", "o|cra", "o|pppf"}},
-    {ALONE, few, {"|opp", "|opcra", "|opx"}},
+    {NO_MEMBERS, few, {"|opp", "|opcra", "|opx"}},
     {NEW_BOOT, three_segments, {"|op", "|oplx", "|ocra"}},
     {0, nothing, {"|opb", "|op", "|oppx"}},
     {0, dead_owner, {"o|pp", "o|bp", "oc|rara"}},
@@ -340,7 +340,7 @@ static int work(unsigned worker, struct counters *counters)
             pair_at(&pairs[i], (uint32_t)strtoul(words[5], NULL, 10),
                     (uint32_t)strtoul(words[6], NULL, 10));
         else if (!named && i % WORKERS == worker)
-            whole_pair(&pairs[i], stride, 60);
+            explore_pair(&pairs[i], stride, 60);
         fflush(stdout);
     }
     for (uint64_t round = worker; !named && round < rounds; round += WORKERS)

@@ -40,9 +40,9 @@ static bool file_bytes(const struct referee *referee, uint64_t generation, uint8
     int fd = open(path, O_RDONLY | O_CLOEXEC);
     if (fd < 0)
         return false;
-    const bool whole = pread(fd, out, SEGMENT, 0) == SEGMENT;
+    const bool complete = pread(fd, out, SEGMENT, 0) == SEGMENT;
     close(fd);
-    return whole;
+    return complete;
 }
 
 static bool frame_in(const uint8_t *bytes, uint32_t id)

@@ -18,7 +18,7 @@ from databases import absent
 from mpqueue.cli import main
 
 Forward = Callable[..., "subprocess.Popen[str]"]
-Once = Callable[..., str]
+ForwardOnce = Callable[..., str]
 
 
 @pytest.fixture(params=sorted(BROKERS), scope="session")
@@ -64,7 +64,7 @@ def forward(spool: Path) -> Iterator[Forward]:
 
 
 @pytest.fixture
-def once(spool: Path, capfd: pytest.CaptureFixture[str]) -> Once:
+def forward_once(spool: Path, capfd: pytest.CaptureFixture[str]) -> ForwardOnce:
     """Provide a function that runs `mpqueue forward --once` in-process and returns its stderr."""
 
     def run(url: str, *arguments: object, code: int = 0, path: Path = spool) -> str:

@@ -20,10 +20,10 @@ import pytest
 import mpqueue
 from brokers import Broker, Proxy
 from conftest import OpenQueue, roll_back
-from forward_rig import Forward, Once, bodies, broker, forward, once, wait_for_exit
+from forward_rig import Forward, ForwardOnce, bodies, broker, forward, wait_for_exit
 from mpqueue.forward import Forwarder, Record, SinkUnavailable, Source, forwarder, open_sink
 
-__all__ = ["broker", "forward", "once"]  # fixtures
+__all__ = ["broker", "forward", "forward_once"]  # fixtures
 
 KILLED_BETWEEN = """
 import os, signal, sys
@@ -57,7 +57,7 @@ def numbers(first: int, stop: int) -> list[bytes]:
 
 
 def test_forwarding_preserves_order_bodies_and_headers(
-    broker: Broker, open_queue: OpenQueue, once: Once
+    broker: Broker, open_queue: OpenQueue, forward_once: ForwardOnce
 ) -> None:
     q = open_queue(segment_size=4 << 20)
     every = bytes(range(256))
@@ -66,7 +66,7 @@ def test_forwarding_preserves_order_bodies_and_headers(
     for body in given:
         q.put(body, headers=headers)
     q.put(b"none")
-    text = once(broker.url, *broker.extra)
+    text = forward_once(broker.url, *broker.extra)
     assert "6 sent, 0 skipped" in text
     assert len(q) == 0
     assert bodies(broker, q) == [*given, b"none"]
@@ -74,7 +74,7 @@ def test_forwarding_preserves_order_bodies_and_headers(
 
 
 def test_forwarder_killed_between_write_and_ack_sends_no_duplicates(
-    broker: Broker, open_queue: OpenQueue, once: Once, spool: Path
+    broker: Broker, open_queue: OpenQueue, forward_once: ForwardOnce, spool: Path
 ) -> None:
     q = open_queue()
     q.put_many(numbers(0, 45))
@@ -87,7 +87,7 @@ def test_forwarder_killed_between_write_and_ack_sends_no_duplicates(
         assert child == -signal.SIGKILL
     assert len(q) == 25  # The second run acked ten skipped items and ten that it sent.
     assert bodies(broker, q) == numbers(0, 30)
-    assert "15 sent, 10 skipped" in once(broker.url)
+    assert "15 sent, 10 skipped" in forward_once(broker.url)
     assert bodies(broker, q) == numbers(0, 45)
 
 
@@ -174,42 +174,42 @@ def test_lost_response_causes_no_duplicates(
 
 @pytest.mark.parametrize("retained", [True, False])
 def test_items_lost_in_a_broker_rollback_are_resent_or_counted(
-    broker: Broker, open_queue: OpenQueue, once: Once, retained: bool
+    broker: Broker, open_queue: OpenQueue, forward_once: ForwardOnce, retained: bool
 ) -> None:
     """A 128 KiB segment holds 28 items. Without retention, at most two segments remain."""
     q = open_queue(segment_size=1 << 17, keep_segments=0, retain=3600 if retained else 0)
     items = [b"%04d" % number + b"." * 4000 for number in range(150)]
     q.put_many(items[:10])
-    once(broker.url, *broker.extra)
+    forward_once(broker.url, *broker.extra)
     broker.snapshot()
     for at in range(10, 150, 35):
         q.put_many(items[at : at + 35], atomic=False)
-        once(broker.url)
+        forward_once(broker.url)
     q.checkpoint()
     assert bodies(broker, q) == items
     broker.roll_back()
     assert bodies(broker, q) == items[:10]
     q.put(b"next")
     if retained:
-        assert "140 resent, 0 lost by the sink" in once(broker.url, "--strict")
+        assert "140 resent, 0 lost by the sink" in forward_once(broker.url, "--strict")
         assert bodies(broker, q) == [*items, b"next"]
         return
-    assert "lost at most" in once(broker.url, "--strict", code=5)
+    assert "lost at most" in forward_once(broker.url, "--strict", code=5)
     assert len(q) == 1
-    text = once(broker.url)
+    text = forward_once(broker.url)
     stored = bodies(broker, q)
     again = len(stored) - 11
     assert 0 < again < 60
     assert stored == [*items[:10], *items[150 - again :], b"next"]
     assert f"{again} resent, {140 - again} lost by the sink" in text
-    assert "0 sent, 0 skipped, 0 resent, 0 lost" in once(broker.url)
+    assert "0 sent, 0 skipped, 0 resent, 0 lost" in forward_once(broker.url)
 
 
 @pytest.mark.parametrize("more", [[], [b"3"]], ids=["idle", "busy"])
 def test_rollback_between_batches_is_detected(
     broker: Broker,
     open_queue: OpenQueue,
-    once: Once,
+    forward_once: ForwardOnce,
     monkeypatch: pytest.MonkeyPatch,
     more: list[bytes],
 ) -> None:
@@ -217,7 +217,7 @@ def test_rollback_between_batches_is_detected(
     monkeypatch.setattr(forwarder, "_IDLE_CHECK_S", 0.01)
     q = open_queue()
     q.put(b"1")
-    once(broker.url, *broker.extra)
+    forward_once(broker.url, *broker.extra)
     broker.snapshot()
     q.put(b"2")
     running = Forwarder(q, open_sink(broker.url), on_warning=lambda text: None)
@@ -237,7 +237,7 @@ def test_rollback_between_batches_is_detected(
 
 
 def test_new_items_after_a_power_failure_are_not_skipped_as_duplicates(
-    broker: Broker, open_queue: OpenQueue, once: Once, spool: Path, tmp_path: Path
+    broker: Broker, open_queue: OpenQueue, forward_once: ForwardOnce, spool: Path, tmp_path: Path
 ) -> None:
     """The broker has received items that were never flushed to the queue's disk."""
     q = open_queue(durability="none")
@@ -247,7 +247,7 @@ def test_new_items_after_a_power_failure_are_not_skipped_as_duplicates(
     shutil.copytree(spool, tmp_path / "disk")
     q = open_queue()
     q.put_many(numbers(10, 20))
-    once(broker.url, *broker.extra)
+    forward_once(broker.url, *broker.extra)
     q.close()
     for path in spool.iterdir():  # Revert each file in place to its flushed contents.
         if (tmp_path / "disk" / path.name).exists():
@@ -257,19 +257,19 @@ def test_new_items_after_a_power_failure_are_not_skipped_as_duplicates(
     (spool / "control").unlink()
     q = open_queue()
     q.put_many(numbers(20, 30))
-    assert "10 sent, 10 skipped" in once(broker.url)
+    assert "10 sent, 10 skipped" in forward_once(broker.url)
     assert bodies(broker, q) == numbers(0, 30)
     q.put(b"later")
-    once(broker.url)
+    forward_once(broker.url)
     assert bodies(broker, q) == [*numbers(0, 30), b"later"]
 
 
 def test_original_queue_is_refused_after_its_copy_was_forwarded(
-    broker: Broker, open_queue: OpenQueue, once: Once, spool: Path, tmp_path: Path
+    broker: Broker, open_queue: OpenQueue, forward_once: ForwardOnce, spool: Path, tmp_path: Path
 ) -> None:
     q = open_queue()
     q.put_many(numbers(0, 10))
-    once(broker.url, *broker.extra)
+    forward_once(broker.url, *broker.extra)
     q.put_many(numbers(10, 20))
     q.flush()
     copy = tmp_path / "copy"
@@ -277,49 +277,49 @@ def test_original_queue_is_refused_after_its_copy_was_forwarded(
     with mpqueue.Queue(copy) as other:
         other.put(b"of the copy")
         assert other.stats().epoch > q.stats().epoch
-    assert "11 sent" in once(broker.url, path=copy)
+    assert "11 sent" in forward_once(broker.url, path=copy)
     q.put(b"of the first")
-    assert "later epoch" in once(broker.url, code=7)
+    assert "later epoch" in forward_once(broker.url, code=7)
     assert len(q) == 11
     assert bodies(broker, q) == [*numbers(0, 20), b"of the copy"]
 
 
 def test_restored_backup_is_a_separate_source_and_sends_no_duplicates(
-    broker: Broker, open_queue: OpenQueue, once: Once, tmp_path: Path
+    broker: Broker, open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path
 ) -> None:
     q = open_queue()
     q.put_many([b"1", b"2"])
     mpqueue.backup(q.path, tmp_path / "copy")
-    once(broker.url, *broker.extra)
+    forward_once(broker.url, *broker.extra)
     q.put(b"3")
     with mpqueue.Queue(tmp_path / "copy") as restored:
         restored.put(b"new")
-        assert "1 sent, 2 skipped" in once(broker.url, path=tmp_path / "copy")
-        assert "1 sent, 0 skipped" in once(broker.url)
+        assert "1 sent, 2 skipped" in forward_once(broker.url, path=tmp_path / "copy")
+        assert "1 sent, 0 skipped" in forward_once(broker.url)
         assert bodies(broker, restored) == [b"new"]
     assert bodies(broker, q) == [b"1", b"2", b"3"]
 
 
 def test_oversized_record_is_dead_lettered_without_blocking_others(
-    broker: Broker, open_queue: OpenQueue, once: Once
+    broker: Broker, open_queue: OpenQueue, forward_once: ForwardOnce
 ) -> None:
     q = open_queue()
     q.put_many([b"1", b"2"])
     q.put(b"." * broker.too_large)
     q.put(b"3")
-    assert "3 sent" in once(broker.url, *broker.extra, code=9)
+    assert "3 sent" in forward_once(broker.url, *broker.extra, code=9)
     assert bodies(broker, q) == [b"1", b"2", b"3"]
     assert len(q) == 0
     assert [len(letter.body) for letter in q.dead] == [broker.too_large]
 
 
 def test_full_broker_pauses_forwarding_without_counting_attempts(
-    broker: Broker, open_queue: OpenQueue, forward: Forward, once: Once
+    broker: Broker, open_queue: OpenQueue, forward: Forward, forward_once: ForwardOnce
 ) -> None:
     """A small item that still fits must not overtake a larger item that was rejected."""
     q = open_queue(max_attempts=2)
     q.put(b"first")
-    once(broker.url, *broker.extra)
+    forward_once(broker.url, *broker.extra)
     broker.limit_space(3 << 20)
     items = [b"%d" % n + b"." * (1 if n % 2 else 400_000) for n in range(40)]
     for item in items:
@@ -338,59 +338,61 @@ def test_full_broker_pauses_forwarding_without_counting_attempts(
     assert len(q.dead) == 0
 
 
-def test_second_forwarder_is_rejected(open_queue: OpenQueue, forward: Forward, once: Once) -> None:
+def test_second_forwarder_is_rejected(
+    open_queue: OpenQueue, forward: Forward, forward_once: ForwardOnce
+) -> None:
     q = open_queue()
     q.put(b"1")
     first = forward("exec:cat")
     wait_until(lambda: len(q) == 0)
-    once("exec:cat", code=4)
+    forward_once("exec:cat", code=4)
     first.send_signal(signal.SIGTERM)
     wait_for_exit(first)
 
 
 def test_rolled_back_queue_can_be_forwarded_under_a_new_name(
-    broker: Broker, open_queue: OpenQueue, once: Once, spool: Path, tmp_path: Path
+    broker: Broker, open_queue: OpenQueue, forward_once: ForwardOnce, spool: Path, tmp_path: Path
 ) -> None:
     with open_queue() as q:
         q.put(b"1")
-        once(broker.url, *broker.extra)
+        forward_once(broker.url, *broker.extra)
     shutil.copytree(spool, tmp_path / "copy")
     with open_queue() as q:
         q.put(b"2")
-        once(broker.url)
+        forward_once(broker.url)
     roll_back(tmp_path / "copy", spool)
     q = open_queue()
     q.put_many([b"A", b"B"])
-    assert "another --name" in once(broker.url, code=7)
-    once(broker.url, "--name", "other")
-    assert "0 resent" in once(broker.url)
+    assert "another --name" in forward_once(broker.url, code=7)
+    forward_once(broker.url, "--name", "other")
+    assert "0 resent" in forward_once(broker.url)
     assert sorted(record.body for record in broker.stored(q.uuid)) == [b"1", b"2", b"A", b"B"]
 
 
 def test_backup_forwarded_under_a_new_name_is_sent_in_full(
-    broker: Broker, open_queue: OpenQueue, once: Once, tmp_path: Path
+    broker: Broker, open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path
 ) -> None:
     q = open_queue()
     q.put_many([b"1", b"2"])
     mpqueue.backup(q.path, tmp_path / "copy")
-    once(broker.url, *broker.extra)
-    once(broker.url, "--name", "other", path=tmp_path / "copy")
+    forward_once(broker.url, *broker.extra)
+    forward_once(broker.url, "--name", "other", path=tmp_path / "copy")
     with mpqueue.Queue(tmp_path / "copy") as restored:
         assert bodies(broker, restored) == [b"1", b"2"]
-    assert "0 resent" in once(broker.url)
+    assert "0 resent" in forward_once(broker.url)
 
 
 def test_replica_at_another_address_receives_its_missing_items(
-    broker: Broker, open_queue: OpenQueue, once: Once
+    broker: Broker, open_queue: OpenQueue, forward_once: ForwardOnce
 ) -> None:
     q = open_queue()
     q.put(b"1")
-    once(broker.url, *broker.extra, "--name", "orders")
+    forward_once(broker.url, *broker.extra, "--name", "orders")
     broker.snapshot()
     q.put(b"2")
-    once(broker.url)
+    forward_once(broker.url)
     broker.roll_back()
     q.put(b"3")
     with contextlib.closing(Proxy(broker.upstream())) as proxy:
-        assert "1 resent" in once(broker.proxy_url(proxy.port))
+        assert "1 resent" in forward_once(broker.proxy_url(proxy.port))
     assert bodies(broker, q) == [b"1", b"2", b"3"]

@@ -300,7 +300,7 @@ def test_queue_rolled_back_in_place_is_refused(
     q.put_many([b"A", b"B", b"C"])
     with pytest.raises(forward.SinkRefused, match="never sent"):
         run(q, sink)
-    run(q, elsewhere := MemorySink(), name="anew")
+    run(q, elsewhere := MemorySink(), name="other")
     assert elsewhere.bodies()[-3:] == [b"A", b"B", b"C"]
 
 

@@ -19,10 +19,10 @@ import pytest
 
 import mpqueue
 from conftest import OpenQueue
-from forward_rig import Forward, Once, forward, once
+from forward_rig import Forward, ForwardOnce, forward
 from mpqueue.cli import main
 
-__all__ = ["forward", "once"]  # fixtures
+__all__ = ["forward", "forward_once"]  # fixtures
 
 
 def lines(*paths: Path) -> list[dict[str, object]]:
@@ -30,12 +30,12 @@ def lines(*paths: Path) -> list[dict[str, object]]:
 
 
 def test_file_output_is_valid_input_for_put_jsonl(
-    open_queue: OpenQueue, once: Once, tmp_path: Path, spool: Path
+    open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path, spool: Path
 ) -> None:
     q = open_queue()
     q.put(b"text", headers={"a": "b"})
     q.put(b"\xff")
-    once(f"file:{tmp_path}/out")
+    forward_once(f"file:{tmp_path}/out")
     first, second = lines(tmp_path / "out")
     assert first["id"] == f"{q.uuid}:{q.stats().epoch}:1"
     assert (first["body"], first["headers"]) == ("text", {"a": "b"})
@@ -53,7 +53,7 @@ def test_file_output_is_valid_input_for_put_jsonl(
 
 
 def test_file_receives_each_record_once_despite_kills_and_rotation(
-    open_queue: OpenQueue, forward: Forward, once: Once, tmp_path: Path
+    open_queue: OpenQueue, forward: Forward, forward_once: ForwardOnce, tmp_path: Path
 ) -> None:
     q = open_queue(segment_size=1 << 20)
     q.put_many([b"%d" % n for n in range(4000)])
@@ -64,7 +64,7 @@ def test_file_receives_each_record_once_despite_kills_and_rotation(
             time.sleep(0.001)
         process.send_signal(signal.SIGKILL)
         process.wait()
-    once(url)
+    forward_once(url)
     rotated = sorted(tmp_path.glob("out.[0-9]*"), key=lambda path: -int(path.suffix[1:]))
     assert len(rotated) > 3
     assert [line["body"] for line in lines(*rotated, tmp_path / "out")] == [
@@ -73,18 +73,18 @@ def test_file_receives_each_record_once_despite_kills_and_rotation(
 
 
 def test_a_file_of_another_queue_is_refused(
-    open_queue: OpenQueue, once: Once, tmp_path: Path
+    open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path
 ) -> None:
     q = open_queue()
     q.put(b"1")
     with mpqueue.Queue(tmp_path / "other") as other:
         other.put(b"2")
-    once(f"file:{tmp_path}/out", path=tmp_path / "other")
-    assert "another queue" in once(f"file:{tmp_path}/out", code=7)
-    assert "not a regular file" in once("file:/dev/null", code=7)
-    assert "No such file" in once(f"file:{tmp_path}/no/out", code=74)
+    forward_once(f"file:{tmp_path}/out", path=tmp_path / "other")
+    assert "another queue" in forward_once(f"file:{tmp_path}/out", code=7)
+    assert "not a regular file" in forward_once("file:/dev/null", code=7)
+    assert "No such file" in forward_once(f"file:{tmp_path}/no/out", code=74)
     for url in ("file:", "file://host/out", "file:/out?max=1", "file:/out?backups=x"):
-        once(url, code=2)
+        forward_once(url, code=2)
     assert len(q) == 1
 
 
@@ -101,14 +101,17 @@ cat batch >>got; rm batch
 
 
 def test_command_exit_status_determines_the_outcome(
-    open_queue: OpenQueue, once: Once, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    open_queue: OpenQueue,
+    forward_once: ForwardOnce,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.chdir(tmp_path)
     q = open_queue()
     bodies = [b"%d" % n for n in range(20)]
     q.put_many([*bodies[:10], b"unwanted", *bodies[10:], b"later"])
     command = COMMAND.replace("\n", "\nrm -f batch\n", 1)
-    text = once(command, "--retry-timeout", "60s", code=9)
+    text = forward_once(command, "--retry-timeout", "60s", code=9)
     assert "21 sent" in text
     assert "ended with exit status 1" in text
     assert [line["body"] for line in lines(tmp_path / "got")] == [
@@ -117,21 +120,24 @@ def test_command_exit_status_determines_the_outcome(
     ]
     assert [letter.body for letter in q.dead] == [b"unwanted"]
     q.put(b"stays")
-    assert "cannot be run" in once("exec:/no/such/command", code=7)
-    assert "took longer" in once(
+    assert "cannot be run" in forward_once("exec:/no/such/command", code=7)
+    assert "took longer" in forward_once(
         "exec:sleep 1000", "--timeout", "10ms", "--retry-timeout", "0s", code=74
     )
-    assert "SIGKILL" in once("exec:kill -9 $$", "--retry-timeout", "0s", code=74)
-    once("exec:", code=2)
+    assert "SIGKILL" in forward_once("exec:kill -9 $$", "--retry-timeout", "0s", code=74)
+    forward_once("exec:", code=2)
     assert len(q) == 1
 
 
 def test_command_is_killed_after_the_timeout(
-    open_queue: OpenQueue, once: Once, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    open_queue: OpenQueue,
+    forward_once: ForwardOnce,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.chdir(tmp_path)
     open_queue().put(b"1")
-    once(
+    forward_once(
         "exec:sleep 1000 & echo $! >pid; wait",
         "--timeout",
         "500ms",
@@ -171,29 +177,29 @@ def test_check_does_not_modify_or_create_files(open_queue: OpenQueue, tmp_path: 
 
 
 def test_empty_sink_causes_a_warning_or_a_resend_in_strict_mode(
-    open_queue: OpenQueue, once: Once, tmp_path: Path
+    open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path
 ) -> None:
     q = open_queue()
     q.put(b"1")
-    once(f"file:{tmp_path}/first")
-    assert "1 resent" in once(f"file:{tmp_path}/second", "--strict")
+    forward_once(f"file:{tmp_path}/first")
+    assert "1 resent" in forward_once(f"file:{tmp_path}/second", "--strict")
     q.put(b"2")
-    assert "treated as a new sink" in once(f"file:{tmp_path}/third")
+    assert "treated as a new sink" in forward_once(f"file:{tmp_path}/third")
     assert [line["body"] for line in lines(tmp_path / "third")] == ["2"]
 
 
 def test_backup_takes_over_the_file_only_under_the_original_name(
-    open_queue: OpenQueue, once: Once, tmp_path: Path
+    open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path
 ) -> None:
     q, url, copy = open_queue(), f"file:{tmp_path}/out", tmp_path / "copy"
     q.put(b"1")
     mpqueue.backup(q.path, copy)
-    once(url)
-    assert "another file" in once(url, "--name", "other", path=copy, code=7)
+    forward_once(url)
+    assert "another file" in forward_once(url, "--name", "other", path=copy, code=7)
     with mpqueue.Queue(copy) as restored:
         restored.put(b"new")
-    assert "1 sent, 1 skipped" in once(url, path=copy)
+    assert "1 sent, 1 skipped" in forward_once(url, path=copy)
     q.put(b"2")
-    assert "or to another file" in once(url, code=7)
-    once(f"{url}2")
+    assert "or to another file" in forward_once(url, code=7)
+    forward_once(f"{url}2")
     assert [line["body"] for line in lines(tmp_path / "out2")] == ["2"]

@@ -15,10 +15,10 @@ import pytest
 import mpqueue
 from brokers import Nats, Proxy
 from conftest import OpenQueue, roll_back
-from forward_rig import Once, bodies, once, run_server
+from forward_rig import ForwardOnce, bodies, run_server
 from mpqueue.forward import Forwarder, SinkUnavailable, Source, open_sink
 
-__all__ = ["once"]  # a fixture
+__all__ = ["forward_once"]  # a fixture
 
 
 @pytest.fixture(scope="module")
@@ -41,7 +41,7 @@ def create_stream(nats: Nats, others: int = 0, **config: Any) -> None:
 
 @pytest.mark.parametrize("others", [0, 1], ids=["own", "of another queue"])
 def test_messages_acked_out_of_order_are_not_counted_as_lost(
-    nats: Nats, open_queue: OpenQueue, once: Once, others: int
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, others: int
 ) -> None:
     async def work(js: Any) -> None:
         reader = await js.pull_subscribe("mpq.>", "reader")
@@ -55,25 +55,25 @@ def test_messages_acked_out_of_order_are_not_counted_as_lost(
     create_stream(nats, others, retention="workqueue")
     q = open_queue()
     q.put_many([b"1", b"2", b"3"])
-    once(nats.url)
+    forward_once(nats.url)
     nats.call(work)
     q.put(b"4")
-    assert "1 sent, 0 skipped, 0 resent, 0 lost" in once(nats.url)
+    assert "1 sent, 0 skipped, 0 resent, 0 lost" in forward_once(nats.url)
 
 
 @pytest.mark.parametrize("others", [0, 3], ids=["quiet", "written by others since"])
 def test_rollback_of_a_trimmed_stream_causes_a_resend(
-    nats: Nats, open_queue: OpenQueue, once: Once, others: int
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, others: int
 ) -> None:
     create_stream(nats, 2)
     nats.call(lambda js: js.purge_stream("mpq", keep=1))
     nats.snapshot()
     q = open_queue()
     q.put_many([b"1", b"2"])
-    once(nats.url)
+    forward_once(nats.url)
     nats.roll_back()
     create_stream(nats, others)
-    assert "2 resent" in once(nats.url)
+    assert "2 resent" in forward_once(nats.url)
     assert bodies(nats, q) == [b"1", b"2"]
 
 
@@ -95,47 +95,51 @@ def test_recreating_the_stream_while_connected_causes_a_resend(
 
 @pytest.mark.parametrize("before", [[], [b"0"]], ids=["never forwarded", "forwarded"])
 def test_backup_sends_no_duplicates_to_a_trimmed_subject(
-    nats: Nats, open_queue: OpenQueue, once: Once, tmp_path: Path, before: list[bytes]
+    nats: Nats,
+    open_queue: OpenQueue,
+    forward_once: ForwardOnce,
+    tmp_path: Path,
+    before: list[bytes],
 ) -> None:
     q = open_queue()
     q.put_many(before)
-    once(nats.url, "--create")
+    forward_once(nats.url, "--create")
     q.put_many([b"1", b"2", b"3"])
     mpqueue.backup(q.path, tmp_path / "copy")
-    once(nats.url)
+    forward_once(nats.url)
     nats.call(lambda js: js.purge_stream("mpq", keep=1))
-    assert "0 sent, 3 skipped" in once(nats.url, path=tmp_path / "copy")
+    assert "0 sent, 3 skipped" in forward_once(nats.url, path=tmp_path / "copy")
     nats.call(lambda js: js.purge_stream("mpq"))
-    assert "0 resent, 0 lost" in once(nats.url, path=tmp_path / "copy")
+    assert "0 resent, 0 lost" in forward_once(nats.url, path=tmp_path / "copy")
 
 
 def test_different_item_with_a_reused_sequence_number_is_not_deduplicated(
-    nats: Nats, open_queue: OpenQueue, once: Once, spool: Path, tmp_path: Path
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, spool: Path, tmp_path: Path
 ) -> None:
     """No stored message reveals the queue's rollback, but NATS remembers the old message IDs."""
     with open_queue() as q:
         q.put(b"first")
-        once(nats.url, "--create")
+        forward_once(nats.url, "--create")
     shutil.copytree(spool, tmp_path / "copy")
     with open_queue() as q:
         q.put(b"old")
-        once(nats.url)
+        forward_once(nats.url)
     nats.call(lambda js: js.delete_msg("mpq", 1))
     nats.call(lambda js: js.delete_msg("mpq", 2))
     roll_back(tmp_path / "copy", spool)
     open_queue().put(b"new")
-    once(nats.url)
+    forward_once(nats.url)
     assert nats.call(lambda js: js.get_msg("mpq", 3)).data == b"new"
 
 
 def test_interest_stream_without_consumers_is_refused(
-    nats: Nats, open_queue: OpenQueue, once: Once
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
 ) -> None:
     create_stream(nats, retention="interest")
     open_queue().put(b"1")
-    assert "no consumers" in once(nats.url, code=74)
-    assert "1 sent" in once(nats.url, "--allow-weak")
-    assert "0 resent" in once(nats.url, "--allow-weak")
+    assert "no consumers" in forward_once(nats.url, code=74)
+    assert "1 sent" in forward_once(nats.url, "--allow-weak")
+    assert "0 resent" in forward_once(nats.url, "--allow-weak")
 
 
 def test_offset_is_found_without_id_hashes_or_a_saved_receipt(nats: Nats) -> None:
@@ -174,9 +178,9 @@ def test_disconnect_during_the_check_before_a_batch_raises(
 
 @pytest.mark.parametrize("limit", ["max_msgs", "max_bytes", "max_msgs_per_subject"])
 def test_a_stream_that_discards_old_messages_is_refused(
-    nats: Nats, open_queue: OpenQueue, once: Once, limit: str
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, limit: str
 ) -> None:
     create_stream(nats, **{limit: 10_000})
     open_queue().put(b"1")
-    assert f"{limit}=10000" in once(nats.url, code=7)
-    assert "1 sent" in once(nats.url, "--allow-weak")
+    assert f"{limit}=10000" in forward_once(nats.url, code=7)
+    assert "1 sent" in forward_once(nats.url, "--allow-weak")

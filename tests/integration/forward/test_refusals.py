@@ -16,11 +16,11 @@ import pytest
 import mpqueue
 from brokers import Postgres, Redis
 from conftest import OpenQueue
-from forward_rig import Once, once, run_server
+from forward_rig import ForwardOnce, run_server
 from mpqueue.cli import main
 from mpqueue.forward import Record, SinkUnavailable, Source, open_sink
 
-__all__ = ["once"]  # a fixture
+__all__ = ["forward_once"]  # a fixture
 
 
 @pytest.fixture(scope="module")
@@ -64,9 +64,9 @@ def q(open_queue: OpenQueue) -> Iterator[mpqueue.Queue]:
     ],
 )
 def test_invalid_url_is_rejected_without_revealing_the_password(
-    q: mpqueue.Queue, once: Once, url: str, why: str
+    q: mpqueue.Queue, forward_once: ForwardOnce, url: str, why: str
 ) -> None:
-    text = once(url, code=2)
+    text = forward_once(url, code=2)
     assert why in text
     assert "secret" not in text
 
@@ -83,35 +83,39 @@ def test_sink_name_does_not_reveal_secrets() -> None:
         assert "secret" not in open_sink(url).name
 
 
-def test_unreachable_redis_is_reported(q: mpqueue.Queue, once: Once) -> None:
-    assert "refused" in once("redis://:secret@127.0.0.1:1/0", code=74).lower()
+def test_unreachable_redis_is_reported(q: mpqueue.Queue, forward_once: ForwardOnce) -> None:
+    assert "refused" in forward_once("redis://:secret@127.0.0.1:1/0", code=74).lower()
 
 
-def test_wrong_redis_password_is_reported(redis: Redis, q: mpqueue.Queue, once: Once) -> None:
-    text = once(redis.url.replace("//", "//nobody:secret@"), code=7)
+def test_wrong_redis_password_is_reported(
+    redis: Redis, q: mpqueue.Queue, forward_once: ForwardOnce
+) -> None:
+    text = forward_once(redis.url.replace("//", "//nobody:secret@"), code=7)
     assert "invalid username-password" in text
     assert "secret" not in text
 
 
-def test_redis_key_of_the_wrong_type_is_refused(redis: Redis, q: mpqueue.Queue, once: Once) -> None:
+def test_redis_key_of_the_wrong_type_is_refused(
+    redis: Redis, q: mpqueue.Queue, forward_once: ForwardOnce
+) -> None:
     with redis.client() as client:
         client.set(f"mpq:spool:{q.uuid}", "no stream")
-    assert "WRONGTYPE" in once(redis.url, code=7)
+    assert "WRONGTYPE" in forward_once(redis.url, code=7)
 
 
 def test_redis_settings_are_checked_without_the_config_command(
-    redis: Redis, q: mpqueue.Queue, once: Once
+    redis: Redis, q: mpqueue.Queue, forward_once: ForwardOnce
 ) -> None:
     url = redis.url.replace("//", "//limited:word@")
     with redis.client() as client:
         client.execute_command("ACL SETUSER limited on >word ~* +@all -config")
-        once(url)
+        forward_once(url)
         q.put(b"stays")
         client.config_set("maxmemory-policy", "allkeys-lru")
-        assert "noeviction" in once(url, code=7)
+        assert "noeviction" in forward_once(url, code=7)
         client.config_set("maxmemory-policy", "noeviction")
         client.execute_command("ACL SETUSER limited -info")
-        assert "permit the INFO command" in once(url, code=7)
+        assert "permit the INFO command" in forward_once(url, code=7)
 
 
 def test_check_fails_on_a_redis_replica(redis: Redis, q: mpqueue.Queue) -> None:
@@ -123,12 +127,12 @@ def test_check_fails_on_a_redis_replica(redis: Redis, q: mpqueue.Queue) -> None:
 
 
 def test_redis_with_an_eviction_policy_is_refused(
-    redis: Redis, q: mpqueue.Queue, once: Once
+    redis: Redis, q: mpqueue.Queue, forward_once: ForwardOnce
 ) -> None:
     with redis.client() as client:
         client.config_set("maxmemory-policy", "allkeys-lru")
-        assert "noeviction" in once(redis.url, code=7)
-        assert "1 sent" in once(redis.url, "--allow-weak")
+        assert "noeviction" in forward_once(redis.url, code=7)
+        assert "1 sent" in forward_once(redis.url, "--allow-weak")
         client.config_set("maxmemory-policy", "noeviction")
     q.put(b"stays")
 
@@ -139,32 +143,32 @@ def postgres() -> Iterator[Postgres]:
 
 
 def test_redis_without_persistence_causes_a_warning(
-    redis: Redis, q: mpqueue.Queue, once: Once
+    redis: Redis, q: mpqueue.Queue, forward_once: ForwardOnce
 ) -> None:
     with redis.client() as client:
         client.config_set("appendonly", "no")
-        assert "no append-only file" in once(redis.url)
+        assert "no append-only file" in forward_once(redis.url)
         client.config_set("appendonly", "yes")
     q.put(b"stays")
 
 
-def test_unreachable_postgres_is_reported(q: mpqueue.Queue, once: Once) -> None:
-    text = once("postgresql://me:secret@127.0.0.1:1/x", code=74)
+def test_unreachable_postgres_is_reported(q: mpqueue.Queue, forward_once: ForwardOnce) -> None:
+    text = forward_once("postgresql://me:secret@127.0.0.1:1/x", code=74)
     assert "refused" in text
     assert "secret" not in text
 
 
 def test_missing_postgres_tables_user_or_database_are_reported(
-    postgres: Postgres, q: mpqueue.Queue, once: Once
+    postgres: Postgres, q: mpqueue.Queue, forward_once: ForwardOnce
 ) -> None:
-    assert "--create to create the tables" in once(postgres.url, code=7)
-    assert "nobody" in once(postgres.url.replace("tester", "nobody"), code=7)
-    assert "nowhere" in once(postgres.url.replace("/postgres?", "/nowhere?"), code=7)
-    assert "invalid" in once("postgresql://127.0.0.1/?nonsense=1", code=2)
+    assert "--create to create the tables" in forward_once(postgres.url, code=7)
+    assert "nobody" in forward_once(postgres.url.replace("tester", "nobody"), code=7)
+    assert "nowhere" in forward_once(postgres.url.replace("/postgres?", "/nowhere?"), code=7)
+    assert "invalid" in forward_once("postgresql://127.0.0.1/?nonsense=1", code=2)
 
 
 def test_wrong_postgres_password_is_reported(
-    postgres: Postgres, q: mpqueue.Queue, once: Once
+    postgres: Postgres, q: mpqueue.Queue, forward_once: ForwardOnce
 ) -> None:
     with postgres.client() as client:
         client.execute("CREATE ROLE guarded LOGIN PASSWORD 'right'")
@@ -176,31 +180,33 @@ def test_wrong_postgres_password_is_reported(
         while client.execute(loaded).fetchone() == before:
             pass
     for who, why in (("guarded", "no password"), ("guarded:secret", "authentication failed")):
-        text = once(postgres.url.replace("//", f"//{who}@").replace("&user=tester", ""), code=7)
+        text = forward_once(
+            postgres.url.replace("//", f"//{who}@").replace("&user=tester", ""), code=7
+        )
         assert why in text
         assert "secret" not in text
 
 
 def test_postgres_without_synchronous_commit_is_refused(
-    postgres: Postgres, q: mpqueue.Queue, once: Once
+    postgres: Postgres, q: mpqueue.Queue, forward_once: ForwardOnce
 ) -> None:
     url = postgres.url + "&options=-csynchronous_commit%3Doff"
-    text = once(url, "--create", code=7)
+    text = forward_once(url, "--create", code=7)
     assert "synchronous_commit is off" in text
     assert "--allow-weak" in text
 
 
 def test_incompatible_postgres_table_is_refused(
-    postgres: Postgres, q: mpqueue.Queue, once: Once
+    postgres: Postgres, q: mpqueue.Queue, forward_once: ForwardOnce
 ) -> None:
     with postgres.client() as client:
         client.execute("CREATE SCHEMA other CREATE TABLE mpq_source (a int)")
     url = postgres.url + "&options=-csearch_path%3Dother"
-    assert 'column "queue"' in once(url, "--create", code=7)
+    assert 'column "queue"' in forward_once(url, "--create", code=7)
 
 
-def test_unreachable_nats_is_reported(q: mpqueue.Queue, once: Once) -> None:
-    assert "Connect call failed" in once("nats://me:secret@127.0.0.1:1", code=74)
+def test_unreachable_nats_is_reported(q: mpqueue.Queue, forward_once: ForwardOnce) -> None:
+    assert "Connect call failed" in forward_once("nats://me:secret@127.0.0.1:1", code=74)
 
 
 @pytest.mark.parametrize(
@@ -212,42 +218,44 @@ def test_unreachable_nats_is_reported(q: mpqueue.Queue, once: Once) -> None:
     ids=["password", "token"],
 )
 def test_wrong_nats_credentials_are_reported(
-    q: mpqueue.Queue, once: Once, arguments: list[str], wrong: str, right: str
+    q: mpqueue.Queue, forward_once: ForwardOnce, arguments: list[str], wrong: str, right: str
 ) -> None:
     for server in run_server("nats"):
         server.kill()
         server.credentials, server.arguments = right, arguments
         server.start()
         for who in ("", f"{wrong}@"):
-            text = once(server.url.replace("//", f"//{who}"), "--create", code=7)
+            text = forward_once(server.url.replace("//", f"//{who}"), "--create", code=7)
             assert "Authorization" in text
             assert "secret" not in text
-        assert "1 sent" in once(server.url.replace("//", f"//{right}@"), "--create")
+        assert "1 sent" in forward_once(server.url.replace("//", f"//{right}@"), "--create")
     q.put(b"stays")
 
 
-def test_missing_nats_stream_is_reported(q: mpqueue.Queue, once: Once) -> None:
+def test_missing_nats_stream_is_reported(q: mpqueue.Queue, forward_once: ForwardOnce) -> None:
     for server in run_server("nats"):
-        assert "--create to create one" in once(server.url, code=74)
+        assert "--create to create one" in forward_once(server.url, code=74)
 
 
-def test_nats_subject_used_by_another_publisher_is_refused(q: mpqueue.Queue, once: Once) -> None:
+def test_nats_subject_used_by_another_publisher_is_refused(
+    q: mpqueue.Queue, forward_once: ForwardOnce
+) -> None:
     async def disturb(js: Any) -> None:
         await js.add_stream(name="mpq", subjects=["mpq.>"])
         await js.publish(f"mpq.spool.{q.uuid}", b"of somebody else")
 
     for server in run_server("nats"):
         server.call(disturb)
-        assert "messages from another publisher" in once(server.url, code=7)
+        assert "messages from another publisher" in forward_once(server.url, code=7)
 
 
 def test_postgres_sink_notifies_listeners(
-    postgres: Postgres, open_queue: OpenQueue, once: Once
+    postgres: Postgres, open_queue: OpenQueue, forward_once: ForwardOnce
 ) -> None:
     open_queue().put(b"1")
     with postgres.client() as client:
         client.execute("LISTEN mpqueue")
-        once(postgres.url, "--create", "--name", "orders")
+        forward_once(postgres.url, "--create", "--name", "orders")
         (notice,) = client.notifies(timeout=60, stop_after=1)
         assert notice.payload == "orders"
 
@@ -285,13 +293,15 @@ Schema = tuple[mpqueue.Queue, str, Any]
 
 
 @pytest.fixture
-def schema(postgres: Postgres, open_queue: OpenQueue, once: Once) -> Iterator[Schema]:
+def schema(
+    postgres: Postgres, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> Iterator[Schema]:
     """Provide a queue, the URL of a dedicated schema, and a client that uses the schema."""
     q = open_queue()
     url = f"{postgres.url}&options=-csearch_path%3Dof_{q.uuid}"
     with postgres.client() as client:
         client.execute(f"CREATE SCHEMA of_{q.uuid}; SET search_path = of_{q.uuid}")
-        once(url, "--create")
+        forward_once(url, "--create")
         yield q, url, client
 
 
@@ -309,69 +319,73 @@ def schema(postgres: Postgres, open_queue: OpenQueue, once: Once) -> Iterator[Sc
     ids=["index", "deferred", "too large", "trigger", "own code", "assert"],
 )
 def test_row_rejected_by_a_constraint_or_trigger_is_dead_lettered(
-    schema: Schema, once: Once, rule: str
+    schema: Schema, forward_once: ForwardOnce, rule: str
 ) -> None:
     q, url, client = schema
     client.execute(rule)
     same = secrets.token_bytes(5000)
     q.put_many([same, same, b"other"])
-    once(url, "--retry-timeout", "0s", code=9)
+    forward_once(url, "--retry-timeout", "0s", code=9)
     assert [letter.body for letter in q.dead] == [same]
     client.execute("DELETE FROM mpq_source")  # Force a resend of rows that already exist.
-    once(url)
+    forward_once(url)
     assert client.execute("SELECT seq FROM mpq_message ORDER BY 1").fetchall() == [(1,), (3,)]
 
 
-def test_statement_level_failure_does_not_dead_letter_items(schema: Schema, once: Once) -> None:
+def test_statement_level_failure_does_not_dead_letter_items(
+    schema: Schema, forward_once: ForwardOnce
+) -> None:
     q, url, client = schema
     client.execute(trigger("RAISE 'closed today'", "STATEMENT"))
     q.put(b"1")
-    assert "closed today" in once(url, code=7)
+    assert "closed today" in forward_once(url, code=7)
     assert len(q) == 1
 
 
-def test_rows_discarded_by_a_trigger_are_reported(schema: Schema, once: Once) -> None:
+def test_rows_discarded_by_a_trigger_are_reported(
+    schema: Schema, forward_once: ForwardOnce
+) -> None:
     q, url, client = schema
     client.execute(trigger("RETURN NULL"))
     q.put_many([b"1", b"2", b"3"])
-    assert "keeps rows out of mpq_message (1 so far)" in once(url)
+    assert "keeps rows out of mpq_message (1 so far)" in forward_once(url)
 
 
 def test_different_row_with_the_same_offset_is_not_treated_as_a_duplicate(
-    schema: Schema, once: Once
+    schema: Schema, forward_once: ForwardOnce
 ) -> None:
     q, url, client = schema
     q.put(b"1")
     row = "INSERT INTO mpq_message VALUES (%s, %s, 1, 'other', NULL, now())"
     client.execute(row, [q.uuid, q.stats().epoch])
-    assert "another item" in once(url, code=7)
+    assert "another item" in forward_once(url, code=7)
     client.execute("DELETE FROM mpq_message")
-    assert "1 sent" in once(url)
+    assert "1 sent" in forward_once(url)
 
 
 def test_item_larger_than_the_stream_limit_is_dead_lettered(
-    open_queue: OpenQueue, once: Once
+    open_queue: OpenQueue, forward_once: ForwardOnce
 ) -> None:
     q = open_queue()
     q.put_many([b"1", bytes(5000), b"2"])
     for server in run_server("nats"):
         server.call(lambda js: js.add_stream(name="mpq", subjects=["mpq.>"], max_msg_size=4096))
-        assert "max_msg_size" in once(server.url, "--retry-timeout", "0s", code=9)
+        assert "max_msg_size" in forward_once(server.url, "--retry-timeout", "0s", code=9)
         assert [record.body for record in server.stored(q.uuid)] == [b"1", b"2"]
     assert len(q.dead) == 1
 
 
 def test_documented_postgres_query_gives_concurrent_readers_distinct_rows(
-    postgres: Postgres, open_queue: OpenQueue, once: Once
+    postgres: Postgres, open_queue: OpenQueue, forward_once: ForwardOnce
 ) -> None:
     page = (Path(__file__).resolve().parents[3] / "docs/howto/forward.md").read_text()
     query = page.partition("BEGIN;")[2].partition(";")[0]
     open_queue().put_many([b"%d" % number for number in range(20)])
     with postgres.client() as first, postgres.client() as second:
         first.execute("DELETE FROM mpq_message")
-        once(postgres.url, "--create")
+        forward_once(postgres.url, "--create")
         with first.transaction(), second.transaction():
             rows = [*first.execute(query), *second.execute(query)]
         assert [int(row[-1]) for row in rows] == list(range(20))
         first.execute("DELETE FROM mpq_message")
-    assert "0 resent, 0 lost" in once(postgres.url)
+    assert "0 resent, 0 lost" in forward_once(postgres.url)

@@ -486,18 +486,18 @@ def test_corrupt_item_raises_once_and_is_skipped(
     open_queue: OpenQueue, spool: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     q = open_queue()
-    q.put_many([b"whole one", b"damaged item", b"whole two"])
-    _flip_bit(spool, b"damaged item")
+    q.put_many([b"valid one", b"corrupt item", b"valid two"])
+    _flip_bit(spool, b"corrupt item")
     with q.consumer() as c:
         with c.reserve() as item:
-            assert item.body == b"whole one"
+            assert item.body == b"valid one"
         with pytest.raises(mpqueue.Corrupt) as corrupt:
             c.reserve()
         assert corrupt.value.lost_items == 1
         assert corrupt.value.lost_bytes > 0
         assert corrupt.value.segment > 0 or corrupt.value.offset > 0
         with c.reserve() as item:
-            assert item.body == b"whole two"
+            assert item.body == b"valid two"
         assert c.reserve(0) is None
     now = q.stats()
     assert (now.lost_items, now.loss_events, now.depth) == (1, 1, 0)
@@ -508,8 +508,8 @@ def test_corruption_during_reserve_many_is_raised_by_the_next_call(
     open_queue: OpenQueue, spool: Path
 ) -> None:
     q = open_queue()
-    q.put_many([b"whole one", b"damaged item", b"whole two"])
-    _flip_bit(spool, b"damaged item")
+    q.put_many([b"valid one", b"corrupt item", b"valid two"])
+    _flip_bit(spool, b"corrupt item")
     with q.consumer() as c:
         got: list[bytes] = []
         losses = 0
@@ -521,17 +521,17 @@ def test_corruption_during_reserve_many_is_raised_by_the_next_call(
                 continue
             got += _bodies(items)
             c.ack_many(items)
-    assert (got, losses) == ([b"whole one", b"whole two"], 1)
+    assert (got, losses) == ([b"valid one", b"valid two"], 1)
 
 
 def test_on_loss_is_called_instead_of_raising_corrupt(open_queue: OpenQueue, spool: Path) -> None:
     losses: list[mpqueue.Corrupt] = []
     q = open_queue()
-    q.put_many([b"damaged item", b"whole"])
-    _flip_bit(spool, b"damaged item")
+    q.put_many([b"corrupt item", b"valid"])
+    _flip_bit(spool, b"corrupt item")
     with q.consumer(on_loss=losses.append) as c:
         assert c.on_loss is not None
-        assert [item.body for item in c.drain(ack="on_read")] == [b"whole"]
+        assert [item.body for item in c.drain(ack="on_read")] == [b"valid"]
     assert [loss.lost_items for loss in losses] == [1]
 
 

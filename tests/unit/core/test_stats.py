@@ -542,11 +542,11 @@ def test_loss_is_logged_once(
     open_queue: OpenQueue, spool: Path, caplog: pytest.LogCaptureFixture, read: str
 ) -> None:
     q = open_queue(durability="none")
-    q.put_many([b"good", b"damaged", b"fine"])
-    (segment,) = (path for path in spool.iterdir() if b"damaged" in path.read_bytes())
+    q.put_many([b"good", b"corrupt", b"fine"])
+    (segment,) = (path for path in spool.iterdir() if b"corrupt" in path.read_bytes())
     with open(segment, "r+b") as file:
-        file.seek(segment.read_bytes().index(b"damaged"))
-        file.write(b"DAMAGED")
+        file.seek(segment.read_bytes().index(b"corrupt"))
+        file.write(b"CORRUPT")
     with q.consumer(on_loss=None if read == "reserve" else lambda _: None) as c:
         c.take()
         assert _pop_warnings(caplog) == []
@@ -617,7 +617,7 @@ def test_recovery_with_torn_items_is_logged_once(
     code = """
         import os, signal, sys, mpqueue
         q = mpqueue.Queue(sys.argv[1], segment_size=1 << 20, durability="none")
-        q.put(b"whole")
+        q.put(b"valid")
         q.flush()
         q.put(b"torn away")
         q.put(b"behind")
@@ -632,7 +632,7 @@ def test_recovery_with_torn_items_is_logged_once(
     monkeypatch.setenv("MPQ_BOOT_ID", "boot-1")
     q = open_queue()
     with q.consumer() as c:
-        assert [item.body for item in c.drain(ack="on_read")] == [b"whole", b"behind"]
+        assert [item.body for item in c.drain(ack="on_read")] == [b"valid", b"behind"]
     q.flush()
     stats = q.stats()
     assert (stats.recoveries, stats.torn_items, stats.recovered_at_most) == (1, 1, 1)

@@ -43,10 +43,10 @@ def warnings_of_loss(caplog: pytest.LogCaptureFixture) -> list[str]:
 def consumer_with_pending_loss(q: mpqueue.Queue) -> mpqueue.Consumer[bytes]:
     """Return a consumer whose next reserve would raise Corrupt for one lost item."""
     c = q.consumer()
-    q.put_many([b"whole one", b"damaged item", b"whole two"])
-    corrupt(q, b"damaged item")
+    q.put_many([b"valid one", b"corrupt item", b"valid two"])
+    corrupt(q, b"corrupt item")
     items = c.reserve_many(3)
-    assert [item.body for item in items] == [b"whole one"]
+    assert [item.body for item in items] == [b"valid one"]
     c.ack_many(items)
     return c
 
@@ -55,7 +55,7 @@ def consumer_with_pending_loss(q: mpqueue.Queue) -> mpqueue.Consumer[bytes]:
 
 
 def test_callback_is_not_freed_while_it_runs(q: mpqueue.Queue) -> None:
-    bodies = [b"damaged %02d" % n for n in range(20)]
+    bodies = [b"corrupt %02d" % n for n in range(20)]
     q.put_many(bodies)
     corrupt(q, *bodies)
     c = q.consumer()
@@ -83,15 +83,15 @@ def test_callback_is_not_freed_while_it_runs(q: mpqueue.Queue) -> None:
 
 
 def test_a_callback_may_close_the_consumer(q: mpqueue.Queue) -> None:
-    q.put_many([b"damaged item", b"whole"])
-    corrupt(q, b"damaged item")
+    q.put_many([b"corrupt item", b"valid"])
+    corrupt(q, b"corrupt item")
     c = q.consumer()
     c.on_loss = lambda _: c.close()
     with pytest.raises(mpqueue.Closed):
         c.reserve(0)
     with q.consumer() as c:
         item = c.take(0)
-        assert item is not None and item.body == b"whole"
+        assert item is not None and item.body == b"valid"
 
 
 # ---- pending losses
@@ -143,7 +143,7 @@ def test_pending_loss_is_raised_once(q: mpqueue.Queue) -> None:
         c.reserve(0)
     assert reported.value.lost_items == 1
     item = c.take(0)
-    assert item is not None and item.body == b"whole two"
+    assert item is not None and item.body == b"valid two"
     c.close()
 
 
@@ -151,11 +151,11 @@ def test_pending_loss_is_raised_once(q: mpqueue.Queue) -> None:
 
 
 def test_dead_letter_reports_an_item_corrupted_in_flight_once(q: mpqueue.Queue) -> None:
-    q.put(b"damaged item")
+    q.put(b"corrupt item")
     c = q.consumer()
     item = c.reserve(0)
     assert item is not None
-    corrupt(q, b"damaged item")
+    corrupt(q, b"corrupt item")
     with pytest.raises(mpqueue.Corrupt):
         item.dead_letter()
     assert c.reserve(0) is None
@@ -164,7 +164,7 @@ def test_dead_letter_reports_an_item_corrupted_in_flight_once(q: mpqueue.Queue) 
 
 def test_all_items_corrupted_before_dead_lettering_are_reported(q: mpqueue.Queue) -> None:
     """The next reserve tries to dead-letter all five items, so one report may cover several."""
-    bodies = [b"damaged %02d" % n for n in range(5)]
+    bodies = [b"corrupt %02d" % n for n in range(5)]
     q.put_many(bodies)
     reported: list[mpqueue.Corrupt] = []
     c = q.consumer(on_loss=reported.append)

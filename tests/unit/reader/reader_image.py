@@ -128,7 +128,7 @@ class Segment:
     def end(self) -> int:
         return layout.position(self.generation, self.offset)
 
-    def bytes(self, damaged_rolls: str = "") -> bytes:
+    def bytes(self, corrupt_rolls: str = "") -> bytes:
         static = with_checksum(
             pack(
                 layout.SEGMENT_HEADER,

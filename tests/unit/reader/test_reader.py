@@ -84,9 +84,9 @@ def test_inspection_closes_its_descriptors(image: Image) -> None:
     assert len(ours()) == 2
     del items
     assert not ours()
-    walk = inspect(image.path).scan()
-    assert len(list(walk)) == 3
-    del walk
+    scan = inspect(image.path).scan()
+    assert len(list(scan)) == 3
+    del scan
     assert not ours()
 
 

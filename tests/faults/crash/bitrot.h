@@ -1,6 +1,6 @@
-/* rot.h - The fixture that rot corrupts, and its expected contents. */
-#ifndef ROT_H
-#define ROT_H
+/* bitrot.h - The fixture that bitrot corrupts, and its expected contents. */
+#ifndef BITROT_H
+#define BITROT_H
 
 #include "shm/handle.h"
 
@@ -9,7 +9,7 @@
 #define ITEMS 64
 #define LAST_BATCH 4 /* items put after the last write of the cursor */
 
-enum side { QUEUE, LETTERS, SIDES }; /* the main queue and the dead-letter queue */
+enum side { QUEUE, DEAD_LETTERS, SIDES }; /* the main queue and the dead-letter queue */
 
 struct expected {
     uint64_t seq; /* sequence number, or 0 if the item was never put in this queue */
@@ -57,7 +57,7 @@ extern struct where now;
 /* Prints the violation and its replay command, then exits or jumps to the next case. */
 void failed(const char *what, uint64_t a, uint64_t b);
 
-/* rot_store.c */
+/* bitrot_fixture.c */
 bool body_matches(uint32_t item, const uint8_t *body, uint32_t length);
 uint64_t hash_of_ext(const struct mpq_item *item);
 struct mpq_queue *attach(struct store *store, enum side side, mpq_status *status,
@@ -71,10 +71,11 @@ mpq_status put_keyed(struct mpq_queue *queue, struct mpq_item_in *in, uint32_t c
 /* Builds the store from store->keyed and run_seed. */
 void build_store(struct store *store);
 
-/* rot_keys.c: Repeats every key. Only keys lost to the corruption may be accepted, once each. */
-void put_again(struct store *store, struct mpq_queue *queue, struct mpq_consumer *consumer);
+/* bitrot_dedup.c: Repeats every key. Only keys lost to the corruption may be accepted, once each.
+ */
+void repeat_keyed_puts(struct store *store, struct mpq_queue *queue, struct mpq_consumer *consumer);
 
-/* rot_check.c: Opens the corrupt store and checks it against `now`. */
+/* bitrot_check.c: Opens the corrupt store and checks it against `now`. */
 void check_store(struct store *store);
 
 #endif

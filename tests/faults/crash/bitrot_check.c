@@ -1,8 +1,8 @@
-/* rot_check.c - Open, drain, use and reopen a corrupt store, and check the results. */
+/* bitrot_check.c - Open, drain, use and reopen a corrupt store, and check the results. */
 #include <stdio.h>
 #include <string.h>
 
-#include "rot.h"
+#include "bitrot.h"
 
 static const struct mpq_call forever = {UINT64_MAX, NULL, NULL};
 
@@ -22,7 +22,8 @@ struct seen { /* observations for one queue */
 /* Returns whether max_attempts may have dead-lettered the item during this check. */
 static bool is_new(const struct store *store, enum side side, uint32_t id)
 {
-    return side == LETTERS && (now.how & MOVES) != 0 && store->sides[LETTERS].items[id].seq == 0 &&
+    return side == DEAD_LETTERS && (now.how & MOVES) != 0 &&
+           store->sides[DEAD_LETTERS].items[id].seq == 0 &&
            store->sides[QUEUE].items[id].seq != 0 &&
            (!store->sides[QUEUE].items[id].acked || now.redelivers[QUEUE]);
 }
@@ -225,7 +226,7 @@ static void exercise_queue(struct store *store, enum side side, struct seen *see
     if ((mpq_events_take(queue, &info) & MPQ_EVENT_LOSS) != 0)
         seen->reported += info.lost_items;
     if (side == QUEUE && store->keyed)
-        put_again(store, queue, consumer);
+        repeat_keyed_puts(store, queue, consumer);
     one_more(store, side, queue, consumer);
     leave(store, queue, consumer);
     check_reopen(store, side, &seen->stats);
@@ -242,7 +243,8 @@ static void check_counts(struct store *store, enum side side, const struct seen 
     const struct mpq_stats *stats = &seen[side].stats;
     uint64_t missing = 0, moved = 0;
     for (uint32_t id = 0; id < store->count; id++) {
-        const bool gone = side == QUEUE && seen[LETTERS].item[id] && is_new(store, LETTERS, id);
+        const bool gone =
+            side == QUEUE && seen[DEAD_LETTERS].item[id] && is_new(store, DEAD_LETTERS, id);
         const bool unacked = contents->items[id].seq != 0 && !contents->items[id].acked;
         missing += unacked && !seen[side].item[id] && !gone;
         moved += gone;

@@ -1,9 +1,9 @@
-/* rot_keys.c - Check deduplication after corruption. */
+/* bitrot_dedup.c - Check deduplication after corruption. */
 #include <stdio.h>
 
 #include "shm/control.h"
 
-#include "rot.h"
+#include "bitrot.h"
 
 static uint64_t put_key(struct mpq_queue *queue, uint32_t key)
 {
@@ -38,7 +38,7 @@ static void take(struct mpq_queue *queue, struct mpq_consumer *consumer, uint64_
 
 /* The deduplication table in the control file has no checksums and is rebuilt after a reboot.
  * Corruption there may lose keys or change a sequence number, but must never reject a new key. */
-void put_again(struct store *store, struct mpq_queue *queue, struct mpq_consumer *consumer)
+void repeat_keyed_puts(struct store *store, struct mpq_queue *queue, struct mpq_consumer *consumer)
 {
     const struct contents *contents = &store->sides[QUEUE];
     struct mpq_stats stats;

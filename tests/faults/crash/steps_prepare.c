@@ -1,4 +1,4 @@
-/* steps_before.c - Prepare the queue for each scenario before the child starts. */
+/* steps_prepare.c - Prepare the queue for each scenario before the child starts. */
 #include <stdio.h>
 #include <string.h>
 

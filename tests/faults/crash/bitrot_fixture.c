@@ -1,4 +1,4 @@
-/* rot_store.c - Build the fixture that rot corrupts. */
+/* bitrot_fixture.c - Build the fixture that bitrot corrupts. */
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -8,7 +8,7 @@
 #include "shm/control.h"
 #include "ack/reclaim.h"
 
-#include "rot.h"
+#include "bitrot.h"
 
 static void fill(uint32_t item, uint8_t *body, uint32_t length)
 {
@@ -51,7 +51,7 @@ struct mpq_queue *attach(struct store *store, enum side side, mpq_status *status
     args.options.key_window = store->keyed ? KEY_WINDOW : 0;
     *status = mpq_open(&args, &no_wait, &queue, error);
     if (*status == MPQ_OK)
-        mpq_semaphore_open(queue, "/gate");
+        mpq_semaphore_open(queue, "/semaphore");
     return *status == MPQ_OK ? queue : NULL;
 }
 
@@ -59,7 +59,7 @@ static void must(mpq_status status, const struct mpq_error *error)
 {
     if (status == MPQ_OK)
         return;
-    fprintf(stderr, "rot: cannot build the store: %s: %s\n", mpq_status_name(status),
+    fprintf(stderr, "bitrot: cannot build the store: %s: %s\n", mpq_status_name(status),
             error->message);
     exit(2);
 }
@@ -148,7 +148,7 @@ static void consume(struct store *store, struct mpq_consumer *consumer, const ch
         if (pattern[i] == 'a')
             must(mpq_ack(consumer, items[i].seq, items[i].token, &error), &error);
         else if (pattern[i] == 'd')
-            must(mpq_dead_letter(consumer, items[i].seq, items[i].token, "rot", 3, &error), &error);
+            must(mpq_dead_letter(consumer, items[i].seq, items[i].token, "bad", 3, &error), &error);
         else
             must(mpq_nack(consumer, items[i].seq, items[i].token, &error), &error);
         store->sides[QUEUE].items[id].acked = pattern[i] != 'n';
@@ -156,16 +156,16 @@ static void consume(struct store *store, struct mpq_consumer *consumer, const ch
 }
 
 /* Records the expected dead letters and acks every second one. Returns the open queue. */
-static struct mpq_queue *note_letters(struct store *store, struct mpq_consumer **consumer)
+static struct mpq_queue *note_dead_letters(struct store *store, struct mpq_consumer **consumer)
 {
-    struct contents *contents = &store->sides[LETTERS];
+    struct contents *contents = &store->sides[DEAD_LETTERS];
     struct mpq_error error;
     struct mpq_item item;
     mpq_status status;
-    struct mpq_queue *queue = attach(store, LETTERS, &status, &error);
+    struct mpq_queue *queue = attach(store, DEAD_LETTERS, &status, &error);
     must(status, &error);
     must(mpq_consumer_open(queue, &no_wait, consumer, &error), &error);
-    put_gap(store, LETTERS, queue);
+    put_gap(store, DEAD_LETTERS, queue);
     for (uint32_t i = 0, id; (status = mpq_reserve_try(*consumer, &item, &error)) == MPQ_OK; i++) {
         memcpy(&id, item.body, 4);
         contents->items[id] =
@@ -224,13 +224,13 @@ void build_store(struct store *store)
     consume(store, consumer, "nn");
     must(mpq_consumer_sync(consumer, &error), &error);
     mpq_reclaim(consumer);
-    struct mpq_queue *letters = note_letters(store, &reader);
+    struct mpq_queue *dead_letters = note_dead_letters(store, &reader);
     put(store, queue, LAST_BATCH, 24); /* No cursor slot knows that this batch was flushed. */
     /* Take the snapshot before closing, which would also update the older cursor slot. */
     memory_snapshot(world);
     for (uint32_t i = 0; i < MEMORY_FILES; i++)
         world->files[i].dirty = true; /* Writes through mappings are not tracked. */
-    close_queue(letters, reader);
+    close_queue(dead_letters, reader);
     close_queue(queue, consumer);
     memory_restore(world);
     for (int side = 0; side < SIDES; side++) {

@@ -1,7 +1,7 @@
-/* nth.c - Fail the Nth I/O call of each kind, for N = 1, 2, ... until no call fails.
+/* io_errors.c - Fail the Nth I/O call of each kind, for N = 1, 2, ... until no call fails.
  *
- * usage: nth [group | all | KIND] [on]
- *        nth POLICY KIND ERRNO N once|always SCRIPT
+ * usage: io_errors [group | all | KIND] [on]
+ *        io_errors POLICY KIND ERRNO N once|always SCRIPT
  *
  * `all` tests every durability policy instead of only `group`. KIND selects one kind of call, and
  * `on` continues after a violation. The second form replays one run.
@@ -30,7 +30,7 @@
 
 #include "log/flush.h"
 
-#include "nth.h"
+#include "io_errors.h"
 #include "workers.h"
 
 static struct run *current;
@@ -166,7 +166,7 @@ static const struct step life[] = {
     {NULL, NULL},
 };
 
-static const struct step letters[] = {
+static const struct step dead_letters[] = {
     {"create", open_a},           {"batch", put_batch},
     {"put large", put_large},     {"consumer", consume},
     {"reserve", reserve},         {"dead-letter", dead_letter},
@@ -177,7 +177,7 @@ static const struct step letters[] = {
     {"close", close_a},           {NULL, NULL},
 };
 
-static const struct step *const scripts[] = {life, letters};
+static const struct step *const scripts[] = {life, dead_letters};
 #define SCRIPTS (sizeof scripts / sizeof *scripts)
 
 /* ---- Failed opens */
@@ -273,16 +273,16 @@ static void must(mpq_status status, const struct mpq_error *error, const char *w
 static void check_poisoned(struct run *run)
 {
     struct mpq_error error;
-    struct mpq_queue *later = NULL;
+    struct mpq_queue *newcomer = NULL;
     struct mpq_item_in in = {.body = "poisoned", .length = 8};
     uint64_t seq, ticket;
-    must(attach(run, &later, &error), &error, "opening a poisoned queue that has a live member");
-    mpq_status status = mpq_put(later, &in, &no_timeout, &seq, &ticket, &error);
+    must(attach(run, &newcomer, &error), &error, "opening a poisoned queue that has a live member");
+    mpq_status status = mpq_put(newcomer, &in, &no_timeout, &seq, &ticket, &error);
     if (status != MPQ_POISONED)
         failed("a put did not report the poison", mpq_status_name(status), status, 0);
-    if (mpq_flush(later, &no_timeout, &error) != MPQ_POISONED)
+    if (mpq_flush(newcomer, &no_timeout, &error) != MPQ_POISONED)
         failed("a flush did not report the poison", "", 0, 0);
-    must(close_handle(&later, &error), &error, "close");
+    must(close_handle(&newcomer, &error), &error, "close");
     if (run->consumer == NULL)
         return;
     status = mpq_consumer_sync(run->consumer, &error);
@@ -386,7 +386,7 @@ static bool run_case(unsigned script, uint32_t policy, enum kind kind, int error
     run->policy = policy;
     run->n = n;
     current = run;
-    workers_replay("nth %u %s %d %llu %s %u", policy, faulty_names[kind], error,
+    workers_replay("io_errors %u %s %d %llu %s %u", policy, faulty_names[kind], error,
                    (unsigned long long)n, always ? "always" : "once", script);
     alarm(120);
     if (setjmp(next_one) != 0)
@@ -440,7 +440,8 @@ static int replay(char **argv)
         return 2;
     bool triggered = run_case(script, (uint32_t)atoi(argv[1]), (enum kind)kind, atoi(argv[3]),
                               strtoull(argv[4], NULL, 10), strcmp(argv[5], "always") == 0);
-    printf("nth: the fault was %s, 0 violations\n", triggered ? "triggered" : "not triggered");
+    printf("io_errors: the fault was %s, 0 violations\n",
+           triggered ? "triggered" : "not triggered");
     return 0;
 }
 
@@ -464,7 +465,8 @@ int main(int argc, char **argv)
     struct counters total;
     const int rc = workers_run(work, &total);
     workers_report_short_run(total.sum[0], 3000, "runs");
-    printf("nth: %llu runs, up to %llu calls of a kind, %s\n", (unsigned long long)total.sum[0],
-           (unsigned long long)total.most, rc == 0 ? "0 violations" : "FAILED");
+    printf("io_errors: %llu runs, up to %llu calls of a kind, %s\n",
+           (unsigned long long)total.sum[0], (unsigned long long)total.most,
+           rc == 0 ? "0 violations" : "FAILED");
     return rc;
 }

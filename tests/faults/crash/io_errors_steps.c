@@ -1,8 +1,9 @@
-/* nth_calls.c - Script steps for nth.c. Each step can be retried after an injected fault. */
+/* io_errors_steps.c - Script steps for io_errors.c. Each step can be retried after an injected
+ * fault. */
 #include <stdio.h>
 #include <string.h>
 
-#include "nth.h"
+#include "io_errors.h"
 
 static bool has_keys(const struct run *run)
 {
@@ -23,7 +24,7 @@ mpq_status attach(struct run *run, struct mpq_queue **queue, struct mpq_error *e
     args.options.key_window = has_keys(run) ? 16 : 0;
     mpq_status status = mpq_open(&args, &no_timeout, queue, error);
     if (status == MPQ_OK)
-        mpq_semaphore_open(*queue, "/gate");
+        mpq_semaphore_open(*queue, "/semaphore");
     return status;
 }
 
@@ -47,12 +48,13 @@ static mpq_status put_keyed(struct mpq_queue *queue, struct mpq_item_in *in, uin
         in[i].ext = exts[i];
         in[i].ext_length = sizeof exts[i];
     }
-    uint64_t seq = 0, again;
+    uint64_t seq = 0, duplicate_ticket;
     for (int round = 0;; round++) {
         mpq_status status = mpq_dedup_batch_init(queue, &keyed, in, count, error);
         if (status != MPQ_OK)
             return round == 0 ? status : *ticket != 0 ? MPQ_FLUSH : MPQ_OK;
-        status = mpq_put_dedup(queue, &keyed, &no_timeout, round == 0 ? ticket : &again, error);
+        status = mpq_put_dedup(queue, &keyed, &no_timeout, round == 0 ? ticket : &duplicate_ticket,
+                               error);
         const uint64_t returned_seq = keyed.keys[0].seq;
         mpq_dedup_batch_free(queue, &keyed);
         if (round != 0 && (status == MPQ_OK || status == MPQ_FLUSH) &&

@@ -1,4 +1,4 @@
-/* steps_later.c - Scenarios with delayed items. The survivor advances the clock to make them
+/* steps_delay.c - Scenarios with delayed items. The survivor advances the clock to make them
  * due. */
 #include <string.h>
 

@@ -1,4 +1,5 @@
-/* steps_dead.c - Dead-letter and redrive scenarios, and the survivor's check of dead letters. */
+/* steps_dead_letters.c - Dead-letter and redrive scenarios, and the survivor's check of dead
+ * letters. */
 #include <stdio.h>
 #include <string.h>
 
@@ -42,7 +43,7 @@ void drain_dead(struct run *run, uint8_t *seen)
             if (!body_matches(&item, id) || item.ext_length == 0)
                 failed("an altered dead letter: id %u", id);
             seen[id] = 1;
-            run->letters++;
+            run->dead_letters++;
             mpq_segment_release(item.segment);
             status = mpq_ack(consumer, item.seq, item.token, &error);
         }
@@ -93,14 +94,14 @@ void before_dead(struct run *run)
     dead_letter(run, 1);
 }
 
-void before_letters(struct run *run)
+void before_dead_letters(struct run *run)
 {
     before_few(run);
     dead_letter(run, 4);
 }
 
 /* Opens a consumer on the dead-letter queue and reserves all of its items. */
-void take_letters(void *argument)
+void take_dead_letters(void *argument)
 {
     struct run *run = argument;
     struct mpq_error error;

@@ -1,4 +1,4 @@
-/* power_letters.c - Check dead letters across power loss.
+/* power_dead_letters.c - Check dead letters across power loss.
  *
  * - Under every policy, a dead letter is durable when mpq_dead_letter() returns.
  * - The original is not redelivered once its ack is durable.
@@ -17,25 +17,25 @@
 
 static uint64_t roll(struct run *run)
 {
-    run->letters_random += 0x9E3779B97F4A7C15ULL;
-    return mpq_xxh64(&run->letters_random, sizeof run->letters_random, 0);
+    run->dead_letters_random += 0x9E3779B97F4A7C15ULL;
+    return mpq_xxh64(&run->dead_letters_random, sizeof run->dead_letters_random, 0);
 }
 
-void letters_begin(struct run *run)
+void dead_letters_begin(struct run *run)
 {
     const uint64_t pair = run->seed / 2;
-    run->has_letters = pair % SEED_PERIOD == CHOSEN;
-    run->letters_random = run->seed;
-    if (run->has_letters && pair / SEED_PERIOD % 2 == 0)
+    run->has_dead_letters = pair % SEED_PERIOD == CHOSEN;
+    run->dead_letters_random = run->seed;
+    if (run->has_dead_letters && pair / SEED_PERIOD % 2 == 0)
         run->options.max_attempts = ATTEMPTS;
 }
 
-bool letters_move(struct run *run, const struct mpq_item *item, uint32_t id)
+bool dead_letters_move(struct run *run, const struct mpq_item *item, uint32_t id)
 {
     struct oracle *oracle = &run->oracle;
     struct mpq_error error;
     oracle->deliveries[id]++;
-    if (!run->has_letters || roll(run) % 6 != 0)
+    if (!run->has_dead_letters || roll(run) % 6 != 0)
         return false;
     oracle->dead[id] = ATTEMPTED;
     if (mpq_dead_letter(run->consumer, item->seq, item->token, "power", 5, &error) != MPQ_OK)
@@ -45,7 +45,7 @@ bool letters_move(struct run *run, const struct mpq_item *item, uint32_t id)
 }
 
 /* Returns NULL if the dead-letter queue does not exist. */
-static struct mpq_queue *open_letters(const struct run *run, struct shadow *world, int state)
+static struct mpq_queue *open_dead_letters(const struct run *run, struct shadow *world, int state)
 {
     struct mpq_error error;
     struct mpq_queue *queue;
@@ -62,7 +62,7 @@ static struct mpq_queue *open_letters(const struct run *run, struct shadow *worl
     return queue;
 }
 
-static void close_letters(const struct run *run, int state, struct mpq_queue *queue)
+static void close_dead_letters(const struct run *run, int state, struct mpq_queue *queue)
 {
     struct mpq_error error;
     if (mpq_close(queue, &no_timeout, &error) != MPQ_OK)
@@ -84,14 +84,14 @@ static mpq_status redrive(struct run *run, struct mpq_consumer *consumer,
     return status == MPQ_FULL ? MPQ_OK : status;
 }
 
-void letters_drop(struct run *run)
+void dead_letters_drop(struct run *run)
 {
     struct mpq_error error = {.message = "no item was delivered"};
     struct mpq_consumer *consumer;
     struct mpq_item item;
-    if (!run->has_letters || roll(run) % 4 != 0)
+    if (!run->has_dead_letters || roll(run) % 4 != 0)
         return;
-    struct mpq_queue *queue = open_letters(run, run->world, -1);
+    struct mpq_queue *queue = open_dead_letters(run, run->world, -1);
     if (queue == NULL)
         return;
     if (mpq_consumer_open(queue, &no_timeout, &consumer, &error) != MPQ_OK)
@@ -112,7 +112,7 @@ void letters_drop(struct run *run)
     if (mpq_consumer_close(consumer, &error) != MPQ_OK)
         fail(run, -1, error.message, 0, 0);
     mpq_consumer_free(consumer);
-    close_letters(run, -1, queue);
+    close_dead_letters(run, -1, queue);
 }
 
 /* ---- After the crash */
@@ -135,7 +135,7 @@ static bool move_one(const struct run *run, int state, struct mpq_queue *queue,
 }
 
 static void check_dead_letter(const struct run *run, int state, const struct mpq_item *item,
-                              uint8_t *letters)
+                              uint8_t *dead_letters)
 {
     const struct oracle *oracle = &run->oracle;
     const uint32_t id = id_of(item);
@@ -150,12 +150,12 @@ static void check_dead_letter(const struct run *run, int state, const struct mpq
         run->options.max_attempts != 0 && oracle->deliveries[id] + 1 >= run->options.max_attempts;
     if (oracle->ack[id] == DURABLE || (oracle->dead[id] == NOTHING && !exhausted))
         fail(run, state, "an item was dead-lettered without cause", id, item->seq);
-    if (++letters[id] > 2 + oracle->moves[id])
+    if (++dead_letters[id] > 2 + oracle->moves[id])
         fail(run, state, "an item has too many dead letters", id, item->seq);
 }
 
-static void read_letters(const struct run *run, int state, struct mpq_queue *queue, bool moved,
-                         uint8_t *letters)
+static void read_dead_letters(const struct run *run, int state, struct mpq_queue *queue, bool moved,
+                              uint8_t *dead_letters)
 {
     struct mpq_error error = {.message = "no item was delivered"};
     struct mpq_consumer *consumer;
@@ -175,7 +175,7 @@ static void read_letters(const struct run *run, int state, struct mpq_queue *que
         if (item.length == 4 && memcmp(item.body, "move", 4) == 0)
             others++;
         else
-            check_dead_letter(run, state, &item, letters);
+            check_dead_letter(run, state, &item, dead_letters);
         mpq_segment_release(item.segment);
         if (mpq_ack(consumer, item.seq, item.token, &error) != MPQ_OK)
             fail(run, state, error.message, 0, 0);
@@ -199,27 +199,28 @@ static uint64_t check_counters(const struct run *run, int state, struct mpq_queu
     return stats.recoveries;
 }
 
-void letters_drain(const struct run *run, struct shadow *after, int state, struct mpq_queue *queue,
-                   struct mpq_consumer *consumer, uint8_t *letters)
+void dead_letters_drain(const struct run *run, struct shadow *after, int state,
+                        struct mpq_queue *queue, struct mpq_consumer *consumer,
+                        uint8_t *dead_letters)
 {
-    memset(letters, 0, ITEMS_MAX);
-    if (!run->has_letters)
+    memset(dead_letters, 0, ITEMS_MAX);
+    if (!run->has_dead_letters)
         return;
     const bool moved = move_one(run, state, queue, consumer);
-    struct mpq_queue *dead = open_letters(run, after, state);
+    struct mpq_queue *dead = open_dead_letters(run, after, state);
     if (dead != NULL) {
-        read_letters(run, state, dead, moved, letters);
+        read_dead_letters(run, state, dead, moved, dead_letters);
         const uint64_t recoveries = check_counters(run, state, dead);
-        close_letters(run, state, dead);
-        dead = open_letters(run, after, state);
+        close_dead_letters(run, state, dead);
+        dead = open_dead_letters(run, after, state);
         if (dead == NULL || check_counters(run, state, dead) != recoveries)
             fail(run, state, "the second open of the dead-letter queue found a different state", 0,
                  0);
-        close_letters(run, state, dead);
+        close_dead_letters(run, state, dead);
     } else if (moved) {
         fail(run, state, "the dead-letter queue is missing", 0, 0);
     }
     for (uint32_t id = 0; id < run->oracle.items; id++)
-        if (run->oracle.dead[id] >= DURABLE && !run->oracle.dropped[id] && letters[id] == 0)
+        if (run->oracle.dead[id] >= DURABLE && !run->oracle.dropped[id] && dead_letters[id] == 0)
             fail(run, state, "a dead letter was lost", id, run->oracle.seq[id]);
 }

@@ -1,13 +1,13 @@
-/* nth_letters.c - Script steps that dead-letter and redrive items.
+/* io_errors_dead_letters.c - Script steps that dead-letter and redrive items.
  *
  * After any failure, the item must be in the queue or in the dead-letter queue. A final redrive and
  * drain must therefore deliver every item.
  */
 #include <string.h>
 
-#include "nth.h"
+#include "io_errors.h"
 
-#define LETTERS 16
+#define DEAD_LETTERS 16
 
 mpq_status dead_letter(struct run *run, struct mpq_error *error)
 {
@@ -17,7 +17,7 @@ mpq_status dead_letter(struct run *run, struct mpq_error *error)
     const struct mpq_item *item = &run->out[0];
     memcpy(&id, item->body, 4);
     const mpq_status status =
-        mpq_dead_letter(run->consumer, item->seq, item->token, "nth", 3, error);
+        mpq_dead_letter(run->consumer, item->seq, item->token, "bad", 3, error);
     run->moved[id] = true;
     if (status == MPQ_OK)
         forget_item(run, 0);
@@ -26,15 +26,16 @@ mpq_status dead_letter(struct run *run, struct mpq_error *error)
 
 static mpq_status send_all(struct run *run, struct mpq_consumer *consumer, struct mpq_error *error)
 {
-    struct mpq_item letters[LETTERS];
-    uint64_t seqs[LETTERS], tokens[LETTERS];
+    struct mpq_item dead_letters[DEAD_LETTERS];
+    uint64_t seqs[DEAD_LETTERS], tokens[DEAD_LETTERS];
     uint32_t count = 0, moved = 0;
-    mpq_status status = mpq_reserve_many_try(consumer, letters, LETTERS, 0, &count, error);
+    mpq_status status =
+        mpq_reserve_many_try(consumer, dead_letters, DEAD_LETTERS, 0, &count, error);
     for (uint32_t i = 0; i < count; i++) {
-        check_item(run, &letters[i]);
-        seqs[i] = letters[i].seq;
-        tokens[i] = letters[i].token;
-        mpq_segment_release(letters[i].segment);
+        check_item(run, &dead_letters[i]);
+        seqs[i] = dead_letters[i].seq;
+        tokens[i] = dead_letters[i].token;
+        mpq_segment_release(dead_letters[i].segment);
     }
     for (uint32_t at = 0; at < count && status == MPQ_OK; at += moved)
         status = mpq_redrive(consumer, seqs + at, tokens + at, count - at, run->a, &no_timeout,

@@ -1,6 +1,6 @@
-/* nth.h - The state of one nth run, and the steps that its scripts consist of. */
-#ifndef NTH_H
-#define NTH_H
+/* io_errors.h - The state of one io_errors run, and the steps that its scripts consist of. */
+#ifndef IO_ERRORS_H
+#define IO_ERRORS_H
 
 #include "shm/handle.h"
 
@@ -28,12 +28,12 @@ struct run {
 
 static const struct mpq_call no_timeout = {UINT64_MAX, NULL, NULL};
 
-/* nth.c */
+/* io_errors.c */
 void failed(const char *what, const char *detail, uint64_t a, uint64_t b);
 bool is_poisoned(const struct mpq_queue *queue);
 bool write_back(enum kind kind);
 
-/* nth_calls.c */
+/* io_errors_steps.c */
 typedef mpq_status step_call(struct run *run, struct mpq_error *error);
 mpq_status attach(struct run *run, struct mpq_queue **queue, struct mpq_error *error);
 mpq_status put(struct run *run, struct mpq_queue *queue, uint32_t count, bool large,
@@ -68,7 +68,7 @@ mpq_status reboot(struct run *run, struct mpq_error *error);
 mpq_status repair(struct run *run, struct mpq_error *error);
 mpq_status repair_dry(struct run *run, struct mpq_error *error);
 
-/* nth_letters.c */
+/* io_errors_dead_letters.c */
 step_call dead_letter, redrive_all;
 
 #endif

@@ -1,4 +1,4 @@
-/* power_moves.c - Check requeued and delayed items across power loss.
+/* power_requeue.c - Check requeued and delayed items across power loss.
  *
  * Both operations copy the item to the tail. A crash may leave one duplicate per copy, but a
  * durable item stays durable under every policy.

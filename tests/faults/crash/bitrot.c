@@ -1,15 +1,15 @@
-/* rot.c - Corrupt a small closed queue and its dead-letter queue, then check recovery.
+/* bitrot.c - Corrupt a small closed queue and its dead-letter queue, then check recovery.
  *
- * usage: rot SEED STRIDE|every [all | PART]
- *        rot replay SEED HOW FILE OFFSET BIT
- *        rot replay SEED HOW files NUMBER
+ * usage: bitrot SEED STRIDE|every [all | PART]
+ *        bitrot replay SEED HOW FILE OFFSET BIT
+ *        bitrot replay SEED HOW files NUMBER
  *
  * A larger STRIDE samples fewer cases. Below 1000, every bit of the main queue's headers and small
  * frames is still flipped. `every` also covers all padding and free space. `all` continues after a
  * violation. PART is a file name, or "files" for the file faults. HOW is the sum of 1 (new boot
  * id), 2 (repair first), 4 (max_attempts=2) and 8 (deduplication keys).
  *
- * The "store" is the fixture built by rot_store.c. It has several segments, batches, gaps, an
+ * The "store" is the fixture built by bitrot_fixture.c. It has several segments, batches, gaps, an
  * oversized item, out-of-order acks, redeliveries and dead letters. After a bit flip it is opened,
  * drained, used for one more item and reopened. This happens both under the same boot id, which
  * trusts the control file, and under a new one, which rebuilds it.
@@ -37,7 +37,7 @@
 #include "shm/control.h"
 #include "log/segment.h"
 
-#include "rot.h"
+#include "bitrot.h"
 #include "workers.h"
 
 uint64_t run_seed;
@@ -51,10 +51,10 @@ static jmp_buf next_one;
 static void describe(const struct where *where)
 {
     if (where->file_fault >= 0)
-        workers_replay("rot replay %llu %u files %d", (unsigned long long)run_seed, where->how,
+        workers_replay("bitrot replay %llu %u files %d", (unsigned long long)run_seed, where->how,
                        where->file_fault);
     else
-        workers_replay("rot replay %llu %u %s %llu %u", (unsigned long long)run_seed, where->how,
+        workers_replay("bitrot replay %llu %u %s %llu %u", (unsigned long long)run_seed, where->how,
                        where->file, (unsigned long long)where->offset, where->bit);
 }
 
@@ -108,12 +108,12 @@ static const char *const file_names[] = {"meta",
                                          "dead/segment-000000000001",
                                          "keys"};
 #define NAMES ((int)(sizeof file_names / sizeof *file_names))
-#define LETTERS_FILES 8 /* index of the first file in dead/ */
+#define DEAD_LETTER_FILES 8 /* index of the first file in dead/ */
 #define KEYS (NAMES - 1) /* exists only in the store with deduplication */
 
 static enum side side_of(const char *file)
 {
-    return strncmp(file, "dead/", 5) == 0 ? LETTERS : QUEUE;
+    return strncmp(file, "dead/", 5) == 0 ? DEAD_LETTERS : QUEUE;
 }
 
 /* Returns whether the file name starts with `begin`, ignoring a leading "dead/". */
@@ -132,7 +132,7 @@ struct region {
 
 /* The stride for important regions, which is 1 except in very short runs. */
 #define DENSE(stride) (1 + (stride) / 1000)
-#define LETTERS_STRIDE 7 /* Dead letters use the same code, so fewer samples suffice. */
+#define DEAD_LETTER_STRIDE 7 /* Dead letters use the same code, so fewer samples suffice. */
 
 static uint32_t add(struct region *regions, uint32_t count, const char *file, uint64_t from,
                     uint64_t to, unsigned stride)
@@ -181,8 +181,9 @@ static uint32_t side_regions(struct store *store, enum side side, struct region 
                              uint32_t n, unsigned stride)
 {
     struct memory *world = &store->world;
-    const unsigned dense = DENSE(stride) * (side == LETTERS && stride > 1 ? LETTERS_STRIDE : 1);
-    const char *const *names = &file_names[side == QUEUE ? 0 : LETTERS_FILES];
+    const unsigned dense =
+        DENSE(stride) * (side == DEAD_LETTERS && stride > 1 ? DEAD_LETTER_STRIDE : 1);
+    const char *const *names = &file_names[side == QUEUE ? 0 : DEAD_LETTER_FILES];
     const struct memory_file *control = memory_find(world, names[CONTROL]);
     const struct mpq_control *head = (const void *)control->base;
     const uint64_t cursor_bytes = MPQ_CURSOR_SLOT_BYTES(head->ack_window);
@@ -217,7 +218,7 @@ static uint32_t key_regions(struct store *store, struct region *regions, unsigne
     const struct memory_file *keys = memory_find(&store->world, "keys");
     const struct memory_file *control = memory_find(&store->world, "control");
     const struct mpq_options options = {.key_window = KEY_WINDOW};
-    const unsigned dense = DENSE(stride) * (stride > 1 ? LETTERS_STRIDE : 1);
+    const unsigned dense = DENSE(stride) * (stride > 1 ? DEAD_LETTER_STRIDE : 1);
     const uint64_t end = used_end(keys),
                    ring = control->base_bytes - mpq_dedup_table_bytes(&options);
     const uint64_t buckets = ring + sizeof(struct mpq_dedup_ring);
@@ -267,7 +268,7 @@ static uint64_t flips(struct store *store, unsigned stride, unsigned worker)
         count = key_regions(store, regions, stride);
     } else {
         count = side_regions(store, QUEUE, regions, 0, stride);
-        count = side_regions(store, LETTERS, regions, count, stride);
+        count = side_regions(store, DEAD_LETTERS, regions, count, stride);
     }
     uint64_t done = 0, index = 0;
     for (uint32_t r = 0; r < count; r++) {
@@ -443,7 +444,7 @@ static uint64_t file_faults(struct store *store, unsigned stride, unsigned worke
         for (unsigned how = 0; how < HOWS && file_fault(store, i, first | how); how++) {
             done += how == 0;
             /* Also add new dead letters to the corrupt dead-letter queue. */
-            if (how <= OTHER_BOOT && now.hit[LETTERS] && !now.hit[QUEUE] && !now.refused)
+            if (how <= OTHER_BOOT && now.hit[DEAD_LETTERS] && !now.hit[QUEUE] && !now.refused)
                 (void)file_fault(store, i, how | MOVES);
         }
     }
@@ -484,7 +485,8 @@ static int work(unsigned worker, struct counters *counters)
 int main(int argc, char **argv)
 {
     if (argc < 3) {
-        fprintf(stderr, "usage: rot SEED STRIDE|every | rot replay SEED HOW FILE OFFSET BIT\n");
+        fprintf(stderr,
+                "usage: bitrot SEED STRIDE|every | bitrot replay SEED HOW FILE OFFSET BIT\n");
         return 2;
     }
     signal(SIGALRM, on_alarm);
@@ -501,7 +503,7 @@ int main(int argc, char **argv)
         return 2;
     const int rc = workers_run(work, &total);
     workers_report_short_run(total.sum[0], 160000, "bits flipped");
-    printf("rot: seed %llu, %llu bits flipped, %llu file faults, %s\n",
+    printf("bitrot: seed %llu, %llu bits flipped, %llu file faults, %s\n",
            (unsigned long long)run_seed, (unsigned long long)total.sum[0],
            (unsigned long long)total.sum[1], rc == 0 ? "0 violations" : "FAILED");
     return rc;
