@@ -20,7 +20,7 @@ import pytest
 import mpqueue
 from brokers import Broker, Proxy
 from conftest import OpenQueue, roll_back
-from forward_rig import Forward, ForwardOnce, bodies, broker, forward, wait_for_exit
+from forward_rig import Forward, ForwardOnce, bodies, broker, forward, forward_once, wait_for_exit
 from mpqueue.forward import Forwarder, Record, SinkUnavailable, Source, forwarder, open_sink
 
 __all__ = ["broker", "forward", "forward_once"]  # fixtures

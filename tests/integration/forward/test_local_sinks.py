@@ -19,7 +19,7 @@ import pytest
 
 import mpqueue
 from conftest import OpenQueue
-from forward_rig import Forward, ForwardOnce, forward
+from forward_rig import Forward, ForwardOnce, forward, forward_once
 from mpqueue.cli import main
 
 __all__ = ["forward", "forward_once"]  # fixtures

@@ -15,7 +15,7 @@ import pytest
 import mpqueue
 from brokers import Nats, Proxy
 from conftest import OpenQueue, roll_back
-from forward_rig import ForwardOnce, bodies, run_server
+from forward_rig import ForwardOnce, bodies, forward_once, run_server
 from mpqueue.forward import Forwarder, SinkUnavailable, Source, open_sink
 
 __all__ = ["forward_once"]  # a fixture

@@ -16,7 +16,7 @@ import pytest
 import mpqueue
 from brokers import Postgres, Redis
 from conftest import OpenQueue
-from forward_rig import ForwardOnce, run_server
+from forward_rig import ForwardOnce, forward_once, run_server
 from mpqueue.cli import main
 from mpqueue.forward import Record, SinkUnavailable, Source, open_sink
 
