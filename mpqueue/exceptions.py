@@ -135,7 +135,10 @@ class ConsumerGone(StaleItem, Closed):
 
 
 class UnsettledItem(MpqueueError, RuntimeError):
-    """A loop cannot continue because it left an item unsettled. The item is still queued."""
+    """A loop left an item unsettled, or a generator would yield inside `with item:`.
+
+    The item is still queued.
+    """
 
 
 class OutOfRange(MpqueueError, ValueError):

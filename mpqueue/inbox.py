@@ -25,6 +25,7 @@ from mpqueue._core.consumer import Consumer, Item
 from mpqueue._sinks import database
 from mpqueue._sinks.database import Connection, TransactionError, WeakDurability
 from mpqueue._util import log
+from mpqueue._util.yield_check import refuse_yield
 from mpqueue.exceptions import Closed, Poisoned, StaleItem
 from mpqueue.pipeline import identity
 
@@ -137,6 +138,7 @@ class Inbox:
         Raises:
             TransactionError: See `once()`.
         """
+        refuse_yield(1)
         held = list(items)
         for item in held:
             if not item.settled and not self._consumer._owns(item):

@@ -12,7 +12,8 @@ from typing_extensions import TypeVar
 
 from mpqueue import stores
 from mpqueue._model import extension, layout
-from mpqueue.exceptions import Closed, StaleItem
+from mpqueue._util.yield_check import refuse_yield
+from mpqueue.exceptions import Closed, StaleItem, UnsettledItem
 from mpqueue.stores.entry import Entry
 
 T = TypeVar("T", default=bytes)
@@ -180,6 +181,11 @@ class StoreItem(Generic[T]):
     def __enter__(self) -> Self:
         with self._consumer._lock:
             self._consumer._require(self)
+        try:
+            refuse_yield()
+        except UnsettledItem:
+            self._unreserve()
+            raise
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: object, _: object) -> None:

@@ -336,8 +336,13 @@ static PyObject *item_skip(PyObject *object, PyObject *Py_UNUSED(ignored))
 static PyObject *item_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
     struct item_object *self = (struct item_object *)object;
-    if (LIKELY(item_in_flight(self)))
-        return Py_NewRef(object);
+    if (LIKELY(item_in_flight(self))) {
+        if (LIKELY(yield_refuse(self->role->state) == 0))
+            return Py_NewRef(object);
+        (void)!unreserve(self, 0, NULL);
+        self->settled = 1;
+        return NULL;
+    }
     struct mpq_error error = {.pid = -1};
     (void)snprintf(error.message, sizeof error.message,
                    "%s: cannot enter item %llu because it is %s; use `with item:` once, on an item "
@@ -714,6 +719,8 @@ static PyType_Slot item_slots[] = {
      "Entering the block of a settled item raises :exc:`StaleItem`. If the consumer is\n"
      "closed inside the block, an unsettled item returns to the queue and the block raises\n"
      ":exc:`Closed`.\n\n"
+     "A generator must not yield inside the block, because resuming it would ack the item.\n"
+     "Entering such a block returns the item to the queue and raises :exc:`UnsettledItem`.\n\n"
      "An item that is garbage-collected while unsettled is nacked. This causes a\n"
      "`RuntimeWarning`, or :exc:`UnsettledItem` in the loop that delivered it.\n\n"
      "Example::\n\n"

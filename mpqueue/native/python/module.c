@@ -144,6 +144,7 @@ static int module_clear(PyObject *module)
 {
     struct state *state = PyModule_GetState(module);
     Py_CLEAR(state->make_error);
+    Py_CLEAR(state->plain_code);
     Py_CLEAR(state->queue_type);
     Py_CLEAR(state->consumer_type);
     Py_CLEAR(state->item_type);

@@ -70,6 +70,7 @@ struct state {
     PyObject *raise, *drop; /* interned values of on_full */
     PyObject *free_list[FREE_LIST_MAX]; /* deallocated Items, kept for reuse */
     unsigned free_count;
+    PyObject *plain_code; /* the last caller of __enter__ that was not a generator */
 };
 
 /* The core's queue, shared by the Queue object and the roles opened on it. */
@@ -213,6 +214,11 @@ int timeout_parse(PyObject *object, uint64_t *timeout_ns);
 int number_parse(PyObject *object, const char *name, uint64_t *number);
 int flag_parse(PyObject *object, bool *flag);
 uint64_t deadline_after(uint64_t timeout_ns);
+
+/* ---- yield_check.c */
+
+/* Raises UnsettledItem if the `with` block that the caller is entering contains a yield. */
+int yield_refuse(struct state *state);
 
 /* ---- error.c */
 

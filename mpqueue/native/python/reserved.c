@@ -367,7 +367,10 @@ static PyObject *reserved_nack(PyObject *object, PyObject *args, PyObject *kwarg
 
 static PyObject *reserved_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
-    return refuse_settled((struct reserved_object *)object, "enter") ? NULL : Py_NewRef(object);
+    struct reserved_object *self = (struct reserved_object *)object;
+    if (refuse_settled(self, "enter") || yield_refuse(self->role->state) < 0)
+        return NULL;
+    return Py_NewRef(object);
 }
 
 static PyObject *reserved_exit(PyObject *object, PyObject *args)

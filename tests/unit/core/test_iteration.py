@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import itertools
 import random
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, asynccontextmanager, contextmanager
 from multiprocessing.pool import ThreadPool
 from typing import Any
 
@@ -98,15 +98,10 @@ def test_an_item_kept_in_another_variable_is_not_dropped(filled: Filled) -> None
     assert len(q) == 0
 
 
-def test_backoff_applies_to_dropped_items_and_closed_generators(filled: Filled) -> None:
+def test_backoff_applies_to_dropped_items_and_cancelled_blocks(filled: Filled) -> None:
     q, c = filled(3, backoff=(3600,), lease_timeout=60)
-
-    def values() -> Iterator[bytes]:
-        for item in c:
-            with item:
-                yield item.value
-
-    assert next(values()) == b"0"
+    with pytest.raises(asyncio.CancelledError), c.reserve():
+        raise asyncio.CancelledError
     with pytest.warns(RuntimeWarning, match="without ack or nack"):
         assert next(iter(c)).body == b"1"
     with pytest.warns(RuntimeWarning, match="without ack or nack"):
@@ -208,3 +203,104 @@ def test_the_get_command_skips_only_the_undecodable_item(open_queue: OpenQueue) 
         earlier.release()
         _ItemWriter(c, "lines", "skip", single=False).write([undecodable])
         assert [item.value for item in c.drain(ack="on_read")] == [1]
+
+
+@contextmanager
+def job(item: Any) -> Iterator[None]:
+    with item:
+        yield
+
+
+@asynccontextmanager
+async def async_job(item: Any) -> AsyncIterator[None]:
+    with job(item):
+        await asyncio.sleep(0)
+        yield
+
+
+def yields_inside(c: Any) -> Iterator[bytes]:
+    for item in c.drain():
+        with item:
+            yield item.value
+
+
+def yields_in_a_nested_handler(c: Any) -> Iterator[bytes]:
+    for item in c.drain():
+        with item, ExitStack():
+            try:
+                raise KeyError
+            except KeyError:
+                yield from [item.value]
+
+
+def yields_inside_a_wrapper(c: Any) -> Iterator[bytes]:
+    for item in c.drain():
+        with job(item):
+            yield item.value
+
+
+async def yields_inside_an_async_wrapper(c: Any) -> AsyncIterator[bytes]:
+    for item in c.drain():
+        async with async_job(item):
+            yield item.value
+
+
+def yields_afterward(c: Any) -> Iterator[bytes]:
+    with ExitStack():
+        for item in c.drain():
+            with job(item):
+                value = item.value
+            yield value
+
+
+async def awaits_inside(c: Any) -> AsyncIterator[bytes]:
+    for item in c.drain():
+        async with async_job(item):
+            await asyncio.sleep(0)
+        yield item.value
+
+
+def read_ahead(values: Any) -> list[bytes]:
+    async def collect() -> list[bytes]:
+        return [value async for value in values]
+
+    return asyncio.run(collect()) if isinstance(values, AsyncIterator) else list(values)
+
+
+@pytest.mark.parametrize(
+    "generator",
+    [
+        yields_inside,
+        yields_in_a_nested_handler,
+        yields_inside_a_wrapper,
+        yields_inside_an_async_wrapper,
+    ],
+)
+def test_a_generator_cannot_yield_inside_the_block(filled: Filled, generator: Any) -> None:
+    q, c = filled(3)
+    with pytest.raises(mpqueue.UnsettledItem, match=generator.__name__):
+        read_ahead(generator(c))
+    with c.reserve(0) as item:
+        assert (item.value, item.attempts, len(q)) == (b"0", 1, 3)
+
+
+@pytest.mark.parametrize("generator", [yields_afterward, awaits_inside])
+def test_a_generator_can_yield_outside_the_block(filled: Filled, generator: Any) -> None:
+    q, c = filled(3)
+    assert (read_ahead(generator(c)), len(q)) == ([b"0", b"1", b"2"], 0)
+
+
+def test_a_generator_cannot_yield_inside_the_block_of_a_batch(open_queue: OpenQueue) -> None:
+    q = open_queue()
+    q.put(b"0")
+    with q.consumer() as c:
+        batch = c.reserve_buffer(10)
+
+        def bodies() -> Iterator[bytes]:
+            with batch:
+                yield from batch
+
+        with pytest.raises(mpqueue.UnsettledItem):
+            list(bodies())
+        assert len(q) == 1
+        batch.ack()

@@ -1,0 +1,68 @@
+"""Refuse a `with` block that would ack an item because a generator was resumed.
+
+A generator that yields inside `with item:` leaves the block when its caller asks for the next
+value. That request does not prove that the previous value was processed: `list()`, `batched()` and
+worker pools all read ahead. Generators that implement a context manager are safe, because they are
+resumed only when the caller's own block ends. PEP 789 describes the same problem for cancel scopes.
+"""
+
+from __future__ import annotations
+
+import dis
+import sys
+from functools import lru_cache
+from types import CodeType, FrameType
+
+from mpqueue.exceptions import UnsettledItem
+
+_GENERATOR = 0x20 | 0x200  # inspect.CO_GENERATOR and inspect.CO_ASYNC_GENERATOR
+_ENTER = ("__enter__", "__aenter__")
+# The instructions between the call to __aenter__ and the body of an `async with` block.
+_AWAIT = ("SEND", "YIELD_VALUE", "RESUME", "JUMP_BACKWARD_NO_INTERRUPT", "END_SEND")
+
+
+def refuse_yield(depth: int = 0) -> None:
+    """Raise UnsettledItem if the `with` block that is being entered contains a yield.
+
+    Args:
+        depth: The number of frames to skip, starting with the caller's.
+    """
+    frame: FrameType | None = sys._getframe(1 + depth)
+    while frame is not None:
+        code, caller = frame.f_code, frame.f_back
+        if code.co_name not in _ENTER:
+            if not code.co_flags & _GENERATOR or not _block_yields(code, frame.f_lasti):
+                return
+            if caller is None or caller.f_code.co_name not in _ENTER:
+                raise UnsettledItem(
+                    f"{code.co_qualname}() yields inside the `with` block at {code.co_filename}:"
+                    f"{frame.f_lineno}, which would ack as soon as the next value is requested, "
+                    "even if the previous one has not been processed. Nothing was acked. Yield "
+                    "the item itself, and use `with item:` in the code that processes it"
+                )
+        frame = caller
+
+
+@lru_cache(maxsize=128)
+def _block_yields(code: CodeType, offset: int) -> bool:
+    """Return whether the block that the instruction at `offset` enters contains a yield.
+
+    An instruction is inside the block if an exception there would reach the block's handler.
+    """
+    bytecode = dis.Bytecode(code)
+    entries = bytecode.exception_entries  # type: ignore[attr-defined]
+
+    def handlers(at: int) -> list[int]:
+        for entry in entries:
+            if entry.start <= at < entry.end:
+                return [entry.target, *handlers(entry.target)]
+        return []
+
+    body = next(each for each in bytecode if each.offset > offset and each.opname not in _AWAIT)
+    block = set(handlers(body.offset)[:1])
+    # The low bits of RESUME's argument are 1 after `yield`, 2 after `yield from` and 3 after
+    # `await`. See the documentation of the dis module.
+    yields = (
+        each for each in bytecode if each.opname == "RESUME" and (each.arg or 0) & 3 in (1, 2)
+    )
+    return any(block.intersection(handlers(each.offset)) for each in yields)
