@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import io
 from functools import lru_cache
-from hashlib import blake2b
 from math import prod
 from typing import TYPE_CHECKING, Any
 
@@ -120,6 +119,8 @@ def _label(dtype: np.dtype[Any]) -> str:
     """Return the dtype string for the codec name, or a hash for a structured or long dtype."""
     if dtype.fields is None and dtype.subdtype is None and len(dtype.str) <= 25:
         return dtype.str
+    from hashlib import blake2b  # It loads OpenSSL, which most programs do not need.
+
     return blake2b(repr(dtype.descr).encode(), digest_size=8).hexdigest()
 
 

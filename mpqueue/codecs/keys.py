@@ -18,7 +18,6 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Mapping
-from hmac import compare_digest
 from typing import NoReturn
 
 from mpqueue._native import Queue
@@ -123,6 +122,8 @@ class KeyRing(_Unpicklable):
 
     def verify(self, record: KeyRecord, path: str) -> bool:
         """Raise KeyMismatch if the keys violate K3. Return whether the current key is recorded."""
+        from hmac import compare_digest  # It loads OpenSSL, which most programs do not need.
+
         uuid, _, recorded, _ = record
         for id, check in recorded:
             if id in self._keys and not compare_digest(self.check(id, uuid), check):

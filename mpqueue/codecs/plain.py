@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import pickle
 import re
 from typing import Any, NoReturn
 
@@ -89,10 +88,15 @@ class UnsafePickle(Base):
 
     name = "unsafe-pickle"
 
+    def __init__(self) -> None:
+        import pickle  # Programs that use another codec start faster without it.
+
+        self._dumps, self._loads = pickle.dumps, pickle.loads
+
     def encode(self, value: Any, /) -> bytes:
         """Pickle `value` with protocol 5, which every supported Python version can read."""
-        return pickle.dumps(value, 5)
+        return self._dumps(value, 5)
 
     def decode(self, body: bytes, /) -> Any:
         """Unpickle `body`. This can run arbitrary code."""
-        return pickle.loads(body)
+        return self._loads(body)

@@ -8,7 +8,6 @@ later version of msgspec adds an attribute.
 
 from __future__ import annotations
 
-from hashlib import blake2b
 from typing import Any
 
 DIGITS = 12
@@ -17,6 +16,8 @@ DIGITS = 12
 
 def fingerprint(type: Any) -> str:
     """Return the fingerprint in hexadecimal. Raise TypeError if msgspec rejects the type."""
+    from hashlib import blake2b
+
     import msgspec.inspect
 
     shape = _shape(msgspec.inspect.type_info(type), ())

@@ -10,7 +10,7 @@ from typing import Any
 
 import mpqueue
 from mpqueue._util.plural import count
-from mpqueue.cli.monitor import history, html, sampling
+from mpqueue.cli.monitor import sampling
 from mpqueue.cli.support import arguments, exit_codes, output, queues
 from mpqueue.reader import inspect
 from mpqueue.reader.stats import read_members, read_stats
@@ -49,6 +49,8 @@ def configure(parser: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> int:
     """Print the statistics or write the HTML report."""
     if args.html is not None:
+        from mpqueue.cli.monitor import history, html
+
         now = sampling.snapshot(args.path)
         output.replace_file(args.html, html.page(now, history.read(args.html, now.uuid)))
         return exit_codes.OK

@@ -7,7 +7,6 @@ import json
 import os
 import stat
 import sys
-import tempfile
 import time
 from collections.abc import Iterator
 from typing import Any, TextIO
@@ -65,6 +64,8 @@ def sync_stdout() -> None:
 
 def replace_file(path: str, text: str) -> None:
     """Replace a file atomically, so that readers never see partial contents."""
+    import tempfile  # Every subcommand imports this module, but few write files.
+
     from mpqueue.reader.segment import refuse_queue_file
 
     refuse_queue_file(path)

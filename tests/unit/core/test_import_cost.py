@@ -13,7 +13,10 @@ import pytest
 import mpqueue
 from conftest import RunPython
 
-HEAVY = {"numpy", "asyncio", "rich", "argparse", "logging", "multiprocessing", "mpqueue.reader"}
+HEAVY = {
+    *("numpy", "asyncio", "rich", "argparse", "logging", "multiprocessing", "hashlib", "pickle"),
+    "mpqueue.reader",
+}
 
 
 def test_import_loads_nothing_before_the_cli_can_handle_signals(run_python: RunPython) -> None:
