@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import os
 import shutil
 import signal
@@ -26,6 +27,11 @@ pytest_plugins = ["databases", "instruments", "skips"]
 
 OpenQueue = Callable[..., mpqueue.Queue]
 RunPython = Callable[..., str]
+
+
+def pytest_collection_finish() -> None:
+    """Exempt the collected tests from garbage collection, which would scan them repeatedly."""
+    gc.freeze()
 
 
 def roll_back(copy: Path, queue: Path) -> None:

@@ -1,6 +1,6 @@
 """Each subcommand's output, exit code and effect on the queue, as seen from a shell.
 
-The tests run real processes connected by pipes. Each test has its own queue directory.
+The tests run processes that are connected by pipes. Each test has its own queue directory.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from typing import Any
 import pytest
 
 import mpqueue
+from forked_cli import run_cli
 from mpqueue._model import layout
 from mpqueue.cli.commands.bench import report as bench_report
 from mpqueue.reader import inspect
@@ -37,14 +38,7 @@ def run(tmp_path: Path) -> Run:
     def run(
         *args: str, stdin: bytes = b"", code: int = 0, **environment: str
     ) -> subprocess.CompletedProcess[bytes]:
-        inherited = {k: v for k, v in os.environ.items() if not k.startswith("MPQUEUE_")}
-        done = subprocess.run(
-            [*MPQUEUE, *args],
-            input=stdin,
-            capture_output=True,
-            cwd=tmp_path,
-            env={**inherited, **environment},
-        )
+        done = run_cli(*args, stdin=stdin, cwd=tmp_path, env=environment)
         assert done.returncode == code, (args, done.stdout, done.stderr)
         return done
 

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from forked_cli import run_cli
 from mpqueue.cli import SUBCOMMANDS, build_parser
 from mpqueue.cli.support import exit_codes
 
@@ -20,9 +21,8 @@ PARSERS = build_parser().subcommands
 
 def cli_output(*args: str) -> str:
     """Run the CLI and return its stdout."""
-    done = subprocess.run(
-        [sys.executable, "-P", "-m", "mpqueue", *args], capture_output=True, text=True, check=True
-    )
+    done = run_cli(*args, text=True)
+    assert done.returncode == 0, done.stderr
     return done.stdout
 
 

@@ -9,13 +9,13 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-import sys
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 import mpqueue
+from forked_cli import run_cli
 from mpqueue import codecs
 
 pytest.importorskip("cryptography.hazmat.primitives.ciphers.aead")
@@ -34,13 +34,7 @@ def run(tmp_path: Path) -> Run:
     def run(
         *args: str, stdin: bytes = b"", code: int = 0, **environment: str
     ) -> subprocess.CompletedProcess[bytes]:
-        done = subprocess.run(
-            [sys.executable, "-P", "-m", "mpqueue", *args],
-            input=stdin,
-            capture_output=True,
-            cwd=tmp_path,
-            env={**os.environ, **environment},
-        )
+        done = run_cli(*args, stdin=stdin, cwd=tmp_path, env=environment)
         assert done.returncode == code, (args, done.stdout, done.stderr)
         return done
 

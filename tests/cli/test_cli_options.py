@@ -11,18 +11,16 @@ import contextlib
 import os
 import shutil
 import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
 import mpqueue
-from cli_forks import Run, forks
+from forked_cli import run_cli
 from mpqueue.cli import SUBCOMMANDS, build_parser
 from mpqueue.cli.support import arguments
 
-MPQUEUE = [sys.executable, "-P", "-m", "mpqueue"]
 CODES = {0, 1, 2, 3, 4, 5, 6, 7, 8, 74, 124}
 VALUES = [
     *("", " ", "0", "00", "-0", "-1", "1", "1.5", "-1.5", "+1", "1e3", "nan", "inf", "-inf"),
@@ -72,10 +70,9 @@ def source(tmp_path: Path) -> Path:
     return path
 
 
-@pytest.fixture(scope="module")
-def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
-    with forks(tmp_path_factory.mktemp("output")) as runner:
-        yield runner
+def run(args: list[str], where: Path, **env: str) -> subprocess.CompletedProcess[bytes]:
+    """Run the CLI with `where` as its working directory and its temporary directory."""
+    return run_cli(*args, cwd=where, env={"TMPDIR": str(where), **env})
 
 
 def _values(convert: Callable[[str], object]) -> list[str]:
@@ -103,7 +100,7 @@ def _converter(action: argparse.Action) -> Callable[[str], object]:
     ids=[f"{subcommand} {_name(action)}" for subcommand, action in OPTIONS],
 )
 def test_unusual_option_value_exits_cleanly(
-    subcommand: str, action: argparse.Action, source: Path, tmp_path: Path, run: Run
+    subcommand: str, action: argparse.Action, source: Path, tmp_path: Path
 ) -> None:
     name = _name(action)
     accepted = _values(_converter(action))
@@ -148,7 +145,7 @@ def test_unusual_option_value_exits_cleanly(
 
 
 @pytest.mark.parametrize("name", arguments.OPTIONS)
-def test_set_with_an_unusual_value_exits_cleanly(name: str, tmp_path: Path, run: Run) -> None:
+def test_set_with_an_unusual_value_exits_cleanly(name: str, tmp_path: Path) -> None:
     path = tmp_path / "queue"
     mpqueue.Queue(path).close()
     for value in _values(arguments.OPTIONS[name][0]):
@@ -165,7 +162,7 @@ def test_set_with_an_unusual_value_exits_cleanly(name: str, tmp_path: Path, run:
                 assert {k for k in before if view.options[k] != before[k]} <= {name, "interval"}
 
 
-def test_an_empty_path_is_refused_by_every_subcommand(tmp_path: Path, run: Run) -> None:
+def test_an_empty_path_is_refused_by_every_subcommand(tmp_path: Path) -> None:
     for subcommand in SUBCOMMANDS:
         if subcommand not in ("bench", "demo"):
             done = run([subcommand, "", *(["retain=1s"] if subcommand == "set" else [])], tmp_path)
@@ -176,13 +173,7 @@ def test_an_empty_path_is_refused_by_every_subcommand(tmp_path: Path, run: Run) 
 def test_invalid_environment_values_are_rejected(tmp_path: Path) -> None:
     for subcommand in ("init", "put"):
         for text in ("0", "-1", "x", "9" * 30, "4097"):
-            done = subprocess.run(
-                [*MPQUEUE, subcommand, "queue"],
-                stdin=subprocess.DEVNULL,
-                capture_output=True,
-                cwd=tmp_path,
-                env={**os.environ, "MPQUEUE_SEGMENT_SIZE": text},
-            )
+            done = run([subcommand, "queue"], tmp_path, MPQUEUE_SEGMENT_SIZE=text)
             assert done.returncode == 2, done.stderr
             assert done.stderr.count(b"\n") == 1
             assert b"segment_size" in done.stderr.lower()

@@ -13,6 +13,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from forked_cli import run_cli
 from mpqueue import exceptions
 from mpqueue.cli import SUBCOMMANDS, build_parser
 from mpqueue.cli.formats import framing
@@ -237,9 +238,7 @@ def test_extra_argument_prints_the_usage_of_the_subcommand(tmp_path: Path) -> No
         (["stats", path, "now"], "unrecognized arguments: now"),
         (["peek", path, "--now", "later"], "unrecognized arguments: --now later"),
     ):
-        done = subprocess.run(
-            [sys.executable, "-P", "-m", "mpqueue", *args], capture_output=True, text=True
-        )
+        done = run_cli(*args, text=True)
         assert done.returncode == 2
         assert expected in done.stderr
         assert done.stderr.startswith(f"usage: mpqueue {args[0]} ")

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import subprocess
-import sys
 from html.parser import HTMLParser
 from pathlib import Path
 
 import pytest
 
 import mpqueue
+from forked_cli import run_cli
 from mpqueue._model import layout
 from mpqueue.cli.monitor import history
 
@@ -57,8 +57,7 @@ class Page(HTMLParser):
 
 def write_page(path: Path, file: Path) -> subprocess.CompletedProcess[str]:
     """Run `mpqueue stats PATH --html FILE`."""
-    args = [sys.executable, "-P", "-m", "mpqueue", "stats", str(path), "--html", str(file)]
-    return subprocess.run(args, capture_output=True, text=True)
+    return run_cli("stats", path, "--html", file, text=True)
 
 
 def test_the_page_has_every_number_and_escapes_names(tmp_path: Path) -> None:

@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import subprocess
-import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -17,6 +15,7 @@ from typing import Any
 import pytest
 
 import mpqueue
+from forked_cli import run_cli
 from mpqueue.reader import verify
 
 SEGMENT = 1 << 16
@@ -105,8 +104,8 @@ def _assert_warning(path: Path, name: str) -> None:
     findings = [finding for finding in verify(path).findings if finding.file == name]
     assert {finding.severity for finding in findings} == {"warning"}
     assert "contains no items" in findings[0].message
-    command = [sys.executable, "-P", "-m", "mpqueue", "verify", str(path)]
-    shown = subprocess.run(command, capture_output=True, text=True, check=True)
+    shown = run_cli("verify", path, text=True)
+    assert shown.returncode == 0, shown.stderr
     assert f"warning: {name}: " in shown.stdout
     assert "intact, with warnings" in shown.stdout
 

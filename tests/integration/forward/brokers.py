@@ -66,7 +66,13 @@ class Broker:
         self.directory = Path(tempfile.mkdtemp(prefix="mpq-broker-", dir="/tmp"))
         self.log = self.directory / "log"
         self.process: subprocess.Popen[bytes]
-        self.start()
+        try:
+            self.start()
+        except BaseException:  # A server left running would fail an unrelated test.
+            if hasattr(self, "process"):
+                self.kill()
+            shutil.rmtree(self.directory)
+            raise
 
     def start(self) -> None:
         """Start the server with its existing data and wait until it is ready."""

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
 import mpqueue
+from forked_cli import run_cli
 from mpqueue import codecs
 from mpqueue.cli.commands.doctor import examine
 from mpqueue.cli.support import exit_codes
@@ -28,12 +27,7 @@ def queue_path(spool: Path) -> Path:
 
 
 def run(*words: object, code: int = 0, **env: str) -> str:
-    done = subprocess.run(
-        [sys.executable, "-P", "-m", "mpqueue", "dead", *map(str, words)],
-        capture_output=True,
-        text=True,
-        env={**env, "PATH": ""},
-    )
+    done = run_cli("dead", *words, env={**env, "PATH": ""}, text=True)
     assert done.returncode == code, done.stdout + done.stderr
     assert "Traceback" not in done.stderr
     return done.stdout
@@ -61,8 +55,7 @@ def test_list_and_show(queue_path: Path) -> None:
 
 def test_unknown_dead_letter_is_reported(queue_path: Path) -> None:
     for action in ("show", "retry", "drop"):
-        command = [sys.executable, "-P", "-m", "mpqueue", "dead", action, str(queue_path), "99"]
-        done = subprocess.run([*command, "3"] if action == "drop" else command, capture_output=True)
+        done = run_cli("dead", action, queue_path, 99, *([3] if action == "drop" else []))
         assert (done.returncode, b"there is no dead letter 99" in done.stderr) == (1, True)
 
 
@@ -108,8 +101,7 @@ def test_destroy_requires_confirmation_if_dead_letters_exist(queue_path: Path) -
     """Confirmation is required even when the queue itself is empty."""
 
     def destroy(*words: str, code: int) -> str:
-        command = [sys.executable, "-P", "-m", "mpqueue", "destroy", str(queue_path), *words]
-        done = subprocess.run(command, capture_output=True, text=True)
+        done = run_cli("destroy", queue_path, *words, text=True)
         assert done.returncode == code, done.stderr
         return done.stderr
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import json
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
 import mpqueue
+from forked_cli import run_cli
 from mpqueue._core import semaphore
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -18,12 +18,7 @@ ROOT = Path(__file__).resolve().parents[3]
 def run(
     *arguments: object, stdin: str = "", exit_code: int = 0
 ) -> subprocess.CompletedProcess[str]:
-    done = subprocess.run(
-        [sys.executable, "-P", "-m", "mpqueue", *map(str, arguments)],
-        input=stdin,
-        capture_output=True,
-        text=True,
-    )
+    done = run_cli(*arguments, stdin=stdin.encode(), text=True)
     assert done.returncode == exit_code, done.stderr
     return done
 

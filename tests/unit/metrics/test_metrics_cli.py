@@ -26,6 +26,7 @@ from prometheus_client.parser import text_string_to_metric_families as parse_tex
 
 import mpqueue
 from conftest import OpenQueue
+from forked_cli import run_cli
 from mpqueue.cli import main
 
 MPQUEUE = [sys.executable, "-P", "-m", "mpqueue", "metrics"]
@@ -43,11 +44,7 @@ def values(text: str, name: str, parse: Any = parse_text) -> dict[str, float]:
 
 
 def run(*words: object, code: int = 0, **options: Any) -> subprocess.CompletedProcess[str]:
-    env = {k: v for k, v in os.environ.items() if not k.startswith("MPQUEUE_")}
-    env |= options.pop("env", {})
-    done = subprocess.run(
-        [*MPQUEUE, *map(str, words)], capture_output=True, text=True, env=env, **options
-    )
+    done = run_cli("metrics", *words, text=True, **options)
     assert done.returncode == code, done
     return done
 
@@ -192,10 +189,9 @@ def test_failed_write_preserves_the_textfile(open_queue: OpenQueue, spool: Path)
         signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
         resource.setrlimit(resource.RLIMIT_FSIZE, (1000, 1000))
 
-    assert (
-        "File too large"
-        in run(spool, "--textfile", target, code=74, preexec_fn=limit_file_size).stderr
-    )
+    command = [*MPQUEUE, spool, "--textfile", target]
+    done = subprocess.run(command, capture_output=True, text=True, preexec_fn=limit_file_size)
+    assert done.returncode == 74 and "File too large" in done.stderr
     assert target.read_text() == old
     (spool.parent / "directory").mkdir()
     run(spool, "--textfile", spool.parent / "directory", code=2)
