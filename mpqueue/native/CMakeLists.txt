@@ -23,7 +23,7 @@ add_library(mpqcore STATIC
   base/array.c base/checksum.c base/descriptor.c base/error.c base/io.c base/linux.c base/mutex.c
   base/names.c
   shm/control.c shm/file_lock.c shm/handle.c shm/lock.c shm/member.c shm/meta.c shm/options.c
-  shm/sigbus.c shm/wait.c
+  shm/semaphore.c shm/sigbus.c shm/sigbus_unwind.c shm/wait.c
   log/disk_usage.c log/flush.c log/flush_timer.c log/frame.c log/quarantine.c log/segment.c
   log/segment_check.c log/watermark.c
   producer/claim.c producer/dedup.c producer/dedup_file.c producer/put.c

@@ -1,5 +1,7 @@
 /* checksum.c - The XXH64 hash function, implemented from the public xxHash specification. The tests
- * compare its results with those of the xxhash package from PyPI. */
+ * compare its results with those of the xxhash package from PyPI.
+ *
+ * I1. The hash values are stored on disk, so they must never change. */
 #include "base/checksum.h"
 
 #include "include/mpq.h"

@@ -1,4 +1,10 @@
-/* linux.c - Process information, filesystem types, memory advice and signal codes of Linux. */
+/* linux.c - Process information, filesystem types, memory advice and signal codes of Linux.
+ *
+ * A process's start time distinguishes it from a later process with the same id. The fork page is
+ * memory that the kernel zeroes in a forked child.
+ *
+ * I1. Code that works only on Linux belongs in base/. tests/project/tidy/test_layers.py checks
+ * this. */
 #include "base/linux.h"
 
 #include <fcntl.h>

@@ -1,4 +1,8 @@
-/* names.c - Classify directory entries by name. */
+/* names.c - Classify directory entries by name.
+ *
+ * A foreign name is one that mpqueue never creates. Destroying a queue does not delete such files.
+ *
+ * I1. A name is classified as a queue file only if all of it matches a pattern. */
 #include "base/names.h"
 
 #include <string.h>

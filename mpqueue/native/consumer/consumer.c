@@ -83,11 +83,7 @@ static mpq_status load_state(struct mpq_consumer *consumer, struct mpq_error *er
  * the file lock of the consumer role. */
 static mpq_status load_state_guarded(struct mpq_consumer *consumer, struct mpq_error *error)
 {
-    struct mpq_guard guard;
-    mpq_guard_init(&guard);
-    if (sigsetjmp(guard.jump, 0) != 0)
-        return mpq_guard_recover(&guard, consumer->queue, error);
-    MPQ_GUARD_ARM(&guard);
+    MPQ_GUARD_OR_RETURN(guard, consumer->queue, error);
     mpq_status status = load_state(consumer, error);
     MPQ_GUARD_DISARM(&guard);
     return status;

@@ -2,7 +2,9 @@
  *
  * Adding up the segments that the control file lists is not sufficient, because a process that dies
  * while preparing a segment leaves an unlisted file. corrupt/, dead/ and unrelated files are not
- * counted. */
+ * counted.
+ *
+ * I1. The measurement only reads the directory. It changes neither files nor shared memory. */
 #include "log/disk_usage.h"
 
 #include <errno.h>

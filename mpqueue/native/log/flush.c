@@ -334,11 +334,7 @@ static mpq_status flush_locked(struct mpq_queue *queue, struct mpq_error *error)
 
 static mpq_status flush_guarded(struct mpq_queue *queue, struct mpq_error *error)
 {
-    struct mpq_guard guard;
-    mpq_guard_init(&guard);
-    if (sigsetjmp(guard.jump, 0) != 0)
-        return mpq_guard_recover(&guard, queue, error);
-    MPQ_GUARD_ARM(&guard);
+    MPQ_GUARD_OR_RETURN(guard, queue, error);
     mpq_status status = flush_locked(queue, error);
     MPQ_GUARD_DISARM(&guard);
     return status;

@@ -392,12 +392,8 @@ static uint64_t claimant_of(struct mpq_queue *queue, struct mpq_dedup_batch *key
 static mpq_status inspect_claim(struct mpq_queue *queue, struct mpq_dedup_batch *keyed,
                                 uint64_t *claimant, bool *dead, struct mpq_error *error)
 {
-    struct mpq_guard guard;
     mpq_status status = MPQ_OK;
-    mpq_guard_init(&guard);
-    if (sigsetjmp(guard.jump, 0) != 0)
-        return mpq_guard_recover(&guard, queue, error);
-    MPQ_GUARD_ARM(&guard);
+    MPQ_GUARD_OR_RETURN(guard, queue, error);
     *claimant = claimant_of(queue, keyed, dead, &status, error);
     MPQ_GUARD_DISARM(&guard);
     return status;

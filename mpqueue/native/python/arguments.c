@@ -1,7 +1,8 @@
 /* arguments.c - Parse the arguments of methods.
  *
- * Parsing can run Python code, such as __float__ or __bool__, and that code can close the queue. A
- * check that the queue is open is therefore reliable only if it comes after parsing. */
+ * I1. Parsing can run Python code, such as __float__ or __bool__, and that code can close the
+ *     queue. A check that the queue is open is therefore reliable only if it comes after parsing.
+ */
 #include "python/module.h"
 
 struct signature {

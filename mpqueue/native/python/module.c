@@ -1,6 +1,7 @@
 /* module.c - Module setup and module-level functions.
  *
- * The module uses multi-phase initialization, heap types and the limited API of Python 3.11. */
+ * The module uses multi-phase initialization, heap types and the limited API of Python 3.11.
+ * module.h defines the terms and lists the invariants of the whole extension. */
 #include "python/module.h"
 
 /* ---- functions ------------------------------------------------------------------------------- */

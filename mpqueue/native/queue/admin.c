@@ -142,7 +142,6 @@ static void release_exclusive(struct exclusive *exclusive)
         return;
     mpq_file_lock_release(exclusive->queue, &exclusive->members_lock);
     mpq_file_lock_release(exclusive->queue, &exclusive->open_lock);
-    atomic_store(&exclusive->queue->closing, 1);
     mpq_free(exclusive->queue);
 }
 
@@ -366,7 +365,6 @@ static mpq_status finish_destroy(const struct mpq_open_args *args, const struct 
     status = mpq_destroy_resume(queue, call, semaphore_name, error);
     if (status == MPQ_OK)
         (void)queue->io->rmdir(queue->io, AT_FDCWD, args->path);
-    atomic_store(&queue->closing, 1);
     mpq_free(queue);
     return status;
 }

@@ -33,7 +33,6 @@ mpq_status mpq_meta_info_read(const char *path, const struct mpq_io *io, struct 
     status = mpq_meta_read(queue, &meta, error);
     if (status == MPQ_OK)
         copy(info, &meta);
-    atomic_store(&queue->closing, 1);
     mpq_free(queue);
     return status;
 }

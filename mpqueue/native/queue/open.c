@@ -268,6 +268,7 @@ static const struct mpq_callbacks callbacks = {
 
 static mpq_status map_live_control(struct mpq_queue *queue, struct mpq_error *error)
 {
+    MPQ_ASSERT_FILE_LOCKED(queue, MPQ_LOCKED_OPEN);
     mpq_io *io = queue->io;
     int fd = io->open(io, mpq_dir_fd(queue), "control", O_RDWR, 0);
     if (fd < 0 && errno == ENOENT)
@@ -367,7 +368,6 @@ mpq_status mpq_handle_open(const struct mpq_open_args *args, bool directory_only
     if (status == MPQ_EMPTY)
         status = fail_no_queue(queue, "no file `meta`", error);
     if (status != MPQ_OK) {
-        atomic_store(&queue->closing, 1);
         mpq_free(queue);
         return status;
     }
@@ -427,7 +427,6 @@ static mpq_status open_new(const struct mpq_open_args *args, const struct mpq_ca
         return mpq_fail(error, MPQ_MEMORY, "%s: out of memory", args->path);
     mpq_status status = open_and_attach(queue, args, call, error);
     if (status != MPQ_OK) {
-        atomic_store(&queue->closing, 1);
         mpq_free(queue);
         return status;
     }

@@ -9,6 +9,7 @@
 #include "shm/lock.h"
 #include "shm/member.h"
 #include "shm/meta.h"
+#include "shm/options.h"
 #include "shm/wait.h"
 
 static void apply(uint32_t given, const struct mpq_options *from, struct mpq_options *to)

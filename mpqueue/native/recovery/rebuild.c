@@ -151,11 +151,7 @@ static mpq_status run_rebuild_guarded(struct mpq_rebuild_state *r, struct mpq_me
                                       const char *boot_id, struct mpq_generations *found,
                                       struct mpq_error *error)
 {
-    struct mpq_guard guard;
-    mpq_guard_init(&guard);
-    if (sigsetjmp(guard.jump, 0) != 0)
-        return mpq_guard_recover(&guard, r->queue, error);
-    MPQ_GUARD_ARM(&guard);
+    MPQ_GUARD_OR_RETURN(guard, r->queue, error);
     mpq_status status = run_rebuild(r, meta, boot_id, found, error);
     MPQ_GUARD_DISARM(&guard);
     return status;
@@ -165,6 +161,7 @@ mpq_status mpq_rebuild(struct mpq_queue *queue, struct mpq_meta_slot *meta, cons
                        const struct mpq_rebuild_options *options, struct mpq_repair_report *report,
                        struct mpq_error *error)
 {
+    MPQ_ASSERT_FILE_LOCKED(queue, MPQ_LOCKED_EXCLUSIVE);
     mpq_io *io = queue->io;
     memset(report, 0, sizeof *report);
     struct mpq_rebuild_state *r = io->alloc(io, sizeof *r);

@@ -1,5 +1,9 @@
 /* rebuild_dedup.c - Rebuild the deduplication table from the `keys` file and the surviving frames.
- * The invariants are listed in producer/dedup_file.c. */
+ * producer/dedup_file.c describes how that file is written.
+ *
+ * I1. A key from the file is used only if its item is below the ack floor.
+ * I2. A key from a frame is used only if the frame is published and its body is intact.
+ * I3. The table receives the newest key_window keys, in sequence order. */
 #include <errno.h>
 #include <fcntl.h>
 #include <stdlib.h>

@@ -18,6 +18,7 @@
 #include "shm/handle.h"
 #include "shm/member.h"
 #include "shm/meta.h"
+#include "shm/options.h"
 #include "shm/sigbus.h"
 #include "log/flush.h"
 #include "log/frame.h"
@@ -387,11 +388,7 @@ static mpq_status reuse_or_rebuild_guarded(struct mpq_queue *queue, struct mpq_m
                                            const char *boot_id, const struct mpq_generations *found,
                                            struct mpq_error *error)
 {
-    struct mpq_guard guard;
-    mpq_guard_init(&guard);
-    if (sigsetjmp(guard.jump, 0) != 0)
-        return mpq_guard_recover(&guard, queue, error);
-    MPQ_GUARD_ARM(&guard);
+    MPQ_GUARD_OR_RETURN(guard, queue, error);
     mpq_status status = reuse_or_rebuild(queue, meta, boot_id, found, error);
     MPQ_GUARD_DISARM(&guard);
     return status;
@@ -399,6 +396,7 @@ static mpq_status reuse_or_rebuild_guarded(struct mpq_queue *queue, struct mpq_m
 
 mpq_status mpq_recover(struct mpq_queue *queue, struct mpq_error *error)
 {
+    MPQ_ASSERT_FILE_LOCKED(queue, MPQ_LOCKED_EXCLUSIVE);
     struct mpq_meta_slot meta;
     char boot_id[40];
     mpq_status status = mpq_meta_read(queue, &meta, error);

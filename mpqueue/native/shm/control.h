@@ -33,7 +33,6 @@ mpq_status mpq_control_create(struct mpq_queue *queue, const struct mpq_meta_slo
 mpq_status mpq_control_map(struct mpq_queue *queue, int fd, uint64_t bytes,
                            struct mpq_error *error);
 void mpq_control_unmap(struct mpq_queue *queue);
-void mpq_config_store(struct mpq_control *control, const struct mpq_options *options);
 struct mpq_tail_snapshot mpq_tail_read(const struct mpq_control *control);
 uint64_t mpq_tail_position(const struct mpq_control *control);
 

@@ -44,6 +44,16 @@ static int open_and_lock(struct mpq_queue *queue, uint64_t offset, uint64_t byte
     return errno == EAGAIN || errno == EACCES ? 1 : -1;
 }
 
+/* Records an acquired lock in the handle for MPQ_ASSERT_FILE_LOCKED, and returns 0. */
+static int record_held(struct mpq_queue *queue, uint64_t offset, struct mpq_file_lock *file_lock)
+{
+    file_lock->kind = (offset == MPQ_BYTE_OPEN ? MPQ_LOCKED_OPEN : 0) |
+                      (offset == MPQ_BYTE_META ? MPQ_LOCKED_META : 0) |
+                      (offset == MPQ_BYTE_MEMBERS ? MPQ_LOCKED_EXCLUSIVE : 0);
+    atomic_fetch_or(&queue->file_locks, file_lock->kind);
+    return 0;
+}
+
 int mpq_file_lock_try(struct mpq_queue *queue, uint64_t offset, uint64_t bytes,
                       struct mpq_file_lock *file_lock)
 {
@@ -60,7 +70,7 @@ int mpq_file_lock_try(struct mpq_queue *queue, uint64_t offset, uint64_t bytes,
     io->close(io, fd);
     file_lock->map = map;
     if (io->locked(io, mpq_meta_fd(queue), offset) == 1)
-        return 0;
+        return record_held(queue, offset, file_lock);
     /* The mapping did not keep the lock alive (overlayfs maps a different open file
      * description). Lock again and keep the descriptor open. */
     io->unmap(io, map, MPQ_PAGE);
@@ -72,11 +82,13 @@ int mpq_file_lock_try(struct mpq_queue *queue, uint64_t offset, uint64_t bytes,
     if (held != 1)
         return close_and_fail(io, fd, held < 0 ? errno : ENOLCK);
     mpq_descriptor_adopt(io, &file_lock->file, fd);
-    return 0;
+    return record_held(queue, offset, file_lock);
 }
 
 void mpq_file_lock_release(struct mpq_queue *queue, struct mpq_file_lock *file_lock)
 {
+    atomic_fetch_and(&queue->file_locks, ~file_lock->kind);
+    file_lock->kind = 0;
     if (file_lock->map != NULL)
         queue->io->unmap(queue->io, file_lock->map, MPQ_PAGE);
     mpq_descriptor_close(queue->io, &file_lock->file);

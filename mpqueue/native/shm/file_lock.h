@@ -5,9 +5,17 @@
 #include "include/mpq.h"
 #include "base/descriptor.h"
 
+/* The file locks that are preconditions of other functions. See MPQ_ASSERT_FILE_LOCKED. */
+enum mpq_file_lock_kind {
+    MPQ_LOCKED_OPEN = 1,
+    MPQ_LOCKED_META = 2,
+    MPQ_LOCKED_EXCLUSIVE = 4, /* the bytes of all members, so no other handle is open */
+};
+
 struct mpq_file_lock { /* The lock is held for as long as `map` or `file` exists. */
     void *map;
     struct mpq_descriptor file; /* used only on filesystems where `map` cannot hold the lock */
+    uint32_t kind; /* an mpq_file_lock_kind while such a lock is held, and otherwise 0 */
 };
 
 #define MPQ_NO_FILE_LOCK ((struct mpq_file_lock){.file.number = -1})

@@ -126,6 +126,7 @@ struct mpq_queue {
 
     _Atomic uint32_t events;
     struct mpq_event_info event_info;
+    _Atomic uint32_t file_locks; /* the mpq_file_lock_kind of each lock that this handle holds */
 };
 
 enum mpq_shutdown_mode { MPQ_SHUTDOWN_NONE, MPQ_SHUTDOWN_DRAIN, MPQ_SHUTDOWN_IMMEDIATE };
@@ -159,5 +160,8 @@ int mpq_file_fd(struct mpq_queue *queue, struct mpq_descriptor *file, const char
  * Until then, which includes recovery, no other thread can use the handle. */
 #define MPQ_ASSERT_QUEUE_LOCKED(queue)                                                             \
     assert(MPQ_MUTEX_OWNED(&(queue)->mutex) || (queue)->incarnation == 0)
+
+/* Asserts that the handle holds at least one of the file locks in the mask `kinds`. */
+#define MPQ_ASSERT_FILE_LOCKED(queue, kinds) assert((mpq_load((queue)->file_locks) & (kinds)) != 0)
 
 #endif

@@ -27,9 +27,4 @@ mpq_status mpq_lock_sleep(struct mpq_queue *queue, struct mpq_lock_wait *wait,
 mpq_status mpq_lock_acquire(struct mpq_queue *queue, const struct mpq_call *call,
                             struct mpq_error *error);
 
-/* Closes the handle's semaphore if the other members use a different one. A handle without a
- * semaphore waits on a futex, so in that case this also tells all members to wake the futex when
- * they release the header lock. */
-void mpq_semaphore_verify(struct mpq_queue *queue);
-
 #endif

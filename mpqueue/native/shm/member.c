@@ -20,7 +20,7 @@
 #include "shm/control.h"
 #include "shm/file_lock.h"
 #include "shm/handle.h"
-#include "shm/lock.h"
+#include "shm/semaphore.h"
 #include "shm/sigbus.h"
 #include "shm/wait.h"
 
@@ -94,6 +94,7 @@ static void retire_counters(struct mpq_control *control, struct mpq_member *memb
 
 void mpq_members_clear(struct mpq_queue *queue)
 {
+    MPQ_ASSERT_FILE_LOCKED(queue, MPQ_LOCKED_EXCLUSIVE);
     for (uint32_t i = 0; i < queue->initial_options.max_members; i++) {
         struct mpq_member *member = &queue->members[i];
         if (mpq_load(member->incarnation) == 0)
@@ -189,6 +190,7 @@ static void member_register(struct mpq_queue *queue)
 
 mpq_status mpq_join(struct mpq_queue *queue, struct mpq_error *error)
 {
+    MPQ_ASSERT_FILE_LOCKED(queue, MPQ_LOCKED_OPEN);
     struct mpq_control *control = queue->control;
     mpq_status status = mpq_check_control_identity(queue, error);
     if (status != MPQ_OK)

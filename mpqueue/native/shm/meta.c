@@ -108,6 +108,7 @@ uint64_t mpq_files_stamp(struct mpq_queue *queue)
 mpq_status mpq_meta_write(struct mpq_queue *queue, struct mpq_meta_slot *meta,
                           struct mpq_error *error)
 {
+    MPQ_ASSERT_FILE_LOCKED(queue, MPQ_LOCKED_META | MPQ_LOCKED_EXCLUSIVE);
     /* The write changes meta's ctime. Clear the stamp first, so that if this process is killed, the
      * next open does not conclude that the files were restored from a copy. */
     if (queue->control != NULL)

@@ -30,9 +30,8 @@
 
 #include "base/error.h"
 #include "base/linux.h"
-#include "shm/control.h"
 #include "shm/handle.h"
-#include "shm/lock.h"
+#include "shm/options.h"
 
 __thread struct mpq_guard *mpq_guard_top;
 
@@ -271,38 +270,6 @@ void mpq_guard_install(void)
     }
 }
 
-/* Turns this thread's unpublished frames into gaps. If doing so causes another SIGBUS, the state of
- * the frames is unknown, so control->fault is set to make all further puts fail. */
-static void abandon_claim(struct mpq_guard *guard, struct mpq_queue *queue)
-{
-    _Atomic uint64_t *claimed = guard->claimed;
-    uint64_t state = guard->claimed_state;
-    volatile uint32_t left = guard->claimed_count;
-    guard->claimed = NULL;
-    struct mpq_guard second;
-    mpq_guard_init(&second);
-    if (sigsetjmp(second.jump, 0) != 0) {
-        MPQ_GUARD_DISARM(&second);
-        mpq_store(queue->control->fault, 1);
-        return;
-    }
-    MPQ_GUARD_ARM(&second);
-    uint8_t *at = (uint8_t *)(uintptr_t)claimed;
-    /* Go from the last frame to the first, so that a batch is abandoned atomically. */
-    for (; left > 0; left = left - 1) {
-        uint64_t offset = 0;
-        for (uint32_t i = 1; i < left; i++) {
-            const struct mpq_frame *before = (const void *)(at + offset);
-            offset += MPQ_FRAME_EXTENT(before->ext_length, before->length);
-        }
-        struct mpq_frame *frame = (void *)(at + offset);
-        uint64_t expected = state;
-        (void)atomic_compare_exchange_strong(mpq_frame_state(frame), &expected,
-                                             MPQ_STATE(MPQ_STATE_INC(state), MPQ_GAP));
-    }
-    MPQ_GUARD_DISARM(&second);
-}
-
 mpq_status mpq_fail_truncated(struct mpq_queue *queue, struct mpq_error *error)
 {
     return mpq_fail(
@@ -324,27 +291,4 @@ bool mpq_copy_out(void *to, const void *from, size_t bytes)
     memcpy(to, from, bytes);
     MPQ_GUARD_DISARM(&guard);
     return true;
-}
-
-mpq_status mpq_guard_recover(struct mpq_guard *guard, struct mpq_queue *queue,
-                             struct mpq_error *error)
-{
-    MPQ_GUARD_DISARM(guard);
-    if (guard->mutex != NULL)
-        mpq_mutex_unlock(guard->mutex);
-    if (guard->claimed != NULL)
-        abandon_claim(guard, queue);
-    if (guard->locked != NULL)
-        mpq_lock_release(guard->locked);
-    mpq_status status = mpq_check_files_exist(queue, error);
-    if (status != MPQ_OK)
-        return status;
-    errno = EFAULT;
-    mpq_fail(error, MPQ_SYSTEM,
-             "%s: a memory-mapped file became inaccessible (a queue file or the source of a put "
-             "was truncated, or its disk failed); run `mpqueue verify`, then `mpqueue repair`",
-             queue->path);
-    if (error != NULL)
-        error->os_errno = EFAULT;
-    return MPQ_SYSTEM;
 }

@@ -37,6 +37,14 @@ static inline void mpq_guard_init(struct mpq_guard *guard)
 #define MPQ_GUARD_ARM(guard) (mpq_guard_top = (guard))
 #define MPQ_GUARD_DISARM(guard) (mpq_guard_top = (guard)->outer)
 
+/* Declares and arms `guard`. After a SIGBUS, the calling function returns the resulting error. */
+#define MPQ_GUARD_OR_RETURN(guard, queue, error)                                                   \
+    struct mpq_guard guard;                                                                        \
+    mpq_guard_init(&guard);                                                                        \
+    if (sigsetjmp(guard.jump, 0) != 0)                                                             \
+        return mpq_guard_recover(&guard, queue, error);                                            \
+    MPQ_GUARD_ARM(&guard)
+
 /* Locks queue->mutex and records it in the current guard, so that it is released after a fault. */
 static inline void mpq_guarded_lock(struct mpq_queue *queue)
 {

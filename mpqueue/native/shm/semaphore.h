@@ -1,0 +1,12 @@
+/* semaphore.h - The semaphore on which waiters for the header lock sleep. */
+#ifndef MPQ_SHM_SEMAPHORE_H
+#define MPQ_SHM_SEMAPHORE_H
+
+#include "include/mpq.h"
+
+/* Closes the handle's semaphore if the other members use a different one. A handle without a
+ * semaphore waits on a futex, so in that case this also tells all members to wake the futex when
+ * they release the header lock. */
+void mpq_semaphore_verify(struct mpq_queue *queue);
+
+#endif
