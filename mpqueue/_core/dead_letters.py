@@ -220,7 +220,14 @@ class DeadLetters(Generic[T]):
         return self._process(select, limit, None)
 
     def purge(self) -> int:
-        """Delete all dead letters, including parked items, and return their number."""
+        """Delete all dead letters, including parked items.
+
+        Returns:
+            The number of dead letters deleted.
+
+        Raises:
+            ConsumerBusy: Another process is consuming or redriving the dead letters.
+        """
         return self.drop()
 
     def sweep(self, *, older: float | None = None, keep: int | None = None) -> int:

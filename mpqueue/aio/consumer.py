@@ -243,7 +243,9 @@ class AsyncConsumer(Generic[T]):
         if error is None:
             for item in _as_list(future.result()):
                 item._unreserve()
-        elif isinstance(error, Corrupt):  # A loss is raised only once, so pass it to another task.
+        elif isinstance(
+            error, Corrupt
+        ):  # A data loss is reported only once, so pass the error to another task.
             for other in self._waiters:
                 if not other.done():
                     other.set_exception(error)

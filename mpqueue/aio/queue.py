@@ -267,7 +267,12 @@ class AsyncQueue(Generic[T]):
         return coordinator
 
     async def flush(self) -> None:
-        """Wait until all earlier puts and acks are on disk. See `Queue.flush`."""
+        """Wait until all earlier puts and acks are on disk.
+
+        Raises:
+            FlushFailed: Writing to disk failed, so it is unknown which items are durable.
+            Poisoned: An earlier flush failed.
+        """
         await self._threads.start(self.queue.flush)
 
     async def seal(self) -> None:

@@ -52,6 +52,9 @@ class Numpy(Base):
     def encode(self, value: Array, /) -> bytes:
         """Return the array in .npy format. A non-contiguous array costs one extra copy.
 
+        Args:
+            value: A numpy array.
+
         Raises:
             TypeError: The value is not an array, is masked, or has an unsupported dtype.
             ValueError: The dtype differs from the codec's, or its field names are not Latin-1 or
@@ -72,7 +75,14 @@ class Numpy(Base):
         return b"".join((header, plain.reshape(-1).view(numpy.uint8).data))
 
     def decode(self, body: bytes, /) -> Array:
-        """Return a read-only view of the array in `body`. Raise ValueError if it is invalid."""
+        """Return a read-only view of the array in `body`, without copying the data.
+
+        Args:
+            body: The stored bytes of one item.
+
+        Raises:
+            ValueError: The body is not a valid array.
+        """
         length = int.from_bytes(body[8:10], "little")
         header = bytes(body[: 10 + length])
         dtype, shape, order, size = self._layout(header)

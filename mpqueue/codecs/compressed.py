@@ -64,6 +64,12 @@ class Zstd(Base, Generic[T]):
     def encode(self, value: T, /) -> bytes:
         """Encode `value` with the inner codec and compress the result.
 
+        Args:
+            value: A value for the inner codec.
+
+        Returns:
+            One Zstandard frame.
+
         Raises:
             ValueError: The encoded value exceeds `max_size`.
         """
@@ -82,6 +88,12 @@ class Zstd(Base, Generic[T]):
 
     def decode(self, body: bytes, /) -> T:
         """Decompress `body` and decode the result with the inner codec.
+
+        Args:
+            body: The stored bytes of one item.
+
+        Returns:
+            The decoded value.
 
         Raises:
             ValueError: The uncompressed size is not recorded or exceeds `max_size`.

@@ -121,11 +121,11 @@ class Aes(Base, Generic[T]):
         return _Bound(self.name, self.inner, self.ring, uuid)
 
     def encode(self, value: T, /) -> Buffer:
-        """Raise TypeError. Only the codec returned by `bind` can encrypt."""
+        """Raise TypeError. Only a codec that is bound to a queue can encrypt. See `bind`."""
         raise TypeError("Aes is not bound to a queue; pass it to Queue(codec=...) or call bind()")
 
     def decode(self, body: bytes, /) -> T:
-        """Raise TypeError. Only the codec returned by `bind` can decrypt."""
+        """Raise TypeError. Only a codec that is bound to a queue can decrypt. See `bind`."""
         raise TypeError("Aes is not bound to a queue; pass it to Queue(codec=...) or call bind()")
 
     def __reduce__(self) -> tuple[Any, ...]:

@@ -103,7 +103,7 @@ class KeyRing(_Unpicklable):
         return bytes(self.derive(id, bytes.fromhex(uuid), purpose, CHECK_BYTES))
 
     def dedup_secret(self, record: KeyRecord) -> _Secret:
-        """Return the queue's permanent dedup secret (K4)."""
+        """Return the secret that protects deduplication keys. Key rotation preserves it (K4)."""
         uuid, _, recorded, mask = record
         return self._masked(mask, recorded[-1][0] if recorded else self.current, uuid)
 

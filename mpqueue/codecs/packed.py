@@ -31,6 +31,9 @@ class Msgpack(Base):
     def encode(self, value: Any, /) -> bytes:
         """Return `value` as MessagePack.
 
+        Args:
+            value: A value of a type that MessagePack supports.
+
         Raises:
             TypeError: The value contains an unsupported type.
             OverflowError: An integer does not fit in 64 bits.
@@ -41,7 +44,14 @@ class Msgpack(Base):
         return body
 
     def decode(self, body: bytes, /) -> Any:
-        """Decode exactly one MessagePack value. Trailing bytes are an error."""
+        """Return the MessagePack value in `body`.
+
+        Args:
+            body: The stored bytes of one item.
+
+        Raises:
+            ValueError: The body is invalid or has trailing bytes.
+        """
         return self._unpack(body, strict_map_key=False)
 
 
@@ -93,6 +103,9 @@ class Msgspec(Base, Generic[T]):
 
     def encode(self, value: T, /) -> bytes:
         """Return the encoded value, after checking that a consumer can decode it.
+
+        Args:
+            value: A value of the codec's type.
 
         Raises:
             TypeError: The value contains a type that msgspec does not support.

@@ -20,11 +20,11 @@ class Bytes(Base):
     name = "bytes"
 
     def encode(self, value: Buffer, /) -> Buffer:
-        """Return `value` unchanged."""
+        """Return `value` unchanged. See `Codec.encode`."""
         return value
 
     def decode(self, body: bytes, /) -> bytes:
-        """Return `body` unchanged."""
+        """Return `body` unchanged. See `Codec.decode`."""
         return body
 
 
@@ -44,6 +44,9 @@ class Json(Base):
     def encode(self, value: Any, /) -> bytes:
         """Return `value` as compact JSON.
 
+        Args:
+            value: A value made of dicts, lists, strings, numbers, booleans and None.
+
         Raises:
             TypeError: The value contains a type that JSON does not support.
             ValueError: The value contains NaN, infinity, a lone surrogate or a circular reference,
@@ -54,7 +57,14 @@ class Json(Base):
         return body
 
     def decode(self, body: bytes, /) -> Any:
-        """Decode exactly one JSON value. Raise ValueError if `body` is invalid."""
+        """Return the JSON value in `body`.
+
+        Args:
+            body: The stored bytes of one item.
+
+        Raises:
+            ValueError: The body is not exactly one valid JSON value.
+        """
         return self._to_value(str(body, "utf-8"))
 
 
@@ -94,9 +104,17 @@ class UnsafePickle(Base):
         self._dumps, self._loads = pickle.dumps, pickle.loads
 
     def encode(self, value: Any, /) -> bytes:
-        """Pickle `value` with protocol 5, which every supported Python version can read."""
+        """Return `value` in pickle protocol 5, which every supported Python version can read.
+
+        Args:
+            value: An object that can be pickled.
+        """
         return self._dumps(value, 5)
 
     def decode(self, body: bytes, /) -> Any:
-        """Unpickle `body`. This can run arbitrary code."""
+        """Return the unpickled object. Unpickling can run arbitrary code.
+
+        Args:
+            body: The stored bytes of one item, which must come from a trusted producer.
+        """
         return self._loads(body)

@@ -357,7 +357,8 @@ class Forwarder:
 
     def _find(self, state: State) -> Offset | None:
         last, self._receipt = self._query(self._queue.uuid, state)
-        # A sink without its own offset may echo the one that a backup inherited from its original.
+        # A sink that stores no offset returns the one it was given. In a restored backup, that
+        # offset may belong to the original queue.
         inherited = last is None or (last == state.offset and last[0] < self._offsets.first_epoch)
         if inherited and self._offsets.ancestors:
             original, receipt = self._last_of_original(state)

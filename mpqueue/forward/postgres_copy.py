@@ -77,7 +77,8 @@ def _error_of(result: PGresult) -> Exception:
     text = result.error_field(DiagnosticField.MESSAGE_PRIMARY) or result.error_message
     state = (result.error_field(DiagnosticField.SQLSTATE) or b"").decode()
     kind: type[errors.Error] = OperationalError
-    for code in (f"{state[:2]}000", state):  # A user-defined code falls back to its class.
+    # For a user-defined SQLSTATE, use the exception of its two-character class.
+    for code in (f"{state[:2]}000", state):
         with contextlib.suppress(KeyError):
             kind = errors.lookup(code)
     error = kind(text.decode(errors="replace"))

@@ -77,7 +77,14 @@ class Sink(Protocol):
         """
 
     def last_offset(self) -> Offset | None:
-        """Return the offset of the last record stored for this queue, or None if there was none."""
+        """Read the offset of the last record that the sink has stored for this queue.
+
+        Returns:
+            The offset, or None if the sink has never stored a record.
+
+        Raises:
+            SinkUnavailable: The sink cannot be reached.
+        """
 
     def write(self, batch: Sequence[Record]) -> int:
         """Store records durably and in order.

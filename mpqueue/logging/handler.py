@@ -84,7 +84,14 @@ class QueueHandler(logging.handlers.QueueHandler):
         self._unreported_drops = 0
 
     def prepare(self, record: logging.LogRecord) -> bytes:
-        """Return the record encoded by `mpqueue.logging.encode()`, without modifying it."""
+        """Encode a record with `mpqueue.logging.encode()`.
+
+        Args:
+            record: The record, which is not modified.
+
+        Returns:
+            The record as JSON.
+        """
         return records.encode(record, self.formatter)
 
     def enqueue(self, record: Any) -> None:
@@ -115,7 +122,13 @@ class QueueHandler(logging.handlers.QueueHandler):
             )
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Put a record. `handle()` calls this method with the handler's lock held."""
+        """Put a record into the queue. `handle()` calls this method with the handler's lock held.
+
+        A failure is passed to `handleError` instead of being raised.
+
+        Args:
+            record: The record to put.
+        """
         pid = os.getpid()
         if pid != self._pid:
             self._reset(pid)

@@ -268,7 +268,13 @@ class QueueListener(logging.handlers.QueueListener):
         return self._errors
 
     def handle(self, record: logging.LogRecord) -> None:
-        """Pass a record to each handler that has not yet written it, and flush that handler."""
+        """Pass a record to each handler that has not yet written it, and flush that handler.
+
+        An exception from a handler is passed to that handler's `handleError`.
+
+        Args:
+            record: A record that was read from the queue.
+        """
         record = self.prepare(record)
         for number, handler in enumerate(self.handlers):
             if number in self._written:

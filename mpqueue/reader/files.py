@@ -66,7 +66,11 @@ class Meta(NamedTuple):
     previous_uuids: tuple[tuple[str, int], ...]
 
     def uuid_in(self, epoch: int) -> str:
-        """Return the UUID that appears in the IDs of items put during `epoch`."""
+        """Return the UUID that appears in the IDs of items put during an epoch.
+
+        Args:
+            epoch: The epoch of the put. A restored backup has a new UUID for its later epochs.
+        """
         return next((uuid for uuid, last in self.previous_uuids if epoch <= last), self.uuid)
 
 

@@ -174,6 +174,9 @@ class Inspection:
     def counts(self) -> Counts:
         """Count the unsettled items by scanning their frame headers.
 
+        Returns:
+            The number of items in each state.
+
         Raises:
             OSError: A segment cannot be read.
         """

@@ -47,7 +47,7 @@ class Scan:
             source = _with_watermarks(source, names)
         self._source = source
         self._deep = deep
-        self.segments: list[SegmentFile] = []  # The scanned files, which are closed again.
+        self.segments: list[SegmentFile] = []  # The segments scanned so far, already closed.
         self.next_seq = 0
         # The next sequence number, the position and the epoch after the last frame scanned.
         self._expected, self._end, self._epoch = 0, 0, source.meta.epoch
@@ -70,7 +70,7 @@ class Scan:
         """Yield the frames in sequence order."""
         pending = 0
         rebuilt = self._source.control is None
-        for frame in self._frames_of_rebuild() if rebuilt else self._frames():
+        for frame in self._frames_without_control() if rebuilt else self._frames():
             pending += self._unsettled(frame.seq, frame.span)
             yield frame
         yield from self._lost_at_end(pending)
@@ -128,10 +128,10 @@ class Scan:
             expected, end = self._from_floor()
         self._expected, self._end, self._epoch = max(expected, 0), end, epoch
 
-    def _frames_of_rebuild(self) -> Iterator[Frame]:
+    def _frames_without_control(self) -> Iterator[Frame]:
         """Scan without a current control file, following the rules of recovery (W9)."""
         source, epoch = self._source, self._source.meta.epoch
-        expected, end = self._floor_of_rebuild()
+        expected, end = self._floor_without_control()
         self._floor_position = end
         floor_generation, floor_offset = layout.position_parts(end)
         opened: list[ScannedSegment] = []
@@ -197,7 +197,7 @@ class Scan:
         """Return the ack floor and its position (W7)."""
         return self._source.acks.floor, self._source.acks.floor_position
 
-    def _floor_of_rebuild(self) -> tuple[int, int]:
+    def _floor_without_control(self) -> tuple[int, int]:
         """Return the ack floor and its position, or the oldest segment's start if unknown."""
         source = self._source
         if source.cursor is not None or not self.generations:

@@ -135,7 +135,7 @@ class SegmentScan:
                 kind = self._kind(offset, values)
                 stop = 0
             if kind != ITEM and self._recovering and code != layout.GAP:
-                inner = self._inside(offset, extent)
+                inner = self._find_inner_frame(offset, extent)
                 if inner:
                     offset = inner
                     continue
@@ -290,14 +290,14 @@ class SegmentScan:
         drop()
         return result
 
-    def _inside(self, offset: int, extent: int) -> int:
-        """Return the offset of a valid frame inside the given extent, or 0 if none exists (W6)."""
+    def _find_inner_frame(self, offset: int, extent: int) -> int:
+        """Return the offset of a valid frame inside the extent, or 0. See rule W6 in scan.py."""
         if layout.position(self._segment.generation, offset) < self._source.durable_position():
             return 0
         return self._resync(offset, offset + extent)
 
     def _resync(self, offset: int, limit: int) -> int:
-        """Return the offset of the next valid frame, or 0 if there is none (W3)."""
+        """Return the offset of the next valid frame, or 0. See rule W3 in scan.py."""
         offset += layout.FRAME_ALIGN
         while offset + layout.FRAME_HEADER <= limit:
             stop = min(offset + _SCAN_BYTES, limit)

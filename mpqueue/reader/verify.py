@@ -129,7 +129,7 @@ def verify(path: str | bytes | os.PathLike[str] | os.PathLike[bytes], deep: bool
     with Inspection(path) as inspection:
         findings = list(inspection.findings)
         findings += _dead_letters(inspection.path / "dead", deep)
-        findings += _structure(inspection)
+        findings += _check_files(inspection)
         scan = inspection.scan(deep=deep)
         tallies: dict[int, Tally] = {}
         tally = Tally(inspection.acks)
@@ -144,10 +144,10 @@ def verify(path: str | bytes | os.PathLike[str] | os.PathLike[bytes], deep: bool
                 bad.append((frame, pending))
         for segment in scan.segments:
             findings += segment.findings
-        findings += _bounds(inspection, scan)
+        findings += _check_bounds(inspection, scan)
         later, moved = _reread_acks(inspection)
         findings = [finding for finding in findings if not _below_floor(finding, later)]
-        absent = _absent(scan)
+        absent = _missing_segments(scan)
         for frame, pending in bad:
             still = unsettled(frame, later) if pending and moved else pending
             if still != pending:
@@ -158,7 +158,7 @@ def verify(path: str | bytes | os.PathLike[str] | os.PathLike[bytes], deep: bool
         for tally in tallies.values():
             total.include(tally)
         counts = total.counts(inspection.acks.acked_above_floor())
-        stated = _stated(inspection)
+        stated = _control_counters(inspection)
         if not moved:
             findings += _compare(counts, stated)
         findings.sort(key=lambda finding: ("error", "warning", "note").index(finding.severity))
@@ -190,7 +190,7 @@ def _frame_finding(frame: Frame, pending: int, absent: Mapping[int, int]) -> lis
         text = f"item {frame.seq} belongs to an incomplete batch"
     elif frame.kind == CORRUPT or (frame.kind == TORN and frame.length):
         text = f"the body of item {frame.seq} ({frame.length} bytes) fails its checksum"
-    elif frame.kind == LOST and (first := _next_absent(frame, absent)):
+    elif frame.kind == LOST and (first := _missing_segment_for(frame, absent)):
         name = layout.segment_name(first)
         text = f"{items} gone because the file is missing"
         number = absent[first]
@@ -217,7 +217,7 @@ def _frame_finding(frame: Frame, pending: int, absent: Mapping[int, int]) -> lis
     return [Finding(severity, name, frame.offset, frame.seq, text)]
 
 
-def _absent(scan: Scan) -> dict[int, int]:
+def _missing_segments(scan: Scan) -> dict[int, int]:
     """Return the runs of missing segments as a mapping from first generation to length."""
     runs: dict[int, int] = {}
     present = {segment.generation for segment in scan.segments}
@@ -231,7 +231,7 @@ def _absent(scan: Scan) -> dict[int, int]:
     return runs
 
 
-def _next_absent(frame: Frame, absent: Mapping[int, int]) -> int:
+def _missing_segment_for(frame: Frame, absent: Mapping[int, int]) -> int:
     """Return the generation of the missing segment that explains a LOST frame, or 0.
 
     A LOST frame starts after the last readable frame, which is often in the previous segment.
@@ -242,7 +242,7 @@ def _next_absent(frame: Frame, absent: Mapping[int, int]) -> int:
     return frame.generation + 1 if at_end else 0
 
 
-def _structure(inspection: Inspection) -> list[Finding]:
+def _check_files(inspection: Inspection) -> list[Finding]:
     """Report an unusable control file, a failed flush, unknown files and quarantined data."""
     findings: list[Finding] = []
     meta, control = inspection.meta, inspection.control
@@ -280,7 +280,7 @@ def _saved(path: Path) -> int:
         return 0
 
 
-def _bounds(inspection: Inspection, scan: Scan) -> list[Finding]:
+def _check_bounds(inspection: Inspection, scan: Scan) -> list[Finding]:
     """Check the deduplication keys, the unscanned segments and the sequence number bounds."""
     meta = inspection.meta
     findings = check_keys(inspection.path, meta)
@@ -361,7 +361,7 @@ def _below_floor(finding: Finding, later: Acks) -> bool:
     return match is not None and int(match[1]) < layout.position_parts(later.floor_position)[0]
 
 
-def _stated(inspection: Inspection) -> dict[str, int]:
+def _control_counters(inspection: Inspection) -> dict[str, int]:
     """Return the depth and backlog size from the control file, or {} if it is not current."""
     control = inspection.source.control
     if control is None:

@@ -23,13 +23,34 @@ class Store(Protocol):
     """
 
     def get(self, key: bytes, /) -> bytes | None:
-        """Return the value of `key`, or None if the key does not exist."""
+        """Read the value of a key.
+
+        Args:
+            key: The key to look up.
+
+        Returns:
+            The value, or None if the key does not exist.
+        """
 
     def seek(self, key: bytes, /) -> tuple[bytes, bytes] | None:
-        """Return the first (key, value) pair at or after `key`, or None."""
+        """Find the lowest key that is greater than or equal to `key`, in byte order.
+
+        Args:
+            key: The lower bound, which need not exist.
+
+        Returns:
+            The key that was found and its value, or None if there is no such key.
+        """
 
     def seek_back(self, key: bytes, /) -> tuple[bytes, bytes] | None:
-        """Return the last (key, value) pair at or before `key`, or None."""
+        """Find the highest key that is less than or equal to `key`, in byte order.
+
+        Args:
+            key: The upper bound, which need not exist.
+
+        Returns:
+            The key that was found and its value, or None if there is no such key.
+        """
 
     def commit(self, ops: Sequence[Op], durable: bool, /) -> None:
         """Apply a sequence of writes atomically.

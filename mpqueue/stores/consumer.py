@@ -245,7 +245,7 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
         linger: float = 0,
         timeout: float | None = None,
     ) -> list[StoreItem[T]]:
-        """Reserve up to `n` items. The exceptions are the same as for `reserve`.
+        """Reserve up to `n` items.
 
         Args:
             n: The maximum number of items.
@@ -255,6 +255,10 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
 
         Returns:
             The items, or an empty list if the timeout expired.
+
+        Raises:
+            ValueError: `n` or `max_bytes` is less than 1.
+            Sealed: The queue is sealed or shut down, and no more items will be delivered.
         """
         if n < 1 or (max_bytes is not None and max_bytes < 1):
             raise ValueError(
@@ -306,7 +310,14 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
         return next(iter(self.peek_many(1)), None)
 
     def peek_many(self, n: int, /) -> list[StoreItem[T]]:
-        """Return up to `n` ready items without reserving them or counting a delivery."""
+        """Return the next ready items without reserving them or counting a delivery.
+
+        Args:
+            n: The maximum number of items.
+
+        Raises:
+            ValueError: `n` is less than 1.
+        """
         if n < 1:
             raise ValueError(f"peek_many() requires n >= 1, got {n}")
         items: list[StoreItem[T]] = []
@@ -322,6 +333,9 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
         """Discard the ready and delayed items below `seq`, with the durability of an ack.
 
         Items in flight are not affected.
+
+        Args:
+            seq: The first sequence number that is kept.
 
         Returns:
             The number of items discarded.
@@ -525,7 +539,11 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
         self.nack(item, delay)
 
     def rewind(self) -> tuple[int, int]:
-        """Make all items in flight ready again. Return their count and total size in bytes."""
+        """Make all items in flight ready again.
+
+        Returns:
+            The number of items and the total size of their bodies in bytes.
+        """
         with self._lock:
             self._check()
             seqs = [seq for seq, delivery in self._in_flight.items() if not delivery.committing]
@@ -626,6 +644,9 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
         The item keeps its ID, enqueue time and attempt count. The move is atomic and as durable as
         a put.
 
+        Args:
+            item: An item in flight.
+
         Raises:
             StaleItem: The item is no longer in flight.
             NoSpace: The store is full. The item stays in flight.
@@ -640,16 +661,24 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
         """Move an item to the dead-letter queue until `unpark` is called.
 
         Parked items are exempt from `dead_retain`. Durability and exceptions are as for `requeue`.
+
+        Args:
+            item: An item in flight.
         """
         self._dead_letter(_checked(item), PARKED)
 
     def unpark(self, select: Select | None = None, *, timeout: float | None = 0) -> int:
         """Move parked items to the end of the queue, keeping their attempt counts.
 
-        The arguments and exceptions are the same as for `mpqueue.DeadLetters.redrive`.
+        Args:
+            select: The items to move, as for `mpqueue.DeadLetters.redrive`, or None for all.
+            timeout: Seconds to wait for space, or None to wait indefinitely.
 
         Returns:
             The number of items moved.
+
+        Raises:
+            Full: The queue had no space. Items that were already moved stay there.
         """
         return self.queue.dead.redrive(parked(select), timeout=timeout)
 

@@ -54,18 +54,18 @@ class LmdbStore:
         weakref.finalize(self, abandon_if_lost, self._file_lock, self._env)
 
     def get(self, key: bytes) -> bytes | None:
-        """Return the value of `key`, or None if the key does not exist."""
+        """Return the value of `key`, or None if it does not exist. See `Store.get`."""
         with self._env.begin() as transaction:
             value: bytes | None = transaction.get(key)
             return value
 
     def seek(self, key: bytes) -> tuple[bytes, bytes] | None:
-        """Return the first (key, value) pair at or after `key`, or None."""
+        """Return the first (key, value) pair at or after `key`, or None. See `Store.seek`."""
         with self._env.begin() as transaction, transaction.cursor() as cursor:
             return cursor.item() if cursor.set_range(key) else None
 
     def seek_back(self, key: bytes) -> tuple[bytes, bytes] | None:
-        """Return the last (key, value) pair at or before `key`, or None."""
+        """Return the last (key, value) pair at or before `key`, or None. See `Store.seek_back`."""
         with self._env.begin() as transaction, transaction.cursor() as cursor:
             found = cursor.set_range(key)
             if not found or cursor.key() != key:
@@ -73,7 +73,16 @@ class LmdbStore:
             return cursor.item() if found else None
 
     def commit(self, ops: Sequence[Op], durable: bool) -> None:
-        """Apply `ops` atomically. See `Store.commit`."""
+        """Apply a sequence of writes atomically and durably.
+
+        Args:
+            ops: (key, value) pairs. A value of None deletes the key.
+            durable: Ignored, because every commit is durable.
+
+        Raises:
+            NoSpace: The store has reached `map_size`. Nothing was written.
+            lmdb.Error: The commit failed for another reason.
+        """
         self._file_lock.fileno()  # Raises if other code closed the store's descriptors.
         try:
             with self._env.begin(write=True) as transaction:

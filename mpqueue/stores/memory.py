@@ -20,16 +20,16 @@ class MemoryStore:
         self._lock = threading.Lock()
 
     def get(self, key: bytes) -> bytes | None:
-        """Return the value of `key`, or None if the key does not exist."""
+        """Return the value of `key`, or None if it does not exist. See `Store.get`."""
         return self._values.get(key)
 
     def seek(self, key: bytes) -> tuple[bytes, bytes] | None:
-        """Return the first (key, value) pair at or after `key`, or None."""
+        """Return the first (key, value) pair at or after `key`, or None. See `Store.seek`."""
         with self._lock:
             return self._first(range(bisect_left(self._keys, key), len(self._keys)))
 
     def seek_back(self, key: bytes) -> tuple[bytes, bytes] | None:
-        """Return the last (key, value) pair at or before `key`, or None."""
+        """Return the last (key, value) pair at or before `key`, or None. See `Store.seek_back`."""
         with self._lock:
             return self._first(range(bisect_right(self._keys, key) - 1, -1, -1))
 
@@ -38,7 +38,12 @@ class MemoryStore:
         return next(((key, self._values[key]) for key in keys if key in self._values), None)
 
     def commit(self, ops: Sequence[Op], durable: bool) -> None:
-        """Apply `ops` atomically. See `Store.commit`."""
+        """Apply a sequence of writes atomically.
+
+        Args:
+            ops: (key, value) pairs. A value of None deletes the key.
+            durable: Ignored, because nothing is written to disk.
+        """
         with self._lock:
             for key, value in ops:
                 if value is None:

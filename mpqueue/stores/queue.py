@@ -258,10 +258,18 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
     ) -> int | None:
         """Put one item. Unless the policy is "none", the item is durable on return.
 
-        See `mpqueue.Queue.put` for the arguments and exceptions.
+        See `mpqueue.Queue.put` for the arguments.
 
         Returns:
             The sequence number, or None if ``on_full="drop"`` discarded the item.
+
+        Raises:
+            Full: The queue stayed at its `capacity` until the timeout expired.
+            TooLarge: The item exceeds `max_item`.
+            Sealed: The queue is sealed or shut down.
+            NoSpace: The store is full. Nothing was put.
+            FlushFailed: The commit failed, and its outcome is unknown.
+            Poisoned: An earlier commit failed. Close and reopen the queue.
         """
         check_timeout(timeout)
         if on_full not in ("raise", "drop"):
@@ -358,7 +366,8 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
     def batch(self, timeout: float | None = None) -> Batch[T]:
         """Return a context manager that collects items and puts them atomically on exit.
 
-        The argument and errors are the same as for `mpqueue.Queue.batch`.
+        Args:
+            timeout: Seconds that each commit waits for space, or None to wait indefinitely.
         """
         check_timeout(timeout)
         return Batch(self, timeout)  # type: ignore[arg-type]
@@ -677,11 +686,14 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
             self.dead._sweep_quietly()
 
     def seal(self) -> None:
-        """Durably reject further puts. The consumer gets `Sealed` once the queue is drained."""
+        """Reject further puts. The consumer gets `Sealed` once the queue is drained.
+
+        The change is durable on return. See `flush` for the exceptions.
+        """
         self._set_sealed(True)
 
     def unseal(self) -> None:
-        """Accept items again after `seal()`. The change is stored on return."""
+        """Accept items again, with the same durability and exceptions as `seal`."""
         self._set_sealed(False)
 
     def _set_sealed(self, sealed: bool) -> None:

@@ -54,24 +54,29 @@ class RocksdbStore:
         self._options[True].sync = True
 
     def get(self, key: bytes) -> bytes | None:
-        """Return the value of `key`, or None if the key does not exist."""
+        """Return the value of `key`, or None if it does not exist. See `Store.get`."""
         value: bytes | None = self._db.get(key)
         return value
 
     def seek(self, key: bytes) -> tuple[bytes, bytes] | None:
-        """Return the first (key, value) pair at or after `key`, or None."""
+        """Return the first (key, value) pair at or after `key`, or None. See `Store.seek`."""
         cursor = self._db.iter()
         cursor.seek(key)
         return (cursor.key(), cursor.value()) if cursor.valid() else None
 
     def seek_back(self, key: bytes) -> tuple[bytes, bytes] | None:
-        """Return the last (key, value) pair at or before `key`, or None."""
+        """Return the last (key, value) pair at or before `key`, or None. See `Store.seek_back`."""
         cursor = self._db.iter()
         cursor.seek_for_prev(key)
         return (cursor.key(), cursor.value()) if cursor.valid() else None
 
     def commit(self, ops: Sequence[Op], durable: bool) -> None:
-        """Apply `ops` atomically. See `Store.commit`."""
+        """Apply a sequence of writes atomically. Errors from RocksDB are propagated unchanged.
+
+        Args:
+            ops: (key, value) pairs. A value of None deletes the key.
+            durable: Whether this and all earlier commits must be on disk on return.
+        """
         self._file_lock.fileno()  # Raises if other code closed the store's descriptors.
         batch = self._rocks.WriteBatch(raw_mode=True)
         for key, value in ops:

@@ -53,16 +53,16 @@ class SqliteStore:
         return sqlite3.connect(self.path, isolation_level=None, check_same_thread=False)
 
     def get(self, key: bytes) -> bytes | None:
-        """Return the value of `key`, or None if the key does not exist."""
+        """Return the value of `key`, or None if it does not exist. See `Store.get`."""
         row = self._read(f"{_SELECT} = ?", key)
         return None if row is None else row[1]
 
     def seek(self, key: bytes) -> tuple[bytes, bytes] | None:
-        """Return the first (key, value) pair at or after `key`, or None."""
+        """Return the first (key, value) pair at or after `key`, or None. See `Store.seek`."""
         return self._read(f"{_SELECT} >= ? ORDER BY key LIMIT 1", key)
 
     def seek_back(self, key: bytes) -> tuple[bytes, bytes] | None:
-        """Return the last (key, value) pair at or before `key`, or None."""
+        """Return the last (key, value) pair at or before `key`, or None. See `Store.seek_back`."""
         return self._read(f"{_SELECT} <= ? ORDER BY key DESC LIMIT 1", key)
 
     def _read(self, query: str, key: bytes) -> tuple[bytes, bytes] | None:
@@ -71,7 +71,17 @@ class SqliteStore:
         return rows[0] if rows else None
 
     def commit(self, ops: Sequence[Op], durable: bool) -> None:
-        """Apply `ops` atomically. See `Store.commit`."""
+        """Apply a sequence of writes atomically.
+
+        Args:
+            ops: (key, value) pairs. A value of None deletes the key.
+            durable: Whether this and all earlier commits must be on disk on return.
+
+        Raises:
+            NoSpace: The disk is full. Nothing was written.
+            LockTimeout: Another connection has locked the database. Nothing was written.
+            sqlite3.Error: The commit failed for another reason.
+        """
         self._file_lock.fileno()  # Raises if other code closed the store's descriptors.
         with self._writing:
             writer = self._writer

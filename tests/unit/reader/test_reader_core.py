@@ -167,7 +167,7 @@ def test_items_acked_during_verify_are_not_reported_as_lost(
     """Segments reclaimed between the snapshot and the scan held only settled items."""
     path = tmp_path / "queue"
     module = sys.modules[verify.__module__]
-    real = module._structure
+    real = module._check_files
     with mpqueue.Queue(path, **SMALL) as queue, queue.consumer() as consumer:
         queue.put_many([b"x" * 10_000] * 4, atomic=False)
         for _ in range(40):
@@ -178,7 +178,7 @@ def test_items_acked_during_verify_are_not_reported_as_lost(
             consumer.checkpoint()
             return real(inspection)
 
-        monkeypatch.setattr(module, "_structure", settle_most)
+        monkeypatch.setattr(module, "_check_files", settle_most)
         report = verify(path)
         assert queue.stats().segments_removed + queue.stats().kept_segments > 0
         assert not report.corrupt, report.findings
