@@ -7,14 +7,14 @@ import random
 import time
 
 import mpqueue
-from disk import retry_while_full
+from encoding import open_queue
 from scenario import Scenario
 
 
 def run(queue: str, number: int, scenario: Scenario) -> None:
     """Work until killed."""
     choices = random.Random(number)
-    q = retry_while_full(lambda: mpqueue.Queue(queue, create=False))
+    q = open_queue(queue, scenario)
     while True:
         with contextlib.suppress(mpqueue.Full, mpqueue.NoSpace, mpqueue.LockTimeout):
             if scenario.uses("option_changes") and choices.random() < 0.3:
@@ -23,9 +23,9 @@ def run(queue: str, number: int, scenario: Scenario) -> None:
         time.sleep(choices.uniform(0, 0.05))
 
 
-def redrive_all(queue: str) -> None:
+def redrive_all(queue: str, scenario: Scenario) -> None:
     """Return every dead letter to a sealed queue, so that a last consumer can ack them all."""
-    with mpqueue.Queue(queue, create=False) as q:
+    with open_queue(queue, scenario) as q:
         q.set_options(max_attempts=None, lease_timeout=None, capacity=None, max_segments=8192)
         q.unseal()
         q.dead.redrive(timeout=None)

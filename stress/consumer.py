@@ -18,7 +18,7 @@ from typing import Any
 
 import mpqueue
 import payload
-from disk import retry_while_full
+from encoding import open_queue
 from ledger import Ledger
 from scenario import Scenario
 
@@ -76,11 +76,11 @@ def _fork_child(q: Any, held: list[Any]) -> None:
 
 def _fail(consumer: Any, item: Any, choices: random.Random, scenario: Scenario) -> None:
     """Settle an item in one of the ways after which the queue must deliver it again."""
-    ways = [item.nack]
+    ways = [item.nack, lambda: item.nack(reason=payload.SECRET)]
     if scenario.uses("retries"):
         ways += [lambda: item.nack(delay=choices.uniform(0, 0.1)), lambda: consumer.requeue(item)]
     if scenario.uses("dead_letters"):
-        ways += [item.dead_letter, lambda: consumer.park(item)]
+        ways += [lambda: item.dead_letter(payload.SECRET), lambda: consumer.park(item)]
     if scenario.uses("leases"):
         _expiring[:] = [item, *(other for other in _expiring if not other.settled)]
         ways += [lambda: item.extend_lease(0.01)]
@@ -136,7 +136,7 @@ def run(queue: str, ledger_path: Path, number: int, scenario: Scenario) -> None:
     choices = random.Random(number)
     held: list[Any] = []
     try:
-        q = retry_while_full(lambda: mpqueue.Queue(queue, create=False))
+        q = open_queue(queue, scenario)
         signals.waiting = True
         consumer = q.consumer(wait=ROLE_WAIT)
         signals.waiting = False
@@ -151,7 +151,7 @@ def run(queue: str, ledger_path: Path, number: int, scenario: Scenario) -> None:
             signals.reserving = False
             lines = []
             for item in items:
-                producer, n = payload.identify(bytes(item.body)) or (-1, -1)
+                producer, n = payload.identify(bytes(item.value)) or (-1, -1)
                 now = time.monotonic_ns()
                 origin = item.id.rpartition(":")[2]
                 lines.append(f"d {now} {item.seq} {item.attempts} {producer} {n} {origin}\n")

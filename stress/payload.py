@@ -1,7 +1,7 @@
 """Deterministic item bodies, which any process can recompute and verify.
 
 A body has the form ``producer SPACE n SPACE filler``. It can contain any byte except a newline, so
-it can also be sent through ``mpqueue put --lines``.
+it can also be sent through ``mpqueue put --lines``. The filler repeats SECRET at short intervals.
 """
 
 from __future__ import annotations
@@ -18,7 +18,8 @@ _SIZES = (
 KINDS = len(_SIZES)
 SHARED = 0  # the producer id of items that all producers put, with deduplication keys
 OVERSIZED = 150_000  # exceeds the small segment size, so the item needs a dedicated segment
-_NOISE = random.Random(0).randbytes(1 << 20).replace(b"\n", b"\0")
+SECRET = "storm-secret"  # Also used in deduplication keys and failure reasons.
+_NOISE = SECRET.encode().join(map(random.Random(0).randbytes, [256] * 4096)).replace(b"\n", b"\0")
 
 
 def _mix(producer: int, n: int) -> int:

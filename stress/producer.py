@@ -18,9 +18,9 @@ from typing import Any
 
 import mpqueue
 import payload
-from disk import retry_while_full
+from encoding import open_queue
 from ledger import Ledger
-from scenario import Scenario
+from scenario import CODECS, Scenario
 
 BATCH_ITEM = 3_000  # Larger items are not batched, so that a batch fits in half a segment.
 LONG_BATCH = 330
@@ -54,7 +54,7 @@ def _put_shared(q: Any, ledger: Ledger, choices: random.Random) -> None:
     newest = time.monotonic_ns() // KEY_NS
     n = newest - choices.choice((0, choices.randrange(400)))
     with contextlib.suppress(mpqueue.Full, mpqueue.NoSpace, mpqueue.LockTimeout):
-        seq = q.put(payload.make(payload.SHARED, n), key=str(n), timeout=1)
+        seq = q.put(payload.make(payload.SHARED, n), key=f"{payload.SECRET} {n}", timeout=1)
         ledger.write(f"s {n} 1 {seq}\n")
 
 
@@ -75,8 +75,9 @@ def run(queue: str, ledger_path: Path, producer: int, scenario: Scenario) -> Non
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     ledger = Ledger(ledger_path)
     choices = random.Random(producer)
-    q = retry_while_full(lambda: mpqueue.Queue(queue, create=False))
+    q = open_queue(queue, scenario)
     long = producer % payload.KINDS == 1
+    long_batch = LONG_BATCH // 2 if scenario.uses(*CODECS) else LONG_BATCH  # Codecs add bytes.
     n = children = 0
     while not stop:
         if len(q) > BACKLOG:
@@ -86,13 +87,13 @@ def run(queue: str, ledger_path: Path, producer: int, scenario: Scenario) -> Non
             _put_shared(q, ledger, choices)
         bodies = [payload.make(producer, n)]
         if scenario.uses("batches") and choices.random() < (0.5 if long else 0.2):
-            for ahead in range(1, LONG_BATCH if long else choices.randint(2, 8)):
+            for ahead in range(1, long_batch if long else choices.randint(2, 8)):
                 body = payload.make(producer, n + ahead)
                 if max(len(body), len(bodies[0])) > BATCH_ITEM:
                     break
                 bodies.append(body)
         delay = 0.0
-        if scenario.uses("delays") and len(bodies) < LONG_BATCH // 2 and choices.random() < 0.1:
+        if scenario.uses("delays") and len(bodies) < long_batch // 2 and choices.random() < 0.1:
             delay = choices.choice((0.001, 0.03, 0.2))
             ledger.write(f"w {n} {len(bodies)} {time.monotonic_ns() + int(delay * 1e9)}\n")
         try:

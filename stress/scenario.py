@@ -24,8 +24,10 @@ _OPTIONS: dict[str, dict[str, tuple[Any, ...]]] = {
     "deduplication": {"key_window": (1 << 15,)},
 }
 _IMMUTABLE = ("segment_size", "key_window")
+CODECS = frozenset({"codec", "compression", "encryption"})
 FEATURES = (
     *_OPTIONS,
+    *sorted(CODECS),
     *("batches", "delays", "retries", "dead_letters"),
     *("full_disk", "reboots", "option_changes", "no_consumer"),
 )
@@ -48,7 +50,7 @@ class Scenario:
         choices = random.Random(even)
         features = {name for name in FEATURES if choices.random() < 0.5}
         if even % CYCLE == _DEFAULTS:
-            features -= {*_OPTIONS, "option_changes"}
+            features -= {*_OPTIONS, *CODECS, "option_changes"}
         elif even % CYCLE == _STEADY:
             features = features - _UNSTEADY | {"small_segments"}
         if seed != even:

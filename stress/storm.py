@@ -33,17 +33,16 @@ from typing import Any
 
 import admin
 import consumer
-import mpqueue
-import mpqueue._native
+import encoding
 import oracle
 import payload
 import producer
 from children import Child, Children
 from control import Control
-from disk import Disk, retry_while_full
+from disk import Disk
 from leaks import LeakMonitor, sample, sample_queue
 from ledger import Ledger
-from scenario import CYCLE, Scenario
+from scenario import CODECS, CYCLE, Scenario
 
 PRODUCERS = 4
 CONSUMERS = 2  # One process holds the consumer role while the other waits for it.
@@ -95,7 +94,10 @@ class Storm:
         self.seen_bytes = 0
         self.stall_max = 0.0
         os.environ.pop("MPQ_BOOT_ID", None)
-        mpqueue.Queue(self.queue, **self.scenario.options(self.choices)).close()
+        self.key_file = directory / "keys"
+        encoding.write_key_file(self.key_file)
+        options = self.scenario.options(self.choices)
+        encoding.open_queue(self.queue, self.scenario, **options).close()
         with open(self.queue / "meta", "rb") as meta:
             self.semaphore = Path("/dev/shm/sem.mpq-" + meta.read(4096)[META_UUID].hex())
         self.monitors = {"steady-producer": LeakMonitor("producer")}
@@ -133,9 +135,9 @@ class Storm:
         bodies = {
             "producer": lambda: producer.run(queue, path, number, scenario),
             "consumer": lambda: consumer.run(queue, path, number, scenario),
-            "opener": lambda: retry_while_full(lambda: mpqueue.Queue(queue, create=False)).close(),
+            "opener": lambda: encoding.open_queue(queue, scenario).close(),
             "admin": lambda: admin.run(queue, number, scenario),
-            "redriver": lambda: admin.redrive_all(queue),
+            "redriver": lambda: admin.redrive_all(queue, scenario),
             "cli": lambda: self._put_by_cli(number, path),
         }
         return self.children.start(kind, name, bodies[role])
@@ -143,15 +145,21 @@ class Storm:
     def _put_by_cli(self, number: int, path: Path) -> None:
         """Replace this process with `timeout -s KILL ... mpqueue put`, with items on stdin."""
         choices = random.Random(number)
-        lines = b"".join(payload.make(number, n) + b"\n" for n in range(choices.randint(1, 150)))
+        values = [payload.make(number, n) for n in range(choices.randint(1, 150))]
+        if self.scenario.uses("codec", "compression"):
+            data, options = encoding.frames(values, self.scenario), ["--frame", "u32"]
+        else:
+            data, options = b"".join(value + b"\n" for value in values), ["--lines"]
+        if self.scenario.uses("encryption"):
+            options += ["--key-file", str(self.key_file)]
         with tempfile.TemporaryFile(dir=self.ledgers.parent) as source:
-            source.write(lines)
+            source.write(data)
             source.flush()
             os.lseek(source.fileno(), 0, os.SEEK_SET)
             os.dup2(source.fileno(), 0)
         os.dup2(os.open(path, os.O_WRONLY | os.O_CREAT, 0o600), 1)
         seconds = f"{choices.uniform(0.05, 0.6):.3f}"
-        command = [sys.executable, "-P", "-m", "mpqueue", "put", str(self.queue), "--lines"]
+        command = [sys.executable, "-P", "-m", "mpqueue", "put", str(self.queue), *options]
         os.execvp("timeout", ["timeout", "-s", "KILL", seconds, *command, "--print-seq"])
 
     def _respawn(self) -> None:
@@ -342,7 +350,7 @@ class Storm:
         if self.scenario.uses("dead_letters", "max_attempts"):
             self._start("redriver")
             self._wait_for("redriver")
-            self._start("consumer", Scenario())
+            self._start("consumer", Scenario(self.scenario.features & CODECS))
             self._wait_for("consumer")
 
     def _wait_for(self, *kinds: str) -> None:
@@ -368,6 +376,9 @@ class Storm:
                 for name in ("depth", "lost_items", "reserved_items"):
                     if stats[name]:
                         violations.append(f"stats: {name} is {stats[name]}, expected 0")
+                if self.scenario.uses("encryption"):
+                    for file in encoding.files_with_plaintext(self.queue):
+                        violations.append(f"{file} contains plaintext")
                 self._count_takeovers()
                 if not violations:  # Otherwise, keep the files for debugging.
                     self.cli("destroy", self.queue, "--yes")
