@@ -183,9 +183,11 @@ class Outbox:
         )
         exists = f'EXISTS (SELECT 1 FROM "{table}" WHERE ({live}) = ({copy}))'
         deleted = body("delete", row=f'"{table}"')
+        candidate = f'"{prefix}_candidate"'
+        conditions, uses_candidate = _conflicts(self._database, table, columns, candidate)
         conflicts = " UNION ".join(
             f'SELECT {live} FROM "{table}" WHERE {condition}'
-            for condition in [f"({live}) = ({new})", *_conflicts(self._database, table, columns)]
+            for condition in [f"({live}) = ({new})", *conditions]
         )
         save = (
             f"DELETE FROM {saved} WHERE {exists}; INSERT INTO {saved} SELECT {live}, {deleted} "
@@ -200,10 +202,20 @@ class Outbox:
         statements = [
             f"DROP TABLE IF EXISTS main.{saved}",
             f"CREATE TABLE main.{saved} ({', '.join(key)}, mpqueue_body)",
+            f"DROP TABLE IF EXISTS main.{candidate}",
         ]
+        before = {"insert": save, "update": f"{save} AND ({live}) != ({old})"}
+        if uses_candidate:
+            definitions = _column_definitions(self._database, table, columns)
+            statements.append(f"CREATE TABLE main.{candidate} ({definitions})")
+            values = ", ".join(f"NEW.{_database.identifier(name)}" for name in columns)
+            before = {
+                event: f"INSERT INTO {candidate} VALUES ({values}); {sql}; DELETE FROM {candidate}"
+                for event, sql in before.items()
+            }
         for name, event, action in (
-            ("preinsert", "BEFORE INSERT", save),
-            ("preupdate", "BEFORE UPDATE", f"{save} AND ({live}) != ({old})"),
+            ("preinsert", "BEFORE INSERT", before["insert"]),
+            ("preupdate", "BEFORE UPDATE", before["update"]),
             ("insert", "AFTER INSERT", f"{report}; {add} {body('insert', row='NEW')}"),
             ("update", "AFTER UPDATE", f"{report}; {add} {body('update', row='NEW', old='OLD')}"),
             ("delete", "AFTER DELETE", f"{forget}; {add} {body('delete', row='OLD')}"),
@@ -215,11 +227,34 @@ class Outbox:
         return statements
 
 
-def _conflicts(database: Database, table: str, columns: list[str]) -> list[str]:
-    """Return a SQLite condition for each unique index that finds the row conflicting with NEW."""
+def _column_definitions(database: Database, table: str, columns: list[str]) -> str:
+    """Return the names, types and collations of a SQLite table's columns, without constraints."""
+    # SQLite reports the collation of a column only if an index contains it.
+    names = ", ".join(map(_database.identifier, columns))
+    database.run(f'CREATE INDEX main.mpqueue_collations ON "{table}" ({names}) WHERE 0')
+    rows = database.read(
+        """SELECT printf('"%w" %s COLLATE "%w"', name, nullif(type, 'ANY'), coll) """
+        "FROM pragma_table_xinfo(?, 'main') "
+        "JOIN pragma_index_xinfo('mpqueue_collations', 'main') USING (cid, name) "
+        "WHERE key ORDER BY cid",
+        [table],
+    )
+    database.run("DROP INDEX main.mpqueue_collations")
+    return ", ".join(_database.text(row[0]) for row in rows)
+
+
+def _conflicts(
+    database: Database, table: str, columns: list[str], candidate: str
+) -> tuple[list[str], bool]:
+    """Return a SQLite condition for each unique index that finds the row conflicting with NEW.
+
+    The second result is whether a condition expects a copy of NEW in the table `candidate`.
+    """
     new = ", ".join(f"NEW.{name} AS {name}" for name in map(_database.identifier, columns))
     indexes = (
-        "SELECT name, sql FROM pragma_index_list(?, 'main') "
+        "SELECT name, sql, partial AND -2 IN "  # -2 marks an expression.
+        "(SELECT cid FROM pragma_index_xinfo(list.name, 'main')) "
+        "FROM pragma_index_list(?, 'main') AS list "
         'LEFT JOIN main.sqlite_master USING (name) WHERE "unique"'
     )
     constraint = (
@@ -227,7 +262,8 @@ def _conflicts(database: Database, table: str, columns: list[str]) -> list[str]:
         "FROM pragma_index_xinfo(?, 'main') WHERE key"
     )
     conditions = []
-    for name, sql in database.read(indexes, [table]):
+    found = database.read(indexes, [table])
+    for name, sql, guarded in found:
         # Only the SQL text has the expressions and the WHERE clause of an index.
         source = _database.text(sql or database.read(constraint, [_database.text(name)])[0][0])
         terms, depth, tokens = [""], 0, (token or " " for token in _TOKEN.findall(source))
@@ -240,9 +276,12 @@ def _conflicts(database: Database, table: str, columns: list[str]) -> list[str]:
                 terms[-1] += token
             depth += (token == "(") - (token == ")")
         where = "".join(token for token in tokens if token.upper() != "WHERE").strip() or "1"
-        equal = [f"({term}) = (SELECT {term} FROM (SELECT {new}))" for term in terms]
-        conditions.append(" AND ".join([*equal, f"({where})"]))
-    return conditions
+        # An expression may raise for rows that its index excludes, so the WHERE clause is tested
+        # first. NEW has no type affinity, which would change the result, so a copy is tested.
+        row = f'{candidate} AS "{table}" WHERE {where}' if guarded else f"(SELECT {new})"
+        equal = [f"({term}) = (SELECT {term} FROM {row})" for term in terms]
+        conditions.append(" AND ".join([f"({where})", *equal]))
+    return conditions, any(guarded for _, _, guarded in found)
 
 
 def _json_members(row: str, columns: list[str]) -> str:

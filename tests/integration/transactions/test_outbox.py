@@ -382,6 +382,9 @@ def test_watch_reports_the_old_primary_key(backend: Backend, q: mpqueue.Queue) -
         "(a INTEGER PRIMARY KEY, b COLLATE NOCASE UNIQUE, c TEXT UNIQUE)",
         "(a, b, c UNIQUE, PRIMARY KEY (a, b COLLATE NOCASE)) WITHOUT ROWID",
         "(a, b, c); CREATE UNIQUE INDEX [(] ON t (lower(b) DESC, /* ) */ max(a, 2)) WHERE t.c > 1",
+        # The expression raises for excluded rows. The clause depends on affinity and collation.
+        "(a, b COLLATE NOCASE, c TEXT); CREATE UNIQUE INDEX i ON t "
+        "(json(CASE WHEN lower(b) = 'x' AND c > '1' THEN a ELSE '?' END)) WHERE b = 'x' AND c > 1",
     ],
 )
 def test_watched_changes_reproduce_the_table(sqlite: Backend, schema: str, recursive: int) -> None:
