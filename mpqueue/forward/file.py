@@ -15,6 +15,7 @@ from mpqueue._sinks.rotating_file import RotatingFile, source_uuid
 from mpqueue.forward.jsonl import line
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import SinkOptions, SinkRefused, SinkUnavailable
+from mpqueue.reader.segment import refuse_queue_file
 
 
 class LinesFile:
@@ -98,6 +99,7 @@ class LinesFile:
 
 def _check_writable(path: str) -> None:
     """Raise OSError unless the file and its checkpoint file can be written or created."""
+    refuse_queue_file(path)
     for name in (path, f"{path}.mark"):
         try:
             os.close(os.open(name, os.O_RDWR | os.O_CLOEXEC))

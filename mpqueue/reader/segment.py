@@ -201,6 +201,7 @@ def read_rolls(directory: Path) -> Iterator[Roll]:
 def refuse_queue_file(path: str) -> None:
     """Raise FileExistsError if output written to `path` would replace a file of a queue."""
     directory, name = os.path.split(os.path.realpath(path))
-    if QUEUE_FILE_NAME.fullmatch(name) and os.path.isfile(os.path.join(directory, "meta")):
+    reserved = name in ("corrupt", "dead") or QUEUE_FILE_NAME.fullmatch(name)
+    if reserved and os.path.isfile(os.path.join(directory, "meta")):
         text = "this name belongs to the queue in that directory; choose another output file"
         raise FileExistsError(errno.EEXIST, text, path)

@@ -71,7 +71,10 @@ def test_items_round_trip_and_are_encrypted_on_disk(run: Run, path: str, keys: s
     exported = run("export", path, "--key-file", keys).stdout
     assert json.loads(exported.splitlines()[2])["headers"] == {"k": "v"}
     assert run("get", path, "--key-file", keys).stdout == b"first secret\n"
-    rest = run("get", path, "-n", "all", "--jsonl", MPQUEUE_KEY_FILE=keys).stdout
+    get = ("get", path, "-n", "all", "--key-file", keys)
+    for form in (["--jsonl"], ["--frame", "u32"]):  # `import` reads these formats.
+        assert run(*get, *form, code=2).stdout == b""
+    rest = run(*get, "--jsonl", "--allow-plaintext").stdout
     run("put", path, "--jsonl", "--key-file", keys, stdin=rest)
     with mpqueue.Queue(path, codec=codecs.Aes(key_file=keys)) as queue, queue.consumer() as c:
         items = [(item.value, item.headers) for item in c.drain(ack="on_read")]
@@ -102,6 +105,17 @@ def test_missing_or_wrong_key_prevents_reads_and_writes(
         assert b"does not match the queue's key 1" in done.stderr
         assert OTHER.hex().encode() not in done.stderr
     assert len(bodies(path)) == 1
+
+
+def test_dead_letters_are_not_imported_as_plaintext_or_ciphertext(
+    run: Run, path: str, keys: str
+) -> None:
+    with mpqueue.Queue(path, codec=codecs.Aes(key_file=keys)) as queue, queue.consumer() as c:
+        queue.put(b"secret")
+        next(iter(c)).dead_letter()
+    for key, problem in ((["--key-file", keys], b"as plaintext"), ([], b"is ciphertext")):
+        shown = run("dead", "show", path, "--json", *key).stdout
+        assert problem in run("import", "other", stdin=shown, code=2).stderr
 
 
 def test_key_file_is_rejected_for_an_unencrypted_queue(run: Run, path: str, keys: str) -> None:

@@ -1,11 +1,17 @@
-"""Output files are durable before items are acked, and symbolic links are preserved."""
+"""Output is durable or has been read before items are acked, and it harms no other file."""
 
+import os
+import select
+import subprocess
+import sys
+import time
 from pathlib import Path
 
 import pytest
 
 import mpqueue
 from conftest import RunPython
+from mpqueue.cli import main
 from mpqueue.cli.support import exit_codes, output
 
 
@@ -35,3 +41,42 @@ def test_a_symbolic_link_is_refused(tmp_path: Path) -> None:
     with pytest.raises(exit_codes.UsageError, match="symbolic link"):
         output.replace_file(str(tmp_path / "link"), "text")
     assert (tmp_path / "link").is_symlink()
+
+
+@pytest.mark.parametrize("name", ["meta", "dead", "corrupt"])
+def test_output_cannot_take_a_name_that_the_queue_needs(spool: Path, name: str) -> None:
+    with mpqueue.Queue(spool) as queue:
+        queue.put(b"job")
+        assert main(["logd", str(spool), "--file", str(spool / name), "--until-empty"]) == 74
+        assert main(["forward", str(spool), f"file:{spool / name}", "--check"]) == 74
+        assert len(queue) == 1
+
+
+@pytest.mark.parametrize(("read", "left"), [(0, 3), (7, 2), (8, 1), (12, 0)])
+def test_get_acks_only_the_items_that_were_read_from_the_pipe(
+    spool: Path, read: int, left: int
+) -> None:
+    with mpqueue.Queue(spool, max_attempts=1) as queue:
+        queue.put_many([b"one", b"two", b"end"])
+        command = [sys.executable, "-P", "-m", "mpqueue", "get", str(spool), "-n", "3"]
+        environment = {**os.environ, "PYTHONUNBUFFERED": ""}  # Write the items in one call.
+        with subprocess.Popen(command, stdout=subprocess.PIPE, env=environment) as get:
+            assert get.stdout is not None
+            select.select([get.stdout], [], [])
+            assert len(os.read(get.stdout.fileno(), read)) == read
+        assert get.returncode == (141 if left else 0)
+        with queue.consumer() as consumer:
+            bodies = [item.body for item in consumer.drain(ack="on_read")]
+        assert bodies == [b"one", b"two", b"end"][3 - left :]
+
+
+def test_get_keeps_its_leases_while_the_reader_is_slow(spool: Path) -> None:
+    with mpqueue.Queue(spool, lease_timeout=0.2) as queue:
+        queue.put(b"job")
+        command = [sys.executable, "-P", "-m", "mpqueue", "get", str(spool), "-n", "all"]
+        with subprocess.Popen(command, stdout=subprocess.PIPE) as get:
+            assert get.stdout is not None
+            select.select([get.stdout], [], [])
+            time.sleep(0.3)
+            assert get.stdout.read() == b"job\n"
+        assert (get.returncode, len(queue)) == (0, 0)

@@ -100,11 +100,12 @@ class _Selection:
 
 def _print_selected(args: argparse.Namespace) -> int:
     """Print the selected dead letters, using read-only access to the files."""
-    show = _print_json if args.json else _print_line if args.action == "list" else _print_all
+    show = _print_line if args.action == "list" else _print_all
     selection = _Selection(args)
     code = exit_codes.EMPTY
     with inspect(args.path) as view:
         decryptor = key_file.reader(view, args.key_file)
+        marker = key_file.json_marker(view, decryptor)
         dead = view.path / "dead"
         if not queues.exists(dead):
             return selection.exit_code(code)
@@ -117,13 +118,13 @@ def _print_selected(args: argparse.Namespace) -> int:
                 output.report(str(error))
                 code = exit_codes.UNDECODABLE
                 continue
-            show(dataclasses.replace(letter, body=body))
+            shown = dataclasses.replace(letter, body=body)
+            if args.json:
+                print(json.dumps(_as_json(shown) | marker))
+            else:
+                show(shown)
             code = exit_codes.OK if code == exit_codes.EMPTY else code
     return selection.exit_code(code)
-
-
-def _print_json(letter: DeadLetter) -> None:
-    print(json.dumps(_as_json(letter)))
 
 
 def _print_line(letter: DeadLetter) -> None:

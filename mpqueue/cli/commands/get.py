@@ -1,20 +1,21 @@
 """`mpqueue get`: write items to stdout and ack them after the output is flushed.
 
-An item that could not be written is redelivered. An item in a pipe's buffer is already acked, even
-if the reader dies before reading it. `mpqueue exec` acks only after an item has been processed.
+If stdout is a pipe, an item is acked only after the reader has read it. `mpqueue exec` acks only
+after an item has been processed.
 """
 
 from __future__ import annotations
 
 import argparse
-import select
+import contextlib
 import sys
 import time
+from bisect import bisect_right
 
 import mpqueue
 from mpqueue.cli.formats import framing
-from mpqueue.cli.support import arguments, exit_codes, key_file, output
-from mpqueue.exceptions import CodecError, Corrupt, Sealed
+from mpqueue.cli.support import arguments, exit_codes, key_file, output, stdout_pipe
+from mpqueue.exceptions import CodecError, Corrupt, MpqueueError, Sealed, StaleItem
 
 EXAMPLES = """
 # Wait up to ten seconds for one item.
@@ -29,6 +30,7 @@ mpqueue get jobs --follow
 
 BATCH = 256
 PIPE_CHECK_S = 0.5
+LEASE_S = 86_400.0
 
 
 def _count(text: str) -> int:
@@ -62,11 +64,23 @@ def configure(parser: argparse.ArgumentParser) -> None:
         "it queued and continues, skip deletes it, and dead dead-letters it (default: stop)",
     )
     framing.add_format(parser, "lines")
+    parser.add_argument(
+        "--allow-plaintext",
+        action="store_true",
+        help="allow --jsonl and --frame for an encrypted queue",
+    )
     key_file.add_key_file(parser)
 
 
 def run(args: argparse.Namespace) -> int:
     """Get items until the count is reached, the timeout expires, or a sealed queue is drained."""
+    # `import` cannot refuse decrypted items from `get`, as it does those from `export`. They are
+    # acked once it has read them, so they would be lost.
+    if args.key_file is not None and args.format in ("jsonl", "u32") and not args.allow_plaintext:
+        raise exit_codes.UsageError(
+            "--jsonl and --frame write decrypted items that `import` would store as plaintext; use "
+            "`mpqueue export` to copy items to another queue, or pass --allow-plaintext"
+        )
     follow = args.follow
     limit = args.count if args.count is not None else (0 if follow else 1)
     timeout = args.timeout if args.timeout is not None else (None if follow else 0.0)
@@ -100,6 +114,7 @@ class _ItemWriter:
         self._separator = None if single else framing.SEPARATORS.get(form)
         self._consumer = consumer
         self._durable = consumer.queue.options.durability != "none"
+        self._leased = consumer.queue.options.lease_timeout is not None
         self._uuid = consumer.queue.uuid
         self._form = form
         self._policy = policy
@@ -112,8 +127,29 @@ class _ItemWriter:
 
     def write(self, items: list[mpqueue.Item]) -> bool:
         """Write and ack the items. Return False if an undecodable item must stop the command."""
+        for item in items if self._leased else ():  # A slow reader must not cause redeliveries.
+            with contextlib.suppress(StaleItem):
+                item.extend_lease(LEASE_S)
+        try:
+            error = self._write_and_ack(items)
+        except BaseException:
+            _release([*self._kept, *items])
+            raise
+        if error is not None:
+            _release([*self._kept, *items])
+            if isinstance(error, exit_codes.UsageError):
+                raise error
+            output.report(
+                "stopped at this item, which stays queued; use --undecodable keep to continue past "
+                "it, --undecodable skip to delete it, or --undecodable dead to dead-letter it"
+            )
+        return error is None
+
+    def _write_and_ack(self, items: list[mpqueue.Item]) -> Exception | None:
+        """Write and ack items up to the first that cannot be written, and return its error."""
         out = sys.stdout.buffer
         written = []
+        size, ends = 0, []  # The total number of bytes, and the end offset of each item.
         error: Exception | None = None
         for item in items:
             try:
@@ -137,40 +173,42 @@ class _ItemWriter:
                     "be read as several items; it stays queued. Use --jsonl or --frame u32"
                 )
                 break
-            framing.write_item(out, item, body, self._form, self._uuid)
+            size += framing.write_item(out, item, body, self._form, self._uuid)
+            ends.append(size)
             written.append(item)
         out.flush()
         if self._durable:
             # Make the output durable first, or a power cut could lose items that are already acked.
             output.sync_stdout()
-        self._consumer.ack_many(written)
-        self.done += len(written)
-        if error is not None:
-            # Release the unwritten items so that this delivery does not count toward max_attempts.
-            for item in [*self._kept, *items]:
-                if not item.settled:
-                    item.release()
-            if isinstance(error, exit_codes.UsageError):
-                raise error
-            output.report(
-                "stopped at this item, which stays queued; use --undecodable keep to continue past "
-                "it, --undecodable skip to delete it, or --undecodable dead to dead-letter it"
-            )
-        return error is None
+        try:
+            stdout_pipe.wait_until_read()
+        except BaseException:
+            del written[bisect_right(ends, size - stdout_pipe.unread_bytes()) :]
+            raise
+        finally:
+            self._consumer.ack_many(written)
+            self.done += len(written)
+        return error
 
     def end(self, if_empty: int) -> int:
         """Release the items held by --undecodable keep, and return the exit code.
 
         `if_empty` is the exit code to use if no item was written and no error occurred.
         """
-        for item in self._kept:
-            if not item.settled:
-                item.release()
+        _release(self._kept)
         if self.corrupt:
             return exit_codes.CORRUPT
         if self.undecodable:
             return exit_codes.UNDECODABLE
         return exit_codes.OK if self.done else if_empty
+
+
+def _release(items: list[mpqueue.Item]) -> None:
+    """Release the unsettled items, so that this delivery does not count toward max_attempts."""
+    for item in items:
+        with contextlib.suppress(MpqueueError):  # Do not mask the original error.
+            if not item.settled:
+                item.release()
 
 
 def _wait_for_items(
@@ -183,11 +221,5 @@ def _wait_for_items(
         items = consumer.reserve_many(wanted, timeout=left)
         if items or (end is not None and time.monotonic() >= end):
             return items
-        if _reader_gone():
+        if stdout_pipe.reader_gone():
             raise BrokenPipeError
-
-
-def _reader_gone() -> bool:
-    poll = select.poll()
-    poll.register(sys.stdout.fileno(), 0)
-    return any(events & (select.POLLERR | select.POLLHUP) for _, events in poll.poll(0))

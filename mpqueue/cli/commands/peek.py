@@ -34,12 +34,7 @@ def run(args: argparse.Namespace) -> int:
     code = exit_codes.OK
     with inspect(args.path) as view:
         decryptor = key_file.reader(view, args.key_file)
-        codec = view.meta.options["codec"]
-        marker: dict[str, object] = {}
-        # Mark the JSON output as coming from an encrypted queue, so that `import` can refuse to
-        # import ciphertext or to store decrypted items in an unencrypted queue.
-        if key_file.is_encrypted(codec):
-            marker = {"ciphertext": True} if decryptor is None else {"codec": codec}
+        marker = key_file.json_marker(view, decryptor)
         for stored in islice(view.items(args.start), args.count):
             shown += 1
             try:

@@ -339,12 +339,17 @@ def as_json(item: Any, body: bytes, uuid: str) -> dict[str, Any]:
     return value
 
 
-def write_item(out: BinaryIO, item: Any, body: bytes, form: str, uuid: str, **fields: str) -> None:
-    """Write one item of the queue `uuid` without flushing. `fields` are added to a JSON line."""
+def write_item(out: BinaryIO, item: Any, body: bytes, form: str, uuid: str, **fields: str) -> int:
+    """Write one item of the queue `uuid` without flushing, and return the number of bytes.
+
+    `fields` are added to a JSON line.
+    """
     if form == "jsonl":
         text = json.dumps(as_json(item, body, uuid) | fields, ensure_ascii=False)
-        out.write(text.encode("utf-8", "surrogatepass") + b"\n")
+        parts = text.encode("utf-8", "surrogatepass"), b"\n"
     elif form == "u32":
-        out.writelines((struct.pack("<I", len(body)), body))
+        parts = struct.pack("<I", len(body)), body
     else:
-        out.writelines((body, SEPARATORS[form]))
+        parts = body, SEPARATORS[form]
+    out.writelines(parts)
+    return len(parts[0]) + len(parts[1])

@@ -154,6 +154,17 @@ def reader(view: Inspection, key_file: str | None) -> Decryptor | None:
     return Decryptor(aes.bind(meta.files_uuid), FieldCipher(aes.ring, key_state))
 
 
+def json_marker(view: Inspection, decryptor: Decryptor | None) -> dict[str, object]:
+    """Return the fields that mark a JSON line as coming from an encrypted queue.
+
+    They let `import` refuse ciphertext, and refuse to store decrypted items unencrypted.
+    """
+    name = view.meta.options["codec"]
+    if not is_encrypted(name):
+        return {}
+    return {"ciphertext": True} if decryptor is None else {"codec": name}
+
+
 def decrypted_body(record: Record | DeadLetter, decryptor: Decryptor | None) -> bytes:
     """Decrypt and return the record's body, or return it as stored if `decryptor` is None.
 
