@@ -108,7 +108,8 @@ class Outbox:
         `row`. `row` is the new row, or the old row for a delete. An update also has `old`, the
         previous row. In SQLite, blobs are hexadecimal, and this method must be called again after
         ALTER TABLE or CREATE UNIQUE INDEX. In PostgreSQL, TRUNCATE adds one item whose `op` is
-        "truncate" and whose `row` is null.
+        "truncate" and whose `row` is null. Changes to a partitioned table name the partition. Call
+        this method again after adding a partition, so that its truncation is reported.
 
         Args:
             table: The table to watch.
@@ -135,7 +136,7 @@ class Outbox:
             outbox, function = map(
                 _database.text, self._database.read(query, [name, self._table])[0]
             )
-            return [
+            statements = [
                 f"CREATE OR REPLACE FUNCTION {function}() RETURNS trigger LANGUAGE plpgsql "
                 # The writer's session settings must not round or reformat values.
                 "SET extra_float_digits = 3 SET bytea_output = hex AS $$ "
@@ -147,10 +148,20 @@ class Outbox:
                 f'DROP TRIGGER IF EXISTS "{prefix}" ON {watched}',
                 f'CREATE TRIGGER "{prefix}" AFTER INSERT OR UPDATE OR DELETE ON {watched} '
                 f"FOR EACH ROW EXECUTE FUNCTION {function}()",
-                f'DROP TRIGGER IF EXISTS "truncate_{prefix}" ON {watched}',
-                f'CREATE TRIGGER "truncate_{prefix}" AFTER TRUNCATE ON {watched} '
-                f"EXECUTE FUNCTION {function}()",
             ]
+            # Partitions inherit row triggers, but not TRUNCATE triggers.
+            query = (
+                "SELECT relid::text FROM pg_partition_tree(to_regclass(?)) "
+                "JOIN pg_class ON oid = relid WHERE level > 0 AND relkind != 'f'"
+            )
+            partitions = [_database.text(row[0]) for row in self._database.read(query, [watched])]
+            for target in (watched, *partitions):
+                statements += [
+                    f'DROP TRIGGER IF EXISTS "truncate_{prefix}" ON {target}',
+                    f'CREATE TRIGGER "truncate_{prefix}" AFTER TRUNCATE ON {target} '
+                    f"EXECUTE FUNCTION {function}()",
+                ]
+            return statements
         return self._sqlite_triggers(table, prefix)
 
     def _sqlite_triggers(self, table: str, prefix: str) -> list[str]:

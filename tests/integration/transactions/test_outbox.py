@@ -363,6 +363,16 @@ def test_watch_reports_truncate(postgres: Backend, q: mpqueue.Queue) -> None:
     assert list(map(json.loads, _taken(q))) == [{"op": "truncate", "table": "effects", "row": None}]
 
 
+def test_watch_reports_truncate_of_a_partition(postgres: Backend, q: mpqueue.Queue) -> None:
+    connection = postgres.connect(autocommit=True)
+    connection.execute("CREATE TABLE t (a INTEGER) PARTITION BY LIST (a)")
+    connection.execute('CREATE TABLE "Rest" PARTITION OF t DEFAULT')
+    Outbox(connection).watch("t")
+    connection.execute('INSERT INTO t VALUES (1); TRUNCATE "Rest"')
+    changes = [(each["op"], each["table"]) for each in map(json.loads, _relayed(postgres, q))]
+    assert changes == [("insert", "Rest"), ("truncate", "Rest")]
+
+
 def test_watch_reports_the_old_primary_key(backend: Backend, q: mpqueue.Queue) -> None:
     connection = backend.connect()
     connection.execute("CREATE TABLE t (id INTEGER PRIMARY KEY)")
