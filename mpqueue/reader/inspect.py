@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
-from mpqueue._model import layout
+from mpqueue._model import extension, layout
 from mpqueue.reader.acks import Acks
 from mpqueue.reader.control import Liveness, Member, members, read_control
 from mpqueue.reader.files import read_cursor, read_meta, xxh64
@@ -225,7 +225,7 @@ class Inspection:
                     if not settled:
                         unreadable.append(frame)
                     continue
-                entries = extension(payload[: frame.ext_length])
+                entries = extension.unpack(payload[: frame.ext_length])
                 origin = entries.get(layout.EXT_ORIGIN)
                 name = f"{self.meta.uuid_in(frame.epoch)}:{frame.epoch}:{frame.seq}"
                 if origin is not None and len(origin) == 32:
@@ -243,7 +243,7 @@ class Inspection:
                     enqueued_at=frame.enqueued_at / 1e9,
                     due_at=int.from_bytes(due, "little") / 1e9 if due else None,
                     attempts=before + self.acks.attempts(frame.seq),
-                    headers=headers(entries.get(layout.EXT_HEADERS, b"")),
+                    headers=extension.unpack_headers(entries.get(layout.EXT_HEADERS, b"")),
                     body=payload[frame.ext_length :],
                     state="settled" if settled else "ready",
                     generation=frame.generation,
@@ -345,32 +345,3 @@ def unsettled(frame: Frame, acks: Acks) -> int:
         return 0 if acks.acked(frame.seq) else 1
     first = max(frame.seq, acks.floor)
     return sum(not acks.acked(seq) for seq in range(first, frame.seq + frame.span))
-
-
-def extension(data: bytes) -> dict[int, bytes]:
-    """Parse a frame's metadata entries by type, ignoring repeated types and a truncated entry."""
-    entries: dict[int, bytes] = {}
-    offset = 0
-    while offset + 4 <= len(data):
-        kind, length = struct.unpack_from("<HH", data, offset)
-        if kind == 0 or offset + 4 + length > len(data):
-            break
-        entries.setdefault(kind, data[offset + 4 : offset + 4 + length])
-        offset += (4 + length + 7) & ~7
-    return entries
-
-
-def headers(value: bytes) -> dict[str, str]:
-    """Parse the stored headers of an item."""
-    result: dict[str, str] = {}
-    offset = 0
-    while offset + 4 <= len(value):
-        key_length, value_length = struct.unpack_from("<HH", value, offset)
-        start = offset + 4
-        middle, end = start + key_length, start + key_length + value_length
-        if end > len(value):
-            break
-        key = value[start:middle].decode("utf-8", "replace")
-        result[key] = value[middle:end].decode("utf-8", "replace")
-        offset = end
-    return result

@@ -18,10 +18,10 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from mpqueue._model import layout, stats
+from mpqueue._model import extension, layout, stats
 from mpqueue.reader.control import Control, member_entries
 from mpqueue.reader.files import xxh64
-from mpqueue.reader.inspect import Inspection, extension
+from mpqueue.reader.inspect import Inspection
 from mpqueue.reader.segment import QUEUE_FILE_NAME, SegmentFile, open_segment
 
 _CORRUPT = 1  # A flag in the size field of a ring entry. The segment is corrupt and is not reused.
@@ -274,7 +274,7 @@ def _ready_since(
                         continue
                     since = frame["enqueued_at"]
                     if frame["flags"] & layout.FLAG_DELAYED:
-                        entries = extension(
+                        entries = extension.unpack(
                             segment.read(at + layout.FRAME_HEADER, frame["ext_length"])
                         )
                         since = int.from_bytes(entries.get(layout.EXT_NOT_BEFORE, b""), "little")

@@ -352,7 +352,6 @@ static void wake_reserves(struct mpq_consumer *consumer)
 static mpq_status nack_one(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                            bool undo_attempt, struct mpq_error *error)
 {
-    volatile bool acked = false;
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
     if (mpq_entry_is_in_flight(consumer, entry, seq, token)) {
@@ -361,11 +360,10 @@ static mpq_status nack_one(struct mpq_consumer *consumer, uint64_t seq, uint64_t
             mpq_attempts_decrement(consumer, seq);
         wake_reserves(consumer);
     } else {
-        status = MPQ_STALE;
-        acked = mpq_entry_is_acked(entry, seq, token);
+        status = mpq_fail_stale(consumer, seq, mpq_entry_is_acked(entry, seq, token), error);
     }
     MPQ_CONSUMER_UNLOCK(consumer, guard);
-    return status == MPQ_STALE ? mpq_fail_stale(consumer, seq, acked, error) : status;
+    return status;
 }
 
 mpq_status mpq_nack(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,

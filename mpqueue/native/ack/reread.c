@@ -126,7 +126,6 @@ mpq_status mpq_entry_read_item(struct mpq_consumer *consumer, struct mpq_entry *
 mpq_status mpq_item_reread(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                            struct mpq_item *item, struct mpq_error *error)
 {
-    volatile bool acked = false;
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
     if (mpq_entry_is_in_flight(consumer, entry, seq, token)) {
@@ -134,9 +133,8 @@ mpq_status mpq_item_reread(struct mpq_consumer *consumer, uint64_t seq, uint64_t
         if (status == MPQ_CORRUPT)
             status = mpq_entry_record_loss(consumer, entry, error);
     } else {
-        status = MPQ_STALE;
-        acked = mpq_entry_is_acked(entry, seq, token);
+        status = mpq_fail_stale(consumer, seq, mpq_entry_is_acked(entry, seq, token), error);
     }
     MPQ_CONSUMER_UNLOCK(consumer, guard);
-    return status == MPQ_STALE ? mpq_fail_stale(consumer, seq, acked, error) : status;
+    return status;
 }

@@ -132,7 +132,8 @@ static mpq_status acquire_exclusive(struct exclusive *exclusive, const struct mp
         return status;
     int rc = mpq_file_lock_try(exclusive->queue, MPQ_BYTE_MEMBERS, 0, &exclusive->members_lock);
     if (rc < 0)
-        return mpq_fail_errno(error, "%s: cannot lock meta to check for other members", args->path);
+        return mpq_fail_errno(error, "%s: cannot lock the meta file to check for other members",
+                              args->path);
     return rc == 0 ? MPQ_OK : fail_attached(exclusive->queue, action, error);
 }
 
@@ -384,7 +385,7 @@ static mpq_status destroy(const struct mpq_open_args *args, char semaphore_name[
         /* The rename must be durable before any file is removed. */
         if (status == MPQ_OK &&
             queue->io->rename(queue->io, mpq_dir_fd(queue), "meta", DESTROYED) != 0)
-            status = mpq_fail_errno(error, "%s: cannot rename meta", args->path);
+            status = mpq_fail_errno(error, "%s: cannot rename the meta file", args->path);
         else if (status == MPQ_OK && queue->io->sync(queue->io, mpq_dir_fd(queue)) != 0)
             status = mpq_fail_errno(error, "%s: cannot sync the directory", args->path);
         else if (status == MPQ_OK)

@@ -218,10 +218,11 @@ static mpq_status open_meta(struct mpq_queue *queue, struct mpq_error *error)
     struct stat now;
     const int fd = io->open(io, mpq_dir_fd(queue), "meta", O_RDWR, 0);
     if (mpq_descriptor_adopt(io, &queue->meta_file, fd) < 0)
-        return errno == ENOENT ? MPQ_EMPTY
-                               : mpq_fail_errno(error, "%s: cannot open meta", queue->path);
+        return errno == ENOENT
+                   ? MPQ_EMPTY
+                   : mpq_fail_errno(error, "%s: cannot open the meta file", queue->path);
     if (io->fstat(io, fd, &now) != 0)
-        return mpq_fail_errno(error, "%s: cannot stat meta", queue->path);
+        return mpq_fail_errno(error, "%s: cannot stat the meta file", queue->path);
     queue->meta_inode = now.st_ino;
     queue->meta_device = now.st_dev;
     struct mpq_meta_slot meta;
@@ -277,14 +278,14 @@ static mpq_status map_live_control(struct mpq_queue *queue, struct mpq_error *er
                         "the queue in every process, then open it again to rebuild the file",
                         queue->path);
     if (fd < 0)
-        return mpq_fail_errno(error, "%s: cannot open control", queue->path);
+        return mpq_fail_errno(error, "%s: cannot open the control file", queue->path);
     struct mpq_control head;
     struct stat now;
     mpq_status status = MPQ_OK;
     memset(&head, 0, sizeof head);
     if (io->fstat(io, fd, &now) != 0 ||
         ((uint64_t)now.st_size >= sizeof head && mpq_io_read(io, fd, &head, sizeof head, 0) != 0))
-        status = mpq_fail_errno(error, "%s: cannot read control", queue->path);
+        status = mpq_fail_errno(error, "%s: cannot read the control file", queue->path);
     else if (head.magic != MPQ_CONTROL_MAGIC || head.version != MPQ_FORMAT_VERSION ||
              head.identity_hash !=
                  mpq_xxh64(&head, offsetof(struct mpq_control, identity_hash), 0) ||
@@ -317,8 +318,8 @@ static mpq_status attach(struct mpq_queue *queue, const struct mpq_call *call,
         return status;
     int lock_result = mpq_file_lock_try(queue, MPQ_BYTE_MEMBERS, 0, &members_lock);
     if (lock_result < 0) {
-        status =
-            mpq_fail_errno(error, "%s: cannot lock meta to check for other members", queue->path);
+        status = mpq_fail_errno(error, "%s: cannot lock the meta file to check for other members",
+                                queue->path);
     } else if (lock_result == 0) {
         status = mpq_recover(queue, error);
         mpq_file_lock_release(queue, &members_lock);

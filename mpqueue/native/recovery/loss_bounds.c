@@ -8,11 +8,8 @@
  * I1. After a reboot, only items covered by a completed flush count as accepted. */
 #include "recovery/loss_bounds.h"
 
-#include <errno.h>
-#include <fcntl.h>
 #include <string.h>
 
-#include "base/error.h"
 #include "shm/control.h"
 #include "shm/handle.h"
 #include "log/segment.h"
@@ -68,24 +65,12 @@ static void read_records(const struct mpq_control *head, bool same_boot,
 static mpq_status open_old_control(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
                                    struct mpq_control *head, int *out, struct mpq_error *error)
 {
-    mpq_io *io = queue->io;
-    struct stat now;
-    *out = -1;
-    int fd = io->open(io, mpq_dir_fd(queue), "control", O_RDWR, 0);
-    if (fd < 0)
-        return errno == ENOENT ? MPQ_OK
-                               : mpq_fail_errno(error, "%s: cannot open control", queue->path);
-    mpq_status status = MPQ_OK;
-    if (io->fstat(io, fd, &now) != 0)
-        status = mpq_fail_errno(error, "%s: cannot stat control", queue->path);
-    else if ((uint64_t)now.st_size >= sizeof *head) {
-        if (mpq_io_read(io, fd, head, sizeof *head, 0) != 0)
-            status = mpq_fail_errno(error, "%s: cannot read control", queue->path);
-        else if (matches_meta(head, meta))
-            *out = fd;
+    uint64_t bytes;
+    const mpq_status status = mpq_control_open(queue, head, &bytes, out, error);
+    if (*out >= 0 && !matches_meta(head, meta)) {
+        queue->io->close(queue->io, *out);
+        *out = -1;
     }
-    if (*out < 0)
-        io->close(io, fd);
     return status;
 }
 

@@ -330,26 +330,18 @@ static mpq_status reuse_control(struct mpq_queue *queue, const struct mpq_meta_s
 static mpq_status open_control(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
                                const char *boot_id, bool *usable, struct mpq_error *error)
 {
-    mpq_io *io = queue->io;
-    *usable = false;
-    int fd = io->open(io, mpq_dir_fd(queue), "control", O_RDWR, 0);
-    if (fd < 0)
-        return errno == ENOENT ? MPQ_OK
-                               : mpq_fail_errno(error, "%s: cannot open control", queue->path);
-    struct stat now;
     struct mpq_control head;
-    mpq_status status = MPQ_OK;
-    if (io->fstat(io, fd, &now) != 0) {
-        status = mpq_fail_errno(error, "%s: cannot stat control", queue->path);
-    } else if ((uint64_t)now.st_size >= sizeof head) {
-        if (mpq_io_read(io, fd, &head, sizeof head, 0) != 0)
-            status = mpq_fail_errno(error, "%s: cannot read control", queue->path);
-        else if (identity_matches(queue, meta, &head, (uint64_t)now.st_size, boot_id)) {
-            status = mpq_control_map(queue, fd, head.total_bytes, error);
-            *usable = status == MPQ_OK;
-        }
+    uint64_t bytes;
+    int fd;
+    *usable = false;
+    mpq_status status = mpq_control_open(queue, &head, &bytes, &fd, error);
+    if (fd < 0)
+        return status;
+    if (identity_matches(queue, meta, &head, bytes, boot_id)) {
+        status = mpq_control_map(queue, fd, head.total_bytes, error);
+        *usable = status == MPQ_OK;
     }
-    io->close(io, fd);
+    queue->io->close(queue->io, fd);
     return status;
 }
 

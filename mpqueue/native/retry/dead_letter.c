@@ -95,7 +95,7 @@ static mpq_status check_not_renamed(struct mpq_queue *queue, struct mpq_error *e
     const bool fits = length >= 0 && (size_t)length < sizeof name;
     const bool exists = fits && queue->io->stat(queue->io, AT_FDCWD, name, &now) == 0;
     if (fits && !exists && errno != ENOENT && errno != ENOTDIR)
-        return mpq_fail_errno(error, "%s: cannot stat meta", queue->path);
+        return mpq_fail_errno(error, "%s: cannot stat the meta file", queue->path);
     if (!exists || now.st_ino != queue->meta_inode || now.st_dev != queue->meta_device)
         return mpq_fail(error, MPQ_REMOVED,
                         "%s: cannot store dead letters because the queue was moved or removed; "

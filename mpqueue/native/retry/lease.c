@@ -34,15 +34,13 @@ mpq_status mpq_lease_expire(struct mpq_consumer *consumer, struct mpq_entry *ent
 mpq_status mpq_lease_extend(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                             uint64_t ns, struct mpq_error *error)
 {
-    volatile bool acked = false;
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
     if (!mpq_entry_is_in_flight(consumer, entry, seq, token)) {
-        status = MPQ_STALE;
-        acked = mpq_entry_is_acked(entry, seq, token);
+        status = mpq_fail_stale(consumer, seq, mpq_entry_is_acked(entry, seq, token), error);
     } else if (entry->timer != 0) {
         mpq_timer_set(consumer, entry, ns);
     }
     MPQ_CONSUMER_UNLOCK(consumer, guard);
-    return status == MPQ_STALE ? mpq_fail_stale(consumer, seq, acked, error) : status;
+    return status;
 }

@@ -72,7 +72,6 @@ static void set_move_state(struct mpq_consumer *consumer, struct mpq_entry *entr
 mpq_status mpq_move_detach(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                            struct mpq_error *error)
 {
-    volatile bool acked = false;
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
     if (mpq_entry_is_in_flight(consumer, entry, seq, token)) {
@@ -80,11 +79,10 @@ mpq_status mpq_move_detach(struct mpq_consumer *consumer, uint64_t seq, uint64_t
             mpq_timer_stop(consumer, entry);
         set_move_state(consumer, entry, MPQ_ENTRY_MOVING);
     } else {
-        status = MPQ_STALE;
-        acked = mpq_entry_is_acked(entry, seq, token);
+        status = mpq_fail_stale(consumer, seq, mpq_entry_is_acked(entry, seq, token), error);
     }
     MPQ_CONSUMER_UNLOCK(consumer, guard);
-    return status == MPQ_STALE ? mpq_fail_stale(consumer, seq, acked, error) : status;
+    return status;
 }
 
 /* Locks consumer->mutex and returns the entry if it is still being moved. Otherwise returns NULL

@@ -43,6 +43,31 @@ uint64_t mpq_control_bytes(const struct mpq_options *options)
     return offsets_of(options).total;
 }
 
+mpq_status mpq_control_open(struct mpq_queue *queue, struct mpq_control *head, uint64_t *bytes,
+                            int *out_fd, struct mpq_error *error)
+{
+    mpq_io *io = queue->io;
+    struct stat now;
+    *out_fd = -1;
+    const int fd = io->open(io, mpq_dir_fd(queue), "control", O_RDWR, 0);
+    if (fd < 0)
+        return errno == ENOENT
+                   ? MPQ_OK
+                   : mpq_fail_errno(error, "%s: cannot open the control file", queue->path);
+    mpq_status status = MPQ_OK;
+    if (io->fstat(io, fd, &now) != 0)
+        status = mpq_fail_errno(error, "%s: cannot stat the control file", queue->path);
+    else if ((*bytes = (uint64_t)now.st_size) >= sizeof *head) {
+        if (mpq_io_read(io, fd, head, sizeof *head, 0) != 0)
+            status = mpq_fail_errno(error, "%s: cannot read the control file", queue->path);
+        else
+            *out_fd = fd;
+    }
+    if (*out_fd < 0)
+        io->close(io, fd);
+    return status;
+}
+
 mpq_status mpq_control_create(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
                               const char *boot_id, int *out_fd, struct mpq_error *error)
 {

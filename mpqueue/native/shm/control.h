@@ -33,6 +33,11 @@ mpq_status mpq_control_create(struct mpq_queue *queue, const struct mpq_meta_slo
 mpq_status mpq_control_map(struct mpq_queue *queue, int fd, uint64_t bytes,
                            struct mpq_error *error);
 void mpq_control_unmap(struct mpq_queue *queue);
+
+/* Opens the control file and reads its size and its header, which is not validated. Sets *out_fd to
+ * -1 on failure, and also if the file is missing or too short, which is not an error. */
+mpq_status mpq_control_open(struct mpq_queue *queue, struct mpq_control *head, uint64_t *bytes,
+                            int *out_fd, struct mpq_error *error);
 struct mpq_tail_snapshot mpq_tail_read(const struct mpq_control *control);
 uint64_t mpq_tail_position(const struct mpq_control *control);
 

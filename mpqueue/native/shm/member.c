@@ -245,7 +245,7 @@ static mpq_status check_same_control(struct mpq_queue *queue, struct mpq_error *
     struct stat now;
     const int rc = queue->io->stat(queue->io, mpq_dir_fd(queue), "control", &now);
     if (rc != 0 && errno != ENOENT)
-        return mpq_fail_errno(error, "%s: cannot stat control", queue->path);
+        return mpq_fail_errno(error, "%s: cannot stat the control file", queue->path);
     if (rc == 0 && now.st_ino == queue->control_inode)
         return MPQ_OK;
     return mpq_fail(error, MPQ_REMOVED,
@@ -338,7 +338,7 @@ mpq_status mpq_check_files_exist(struct mpq_queue *queue, struct mpq_error *erro
     if (status != MPQ_OK)
         return status;
     if (queue->io->fstat(queue->io, mpq_meta_fd(queue), &now) != 0)
-        return mpq_fail_errno(error, "%s: cannot stat meta", queue->path);
+        return mpq_fail_errno(error, "%s: cannot stat the meta file", queue->path);
     const bool meta = now.st_nlink > 0 && now.st_ino == queue->meta_inode;
     if (meta && queue->incarnation == 0)
         return MPQ_OK; /* During open, the control file may still have its temporary name. */
@@ -347,7 +347,7 @@ mpq_status mpq_check_files_exist(struct mpq_queue *queue, struct mpq_error *erro
             if (now.st_ino == queue->control_inode)
                 return MPQ_OK;
         } else if (errno != ENOENT) {
-            return mpq_fail_errno(error, "%s: cannot stat control", queue->path);
+            return mpq_fail_errno(error, "%s: cannot stat the control file", queue->path);
         }
     }
     mpq_store(queue->removed, 1);

@@ -55,13 +55,13 @@ mpq_status mpq_meta_read(struct mpq_queue *queue, struct mpq_meta_slot *meta,
     struct mpq_meta_slot slots[2];
     struct stat now;
     if (queue->io->fstat(queue->io, mpq_meta_fd(queue), &now) != 0)
-        return mpq_fail_errno(error, "%s: cannot stat meta", queue->path);
+        return mpq_fail_errno(error, "%s: cannot stat the meta file", queue->path);
     memset(slots, 0, sizeof slots);
     for (int i = 0; i < 2; i++)
         if ((uint64_t)now.st_size >= (uint64_t)(i + 1) * MPQ_PAGE &&
             mpq_io_read(queue->io, mpq_meta_fd(queue), &slots[i], MPQ_PAGE,
                         (uint64_t)i * MPQ_PAGE) != 0)
-            return mpq_fail_errno(error, "%s: cannot read meta", queue->path);
+            return mpq_fail_errno(error, "%s: cannot read the meta file", queue->path);
     const bool valid[2] = {slot_is_valid(&slots[0]), slot_is_valid(&slots[1])};
     for (int i = 0; i < 2; i++)
         if (valid[i] && slots[i].version != MPQ_FORMAT_VERSION)
@@ -123,7 +123,7 @@ mpq_status mpq_meta_write(struct mpq_queue *queue, struct mpq_meta_slot *meta,
         (void)atomic_compare_exchange_strong(&queue->control->poison_errno, &none, (uint32_t)errno);
         mpq_store(queue->control->poison_stage, MPQ_STAGE_META);
     }
-    return mpq_fail_errno(error, "%s: cannot write meta", queue->path);
+    return mpq_fail_errno(error, "%s: cannot write the meta file", queue->path);
 }
 
 mpq_status mpq_meta_update(struct mpq_queue *queue,
@@ -189,12 +189,12 @@ mpq_status mpq_meta_create(struct mpq_queue *queue, const struct mpq_options *op
      * them use that meta file. Opening the queue removes any leftover temporary files. */
     if (io->chmod(io, fd, options->file_mode) != 0 || io->fstat(io, fd, &now) != 0 ||
         io->allocate(io, fd, 2 * MPQ_PAGE) != 0) {
-        status = mpq_fail_errno(error, "%s: cannot allocate meta", queue->path);
+        status = mpq_fail_errno(error, "%s: cannot allocate the meta file", queue->path);
     } else {
         meta.inode = now.st_ino;
         meta.device = now.st_dev;
         if (write_slots(queue, fd, &meta) != 0 || io->sync(io, fd) != 0)
-            status = mpq_fail_errno(error, "%s: cannot write meta", queue->path);
+            status = mpq_fail_errno(error, "%s: cannot write the meta file", queue->path);
         else if (io->link(io, mpq_dir_fd(queue), name, "meta") != 0 && !mpq_meta_exists(queue))
             status =
                 mpq_fail_errno(error, "%s: cannot link the new meta file into place", queue->path);
