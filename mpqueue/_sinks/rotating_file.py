@@ -388,8 +388,8 @@ class RotatingFile:
     def _write_checkpoint(self, *, intent: bool = False) -> None:
         """Write the checkpoint to the next slot of the checkpoint file.
 
-        An intent only flags that an append is starting. It is not flushed, and the next call
-        overwrites the same slot (I4).
+        If `intent` is true, the write only records that an append is starting. Such a write is not
+        flushed, and the next call overwrites the same slot (I4).
         """
         saved = Checkpoint(
             self._turn + 1,

@@ -209,7 +209,7 @@ class NatsSubject:
         await asyncio.gather(*others, return_exceptions=True)
 
     async def _find_last(self) -> tuple[Offset | None, int]:
-        """Return the offset at the end of the unbroken chain, and its receipt."""
+        """Return the offset and receipt of the last stored message before any missing one."""
         last = await self._message(subject=self._subject)
         if last is not None and self._offset(last) == self._confirmed:
             return self._confirmed, last.seq
