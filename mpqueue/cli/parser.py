@@ -120,7 +120,10 @@ def _section(title: str, lines: list[str]) -> str:
 
 
 def build_parser(configured: Sequence[str] | None = None) -> Parser:
-    """Build the parser, loading the arguments of the `configured` subcommands (default: all)."""
+    """Build a parser for the `configured` subcommands (default: all).
+
+    With an empty sequence, the parser knows the names of all subcommands but not their arguments.
+    """
     parser = Parser(
         prog="mpqueue",
         description="A durable queue for many producer processes and one consumer.",
@@ -138,7 +141,8 @@ def build_parser(configured: Sequence[str] | None = None) -> Parser:
     subparsers = parser.add_subparsers(
         title="subcommands", dest="subcommand", metavar="SUBCOMMAND", required=True
     )
-    for name, summary in SUBCOMMANDS.items():
+    for name in configured or SUBCOMMANDS:
+        summary = SUBCOMMANDS[name]
         sentence = f"{summary[:1].upper()}{summary[1:]}."
         child = subparsers.add_parser(name, help=summary, description=sentence)
         child.runs_command = name == "exec"

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Mapping
+from itertools import compress
 
 from mpqueue._model import layout
 from mpqueue.reader.control import Control
@@ -111,8 +112,10 @@ class Acks:
         """
         count = int(control.values["ack_window"])
         base = int(control.values["attempts_offset"])
-        table = control.raw[base : base + 8 * count]
-        for slot, (value,) in enumerate(struct.iter_unpack("<Q", table)):
+        raw = control.raw[base : base + 8 * count]
+        table = struct.unpack(f"<{len(raw) // 8}Q", raw)
+        for slot in compress(range(count), table):  # Most slots of this large table are zero.
+            value = table[slot]
             seq = self.floor + (slot - self.floor) % count
             if value >> 16 & _ATTEMPTS_SEQ != seq & _ATTEMPTS_SEQ:
                 continue
