@@ -25,7 +25,8 @@ from conftest import OpenQueue
 from mpqueue._model import layout
 
 _OWNER = """
-import sys, mpqueue
+import signal, sys, mpqueue
+signal.signal(signal.SIGTERM, lambda *_: signal.pause())  # It runs after the lock is released.
 q = mpqueue.Queue(sys.argv[1], create=False)
 print(q._incarnation, flush=True)
 batch = [b""] * 4000  # The whole batch is claimed in one critical section.
@@ -150,6 +151,7 @@ def test_non_blocking_put_waits_briefly_for_a_slow_lock_owner(
     processes.append(caller)
     while q.stats().lock_waits < waits + 2:  # Wait until the caller has retried.
         assert caller.poll() is None
+    owner.terminate()  # The owner finishes its batch and then stays idle.
     owner.send_signal(signal.SIGCONT)
     assert caller.wait() == 0
     owner.kill()
