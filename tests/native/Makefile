@@ -31,7 +31,8 @@ $(eval $(call rules,fast,$(FAST)))
 
 # $(call reports,COMMAND,TEXT) succeeds if COMMAND fails and its output contains TEXT.
 reports = ! output=$$($(1) 2>&1) && echo "$$output" | grep -q '$(2)'
-VALGRIND := valgrind -q --error-exitcode=9 --leak-check=full --track-origins=yes
+# VALGRIND_OPTS=--track-origins=yes shows where uninitialized memory came from, but is slower.
+VALGRIND := valgrind -q --error-exitcode=9 --leak-check=full
 
 check-asan: $(TESTS:%=$(BUILD)/asan/test_%) | $(BUILD)/asan/canary
 	$(call reports,$| stray,heap-buffer-overflow)

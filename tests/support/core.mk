@@ -10,9 +10,12 @@ $(if $(CORE),,$(error no C sources found in $(NATIVE)))
 CORE_HEADERS := $(wildcard $(NATIVE)/*/*.h)
 FLAGS := -std=c11 -D_GNU_SOURCE -Wall -Wextra -Wconversion -Wshadow -Wstrict-prototypes \
          -Wcast-qual -Wvla $(WERROR) -I$(NATIVE) -pthread
-FAST := -O2 -g
-ASAN := -O1 -g -fno-omit-frame-pointer -fsanitize=address,undefined -fno-sanitize-recover=all
-TSAN := -O1 -g -fsanitize=thread
+# CI sets -g1, which compiles faster and keeps only what a backtrace needs.
+DEBUG_INFO ?= -g
+FAST := -O2 $(DEBUG_INFO)
+ASAN := -O1 $(DEBUG_INFO) -fno-omit-frame-pointer -fsanitize=address,undefined \
+        -fno-sanitize-recover=all
+TSAN := -O1 $(DEBUG_INFO) -fsanitize=thread
 
 define core # kind, its flags
 $(BUILD)/$(1)/core/%.o: $(NATIVE)/%.c $(CORE_HEADERS)
