@@ -98,15 +98,19 @@ class StateFile:
     def __init__(self, queue: Queue[Any]) -> None:
         """Open the file, creating it if necessary."""
         self.state = read(queue.path, queue._files_uuid) or State(queue._files_uuid)
-        self._file = descriptors.open_like(
-            os.path.join(queue.path, NAME), os.path.join(queue.path, "meta")
-        )
+        self._paths = os.path.join(queue.path, NAME), os.path.join(queue.path, "meta")
+        self._file = descriptors.open_like(*self._paths)
         self._synced = time.monotonic()
         self._changed = False
 
+    def _fileno(self) -> int:
+        if self._file.lost:  # The process has daemonized.
+            self._file = descriptors.open_like(*self._paths)
+        return self._file.fileno()
+
     def save(self, state: State) -> None:
         """Write `state`, and sync it if the last sync was at least SYNC_S seconds ago."""
-        os.pwrite(self._file.fileno(), sector_record.pack(state._asdict()), 0)
+        os.pwrite(self._fileno(), sector_record.pack(state._asdict()), 0)
         self.state = state
         self._changed = True
         if time.monotonic() - self._synced >= SYNC_S:
@@ -115,7 +119,7 @@ class StateFile:
     def sync(self) -> None:
         """Make the saved state durable."""
         if self._changed:
-            os.fdatasync(self._file.fileno())
+            os.fdatasync(self._fileno())
             self._changed = False
         self._synced = time.monotonic()
 

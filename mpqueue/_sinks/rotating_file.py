@@ -108,6 +108,10 @@ class RotatingFile:
         self._inode = self._size = 0
         self._tail = b""
         refuse_queue_file(self.path)
+        self._attach()
+
+    def _attach(self) -> None:
+        """Lock the checkpoint file, and open the data file at the checkpoint."""
         descriptors.reserve_standard_streams()
         flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW
         try:
@@ -162,7 +166,12 @@ class RotatingFile:
         An entry is never split across files. `times` maps positions to enqueue times. After an
         OSError, the caller can retry the entries for which `contains()` is false.
         """
-        self._sidecar.fileno()  # Raises if the descriptor, and with it the lock, was lost.
+        if self._sidecar.lost or (self._file is not None and self._file.lost):
+            # The process has daemonized. Another writer may have taken the lock in the meantime.
+            self.close()
+            self._resuming = False
+            self._attach()
+        self._sidecar.fileno()  # Raises if the file is closed.
         times = times or {}
         if self._resuming:
             entries = self._resume(deque(entries), times)

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 import re
 from collections.abc import Sequence
 from typing import Protocol, TypeAlias
 
-from mpqueue._util import descriptors
-from mpqueue.exceptions import NotAQueue, QueueInUse
+from mpqueue.exceptions import NotAQueue
 
 Op: TypeAlias = tuple[bytes, bytes | None]
 """A key and its new value. A value of None deletes the key if it exists."""
@@ -91,45 +89,6 @@ def prepare_directory(path: str, marker: str, leftovers: str) -> None:
             f"{path}: cannot create a store in a directory that contains other files "
             f"({foreign[0]!r}); use a new or empty directory",
         )
-
-
-def lock_file(path: str) -> descriptors.Descriptor:
-    """Lock the file at `path` exclusively until the returned descriptor is closed.
-
-    Raises:
-        QueueInUse: Another store object, in this or another process, holds the lock.
-    """
-    descriptors.reserve_standard_streams()
-    descriptor = descriptors.Descriptor(os.open(path, os.O_RDWR | os.O_CREAT, 0o600), path)
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        descriptor.close()
-        raise QueueInUse(
-            errno.EAGAIN,
-            f"{path}: the store is already open in this or another process; close it there, or "
-            "use mpqueue.Queue to share a queue between processes",
-        ) from None
-    return descriptor
-
-
-def abandon_if_lost(lock: descriptors.Descriptor, *handles: object) -> bool:
-    """Leak the database handles and return True if other code closed the store's descriptors.
-
-    The database library still has the old numbers. Closing or collecting its handles, even at
-    exit, would write to and close whichever files have those numbers now.
-    """
-    if not lock.lost:
-        return False
-    leak(handles)
-    return True
-
-
-def leak(handle: object) -> None:
-    """Prevent the destructor of `handle` from running, even at exit."""
-    import ctypes
-
-    ctypes.pythonapi.Py_IncRef(ctypes.py_object(handle))
 
 
 def errno_of(error: Exception) -> int:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import bisect
 import heapq
+import os
 import random
 import threading
 import time
@@ -42,6 +43,7 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
         """Do not call this directly. Use `StoreQueue.consumer()`."""
         self.queue: stores.StoreQueue[T] = queue
         self.closed = False
+        self._pid = os.getpid()
         self._cursor = queue._oldest  # The lowest sequence number that has not been read yet.
         self._returned: list[int] = []
         self._in_flight: dict[int, Delivery] = {}
@@ -61,6 +63,8 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
         """
         if self.closed:
             raise Closed(f"{self.queue.path}: this consumer was closed")
+        if self._pid != os.getpid():
+            raise Closed(f"{self.queue.path}: this consumer belongs to the parent process")
         self.queue._check()
         while self._dropped:
             seq, delivery, attempts = self._dropped.popleft()
@@ -752,6 +756,8 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
                 return
             self.closed = True
             delayed = (seq for _, seq in self._delayed)
+            if self._pid != os.getpid():
+                return
             queue._oldest = min([*self._in_flight, *self._returned, *delayed, self._cursor])
             queue._items.notify_all()
 

@@ -10,14 +10,15 @@ from __future__ import annotations
 
 import errno
 import os
-import weakref
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 from mpqueue._util.extras import library
 from mpqueue.exceptions import NoSpace
-from mpqueue.stores.base import Op, abandon_if_lost, lock_file, prepare_directory
+from mpqueue.stores.base import Op, prepare_directory
 from mpqueue.stores.entry import DEAD_LETTERS, ITEMS
+from mpqueue.stores.session import Database
 
 _SPARE = 1 << 20  # Extra bytes for LMDB's internal pages, which matter when map_size is small.
 _PAGE_KINDS = ("branch_pages", "leaf_pages", "overflow_pages")
@@ -45,13 +46,14 @@ class LmdbStore:
         self.path = os.path.abspath(path)
         prepare_directory(self.path, "data.mdb", r"in-use|lock\.mdb")
         self._size = map_size
-        self._file_lock = lock_file(os.path.join(self.path, "in-use"))
-        try:
-            self._env = self._lmdb.open(self.path, map_size=4 * map_size + _SPARE, mode=0o600)
-        except BaseException:
-            self._file_lock.close()
-            raise
-        weakref.finalize(self, abandon_if_lost, self._file_lock, self._env)
+        open_env = partial(self._lmdb.open, self.path, map_size=4 * map_size + _SPARE, mode=0o600)
+        self._database = Database(
+            self.path, os.path.join(self.path, "in-use"), lambda handles: handles.append(open_env())
+        )
+
+    @property
+    def _env(self) -> Any:
+        return self._database.handles()[0]
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of `key`, or None if it does not exist. See `Store.get`."""
@@ -83,7 +85,6 @@ class LmdbStore:
             NoSpace: The store has reached `map_size`. Nothing was written.
             lmdb.Error: The commit failed for another reason.
         """
-        self._file_lock.fileno()  # Raises if other code closed the store's descriptors.
         try:
             with self._env.begin(write=True) as transaction:
                 written = removed = 0
@@ -112,9 +113,7 @@ class LmdbStore:
 
     def close(self) -> None:
         """Close the database and release its lock. This method is idempotent."""
-        if not self._file_lock.closed and not abandon_if_lost(self._file_lock, self._env):
-            self._env.close()
-            self._file_lock.close()
+        self._database.close()
 
     def __repr__(self) -> str:
         return f"<LmdbStore {self.path!r}>"

@@ -3,7 +3,7 @@
 Items are keyed by sequence number, so the first and last keys give the head and tail. Reservations
 exist only in memory, so items in flight become ready again after a crash.
 
-I1  The state lock is never held during a call to the store.
+I1  The state lock is not held during a call to the store, except to take over after a fork.
 I2  Puts are committed in sequence order, so no item appears below the consumer's cursor. The first
     thread to take the commit lock writes the puts of all waiting threads.
 I3  An item moves to or from the dead-letter queue in a single commit.
@@ -59,7 +59,7 @@ T = TypeVar("T", default=bytes)
 Durability = Literal["sync", "group", "none"]
 
 _UNACKED_MAX = 32768  # Bounds the memory of get(), as the default ack_window does for Queue.
-_NOT_WRITTEN = (NoSpace, LockTimeout)
+_NOT_WRITTEN = (NoSpace, LockTimeout, Closed)
 _CIPHER = struct.Struct("<I16s")  # id, check value
 _OPEN: WeakValueDictionary[int, StoreQueue[Any]] = WeakValueDictionary()  # Keyed by id(store).
 
@@ -145,6 +145,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
             )
         self.uuid, self.epoch, self._sealed = entries.begin_epoch(store)
         self._start(ITEMS, auto_ack)
+        self._key_window = key_window
         self._dedup = DedupWindow(store, key_window)
         self._set_codec(codec)
         dead = copy(self)  # The dead-letter queue uses the same store.
@@ -207,6 +208,13 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         self._state_lock = threading.Lock()
         self._space = threading.Condition(self._state_lock)
         self._items = threading.Condition(self._state_lock)
+        self._counters = Counters()
+        self._init_tasks(auto_ack)
+        self._load()
+
+    def _load(self) -> None:
+        """Read the state of the items from the store."""
+        prefix = self._prefix
         self._committing = threading.Lock()
         self._waiting: list[_Put] = []
         self._consumer_ref: Callable[[], StoreConsumer[T] | None] = lambda: None
@@ -214,8 +222,6 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         counts = prefix == ITEMS and any(entries.scan(self.store, ATTEMPTS))
         # Stored counts must be deleted with their items, because sequence numbers can be reused.
         self._has_counts = bool(self.max_attempts or counts)
-        self._counters = Counters()
-        self._init_tasks(auto_ack)
         self._next = entries.last_seq(self.store, prefix) + 1
         if prefix == ITEMS:  # Do not reuse a sequence number that a deduplication key refers to.
             self._next = max(self._next, entries.last_seq(self.store, KEYS) + 1)
@@ -424,6 +430,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
                     f"{self.path}: an item of {len(body)} bytes is larger than max_item "
                     f"({self.max_item}); nothing was put"
                 )
+        self._check()  # This may start a new epoch.
         now = time.time_ns() if moved is None else moved.enqueued_at
         values = [entries.pack(Entry(now, self.epoch, ext, body)) for body, ext in bodies]
         put = self._claim(values, also, _deadline(timeout), hashes, moved is None)
@@ -658,9 +665,23 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         if self._closed:
             raise Closed(f"{self.path}: this queue was closed")
         if self._pid != os.getpid():
-            raise Closed(f"{self.path}: this queue belongs to the parent process")
+            self._take_over()
         if writes and self._poison is not None:
             raise Poisoned(self._poison_errno, self._poison)
+
+    def _take_over(self) -> None:
+        """Continue in a forked child, such as a daemon, once the parent has released the store."""
+        if not hasattr(self.store, "_database"):
+            raise Closed(f"{self.path}: this queue belongs to the parent process")
+        with self._role_locks.setdefault(os.getpid(), threading.RLock()):
+            if self._pid != os.getpid():
+                # The parent may have used the queue since the fork.
+                _, self.epoch, sealed = entries.begin_epoch(self.store)
+                if self._prefix == ITEMS:
+                    self._sealed = sealed
+                    self._dedup = DedupWindow(self.store, self._key_window)
+                self._load()
+                self._pid = os.getpid()
 
     def _check_exists(self) -> None:
         self._check()

@@ -3,25 +3,14 @@
 from __future__ import annotations
 
 import os
-import weakref
 from collections.abc import Sequence
 from typing import Any
 
-from mpqueue._util.descriptors import Descriptor
 from mpqueue._util.extras import library
-from mpqueue.stores.base import Op, abandon_if_lost, leak, lock_file, prepare_directory
+from mpqueue.stores.base import Op, prepare_directory
+from mpqueue.stores.session import Database
 
 _LEFTOVERS = r"LOCK|LOG(\.old\.\d+)?|IDENTITY|MANIFEST-\d+|\d+\.dbtmp|rocksdict-config\.json"
-
-
-def _abandon_if_unusable(owner: int, lock: Descriptor, db: object) -> bool:
-    """Leak the database and return True if this process cannot safely close it."""
-    if os.getpid() == owner:
-        return abandon_if_lost(lock, db)
-    # A forked child would write to the parent's files and wait for threads that it does not have.
-    leak(db)
-    lock.close()
-    return True
 
 
 class RocksdbStore:
@@ -42,16 +31,21 @@ class RocksdbStore:
         self._rocks: Any = library("rocksdict", "rocksdb", "RocksdbStore")
         self.path = os.path.realpath(path)  # All symbolic links must lead to the same lock file.
         prepare_directory(self.path, "CURRENT", _LEFTOVERS)
-        self._file_lock = lock_file(f"{self.path}-lock")
-        try:
-            self._db = self._rocks.Rdict(self.path, self._rocks.Options(raw_mode=True))
-        except BaseException:
-            self._file_lock.close()
-            raise
-        self._pid = os.getpid()
-        weakref.finalize(self, _abandon_if_unusable, self._pid, self._file_lock, self._db)
+        rocks, directory = self._rocks, self.path
+        # RocksDB cannot resume, because its background threads do not survive a fork, and they
+        # would use the old descriptor numbers while it closes.
+        self._database = Database(
+            self.path,
+            f"{self.path}-lock",
+            lambda handles: handles.append(rocks.Rdict(directory, rocks.Options(raw_mode=True))),
+            resumable=False,
+        )
         self._options = {durable: self._rocks.WriteOptions() for durable in (False, True)}
         self._options[True].sync = True
+
+    @property
+    def _db(self) -> Any:
+        return self._database.handles()[0]
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of `key`, or None if it does not exist. See `Store.get`."""
@@ -77,7 +71,6 @@ class RocksdbStore:
             ops: (key, value) pairs. A value of None deletes the key.
             durable: Whether this and all earlier commits must be on disk on return.
         """
-        self._file_lock.fileno()  # Raises if other code closed the store's descriptors.
         batch = self._rocks.WriteBatch(raw_mode=True)
         for key, value in ops:
             if value is None:
@@ -88,11 +81,7 @@ class RocksdbStore:
 
     def close(self) -> None:
         """Close the database and release its lock. This method is idempotent."""
-        if not self._file_lock.closed and not _abandon_if_unusable(
-            self._pid, self._file_lock, self._db
-        ):
-            self._db.close()
-            self._file_lock.close()
+        self._database.close()
 
     def __repr__(self) -> str:
         return f"<RocksdbStore {self.path!r}>"

@@ -7,13 +7,46 @@ import errno
 import os
 import sqlite3
 import threading
-import weakref
 from collections.abc import Sequence
+from functools import partial
+from typing import Any
 
 from mpqueue.exceptions import LockTimeout, NoSpace
-from mpqueue.stores.base import Op, abandon_if_lost, lock_file
+from mpqueue.stores.base import Op
+from mpqueue.stores.session import Database
 
 _SELECT = "SELECT key, value FROM pairs WHERE key"
+
+
+class _Connection:
+    """A connection that threads take turns to use."""
+
+    def __init__(self, path: str) -> None:
+        self._connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
+        self.execute = self._connection.execute
+        self.lock = threading.Lock()
+        self.durable: bool | None = None  # The current `synchronous` setting.
+
+    def roll_back(self) -> None:
+        if self._connection.in_transaction:
+            self.execute("ROLLBACK")
+
+    def close(self) -> None:
+        with self.lock:
+            self._connection.close()
+
+
+def _connect(path: str, handles: list[Any]) -> None:
+    """Append a connection for writing and one for reading to `handles`."""
+    # Closing an existing file would drop the locks of this process's other connections.
+    with contextlib.suppress(FileExistsError):
+        os.close(os.open(path, os.O_CREAT | os.O_EXCL, 0o600))
+    handles.append(writer := _Connection(path))
+    writer.execute("PRAGMA journal_mode = WAL")
+    writer.execute(
+        "CREATE TABLE IF NOT EXISTS pairs (key BLOB PRIMARY KEY, value BLOB) WITHOUT ROWID"
+    )
+    handles.append(_Connection(path))
 
 
 class SqliteStore:
@@ -31,26 +64,12 @@ class SqliteStore:
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
         self.path = os.path.realpath(path)  # All symbolic links must lead to the same lock file.
-        self._file_lock = lock_file(f"{self.path}-lock")
-        try:
-            # Closing an existing file would drop the locks of this process's other connections.
-            with contextlib.suppress(FileExistsError):
-                os.close(os.open(self.path, os.O_CREAT | os.O_EXCL, 0o600))
-            self._writer = self._connect()
-            self._writer.execute("PRAGMA journal_mode = WAL")
-            self._writer.execute(
-                "CREATE TABLE IF NOT EXISTS pairs (key BLOB PRIMARY KEY, value BLOB) WITHOUT ROWID"
-            )
-            self._reader = self._connect()
-        except BaseException:
-            self._file_lock.close()
-            raise
-        weakref.finalize(self, abandon_if_lost, self._file_lock, self._reader, self._writer)
-        self._writing, self._reading = threading.Lock(), threading.Lock()
-        self._durable: bool | None = None
+        self._database = Database(self.path, f"{self.path}-lock", partial(_connect, self.path))
 
-    def _connect(self) -> sqlite3.Connection:
-        return sqlite3.connect(self.path, isolation_level=None, check_same_thread=False)
+    @property
+    def _writer(self) -> _Connection:
+        writer: _Connection = self._database.handles()[0]
+        return writer
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of `key`, or None if it does not exist. See `Store.get`."""
@@ -66,8 +85,9 @@ class SqliteStore:
         return self._read(f"{_SELECT} <= ? ORDER BY key DESC LIMIT 1", key)
 
     def _read(self, query: str, key: bytes) -> tuple[bytes, bytes] | None:
-        with self._reading:
-            rows: list[tuple[bytes, bytes]] = self._reader.execute(query, (key,)).fetchall()
+        reader = self._database.handles()[1]
+        with reader.lock:
+            rows: list[tuple[bytes, bytes]] = reader.execute(query, (key,)).fetchall()
         return rows[0] if rows else None
 
     def commit(self, ops: Sequence[Op], durable: bool) -> None:
@@ -82,12 +102,11 @@ class SqliteStore:
             LockTimeout: Another connection has locked the database. Nothing was written.
             sqlite3.Error: The commit failed for another reason.
         """
-        self._file_lock.fileno()  # Raises if other code closed the store's descriptors.
-        with self._writing:
-            writer = self._writer
-            if durable != self._durable:
+        writer = self._writer
+        with writer.lock:
+            if durable != writer.durable:
                 writer.execute(f"PRAGMA synchronous = {'FULL' if durable else 'NORMAL'}")
-                self._durable = durable
+                writer.durable = durable
             try:
                 writer.execute("BEGIN IMMEDIATE")
                 for key, value in ops:
@@ -97,8 +116,7 @@ class SqliteStore:
                         writer.execute("REPLACE INTO pairs VALUES (?, ?)", (key, value))
                 writer.execute("COMMIT")
             except BaseException as error:
-                if writer.in_transaction:
-                    writer.execute("ROLLBACK")
+                writer.roll_back()
                 code = getattr(error, "sqlite_errorcode", 0) & 0xFF  # The primary result code.
                 if code == sqlite3.SQLITE_BUSY:
                     text = (
@@ -113,13 +131,7 @@ class SqliteStore:
 
     def close(self) -> None:
         """Close the database and release its lock. This method is idempotent."""
-        with self._writing, self._reading:
-            if not self._file_lock.closed and not abandon_if_lost(
-                self._file_lock, self._reader, self._writer
-            ):
-                self._reader.close()
-                self._writer.close()
-                self._file_lock.close()
+        self._database.close()
 
     def __repr__(self) -> str:
         return f"<SqliteStore {self.path!r}>"

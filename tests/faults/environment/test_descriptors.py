@@ -119,7 +119,7 @@ HANDLES = {
 
 
 @pytest.mark.parametrize("kind", HANDLES)
-def test_python_writer_never_uses_a_reused_descriptor(spool: Path, kind: str) -> None:
+def test_python_writer_continues_without_using_a_reused_descriptor(spool: Path, kind: str) -> None:
     if kind == "lmdb":
         pytest.importorskip("lmdb")
     create, use = HANDLES[kind]
@@ -129,15 +129,72 @@ os.closerange(0, 3)
 send(*(os.readlink(f"/proc/self/fd/{{fd}}") for fd in range(3)))
 {use}
 files = reuse_descriptors()
-try:
-    {use}
-except OSError as error:
-    send(errno.errorcode[error.errno])
+{use}
 handle.close()
 del handle
 send(intact(files))
 """
-    assert run(PRELUDE + script, spool) == ["/dev/null /dev/null /dev/null", "EBADF", "True"]
+    assert run(PRELUDE + script, spool) == ["/dev/null /dev/null /dev/null", "True"]
+
+
+@pytest.mark.parametrize("forks", [0, 2])
+@pytest.mark.parametrize(("kind", "library"), [("Sqlite", "sqlite3"), ("Lmdb", "lmdb")])
+def test_store_queue_survives_daemonization(
+    spool: Path, kind: str, library: str, forks: int
+) -> None:
+    pytest.importorskip(library)
+    script = f"""
+from mpqueue.stores import StoreQueue, {kind}Store as Store
+q = StoreQueue(Store(path), key_window=8)
+q.put(b"a", key="a")
+for first in [True, False][:{forks}]:
+    if os.fork():
+        if first:
+            q.put(b"b", key="b")  # After the fork, so the daemon's state is out of date.
+        sys.exit()
+    if first:
+        os.setsid()
+files = reuse_descriptors()
+with q.consumer() as consumer:
+    send(consumer.peek().body.decode())
+for name in "abc":
+    q.put(name.encode(), key=name)
+q.close()
+q.store.close()
+send(*(item.body.decode() for item in StoreQueue(Store(path)).consumer().drain(ack="on_read")))
+send(intact(files))
+"""
+    assert run(PRELUDE + script, spool) == ["a", "a b c", "True"]
+
+
+def test_store_does_not_resume_after_another_was_opened(spool: Path) -> None:
+    script = """
+from mpqueue.stores import SqliteStore, StoreQueue
+old = StoreQueue(SqliteStore(path))
+files = reuse_descriptors()
+with StoreQueue(SqliteStore(path)) as new:
+    new.put(b"kept")
+new.store.close()
+with contextlib.suppress(mpqueue.Closed):
+    send(old.put(b"would overwrite the first item"))
+send(StoreQueue(SqliteStore(path), auto_ack=True).get().decode(), intact(files))
+"""
+    assert run(PRELUDE + script, spool) == ["kept True"]
+
+
+def test_rocksdb_refuses_to_read_through_reused_descriptors(spool: Path) -> None:
+    pytest.importorskip("rocksdict")
+    script = """
+store = mpqueue.stores.RocksdbStore(path)
+files = reuse_descriptors()
+try:
+    store.get(b"key")
+except mpqueue.Closed as error:
+    send("after daemonizing" in str(error))
+store.close()
+send(intact(files))
+"""
+    assert run(PRELUDE + "import mpqueue.stores" + script, spool) == ["True", "True"]
 
 
 def test_core_never_takes_the_number_of_a_standard_stream(spool: Path) -> None:

@@ -1,0 +1,213 @@
+"""The open database of an on-disk store, and its replacement after the process daemonizes.
+
+A database library keeps descriptor numbers that mpqueue cannot verify. They are opened together
+with the store's lock file, so the lock file shows whether they are still valid.
+
+I1  The handles of a stale session are never used, and never closed in a thread that can reach the
+    application's descriptors.
+I2  Each session writes a token into the lock file. A store resumes only if its own token is still
+    there, so it cannot overwrite what another store object has written in the meantime.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import gc
+import os
+import signal
+import threading
+import time
+import weakref
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from mpqueue._util import descriptors
+from mpqueue.exceptions import Closed, QueueInUse
+
+_PARENT_EXIT_S = 5.0  # How long a daemon waits for its parent to exit and release the lock.
+_SYS_CLOSE_RANGE, _CLOSE_RANGE_UNSHARE = 436, 2
+
+# The latest session of each lock file. SQLite shares descriptors between all connections to a file,
+# and LMDB refuses a second open, so a stale session must be closed before the next one opens.
+_SESSIONS: dict[str, _Session] = {}
+
+
+class _Session:
+    """One opening of a database: its lock and the library's handles."""
+
+    def __init__(self, lock: descriptors.Descriptor) -> None:
+        self.lock = lock
+        self.pid, self.sid = os.getpid(), os.getsid(0)
+        self.token = os.urandom(16)
+        self.handles: list[Any] = []
+
+    @property
+    def stale(self) -> bool:
+        """Whether this process is a forked child, or other code has closed the descriptors."""
+        return self.pid != os.getpid() or self.lock.lost
+
+
+class Database:
+    """Holds a store's exclusive lock and opens its database, again if the process daemonizes.
+
+    Args:
+        path: The store's path, for error messages.
+        lock_path: The lock file.
+        connect: Opens the database and appends the handles, which need a `close()` method, to the
+            list that it is given. It must not refer to the store.
+        resumable: Whether the library can open the database again after losing its handles.
+
+    Raises:
+        QueueInUse: Another store object, in this or another process, holds the lock.
+    """
+
+    def __init__(
+        self,
+        path: str,
+        lock_path: str,
+        connect: Callable[[list[Any]], None],
+        *,
+        resumable: bool = True,
+    ) -> None:
+        self._path, self._lock_path = path, lock_path
+        self._connect, self._resumable = connect, resumable
+        self._closed = False
+        self._resuming: dict[int, threading.RLock] = {}  # By pid, because of fork.
+        self._open(_lock_file(lock_path, 0))
+
+    def _open(self, lock: descriptors.Descriptor) -> None:
+        session = _Session(lock)
+        try:
+            if (old := _SESSIONS.get(self._lock_path)) and old.handles and old.stale:
+                _leak(old.handles)
+                if not (self._resumable and _close_in_isolation(old.handles)):
+                    raise self._unusable("its database cannot be opened again in this process")
+                old.handles = []
+            self._connect(session.handles)
+            # Without space for a new token, an empty file also invalidates the previous one.
+            os.ftruncate(lock.fileno(), 0)
+            with contextlib.suppress(OSError):
+                os.pwrite(lock.fileno(), session.token, 0)
+        except BaseException:
+            for handle in session.handles:
+                handle.close()
+            lock.close()
+            raise
+        self._session = _SESSIONS[self._lock_path] = session
+        weakref.finalize(self, _release, self._lock_path, session)
+
+    def handles(self) -> Sequence[Any]:
+        """Return the library's handles, opening the database again if they are stale.
+
+        Raises:
+            Closed: The store was closed, or it cannot be used in this process.
+        """
+        if self._closed:
+            raise Closed(f"{self._path}: the store was closed; close its queue first")
+        if self._session.stale:
+            with self._resuming.setdefault(os.getpid(), threading.RLock()):
+                if self._session.stale:
+                    self._resume()
+        return self._session.handles
+
+    def _resume(self) -> None:
+        old = self._session
+        if not self._resumable:
+            raise self._unusable("its database cannot be opened again in this process")
+        _release(self._lock_path, old)  # An inherited descriptor would keep the parent's lock.
+        try:
+            lock = _lock_file(self._lock_path, _PARENT_EXIT_S if os.getsid(0) != old.sid else 0)
+        except QueueInUse:
+            raise self._unusable("another process has it open") from None
+        if os.pread(lock.fileno(), len(old.token), 0) != old.token:
+            lock.close()
+            raise self._unusable("it has been opened elsewhere since then")
+        self._open(lock)
+
+    def _unusable(self, reason: str) -> Closed:
+        return Closed(
+            f"{self._path}: the store was opened before this process forked or closed its "
+            f"descriptors, and {reason}; open the store after daemonizing, or use mpqueue.Queue to "
+            "share a queue between processes"
+        )
+
+    def close(self) -> None:
+        """Close the database and release its lock. This method is idempotent."""
+        session, self._closed = self._session, True
+        if not (session.stale or session.lock.closed):
+            while session.handles:
+                session.handles.pop().close()
+            session.lock.close()
+        _release(self._lock_path, session)
+
+
+def _release(lock_path: str, session: _Session) -> None:
+    """Leak the handles of a stale session (I1). Let those of a valid one be collected."""
+    if session.stale:
+        _leak(session.handles)
+        if session.pid != os.getpid():
+            session.lock.close()
+    elif _SESSIONS.get(lock_path) is session:
+        del _SESSIONS[lock_path]
+
+
+def _lock_file(path: str, wait: float) -> descriptors.Descriptor:
+    """Lock the file at `path` exclusively until the returned descriptor is closed."""
+    descriptors.reserve_standard_streams()
+    descriptor = descriptors.Descriptor(os.open(path, os.O_RDWR | os.O_CREAT, 0o600), path)
+    deadline = time.monotonic() + wait
+    while True:
+        with contextlib.suppress(BlockingIOError):
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            return descriptor
+        if time.monotonic() >= deadline:
+            descriptor.close()
+            raise QueueInUse(
+                errno.EAGAIN,
+                f"{path}: the store is already open in this or another process; close it there, "
+                "or use mpqueue.Queue to share a queue between processes",
+            )
+        time.sleep(0.01)
+
+
+def _leak(handles: list[Any]) -> None:
+    """Prevent the destructors of `handles` from running, even at exit."""
+    import ctypes
+
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(handles))
+
+
+def _close_in_isolation(handles: list[Any]) -> bool:
+    """Close stale handles in a thread that has its own, empty descriptor table.
+
+    The library frees its state there, and its calls on the old numbers fail harmlessly. Return
+    whether that succeeded, which requires Linux 5.9.
+    """
+    import ctypes
+
+    libc = ctypes.CDLL(None)
+    libc.pthread_self.restype = ctypes.c_void_p
+    caller, done = libc.pthread_self(), threading.Event()
+
+    def close() -> None:
+        if libc.pthread_self() == caller:  # Under gevent, this is not a real thread.
+            return
+        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+        arguments = (_SYS_CLOSE_RANGE, 0, 2**31 - 1, _CLOSE_RANGE_UNSHARE)
+        if libc.syscall(*map(ctypes.c_long, arguments)) == 0:
+            for handle in handles:
+                handle.close()
+            done.set()
+
+    collecting = gc.isenabled()
+    gc.disable()  # The application's finalizers must not run without its descriptors.
+    try:
+        thread = threading.Thread(target=close, name="mpqueue-close", daemon=True)
+        thread.start()
+        thread.join(_PARENT_EXIT_S)
+    finally:
+        if collecting:
+            gc.enable()
+    return done.is_set()
