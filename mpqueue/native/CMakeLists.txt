@@ -25,6 +25,7 @@ add_library(mpqcore STATIC
   shm/control.c shm/file_lock.c shm/handle.c shm/lock.c shm/member.c shm/meta.c shm/options.c
   shm/semaphore.c shm/sigbus.c shm/sigbus_unwind.c shm/wait.c
   log/disk_usage.c log/flush.c log/flush_timer.c log/frame.c log/quarantine.c log/segment.c
+  log/sigterm.c
   log/segment_check.c log/watermark.c
   producer/claim.c producer/dedup.c producer/dedup_file.c producer/put.c
   ack/ack.c ack/attempts.c ack/corruption.c ack/cursor.c ack/failure.c ack/inflight.c

@@ -5,8 +5,8 @@
  *
  * I1. A put returns without a flush only while a timer thread is responsible for its items.
  * I2. The timer's state is in a page that fork zeroes, so a forked child starts without a timer.
- * I3. A timer dies with its process. Its items are then flushed by the next process that puts,
- *     consumes, opens or closes. */
+ * I3. A timer flushes before SIGTERM kills its process. After any other sudden death, its items are
+ *     flushed by the next process that puts, consumes, opens, closes or exits. */
 #include "log/flush_timer.h"
 
 #include <pthread.h>
@@ -16,6 +16,10 @@
 #include "shm/member.h"
 #include "shm/wait.h"
 #include "log/flush.h"
+#include "log/sigterm.h"
+
+/* The values of timer->disabled. */
+enum { TIMER_ENABLED, TIMER_CLOSED, TIMER_EXITING };
 
 static uint64_t time_left_ns(struct mpq_queue *queue)
 {
@@ -36,12 +40,12 @@ static bool timer_pending(const struct mpq_queue *queue)
     return queue->fork->timer.ticket > atomic_load(&queue->control->flush_done);
 }
 
-/* Runs one iteration of the timer thread: flushes if a flush is due, and otherwise sleeps. Returns
- * false after an error that retrying cannot fix. */
-static bool timer_step(struct mpq_queue *queue)
+/* Runs one iteration of the timer thread: flushes if a flush is due, and otherwise sleeps. The
+ * `last` one always flushes. Returns false after an error that retrying cannot fix. */
+static bool timer_step(struct mpq_queue *queue, bool last)
 {
     struct mpq_flush_timer *timer = &queue->fork->timer;
-    uint64_t sleep_ns = time_left_ns(queue);
+    uint64_t sleep_ns = last || mpq_sigterm_pending() ? 0 : time_left_ns(queue);
     /* Also flush if the policy is no longer "interval", because the items that were put under that
      * policy must still become durable in time. */
     if (sleep_ns == 0 || mpq_load(queue->control->durability) != MPQ_DURABILITY_INTERVAL) {
@@ -52,7 +56,7 @@ static bool timer_step(struct mpq_queue *queue)
         sleep_ns = MPQ_WAIT_INTERVAL_NS;
     }
     /* The sleep is limited because another process may flush or change the options. */
-    (void)queue->io->futex_wait(queue->io, &timer->disabled, 0,
+    (void)queue->io->futex_wait(queue->io, &timer->disabled, TIMER_ENABLED,
                                 mpq_min64(sleep_ns, MPQ_WAIT_INTERVAL_NS));
     return true;
 }
@@ -62,12 +66,14 @@ static void *timer_main(void *argument)
     struct mpq_queue *queue = argument;
     struct mpq_flush_timer *timer = &queue->fork->timer;
     for (bool running = true; running;) {
-        running = timer_step(queue);
+        const bool last = mpq_load(timer->disabled) == TIMER_EXITING;
+        running = timer_step(queue, last) && !last;
         mpq_mutex_lock(&queue->mutex);
-        running = running && mpq_load(timer->disabled) == 0 && timer_pending(queue);
+        running = running && mpq_load(timer->disabled) != TIMER_CLOSED && timer_pending(queue);
         timer->running = running;
         mpq_mutex_unlock(&queue->mutex);
     }
+    mpq_sigterm_release();
     return NULL;
 }
 
@@ -85,13 +91,16 @@ static bool timer_arm(struct mpq_queue *queue)
 {
     MPQ_ASSERT_QUEUE_LOCKED(queue);
     struct mpq_flush_timer *timer = &queue->fork->timer;
-    if (mpq_load(timer->disabled) != 0)
+    if (mpq_load(timer->disabled) != TIMER_ENABLED || mpq_sigterm_pending())
         return false;
     timer->ticket = atomic_load(&queue->control->flush_started) + 1;
     if (MPQ_LIKELY(timer->running))
         return true;
     timer_join(timer);
+    mpq_sigterm_hold();
     const int failed = queue->io->spawn(queue->io, &timer->thread, timer_main, queue);
+    if (failed != 0)
+        mpq_sigterm_release();
     timer->running = timer->joinable = failed == 0;
     return failed == 0 || failed == MPQ_SPAWN_SIMULATED;
 }
@@ -128,7 +137,7 @@ void mpq_interval_close(struct mpq_queue *queue)
 {
     struct mpq_flush_timer *timer = &queue->fork->timer;
     mpq_mutex_lock(&queue->mutex);
-    atomic_store(&timer->disabled, 1);
+    atomic_store(&timer->disabled, TIMER_CLOSED);
     mpq_mutex_unlock(&queue->mutex);
     if (timer->joinable)
         (void)queue->io->futex_wake(queue->io, &timer->disabled, 1);
@@ -138,11 +147,20 @@ void mpq_interval_close(struct mpq_queue *queue)
 mpq_status mpq_flush_at_exit(struct mpq_queue *queue, struct mpq_error *error)
 {
     static const struct mpq_call unbounded = {UINT64_MAX, NULL, NULL};
-    atomic_store(&queue->fork->timer.disabled, 1);
+    struct mpq_flush_timer *timer = &queue->fork->timer;
+    uint32_t enabled = TIMER_ENABLED;
+    (void)atomic_compare_exchange_strong(&timer->disabled, &enabled, TIMER_EXITING);
     if (mpq_forked(queue) || mpq_enter(queue, &unbounded, NULL) != MPQ_OK)
         return MPQ_OK; /* The handle is closed, or this process never used it. */
     mpq_mutex_lock(&queue->mutex);
-    const bool pending = timer_pending(queue);
+    /* Let a running timer flush, because SIGTERM would stop this thread during a flush. */
+    while (timer->running && timer->joinable) {
+        mpq_mutex_unlock(&queue->mutex);
+        (void)queue->io->futex_wake(queue->io, &timer->disabled, 1);
+        (void)queue->io->futex_wait(queue->io, &timer->disabled, mpq_load(timer->disabled), 200000);
+        mpq_mutex_lock(&queue->mutex);
+    }
+    const bool pending = timer_pending(queue) || mpq_interval_unsynced(queue);
     mpq_mutex_unlock(&queue->mutex);
     const mpq_status status = pending ? mpq_flush_now(queue, error) : MPQ_OK;
     mpq_exit(queue);

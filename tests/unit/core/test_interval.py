@@ -143,3 +143,77 @@ def test_close_leaves_nothing_unsynced(spool: Path) -> None:
     queue.close()
     with mpqueue.Queue(spool) as reopened:
         assert reopened.stats().unsynced_items == 0
+
+
+def test_sigterm_flushes_and_still_kills(spool: Path, run_python: RunPython) -> None:
+    run_python(
+        f"""
+        import multiprocessing, signal, mpqueue
+        queue = mpqueue.Queue({str(spool)!r}, durability="interval", interval=3600)
+        context = multiprocessing.get_context("fork")
+        ready = context.Semaphore(0)
+        def work():
+            queue.put(b"x")
+            ready.release()
+            signal.pause()
+        worker = context.Process(target=work)
+        worker.start()
+        ready.acquire()
+        assert queue.stats().unsynced_items
+        worker.terminate()
+        worker.join()
+        assert worker.exitcode == -signal.SIGTERM
+        assert queue.stats().unsynced_items == 0
+        """
+    )
+
+
+def test_a_terminated_pool_leaves_nothing_unsynced(spool: Path, run_python: RunPython) -> None:
+    run_python(
+        f"""
+        import multiprocessing, mpqueue
+        queue = mpqueue.Queue({str(spool)!r}, durability="interval", interval=3600)
+        def put(body):
+            queue.put(body)
+        for _ in range(3):
+            with multiprocessing.get_context("fork").Pool(2) as pool:
+                pool.map(put, [b"x"] * 20)
+            assert queue.stats().unsynced_items == 0
+        """
+    )
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_the_applications_sigterm_handler_is_kept(
+    spool: Path, run_python: RunPython, order: int
+) -> None:
+    run_python(
+        f"""
+        import signal, mpqueue
+        queue = mpqueue.Queue({str(spool)!r}, durability="interval", interval=3600)
+        seen = []
+        def install():
+            signal.signal(signal.SIGTERM, lambda *_: seen.append(1))
+        for step in [install, lambda: queue.put(b"x")][::{order}]:
+            step()
+        signal.raise_signal(signal.SIGTERM)
+        assert seen
+        """
+    )
+
+
+def test_exit_flushes_the_items_of_a_killed_child(spool: Path, run_python: RunPython) -> None:
+    with mpqueue.Queue(spool, durability="interval", interval=3600) as queue:
+        run_python(
+            f"""
+            import ctypes, os, mpqueue
+            queue = mpqueue.Queue({str(spool)!r})
+            ctypes.pythonapi.Py_IncRef(ctypes.py_object(queue))  # It is never closed.
+            if os.fork() == 0:
+                queue.put(b"x")
+                os._exit(0)
+            os.wait()
+            assert queue.stats().unsynced_items
+            """
+        )
+        assert queue.stats().unsynced_items == 0
