@@ -161,7 +161,7 @@ class StdlibMixin(Generic[T]):
         """Return the number of items that join() has to wait for."""
         queued = 0 if self._immediate_shutdown else len(self)
         tasks = self._tasks.get(os.getpid())
-        if tasks is None or (self._auto_ack and not tasks.finished):
+        if tasks is None:
             return queued
         if self._auto_ack or self._immediate_shutdown:
             return queued + tasks.delivered - tasks.finished
@@ -170,8 +170,7 @@ class StdlibMixin(Generic[T]):
     def join(self, timeout: float | None = None) -> bool:
         """Wait until every item in the queue is settled, by this process or another one.
 
-        With `auto_ack=True`, this waits only for delivery until task_done() has been called on this
-        handle for the first time. From then on it also waits for the task_done() calls.
+        With `auto_ack=True`, this also waits for a task_done() call for each get() on this handle.
 
         Args:
             timeout: The maximum number of seconds to wait, or None for no limit.
@@ -182,10 +181,11 @@ class StdlibMixin(Generic[T]):
         Raises:
             Closed: The handle was closed.
             QueueRemoved: The queue was deleted or replaced.
+            UnfinishedTasks: The only thread would wait forever for its own task_done() calls.
         """
         check_timeout(timeout)
         deadline = None if timeout is None else time.monotonic() + timeout
-        pause = 0.001
+        pause, began = 0.001, time.monotonic()
         while self._pending():
             if deadline is not None:
                 left = deadline - time.monotonic()
@@ -195,6 +195,8 @@ class StdlibMixin(Generic[T]):
             if self.closed:
                 raise Closed(f"{self.path}: the queue was closed while join() waited")
             self._check_exists()
+            if deadline is None and (tasks := self._tasks.get(os.getpid())):
+                tasks.join_blocked(self, time.monotonic() - began)
             time.sleep(pause)
             pause = min(pause * 2, _JOIN_POLL_SECONDS)
         if not self.closed:

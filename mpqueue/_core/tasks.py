@@ -167,6 +167,7 @@ class Tasks:
         value = item.value
         if queue._auto_ack:
             self._ack_in_get(item)
+            self._workers.add(thread)
             return value
         if (error := sys.exception()) is not None:
             _is_interruption(error, +1)
@@ -329,6 +330,24 @@ class Tasks:
         """Check whether a put without a timeout waits for space that its own thread occupies."""
         if self._count and get_ident() in self._workers:
             self._check_stall(queue, queue.stats(), math.inf)
+
+    def join_blocked(self, queue: StdlibMixin[Any], waited: float) -> None:
+        """Check whether a join() without a timeout waits for calls that no thread will make."""
+        unfinished = self.delivered - self.finished
+        if not unfinished or waited < STALL_WARN_SECONDS:
+            return
+        problem = (
+            f"{self._path}: join() is waiting for task_done() on {count(unfinished, 'item')} from "
+            "get(). Call task_done() once for every get()"
+            + ", even with auto_ack=True"
+            * queue._auto_ack
+        )
+        if get_ident() in self._workers and threading.active_count() == 1:
+            raise UnfinishedTasks(problem)
+        idle = not self._others_working()
+        if not (self.finished or self._warned) and idle and waited >= SLOW_WARN_SECONDS:
+            self._warned = True
+            log.warn_caller(problem)
 
     def _check_stall(self, queue: StdlibMixin[Any], stats: Stats, left: float) -> None:
         """Warn if only an ack can unblock the caller, and raise if no thread can provide one."""

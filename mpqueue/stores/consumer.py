@@ -53,8 +53,16 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
         self._failures: dict[int, list[tuple[int, bytes]]] = {}
         # The seq, delivery and attempt count of each item that the application dropped.
         self._dropped: deque[tuple[int, Delivery | None, int]] = deque()
-        self._lock = queue._state_lock
+        self._state_lock: Any = queue._state_lock
+        self._guard = queue._guard
         self._reserve_lock = threading.RLock()
+
+    @property
+    def _lock(self) -> Any:
+        """The queue's state lock, after checking that the call is not reentrant."""
+        if self._state_lock._is_owned():
+            self._guard.refuse()
+        return self._state_lock
 
     def _check(self) -> None:
         """Raise if closed, then process dropped items, elapsed delays and expired leases.
@@ -231,7 +239,7 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
         queue = self.queue
         if queue.max_attempts is not None:
             count = item.attempts.to_bytes(4, "little")
-            queue.store.commit([(key_of(ATTEMPTS, item.seq), count)], False)
+            self._guard.commit([(key_of(ATTEMPTS, item.seq), count)], False)
         with self._lock:
             self._check()
             queue._counts[item.seq] = item.attempts
@@ -579,6 +587,7 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
 
     def _begin_commit(self, seqs: Iterable[int]) -> None:
         """Protect items from lease expiry during their commit. The caller holds the lock."""
+        self._guard.check()
         for seq in seqs:
             self._in_flight[seq].committing = True
 
@@ -603,11 +612,11 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
         A finalizer can run while the lock is held. In that case the next `_check` does the work.
         """
         self._dropped.append((item.seq, item._delivery, item.attempts))
-        if self._lock.acquire(blocking=False):
+        if not self._state_lock._is_owned() and self._state_lock.acquire(blocking=False):
             try:
                 self._check()
             finally:
-                self._lock.release()
+                self._state_lock.release()
 
     def _require(self, item: StoreItem[T]) -> None:
         """Raise StaleItem unless the item is in flight. The caller holds the lock."""

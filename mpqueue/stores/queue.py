@@ -52,6 +52,7 @@ from mpqueue.stores.consumer import POLL_S, StoreConsumer
 from mpqueue.stores.dead import StoreDeadLetters
 from mpqueue.stores.dedup import DedupWindow, checked
 from mpqueue.stores.entry import ATTEMPTS, CIPHERS, ITEMS, KEYS, META, Entry, key_of
+from mpqueue.stores.reentry import ReentryGuard
 from mpqueue.stores.stats import Counters, stats_of
 
 T = TypeVar("T", default=bytes)
@@ -131,6 +132,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         to_native({"lease_timeout": lease_timeout, "dead_retain": dead_retain})
         to_native({"backoff": (delays := tuple(backoff)), "backoff_jitter": backoff_jitter})
         self.store = store
+        self._guard = ReentryGuard(store, self.path)
         self.backoff, self.backoff_jitter = delays, backoff_jitter
         self.capacity = capacity
         self.max_item = max_item
@@ -205,7 +207,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         self._closed = self._is_shutdown = self._wants_space = False
         self._poison: str | None = None
         self._poison_errno = 0
-        self._state_lock = threading.Lock()
+        self._state_lock = threading.RLock()  # It records its owner, for `_guard`.
         self._space = threading.Condition(self._state_lock)
         self._items = threading.Condition(self._state_lock)
         self._counters = Counters()
@@ -215,7 +217,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
     def _load(self) -> None:
         """Read the state of the items from the store."""
         prefix = self._prefix
-        self._committing = threading.Lock()
+        self._committing = threading.RLock()
         self._waiting: list[_Put] = []
         self._consumer_ref: Callable[[], StoreConsumer[T] | None] = lambda: None
         self._counts: dict[int, int] = {}  # Delivery counts by sequence number.
@@ -430,6 +432,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
                     f"{self.path}: an item of {len(body)} bytes is larger than max_item "
                     f"({self.max_item}); nothing was put"
                 )
+        self._guard.check(self._state_lock, self._committing)
         self._check()  # This may start a new epoch.
         now = time.time_ns() if moved is None else moved.enqueued_at
         values = [entries.pack(Entry(now, self.epoch, ext, body)) for body, ext in bodies]
@@ -555,7 +558,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         began = time.monotonic()
         while True:
             try:
-                self.store.commit(ops, durable)
+                self._guard.commit(ops, durable)
                 if durable:
                     with self._state_lock:
                         self._counters.flushed(time.monotonic() - began)
@@ -693,6 +696,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
             FlushFailed: The commit failed.
             Poisoned: An earlier commit failed.
         """
+        self._guard.check(self._state_lock, self._committing)
         with self._state_lock:
             self._check(writes=True)
         with self._committing:
@@ -718,6 +722,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         self._set_sealed(False)
 
     def _set_sealed(self, sealed: bool) -> None:
+        self._guard.check(self._state_lock, self._committing)
         with self._state_lock:
             self._check(writes=True)
             before, self._sealed = self._sealed, sealed
@@ -744,18 +749,17 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         if immediate:
             self._immediate_shutdown = True
         # The caller may be a signal handler whose own thread holds the lock.
-        if self._state_lock.acquire(timeout=0.05):
-            try:
+        if not self._state_lock._is_owned():  # type: ignore[attr-defined]
+            with self._state_lock:
                 self._items.notify_all()
                 self._space.notify_all()
-            finally:
-                self._state_lock.release()
 
     def close(self) -> None:
         """Flush and close the queue, but not its store. This method is idempotent.
 
         Blocked calls raise `Closed`. Items in flight are redelivered after the queue is reopened.
         """
+        self._guard.check(self._state_lock, self._committing)
         with self._state_lock:
             if self._closed:
                 return

@@ -321,12 +321,27 @@ def test_a_redelivered_interned_value(opener: Open, same_thread: bool) -> None:
         assert len(q) == 0
 
 
-def test_join_with_auto_ack_waits_once_task_done_is_in_use(opener: Open) -> None:
+def test_join_with_auto_ack_waits_for_task_done(opener: Open) -> None:
     with opener(auto_ack=True) as q:
         q.put_many(jobs(2))
         q.get(), q.get()
-        assert q.join(0)
+        assert not q.join(0) and q.unfinished_tasks == 2
         q.task_done()
         assert not q.join(0)
         q.task_done()
         assert q.join(0)
+
+
+@pytest.mark.parametrize("auto_ack", [False, True])
+def test_join_raises_instead_of_waiting_for_its_own_thread(
+    opener: Open, auto_ack: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("mpqueue._core.tasks.STALL_WARN_SECONDS", 0)
+    monkeypatch.setattr(threading, "active_count", lambda: 1)
+    with opener(auto_ack=auto_ack) as q:
+        q.put(b"job")
+        q.get()
+        with pytest.raises(mpqueue.UnfinishedTasks, match="task_done"):
+            q.join()
+        q.task_done()
+        assert q.join()

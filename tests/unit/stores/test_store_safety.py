@@ -113,3 +113,26 @@ def test_a_new_store_is_private(tmp_path: Path, kind: str, library: str) -> None
             assert {path.stat().st_mode & 0o077 for path in tmp_path.iterdir()} == {0}
     finally:
         os.umask(umask)
+
+
+@pytest.mark.parametrize("outer", ["put", "ack"])
+@pytest.mark.parametrize("inner", ["put", "flush", "seal", "close", "ack"])
+def test_a_signal_handler_cannot_deadlock_a_commit(outer: str, inner: str) -> None:
+    with StoreQueue(MemoryStore()) as q, q.consumer() as c:
+        q.put_many([b"a", b"b"])
+        items, commit = c.reserve_many(2), q.store.commit
+
+        def call(name: str) -> None:
+            calls = {"put": lambda: q.put(b"c"), "ack": lambda: items.pop().ack()}
+            (calls.get(name) or getattr(q, name))()
+
+        def interrupted(*args: Any) -> None:
+            with pytest.raises(RuntimeError, match="reentrant"):
+                call(inner)
+            commit(*args)
+
+        items, kept = list(items), list(items)
+        with mock.patch.object(q.store, "commit", interrupted):
+            call(outer)
+        assert len(q) == (3 if outer == "put" else 1)
+        c.ack_many([item for item in kept if not item.settled])

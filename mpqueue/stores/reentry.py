@@ -1,0 +1,39 @@
+"""Detect a call from a signal handler that would wait for a lock held by its own thread."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from threading import get_ident
+from typing import Any, NoReturn
+
+from mpqueue.stores.base import Op, Store
+
+
+class ReentryGuard:
+    """Tracks the threads that are inside a commit, because a store may lock while it commits."""
+
+    def __init__(self, store: Store, path: str) -> None:
+        self._store, self._path = store, path
+        self._committing: set[int] = set()
+
+    def commit(self, ops: Sequence[Op], durable: bool) -> None:
+        """Call `Store.commit`."""
+        self.check()
+        thread = get_ident()
+        try:
+            self._committing.add(thread)
+            self._store.commit(ops, durable)
+        finally:
+            self._committing.discard(thread)
+
+    def check(self, *locks: Any) -> None:
+        """Raise RuntimeError if this thread is committing or holds one of the given RLocks."""
+        if get_ident() in self._committing or any(lock._is_owned() for lock in locks):
+            self.refuse()
+
+    def refuse(self) -> NoReturn:
+        """Raise the exception for a reentrant call."""
+        raise RuntimeError(
+            f"{self._path}: reentrant call from a signal handler or finalizer while this thread "
+            "was inside the queue; call shutdown() or set a flag there, and do the rest afterwards"
+        )
