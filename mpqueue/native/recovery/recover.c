@@ -2,8 +2,8 @@
  *
  * Each member holds a file lock on one byte of a range. The caller has locked that whole range, so
  * no other member is alive. The control file is current if it belongs to this queue and this boot,
- * its checksums are valid, and no valid item exists after its tail. The page cache then contains
- * every write, and no scan is needed. Otherwise rebuild.c creates a new control file.
+ * its checksums are valid, and no valid item or ack exists after its tail. The page cache then
+ * contains every write, and no scan is needed. Otherwise rebuild.c creates a new control file.
  *
  * I1. The result of recovery is durable before any process joins the queue. */
 #include "recovery/recover.h"
@@ -100,6 +100,24 @@ static bool has_item(struct mpq_queue *queue, uint64_t generation, uint64_t offs
     return false;
 }
 
+/* Returns true if the cursor knows of sequence numbers that the control file has not issued. New
+ * items would reuse those numbers, and the next rebuild would discard them as already acked. */
+static bool cursor_is_ahead(struct mpq_queue *queue, uint64_t next_seq)
+{
+    mpq_io *io = queue->io;
+    const int fd = io->open(io, mpq_dir_fd(queue), "cursor", O_RDWR, 0);
+    if (fd < 0)
+        return false; /* oldest_needed() reports any error. */
+    void *slot = io->alloc(io, MPQ_CURSOR_SLOT_BYTES(queue->initial_options.ack_window));
+    const struct mpq_cursor_slot *head = slot;
+    bool ahead = false;
+    for (int i = 0; i < 2 && slot != NULL; i++)
+        ahead |= mpq_cursor_read(queue, fd, i, slot) == 0 && head->next_seq > next_seq;
+    io->free(io, slot);
+    io->close(io, fd);
+    return ahead;
+}
+
 /* Returns true if the control file is valid and no segment has an item beyond its tail. Sets
  * *active_gone if the tail's segment is missing or truncated. The result is still true in that
  * case, because the control file shows which items were lost. */
@@ -114,7 +132,8 @@ static bool control_is_current(struct mpq_queue *queue, const struct mpq_generat
     const struct mpq_consumer_snapshot consumer = mpq_consumer_record_read(control);
     const uint64_t active = MPQ_POSITION_GEN(tail.position);
     if (consumer.floor > tail.next_seq || consumer.floor_position > tail.position ||
-        mpq_load(control->next_incarnation) > MPQ_INCARNATION_MAX / 2)
+        mpq_load(control->next_incarnation) > MPQ_INCARNATION_MAX / 2 ||
+        cursor_is_ahead(queue, tail.next_seq))
         return false;
     bool present = MPQ_POSITION_OFF(tail.position) < MPQ_SEGMENT_FIRST;
     for (uint32_t i = 0; i < found->count; i++) {
