@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 import threading
 import time
 from types import EllipsisType
@@ -10,9 +11,9 @@ from typing import TYPE_CHECKING, Generic
 
 from typing_extensions import TypeVar
 
-from mpqueue._core.tasks import TOO_MANY, Tasks
+from mpqueue._core.tasks import STALL_WARN_SECONDS, TOO_MANY, Tasks
 from mpqueue._model.stats import Stats
-from mpqueue.exceptions import Closed, ConsumerBusy
+from mpqueue.exceptions import Closed, ConsumerBusy, Full
 
 T = TypeVar("T", default=bytes)
 
@@ -39,6 +40,8 @@ class StdlibMixin(Generic[T]):
     _is_shutdown: bool
     # After shutdown(immediate=True), join() does not wait for undelivered items.
     _immediate_shutdown = False
+    # The times at which a put was first and last seen waiting for its own thread's consumer.
+    _self_blocked = (0.0, 0.0)
 
     if TYPE_CHECKING:
 
@@ -50,6 +53,7 @@ class StdlibMixin(Generic[T]):
         def qsize(self) -> int: ...
         def full(self) -> bool: ...
         def stats(self) -> Stats: ...
+        def _own_consumer(self) -> object: ...
         def _new_tasks(self) -> Tasks: ...
         def _producer_blocked(self) -> bool: ...
         def _check_exists(self) -> None: ...
@@ -79,6 +83,20 @@ class StdlibMixin(Generic[T]):
         """Called periodically while a put without a timeout waits for space."""
         if tasks := self._tasks.get(os.getpid()):
             tasks.put_blocked(self)
+            return
+        # Greenlets may be consuming, although they do not count as threads.
+        alone = threading.active_count() == 1 and "greenlet" not in sys.modules
+        if alone and self._own_consumer() is not None and self.full():
+            now, (first, last) = time.monotonic(), self._self_blocked
+            first = first if now - last < 2 * STALL_WARN_SECONDS else now
+            self._self_blocked = first, now
+            if now - first >= STALL_WARN_SECONDS:
+                self._self_blocked = 0.0, 0.0
+                raise Full(
+                    f"{self.path}: the queue is full, and put() would wait forever because the "
+                    "only thread of this process is also the consumer; nothing was put. Ack items "
+                    "before putting more, consume in another thread, or raise the queue's limit"
+                )
 
     def get(self, block: bool = True, timeout: float | None = None) -> T:
         """Return the value of the next item, as `queue.Queue.get` does.

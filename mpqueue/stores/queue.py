@@ -609,11 +609,12 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
             self._consumer_ref = ref(consumer)
             return consumer
 
-    @property
-    def _consumer(self) -> StoreConsumer[T] | None:
-        """The open consumer. The reference is weak, so dropping it releases the role."""
+    def _own_consumer(self) -> StoreConsumer[T] | None:
+        """Return the open consumer. The reference is weak, so dropping it releases the role."""
         consumer = self._consumer_ref()
         return None if consumer is None or consumer.closed else consumer
+
+    _consumer = property(_own_consumer)
 
     def _new_tasks(self) -> Tasks:
         # The queue owns this consumer, so a strong reference back would form a cycle.

@@ -24,9 +24,10 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from mpqueue._util import descriptors
-from mpqueue.exceptions import Closed, QueueInUse
+from mpqueue.exceptions import Closed, NotAQueue, QueueInUse
 
 _PARENT_EXIT_S = 5.0  # How long a daemon waits for its parent to exit and release the lock.
+_TOKEN_PREFIX = b"mpqueue store lock "
 _SYS_CLOSE_RANGE, _CLOSE_RANGE_UNSHARE = 436, 2
 
 # The latest session of each lock file. SQLite shares descriptors between all connections to a file,
@@ -40,7 +41,7 @@ class _Session:
     def __init__(self, lock: descriptors.Descriptor) -> None:
         self.lock = lock
         self.pid, self.sid = os.getpid(), os.getsid(0)
-        self.token = os.urandom(16)
+        self.token = _TOKEN_PREFIX + os.urandom(16)
         self.handles: list[Any] = []
 
     @property
@@ -60,6 +61,7 @@ class Database:
         resumable: Whether the library can open the database again after losing its handles.
 
     Raises:
+        NotAQueue: Another file has the lock file's name.
         QueueInUse: Another store object, in this or another process, holds the lock.
     """
 
@@ -80,6 +82,14 @@ class Database:
     def _open(self, lock: descriptors.Descriptor) -> None:
         session = _Session(lock)
         try:
+            found = os.pread(lock.fileno(), len(session.token) + 1, 0)
+            # A power cut may have replaced the token with zeros.
+            blank = found in (b"", bytes(len(session.token)))
+            if not blank and not found.startswith(_TOKEN_PREFIX):
+                raise NotAQueue(
+                    f"{self._lock_path}: the store needs this name for its lock file; move the "
+                    "existing file away"
+                )
             if (old := _SESSIONS.get(self._lock_path)) and old.handles and old.stale:
                 _leak(old.handles)
                 if not (self._resumable and _close_in_isolation(old.handles)):

@@ -345,3 +345,16 @@ def test_join_raises_instead_of_waiting_for_its_own_thread(
             q.join()
         q.task_done()
         assert q.join()
+
+
+def test_put_raises_instead_of_waiting_for_its_own_consumer(
+    opener: Open, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("mpqueue._core.stdlib_compat.STALL_WARN_SECONDS", 0)
+    monkeypatch.setattr(threading, "active_count", lambda: 1)
+    monkeypatch.delitem(sys.modules, "greenlet", raising=False)
+    with opener(capacity=1) as q, q.consumer() as consumer:
+        q.put(b"page")
+        with consumer.reserve(), pytest.raises(mpqueue.Full, match="also the consumer"):
+            q.put(b"link")
+        assert len(q) == 0

@@ -11,7 +11,7 @@ from unittest import mock
 import pytest
 
 from conftest import OpenQueue, RunPython
-from mpqueue import NoSpace, OptionsMismatch, stores
+from mpqueue import NoSpace, NotAQueue, OptionsMismatch, stores
 from mpqueue.aio import AsyncQueue
 from mpqueue.stores import MemoryStore, StoreQueue
 
@@ -136,3 +136,10 @@ def test_a_signal_handler_cannot_deadlock_a_commit(outer: str, inner: str) -> No
             call(outer)
         assert len(q) == (3 if outer == "put" else 1)
         c.ack_many([item for item in kept if not item.settled])
+
+
+def test_a_foreign_file_with_the_lock_files_name_is_kept(tmp_path: Path) -> None:
+    (tmp_path / "jobs-lock").write_text("not ours")
+    with pytest.raises(NotAQueue, match="lock file"):
+        stores.SqliteStore(tmp_path / "jobs")
+    assert (tmp_path / "jobs-lock").read_text() == "not ours"
