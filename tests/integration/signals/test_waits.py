@@ -145,8 +145,13 @@ def victims() -> Iterator[Callable[..., Victim]]:
         victim.end()
 
 
-@pytest.mark.parametrize("handler", HANDLERS)
-@pytest.mark.parametrize("call", CALLS)
+def _case(call: str, handler: str) -> object:
+    """The default suite tests every call with Ctrl-C, and every handler with two calls."""
+    default = handler == "ctrl-c" or call in ("put", "reserve")
+    return pytest.param(call, handler, marks=() if default else pytest.mark.exhaustive)
+
+
+@pytest.mark.parametrize(("call", "handler"), [_case(c, h) for c in CALLS for h in HANDLERS])
 def test_signal_interrupts_a_wait_without_leaking_locks_or_items(
     open_queue: OpenQueue, victims: Callable[..., Victim], call: str, handler: str
 ) -> None:
