@@ -42,6 +42,28 @@ def roll_back(copy: Path, queue: Path) -> None:
         file.write(bytes(8))
 
 
+@pytest.fixture(scope="session", autouse=True)
+def _unlink_semaphores(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Unlink the semaphores that this process used, even if a test has deleted their queues.
+
+    A subprocess can add a semaphore by creating a directory of that name in MPQ_SEMAPHORES.
+    """
+    names: set[str] = set()
+    from_subprocesses = tmp_path_factory.mktemp("semaphores")
+    ensure = semaphore.ensure
+
+    def record(name: str, mode: int, directory: str) -> bool:
+        names.add(name)
+        return ensure(name, mode, directory)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(semaphore, "ensure", record)
+        patch.setenv("MPQ_SEMAPHORES", str(from_subprocesses))
+        yield
+    for name in names | {f"/{path.name}" for path in from_subprocesses.iterdir()}:
+        semaphore.unlink(name)
+
+
 @pytest.fixture
 def tmp_path(tmp_path: Path) -> Iterator[Path]:
     """Extend pytest's tmp_path to unlink the semaphores of the queues in it after the test."""
@@ -51,8 +73,9 @@ def tmp_path(tmp_path: Path) -> Iterator[Path]:
         with contextlib.suppress(OSError):
             if "meta" in files and meta.is_file():
                 with meta.open("rb") as file:
-                    file.seek(layout.META_SLOT.offset("uuid"))
-                    semaphore.unlink(f"/mpq-{file.read(16).hex()}")
+                    for field in ("uuid", "own_uuid"):  # A backup uses the second.
+                        file.seek(layout.META_SLOT.offset(field))
+                        semaphore.unlink(f"/mpq-{file.read(16).hex()}")
 
 
 @pytest.fixture

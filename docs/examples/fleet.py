@@ -26,6 +26,8 @@ from pathlib import Path
 
 import redis
 
+import mpqueue
+
 EXAMPLES = Path(__file__).resolve().parent
 GROUP = "workers"
 STALL_TIMEOUT_S = 40  # longer than the forwarder's maximum backoff
@@ -145,6 +147,16 @@ class Host:
         for process in self._running:
             kill(process)
 
+    def remove(self) -> None:
+        """Kill the host's processes, and delete its queue and the queue's semaphore."""
+        self.crash()
+        while True:
+            try:
+                mpqueue.destroy(self.queue)
+                return
+            except mpqueue.QueueInUse:  # A killed worker has not exited yet.
+                time.sleep(0.01)
+
     def _client(self) -> None:
         """Send orders continuously and record the accepted ones."""
         for number in itertools.count():
@@ -240,7 +252,7 @@ def main(orders: int, network: bool) -> int:
         print(f"{len(accepted)} orders were accepted,", end=" ")
         print(f"{missing} are missing, {twice} were done twice")
         for host in hosts:
-            host.crash()
+            host.remove()
         for process in (*workers, broker):
             kill(process)
         return 1 if missing or twice else 0

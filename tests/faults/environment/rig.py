@@ -123,6 +123,13 @@ class Child:
 import errno, os, sys
 import mpqueue
 mpqueue.Queue  # Trigger lazy imports before the script lowers its resource limits.
+def _ensure(name, *rest, ensure=mpqueue._core.semaphore.ensure):  # See conftest.py.
+    try:
+        os.mkdir(os.environ["MPQ_SEMAPHORES"] + name)
+    except OSError:
+        pass
+    return ensure(name, *rest)
+mpqueue._core.semaphore.ensure = _ensure
 args = [os.fsencode(text) for text in sys.argv[1:]]
 def send(*words):  # A single write keeps the line intact if the process is killed.
     os.write(1, os.fsencode(" ".join(map(str, words))) + b"\\n")
