@@ -43,7 +43,7 @@ def roll_back(copy: Path, queue: Path) -> None:
 
 
 @pytest.fixture(scope="session", autouse=True)
-def _unlink_semaphores(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+def _track_semaphores(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     """Unlink the semaphores that this process used, even if a test has deleted their queues.
 
     A subprocess can add a semaphore by creating a directory of that name in MPQ_SEMAPHORES.
@@ -64,11 +64,9 @@ def _unlink_semaphores(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Non
         semaphore.unlink(name)
 
 
-@pytest.fixture
-def tmp_path(tmp_path: Path) -> Iterator[Path]:
-    """Extend pytest's tmp_path to unlink the semaphores of the queues in it after the test."""
-    yield tmp_path
-    for folder, _, files in os.walk(tmp_path):
+def unlink_semaphores(directory: Path) -> None:
+    """Unlink the semaphores of all queues under `directory`."""
+    for folder, _, files in os.walk(directory):
         meta = Path(folder, "meta")
         with contextlib.suppress(OSError):
             if "meta" in files and meta.is_file():
@@ -76,6 +74,13 @@ def tmp_path(tmp_path: Path) -> Iterator[Path]:
                     for field in ("uuid", "own_uuid"):  # A backup uses the second.
                         file.seek(layout.META_SLOT.offset(field))
                         semaphore.unlink(f"/mpq-{file.read(16).hex()}")
+
+
+@pytest.fixture
+def tmp_path(tmp_path: Path) -> Iterator[Path]:
+    """Extend pytest's tmp_path to unlink the semaphores of the queues in it after the test."""
+    yield tmp_path
+    unlink_semaphores(tmp_path)
 
 
 @pytest.fixture

@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 
 import mpqueue
+from conftest import unlink_semaphores
 from forked_cli import run_cli
 from mpqueue.cli import SUBCOMMANDS, build_parser
 from mpqueue.cli.support import arguments
@@ -135,6 +136,7 @@ def test_unusual_option_value_exits_cleanly(
             assert done.stderr.count(b"mpqueue: ") <= 2, context
             if subcommand == "init":
                 assert os.listdir(where) == [], context
+        unlink_semaphores(where)
         shutil.rmtree(where)
     # The converter has already rejected these values, so running two of them is enough.
     for value in [value for value in VALUES if value not in accepted][:2]:
