@@ -49,7 +49,8 @@ void mpq_entry_append(struct mpq_consumer *consumer, uint64_t seq, uint64_t posi
     entry->position = position;
     entry->next = 0;
     entry->extent = (uint32_t)mpq_min64(extent, UINT32_MAX);
-    entry->state = (uint16_t)state;
+    entry->state = (uint8_t)state;
+    entry->uncounted = false;
     entry->due = (flags & MPQ_FLAG_DELAYED) != 0 ? MPQ_DUE_PENDING : MPQ_DUE_NONE;
     entry->token = 0;
     consumer->last_scanned = seq;
@@ -337,7 +338,7 @@ static mpq_status nack_entry(struct mpq_consumer *consumer, struct mpq_entry *en
                              struct mpq_error *error)
 {
     mpq_status status = mpq_entry_release(consumer, entry, error);
-    if (status == MPQ_OK)
+    if (status == MPQ_OK && !entry->uncounted)
         mpq_counter_add(consumer->queue->control->nacked_items, 1);
     return status;
 }

@@ -1,7 +1,8 @@
 /* attempts.c - Count delivery attempts.
  *
  * I1. An attempt is counted in the control file before the application receives the item, so it is
- *     counted even if the item crashes the consumer.
+ *     counted even if the item crashes the consumer. After mpq_defer_attempts(), the caller
+ *     chooses that moment.
  * I2. consumer->retried lists the items with more than one attempt. Up to MPQ_CURSOR_ATTEMPTS of
  *     their counts are saved in the cursor file, where they survive a reboot. */
 #include "ack/attempts.h"
@@ -12,6 +13,7 @@
 #include "shm/control.h"
 #include "shm/handle.h"
 #include "ack/inflight.h"
+#include "ack/timer.h"
 
 bool mpq_retried_add(struct mpq_consumer *consumer, uint64_t seq)
 {
@@ -69,7 +71,7 @@ bool mpq_retried_load(struct mpq_consumer *consumer)
     return true;
 }
 
-uint32_t mpq_attempts_increment(struct mpq_consumer *consumer, uint64_t seq)
+void mpq_attempts_increment(struct mpq_consumer *consumer, uint64_t seq)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
@@ -78,7 +80,28 @@ uint32_t mpq_attempts_increment(struct mpq_consumer *consumer, uint64_t seq)
     if (attempts < 0xFFFF)
         attempts++;
     mpq_store(*slot, MPQ_ATTEMPTS_TAG(seq) | attempts);
-    return attempts;
+    if (attempts == 2) /* Add the item to the list only once. */
+        (void)mpq_retried_add(consumer, seq);
+}
+
+void mpq_defer_attempts(struct mpq_consumer *consumer)
+{
+    const bool locked = mpq_consumer_lock_if_local(consumer);
+    consumer->defer_attempts = true;
+    mpq_consumer_unlock_if_local(consumer, locked);
+}
+
+mpq_status mpq_count_attempt(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
+                             struct mpq_error *error)
+{
+    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
+    struct mpq_entry *entry = mpq_entry_of(consumer, seq);
+    if (mpq_entry_is_in_flight(consumer, entry, seq, token) && entry->uncounted) {
+        entry->uncounted = false;
+        mpq_attempts_increment(consumer, seq);
+    }
+    MPQ_CONSUMER_UNLOCK(consumer, guard);
+    return status;
 }
 
 void mpq_attempts_decrement(struct mpq_consumer *consumer, uint64_t seq)
@@ -87,7 +110,7 @@ void mpq_attempts_decrement(struct mpq_consumer *consumer, uint64_t seq)
     struct mpq_queue *queue = consumer->queue;
     const uint32_t attempts = mpq_attempts_of(queue, seq);
     /* A counter that has reached its maximum is no longer exact, so it is not decremented. */
-    if (attempts == 0 || attempts == 0xFFFF)
+    if (attempts == 0 || attempts == 0xFFFF || mpq_entry_of(consumer, seq)->uncounted)
         return;
     mpq_store(queue->attempts[mpq_window_index(queue, seq)],
               MPQ_ATTEMPTS_TAG(seq) | (attempts - 1));

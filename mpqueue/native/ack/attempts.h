@@ -18,8 +18,8 @@ void mpq_set_delayed_in_place(struct mpq_queue *queue, uint64_t seq, bool delaye
 uint32_t mpq_attempts_total(const struct mpq_consumer *consumer, const struct mpq_segment *segment,
                             uint64_t offset, const struct mpq_frame *header);
 
-/* Counts one delivery and returns the new count. */
-uint32_t mpq_attempts_increment(struct mpq_consumer *consumer, uint64_t seq);
+/* Counts one delivery as an attempt. */
+void mpq_attempts_increment(struct mpq_consumer *consumer, uint64_t seq);
 
 /* Records that `seq` was delivered a second time. Returns false if out of memory. */
 bool mpq_retried_add(struct mpq_consumer *consumer, uint64_t seq);

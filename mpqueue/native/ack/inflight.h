@@ -46,7 +46,8 @@ struct mpq_entry {
     uint64_t next; /* seq of the next scanned frame, or 0 */
     uint32_t extent;
     uint32_t token;
-    uint16_t state; /* enum mpq_entry_state */
+    uint8_t state; /* enum mpq_entry_state */
+    bool uncounted; /* This delivery has not been counted as an attempt yet. */
     uint8_t due; /* enum mpq_due */
     bool prefetched; /* in flight, but the application has not received it yet */
     uint32_t timer; /* index in the timer heap, or 0 */
@@ -75,6 +76,7 @@ struct mpq_consumer {
     uint64_t *retried; /* seqs of the items that were delivered more than once */
     uint32_t retried_count, retried_capacity;
     uint32_t next_token;
+    bool defer_attempts; /* See mpq_defer_attempts(). */
     uint32_t delayed; /* entries in state MPQ_ENTRY_DELAYED */
     /* Wall clock minus monotonic clock when the delay deadlines were last computed. */
     uint64_t wall_clock_offset;

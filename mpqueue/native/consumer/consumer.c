@@ -133,7 +133,8 @@ static mpq_status fail_busy(struct mpq_queue *queue, struct mpq_error *error)
     else
         mpq_fail(error, MPQ_CONSUMER_BUSY,
                  "%s: %s is already consuming this queue; a queue allows only one consumer, so "
-                 "stop that one or wait for it (consumer(wait=seconds), `mpqueue get --wait`)",
+                 "stop that one or wait for it (consumer(wait=seconds), `--wait`). To use several "
+                 "processes, run mpqueue.WorkerPool or `mpqueue work -j N`",
                  queue->path, owner);
     if (error != NULL)
         error->pid = pid;

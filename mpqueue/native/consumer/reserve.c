@@ -4,7 +4,8 @@
  * equally sized items that are adjacent in one segment.
  *
  * I1. The header and body checksums are verified before an item is delivered.
- * I2. The attempt is counted in the control file before the item is delivered. */
+ * I2. The attempt is counted in the control file before the item is delivered, unless the
+ *     consumer has called mpq_defer_attempts(). */
 #include "consumer/reserve.h"
 
 #include <string.h>
@@ -33,16 +34,14 @@ static void deliver(struct mpq_consumer *consumer, struct mpq_entry *entry, stru
     entry->state = MPQ_ENTRY_IN_FLIGHT;
     entry->prefetched = false;
     item->token = entry->token;
-    const uint32_t attempts = mpq_attempts_increment(consumer, item->seq);
-    item->attempts += attempts;
+    item->attempts += (uint32_t)mpq_min64(mpq_attempts_of(consumer->queue, item->seq) + 1, 0xFFFF);
+    entry->uncounted = consumer->defer_attempts;
+    if (!entry->uncounted)
+        mpq_attempts_increment(consumer, item->seq);
     mpq_count_in_flight(consumer, 1, entry->extent);
     mpq_counter_add(control->delivered_items, 1);
-    if (MPQ_UNLIKELY(item->attempts > 1)) {
+    if (MPQ_UNLIKELY(item->attempts > 1))
         mpq_counter_add(control->redelivered_items, 1);
-        /* Add the item to consumer->retried only once, on its second delivery. */
-        if (attempts == 2)
-            (void)mpq_retried_add(consumer, item->seq);
-    }
     if (MPQ_UNLIKELY(consumer->timers != NULL))
         mpq_lease_begin(consumer, entry);
     if (MPQ_UNLIKELY(entry->due == MPQ_DUE_PENDING)) {

@@ -137,6 +137,7 @@ static MPQ_INLINE void record_deliveries(struct mpq_consumer *consumer, struct m
     const uint64_t from = consumer->read_position;
     uint64_t seq = consumer->read_seq, position = from;
     uint32_t token = consumer->next_token;
+    const bool uncounted = consumer->defer_attempts;
     mpq_entry_link(consumer, seq, position);
     for (uint32_t i = 0; i < count; i++, seq++) {
         struct mpq_entry *entry = mpq_entry_of(consumer, seq);
@@ -148,9 +149,11 @@ static MPQ_INLINE void record_deliveries(struct mpq_consumer *consumer, struct m
             .extent = extent,
             .token = ++token,
             .state = MPQ_ENTRY_IN_FLIGHT,
+            .uncounted = uncounted,
         };
         items[i].token = token;
-        mpq_store(queue->attempts[mpq_window_index(queue, seq)], MPQ_ATTEMPTS_TAG(seq) | 1);
+        mpq_store(queue->attempts[mpq_window_index(queue, seq)],
+                  MPQ_ATTEMPTS_TAG(seq) | !uncounted);
         position += extent >> 5;
     }
     consumer->next_token = token;

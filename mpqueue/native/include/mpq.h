@@ -424,6 +424,13 @@ MPQ_CHECKED mpq_status mpq_abandon(struct mpq_consumer *consumer, uint64_t seq, 
  * yet. mpq_ack_up_to does not ack prefetched items. */
 void mpq_set_prefetched(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                         bool prefetched);
+/* Stops counting deliveries as attempts until mpq_count_attempt is called for them. A consumer that
+ * reserves items ahead of time uses this, so that its death costs those items no attempt. It must
+ * count a delivery before it nacks, delays or dead-letters the item. */
+void mpq_defer_attempts(struct mpq_consumer *consumer);
+/* Counts a delivery as an attempt. Does nothing if it is already counted or has ended. */
+MPQ_CHECKED mpq_status mpq_count_attempt(struct mpq_consumer *consumer, uint64_t seq,
+                                         uint64_t token, struct mpq_error *error);
 /* Removes an item that is in flight and counts it as skipped. */
 MPQ_CHECKED mpq_status mpq_skip_reserved(struct mpq_consumer *consumer, uint64_t seq,
                                          uint64_t token, struct mpq_error *error);

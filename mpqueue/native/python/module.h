@@ -404,6 +404,7 @@ PyObject *queue_add_encryption_key(PyObject *object, PyObject *args);
 
 /* ---- ack.c */
 
+PyObject *item_count_attempt(PyObject *object, PyObject *ignored);
 PyObject *consumer_ack(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
                        PyObject *kwnames);
 PyObject *consumer_ack_many(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
