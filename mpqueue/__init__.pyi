@@ -21,6 +21,10 @@ from mpqueue._model.stats import Histogram as Histogram
 from mpqueue._model.stats import Member as Member
 from mpqueue._model.stats import Repair as Repair
 from mpqueue._model.stats import Stats as Stats
+from mpqueue._pool.job import Job as Job
+from mpqueue._pool.job import current_job as current_job
+from mpqueue._pool.pool import WorkerPool as WorkerPool
+from mpqueue._pool.summary import Summary as Summary
 from mpqueue.exceptions import *  # noqa: F403
 
 __version__: str

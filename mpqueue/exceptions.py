@@ -41,12 +41,15 @@ __all__ = [
     "Poisoned",
     "QueueInUse",
     "QueueRemoved",
+    "Reject",
+    "Retry",
     "Sealed",
     "StaleItem",
     "TooLarge",
     "UnfinishedTasks",
     "UnsettledItem",
     "UnsupportedFilesystem",
+    "WorkerStartError",
 ]
 
 
@@ -254,6 +257,36 @@ class CodecError(MpqueueError, ValueError):
     def __reduce__(self) -> tuple[Any, ...]:
         state = {name: value for name, value in self.__dict__.items() if name != "item"}
         return type(self), self.args, state
+
+
+class Retry(MpqueueError):
+    """Raised by the handler of a `WorkerPool` to run the job again later.
+
+    The run does not count as an attempt, so a job can be retried in this way indefinitely.
+
+    Args:
+        message: The reason for the retry, which is logged if it is not empty.
+        delay: Seconds before the next run, or None to use the pool's backoff.
+    """
+
+    def __init__(self, message: str = "", *, delay: float | None = None) -> None:
+        if not isinstance(message, str):
+            raise TypeError(f"message must be a str, not {message!r}; use Retry(delay=seconds)")
+        if delay is not None and not (isinstance(delay, int | float) and 0 <= delay <= 1e9):
+            raise ValueError(f"delay must be a number of seconds from 0 to 1e9, not {delay!r}")
+        super().__init__(message)
+        self.delay = delay
+
+
+class Reject(MpqueueError):
+    """Raised by the handler of a `WorkerPool` to dead-letter the job without further attempts.
+
+    The message becomes the reason of the dead letter.
+    """
+
+
+class WorkerStartError(MpqueueError):
+    """A worker process could not load its handler or run its initializer. No job was affected."""
 
 
 class InternalError(MpqueueError):

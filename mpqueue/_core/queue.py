@@ -211,6 +211,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         if on_loss is not None and not callable(on_loss):
             raise TypeError("on_loss must be None or a callable that accepts a Corrupt error")
         self._codec: Codec[T] | None = None
+        self._bound_codec: Codec[T] | None = None  # `_codec`, bound to this queue's identity.
         self._named = codec
         self._raw = raw
         if codec is not None:
@@ -270,6 +271,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         except BaseException:
             super().close()
             raise
+        self._bound_codec = bound
         self._encode = bound.encode
         self._decode = registry.decoder(bound, self.path)
 

@@ -23,6 +23,7 @@ GROUPS = {
         "put": "add items from stdin or a file, creating the queue if necessary",
         "get": "write items to stdout and remove them from the queue",
         "exec": "run a command for each item, with retries and timeouts",
+        "work": "run a Python function for each item in a pool of worker processes",
         "peek": "show the next items without removing them",
         "dead": "list, show, retry or drop dead letters",
     },

@@ -100,6 +100,11 @@ def lookup(name: str) -> Codec[Any]:
     )
 
 
+def is_safe(name: str) -> bool:
+    """Return whether a codec may be used merely because the queue has recorded its name."""
+    return name.removesuffix(_ZSTD) in _SAFE
+
+
 def recorded(name: str, path: str) -> Codec[Any]:
     """Return the codec that a queue has recorded, when the caller did not specify one (R1).
 
@@ -114,8 +119,7 @@ def recorded(name: str, path: str) -> Codec[Any]:
             f"codec=codecs.Aes({name.removesuffix(_AES)!r}, key_file=...), or raw=True to read "
             "the stored bytes"
         )
-    inner = name.removesuffix(_ZSTD)
-    if inner not in _SAFE:
+    if not is_safe(name):
         raise OptionsMismatch(
             f"{path}: the queue has codec = {name!r}, which must be requested explicitly; pass "
             "codec=, or raw=True to read the stored bytes"

@@ -12,6 +12,7 @@ from typing import Any
 
 import mpqueue
 from mpqueue._core.dead_letters import DeadLetter, letters_of
+from mpqueue._util.display import human_time, item_name
 from mpqueue._util.json_bytes import text_or_base64
 from mpqueue._util.plural import count
 from mpqueue.cli.support import arguments, exit_codes, key_file, output, queues
@@ -128,11 +129,11 @@ def _print_selected(args: argparse.Namespace) -> int:
 
 
 def _print_line(letter: DeadLetter) -> None:
-    age = output.human_time(max(0.0, time.time() - letter.dead_at))
+    age = human_time(max(0.0, time.time() - letter.dead_at))
     body = letter.body[:40].decode("utf-8", "backslashreplace")
     failure = f"  {letter.last_failure[:60]!r}" if letter.last_failure else ""
     print(
-        f"{letter.seq}  {age} ago  item {output.item_name(letter.id)}  "
+        f"{letter.seq}  {age} ago  item {item_name(letter.id)}  "
         f"{count(letter.attempts, 'attempt')}  {letter.reason[:40]!r}{failure}  {body!r}"
     )
 

@@ -14,6 +14,7 @@ from rich.table import Column, Table
 from rich.text import Text
 
 from mpqueue._core import semaphore
+from mpqueue._util.display import human_time
 from mpqueue._util.plural import count
 from mpqueue.cli.monitor import render
 from mpqueue.cli.support import arguments, exit_codes, output
@@ -252,7 +253,7 @@ def _backlog(view: Inspection, report: Report) -> Iterator[Advice]:
         oldest = next(view.items(), None) if counts.ready else None
         age = 0.0 if oldest is None else max(0.0, time.time() - oldest.enqueued_at)
     if age:
-        text += f"; the oldest is {output.human_time(age)} old"
+        text += f"; the oldest is {human_time(age)} old"
     usage = {"capacity": counts.depth, "max_bytes": counts.backlog_bytes}
     full = any(used >= 0.8 * view.options[key] for key, used in usage.items() if view.options[key])
     if full:

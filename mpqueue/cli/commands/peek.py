@@ -7,6 +7,7 @@ import json
 import time
 from itertools import islice
 
+from mpqueue._util.display import human_time
 from mpqueue.cli.formats import framing
 from mpqueue.cli.support import arguments, exit_codes, key_file, output
 from mpqueue.exceptions import CodecError
@@ -52,11 +53,11 @@ def run(args: argparse.Namespace) -> int:
 
 def _line(record: Record) -> str:
     body = record.body
-    age = output.human_time(max(0.0, time.time() - record.enqueued_at))
+    age = human_time(max(0.0, time.time() - record.enqueued_at))
     text = body[:60].decode("utf-8", "backslashreplace")
     more = "..." if len(body) > 60 else ""
     tries = f"  attempt {record.attempts}" if record.attempts else ""
     wait = 0.0 if record.due_at is None else record.due_at - time.time()
-    due = f"  due in {output.human_time(wait)}" if wait > 0 else ""
+    due = f"  due in {human_time(wait)}" if wait > 0 else ""
     headers = f"  {record.headers}" if record.headers else ""
     return f"{record.seq}  {age} ago  {len(body)} B{tries}{due}{headers}  {text!r}{more}"

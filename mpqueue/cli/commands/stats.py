@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 import mpqueue
+from mpqueue._util.display import human_time
 from mpqueue._util.plural import count
 from mpqueue.cli.monitor import sampling
 from mpqueue.cli.support import arguments, exit_codes, output, queues
@@ -80,7 +81,7 @@ def _summary(stats: mpqueue.Stats, dead_letters: int | None) -> Iterator[tuple[s
     yield "  in flight", f"{stats.reserved_items:,}"
     yield "  delayed", f"{stats.scheduled_items:,}"
     yield "dead letters", sampling.format_count(dead_letters)
-    yield "oldest item", output.human_time(age) if age else "-"
+    yield "oldest item", human_time(age) if age else "-"
     totals = f"{stats.items_enqueued:,} enqueued, {stats.items_acked:,} acked"
     yield "totals", f"{totals}, {stats.items_redelivered:,} redelivered, {stats.lost_items:,} lost"
     yield "durability", f"{stats.durability}, {stats.unsynced_items:,} unflushed"

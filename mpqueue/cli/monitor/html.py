@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
 import mpqueue
+from mpqueue._util.display import human_time
 from mpqueue.cli.monitor import history, sampling
 from mpqueue.cli.support import output
 
@@ -96,7 +97,7 @@ def _tiles(stats: mpqueue.Stats, dead_letters: int | None) -> Iterator[str]:
         ("in flight", f"{stats.reserved_items:,}"),
         ("delayed", f"{stats.scheduled_items:,}"),
         ("dead letters", sampling.format_count(dead_letters)),
-        ("oldest item", output.human_time(age) if age else "-"),
+        ("oldest item", human_time(age) if age else "-"),
         ("capacity used", f"{stats.backlog_bytes / max(1, stats.capacity_bytes):.0%}"),
         ("unflushed items", f"{stats.unsynced_items:,}"),
         ("durability", stats.durability),
@@ -156,7 +157,7 @@ def _flushes(stats: mpqueue.Stats) -> Iterator[str]:
         yield '<p class="dim">No flushes have been recorded.</p>'
         return
     p50, p99 = (_bound(sampling.quantile(found, fraction)) for fraction in (0.5, 0.99))
-    yield f"<p>p50 {p50}, p99 {p99}, total {output.human_time(found.sum)}</p>"
+    yield f"<p>p50 {p50}, p99 {p99}, total {human_time(found.sum)}</p>"
     step, height, high = _WIDTH / len(found.counts), 120, max(found.counts)
     yield f'<svg viewBox="0 0 {_WIDTH} {height + 18}" role="img" aria-label="flush times">'
     for index, (bound, count) in enumerate(zip(found.bounds, found.counts, strict=True)):

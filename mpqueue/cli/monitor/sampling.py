@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 
 import mpqueue
 from mpqueue import metrics, reader
+from mpqueue._util.display import human_time
 from mpqueue._util.plural import count
-from mpqueue.cli.support import output
 from mpqueue.reader.stats import SegmentState, read_members, read_segments, read_stats
 
 RATES = (
@@ -166,7 +166,7 @@ def format_bound(seconds: float) -> str:
     """Format the upper bound of a flush histogram bucket."""
     if seconds == float("inf"):
         return "> 4 s"
-    return f"< {output.human_time(seconds)}" if seconds else "-"
+    return f"< {human_time(seconds)}" if seconds else "-"
 
 
 def format_count(number: int | None) -> str:

@@ -17,6 +17,7 @@ from rich.console import Group, RenderableType
 from rich.table import Column, Table
 from rich.text import Text
 
+from mpqueue._util.display import human_time
 from mpqueue.cli.monitor import render, sampling
 from mpqueue.cli.support import output
 from mpqueue.cli.support.signals import SignalPipe
@@ -92,7 +93,7 @@ def _queue(change: sampling.Change, columns: int) -> Iterator[RenderableType]:
         f"delivered {_rate(rates['items_delivered'])}",
         f"acked {_rate(rates['items_acked'])}",
         f"nacked {_rate(rates['items_nacked'])}",
-        f"oldest item {output.human_time(age) if age else '-'}",
+        f"oldest item {human_time(age) if age else '-'}",
     )
     if len(change.depths) > 1:
         depths = change.depths[-max(1, columns - 35) :]
@@ -209,7 +210,7 @@ class _Screen:
         """Redraw the screen, omitting the lines that do not fit."""
         columns, rows = render.terminal_size()
         clock = time.strftime("%H:%M:%S")
-        head = f"mpqueue top  {clock}  every {output.human_time(interval)}  press q to quit"
+        head = f"mpqueue top  {clock}  every {human_time(interval)}  press q to quit"
         lines = [head[:columns], *report(changes, columns)[:-1]]
         if len(lines) > rows:
             lines[rows - 1 :] = [f"... {len(lines) - rows + 1} more lines"[:columns]]

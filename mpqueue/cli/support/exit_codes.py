@@ -6,17 +6,17 @@ import contextlib
 from collections.abc import Iterator
 
 from mpqueue import exceptions
+from mpqueue._pool import CORRUPT as CORRUPT
+from mpqueue._pool import DEAD_LETTERS as DEAD_LETTERS
+from mpqueue._pool import UNDECODABLE as UNDECODABLE
 
 OK = 0
 EMPTY = 1
 USAGE = 2
 SEALED = 3
 BUSY = 4
-CORRUPT = 5
 FULL = 6
 REFUSED = 7
-UNDECODABLE = 8
-DEAD_LETTERS = 9
 IO_ERROR = 74
 TIMEOUT = 124
 
@@ -30,7 +30,7 @@ DESCRIPTIONS = (
     ("6", "the queue is full, or stayed full until `put --timeout` expired"),
     ("7", "the queue is missing, or its version, options or key do not match"),
     ("8", "an item cannot be decoded or decrypted"),
-    ("9", "`exec` or `forward` dead-lettered an item, or `relay` refused a row"),
+    ("9", "an item was dead-lettered, or `relay` refused a row"),
     ("74", "I/O error on the queue, stdin or stdout"),
     ("124", "a timeout expired"),
     ("130, 143", "interrupted by SIGINT (130) or SIGTERM (143)"),
@@ -66,6 +66,7 @@ def for_error(error: BaseException) -> int:
     """Return the exit code for an exception, or -1 if it is unexpected and should propagate."""
     table: tuple[tuple[type[BaseException], int], ...] = (
         (UsageError, USAGE),
+        (exceptions.WorkerStartError, USAGE),
         (WorkerFailed, IO_ERROR),
         (exceptions.Empty, EMPTY),
         (exceptions.Sealed, SEALED),

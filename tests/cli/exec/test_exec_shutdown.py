@@ -139,7 +139,7 @@ def test_item_is_dead_lettered_if_the_worker_dies_during_its_last_attempt(
     process.wait()
     rig.run("--max-attempts", 1, "--", "sh", "-c", "echo >ran", code=9)
     assert rig.lines("ran") == []
-    assert rig.dead_letters() == [(b"x", "attempts", 2)]
+    assert rig.dead_letters() == [(b"x", "attempts", 1)]
 
 
 def test_repeated_sigkill_loses_no_items(rig: Rig) -> None:

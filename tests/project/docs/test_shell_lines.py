@@ -36,7 +36,7 @@ LINES = sorted(
 )
 LONG = ("mpqueue bench", "mpqueue demo", "mpqueue forward")
 """These commands are tested elsewhere, so only their arguments are checked here."""
-SEALED = re.compile(r"mpqueue (exec|logd|get .*--follow)")
+SEALED = re.compile(r"mpqueue (exec|work|logd|get .*--follow)")
 RUNS_UNTIL_SIGNAL = re.compile(r"mpqueue (top|metrics .*--listen)")
 PROGRAMS = {
     "mpqueue": f'exec {shlex.quote(sys.executable)} -P -m mpqueue "$@"',
@@ -68,8 +68,10 @@ def home(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Path]:
         ".local/share/man/man1",
         ".config/fish/completions",
         ".zfunc",
+        "myapp",
     ):
         (tmp_path / directory).mkdir(parents=True)
+    (tmp_path / "myapp" / "jobs.py").write_text("handle = print\n")
     for name, script in PROGRAMS.items():
         program = tmp_path / "bin" / name
         program.write_text(f"#!/bin/sh\n{script}\n")

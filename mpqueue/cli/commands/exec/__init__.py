@@ -7,11 +7,9 @@ import contextlib
 import shutil
 
 from mpqueue._util.process_reaper import ProcessReaper
-from mpqueue.cli.commands.exec.signals import Signals
-from mpqueue.cli.commands.exec.worker import ATTEMPTS, BATCH_MAX, Worker
+from mpqueue.cli.commands.exec.runner import BATCH_MAX, RelayMonitor, Runner
 from mpqueue.cli.formats import framing
-from mpqueue.cli.support import arguments, exit_codes, key_file
-from mpqueue.cli.support.sd_notify import Notifier
+from mpqueue.cli.support import arguments, exit_codes, key_file, supervision
 
 EXAMPLES = """
 # Run four commands at a time, and retry failures after a delay.
@@ -53,25 +51,11 @@ def configure(parser: argparse.ArgumentParser) -> None:
         type=arguments.int_range(1, BATCH_MAX),
     )
     framing.add_format(parser, None)
-    arguments.add_count(
+    supervision.add_options(
         parser,
-        "--max-attempts",
-        "dead-letter an item after N attempts, or after the queue's max_attempts if that is "
-        f"lower (default: the queue's max_attempts, or {ATTEMPTS} if it is not set)",
-        type=arguments.int_range(1, 65535),
-    )
-    parser.add_argument(
-        "--backoff",
-        metavar="TIME,...",
-        type=arguments.delays,
-        help="delays before successive retries, such as 1m,5m,15m, or none; the last delay repeats "
-        "(default: the queue's backoff option)",
-    )
-    arguments.add_time(
-        parser,
-        "--timeout",
-        "send SIGTERM to a command's process group after this time (default: no limit)",
-        type=arguments.positive_duration,
+        on_timeout="send SIGTERM to a command's process group",
+        backoff="the queue's backoff option",
+        grace=None,
     )
     arguments.add_time(
         parser,
@@ -79,34 +63,22 @@ def configure(parser: argparse.ArgumentParser) -> None:
         "send SIGKILL if a command is still running this long after SIGTERM",
         default="5s",
     )
-    arguments.add_time(
-        parser,
-        "--grace",
-        "after a termination signal, give running commands this long to finish, then "
-        "terminate them without counting an attempt (default: no limit)",
-    )
-    parser.add_argument(
-        "--until-empty",
-        action="store_true",
-        help="exit when no item is ready, in flight or delayed",
-    )
-    arguments.add_wait(parser)
-    key_file.add_key_file(parser)
 
 
 def run(args: argparse.Namespace) -> int:
-    """Run the worker until it stops. Exit with 9 if any item was dead-lettered."""
+    """Run commands until stopped. Exit with 9 if any item was dead-lettered."""
     if not args.command:
         raise exit_codes.UsageError("exec: no command given; use `mpqueue exec PATH -- CMD`")
     if shutil.which(args.command[0]) is None:
         raise exit_codes.UsageError(f"exec: {args.command[0]}: command not found or not executable")
-    notifier = Notifier()
+    monitor = RelayMonitor()
     with (
+        contextlib.closing(monitor.relay),
         key_file.open_queue(args.path, args.key_file) as queue,
-        queue.consumer(wait=args.wait, views=True) as consumer,
-        Signals() as signals,
         ProcessReaper() as reaper,
-        contextlib.closing(Worker(args, queue, consumer, signals, reaper, notifier)) as worker,
     ):
-        worker.run()
-    return worker.exit_code()
+        runner = Runner(args, queue, monitor, reaper)
+        runner.run()
+    if runner.error is not None:
+        raise runner.error
+    return runner.summary.exit_code

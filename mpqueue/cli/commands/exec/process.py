@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
 import re
@@ -11,6 +10,7 @@ import subprocess
 from collections.abc import Mapping, Sequence
 
 import mpqueue
+from mpqueue._pool.supervisor import Child
 from mpqueue._util.process_reaper import TOKEN_VARIABLE, ProcessReaper
 from mpqueue.cli.commands.exec.stderr_relay import StderrRelay
 
@@ -55,7 +55,7 @@ def item_environment(item: mpqueue.Item) -> dict[bytes, bytes]:
     return found
 
 
-class Command:
+class Command(Child):
     """A running command and the items that it is processing."""
 
     def __init__(
@@ -70,16 +70,10 @@ class Command:
         """Start the process, or raise OSError."""
         self.items = items
         self._reaper = reaper
-        self.timed_out = False
-        """Whether the command is being terminated because it exceeded --timeout."""
-        self.cancelled = False
-        """Whether the command is being terminated because the worker is shutting down."""
-        self.deadline: float | None = None
-        """The monotonic time at which to send the next SIGTERM or SIGKILL."""
         self.pipe = relay.open_pipe()
         try:
-            # Pass the input in an in-memory file, because writing to a pipe would block the worker
-            # if the command did not read its stdin.
+            # Pass the input in an in-memory file, because writing to a pipe would block the
+            # supervisor if the command did not read its stdin.
             with open(os.memfd_create("mpqueue-item"), "wb") as stdin:
                 stdin.write(body)
                 stdin.seek(0)
@@ -90,7 +84,7 @@ class Command:
                     env={**environ, TOKEN_VARIABLE: reaper.token},
                     process_group=0,
                     # The child keeps the ProcessReaper's pipe open until exec() closes it. If the
-                    # worker dies before then, the reaper waits and so does not miss the child.
+                    # supervisor dies before then, the reaper waits and so does not miss the child.
                     close_fds=False,
                 )
         except BaseException:
@@ -106,11 +100,6 @@ class Command:
         """Return whether the process has exited, leaving it unreaped so its pid is not reused."""
         flags = os.WEXITED | os.WNOHANG | os.WNOWAIT
         return os.waitid(os.P_PID, self.pid, flags) is not None
-
-    def signal(self, number: int) -> None:
-        """Send a signal to the process group. Must not be called after `finish`."""
-        with contextlib.suppress(ProcessLookupError, PermissionError):
-            os.killpg(self.pid, number)
 
     def finish(self) -> int:
         """Reap the process and return its exit status, or the negated number of a fatal signal.

@@ -1,7 +1,7 @@
 """Relay the commands' stderr and keep its last bytes for use in failure reasons.
 
 The relay never blocks. If the reader of stderr stalls, the commands eventually block on their
-pipes, but the worker continues to handle timeouts, leases and signals.
+pipes, but the supervisor continues to handle timeouts, leases and signals.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class StderrPipe:
 
 
 class StderrRelay:
-    """Writes the commands' stderr and the worker's own messages to stderr in arrival order."""
+    """Writes the commands' stderr and the supervisor's own messages to stderr in arrival order."""
 
     def __init__(self) -> None:
         self._pipes: set[StderrPipe] = set()

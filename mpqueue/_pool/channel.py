@@ -1,0 +1,157 @@
+"""The connection between the supervisor and one worker process.
+
+The supervisor stores a batch of jobs in a shared in-memory file, and then sends one token per job
+and an END token over a socket. The worker reads one token before each job. The supervisor also
+holds the worker's end of the socket, so it can take unread tokens back. The kernel gives each token
+to only one reader, which has two consequences:
+
+- The supervisor can recall the jobs that have not started, without the help of a busy worker.
+- After a crash, the unread tokens show exactly which job was running.
+
+The worker reports each unsuccessful job before it reads the next token, and replies to END. Every
+other job that precedes the running one has therefore succeeded. GNU make's jobserver shares tokens
+in a similar way.
+
+A separate pipe, the lifeline, kills the worker when the supervisor dies.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import json
+import os
+import pickle
+import signal
+import socket
+import weakref
+from collections.abc import Iterator
+from dataclasses import dataclass
+from multiprocessing.connection import Connection, Pipe
+from typing import Literal, NamedTuple
+
+from mpqueue._pool.job import JobRecord
+
+JOB, END, QUIT = b"j", b"e", b"q"
+BATCH_MAX = 256
+
+Kind = Literal["ready", "start_failed", "finished", "failed", "retry", "rejected", "undecodable"]
+
+
+class Report(NamedTuple):
+    """A message from a worker."""
+
+    kind: Kind
+    position: int = 0  # The position of the job in its batch.
+    cause: str = ""  # A one-line description.
+    reason: str = ""  # The text to store with a dead letter.
+    details: str = ""  # The complete traceback.
+    delay: float | None = None
+
+
+@dataclass
+class WorkerEnd:
+    """The worker's side of a channel. `Connection` is used only to pass descriptors to a child."""
+
+    tokens: socket.socket
+    batch: Connection
+    lifeline: Connection
+
+    def die_with_supervisor(self) -> None:
+        """Have the kernel kill this process group when the other end of the lifeline is closed.
+
+        PR_SET_PDEATHSIG would not reach the subprocesses of a job, and under the forkserver start
+        method the supervisor is not the worker's parent.
+        """
+        os.setpgid(0, 0)
+        descriptor = self.lifeline.fileno()
+        fcntl.fcntl(descriptor, fcntl.F_SETOWN, -os.getpid())
+        fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGKILL)
+        fcntl.fcntl(descriptor, fcntl.F_SETFL, os.O_ASYNC)
+        if self.lifeline.poll():  # The supervisor has already died.
+            os._exit(1)
+        self.tokens.setblocking(True)  # The application may have set a default socket timeout.
+        for end in (self.tokens, self.batch, self.lifeline):
+            os.set_inheritable(end.fileno(), False)
+
+    def jobs(self) -> Iterator[tuple[int, JobRecord]]:
+        """Yield each job with its position in its batch, until the supervisor sends QUIT."""
+        receive = self.tokens.recv
+        while (token := receive(1)) in (JOB, END):
+            with open(self.batch.fileno(), "rb", closefd=False) as file:
+                file.seek(0)
+                batch = pickle.load(file)
+            position = 0
+            while token == JOB:
+                yield position, batch[position]
+                position += 1
+                token = receive(1)
+            del batch
+            self.send(Report("finished"))
+
+    def send(self, report: Report) -> None:
+        """Send a report to the supervisor."""
+        self.tokens.sendall(json.dumps(report).encode() + b"\n")
+
+
+class Channel:
+    """The supervisor's side of a channel. No method waits for the worker."""
+
+    def __init__(self) -> None:
+        self._socket, tokens = socket.socketpair()
+        for end in (self._socket, tokens):
+            end.setblocking(True)  # A default timeout would override MSG_DONTWAIT.
+        lifeline, self._lifeline = Pipe(duplex=False)
+        self.worker_end = WorkerEnd(tokens, Connection(os.memfd_create("mpqueue-jobs")), lifeline)
+        self._received = b""
+        _channels.add(self)
+
+    def fileno(self) -> int:
+        """Return the descriptor that is readable when the worker has reported."""
+        return self._socket.fileno()
+
+    def send(self, batch: list[JobRecord]) -> None:
+        """Give an idle worker a batch of at most BATCH_MAX jobs."""
+        with open(self.worker_end.batch.fileno(), "wb", closefd=False) as file:
+            file.seek(0)
+            pickle.dump(batch, file, pickle.HIGHEST_PROTOCOL)
+            file.truncate()
+        self._socket.sendall(JOB * len(batch) + END)
+
+    def recall(self) -> bytes:
+        """Take back and return the tokens that the worker has not read."""
+        try:
+            return self.worker_end.tokens.recv(BATCH_MAX + 1, socket.MSG_DONTWAIT)
+        except BlockingIOError:
+            return b""
+
+    def send_tokens(self, tokens: bytes) -> None:
+        """Send tokens that were recalled, or QUIT."""
+        self._socket.sendall(tokens)
+
+    def receive(self) -> list[Report]:
+        """Return the complete reports that have arrived."""
+        with contextlib.suppress(BlockingIOError):
+            while chunk := self._socket.recv(1 << 16, socket.MSG_DONTWAIT):
+                self._received += chunk
+        *lines, self._received = self._received.split(b"\n")
+        return [Report(*json.loads(line)) for line in lines]
+
+    def close(self) -> None:
+        """Close the channel. This kills the worker's process group if it is still running."""
+        _channels.discard(self)
+        end = self.worker_end
+        for each in (self._socket, end.tokens, end.batch, end.lifeline, self._lifeline):
+            each.close()
+
+
+_channels: weakref.WeakSet[Channel] = weakref.WeakSet()
+
+
+def _close_lifelines() -> None:
+    """Close a forked child's copies of the lifelines, which would outlive the supervisor."""
+    for channel in _channels:
+        channel._lifeline.close()
+
+
+os.register_at_fork(after_in_child=_close_lifelines)

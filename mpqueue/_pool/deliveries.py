@@ -1,0 +1,215 @@
+"""Reserve items for a supervisor, renew their leases, and settle them by the outcome of their jobs.
+
+The queue stores attempt counts and retry delays, so they survive a crash of the supervisor. A
+delivery counts as an attempt only after begin(), so items that are merely prefetched lose nothing.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import math
+import os
+import select
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any
+
+from mpqueue._core.consumer import Consumer, Item
+from mpqueue._pool.monitor import Monitor
+from mpqueue._pool.policy import ATTEMPTS, DELAYS, Policy
+from mpqueue._pool.summary import Summary
+from mpqueue._util.display import human_time, item_name
+from mpqueue._util.plural import count
+from mpqueue.exceptions import Corrupt, MpqueueError, Sealed, StaleItem
+
+Items = Sequence[Item[Any]]
+
+
+def describe(items: Items) -> str:
+    """Name one item, or a series of items, in a message."""
+    first = item_name(items[0].id)
+    if len(items) == 1:
+        return f"item {first}"
+    return f"{count(len(items), 'item')}, {first} to {item_name(items[-1].id)}"
+
+
+class Deliveries:
+    """The consumer of a supervisor. Errors are passed to `stop` instead of being raised."""
+
+    def __init__(
+        self,
+        consumer: Consumer[Any],
+        policy: Policy,
+        monitor: Monitor,
+        summary: Summary,
+        stop: Callable[[Exception | None], object],
+    ) -> None:
+        consumer._defer_attempts()
+        self.consumer = consumer
+        self._policy = policy
+        self._monitor = monitor
+        self._summary = summary
+        self._stop = stop
+        self._options = consumer.queue.options
+        self._dead_before = consumer.queue.stats().dead_items
+        self.renew_at = math.inf
+        """The monotonic time at which renew_leases() must next be called."""
+
+    def close(self) -> None:
+        """Complete the summary, make the acks durable and release the consumer role."""
+        with contextlib.suppress(MpqueueError):
+            # The queue dead-letters items by itself if it has max_attempts.
+            moved = self.consumer.queue.stats().dead_items - self._dead_before
+            self._summary.dead_lettered = max(self._summary.dead_lettered, moved)
+        self.consumer.close()
+
+    @property
+    def max_attempts(self) -> int:
+        """The number of attempts after which an item is dead-lettered."""
+        limits = (self._options.max_attempts, self._policy.max_attempts)
+        return min((limit for limit in limits if limit is not None), default=ATTEMPTS)
+
+    def reserve(self, limit: int, max_bytes: int) -> list[Item[Any]] | None:
+        """Return up to `limit` items that have attempts left, or None if no item is ready.
+
+        The list is empty if no usable item was found in this call, although more may be ready.
+        """
+        items = []
+        with self._handling_errors([]):
+            self._options = self.consumer.queue.options
+            items = self.consumer.reserve_many(limit, max_bytes=max_bytes, timeout=0)
+            if not items:
+                return None
+        if (lease := self._options.lease_timeout) is not None:
+            self.renew_at = min(self.renew_at, time.monotonic() + lease / 3)
+        allowed = self.max_attempts
+        for item in items:
+            if item.attempts > allowed:  # A previous supervisor died during the final attempt.
+                self.reject(item, "attempts", f"all {count(allowed, 'attempt')} were used")
+        return [item for item in items if item.attempts <= allowed]
+
+    def is_empty(self) -> bool:
+        """Return whether no delayed item remains. Call this only after finding no ready item."""
+        try:
+            return self.consumer.next_delay() is None
+        except Sealed:
+            return True
+
+    def renew_leases(self, items: Iterable[Item[Any]]) -> None:
+        """Extend the leases of all items in flight, so that none is redelivered while it runs."""
+        self.renew_at = math.inf
+        if (lease := self._options.lease_timeout) is None:
+            lease = 1e9  # The option was removed, but earlier deliveries still have their leases.
+        for item in items:
+            self.renew_at = time.monotonic() + lease / 3
+            # An expired lease is reported when the item is settled.
+            with self._handling_errors([item]), contextlib.suppress(StaleItem):
+                item.extend_lease(lease)
+
+    def begin(self, items: Items) -> None:
+        """Count an attempt for items whose job is starting or running. This is idempotent."""
+        with self._handling_errors(items):
+            for item in items:
+                item._count_attempt()
+
+    def ack(self, items: Items) -> None:
+        """Settle items whose job succeeded."""
+        with self._handling_errors(items):
+            try:
+                self.consumer.ack_many(items)
+            except StaleItem:  # The other items were acked, and acking them again succeeds.
+                for item in items:
+                    with self._handling_errors([item]):
+                        item.ack()
+                        self._summary.done += 1
+            else:
+                self._summary.done += len(items)
+
+    def release(self, items: Items) -> None:
+        """Return items to the queue without counting an attempt."""
+        for item in items:
+            item._unreserve()
+
+    def postpone(self, items: Items, delay: float | None, cause: str | None) -> None:
+        """Retry items after `delay` or the backoff, without counting an attempt.
+
+        The retry is reported only if there is a `cause`.
+        """
+        if delay is None:
+            delay = _delay(self._backoff(DELAYS) or DELAYS, items[0])
+        if cause is not None:
+            self._monitor.report(f"{describe(items)}: {cause}; {_retrying(delay)}")
+        self.begin(items)
+        for item in items:
+            item._unreserve(delay)
+
+    def fail(self, item: Item[Any], cause: str, reason: str, details: str = "") -> None:
+        """Retry an item whose job failed, or dead-letter it if that was its last attempt.
+
+        `cause` and `details` are reported, and `reason` is stored with the dead letter.
+        """
+        if _stdout_is_broken():  # Every job that prints would fail, through no fault of its item.
+            self.release([item])
+            self._stop(BrokenPipeError(errno.EPIPE, os.strerror(errno.EPIPE), "stdout"))
+            return
+        self._summary.failed += 1
+        limit = self.max_attempts
+        cause = f"{cause}, attempt {item.attempts} of {limit}"
+        last = item.attempts >= limit
+        if last and self._options.max_attempts != limit:
+            self.reject(item, reason, cause, details)
+            return
+        # After the queue's own last attempt, a nack dead-letters the item with its failure history.
+        delay = 0.0 if last else _delay(self._backoff(self._policy.default_backoff), item)
+        outcome = "dead-lettered" if last else _retrying(delay)
+        self._monitor.report(f"{describe([item])}: {cause}; {outcome}", details)
+        self.begin([item])
+        with self._handling_errors([item]):
+            item.nack(delay, reason=reason)
+            self._summary.dead_lettered += last
+
+    def reject(self, item: Item[Any], reason: str, cause: str | None, details: str = "") -> None:
+        """Dead-letter an item with `reason`. This is reported only if there is a `cause`."""
+        if item.attempts <= self.max_attempts:
+            self.begin([item])
+        with self._handling_errors([item]):
+            item.dead_letter(reason)
+            self._summary.dead_lettered += 1
+            if cause is not None:
+                self._monitor.report(f"{describe([item])}: {cause}; dead-lettered", details)
+
+    def _backoff(self, default: tuple[float, ...]) -> tuple[float, ...]:
+        chosen = self._policy.backoff
+        return (self._options.backoff or default) if chosen is None else chosen
+
+    @contextlib.contextmanager
+    def _handling_errors(self, items: Items) -> Iterator[None]:
+        try:
+            yield
+        except Sealed:
+            self._stop(None)
+        except Corrupt as error:  # The consumer has already skipped the corrupt items.
+            self._summary.corrupt += 1
+            self._monitor.report(str(error))
+        except (MpqueueError, OSError) as error:
+            if isinstance(error, StaleItem) and not self.consumer.closed:
+                text = f"{describe(items)}: the lease expired, so the result was ignored"
+                self._monitor.report(text)
+            else:
+                self._stop(error)
+
+
+def _stdout_is_broken() -> bool:
+    """Return whether stdout, which the jobs inherit, is a pipe that has lost its reader."""
+    poller = select.poll()
+    poller.register(1, 0)
+    return any(events & select.POLLERR for _, events in poller.poll(0))
+
+
+def _delay(backoff: tuple[float, ...], item: Item[Any]) -> float:
+    return backoff[min(item.attempts, len(backoff)) - 1] if backoff else 0.0
+
+
+def _retrying(delay: float) -> str:
+    return f"retrying in {human_time(delay)}" if delay else "retrying"

@@ -1,0 +1,192 @@
+"""The main function of a worker process, which loads the handler and runs jobs."""
+
+from __future__ import annotations
+
+import contextlib
+import faulthandler
+import inspect
+import io
+import os
+import pkgutil
+import signal
+import sys
+import traceback
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from mpqueue._pool import job
+from mpqueue._pool.channel import Report, WorkerEnd
+from mpqueue._pool.shutdown import TERMINATING
+from mpqueue.exceptions import Reject, Retry
+
+if TYPE_CHECKING:
+    import asyncio
+
+    from mpqueue._core.queue import Queue
+
+_CAUSE_MAX = 300
+_DETAILS_MAX = 50_000
+
+
+@dataclass(frozen=True)
+class Application:
+    """The user's code. Each function may be given as a "module:name" string."""
+
+    queue: Queue[Any]
+    handler: Callable[[Any], object] | str
+    initializer: Callable[..., object] | str | None
+    initargs: tuple[Any, ...]
+
+
+def main(application: Application, end: WorkerEnd) -> None:
+    """Load the application, and then run jobs until the supervisor says to quit."""
+    end.die_with_supervisor()
+    _configure_process(end)
+    with contextlib.closing(_Caller()) as caller:
+        step = "run the initializer"
+        try:
+            # The initializer runs first, because importing the handler may depend on it.
+            if application.initializer is not None:
+                caller.finish(_resolve(application.initializer)(*application.initargs))
+            step = "load the handler"
+            handler = _resolve(application.handler)
+            _check_handler(handler)
+        except BaseException as error:
+            name = application.handler if "handler" in step else application.initializer
+            cause = f"cannot {step} {getattr(name, '__qualname__', name)}: {_summarize(error)}"
+            end.send(Report("start_failed", cause=cause, details=_traceback(error)))
+            return
+        end.send(Report("ready"))
+        _run_jobs(end, application.queue._bound_codec, handler, caller)
+
+
+def _run_jobs(end: WorkerEnd, codec: Any, handler: Callable[..., Any], caller: _Caller) -> None:
+    pid = os.getpid()
+    for position, record in end.jobs():
+        value = record[0]
+        if codec is not None:
+            try:
+                value = codec.decode(value)
+            except MemoryError:  # Running out of memory does not mean that the item is invalid.
+                raise
+            except Exception as error:
+                cause = f"cannot be decoded as {codec.name!r}: {_summarize(error)}"
+                end.send(Report("undecodable", position, cause, cause))
+                continue
+        job.running = record
+        try:
+            if (result := handler(value)) is not None:
+                caller.finish(result)
+        except BaseException as error:
+            if os.getpid() != pid:  # A child that the handler forked is exiting.
+                raise
+            end.send(_report(position, error))
+        job.running = None
+
+
+def _report(position: int, error: BaseException) -> Report:
+    cause = _summarize(error)
+    if isinstance(error, Retry):
+        return Report("retry", position, cause if any(error.args) else "", delay=error.delay)
+    if isinstance(error, Reject):
+        return Report("rejected", position, cause, cause.removeprefix("Reject: "))
+    # The stored reason is truncated at the end, so it lists the innermost frame first.
+    frames = traceback.extract_tb(error.__traceback__)[:0:-1][:20]
+    lines = [f"  in {frame.name} at {frame.filename}:{frame.lineno}" for frame in frames]
+    return Report("failed", position, cause, "\n".join([cause, *lines]), _traceback(error))
+
+
+def _summarize(error: BaseException) -> str:
+    text = ""
+    with contextlib.suppress(Exception):
+        text = " ".join(str(error)[:_CAUSE_MAX].split())
+    summary = f"{type(error).__name__}: {text}" if text else type(error).__name__
+    return summary.encode(errors="backslashreplace").decode()
+
+
+def _traceback(error: BaseException) -> str:
+    """Format the part of a traceback that is in the application's code."""
+    entry = error.__traceback__
+    own = (__name__, "pkgutil", "importlib", "asyncio")
+    while entry and entry.tb_frame.f_globals.get("__name__", "").startswith(own):
+        entry = entry.tb_next
+    if entry is None:
+        return ""
+    return "".join(traceback.format_exception(type(error), error, entry))[-_DETAILS_MAX:]
+
+
+def _resolve(function: Callable[..., Any] | str) -> Callable[..., Any]:
+    found: Callable[..., Any] = (
+        pkgutil.resolve_name(function) if isinstance(function, str) else function
+    )
+    if not callable(found):
+        raise TypeError(f"it is a {type(found).__name__}, not a function; use MODULE:FUNCTION")
+    return found
+
+
+def _check_handler(handler: Callable[..., Any]) -> None:
+    """Reject a handler that would fail for every job, or would never run its body."""
+    if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
+        raise TypeError("calling a generator function does not run it; use an ordinary function")
+    try:
+        signature = inspect.signature(handler, follow_wrapped=False)
+    except ValueError:  # Some built-in functions have no signature.
+        return
+    try:
+        signature.bind(None)
+    except TypeError:
+        raise TypeError(
+            f"it must accept the item's value as its only argument, but it takes {signature}"
+        ) from None
+
+
+class _Caller:
+    """Completes the calls of `async def` functions, using one event loop for the whole process."""
+
+    _runner: asyncio.Runner | None = None
+
+    def finish(self, result: object) -> None:
+        """Await `result` if it is awaitable."""
+        if inspect.isawaitable(result):
+            import asyncio
+
+            self._runner = self._runner or asyncio.Runner()
+            self._runner.run(_await(result))
+        elif inspect.isgenerator(result) or inspect.isasyncgen(result):
+            raise TypeError("the handler returned a generator, which was never run")
+
+    def close(self) -> None:
+        """Close the event loop."""
+        if self._runner is not None:
+            self._runner.close()
+
+
+async def _await(result: Awaitable[object]) -> None:
+    await result
+
+
+def _configure_process(end: WorkerEnd) -> None:
+    # Service managers signal every process of a service, but only the supervisor may stop a job.
+    # A handler is used because the subprocesses of a job would inherit SIG_IGN.
+    signal.set_wakeup_fd(-1)
+    for number in TERMINATING:
+        signal.signal(number, _ignore)
+
+    def detach_child() -> None:
+        end.tokens.close()
+        for number in TERMINATING:
+            if signal.getsignal(number) is _ignore:
+                signal.signal(number, signal.SIG_DFL)
+
+    os.register_at_fork(after_in_child=detach_child)
+    # A worker is not in the terminal's foreground process group, but must be able to write to it.
+    signal.signal(signal.SIGTTOU, signal.SIG_IGN)
+    faulthandler.enable(2)
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        # Otherwise a crash would discard the buffered output of jobs that were already acked.
+        sys.stdout.reconfigure(line_buffering=True)
+
+
+def _ignore(number: int, frame: object) -> None:
+    pass

@@ -1,0 +1,47 @@
+"""The job that a worker process is running."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+# The stored body, followed by the fields of Job. A plain tuple is much cheaper to pickle.
+JobRecord = tuple[bytes, str, int, dict[str, str], float]
+
+# This is a global rather than a context variable, so that threads started by a handler see it too.
+running: JobRecord | None = None
+
+
+@dataclass(frozen=True)
+class Job:
+    """The item that a handler is processing, as returned by `current_job()`.
+
+    Attributes:
+        id: The item's ID, which is the same for every attempt. Use it to make a handler idempotent.
+        attempts: The number of attempts, including this one.
+        headers: The headers that were passed to the put.
+        enqueued_at: The time of the put, in seconds since the Unix epoch.
+    """
+
+    __module__ = "mpqueue"
+
+    id: str
+    attempts: int
+    headers: dict[str, str]
+    enqueued_at: float
+
+
+def current_job() -> Job:
+    """Return the job that this worker process is running.
+
+    Returns:
+        The job's ID, attempt count, headers and time of the put.
+
+    Raises:
+        RuntimeError: This process is not running the handler of a `WorkerPool`.
+    """
+    if (record := running) is None:
+        raise RuntimeError("no job is running; call current_job() from the handler of a WorkerPool")
+    return Job(*record[1:])
+
+
+current_job.__module__ = "mpqueue"

@@ -1,0 +1,24 @@
+"""The settings of a supervisor."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+ATTEMPTS = 5
+"""The limit on attempts if neither the queue nor the caller sets one."""
+DELAYS = (1.0, 5.0, 30.0, 300.0)
+"""The seconds before successive retries if neither the queue nor the caller sets a backoff."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Policy:
+    """Limits on attempts and on time. Times are in seconds, and None means no limit."""
+
+    max_attempts: int | None
+    backoff: tuple[float, ...] | None  # None selects the queue's backoff.
+    default_backoff: tuple[float, ...]  # Applies to failures if the queue has no backoff either.
+    timeout: float | None
+    kill_after: float  # The time from SIGTERM to SIGKILL. With 0, SIGKILL is sent directly.
+    grace: float | None
+    wait: float  # How long to wait for the consumer role.
+    until_empty: bool

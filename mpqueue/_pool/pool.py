@@ -1,0 +1,208 @@
+"""The WorkerPool class."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import multiprocessing
+import os
+import signal
+import threading
+from collections.abc import Callable, Iterable
+from typing import Any, Generic, Literal
+
+from typing_extensions import TypeVar
+
+from mpqueue._core.queue import Queue
+from mpqueue._pool.handler import Application
+from mpqueue._pool.monitor import Monitor
+from mpqueue._pool.policy import DELAYS, Policy
+from mpqueue._pool.scheduler import Scheduler, Staffing
+from mpqueue._pool.shutdown import Shutdown
+from mpqueue._pool.summary import Summary
+
+T = TypeVar("T", default=bytes)
+
+GRACE_SECONDS = 30.0  # The same as gunicorn's graceful_timeout.
+
+
+class WorkerPool(Generic[T]):
+    """Runs a function on the items of a queue in several processes, and survives their crashes.
+
+    The process that calls run() is the queue's consumer. It keeps each item in flight until a
+    worker process has finished it, so every job runs at least once. The outcome of the handler
+    settles the item:
+
+    - Returning acks the item. The return value is ignored.
+    - Raising an exception is a failed attempt. The job is retried after the backoff, or is
+      dead-lettered with its traceback if it has no attempts left.
+    - A crash of the worker or a timeout is also a failed attempt. The worker is replaced.
+    - Raising `Retry` runs the job again later without counting an attempt.
+    - Raising `Reject` dead-letters the job immediately, as does a body that cannot be decoded.
+
+    Failures are logged to the `mpqueue` logger, or to stderr if logging is not configured.
+
+    Args:
+        queue: An open queue. Its codec decodes the items in the workers.
+        handler: A function or `async def` function that takes an item's value, or its name in the
+            form "module:function". A name is imported only in the workers. Each worker runs one job
+            at a time, and `current_job()` describes that job.
+        processes: The number of workers. The default is the number of usable CPUs.
+        timeout: The seconds after which a job's worker and its subprocesses are killed, or None for
+            no limit.
+        max_attempts: The number of attempts after which a job is dead-lettered. A lower
+            `max_attempts` of the queue takes precedence. The default is the queue's, or 5.
+        backoff: The seconds before successive retries. The last value repeats. The default is the
+            queue's `backoff`, or `(1, 5, 30, 300)`.
+        grace: The seconds that running jobs get to finish in a shutdown, or None for no limit. Jobs
+            that are killed after it stay queued, and lose no attempt.
+        wait: The seconds to stand by while another process is the consumer. Use `math.inf` to start
+            a new pool before stopping the old one.
+        initializer: A function, or its name, that each worker calls before it loads the handler.
+        initargs: The arguments for `initializer`.
+        max_tasks_per_worker: The number of jobs after which a worker is replaced, or None.
+        start_method: The `multiprocessing` start method. The default is that package's default.
+
+    Raises:
+        TypeError: `queue` is not a `Queue`, or `handler` or `initializer` is not callable.
+        ValueError: An argument is out of range.
+
+    Example:
+        ::
+
+            def resize(job):
+                ...
+
+            if __name__ == "__main__":
+                with mpqueue.Queue("spool", codec="json") as queue:
+                    mpqueue.WorkerPool(queue, resize, processes=8, timeout=30).run()
+    """
+
+    __module__ = "mpqueue"
+
+    def __init__(
+        self,
+        queue: Queue[T],
+        handler: Callable[[T], object] | str,
+        *,
+        processes: int | None = None,
+        timeout: float | None = None,
+        max_attempts: int | None = None,
+        backoff: Iterable[float] | None = None,
+        grace: float | None = GRACE_SECONDS,
+        wait: float = 0,
+        initializer: Callable[..., object] | str | None = None,
+        initargs: Iterable[Any] = (),
+        max_tasks_per_worker: int | None = None,
+        start_method: Literal["fork", "spawn", "forkserver"] | None = None,
+    ) -> None:
+        if not isinstance(queue, Queue):
+            raise TypeError(f"queue must be an open mpqueue.Queue, not {type(queue).__name__}")
+        _check_function("handler", handler)
+        if initializer is not None:
+            _check_function("initializer", initializer)
+        _check_count("processes", processes, 1024)
+        _check_count("max_attempts", max_attempts, 65535)
+        _check_count("max_tasks_per_worker", max_tasks_per_worker, 2**53)
+        if backoff is not None and not isinstance(backoff, Iterable):
+            raise ValueError(f"backoff must be a sequence of seconds, not {backoff!r}")
+        delays = None if backoff is None else tuple(backoff)
+        for delay in delays or ():
+            _check_seconds("each backoff delay", delay, 1e9)
+        for name, seconds in (("timeout", timeout), ("grace", grace), ("wait", wait)):
+            if seconds is not None or name == "wait":
+                _check_seconds(name, seconds, math.inf)
+        if timeout == 0:
+            raise ValueError("timeout must be greater than 0; use None for no limit")
+        self._application = Application(queue, handler, initializer, tuple(initargs))
+        # get_context(None) would fix the default start method for the rest of the program.
+        method = start_method or multiprocessing.get_start_method(allow_none=True)
+        self._staffing = Staffing(
+            multiprocessing.get_context(method or multiprocessing.get_all_start_methods()[0]),
+            processes or len(os.sched_getaffinity(0)),
+            max_tasks_per_worker or math.inf,
+        )
+        self._policy = Policy(
+            max_attempts=max_attempts,
+            backoff=delays,
+            default_backoff=DELAYS,
+            timeout=timeout,
+            kill_after=0,
+            grace=grace,
+            wait=wait,
+            until_empty=False,
+        )
+        self._running = threading.Lock()
+        self._shutdown = Shutdown()
+
+    def run(self, *, until_empty: bool = False) -> Summary:
+        """Start the workers and run jobs until the pool is stopped or a sealed queue is drained.
+
+        In the main thread, SIGTERM, SIGINT and SIGHUP start a shutdown, and a second signal kills
+        the running jobs. After the shutdown the signal has its usual effect: SIGINT raises
+        KeyboardInterrupt, a handler of the application is called, and otherwise SystemExit is
+        raised. If this process is killed, the workers die with it.
+
+        All acks are durable on return, and the consumer role is released.
+
+        Args:
+            until_empty: Also return when no item is ready, in flight or delayed.
+
+        Returns:
+            The counts of this run.
+
+        Raises:
+            WorkerStartError: The handler cannot be loaded, or the initializer failed.
+            ConsumerBusy: Another consumer still held the role after `wait` seconds.
+            MpqueueError: The queue failed, for example because the disk is full. Unfinished jobs
+                stay queued.
+            RuntimeError: The pool is already running.
+        """
+        scheduler = self._run(Monitor(), until_empty)
+        if scheduler.error is not None:
+            raise scheduler.error
+        if number := scheduler.summary.signal:
+            if signal.getsignal(number) is signal.SIG_DFL:
+                raise SystemExit(scheduler.summary.exit_code)
+            signal.raise_signal(number)
+        return scheduler.summary
+
+    def _run(self, monitor: Monitor, until_empty: bool) -> Scheduler:
+        if not self._running.acquire(blocking=False):
+            raise RuntimeError("the pool is already running; call run() from only one thread")
+        try:
+            policy = dataclasses.replace(self._policy, until_empty=until_empty)
+            scheduler = Scheduler(
+                self._application, self._staffing, policy, monitor, self._shutdown
+            )
+            scheduler.run()
+            return scheduler
+        finally:
+            self._shutdown = Shutdown()
+            self._running.release()
+
+    def stop(self, *, immediate: bool = False) -> None:
+        """Make run() shut down and return. Any thread may call this, and it does not wait.
+
+        If the pool is not running, its next run() returns without starting a job.
+
+        Args:
+            immediate: Kill the running jobs instead of giving them the grace period. They stay
+                queued, and lose no attempt.
+        """
+        self._shutdown.request(immediate)
+
+
+def _check_function(name: str, value: object) -> None:
+    if not (callable(value) or isinstance(value, str)):
+        raise TypeError(f'{name} must be a function or a "module:function" string, not {value!r}')
+
+
+def _check_count(name: str, value: object, maximum: int) -> None:
+    if value is not None and not (isinstance(value, int) and 1 <= value <= maximum):
+        raise ValueError(f"{name} must be an integer from 1 to {maximum}, not {value!r}")
+
+
+def _check_seconds(name: str, value: object, maximum: float) -> None:
+    if not (isinstance(value, int | float) and 0 <= value <= maximum):
+        raise ValueError(f"{name} must be a number of seconds from 0 to {maximum:g}, not {value!r}")

@@ -1,0 +1,249 @@
+"""The supervisor of a worker pool, which distributes jobs and replaces workers.
+
+A round trip to a worker costs far more than a trivial job, so short jobs are sent in batches that
+take about BATCH_SECONDS. If a batch takes longer than RECALL_SECONDS, the jobs that have not
+started return to the queue, where any worker can get them. From then on the worker has only one
+job, whose timeout the supervisor can measure.
+
+Invariants:
+    An item is acked only after its worker has moved on without reporting a failure.
+    A delivery counts as an attempt only if its job is first in its batch or is known to have run.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import pickle
+import select
+import signal
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+from mpqueue._pool.channel import BATCH_MAX, Report
+from mpqueue._pool.handler import Application
+from mpqueue._pool.monitor import Monitor
+from mpqueue._pool.policy import Policy
+from mpqueue._pool.shutdown import Shutdown
+from mpqueue._pool.supervisor import PollTarget, Supervisor
+from mpqueue._pool.worker import Worker
+from mpqueue.exceptions import WorkerStartError
+
+BATCH_SECONDS = 0.01
+RECALL_SECONDS = 0.03
+BATCH_BYTES = 1 << 20
+QUIT_SECONDS = 5.0  # How long an idle worker may take to exit.
+KILLED_STARTS = 10  # How many workers in a row may be killed during startup, per process.
+
+
+@dataclass(frozen=True)
+class Staffing:
+    """How worker processes are started and retired."""
+
+    context: Any  # A multiprocessing context.
+    processes: int
+    max_tasks: float
+
+
+class Scheduler(Supervisor):
+    """Keeps a fixed number of worker processes supplied with jobs."""
+
+    def __init__(
+        self,
+        application: Application,
+        staffing: Staffing,
+        policy: Policy,
+        monitor: Monitor,
+        shutdown: Shutdown,
+    ) -> None:
+        super().__init__(application.queue, policy, monitor, shutdown)
+        self._application = application
+        self._staffing = staffing
+        self._workers: list[Worker] = []
+        self._active: dict[Worker, None] = {}  # The workers that have reported or exited.
+        self._batch_size = 1
+        self._killed_starts = 0
+
+    def busy(self) -> list[Worker]:
+        return [worker for worker in self._workers if worker.working]
+
+    def ready(self) -> bool:
+        return any(worker.ready for worker in self._workers)
+
+    def poll_targets(self) -> Iterator[PollTarget]:
+        for worker in self._workers:
+
+            def activate(worker: Worker = worker) -> None:
+                self._active[worker] = None
+
+            yield worker.channel.fileno(), select.POLLIN, activate
+            yield worker.exit_descriptor, select.POLLIN, activate
+
+    def next_deadline(self) -> float:
+        if len(self._workers) < self._staffing.processes and not self.stopping:
+            return 0.0
+        recalls = (each.sent_at + RECALL_SECONDS for each in self.busy() if not each.recalled)
+        quits = (worker.quit_by for worker in self._workers if not worker.cancelled)
+        return min(super().next_deadline(), math.inf, *recalls, *quits)
+
+    # ---- distributing jobs
+
+    def dispatch(self) -> bool:
+        idle = [worker for worker in self._workers if worker.idle]
+        while idle and not (self.stopping or self.shutdown.requested):
+            # Share a short backlog among all idle workers.
+            share = math.ceil(len(self.queue) / len(idle))
+            size = int(max(1, min(self._batch_size, share, idle[-1].tasks_left)))
+            items = self.deliveries.reserve(size, BATCH_BYTES)
+            if items is None:
+                return True
+            if items:
+                self.deliveries.begin(items[:1])
+                idle.pop().send(items)
+        return False
+
+    def release_prefetched(self) -> None:
+        for worker in self.busy():
+            if not worker.recalled:
+                self._recall(worker)
+
+    def _recall(self, worker: Worker) -> None:
+        """Reduce a worker's batch to the job that is running, and start that job's timeout."""
+        unstarted, ended = worker.recall()
+        self.deliveries.release(unstarted)
+        started = worker.first + len(worker.items)
+        # Read the reports after the recall, so that they cover every job before the running one.
+        self._receive(worker)
+        if not worker.working:
+            return
+        self._ack(worker, started if ended else started - 1)
+        self.deliveries.begin(worker.items)
+        self._batch_size = max(1, min(self._batch_size, started // 2))
+        if self.policy.timeout is not None:
+            since = worker.sent_at if started == 1 else time.monotonic()
+            worker.deadline = since + self.policy.timeout
+
+    # ---- collecting outcomes
+
+    def collect(self) -> None:
+        active, self._active = self._active, {}
+        for worker in active:
+            if worker.has_exited():
+                self._remove(worker)
+            else:
+                self._receive(worker)
+        now = time.monotonic()
+        for worker in self._workers:
+            if worker.working and not worker.recalled and now >= worker.sent_at + RECALL_SECONDS:
+                self._recall(worker)
+            if worker.idle and worker.tasks_left <= 0:
+                worker.quit(QUIT_SECONDS)
+            elif now >= worker.quit_by:
+                worker.cancelled = True
+                worker.signal(signal.SIGKILL)
+        # Start one process per step, so that deadlines are met while many are being replaced.
+        if len(self._workers) < self._staffing.processes and not self.stopping:
+            self._start_worker()
+
+    def _receive(self, worker: Worker) -> None:
+        for report in worker.channel.receive():
+            if report.kind == "ready":
+                worker.ready, self._killed_starts = True, 0
+            elif report.kind == "start_failed":
+                error = WorkerStartError(report.cause)
+                if report.details:
+                    error.add_note(report.details.rstrip())
+                self.stop(error)
+            elif report.kind == "finished":
+                self._finish_batch(worker)
+            else:
+                self._ack(worker, report.position)
+                (item,) = worker.take(report.position + 1)
+                self._settle(item, report)
+
+    def _ack(self, worker: Worker, end: int) -> None:
+        if items := worker.take(end):
+            self.deliveries.ack(items)
+
+    def _settle(self, item: Any, report: Report) -> None:
+        if report.kind == "failed":
+            self.deliveries.fail(item, report.cause, report.reason, report.details)
+        elif report.kind == "retry":
+            self.deliveries.postpone([item], report.delay, report.cause or None)
+        else:
+            self.summary.undecodable += report.kind == "undecodable"
+            self.deliveries.reject(item, report.reason, report.cause)
+
+    def _finish_batch(self, worker: Worker) -> None:
+        self._ack(worker, BATCH_MAX)
+        worker.working, worker.deadline = False, math.inf
+        worker.tasks_left -= worker.first
+        fitting = worker.first * BATCH_SECONDS / max(time.monotonic() - worker.sent_at, 1e-6)
+        self._batch_size = int(max(1, min(fitting, 2 * self._batch_size, BATCH_MAX)))
+
+    # ---- starting and ending workers
+
+    def _start_worker(self) -> None:
+        staffing = self._staffing
+        try:
+            self._workers.append(Worker(staffing.context, self._application, staffing.max_tasks))
+        except (pickle.PicklingError, AttributeError, TypeError) as error:
+            self.stop(
+                WorkerStartError(
+                    f"the {staffing.context.get_start_method()!r} start method cannot pickle the "
+                    f"handler, initializer or codec: {error}. Functions must be defined at the "
+                    "top level of a module"
+                )
+            )
+        except OSError as error:
+            self.stop(WorkerStartError(f"cannot start a worker process: {error}"))
+
+    def _remove(self, worker: Worker) -> None:
+        """Reap a worker, and charge an attempt to the job that it was running, if any."""
+        self._workers.remove(worker)
+        with contextlib.closing(worker):
+            code = worker.reap()
+            self._receive(worker)
+            cause = self.describe_exit(worker, code)
+            if worker.working:
+                self._recall(worker)
+                if worker.cancelled:
+                    self.deliveries.release(worker.items)
+                elif worker.items:
+                    cause = cause if worker.timed_out else f"the worker process died ({cause})"
+                    self.deliveries.fail(worker.items[0], cause, cause)
+            elif not (worker.ready or self.stopping):
+                self._start_failed(code, cause)
+
+    def _start_failed(self, code: int, cause: str) -> None:
+        # A worker that was killed from outside says nothing about the application, unless that
+        # keeps happening, for example because loading it exhausts the memory.
+        self._killed_starts += 1
+        limit = KILLED_STARTS * self._staffing.processes
+        if code not in (-signal.SIGKILL, -signal.SIGTERM) or self._killed_starts >= limit:
+            text = f"a worker process died while it was starting ({cause}); see its output"
+            self.stop(WorkerStartError(text))
+
+    def close(self) -> None:
+        self.stopping = True
+        self.cancel()
+        for worker in self.busy():
+            self._remove(worker)
+        for worker in self._workers:
+            if worker.idle:
+                worker.quit(QUIT_SECONDS)
+        try:
+            while waiting := [each for each in self._workers if each.quit_by < math.inf]:
+                until = max(worker.quit_by for worker in waiting)
+                if self.shutdown.immediate or time.monotonic() >= until:
+                    break
+                self.sleep(until)
+                for worker in list(self._workers):
+                    worker.channel.receive()
+                    if worker.has_exited():
+                        self._remove(worker)
+        finally:
+            for worker in list(self._workers):
+                self._remove(worker)

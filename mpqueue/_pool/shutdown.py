@@ -1,0 +1,76 @@
+"""Requests to stop a supervisor, from signals or from other threads.
+
+The signal handlers never raise, because an exception could interrupt the event loop while it is
+settling items.
+"""
+
+from __future__ import annotations
+
+import signal
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from socket import socket, socketpair
+from types import FrameType
+
+from mpqueue._util.signals import DUPLICATE_WINDOW_S, not_ignored
+
+TERMINATING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+
+
+class Shutdown:
+    """Records requests to stop, and makes `fileno()` readable for each.
+
+    The signals in `wake_on` only wake the event loop.
+    """
+
+    def __init__(self, *wake_on: int) -> None:
+        self._writer: socket | None = None
+        self._wake_on = wake_on
+        self._first_at = 0.0
+        self.requested = False
+        self.signal = 0
+        """The most recent termination signal, or 0 if none has arrived."""
+        self.immediate = False
+        """Whether running jobs must be killed instead of being given time to finish."""
+
+    @contextmanager
+    def listening(self, on_signal: Callable[[], object]) -> Iterator[None]:
+        """Handle signals within the block, if this is the main thread."""
+        self._on_signal = on_signal
+        with ExitStack() as stack:
+            self._reader, self._writer = map(stack.enter_context, socketpair())
+            self._writer.setblocking(False)
+            if threading.current_thread() is threading.main_thread():
+                previous = signal.set_wakeup_fd(self._writer.fileno(), warn_on_full_buffer=False)
+                stack.callback(signal.set_wakeup_fd, previous)
+                for number in (*self._wake_on, *not_ignored(*TERMINATING)):
+                    stack.callback(signal.signal, number, signal.signal(number, self._handle))
+            yield
+
+    def request(self, immediate: bool = False) -> None:
+        """Request a shutdown. Any thread may call this, at any time."""
+        self.requested = True
+        self.immediate |= immediate
+        if self._writer is not None:
+            with suppress(OSError):  # The socket is full or closed.
+                self._writer.send(b"\0")
+
+    def fileno(self) -> int:
+        """Return the descriptor that the event loop must watch."""
+        return self._reader.fileno()
+
+    def clear(self) -> None:
+        """Consume the wakeups. The descriptor must be readable."""
+        self._reader.recv(4096)
+
+    def _handle(self, number: int, frame: FrameType | None) -> None:
+        if number in self._wake_on:
+            return
+        now = time.monotonic()
+        if not self.signal:
+            self._first_at = now
+        self.signal = number
+        self.request(immediate=now - self._first_at > DUPLICATE_WINDOW_S)
+        self._on_signal()

@@ -1,0 +1,48 @@
+"""The outcome of a run."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from mpqueue._pool import CORRUPT, DEAD_LETTERS, UNDECODABLE
+from mpqueue._util.plural import count
+
+
+@dataclass
+class Summary:
+    """The counts of one run of a `WorkerPool`. `str()` formats them as one line.
+
+    Attributes:
+        done: The number of jobs that succeeded and were acked.
+        failed: The number of attempts that raised an exception, crashed or timed out.
+        dead_lettered: The number of items that were moved to the dead-letter queue.
+        undecodable: The number of items that could not be decoded. They were dead-lettered.
+        corrupt: The number of times that corrupt data was skipped.
+        signal: The number of the signal that ended the run, or 0.
+    """
+
+    __module__ = "mpqueue"
+
+    done: int = 0
+    failed: int = 0
+    dead_lettered: int = 0
+    undecodable: int = 0
+    corrupt: int = 0
+    signal: int = 0
+
+    @property
+    def exit_code(self) -> int:
+        """The status with which `mpqueue work` would exit. It is 0 if every job succeeded."""
+        if self.signal:
+            return 128 + self.signal
+        if self.corrupt:
+            return CORRUPT
+        if self.undecodable:
+            return UNDECODABLE
+        return DEAD_LETTERS if self.dead_lettered else 0
+
+    def __str__(self) -> str:
+        return (
+            f"{self.done} done, {count(self.failed, 'failed attempt')}, "
+            f"{count(self.dead_lettered, 'dead letter')}"
+        )

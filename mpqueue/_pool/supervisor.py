@@ -1,0 +1,248 @@
+"""The event loop that holds the consumer role and supervises the processes that run jobs.
+
+The loop runs in one thread. It sleeps until a child process reports or exits, an item or a signal
+arrives, or a deadline passes. Subclasses decide how a job is passed to a child and how its outcome
+is read. This module owns timeouts, shutdown and the takeover from another consumer.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import select
+import signal
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection, Iterable
+from typing import Any
+
+from mpqueue._core.consumer import Item
+from mpqueue._core.queue import Queue
+from mpqueue._pool.deliveries import Deliveries, Items
+from mpqueue._pool.monitor import Monitor
+from mpqueue._pool.policy import Policy
+from mpqueue._pool.shutdown import Shutdown
+from mpqueue._pool.summary import Summary
+from mpqueue._util.display import human_time
+from mpqueue._util.plural import count
+from mpqueue.exceptions import ConsumerBusy
+
+PollTarget = tuple[int, int, Callable[[], object]]  # A descriptor, poll events and a callback.
+
+_ROLE_POLL_S = 0.1
+_SLEEP_MAX_S = 86_400  # poll() rejects timeouts of more than about 24 days.
+
+
+class Child(ABC):
+    """A child process that leads its own process group."""
+
+    pid: int
+    items: Items = ()
+    """The items in flight that the process has been given."""
+    deadline = math.inf
+    """The monotonic time at which to send the next SIGTERM or SIGKILL."""
+    timed_out = False
+    """Whether the process is being terminated because its job exceeded the timeout."""
+    cancelled = False
+    """Whether the process is being terminated because the supervisor is shutting down."""
+
+    @abstractmethod
+    def has_exited(self) -> bool:
+        """Return whether the process has exited."""
+
+    def signal(self, number: int) -> None:
+        """Send a signal to the process group."""
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            os.killpg(self.pid, number)
+
+
+class Supervisor(ABC):
+    """Runs jobs in child processes until it is stopped or the queue is finished."""
+
+    noun = "job"
+    views = False
+    deliveries: Deliveries  # Set when the consumer role is taken.
+
+    def __init__(
+        self, queue: Queue[Any], policy: Policy, monitor: Monitor, shutdown: Shutdown
+    ) -> None:
+        self.queue = queue
+        self.policy = policy
+        self.monitor = monitor
+        self.shutdown = shutdown
+        self.summary = Summary()
+        self.stopping = False
+        self.has_role = False
+        self.error: Exception | None = None
+        """The first error that stopped the loop. The caller of run() must raise it."""
+        self._grace_ends = math.inf
+        self._role_deadline: float | None = None
+
+    @abstractmethod
+    def busy(self) -> Collection[Child]:
+        """Return the children that the supervisor has to wait for."""
+
+    @abstractmethod
+    def collect(self) -> None:
+        """Settle the items whose outcome is known."""
+
+    @abstractmethod
+    def dispatch(self) -> bool:
+        """Start as many jobs as possible. Return True if the queue ran out of ready items."""
+
+    @abstractmethod
+    def poll_targets(self) -> Iterable[PollTarget]:
+        """Return the descriptors that the loop must watch for the children."""
+
+    @abstractmethod
+    def release_prefetched(self) -> None:
+        """Release the items whose jobs have not started."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """End all children, and release any items that they still have."""
+
+    def finish(self) -> None:  # noqa: B027
+        """Do any final work after the consumer role was released. Signals are still handled."""
+
+    def ready(self) -> bool:
+        """Return whether jobs could run, so that it is time to take the consumer role."""
+        return True
+
+    def in_flight(self) -> Iterable[Item[Any]]:
+        """Return every item whose lease must be renewed."""
+        return (item for child in self.busy() for item in child.items)
+
+    def next_deadline(self) -> float:
+        """Return the monotonic time at which the loop must wake up."""
+        return min((child.deadline for child in self.busy()), default=math.inf)
+
+    def run(self) -> None:
+        """Run jobs until a shutdown or an error, or until a sealed queue is drained.
+
+        With `policy.until_empty`, the loop also ends when the queue is empty.
+        """
+        with self.shutdown.listening(self.monitor.signalled):
+            with contextlib.ExitStack() as cleanup:
+                cleanup.callback(self._release_role)
+                cleanup.callback(self.close)
+                while self._step():
+                    pass
+            self.finish()
+        self.summary.signal = self.shutdown.signal
+
+    def _release_role(self) -> None:
+        if self.has_role:
+            self.deliveries.close()
+
+    def _step(self) -> bool:
+        """Handle the pending events and sleep until the next one. Return False when finished."""
+        self._handle_shutdown()
+        self.collect()
+        now = time.monotonic()
+        self._enforce_deadlines(now)
+        exhausted, wake_at = False, math.inf
+        if not (self.has_role or self.stopping) and self.ready() and not self._take_role(now):
+            wake_at = now + _ROLE_POLL_S
+        if self.has_role:
+            if now >= self.deliveries.renew_at:
+                self.deliveries.renew_leases(list(self.in_flight()))
+            wake_at = self.monitor.update(self.summary)
+            exhausted = not self.stopping and self.dispatch()
+            wake_at = min(wake_at, self.deliveries.renew_at)
+        if not self.busy() and (
+            self.stopping or (exhausted and self.policy.until_empty and self.deliveries.is_empty())
+        ):
+            return False
+        # Watching for ready items while no job can start would spin the loop.
+        self.sleep(min(wake_at, self._grace_ends, self.next_deadline()), watch_queue=exhausted)
+        return True
+
+    def _take_role(self, now: float) -> bool:
+        try:
+            consumer = self.queue.consumer(views=self.views)
+        except ConsumerBusy as busy:
+            if self._role_deadline is None:
+                self._role_deadline = now + self.policy.wait
+                if self.policy.wait:
+                    self.monitor.report("standing by until the current consumer exits")
+            if now >= self._role_deadline:
+                self.stop(busy)
+            return False
+        self.deliveries = Deliveries(consumer, self.policy, self.monitor, self.summary, self.stop)
+        self.has_role = True
+        self.monitor.started()
+        return True
+
+    def sleep(self, until: float, watch_queue: bool = False) -> None:
+        """Wait for an event or the monotonic time `until`, and run the callbacks of the events."""
+        poller = select.poll()
+        callbacks = {}
+        wakeup = (self.shutdown.fileno(), select.POLLIN, self.shutdown.clear)
+        for descriptor, events, callback in (wakeup, *self.poll_targets()):
+            poller.register(descriptor, events)
+            callbacks[descriptor] = callback
+        if watch_queue:
+            poller.register(self.deliveries.consumer, select.POLLIN)
+        timeout = min(max(0.0, until - time.monotonic()), _SLEEP_MAX_S)
+        for descriptor, _ in poller.poll(1000 * timeout):
+            if descriptor in callbacks:
+                callbacks[descriptor]()
+
+    def stop(self, error: Exception | None = None) -> None:
+        """Start no further job, and let the running ones finish within the grace period."""
+        self.error = self.error or error
+        if self.stopping:
+            return
+        self.stopping = True
+        if self.policy.grace is not None:
+            self._grace_ends = time.monotonic() + self.policy.grace
+        if self.has_role:
+            self.monitor.stopping()
+        if self.busy() and (error is not None or self.shutdown.signal):
+            self.monitor.report(f"shutting down; waiting for {count(len(self.busy()), self.noun)}")
+
+    def cancel(self) -> None:
+        """Kill the running jobs. Their items will be released without counting an attempt."""
+        for child in self.busy():
+            if not child.has_exited():
+                child.cancelled = True
+                child.signal(signal.SIGKILL)
+
+    def describe_exit(self, child: Child, code: int) -> str:
+        """Explain an exit status, or the negated number of a fatal signal."""
+        if child.timed_out and self.policy.timeout is not None:
+            return f"took longer than {human_time(self.policy.timeout)}"
+        if code >= 0:
+            return f"exit status {code}"
+        try:
+            return f"killed by {signal.Signals(-code).name}"
+        except ValueError:  # Most real-time signals have no name.
+            return f"killed by signal {-code}"
+
+    def _handle_shutdown(self) -> None:
+        if self.shutdown.requested:
+            self.stop()
+        if self.stopping and self.has_role:
+            self.release_prefetched()
+        if self.monitor.output_stalled() and self.policy.grace is None:
+            self._grace_ends = 0.0
+        if self.shutdown.immediate:
+            self.cancel()
+
+    def _enforce_deadlines(self, now: float) -> None:
+        """Send SIGTERM to overdue children, followed by SIGKILL after `policy.kill_after`."""
+        grace_is_over = self._grace_ends <= now
+        if grace_is_over:
+            self._grace_ends = math.inf
+        for child in self.busy():
+            terminating = child.timed_out or child.cancelled
+            overdue = child.deadline <= now
+            if not (overdue or (grace_is_over and not terminating)) or child.has_exited():
+                continue
+            kill = terminating or not self.policy.kill_after
+            child.signal(signal.SIGKILL if kill else signal.SIGTERM)
+            child.deadline = math.inf if kill else now + self.policy.kill_after
+            if not terminating:
+                child.timed_out, child.cancelled = overdue, not overdue

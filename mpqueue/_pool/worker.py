@@ -1,0 +1,125 @@
+"""A worker process, as the supervisor sees it."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import select
+import signal
+import time
+from typing import Any
+
+from mpqueue._core.consumer import Item
+from mpqueue._pool import handler
+from mpqueue._pool.channel import END, JOB, QUIT, Channel
+from mpqueue._pool.supervisor import Child
+
+
+class Worker(Child):
+    """A long-lived process and the batch of jobs that it was last given."""
+
+    items: list[Item[Any]]
+
+    def __init__(self, context: Any, application: handler.Application, tasks: float) -> None:
+        """Start a process that may run up to `tasks` jobs."""
+        self.channel = Channel()
+        try:
+            arguments = (application, self.channel.worker_end)
+            self._process = context.Process(target=handler.main, args=arguments)
+            self._process.start()
+        except BaseException:
+            self.channel.close()
+            raise
+        self.pid = self._process.pid
+        # A subprocess of a job can inherit the sentinel and keep it open after the worker has died.
+        # A pidfd is immune to that, but needs Linux 5.3.
+        try:
+            self.exit_descriptor = os.pidfd_open(self.pid)
+        except (AttributeError, OSError):
+            self.exit_descriptor = os.dup(self._process.sentinel)
+        self._exited = False
+        self.ready = False
+        """Whether the process has loaded the application."""
+        self.quit_by = math.inf
+        """The monotonic time at which to kill a process that has been told to quit."""
+        self.tasks_left = tasks
+        self.items = []
+        """The jobs of the batch that are not settled yet, in order."""
+        self.first = 0
+        """The position of `items[0]` in the batch."""
+        self.working = False
+        """Whether the process has yet to reply to its batch."""
+        self.sent_at = 0.0
+        self.recalled = False
+        """Whether the jobs that had not started were taken out of the batch."""
+
+    @property
+    def idle(self) -> bool:
+        """Whether the process is waiting for a batch."""
+        ending = self.timed_out or self.cancelled or self.quit_by < math.inf
+        return self.ready and not (self.working or ending)
+
+    def send(self, items: list[Item[Any]]) -> None:
+        """Give an idle process a batch."""
+        self.items, self.first = items, 0
+        self.channel.send([(i.body, i.id, i.attempts, i.headers, i.enqueued_at) for i in items])
+        self.working, self.recalled, self.sent_at = True, False, time.monotonic()
+
+    def take(self, end: int) -> list[Item[Any]]:
+        """Remove and return the remaining jobs whose position in the batch is below `end`."""
+        number = max(0, end - self.first)
+        taken, self.items = self.items[:number], self.items[number:]
+        self.first += len(taken)
+        return taken
+
+    def recall(self) -> tuple[list[Item[Any]], bool]:
+        """Remove and return the jobs that have not started, and whether the batch has ended.
+
+        A live process keeps its first job, so that a process that is slow to wake makes progress.
+        """
+        self.recalled = True
+        tokens = self.channel.recall()
+        unstarted = tokens.count(JOB)
+        if tokens and not self._exited:
+            keep_first = unstarted == self.first + len(self.items)
+            unstarted -= keep_first
+            self.channel.send_tokens(JOB * keep_first + END)
+        kept = len(self.items) - unstarted
+        recalled, self.items = self.items[kept:], self.items[:kept]
+        return recalled, not tokens
+
+    def quit(self, seconds: float) -> None:
+        """Tell an idle process to exit within `seconds`."""
+        self.quit_by = time.monotonic() + seconds
+        self.channel.send_tokens(QUIT)
+
+    def signal(self, number: int) -> None:
+        """Send a signal to the process group, or to a process that has yet to create its group."""
+        super().signal(number)
+        if not self.has_exited():
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self.pid, number)
+
+    def has_exited(self) -> bool:
+        """Return whether the process has exited."""
+        if not self._exited:
+            poller = select.poll()
+            poller.register(self.exit_descriptor, select.POLLIN)
+            self._exited = bool(poller.poll(0))
+        return self._exited
+
+    def reap(self) -> int:
+        """Kill whatever is left of the process group, and return the exit status."""
+        self.signal(signal.SIGKILL)
+        self._process.join()
+        self._exited = True
+        code: int | None = self._process.exitcode
+        return 1 if code is None else code  # The status is lost if SIGCHLD is ignored.
+
+    def close(self) -> None:
+        """Free the descriptors of a process that has been reaped."""
+        self.channel.close()
+        os.close(self.exit_descriptor)
+        with contextlib.suppress(ValueError):
+            self._process.close()

@@ -1,0 +1,17 @@
+"""Conventions that all handlers of termination signals follow."""
+
+import signal
+
+DUPLICATE_WINDOW_S = 0.1
+"""Signals that arrive within this many seconds of the first signal count as duplicates.
+
+For example, timeout(1) sends its signal twice: to its child and to the whole process group.
+"""
+
+
+def not_ignored(*numbers: int) -> list[int]:
+    """Return those of the given signals that this process does not currently ignore.
+
+    Installing a handler for an ignored signal would break nohup and shell background jobs.
+    """
+    return [number for number in numbers if signal.getsignal(number) is not signal.SIG_IGN]

@@ -1,0 +1,256 @@
+"""The supervisor of `mpqueue exec`, which runs one command per item or batch.
+
+An item is reserved only when a command can start, and stays in flight until the command exits.
+
+The exit status of a failed batch does not identify the failing item. The runner therefore bisects
+the batch, and counts a failure only against an item that fails on its own.
+"""
+
+from __future__ import annotations
+
+import argparse
+import errno
+import io
+import math
+import os
+import signal
+import time
+from collections import deque
+from collections.abc import Collection, Iterable, Iterator, Mapping
+
+import mpqueue
+from mpqueue._pool.deliveries import Items, describe
+from mpqueue._pool.policy import Policy
+from mpqueue._pool.shutdown import Shutdown
+from mpqueue._pool.supervisor import PollTarget, Supervisor
+from mpqueue._util.process_reaper import ProcessReaper
+from mpqueue.cli.commands.exec.process import Command, base_environment, item_environment
+from mpqueue.cli.commands.exec.stderr_relay import StderrRelay
+from mpqueue.cli.formats import framing
+from mpqueue.cli.support import exit_codes, output
+from mpqueue.cli.support.supervision import ServiceMonitor
+from mpqueue.exceptions import CodecError
+
+BATCH_MAX = 1000
+BATCH_BYTES = 64 << 20
+
+RETRY = (os.EX_TEMPFAIL,)
+REJECT = (os.EX_DATAERR, 100)
+CANNOT_RUN = (126, 127)
+_NOT_STARTED = (errno.ENOENT, errno.EACCES, errno.ENOEXEC, errno.ENOTDIR, errno.EISDIR)
+
+
+class RelayMonitor(ServiceMonitor):
+    """Writes messages through the relay, in order with the stderr of the commands."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.relay = StderrRelay()
+
+    def report(self, text: str, details: str = "") -> None:
+        self.relay.report(text)
+
+
+class Runner(Supervisor):
+    """Runs commands on items, and settles the items according to the exit status."""
+
+    noun = "command"
+    views = True
+
+    def __init__(
+        self,
+        args: argparse.Namespace,
+        queue: mpqueue.Queue,
+        monitor: RelayMonitor,
+        reaper: ProcessReaper,
+    ) -> None:
+        policy = Policy(
+            max_attempts=args.max_attempts,
+            backoff=args.backoff,
+            default_backoff=(),
+            timeout=args.timeout,
+            kill_after=args.kill_after,
+            grace=args.grace,
+            wait=args.wait,
+            until_empty=args.until_empty,
+        )
+        super().__init__(queue, policy, monitor, Shutdown(signal.SIGCHLD))
+        self._args = args
+        self._reaper = reaper
+        self._relay = monitor.relay
+        self._environ = base_environment(queue.path)
+        self._running: dict[int, Command] = {}
+        self._batches: deque[Items] = deque()  # Reserved, but not yet started.
+
+    def busy(self) -> Collection[Command]:
+        return self._running.values()
+
+    def in_flight(self) -> Iterator[mpqueue.Item]:
+        yield from super().in_flight()
+        for batch in self._batches:
+            yield from batch
+
+    def poll_targets(self) -> Iterable[PollTarget]:
+        return self._relay.poll_targets()
+
+    def release_prefetched(self) -> None:
+        while self._batches:
+            self.deliveries.release(self._batches.popleft())
+
+    def finish(self) -> None:
+        """Print the summary, and wait until stderr has accepted all output."""
+        if self.has_role:
+            self._relay.report(str(self.summary))
+        while self._relay.pending:  # After a second signal, try only one non-blocking write.
+            self.sleep(0.0 if self.shutdown.immediate else math.inf)
+            if self.shutdown.immediate:
+                break
+
+    def close(self) -> None:
+        self.cancel()
+        for command in self._running.values():
+            command.finish()
+            self.deliveries.release(command.items)
+        self.release_prefetched()
+
+    # ---- starting commands
+
+    def dispatch(self) -> bool:
+        while not self.stopping and len(self._running) < self._args.jobs and not self._relay.full:
+            if self._batches:
+                self._start(self._batches.popleft())
+            elif (items := self.deliveries.reserve(self._args.batch or 1, BATCH_BYTES)) is None:
+                return True
+            else:
+                self._group(items)
+        return False
+
+    def _group(self, items: Items) -> None:
+        """Queue items as one batch, except for those on their final retry.
+
+        Each of those gets its own batch, so that no other item can make it fail.
+        """
+        batch = []
+        for item in items:
+            if 1 < item.attempts == self.deliveries.max_attempts:
+                self._batches.append([item])
+            else:
+                batch.append(item)
+        if batch:
+            self._batches.append(batch)
+
+    def _start(self, items: Items) -> None:
+        bodies = {item: body for item in items if (body := self._body(item)) is not None}
+        if not bodies:
+            return
+        items = list(bodies)
+        if self._args.batch is None:
+            variables = item_environment(items[0])
+        else:
+            variables = {b"MPQUEUE_COUNT": b"%d" % len(items)}
+        stdin = self._input(bodies)
+        environ = {**self._environ, **variables}
+        self.deliveries.begin(items)
+        try:
+            command = Command(self._args.command, self._reaper, items, stdin, environ, self._relay)
+        except OSError as error:
+            self._could_not_start(items, error)
+            return
+        if self.policy.timeout is not None:
+            command.deadline = time.monotonic() + self.policy.timeout
+        self._running[command.pid] = command
+
+    def _body(self, item: mpqueue.Item) -> bytes | memoryview | None:
+        """Return the item's body, or dead-letter the item and return None if it is unusable."""
+        try:
+            body = item.value
+        except CodecError as error:
+            self.summary.undecodable += 1
+            self._relay.report(str(error))
+            self.deliveries.reject(item, "cannot be decoded", None)
+            return None
+        separator = framing.SEPARATORS.get(self._args.format or "lines")
+        if self._args.batch is not None and separator is not None and separator in bytes(body):
+            # The command would read the body as several items.
+            reason = f"contains the batch separator {separator.decode()!r}"
+            self._relay.report(
+                f"{describe([item])} {reason}; dead-lettered (use --jsonl or --frame u32)"
+            )
+            self.deliveries.reject(item, reason, None)
+            return None
+        return body
+
+    def _input(self, bodies: Mapping[mpqueue.Item, bytes | memoryview]) -> bytes | memoryview:
+        """Return the command's stdin: a single raw body, or the items in the requested format."""
+        form = self._args.format
+        if form is None and self._args.batch is None:
+            return next(iter(bodies.values()))
+        # The codec tells `mpqueue import` not to store a decrypted item in an unencrypted queue.
+        fields = {"codec": str(self.queue.options.codec)} if self._args.key_file else {}
+        written = io.BytesIO()
+        for item, body in bodies.items():
+            framing.write_item(
+                written, item, bytes(body), form or "lines", self.queue.uuid, **fields
+            )
+        return written.getbuffer()
+
+    def _could_not_start(self, items: Items, error: OSError) -> None:
+        if error.errno == errno.E2BIG:  # This item's headers do not fit in the environment.
+            self._handle_failure(items, f"cannot be started: {error.strerror}", b"")
+            return
+        self.deliveries.release(items)
+        text = f"{self._args.command[0]}: {error.strerror}"
+        if error.errno in _NOT_STARTED:
+            self.stop(exit_codes.UsageError(f"exec: {text}; {_describe_kept(items)}"))
+        else:
+            self.stop(OSError(error.errno, text))
+
+    # ---- settling
+
+    def collect(self) -> None:
+        for command in [each for each in self._running.values() if each.has_exited()]:
+            code = command.finish()
+            del self._running[command.pid]
+            self._settle(command, code)
+
+    def _settle(self, command: Command, code: int) -> None:
+        items, cause = command.items, self.describe_exit(command, code)
+        if command.cancelled:
+            self.deliveries.release(items)
+        elif command.timed_out:
+            self._handle_failure(items, cause, command.pipe.tail)
+        elif code == 0:
+            self.deliveries.ack(items)
+        elif code in RETRY:
+            self.deliveries.postpone(items, None, cause)
+        elif code in REJECT and len(items) == 1:
+            self.deliveries.reject(items[0], _failure_reason(cause, command.pipe.tail), cause)
+        elif code in CANNOT_RUN:
+            self.deliveries.release(items)
+            text = f"{self._args.command[0]}: {cause}, which means that it cannot be run"
+            self.stop(exit_codes.UsageError(f"exec: {text}; {_describe_kept(items)}"))
+        else:
+            self._handle_failure(items, cause, command.pipe.tail)
+
+    def _handle_failure(self, items: Items, cause: str, tail: bytes) -> None:
+        """Retry or dead-letter a single item, or bisect a batch."""
+        if len(items) == 1:
+            self.deliveries.fail(items[0], cause, _failure_reason(cause, tail))
+            return
+        self.summary.failed += 1
+        if self.stopping:
+            self.deliveries.release(items)
+            return
+        self._relay.report(f"{describe(items)}: {cause}; retrying each half")
+        middle = len(items) // 2
+        self._batches.extendleft([items[middle:], items[:middle]])
+
+
+def _failure_reason(cause: str, tail: bytes) -> str:
+    """Append the end of the command's stderr to a failure reason."""
+    text = " ".join(tail.decode("utf-8", "replace").split())
+    return f"{cause}: {output.printable(text)}" if text else cause
+
+
+def _describe_kept(items: Items) -> str:
+    return f"{describe(items)} {'stays' if len(items) == 1 else 'stay'} in the queue"

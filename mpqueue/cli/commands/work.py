@@ -1,0 +1,187 @@
+"""`mpqueue work`: run a Python function for each item in a pool of worker processes."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import os
+import sys
+import time
+from typing import Any
+
+import mpqueue
+from mpqueue._pool.pool import GRACE_SECONDS, WorkerPool
+from mpqueue._pool.summary import Summary
+from mpqueue.cli.support import arguments, exit_codes, key_file, output, supervision
+from mpqueue.codecs import Aes, registry
+
+EXAMPLES = """
+# Call handle(value) from myapp/jobs.py in eight processes.
+mpqueue work jobs myapp.jobs:handle -j 8 --timeout 30s --max-attempts 5
+
+# Process the backlog, show the progress, and exit.
+mpqueue work jobs myapp.jobs:handle --until-empty
+
+# Stand by, and take over as soon as the current pool exits.
+mpqueue work jobs myapp.jobs:handle --wait 1h
+"""
+
+_REFRESH_S = 0.2
+
+
+def configure(parser: argparse.ArgumentParser) -> None:
+    """Add the subcommand's arguments to `parser`."""
+    arguments.add_path(parser)
+    parser.add_argument(
+        "handler",
+        metavar="MODULE:FUNCTION",
+        help="function to call with each item's value, imported from the current directory or "
+        "the Python path. Returning acks the item, and raising is a failed attempt",
+    )
+    arguments.add_count(
+        parser,
+        "-j",
+        "run N worker processes (default: the number of CPUs)",
+        dest="jobs",
+        type=arguments.int_range(1, 1024),
+    )
+    supervision.add_options(
+        parser,
+        on_timeout="kill a job's worker and its subprocesses",
+        backoff="the queue's backoff option, or 1s,5s,30s,5m",
+        grace=f"{GRACE_SECONDS:g}s",
+    )
+    parser.add_argument(
+        "--initializer",
+        metavar="MODULE:FUNCTION",
+        help="function that each worker calls without arguments before it imports the handler",
+    )
+    arguments.add_count(
+        parser,
+        "--max-tasks-per-worker",
+        "replace a worker after N jobs (default: no limit)",
+        type=arguments.int_range(1, 2**53),
+    )
+    parser.add_argument(
+        "--start-method",
+        choices=("fork", "spawn", "forkserver"),
+        help="how to start the workers (default: as in multiprocessing)",
+    )
+    parser.add_argument(
+        "--codec",
+        metavar="NAME",
+        help="the queue's codec; required for pickle, which can run code from the queue, and to "
+        "create a queue that does not exist yet (default: the stored codec)",
+    )
+
+
+def run(args: argparse.Namespace) -> int:
+    """Run the pool until it stops. Exit with 9 if any item was dead-lettered."""
+    sys.path.insert(0, os.getcwd())
+    with _open(args) as queue, contextlib.closing(_Monitor(queue, args.until_empty)) as monitor:
+        pool = WorkerPool(
+            queue,
+            args.handler,
+            processes=args.jobs,
+            timeout=args.timeout,
+            max_attempts=args.max_attempts,
+            backoff=args.backoff,
+            grace=args.grace,
+            wait=args.wait,
+            initializer=args.initializer,
+            max_tasks_per_worker=args.max_tasks_per_worker,
+            start_method=args.start_method,
+        )
+        scheduler = pool._run(monitor, args.until_empty)
+    if scheduler.has_role:
+        output.report(str(scheduler.summary))
+    if scheduler.error is not None:
+        _print_details("\n".join(getattr(scheduler.error, "__notes__", ())))
+        raise scheduler.error
+    return scheduler.summary.exit_code
+
+
+def _open(args: argparse.Namespace) -> mpqueue.Queue[Any]:
+    codec = args.codec
+    with exit_codes.as_usage_error(ImportError, TypeError, ValueError):
+        if codec is None:
+            stored = key_file.stored_codec(args.path)
+            key_file.check(args.path, stored, args.key_file)
+            codec = stored.removesuffix("+aes")
+            if not registry.is_safe(codec):
+                raise mpqueue.OptionsMismatch(
+                    f"{args.path}: the queue has codec {codec}, which must be requested "
+                    f"explicitly; pass --codec {codec}, or use mpqueue.WorkerPool if the codec "
+                    "needs arguments"
+                )
+        if args.key_file is not None:
+            codec = Aes(codec.removesuffix("+aes"), key_file=args.key_file)
+        return mpqueue.Queue(args.path, create=args.codec is not None, codec=codec)
+
+
+def _print_details(details: str) -> None:
+    with contextlib.suppress(OSError):
+        for line in details.splitlines():
+            print(output.printable(line), file=sys.stderr, flush=True)
+
+
+class _Monitor(supervision.ServiceMonitor):
+    """Prints to stderr. With --until-empty, it also shows a progress bar on a terminal."""
+
+    def __init__(self, queue: mpqueue.Queue[Any], until_empty: bool) -> None:
+        super().__init__()
+        self._queue = queue
+        self._wants_progress = until_empty and output.supports_ansi(sys.stderr)
+        self._progress: Any = None
+        self._refresh_at = 0.0
+
+    def started(self) -> None:
+        super().started()
+        if self._wants_progress:
+            from rich import console, progress
+
+            self._progress = progress.Progress(
+                progress.BarColumn(bar_width=20),
+                progress.TaskProgressColumn(),
+                progress.TextColumn("{task.description}"),
+                console=console.Console(stderr=True),
+                # Forked workers must not inherit a refresh thread or redirected streams.
+                auto_refresh=False,
+                redirect_stdout=False,
+                redirect_stderr=False,
+                transient=True,
+            )
+            self._task = self._progress.add_task("")
+            self._progress.start()
+            self._progress.console.show_cursor()  # It would stay hidden after a SIGKILL.
+
+    def report(self, text: str, details: str = "") -> None:
+        if self._progress is None:
+            output.report(text)
+            _print_details(details)
+        else:
+            lines = map(output.printable, [f"mpqueue: {text}", *details.splitlines()])
+            self._progress.console.out("\n".join(lines), highlight=False)
+
+    def update(self, summary: Summary) -> float:
+        due = super().update(summary)
+        if self._progress is None:
+            return due
+        if (now := time.monotonic()) >= self._refresh_at:
+            self._refresh_at = now + _REFRESH_S
+            stats = self._queue.stats()
+            settled = summary.done + summary.dead_lettered
+            delayed = f" ({stats.scheduled_items} delayed)" if stats.scheduled_items else ""
+            self._progress.update(
+                self._task,
+                completed=settled,
+                total=settled + stats.depth,
+                description=f"{stats.depth} left{delayed}; {summary}",
+                refresh=True,
+            )
+        return min(due, self._refresh_at)
+
+    def close(self) -> None:
+        """Remove the progress bar."""
+        if self._progress is not None:
+            self._progress.stop()

@@ -1,0 +1,75 @@
+"""The options and the reporting that `exec` and `work` share."""
+
+from __future__ import annotations
+
+import argparse
+
+from mpqueue._pool.monitor import Monitor
+from mpqueue._pool.policy import ATTEMPTS
+from mpqueue._pool.summary import Summary
+from mpqueue.cli.support import arguments, key_file
+from mpqueue.cli.support.sd_notify import Notifier
+from mpqueue.cli.support.watchdog import watchdog
+
+
+def add_options(
+    parser: argparse.ArgumentParser, *, on_timeout: str, backoff: str, grace: str | None
+) -> None:
+    """Add the shared options. `backoff` describes a default, and `grace` is one."""
+    arguments.add_count(
+        parser,
+        "--max-attempts",
+        "dead-letter an item after N attempts, or after the queue's max_attempts if that is "
+        f"lower (default: the queue's max_attempts, or {ATTEMPTS} if it is not set)",
+        type=arguments.int_range(1, 65535),
+    )
+    parser.add_argument(
+        "--backoff",
+        metavar="TIME,...",
+        type=arguments.delays,
+        help="delays before successive retries, such as 1m,5m,15m, or none; the last delay repeats "
+        f"(default: {backoff})",
+    )
+    arguments.add_time(
+        parser,
+        "--timeout",
+        f"{on_timeout} after this time (default: no limit)",
+        type=arguments.positive_duration,
+    )
+    arguments.add_time(
+        parser,
+        "--grace",
+        "after a termination signal, give running jobs this long to finish, then terminate them "
+        "without counting an attempt" + ("" if grace else " (default: no limit)"),
+        default=grace,
+    )
+    parser.add_argument(
+        "--until-empty",
+        action="store_true",
+        help="exit when no item is ready, in flight or delayed",
+    )
+    arguments.add_wait(parser)
+    key_file.add_key_file(parser)
+
+
+class ServiceMonitor(Monitor):
+    """Reports a supervisor's state to systemd, and keeps blocked output from delaying its exit."""
+
+    def __init__(self) -> None:
+        self._notifier = Notifier()
+
+    def output_stalled(self) -> bool:
+        return watchdog.stdout_stalled
+
+    def started(self) -> None:
+        self._notifier.notify("READY=1")
+
+    def signalled(self) -> None:
+        watchdog.start()
+
+    def stopping(self) -> None:
+        self._notifier.notify("STOPPING=1")
+
+    def update(self, summary: Summary) -> float:
+        self._notifier.heartbeat(str(summary))
+        return self._notifier.due

@@ -1,0 +1,110 @@
+"""Handlers for the worker pool tests. Each item is a JSON list: [directory, name, action, ...]."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import multiprocessing
+import os
+import signal
+import socket
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import mpqueue
+
+initialized: list[str] = []
+
+
+def handle(value: list[Any]) -> None:
+    """Record the run, and then perform the item's action."""
+    directory, name, action, *arguments = value
+    job = mpqueue.current_job()
+    run = {"name": name, "pid": os.getpid(), "initialized": initialized, **vars(job)}
+    with Path(directory, "runs").open("a") as file:
+        file.write(json.dumps(run) + "\n")
+    ACTIONS[action](directory, name, *arguments)
+
+
+def block(directory: str, name: str, subprocess_too: bool = False) -> None:
+    """Connect to the test, and wait until it closes the connection."""
+    with socket.socket(socket.AF_UNIX) as connection:
+        connection.connect(f"\0{directory}")
+        if subprocess_too:
+            subprocess.Popen(["sleep", "600"], stdin=connection.fileno())
+        connection.sendall(f"{name}\n".encode())
+        connection.recv(1)
+
+
+def fail(directory: str, name: str) -> None:
+    raise ValueError(f"bad {name}")
+
+
+def retry_once(directory: str, name: str) -> None:
+    marker = Path(directory, f"retried-{name}")
+    if not marker.exists():
+        marker.touch()
+        raise mpqueue.Retry(delay=0.01)
+
+
+def reject(directory: str, name: str) -> None:
+    raise mpqueue.Reject("not wanted")
+
+
+def die_and_leave_a_child(directory: str, name: str) -> None:
+    if os.fork() == 0:
+        signal.pause()
+    os._exit(3)
+
+
+def use_a_pool(directory: str, name: str) -> None:
+    with multiprocessing.get_context("fork").Pool(1) as pool:
+        assert pool.apply(abs, (-1,)) == 1
+
+
+ACTIONS: dict[str, Any] = {
+    "ok": lambda *_: None,
+    "block": block,
+    "fail": fail,
+    "retry": retry_once,
+    "reject": reject,
+    "segfault": lambda *_: signal.raise_signal(signal.SIGSEGV),
+    "kill": lambda *_: signal.raise_signal(signal.SIGKILL),
+    "_exit": lambda *_: os._exit(0),
+    "exit": lambda *_: sys.exit(0),
+    "orphan": die_and_leave_a_child,
+    "pool": use_a_pool,
+    "print": lambda *_: print("output"),
+}
+
+
+async def handle_async(value: list[Any]) -> None:
+    await asyncio.sleep(0)
+    assert initialized == [str(id(asyncio.get_running_loop()))]
+    handle(value)
+
+
+async def initialize_async() -> None:
+    initialized.append(str(id(asyncio.get_running_loop())))
+
+
+def initialize(word: str = "default") -> None:
+    initialized.append(word)
+
+
+def broken_initializer() -> None:
+    raise RuntimeError("no database")
+
+
+def crashing_initializer() -> None:
+    os._exit(7)
+
+
+def generator(value: object) -> Any:
+    yield value
+
+
+def two_arguments(first: object, second: object) -> None:
+    pass

@@ -1,0 +1,168 @@
+"""The outcome of a handler settles its own item, and no other."""
+
+from __future__ import annotations
+
+import random
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import mpqueue
+import pool_jobs
+from mpqueue.codecs import Aes
+from pool_rig import Rig
+from pool_rig import rig as rig
+
+CRASHES = ("segfault", "kill", "_exit", "orphan")
+FAILURES = ("fail", "exit", *CRASHES)
+
+
+@pytest.mark.parametrize("start_method", ["fork", "spawn", "forkserver"])
+def test_only_the_failing_jobs_are_charged(rig: Rig, start_method: Any) -> None:
+    seed = random.randrange(2**32)
+    print(f"seed {seed}")
+    actions = ["ok"] * 400 + [*FAILURES, "reject", "retry", "pool"]
+    random.Random(seed).shuffle(actions)
+    rig.put(*actions)
+    summary = rig.run(max_attempts=2, backoff=(0, 0.01), start_method=start_method)
+    runs = dict.fromkeys(FAILURES, (1, 2)) | {"retry": (1, 1)}
+    assert rig.attempts() == {i: list(runs.get(each, [1])) for i, each in enumerate(actions)}
+    dead = {actions[i]: letter.attempts for i, letter in rig.dead().items()}
+    assert dead == dict.fromkeys(FAILURES, 2) | {"reject": 1}
+    assert summary == mpqueue.Summary(done=402, failed=12, dead_lettered=7)
+    assert (len(rig.q), summary.exit_code) == (0, 9)
+
+
+def test_dead_letters_explain_the_failure(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
+    rig.put("fail", "segfault", "reject", "block")
+    with mpqueue.Queue(rig.q.path, raw=True) as raw:
+        raw.put(b"{not json")
+    summary = rig.run(max_attempts=1, timeout=1)
+    reasons = [letter.reason for letter in sorted(rig.q.dead, key=lambda letter: letter.id)]
+    assert reasons[0].startswith("ValueError: bad 0\n  in fail at ")
+    assert reasons[1:4] == [
+        "the worker process died (killed by SIGSEGV)",
+        "not wanted",
+        "took longer than 1.0 s",
+    ]
+    assert reasons[4].startswith("cannot be decoded as 'json': JSONDecodeError")
+    assert 'raise ValueError(f"bad {name}")' in caplog.text
+    assert (summary.undecodable, summary.exit_code) == (1, 8)
+
+
+def test_a_failed_job_is_delayed_by_default(rig: Rig) -> None:
+    rig.put("fail")
+    start = time.monotonic()
+    rig.run(max_attempts=2)
+    assert time.monotonic() - start >= 1
+    assert rig.attempts() == {0: [1, 2]}
+
+
+def test_the_limits_of_the_queue_apply(rig: Rig) -> None:
+    rig.q.set_options(max_attempts=3, backoff=(0.001,))
+    rig.put("fail")
+    assert rig.run() == mpqueue.Summary(failed=3, dead_lettered=1)
+    assert (rig.attempts(), rig.dead()[0].attempts) == ({0: [1, 2, 3]}, 3)
+
+
+def test_prefetched_jobs_do_not_wait_for_a_slow_one(rig: Rig) -> None:
+    rig.put(*["ok"] * 100, "block", *["ok"] * 100)
+    with ThreadPoolExecutor() as executor:
+        finished = executor.submit(rig.run)
+        with rig.blocked():
+            while len(rig.q) > 1:
+                time.sleep(0.005)
+        assert finished.result().done == 201
+    assert rig.attempts() == {i: [1] for i in range(201)}
+
+
+def test_the_lease_of_a_running_job_is_extended(rig: Rig) -> None:
+    rig.q.set_options(lease_timeout=1.5)
+    rig.put("block")
+    with ThreadPoolExecutor() as executor:
+        finished = executor.submit(rig.run)
+        with rig.blocked():
+            time.sleep(2)
+        assert finished.result().done == 1
+    assert (rig.attempts(), rig.q.stats().leases_expired) == ({0: [1]}, 0)
+
+
+def test_a_timeout_kills_the_subprocesses_of_the_job(rig: Rig) -> None:
+    rig.put("block", argument=True)
+    assert rig.run(max_attempts=1, timeout=1).dead_lettered == 1
+    assert rig.blocked().recv(1) == b""
+
+
+def test_the_handler_can_inspect_its_job(rig: Rig) -> None:
+    rig.q.put([str(rig.directory), "0", "ok"], headers={"tenant": "a"})
+    with rig.q.consumer() as consumer:
+        item = consumer.peek()
+    rig.run(pool_jobs.handle, initializer=pool_jobs.initialize, initargs=["word"])
+    (run,) = rig.runs()
+    assert (run["id"], run["enqueued_at"]) == (item.id, item.enqueued_at)
+    assert (run["headers"], run["initialized"]) == ({"tenant": "a"}, ["word"])
+    with pytest.raises(RuntimeError, match="no job is running"):
+        mpqueue.current_job()
+
+
+def test_async_functions_share_one_event_loop(rig: Rig) -> None:
+    rig.put("ok", "fail", "ok")
+    summary = rig.run(
+        "pool_jobs:handle_async", initializer="pool_jobs:initialize_async", max_attempts=1
+    )
+    assert (summary.done, list(rig.dead())) == (2, [1])
+
+
+def test_workers_are_replaced_after_max_tasks(rig: Rig) -> None:
+    rig.put(*["ok"] * 20)
+    assert rig.run(processes=1, max_tasks_per_worker=7).done == 20
+    pids = [run["pid"] for run in rig.runs()]
+    assert [pids.count(pid) for pid in dict.fromkeys(pids)] == [7, 7, 6]
+
+
+def test_encrypted_items_reach_spawned_workers(rig: Rig, tmp_path: Path) -> None:
+    keys = tmp_path / "keys"
+    keys.touch(0o600)
+    keys.write_text(f"1 {bytes(range(32)).hex()}\n")
+    with mpqueue.Queue(tmp_path / "secret", codec=Aes("json", key_file=keys)) as rig.q:
+        rig.put("ok")
+        process = rig.start("-j", 1, "--start-method", "spawn", "--key-file", keys, "--until-empty")
+        assert (process.wait(), rig.attempts()) == (0, {0: [1]})
+
+
+def test_a_returned_generator_is_a_failure(rig: Rig) -> None:
+    rig.put("ok")
+    rig.run(lambda value: pool_jobs.generator(value), max_attempts=1, start_method="fork")
+    assert "never run" in rig.dead()[0].reason
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"handler": "absent:handle"}, "No module named 'absent'"),
+        ({"handler": "pool_jobs:absent"}, "no attribute 'absent'"),
+        ({"handler": "pool_jobs"}, "MODULE:FUNCTION"),
+        ({"handler": "pool_jobs:generator"}, "generator function"),
+        ({"handler": "pool_jobs:two_arguments"}, "only argument"),
+        ({"handler": lambda value: None, "start_method": "spawn"}, "top level of a module"),
+        ({"initializer": "pool_jobs:broken_initializer"}, "RuntimeError: no database"),
+        ({"initializer": "pool_jobs:crashing_initializer"}, "exit status 7"),
+    ],
+)
+def test_a_failed_start_charges_no_item(rig: Rig, options: dict[str, Any], message: str) -> None:
+    rig.put("ok")
+    with pytest.raises(mpqueue.WorkerStartError, match=message):
+        rig.run(**options)
+    assert (rig.runs(), rig.charged()) == ([], {0: 0})
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"processes": 0}, {"timeout": 0}, {"grace": -1}, {"backoff": 5}, {"backoff": ["1s"]}],
+)
+def test_invalid_arguments_are_named(rig: Rig, options: dict[str, Any]) -> None:
+    with pytest.raises(ValueError, match=next(iter(options))):
+        rig.run(**options)

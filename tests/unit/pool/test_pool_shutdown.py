@@ -1,0 +1,147 @@
+"""Signals, takeover and the output of `mpqueue work`."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import pty
+import signal
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import mpqueue
+from mpqueue._util.signals import DUPLICATE_WINDOW_S
+from pool_rig import Rig
+from pool_rig import rig as rig
+
+BACKLOG = (*["ok"] * 100, "block", *["ok"] * 100)  # The blocking job is in the middle of a batch.
+SCRIPT = """
+import sys, mpqueue
+mpqueue.WorkerPool(mpqueue.Queue(sys.argv[1]), "pool_jobs:handle").run()
+"""
+WAITING = dict.fromkeys(range(101, 201), 0)
+
+
+def test_sigterm_lets_the_running_job_finish(rig: Rig) -> None:
+    rig.put(*BACKLOG)
+    process = rig.start("-j", 1)
+    with rig.blocked():
+        process.terminate()
+        os.kill(rig.runs()[-1]["pid"], signal.SIGTERM)  # systemd signals every process.
+        assert "waiting for 1 job" in process.stderr.readline()
+    assert process.stderr.read() == "mpqueue: 101 done, 0 failed attempts, 0 dead letters\n"
+    assert (process.wait(), rig.charged()) == (143, WAITING)
+
+
+@pytest.mark.parametrize("cause", ["grace", "second signal"])
+def test_a_cancelled_job_loses_no_attempt(rig: Rig, cause: str) -> None:
+    rig.put(*BACKLOG)
+    process = rig.start("-j", 1, "--grace", "10ms" if cause == "grace" else "1h")
+    job = rig.blocked()
+    process.send_signal(signal.SIGINT)
+    if cause == "second signal":
+        process.stderr.readline()
+        time.sleep(2 * DUPLICATE_WINDOW_S)
+        process.send_signal(signal.SIGINT)
+    assert (job.recv(1), process.wait()) == (b"", 130)
+    assert rig.charged() == {100: 0} | WAITING
+
+
+@pytest.mark.parametrize("start_method", ["fork", "spawn", "forkserver"])
+def test_workers_and_their_subprocesses_die_with_the_supervisor(
+    rig: Rig, start_method: str
+) -> None:
+    rig.put("block", "block", "ok", argument=True)
+    process = rig.start("-j", 2, "--start-method", start_method)
+    jobs = [rig.blocked(), rig.blocked()]
+    process.kill()
+    assert [job.recv(1) for job in jobs] == [b"", b""]
+    process.wait()
+    assert rig.charged() == {0: 1, 1: 1, 2: 0}
+
+
+def test_a_killed_supervisor_charges_no_prefetched_job(rig: Rig) -> None:
+    rig.put(*BACKLOG)
+    process = rig.start("-j", 1)
+    rig.blocked()
+    process.kill()
+    process.wait()
+    assert rig.charged().items() >= WAITING.items()
+
+
+def test_a_standby_takes_over(rig: Rig) -> None:
+    rig.put("block", "ok")
+    first = rig.start("-j", 1)
+    with rig.blocked():
+        refused = rig.start("-j", 1)
+        assert "mpqueue work -j N" in refused.stderr.read()
+        assert refused.wait() == 4
+        second = rig.start("-j", 1, "--wait", "1h", "--until-empty")
+        assert "standing by" in second.stderr.readline()
+        first.terminate()
+        first.stderr.readline()
+    assert (first.wait(), second.wait(), rig.attempts()) == (143, 0, {0: [1], 1: [1]})
+
+
+@pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 143), (signal.SIGINT, -2)])
+def test_a_signal_ends_the_program_after_the_shutdown(rig: Rig, number: int, code: int) -> None:
+    rig.put("block")
+    process = rig.start_python("-c", SCRIPT, rig.q.path)
+    with rig.blocked():
+        process.send_signal(number)
+        assert "waiting for 1 job" in process.stderr.readline()
+    assert (process.wait(), len(rig.q)) == (code, 0)
+
+
+@pytest.mark.parametrize("immediate", [False, True])
+def test_another_thread_can_stop_the_pool(rig: Rig, immediate: bool) -> None:
+    rig.put("block", "ok")
+    pool = mpqueue.WorkerPool(rig.q, "pool_jobs:handle", processes=1)
+    with ThreadPoolExecutor() as executor:
+        finished = executor.submit(pool.run)
+        job = rig.blocked()
+        pool.stop(immediate=immediate)
+        if not immediate:
+            job.close()
+        assert finished.result().done == (not immediate)
+    assert rig.charged() == ({0: 0, 1: 0} if immediate else {1: 0})
+
+
+def test_the_pool_ends_when_a_sealed_queue_is_drained(rig: Rig) -> None:
+    rig.put("ok", "retry")
+    rig.q.seal()
+    assert mpqueue.WorkerPool(rig.q, "pool_jobs:handle").run().done == 2
+
+
+def test_a_broken_stdout_stops_the_pool_without_charging_jobs(rig: Rig) -> None:
+    rig.put("print", "print")
+    reading, writing = os.pipe()
+    os.close(reading)
+    process = rig.start("--max-attempts", 1, "--until-empty", stdout=writing)
+    os.close(writing)
+    assert (process.wait(), rig.charged(), rig.dead()) == (141, {0: 0, 1: 0}, {})
+
+
+def test_a_failed_initializer_is_a_usage_error(rig: Rig) -> None:
+    process = rig.start("--initializer", "pool_jobs:broken_initializer")
+    text = process.stderr.read()
+    assert "in broken_initializer" in text
+    assert text.endswith("pool_jobs:broken_initializer: RuntimeError: no database\n")
+    assert process.wait() == 2
+
+
+def test_progress_is_shown_on_a_terminal(rig: Rig) -> None:
+    rig.put("block", "reject")
+    primary, terminal = pty.openpty()
+    process = rig.start("--until-empty", stderr=terminal, env=os.environ | {"TERM": "xterm"})
+    os.close(terminal)
+    job, screen = rig.blocked(), b""
+    with contextlib.suppress(OSError), open(primary, "rb", buffering=0) as file:
+        while True:  # Reading fails once the last process has closed the terminal.
+            screen += file.read(4096)
+            if b" left; 0 done" in screen:
+                job.close()
+    assert screen.endswith(b"mpqueue: 1 done, 0 failed attempts, 1 dead letter\r\n")
+    assert process.wait() == 9
