@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from mpqueue.cli.parser import SUBCOMMANDS, build_parser
 from mpqueue.cli.support import exit_codes, output
@@ -24,10 +24,15 @@ def main(argv: Sequence[str] | None = None) -> int:
     Raises:
         SystemExit: The arguments cannot be parsed, or an option such as --help was handled.
     """
+    return run_command(lambda: _dispatch(list(sys.argv[1:] if argv is None else argv)))
+
+
+def run_command(command: Callable[[], int]) -> int:
+    """Call `command`, and convert its errors and termination signals to an exit code."""
     signals = Interrupts()
     try:
         with signals:
-            code = _run(list(sys.argv[1:] if argv is None else argv))
+            code = _report_errors(command)
         return 128 + signals.number if signals.number and watchdog.stdout_stalled else code
     except (KeyboardInterrupt, exit_codes.Terminated) as interrupt:
         _drop_output()
@@ -36,14 +41,18 @@ def main(argv: Sequence[str] | None = None) -> int:
         watchdog.stop()
 
 
-def _run(words: list[str]) -> int:
+def _dispatch(words: list[str]) -> int:
+    parser = build_parser([word for word in words[:1] if word in SUBCOMMANDS])
+    args, rest = parser.parse_known_args(words)
+    if rest:  # parse_args() would print the top-level usage instead of the subcommand's.
+        hint = f"; {args.hint}" if hasattr(args, "hint") else ""
+        args.usage_error(f"unrecognized arguments: {' '.join(rest)}{hint}")
+    return int(args.run(args))
+
+
+def _report_errors(command: Callable[[], int]) -> int:
     try:
-        parser = build_parser([word for word in words[:1] if word in SUBCOMMANDS])
-        args, rest = parser.parse_known_args(words)
-        if rest:  # parse_args() would print the top-level usage instead of the subcommand's.
-            hint = f"; {args.hint}" if hasattr(args, "hint") else ""
-            args.usage_error(f"unrecognized arguments: {' '.join(rest)}{hint}")
-        code = int(args.run(args))
+        code = command()
         sys.stdout.flush()
     except BrokenPipeError:
         return 128 + signal.SIGPIPE

@@ -7,6 +7,7 @@ import contextlib
 import os
 import sys
 import time
+from collections.abc import Callable
 from typing import Any
 
 import mpqueue
@@ -38,6 +39,18 @@ def configure(parser: argparse.ArgumentParser) -> None:
         help="function to call with each item's value, imported from the current directory or "
         "the Python path. Returning acks the item, and raising is a failed attempt",
     )
+    add_pool_options(parser)
+    key_file.add_key_file(parser)
+    parser.add_argument(
+        "--codec",
+        metavar="NAME",
+        help="the queue's codec; required for pickle, which can run code from the queue, and to "
+        "create a queue that does not exist yet (default: the stored codec)",
+    )
+
+
+def add_pool_options(parser: argparse.ArgumentParser) -> None:
+    """Add the options that `run_pool` reads."""
     arguments.add_count(
         parser,
         "-j",
@@ -67,28 +80,33 @@ def configure(parser: argparse.ArgumentParser) -> None:
         choices=("fork", "spawn", "forkserver"),
         help="how to start the workers (default: as in multiprocessing)",
     )
-    parser.add_argument(
-        "--codec",
-        metavar="NAME",
-        help="the queue's codec; required for pickle, which can run code from the queue, and to "
-        "create a queue that does not exist yet (default: the stored codec)",
-    )
 
 
 def run(args: argparse.Namespace) -> int:
     """Run the pool until it stops. Exit with 9 if any item was dead-lettered."""
     sys.path.insert(0, os.getcwd())
-    with _open(args) as queue, contextlib.closing(_Monitor(queue, args.until_empty)) as monitor:
+    with _open(args) as queue:
+        return run_pool(queue, args.handler, args.initializer, args)
+
+
+def run_pool(
+    queue: mpqueue.Queue[Any],
+    handler: Callable[[Any], object] | str,
+    initializer: Callable[[], object] | str | None,
+    args: argparse.Namespace,
+) -> int:
+    """Run a pool on an open queue, report on stderr, and return the exit code."""
+    with contextlib.closing(_Monitor(queue, args.until_empty)) as monitor:
         pool = WorkerPool(
             queue,
-            args.handler,
+            handler,
             processes=args.jobs,
             timeout=args.timeout,
             max_attempts=args.max_attempts,
             backoff=args.backoff,
             grace=args.grace,
             wait=args.wait,
-            initializer=args.initializer,
+            initializer=initializer,
             max_tasks_per_worker=args.max_tasks_per_worker,
             start_method=args.start_method,
         )

@@ -7,7 +7,7 @@ import argparse
 from mpqueue._pool.monitor import Monitor
 from mpqueue._pool.policy import ATTEMPTS
 from mpqueue._pool.summary import Summary
-from mpqueue.cli.support import arguments, key_file
+from mpqueue.cli.support import arguments
 from mpqueue.cli.support.sd_notify import Notifier
 from mpqueue.cli.support.watchdog import watchdog
 
@@ -49,7 +49,6 @@ def add_options(
         help="exit when no item is ready, in flight or delayed",
     )
     arguments.add_wait(parser)
-    key_file.add_key_file(parser)
 
 
 class ServiceMonitor(Monitor):

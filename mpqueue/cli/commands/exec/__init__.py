@@ -57,6 +57,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         backoff="the queue's backoff option",
         grace=None,
     )
+    key_file.add_key_file(parser)
     arguments.add_time(
         parser,
         "--kill-after",

@@ -1,0 +1,204 @@
+"""The task backend, which turns each enqueued task into a queue item."""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import os
+import re
+import time
+import uuid
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from django.apps import apps
+from django.core import checks
+from django.core.exceptions import ImproperlyConfigured
+from django.core.signals import setting_changed
+from django.tasks import Task, TaskResult, TaskResultStatus
+from django.tasks.backends.base import BaseTaskBackend
+from django.tasks.exceptions import InvalidTask
+from django.tasks.signals import task_enqueued
+from django.utils import timezone
+
+from mpqueue._core.queue import Queue
+from mpqueue.django import discovery
+
+_NAME = re.compile(r"\w[\w.-]*")
+_NAME_RULE = "use letters, digits and underscores, and after the first character also '.' and '-'"
+_OPTIONS = inspect.signature(Queue.__init__).parameters.keys() - {"self", "path", "raw", "auto_ack"}
+
+# Django creates a backend for each thread and ASGI request, so the handles are kept here instead.
+# There is no lock, because a fork could leave it locked in the child.
+_handles: dict[tuple[str, str], Queue[Any]] = {}
+
+
+class Backend(BaseTaskBackend):
+    """A `django.tasks` backend that stores tasks in mpqueue queues.
+
+    It supports `run_after`, named queues, `takes_context` and `async def` tasks. It does not
+    support priorities or retrieving results. `manage.py mpqueue_work` runs the tasks.
+
+    The backend's entry in the `TASKS` setting has these keys:
+
+    - `LOCATION`: The absolute path of a directory, which is created if its parent exists. Each
+      queue is a subdirectory of it.
+    - `QUEUES`: The queue names. The default is `["default"]`, and an empty list allows any name.
+    - `OPTIONS`: Keyword arguments for `mpqueue.Queue`. The default codec is "json".
+
+    Example:
+        ::
+
+            TASKS = {"default": {"BACKEND": "mpqueue.django.Backend", "LOCATION": "/srv/spool"}}
+    """
+
+    __module__ = "mpqueue.django"
+
+    supports_defer = True
+    supports_async_task = True
+    supports_get_result = False
+    supports_priority = False
+
+    def __init__(self, alias: str, params: Mapping[str, Any]) -> None:
+        super().__init__(alias, params)
+        self._location = params.get("LOCATION", "")
+
+    def enqueue(self, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> TaskResult:
+        """Put a task in its queue. `Task.enqueue()` calls this method.
+
+        On return the task is as durable as any put, which by default means that it is on disk. The
+        put is not part of a database transaction, and does not wait for one to commit.
+
+        Args:
+            task: A task that is defined in, or imported into, the `tasks` module of an installed
+                application.
+            args: The task's positional arguments.
+            kwargs: The task's keyword arguments.
+
+        Returns:
+            A result with the status READY. It cannot be refreshed.
+
+        Raises:
+            InvalidTask: The task uses an unsupported feature, or a worker could not find it.
+            TypeError: An argument cannot be represented in JSON.
+            Full: The queue is full. The call does not wait for space.
+            MpqueueError: The put failed for another reason; see `Queue.put`.
+        """
+        self.validate_task(task)
+        if discovery.find(task.module_path) is None:
+            raise InvalidTask(
+                f"a worker could not find the task {task.module_path}; define it in, or import it "
+                "into, the tasks module of an application in INSTALLED_APPS"
+            )
+        result = TaskResult(
+            task=task,
+            id=uuid.uuid4().hex,
+            status=TaskResultStatus.READY,
+            enqueued_at=timezone.now(),
+            started_at=None,
+            last_attempted_at=None,
+            finished_at=None,
+            args=args,
+            kwargs=kwargs,
+            backend=self.alias,
+            errors=[],
+            worker_ids=[],
+        )
+        message = {
+            "task": task.module_path,
+            "args": result.args,
+            "kwargs": result.kwargs,
+            "id": result.id,
+        }
+        delay = None
+        if task.run_after is not None:
+            message["run_after"] = task.run_after.timestamp()
+            delay = max(0.0, message["run_after"] - time.time())
+        self.get_queue(task.queue_name).put_nowait(message, delay=delay)
+        # An error in a receiver must not make the caller believe that the task was not enqueued.
+        task_enqueued.send_robust(type(self), task_result=result)
+        return result
+
+    def get_queue(self, name: str = "default") -> Queue[Any]:
+        """Return this process's handle on a queue, creating the queue if necessary.
+
+        Use the handle for statistics and dead letters. It is shared, so do not close it.
+
+        Args:
+            name: One of the names in `QUEUES`.
+
+        Raises:
+            ImproperlyConfigured: The backend's settings are invalid or do not list the queue.
+        """
+        key = (self.alias, name)
+        if key not in _handles:
+            queue = self._open(name)
+            if _handles.setdefault(key, queue) is not queue:  # Another thread was faster.
+                queue.close()
+        return _handles[key]
+
+    def _open(self, name: str) -> Queue[Any]:
+        if error := next(self._errors(), None):
+            raise ImproperlyConfigured(f"{error.msg}; {error.hint}")
+        if self.queues and name not in self.queues:
+            raise ImproperlyConfigured(
+                f"TASKS[{self.alias!r}] has no queue {name!r}; add it to QUEUES, or use one of: "
+                + ", ".join(sorted(self.queues))
+            )
+        if not _NAME.fullmatch(name):
+            raise ImproperlyConfigured(f"{name!r} is not a valid queue name; {_NAME_RULE}")
+        _create_directory(self._location)
+        options: dict[str, Any] = {"codec": "json", **self.options}
+        return Queue(os.path.join(self._location, name), **options)
+
+    def check(self, **kwargs: Any) -> list[checks.CheckMessage]:
+        """Return the problems in the backend's settings, for Django's system checks.
+
+        Args:
+            **kwargs: Ignored.
+        """
+        messages = list(self._errors())
+        if not apps.is_installed("mpqueue.django"):
+            text = "the mpqueue_work command, which runs the tasks, is not available"
+            hint = 'add "mpqueue.django" to INSTALLED_APPS'
+            messages.append(checks.Warning(text, hint, id="mpqueue.W001"))
+        return messages
+
+    def _errors(self) -> Iterator[checks.Error]:
+        entry = f"TASKS[{self.alias!r}]"
+        location = self._location
+        # With a relative path, processes in different directories would use different queues.
+        if not (isinstance(location, str | os.PathLike) and os.path.isabs(location)):
+            text = f"{entry}['LOCATION'] must be an absolute path, not {location!r}"
+            yield checks.Error(text, 'use a value such as BASE_DIR / "spool"', id="mpqueue.E001")
+        for name in sorted(self.queues):
+            if not _NAME.fullmatch(name):
+                text = f"{entry}['QUEUES'] contains the invalid name {name!r}"
+                yield checks.Error(text, _NAME_RULE, id="mpqueue.E002")
+        for name in sorted(self.options.keys() - _OPTIONS):
+            text = f"{entry}['OPTIONS'] contains the unsupported option {name!r}"
+            hint = "use keyword arguments of mpqueue.Queue, such as capacity or max_attempts"
+            yield checks.Error(text, hint, id="mpqueue.E003")
+
+
+def _create_directory(path: str) -> None:
+    """Create a directory durably, because a power failure must not remove the queues in it."""
+    if not os.path.isdir(path):
+        with contextlib.suppress(FileExistsError):
+            os.mkdir(path)
+    # This also covers a directory that another process has created but not yet flushed.
+    with contextlib.suppress(PermissionError):  # An unreadable parent cannot be flushed.
+        parent = os.open(os.path.join(path, os.pardir), os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            os.fsync(parent)
+        finally:
+            os.close(parent)
+
+
+def _close_handles(*, setting: str, **kwargs: object) -> None:
+    """Follow override_settings() in the project's tests."""
+    while setting == "TASKS" and _handles:
+        _handles.popitem()[1].close()
+
+
+setting_changed.connect(_close_handles)

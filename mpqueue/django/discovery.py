@@ -1,0 +1,33 @@
+"""Find the tasks of a project.
+
+A queue item selects one of these tasks by name. It can never cause an import or select another
+callable, so write access to a queue does not allow running arbitrary code.
+"""
+
+from __future__ import annotations
+
+import importlib
+
+from django.apps import apps
+from django.tasks import Task
+from django.utils.module_loading import module_has_submodule
+
+_tasks: dict[str, Task] = {}
+
+
+def discover() -> None:
+    """Import the `tasks` module of each installed application, and record the tasks in it."""
+    for config in apps.get_app_configs():
+        if module_has_submodule(config.module, "tasks"):
+            module = importlib.import_module(f"{config.name}.tasks")
+            for value in list(vars(module).values()):
+                # isinstance() would evaluate a lazy object to get its __class__.
+                if issubclass(type(value), Task):
+                    _tasks[value.module_path] = value
+
+
+def find(name: str) -> Task | None:
+    """Return the task whose `module_path` is `name`, or None if there is none."""
+    if name not in _tasks:
+        discover()
+    return _tasks.get(name)

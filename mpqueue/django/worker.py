@@ -1,0 +1,121 @@
+"""The initializer and the handler that run Django tasks in the workers of a pool."""
+
+from __future__ import annotations
+
+import os
+import pkgutil
+import socket
+import traceback
+from datetime import datetime
+from typing import Any
+
+import django
+from django import db
+from django.apps import apps
+from django.conf import settings
+from django.core.cache import close_caches
+from django.tasks import TaskContext, TaskResult, TaskResultStatus, task_backends
+from django.tasks.base import DEFAULT_TASK_PRIORITY, TaskError
+from django.tasks.signals import task_finished, task_started
+from django.utils import timezone
+
+from mpqueue._pool.job import current_job
+from mpqueue.django import discovery
+from mpqueue.exceptions import Reject, Retry
+
+_FIELDS = {"task": str, "args": list, "kwargs": dict, "id": str, "run_after": float | None}
+
+
+def close_connections() -> None:
+    """Close the supervisor's connections, so that forked workers do not share their sockets."""
+    for connection in db.connections.all(initialized_only=True):
+        connection.close()
+        if hasattr(connection, "close_pool"):
+            connection.close_pool()
+    close_caches()
+
+
+def load_tasks(initializer: str | None) -> object:
+    """Prepare a worker, and then call the project's own initializer."""
+    if not apps.ready:  # The worker was not forked from the supervisor.
+        django.setup()
+    discovery.discover()
+    return None if initializer is None else pkgutil.resolve_name(initializer)()
+
+
+def run_task(alias: str, queue_name: str, message: Any) -> None:
+    """Run the task that a queue item describes, with the cleanup that Django gives a request."""
+    result = _result(alias, queue_name, message)
+    db.reset_queries()
+    db.close_old_connections()
+    try:
+        _call(result)
+    finally:
+        db.close_old_connections()
+        close_caches()
+
+
+def _result(alias: str, queue_name: str, message: Any) -> TaskResult:
+    if not isinstance(message, dict) or not all(
+        isinstance(message.get(name), kind) for name, kind in _FIELDS.items()
+    ):
+        raise Reject("the item is not a Django task; add items to this queue with Task.enqueue()")
+    task = discovery.find(message["task"])
+    if task is None:
+        # This is retried, because during a deploy the web server can be newer than the workers.
+        raise LookupError(
+            f"the task {message['task']} is not in the tasks module of any installed application"
+        )
+    job, now = current_job(), timezone.now()
+    return TaskResult(
+        task=task.using(
+            backend=alias,
+            queue_name=queue_name,
+            priority=DEFAULT_TASK_PRIORITY,
+            run_after=_datetime(message.get("run_after")),
+        ),
+        id=message["id"],
+        status=TaskResultStatus.RUNNING,
+        enqueued_at=_datetime(job.enqueued_at),
+        started_at=now,
+        last_attempted_at=now,
+        finished_at=None,
+        args=message["args"],
+        kwargs=message["kwargs"],
+        backend=alias,
+        errors=[],
+        # Django derives the attempt number from the length of this list.
+        worker_ids=["unknown"] * (job.attempts - 1) + [f"{socket.gethostname()}:{os.getpid()}"],
+    )
+
+
+def _datetime(seconds: float | None) -> datetime | None:
+    zone = timezone.get_default_timezone() if settings.USE_TZ else None
+    return None if seconds is None else datetime.fromtimestamp(seconds, zone)
+
+
+def _call(result: TaskResult) -> None:
+    # The signals are sent with send_robust(), so that a receiver cannot change a job's outcome.
+    sender = type(task_backends[result.backend])
+    task_started.send_robust(sender, task_result=result)
+    context = [TaskContext(task_result=result)] if result.task.takes_context else []
+    try:
+        value = result.task.call(*context, *result.args, **result.kwargs)
+    except Retry:
+        _finish(sender, result, TaskResultStatus.READY)
+        raise
+    except BaseException as error:
+        path = f"{type(error).__module__}.{type(error).__qualname__}"
+        result.errors.append(TaskError(exception_class_path=path, traceback=traceback.format_exc()))
+        _finish(sender, result, TaskResultStatus.FAILED)  # Django logs the current exception.
+        raise
+    object.__setattr__(result, "_return_value", value)
+    _finish(sender, result, TaskResultStatus.SUCCESSFUL)
+
+
+def _finish(sender: type, result: TaskResult, status: TaskResultStatus) -> None:
+    # TaskResult is frozen. Django's own backends update it in the same way.
+    object.__setattr__(result, "status", status)
+    if result.is_finished:
+        object.__setattr__(result, "finished_at", timezone.now())
+    task_finished.send_robust(sender, task_result=result)
