@@ -25,7 +25,6 @@ from typing import Any, Literal, overload
 import mpqueue
 from mpqueue import metrics
 from mpqueue._model.stats import Histogram
-from mpqueue._util.yield_check import refuse_yield
 
 try:
     from opentelemetry import metrics as api_metrics
@@ -214,7 +213,6 @@ class Traced:
         Raises:
             StaleItem: The item is already settled.
         """
-        refuse_yield(1)
         item.__enter__()
         attributes = self._attributes("process", "process")
         with self._tracer.start_as_current_span(

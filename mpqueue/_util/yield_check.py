@@ -15,14 +15,16 @@ from types import CodeType, FrameType
 
 from mpqueue.exceptions import UnsettledItem
 
-_GENERATOR = 0x20 | 0x200  # inspect.CO_GENERATOR and inspect.CO_ASYNC_GENERATOR
 _ENTER = ("__enter__", "__aenter__")
 # The instructions between the call to __aenter__ and the body of an `async with` block.
 _AWAIT = ("SEND", "YIELD_VALUE", "RESUME", "JUMP_BACKWARD_NO_INTERRUPT", "END_SEND")
 
 
 def refuse_yield(depth: int = 0) -> None:
-    """Raise UnsettledItem if the `with` block that is being entered contains a yield.
+    """Raise UnsettledItem if the `with` block that will settle the item contains a yield.
+
+    That is the innermost block on the call stack, so the item may be entered through a wrapper or
+    an `ExitStack`.
 
     Args:
         depth: The number of frames to skip, starting with the caller's.
@@ -30,8 +32,9 @@ def refuse_yield(depth: int = 0) -> None:
     frame: FrameType | None = sys._getframe(1 + depth)
     while frame is not None:
         code, caller = frame.f_code, frame.f_back
-        if code.co_name not in _ENTER:
-            if not code.co_flags & _GENERATOR or not _block_yields(code, frame.f_lasti):
+        yields = None if code.co_name in _ENTER else _block_yields(code, frame.f_lasti)
+        if yields is not None:
+            if not yields:
                 return
             if caller is None or caller.f_code.co_name not in _ENTER:
                 raise UnsettledItem(
@@ -44,8 +47,10 @@ def refuse_yield(depth: int = 0) -> None:
 
 
 @lru_cache(maxsize=128)
-def _block_yields(code: CodeType, offset: int) -> bool:
-    """Return whether the block that the instruction at `offset` enters contains a yield.
+def _block_yields(code: CodeType, offset: int) -> bool | None:
+    """Return whether the innermost `with` block after the call at `offset` contains a yield.
+
+    Return None if there is no such block.
 
     An instruction is inside the block if an exception there would reach the block's handler.
     """
@@ -59,10 +64,14 @@ def _block_yields(code: CodeType, offset: int) -> bool:
         return []
 
     body = next(each for each in bytecode if each.offset > offset and each.opname not in _AWAIT)
-    block = set(handlers(body.offset)[:1])
+    # The handler of a `with` block starts with the two bytes of PUSH_EXC_INFO.
+    exits = {each.offset - 2 for each in bytecode if each.opname == "WITH_EXCEPT_START"}
+    block = next((target for target in handlers(body.offset) if target in exits), None)
+    if block is None:
+        return None
     # The low bits of RESUME's argument are 1 after `yield`, 2 after `yield from` and 3 after
     # `await`. See the documentation of the dis module.
     yields = (
         each for each in bytecode if each.opname == "RESUME" and (each.arg or 0) & 3 in (1, 2)
     )
-    return any(block.intersection(handlers(each.offset)) for each in yields)
+    return any(block in handlers(each.offset) for each in yields)

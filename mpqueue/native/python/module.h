@@ -70,7 +70,7 @@ struct state {
     PyObject *raise, *drop; /* interned values of on_full */
     PyObject *free_list[FREE_LIST_MAX]; /* deallocated Items, kept for reuse */
     unsigned free_count;
-    PyObject *plain_code; /* the last caller of __enter__ that was not a generator */
+    PyObject *plain_code; /* the last caller of __enter__ that needed no yield check */
 };
 
 /* The core's queue, shared by the Queue object and the roles opened on it. */

@@ -3,38 +3,44 @@
  * mpqueue/_util/yield_check.py explains the rule and inspects the block. This file only avoids
  * that call for ordinary functions, which would double the cost of `with item:`.
  *
- * I1. state->plain_code is NULL or the code object of a function that is not a generator. */
+ * I1. state->plain_code is NULL or a code object for which needs_check() returned 0. */
 #include "python/module.h"
 
 #define GENERATOR_FLAGS (0x20 | 0x200) /* inspect.CO_GENERATOR and inspect.CO_ASYNC_GENERATOR */
 
-/* Returns 1 if the calling Python frame is a generator, 0 if it is not, or -1 on error. */
-static int caller_is_generator(struct state *state)
+/* Returns 1 if `code` is a generator or calls __enter__ for another block, as a wrapper or an
+ * ExitStack does. Returns 0 otherwise, or -1 on error. */
+static int needs_check(PyObject *code)
+{
+    PyObject *number = PyObject_GetAttrString(code, "co_flags");
+    const long flags = number ? PyLong_AsLong(number) : -1;
+    Py_XDECREF(number);
+    if (flags < 0 || (flags & GENERATOR_FLAGS) != 0)
+        return flags < 0 ? -1 : 1;
+    PyObject *names = PyObject_GetAttrString(code, "co_names");
+    PyObject *enter = names ? PyUnicode_FromString("__enter__") : NULL;
+    const int found = enter ? PySequence_Contains(names, enter) : -1;
+    Py_XDECREF(names);
+    Py_XDECREF(enter);
+    return found;
+}
+
+int yield_refuse(struct state *state)
 {
     PyFrameObject *frame = PyEval_GetFrame();
     if (!frame)
         return 0;
     PyObject *code = (PyObject *)PyFrame_GetCode(frame);
-    long flags = 0;
-    if (UNLIKELY(code != state->plain_code)) {
-        PyObject *number = PyObject_GetAttrString(code, "co_flags");
-        flags = number ? PyLong_AsLong(number) : -1;
-        Py_XDECREF(number);
-        if ((flags & GENERATOR_FLAGS) == 0) {
-            PyObject *previous = state->plain_code;
-            state->plain_code = Py_NewRef(code);
-            Py_XDECREF(previous);
-        }
+    const int check = LIKELY(code == state->plain_code) ? 0 : needs_check(code);
+    if (LIKELY(check == 0)) {
+        PyObject *previous = state->plain_code;
+        state->plain_code = code;
+        Py_XDECREF(previous);
+        return 0;
     }
     Py_DECREF(code);
-    return flags < 0 ? -1 : (flags & GENERATOR_FLAGS) != 0;
-}
-
-int yield_refuse(struct state *state)
-{
-    const int generator = caller_is_generator(state);
-    if (LIKELY(generator <= 0))
-        return generator;
+    if (check < 0)
+        return -1;
     PyObject *module = PyImport_ImportModule("mpqueue._util.yield_check");
     PyObject *result = module ? PyObject_CallMethod(module, "refuse_yield", NULL) : NULL;
     Py_XDECREF(module);

@@ -245,6 +245,39 @@ async def yields_inside_an_async_wrapper(c: Any) -> AsyncIterator[bytes]:
             yield item.value
 
 
+class Job:
+    def __init__(self, item: Any) -> None:
+        self.item = item
+
+    def __enter__(self) -> None:
+        self.item.__enter__()
+
+    def __exit__(self, *error: object) -> None:
+        self.item.__exit__(*error)
+
+
+def yields_inside_a_wrapper_class(c: Any) -> Iterator[bytes]:
+    for item in c.drain():
+        with Job(item):
+            yield item.value
+
+
+def yields_inside_an_exit_stack(c: Any) -> Iterator[bytes]:
+    def enter(stack: ExitStack) -> bytes:
+        return stack.enter_context(c.reserve(0)).value
+
+    with ExitStack() as stack:
+        yield from [enter(stack) for _ in range(3)]
+
+
+def yields_after_an_exit_stack(c: Any) -> Iterator[bytes]:
+    with ExitStack():
+        for item in c.drain():
+            with ExitStack() as stack:
+                stack.enter_context(Job(item))
+            yield item.value
+
+
 def yields_afterward(c: Any) -> Iterator[bytes]:
     with ExitStack():
         for item in c.drain():
@@ -273,6 +306,8 @@ def read_ahead(values: Any) -> list[bytes]:
         yields_inside,
         yields_in_a_nested_handler,
         yields_inside_a_wrapper,
+        yields_inside_a_wrapper_class,
+        yields_inside_an_exit_stack,
         yields_inside_an_async_wrapper,
     ],
 )
@@ -284,7 +319,7 @@ def test_a_generator_cannot_yield_inside_the_block(filled: Filled, generator: An
         assert (item.value, item.attempts, len(q)) == (b"0", 1, 3)
 
 
-@pytest.mark.parametrize("generator", [yields_afterward, awaits_inside])
+@pytest.mark.parametrize("generator", [yields_afterward, yields_after_an_exit_stack, awaits_inside])
 def test_a_generator_can_yield_outside_the_block(filled: Filled, generator: Any) -> None:
     q, c = filled(3)
     assert (read_ahead(generator(c)), len(q)) == ([b"0", b"1", b"2"], 0)
