@@ -11,11 +11,12 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
-from mpqueue.exceptions import LockTimeout, NoSpace
+from mpqueue.exceptions import LockTimeout, NoSpace, NotAQueue
 from mpqueue.stores.base import Op
 from mpqueue.stores.session import Database
 
 _SELECT = "SELECT key, value FROM pairs WHERE key"
+_TABLE = "pairs (key BLOB PRIMARY KEY, value BLOB) WITHOUT ROWID"
 
 
 class _Connection:
@@ -36,16 +37,35 @@ class _Connection:
             self._connection.close()
 
 
+def _refuse_foreign(path: str) -> None:
+    """Raise NotAQueue unless `path` is missing, empty or a store. Nothing is written."""
+    if not os.path.exists(path):
+        return
+    problem = "not an SQLite database"
+    # SQLite would treat a file of one byte as empty and overwrite it.
+    if os.path.isfile(path) and os.path.getsize(path) != 1:
+        try:
+            with contextlib.closing(sqlite3.connect(path)) as connection:
+                schema = connection.execute("SELECT sql FROM sqlite_master").fetchall()
+        except sqlite3.DatabaseError as error:
+            if error.sqlite_errorcode != sqlite3.SQLITE_NOTADB:
+                raise
+        else:
+            if not schema or (f"CREATE TABLE {_TABLE}",) in schema:
+                return
+            problem = "the database has other tables and no queue"
+    raise NotAQueue(f"{path}: {problem}; nothing was changed. Give the store a file of its own")
+
+
 def _connect(path: str, handles: list[Any]) -> None:
     """Append a connection for writing and one for reading to `handles`."""
+    _refuse_foreign(path)
     # Closing an existing file would drop the locks of this process's other connections.
     with contextlib.suppress(FileExistsError):
         os.close(os.open(path, os.O_CREAT | os.O_EXCL, 0o600))
     handles.append(writer := _Connection(path))
     writer.execute("PRAGMA journal_mode = WAL")
-    writer.execute(
-        "CREATE TABLE IF NOT EXISTS pairs (key BLOB PRIMARY KEY, value BLOB) WITHOUT ROWID"
-    )
+    writer.execute(f"CREATE TABLE IF NOT EXISTS {_TABLE}")
     handles.append(_Connection(path))
 
 
@@ -58,13 +78,17 @@ class SqliteStore:
         path: The database file. It is created with mode 0600 if necessary.
 
     Raises:
+        NotAQueue: The path is not a database, or is one that a store did not create.
         QueueInUse: The store is already open.
         sqlite3.Error: SQLite cannot open the database.
     """
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
         self.path = os.path.realpath(path)  # All symbolic links must lead to the same lock file.
-        self._database = Database(self.path, f"{self.path}-lock", partial(_connect, self.path))
+        lock_path = f"{self.path}-lock"
+        if not os.path.exists(lock_path):  # A refused file must not get a lock file.
+            _refuse_foreign(self.path)
+        self._database = Database(self.path, lock_path, partial(_connect, self.path))
 
     @property
     def _writer(self) -> _Connection:

@@ -4,6 +4,8 @@ import asyncio
 import errno
 import io
 import os
+import sqlite3
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -143,3 +145,25 @@ def test_a_foreign_file_with_the_lock_files_name_is_kept(tmp_path: Path) -> None
     with pytest.raises(NotAQueue, match="lock file"):
         stores.SqliteStore(tmp_path / "jobs")
     assert (tmp_path / "jobs-lock").read_text() == "not ours"
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        b"x",
+        b"not a database",
+        "CREATE TABLE users (name)",
+        "PRAGMA journal_mode = WAL; CREATE TABLE pairs (key, value)",
+    ],
+)
+def test_sqlite_store_leaves_a_foreign_file_unchanged(tmp_path: Path, content: bytes | str) -> None:
+    path = tmp_path / "file"
+    if isinstance(content, bytes):
+        path.write_bytes(content)
+    else:
+        with closing(sqlite3.connect(path)) as connection:
+            connection.executescript(content)
+    before = path.read_bytes()
+    with pytest.raises(NotAQueue, match="nothing was changed"):
+        stores.SqliteStore(path)
+    assert (list(tmp_path.iterdir()), path.read_bytes()) == ([path], before)
