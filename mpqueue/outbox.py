@@ -35,6 +35,19 @@ _TOKEN = re.compile(r"""--[^\n]*|/\*.*?\*/|('.*?'|".*?"|`.*?`|\[.*?]|\w+|.)""", 
 _TABLE = "mpqueue_outbox"
 _PUT_TIMEOUT_S = 1.0
 _LOCK_POLL_S = 0.05
+_WATCH_CHECK_S = 10.0
+# Queries for the watched tables that lack a trigger. The parameter is the name of the outbox table.
+_INCOMPLETE = {
+    # Dropping a table drops its triggers, but not the helper table.
+    "sqlite": "SELECT watched.name FROM main.sqlite_master AS watched, main.sqlite_master AS "
+    "helper WHERE watched.type = 'table' AND helper.name = ? || '_' || watched.name || "
+    "'_conflicts' COLLATE NOCASE AND NOT EXISTS (SELECT 1 FROM main.sqlite_master WHERE tbl_name "
+    "= watched.name COLLATE NOCASE AND instr(sql, helper.name))",
+    # Bit 32 of tgtype marks a TRUNCATE trigger.
+    "postgres": "SELECT tgrelid::regclass::text FROM pg_trigger JOIN pg_proc ON pg_proc.oid = "
+    "tgfoid JOIN pg_class ON pg_class.oid = tgrelid WHERE proname = ?::text || '_watch' AND "
+    "relkind != 'f' GROUP BY tgrelid, tgfoid HAVING bit_or(tgtype::int) & 32 = 0",
+}
 
 
 def _create(database: Database, table: str) -> str:
@@ -106,10 +119,13 @@ class Outbox:
 
         The body is a JSON object with the fields `op` ("insert", "update" or "delete"), `table` and
         `row`. `row` is the new row, or the old row for a delete. An update also has `old`, the
-        previous row. In SQLite, blobs are hexadecimal, and this method must be called again after
-        ALTER TABLE or CREATE UNIQUE INDEX. In PostgreSQL, TRUNCATE adds one item whose `op` is
-        "truncate" and whose `row` is null. Changes to a partitioned table name the partition. Call
-        this method again after adding a partition, so that its truncation is reported.
+        previous row. In SQLite, blobs are hexadecimal. In PostgreSQL, TRUNCATE adds one item whose
+        `op` is "truncate" and whose `row` is null. Changes to a partitioned table name the
+        partition.
+
+        Call this method again after changing the schema. In SQLite, writes to the table fail after
+        ALTER TABLE or CREATE UNIQUE INDEX until you do. The relay logs a warning if a SQLite table
+        was recreated, or if a new PostgreSQL partition would not report its truncation.
 
         Args:
             table: The table to watch.
@@ -210,6 +226,18 @@ class Outbox:
             f"DELETE FROM {saved}"
         )
         forget = f"DELETE FROM {saved} WHERE ({old}) = ({copy})"
+        # SQLite has no schema triggers, and outdated row triggers would omit columns or deletes.
+        schema = (
+            f"FROM sqlite_master WHERE tbl_name = '{table}' COLLATE NOCASE "
+            "AND (type = 'table' OR type = 'index' AND sql LIKE 'CREATE UNIQUE%')"
+        )
+        known = _database.text(
+            self._database.read(f"SELECT group_concat(quote(sql)) {schema}")[0][0]
+        )
+        guard = (
+            f"SELECT RAISE(ABORT, 'mpqueue: the schema of {table} has changed, so the outbox would "
+            f'miss data; call Outbox.watch("{table}") again\') {schema} AND sql NOT IN ({known})'
+        )
         statements = [
             f"DROP TABLE IF EXISTS main.{saved}",
             f"CREATE TABLE main.{saved} ({', '.join(key)}, mpqueue_body)",
@@ -231,9 +259,11 @@ class Outbox:
             ("update", "AFTER UPDATE", f"{report}; {add} {body('update', row='NEW', old='OLD')}"),
             ("delete", "AFTER DELETE", f"{forget}; {add} {body('delete', row='OLD')}"),
         ):
+            check = f"{guard}; " if event.startswith("AFTER") else ""
             statements += [
                 f'DROP TRIGGER IF EXISTS main."{prefix}_{name}"',
-                f'CREATE TRIGGER main."{prefix}_{name}" {event} ON "{table}" BEGIN {action}; END',
+                f'CREATE TRIGGER main."{prefix}_{name}" {event} ON "{table}" '
+                f"BEGIN {check}{action}; END",
             ]
         return statements
 
@@ -374,7 +404,10 @@ class Relay:
         self._queue = queue
         self._batch = batch
         self._table = _create(self._database, table)
+        self._name = table.rpartition(".")[2]
         self._put: set[str] = set()
+        self._incomplete: set[str] = set()
+        self._next_check = 0.0
         self._release = self._acquire_lock(table, time.monotonic() + wait)
 
     def _acquire_lock(self, table: str, deadline: float) -> Callable[[], object]:
@@ -402,6 +435,7 @@ class Relay:
         """
         _check("timeout", timeout)  # A ValueError from the put would be blamed on the row.
         self._database.require_idle()  # A transaction would see its own uncommitted rows (I1).
+        self._check_triggers()
         rows = self._database.read(
             f"SELECT id, key, body, headers FROM {self._table} WHERE refused IS NULL "
             "ORDER BY id LIMIT ?",
@@ -425,6 +459,22 @@ class Relay:
         finally:
             self._finish(done, refused)
         return len(done) + len(refused)
+
+    def _check_triggers(self) -> None:
+        """Warn once about each table whose changes are no longer all captured."""
+        if time.monotonic() < self._next_check:
+            return
+        self._next_check = time.monotonic() + _WATCH_CHECK_S
+        rows = self._database.read(_INCOMPLETE[self._database.kind], [self._name])
+        found = {_database.text(row[0]) for row in rows}
+        for table in sorted(found - self._incomplete):
+            log.warn(
+                "outbox %s: some changes to %s are not captured, because the table or partition "
+                "was created after watch() was called; call Outbox.watch() again",
+                self._table,
+                table,
+            )
+        self._incomplete = found
 
     def _put_row(self, key: str, body: Any, headers: Any, timeout: float) -> None:
         if key in self._put:

@@ -6,6 +6,7 @@ and deleting its row.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import logging
 import random
@@ -371,6 +372,46 @@ def test_watch_reports_truncate_of_a_partition(postgres: Backend, q: mpqueue.Que
     connection.execute('INSERT INTO t VALUES (1); TRUNCATE "Rest"')
     changes = [(each["op"], each["table"]) for each in map(json.loads, _relayed(postgres, q))]
     assert changes == [("insert", "Rest"), ("truncate", "Rest")]
+
+
+def test_the_relay_warns_about_a_table_without_its_triggers(
+    backend: Backend, q: mpqueue.Queue, caplog: pytest.LogCaptureFixture
+) -> None:
+    connection = backend.connect()
+    if isinstance(connection, sqlite3.Connection):
+        create, change = "CREATE TABLE t (a)", ["DROP TABLE t", "CREATE TABLE t (a, b)"]
+    else:
+        create = "CREATE TABLE t (a INTEGER) PARTITION BY LIST (a)"
+        change = ["CREATE TABLE rest PARTITION OF t DEFAULT"]
+    connection.execute(create)
+    connection.commit()
+    outbox = Outbox(connection)
+    outbox.watch("t")
+    for statement in change:
+        connection.execute(statement)
+    connection.commit()
+    _relayed(backend, q)
+    assert caplog.text.count("call Outbox.watch() again") == 1
+    outbox.watch("t")
+    _relayed(backend, q)
+    assert caplog.text.count("call Outbox.watch() again") == 1
+
+
+@pytest.mark.parametrize("change", ["ALTER TABLE t ADD b", "CREATE UNIQUE INDEX u ON t (a)"])
+def test_sqlite_refuses_writes_that_outdated_triggers_would_misreport(change: str) -> None:
+    with contextlib.closing(sqlite3.connect(":memory:", isolation_level=None)) as connection:
+        connection.execute("CREATE TABLE t (a DEFAULT 'x')")
+        outbox = Outbox(connection, allow_weak=True)
+        outbox.watch("t")
+        connection.executescript("CREATE INDEX i ON t (a); VACUUM; INSERT INTO t VALUES (1)")
+        connection.execute(change)
+        writes = "INSERT INTO t (a) VALUES (2)", "UPDATE t SET a = -a", "DELETE FROM t"
+        for write in writes:
+            with pytest.raises(sqlite3.IntegrityError, match=r'watch\("t"\) again'):
+                connection.execute(write)
+        outbox.watch("t")
+        connection.executescript(";".join(writes))
+        assert connection.execute("SELECT count(*) FROM mpqueue_outbox").fetchone() == (6,)
 
 
 def test_watch_reports_the_old_primary_key(backend: Backend, q: mpqueue.Queue) -> None:
