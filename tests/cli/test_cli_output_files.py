@@ -2,6 +2,7 @@
 
 import os
 import select
+import socket
 import subprocess
 import sys
 import time
@@ -52,18 +53,29 @@ def test_output_cannot_take_a_name_that_the_queue_needs(spool: Path, name: str) 
         assert len(queue) == 1
 
 
-@pytest.mark.parametrize(("read", "left"), [(0, 3), (7, 2), (8, 1), (12, 0)])
-def test_get_acks_only_the_items_that_were_read_from_the_pipe(
-    spool: Path, read: int, left: int
+@pytest.mark.parametrize(
+    ("kind", "reads", "left"),
+    [
+        ("pipe", [], 3),
+        ("pipe", [4, 3], 2),
+        ("pipe", [8192], 2),  # As in `head -1`.
+        ("pipe", [4, 4, 4], 0),
+        ("socket", [8192, 3], 2),
+        ("socket", [4, 4, 4], 0),
+    ],
+)
+def test_get_acks_only_the_items_that_were_read(
+    spool: Path, kind: str, reads: list[int], left: int
 ) -> None:
     with mpqueue.Queue(spool, max_attempts=1) as queue:
         queue.put_many([b"one", b"two", b"end"])
         command = [sys.executable, "-P", "-m", "mpqueue", "get", str(spool), "-n", "3"]
-        environment = {**os.environ, "PYTHONUNBUFFERED": ""}  # Write the items in one call.
-        with subprocess.Popen(command, stdout=subprocess.PIPE, env=environment) as get:
-            assert get.stdout is not None
-            select.select([get.stdout], [], [])
-            assert len(os.read(get.stdout.fileno(), read)) == read
+        ours, theirs = os.pipe() if kind == "pipe" else [s.detach() for s in socket.socketpair()]
+        with subprocess.Popen(command, stdout=theirs) as get, open(ours, "rb", 0) as reader:
+            os.close(theirs)
+            for size in reads:
+                assert len(reader.read(size)) == min(size, 4)
+            select.select([reader], [], [])
         assert get.returncode == (141 if left else 0)
         with queue.consumer() as consumer:
             bodies = [item.body for item in consumer.drain(ack="on_read")]

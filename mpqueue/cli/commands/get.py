@@ -1,7 +1,8 @@
 """`mpqueue get`: write items to stdout and ack them after the output is flushed.
 
-If stdout is a pipe, an item is acked only after the reader has read it. `mpqueue exec` acks only
-after an item has been processed.
+If stdout is a pipe or a socket, an item is acked only after the reader has read it. The next item
+is not written until then, so a reader such as `head` cannot buffer items and discard them.
+`mpqueue exec` acks only after an item has been processed.
 """
 
 from __future__ import annotations
@@ -10,7 +11,6 @@ import argparse
 import contextlib
 import sys
 import time
-from bisect import bisect_right
 
 import mpqueue
 from mpqueue.cli.formats import framing
@@ -116,6 +116,8 @@ class _ItemWriter:
         self._durable = consumer.queue.options.durability != "none"
         self._leased = consumer.queue.options.lease_timeout is not None
         self._uuid = consumer.queue.uuid
+        self._fields = key_file.codec_field(consumer.queue.options.codec)
+        self._reader = stdout_pipe.Reader()
         self._form = form
         self._policy = policy
         # Undecodable items that --undecodable keep holds in flight until exit, so that this process
@@ -147,10 +149,27 @@ class _ItemWriter:
 
     def _write_and_ack(self, items: list[mpqueue.Item]) -> Exception | None:
         """Write and ack items up to the first that cannot be written, and return its error."""
+        written: list[mpqueue.Item] = []
+        try:
+            error = self._write_items(items, written)
+            sys.stdout.buffer.flush()
+            if self._durable:
+                # Sync the output first, or a power cut could lose items that are already acked.
+                output.sync_stdout()
+        except BaseException:
+            if not self._reader.exists:
+                written.clear()
+            raise
+        finally:
+            self._consumer.ack_many(written)
+            self.done += len(written)
+        return error
+
+    def _write_items(
+        self, items: list[mpqueue.Item], written: list[mpqueue.Item]
+    ) -> Exception | None:
+        """Append each item to `written` once it is written and any reader has read it."""
         out = sys.stdout.buffer
-        written = []
-        size, ends = 0, []  # The total number of bytes, and the end offset of each item.
-        error: Exception | None = None
         for item in items:
             try:
                 body = bytes(item.value)
@@ -158,8 +177,7 @@ class _ItemWriter:
                 self.undecodable = True
                 output.report(str(failure))
                 if self._policy == "stop":
-                    error = failure
-                    break
+                    return failure
                 if self._policy == "dead":
                     item.dead_letter("cannot be decoded")
                 elif self._policy == "skip":
@@ -168,27 +186,21 @@ class _ItemWriter:
                     self._kept.append(item)
                 continue
             if self._separator is not None and self._separator in body:
-                error = exit_codes.UsageError(
+                return exit_codes.UsageError(
                     f"item {item.id} contains the separator {self._separator.decode()!r} and would "
                     "be read as several items; it stays queued. Use --jsonl or --frame u32"
                 )
-                break
-            size += framing.write_item(out, item, body, self._form, self._uuid)
-            ends.append(size)
+            framing.write_item(out, item, body, self._form, self._uuid, **self._fields)
+            if self._reader.exists:
+                out.flush()
+                try:
+                    self._reader.wait()
+                except BaseException:
+                    if not self._reader.unread():  # The item was read just before a signal.
+                        written.append(item)
+                    raise
             written.append(item)
-        out.flush()
-        if self._durable:
-            # Make the output durable first, or a power cut could lose items that are already acked.
-            output.sync_stdout()
-        try:
-            stdout_pipe.wait_until_read()
-        except BaseException:
-            del written[bisect_right(ends, size - stdout_pipe.unread_bytes()) :]
-            raise
-        finally:
-            self._consumer.ack_many(written)
-            self.done += len(written)
-        return error
+        return None
 
     def end(self, if_empty: int) -> int:
         """Release the items held by --undecodable keep, and return the exit code.

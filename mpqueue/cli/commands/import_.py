@@ -68,17 +68,15 @@ def run(args: argparse.Namespace) -> int:
     batches: Iterator[list[framing.Entry]] = iter(())
     if foreign is None:
         batches = export_format.read(sys.stdin.fileno(), args.format, _max_item(args.path))
-        first = next(filter(None, batches), [])
-        batches = itertools.chain([first], batches)
-        if first and first[0].codec and not queues.exists(args.path):
-            # Give the new queue the codec named in the input. Storing an untrusted name is safe,
-            # because an unsafe codec runs only if the caller requests it explicitly.
-            defaults["codec"] = first[0].codec.removesuffix("+aes")
-            if args.key_file is None:
-                framing.check_codec(first[0].codec, defaults["codec"], args.allow_plaintext)
+        if not queues.exists(args.path):
+            allowed = args.allow_plaintext or args.key_file is not None
+            options, batches = framing.options_for(batches, allowed)
+            defaults |= options
     with key_file.open_or_create(args.path, args.key_file, **defaults) as queue:
         if foreign is not None:
             batches = _entries(foreign, queue.options.codec)
+        else:
+            batches = framing.decodable(batches, queue.options.codec, args.skip)
         importer = _Importer(queue, args.skip, args.allow_plaintext)
         try:
             for entries in batches:

@@ -6,6 +6,7 @@ import argparse
 import os
 import sys
 from collections.abc import Sequence
+from typing import Any
 
 import mpqueue
 from mpqueue._util.plural import count
@@ -172,16 +173,23 @@ def run(args: argparse.Namespace) -> int:
         )
     headers = _headers(args.header)
     key_from, key = _keys(args)
-    with key_file.open_or_create(args.path, args.key_file) as queue:
+    form = args.format or "lines"
+    options: dict[str, Any] = {}
+    batches = None
+    if form == "jsonl" and not queues.exists(args.path):
+        batches = framing.read_batches(sys.stdin.fileno(), form, key_from=key_from)
+        options, batches = framing.options_for(batches, args.key_file is not None)
+    with key_file.open_or_create(args.path, args.key_file, **options) as queue:
         writer = _BatchWriter(queue, args, headers)
-        max_size, form = queue.options.max_item, args.format or "lines"
+        max_size = queue.options.max_item
         try:
             if args.file is not None:
                 with open(args.file, "rb") as file:
-                    writer.put([framing.Entry(file.read(max_size + 1), None, key)])
-            else:
-                for entries in framing.read_batches(sys.stdin.fileno(), form, max_size, key_from):
-                    writer.put(entries)
+                    batches = iter([[framing.Entry(file.read(max_size + 1), None, key)]])
+            elif batches is None:
+                batches = framing.read_batches(sys.stdin.fileno(), form, max_size, key_from)
+            for entries in framing.decodable(batches, queue.options.codec):
+                writer.put(entries)
         except BaseException:
             stored = queues.put_count(queue, writer.accepted)
             output.report(f"{count(stored, 'item', 'were')} put before stopping")

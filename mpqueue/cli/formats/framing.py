@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import argparse
 import base64
+import contextlib
+import itertools
 import json
 import os
 import struct
@@ -16,6 +18,7 @@ from mpqueue._util.json_bytes import text_or_base64
 from mpqueue.cli.support.arguments import DURATION_MAX
 from mpqueue.cli.support.exit_codes import UsageError
 from mpqueue.cli.support.output import attribute_errors_to
+from mpqueue.exceptions import OptionsMismatch
 
 CHUNK = 1 << 20
 FRAME_MAX = 1 << 31
@@ -52,6 +55,8 @@ class Entry(NamedTuple):
     """The codec of the item's source queue, if known. `body` has already been decrypted."""
     location: bytes = b""
     """Where the item was exported from, if it had moved since its first put. See `location_of`."""
+    body_codec: str | None = None
+    """The codec that encoded `body`, if known. Unlike `codec`, it does not restrict the target."""
 
     def delay(self, minimum: float | None = None) -> float | None:
         """Return the seconds until the item is due, but at least `minimum`. None means no delay."""
@@ -237,14 +242,61 @@ def parse_entry(value: Mapping[str, Any], key_from: str | None = None) -> Entry:
     """Convert a parsed JSON line to an entry, or raise InvalidEntry."""
     if value.get("ciphertext"):
         raise InvalidEntry("is ciphertext (read the source queue with --key-file)")
-    codec = value.get("codec")
-    if not isinstance(codec, str | None):
+    codec, body_codec = value.get("codec"), value.get("body_codec")
+    if not isinstance(codec, str | None) or not isinstance(body_codec, str | None):
         raise InvalidEntry("has a codec that is not a string")
     headers = value.get("headers")
     if headers is not None and (problem := headers_problem(headers)):
         raise InvalidEntry(f"cannot be put: {problem}")
     key = None if key_from is None else _field(value, key_from)
-    return Entry(_body(value), headers or None, key, _due_at(value), codec=codec)
+    body, due_at = _body(value), _due_at(value)
+    return Entry(body, headers or None, key, due_at, codec=codec, body_codec=body_codec)
+
+
+def options_for(
+    batches: Iterator[list[Entry]], allow_plaintext: bool
+) -> tuple[dict[str, Any], Iterator[list[Entry]]]:
+    """Wait for the first entry, and return the options for a new queue and all the batches.
+
+    Storing an untrusted codec name is safe, because an unsafe codec runs only on explicit request.
+    """
+    first = next(filter(None, batches), [])
+    options = {}
+    if first and (name := first[0].codec or first[0].body_codec):
+        options["codec"] = name.removesuffix("+aes")
+        check_codec(name, options["codec"], allow_plaintext)
+    return options, itertools.chain([first], batches)
+
+
+def decodable(batches: Iterator[list[Entry]], codec: str, skip: int = 0) -> Iterator[list[Entry]]:
+    """Yield the batches, and raise UsageError at the first body that `codec` cannot decode.
+
+    The first `skip` entries are not checked, and neither are copies from a queue with the same
+    codec. Nothing is checked if the codec is unsafe, unknown or not installed.
+    """
+    name, decode = codec.removesuffix("+aes"), None
+    if name != "bytes":
+        from mpqueue.codecs.registry import recorded
+
+        with contextlib.suppress(OptionsMismatch, ImportError):
+            decode = recorded(name, "").decode
+    if decode is None:
+        yield from batches
+        return
+    number = 0
+    for entries in batches:
+        for index, entry in enumerate(entries):
+            number += 1
+            try:
+                if number > skip and entry.codec is None and entry.body_codec != name:
+                    decode(entry.body)
+            except Exception as error:
+                yield entries[:index]
+                raise UsageError(
+                    f"item {number} is not valid for the queue's codec {name!r}: {error}; the "
+                    "items before it were put"
+                ) from None
+        yield entries
 
 
 def check_codec(source: str | None, target: str, allow_plaintext: bool = False) -> None:
@@ -339,11 +391,8 @@ def as_json(item: Any, body: bytes, uuid: str) -> dict[str, Any]:
     return value
 
 
-def write_item(out: BinaryIO, item: Any, body: bytes, form: str, uuid: str, **fields: str) -> int:
-    """Write one item of the queue `uuid` without flushing, and return the number of bytes.
-
-    `fields` are added to a JSON line.
-    """
+def write_item(out: BinaryIO, item: Any, body: bytes, form: str, uuid: str, **fields: str) -> None:
+    """Write one item of the queue `uuid` without flushing. `fields` are added to a JSON line."""
     if form == "jsonl":
         text = json.dumps(as_json(item, body, uuid) | fields, ensure_ascii=False)
         parts = text.encode("utf-8", "surrogatepass"), b"\n"
@@ -352,4 +401,3 @@ def write_item(out: BinaryIO, item: Any, body: bytes, form: str, uuid: str, **fi
     else:
         parts = body, SEPARATORS[form]
     out.writelines(parts)
-    return len(parts[0]) + len(parts[1])

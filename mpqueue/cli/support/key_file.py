@@ -154,14 +154,24 @@ def reader(view: Inspection, key_file: str | None) -> Decryptor | None:
     return Decryptor(aes.bind(meta.files_uuid), FieldCipher(aes.ring, key_state))
 
 
+def codec_field(codec: str) -> dict[str, str]:
+    """Return the JSON field that names the encoding of decrypted bodies, unless they are bytes.
+
+    It is separate from `codec` because `get` acks what `put` has read. Refusing a valid body only
+    because the queues have different codecs would lose the item.
+    """
+    name = codec.removesuffix(_AES)
+    return {} if name == "bytes" else {"body_codec": name}
+
+
 def json_marker(view: Inspection, decryptor: Decryptor | None) -> dict[str, object]:
-    """Return the fields that mark a JSON line as coming from an encrypted queue.
+    """Return the fields that describe the encoding and encryption of a JSON line's body.
 
     They let `import` refuse ciphertext, and refuse to store decrypted items unencrypted.
     """
     name = view.meta.options["codec"]
     if not is_encrypted(name):
-        return {}
+        return {**codec_field(name)}
     return {"ciphertext": True} if decryptor is None else {"codec": name}
 
 

@@ -1,4 +1,4 @@
-"""Observe the process that reads stdout through a pipe."""
+"""Observe the process that reads stdout through a pipe or a socket."""
 
 from __future__ import annotations
 
@@ -11,35 +11,56 @@ import sys
 import termios
 import time
 
-_FIRST_PAUSE_S = 20e-6
+from mpqueue.cli.support import output
+
+_SPIN_S = 100e-6
 _MAX_PAUSE_S = 0.02
+_REPORT_AFTER_S = 10.0
+
+
+def _events() -> int:
+    poll = select.poll()
+    poll.register(sys.stdout.fileno(), 0)
+    return sum(events for _, events in poll.poll(0))
 
 
 def reader_gone() -> bool:
     """Return whether the other end of stdout has been closed."""
-    poll = select.poll()
-    poll.register(sys.stdout.fileno(), 0)
-    return any(events & (select.POLLERR | select.POLLHUP) for _, events in poll.poll(0))
+    return bool(_events() & (select.POLLERR | select.POLLHUP))
 
 
-def unread_bytes() -> int:
-    """Return the number of bytes in the pipe's buffer, or 0 if stdout is not a pipe."""
-    descriptor = sys.stdout.fileno()
-    if not stat.S_ISFIFO(os.fstat(descriptor).st_mode):
-        return 0
-    return int(struct.unpack("i", fcntl.ioctl(descriptor, termios.FIONREAD, bytes(4)))[0])
+class Reader:
+    """The reader of stdout. `exists` is false if stdout is neither a pipe nor a socket."""
 
+    def __init__(self) -> None:
+        self._descriptor = sys.stdout.fileno()
+        mode = os.fstat(self._descriptor).st_mode
+        self._socket = stat.S_ISSOCK(mode)
+        self._reported = False
+        self.exists = self._socket or stat.S_ISFIFO(mode)
 
-def wait_until_read() -> None:
-    """Wait until all flushed output has been read, or raise BrokenPipeError if it never will be."""
-    pause = _FIRST_PAUSE_S
-    remaining = buffered = unread_bytes()
-    while remaining > 0:
-        time.sleep(pause)  # The kernel has no event for a pipe that is being emptied.
-        pause = min(pause * 1.5, _MAX_PAUSE_S)
-        gone = reader_gone()
-        # The pipe may never become empty if other processes also write to it.
-        before, buffered = buffered, unread_bytes()
-        remaining -= max(0, before - buffered)
-        if gone and remaining > 0:
-            raise BrokenPipeError
+    def unread(self) -> int:
+        """Return the amount of unread output, in bytes for a pipe."""
+        request = termios.TIOCOUTQ if self._socket else termios.FIONREAD
+        size = int(struct.unpack("i", fcntl.ioctl(self._descriptor, request, bytes(4)))[0])
+        # Closing a socket discards its unread data, but first sets an error on the other end.
+        return sys.maxsize if self._socket and (size or _events() & select.POLLERR) else size
+
+    def wait(self) -> None:
+        """Wait until all flushed output has been read. Raise BrokenPipeError if it cannot be."""
+        start = time.monotonic()
+        remaining = buffered = self.unread()
+        while remaining > 0:
+            # The kernel has no event for a buffer that is being emptied.
+            waited = time.monotonic() - start
+            if waited > _SPIN_S:
+                time.sleep(min(waited / 2, _MAX_PAUSE_S))
+            if waited > _REPORT_AFTER_S and not self._reported:
+                self._reported = True
+                output.report("waiting for stdout to be read, because only then are items acked")
+            gone = reader_gone()
+            # A pipe may never become empty if other processes also write to it.
+            before, buffered = buffered, self.unread()
+            remaining -= max(0, before - buffered)
+            if gone and remaining > 0:
+                raise BrokenPipeError

@@ -1,0 +1,57 @@
+"""The command line stores only bodies that the queue's codec can decode."""
+
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+import mpqueue
+from mpqueue.cli import main
+
+Run = Callable[..., tuple[int, str, str]]
+
+
+@pytest.fixture
+def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> Run:
+    def run(*arguments: object, stdin: str = "") -> tuple[int, str, str]:
+        (tmp_path / "stdin").write_text(stdin)
+        with open(tmp_path / "stdin") as file:
+            monkeypatch.setattr(sys, "stdin", file)
+            return main([*map(str, arguments)]), *capfd.readouterr()
+
+    return run
+
+
+def values(queue: mpqueue.Queue) -> list[object]:
+    with queue.consumer() as consumer:
+        return [item.value for item in consumer.drain(ack="on_read")]
+
+
+@pytest.mark.parametrize(
+    ("command", "stdin"),
+    [("put", "1\nNaN\n3\n"), ("import", '{"body": "1"}\n{"body": "{"}\n{"body": "3"}\n')],
+)
+def test_input_stops_at_an_undecodable_body(
+    spool: Path, run: Run, command: str, stdin: str
+) -> None:
+    with mpqueue.Queue(spool, codec="json") as queue:
+        code, _, error = run(command, spool, stdin=stdin)
+        assert (code, values(queue)) == (2, [1])
+        assert "item 2 is not valid for the queue's codec 'json'" in error
+
+
+@pytest.mark.parametrize(("source", "target"), [("get", "import"), ("peek", "put")])
+def test_a_copy_keeps_the_codec_and_every_body(
+    spool: Path, tmp_path: Path, run: Run, source: str, target: str
+) -> None:
+    mpqueue.Queue(spool, codec="json").close()
+    with mpqueue.Queue(spool, raw=True) as queue:
+        queue.put_many([b"[1]", b"not JSON"])
+    lines = run(source, spool, "-n", 2, "--jsonl")[1]
+    assert run("init", tmp_path / "bytes")[0] == 0
+    for name, codec in ("new", "json"), ("bytes", "bytes"):
+        assert run(target, tmp_path / name, "--jsonl", stdin=lines)[0] == 0
+        with mpqueue.Queue(tmp_path / name, raw=True) as copy:
+            assert (copy.options.codec, values(copy)) == (codec, [b"[1]", b"not JSON"])
+        mpqueue.destroy(tmp_path / name)
