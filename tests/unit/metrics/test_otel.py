@@ -208,6 +208,20 @@ def test_errors_are_recorded_and_raised(
     ]
 
 
+def test_a_generator_cannot_yield_inside_process(traced: otel.Traced, q: mpqueue.Queue) -> None:
+    q.put(b"a")
+    with q.consumer() as c:
+
+        def bodies() -> Iterator[bytes]:
+            for item in c.drain():
+                with traced.process(item):
+                    yield item.body
+
+        with pytest.raises(mpqueue.UnsettledItem, match="yields inside"):
+            list(bodies())
+    assert len(q) == 1
+
+
 def test_an_item_that_is_settled_in_the_block_is_left_alone(
     traced: otel.Traced, q: mpqueue.Queue, recorded: Recorder
 ) -> None:
