@@ -76,7 +76,8 @@ def _fork_child(q: Any, held: list[Any]) -> None:
 
 def _fail(consumer: Any, item: Any, choices: random.Random, scenario: Scenario) -> None:
     """Settle an item in one of the ways after which the queue must deliver it again."""
-    ways = [item.nack, lambda: item.nack(reason=payload.SECRET)]
+    delay = None if scenario.uses("backoff") else 0  # The default backoff would outlast the storm.
+    ways = [lambda: item.nack(delay), lambda: item.nack(delay, reason=payload.SECRET)]
     if scenario.uses("retries"):
         ways += [lambda: item.nack(delay=choices.uniform(0, 0.1)), lambda: consumer.requeue(item)]
     if scenario.uses("dead_letters"):
@@ -88,7 +89,7 @@ def _fail(consumer: Any, item: Any, choices: random.Random, scenario: Scenario) 
         try:
             choices.choice(ways)()
         except (mpqueue.Full, mpqueue.NoSpace, mpqueue.LockTimeout):
-            item.nack()
+            item.nack(delay)
 
 
 def _settle(

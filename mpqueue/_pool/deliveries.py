@@ -17,13 +17,15 @@ from typing import Any
 
 from mpqueue._core.consumer import Consumer, Item
 from mpqueue._pool.monitor import Monitor
-from mpqueue._pool.policy import ATTEMPTS, DELAYS, Policy
+from mpqueue._pool.policy import ATTEMPTS, Policy
 from mpqueue._pool.summary import Summary
 from mpqueue._util.display import human_time, item_name
 from mpqueue._util.plural import count
 from mpqueue.exceptions import Corrupt, MpqueueError, Sealed, StaleItem
 
 Items = Sequence[Item[Any]]
+
+_POSTPONE_S = 1.0  # The delay of an uncounted retry if the backoff has no positive delay.
 
 
 def describe(items: Items) -> str:
@@ -137,7 +139,8 @@ class Deliveries:
         The retry is reported only if there is a `cause`.
         """
         if delay is None:
-            delay = _delay(self._backoff(DELAYS) or DELAYS, items[0])
+            # The attempt count does not grow, so a delay of 0 would repeat indefinitely.
+            delay = next(filter(None, self._delays(items[0])), _POSTPONE_S)
         if cause is not None:
             self._monitor.report(f"{describe(items)}: {cause}; {_retrying(delay)}")
         self.begin(items)
@@ -161,7 +164,7 @@ class Deliveries:
             self.reject(item, reason, cause, details)
             return
         # After the queue's own last attempt, a nack dead-letters the item with its failure history.
-        delay = 0.0 if last else _delay(self._backoff(self._policy.default_backoff), item)
+        delay = 0.0 if last else self._delays(item)[0]
         outcome = "dead-lettered" if last else _retrying(delay)
         self._monitor.report(f"{describe([item])}: {cause}; {outcome}", details)
         self.begin([item])
@@ -179,9 +182,11 @@ class Deliveries:
             if cause is not None:
                 self._monitor.report(f"{describe([item])}: {cause}; dead-lettered", details)
 
-    def _backoff(self, default: tuple[float, ...]) -> tuple[float, ...]:
+    def _delays(self, item: Item[Any]) -> tuple[float, ...]:
+        """Return the delay after the item's current attempt, followed by the later delays."""
         chosen = self._policy.backoff
-        return (self._options.backoff or default) if chosen is None else chosen
+        backoff = (self._options.backoff if chosen is None else chosen) or (0.0,)
+        return backoff[min(item.attempts, len(backoff)) - 1 :]
 
     @contextlib.contextmanager
     def _handling_errors(self, items: Items) -> Iterator[None]:
@@ -205,10 +210,6 @@ def _stdout_is_broken() -> bool:
     poller = select.poll()
     poller.register(1, 0)
     return any(events & select.POLLERR for _, events in poller.poll(0))
-
-
-def _delay(backoff: tuple[float, ...], item: Item[Any]) -> float:
-    return backoff[min(item.attempts, len(backoff)) - 1] if backoff else 0.0
 
 
 def _retrying(delay: float) -> str:

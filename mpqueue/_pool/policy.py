@@ -6,8 +6,6 @@ from dataclasses import dataclass
 
 ATTEMPTS = 5
 """The limit on attempts if neither the queue nor the caller sets one."""
-DELAYS = (1.0, 5.0, 30.0, 300.0)
-"""The seconds before successive retries if neither the queue nor the caller sets a backoff."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -16,7 +14,6 @@ class Policy:
 
     max_attempts: int | None
     backoff: tuple[float, ...] | None  # None selects the queue's backoff.
-    default_backoff: tuple[float, ...]  # Applies to failures if the queue has no backoff either.
     timeout: float | None
     kill_after: float  # The time from SIGTERM to SIGKILL. With 0, SIGKILL is sent directly.
     grace: float | None

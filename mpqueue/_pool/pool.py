@@ -16,7 +16,7 @@ from typing_extensions import TypeVar
 from mpqueue._core.queue import Queue
 from mpqueue._pool.handler import Application
 from mpqueue._pool.monitor import Monitor
-from mpqueue._pool.policy import DELAYS, Policy
+from mpqueue._pool.policy import Policy
 from mpqueue._pool.scheduler import Scheduler, Staffing
 from mpqueue._pool.shutdown import Shutdown
 from mpqueue._pool.summary import Summary
@@ -53,7 +53,7 @@ class WorkerPool(Generic[T]):
         max_attempts: The number of attempts after which a job is dead-lettered. A lower
             `max_attempts` of the queue takes precedence. The default is the queue's, or 5.
         backoff: The seconds before successive retries. The last value repeats. The default is the
-            queue's `backoff`, or `(1, 5, 30, 300)`.
+            queue's `backoff` option.
         grace: The seconds that running jobs get to finish in a shutdown, or None for no limit. Jobs
             that are killed after it stay queued, and lose no attempt.
         wait: The seconds to stand by while another process is the consumer. Use `math.inf` to start
@@ -125,7 +125,6 @@ class WorkerPool(Generic[T]):
         self._policy = Policy(
             max_attempts=max_attempts,
             backoff=delays,
-            default_backoff=DELAYS,
             timeout=timeout,
             kill_after=0,
             grace=grace,

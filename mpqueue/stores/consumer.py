@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import bisect
 import heapq
+import math
 import os
 import random
 import threading
@@ -532,7 +533,8 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
 
     def _backoff(self, attempts: int) -> float:
         queue = self.queue
-        if not queue.backoff:
+        # An item with no attempts left is dead-lettered by the next reserve, so it must not wait.
+        if not queue.backoff or attempts >= (queue.max_attempts or math.inf):
             return 0.0
         step = queue.backoff[min(attempts, len(queue.backoff)) - 1]
         return step * (1 - queue.backoff_jitter * random.random())

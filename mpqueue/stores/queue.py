@@ -118,7 +118,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         durability: Durability = "group",
         lease_timeout: float | None = None,
         max_attempts: int | None = None,
-        backoff: Iterable[float] = (),
+        backoff: Iterable[float] = (0, 1, 4, 16, 64, 256),
         backoff_jitter: float = 0,
         dead_retain: float | None = None,
         key_window: int | None = None,

@@ -61,7 +61,6 @@ def add_pool_options(parser: argparse.ArgumentParser) -> None:
     supervision.add_options(
         parser,
         on_timeout="kill a job's worker and its subprocesses",
-        backoff="the queue's backoff option, or 1s,5s,30s,5m",
         grace=f"{GRACE_SECONDS:g}s",
     )
     parser.add_argument(

@@ -180,7 +180,7 @@ OPTIONS: Mapping[str, Option] = {
         _or_none(positive_int), "dead-letter an item after N deliveries, 1 to 65535", "N", "none"
     ),
     "backoff": Option(
-        delays, "retry delays after each failure, such as 1m,5m,15m", "TIME,...", "none"
+        delays, "retry delays after each failure, or none", "TIME,...", "0s,1s,4s,16s,64s,256s"
     ),
     "backoff_jitter": Option(
         fraction, "shorten each retry delay at random by up to this much, 0 to 1", "FRACTION", "0"

@@ -12,10 +12,8 @@ from mpqueue.cli.support.sd_notify import Notifier
 from mpqueue.cli.support.watchdog import watchdog
 
 
-def add_options(
-    parser: argparse.ArgumentParser, *, on_timeout: str, backoff: str, grace: str | None
-) -> None:
-    """Add the shared options. `backoff` describes a default, and `grace` is one."""
+def add_options(parser: argparse.ArgumentParser, *, on_timeout: str, grace: str | None) -> None:
+    """Add the shared options. `grace` is the default for --grace."""
     arguments.add_count(
         parser,
         "--max-attempts",
@@ -28,7 +26,7 @@ def add_options(
         metavar="TIME,...",
         type=arguments.delays,
         help="delays before successive retries, such as 1m,5m,15m, or none; the last delay repeats "
-        f"(default: {backoff})",
+        "(default: the queue's backoff option)",
     )
     arguments.add_time(
         parser,

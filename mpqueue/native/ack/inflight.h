@@ -80,6 +80,7 @@ struct mpq_consumer {
     uint32_t delayed; /* entries in state MPQ_ENTRY_DELAYED */
     /* Wall clock minus monotonic clock when the delay deadlines were last computed. */
     uint64_t wall_clock_offset;
+    uint64_t last_delayed_seq, last_delayed_due; /* the frame that the scan delayed most recently */
     uint32_t moving; /* entries in state MPQ_ENTRY_MOVING */
     uint64_t relocate_after_ns; /* earliest time to retry a failed relocation */
     bool relocating; /* A thread is relocating delayed items. */

@@ -101,6 +101,15 @@ void mpq_timer_set(struct mpq_consumer *consumer, struct mpq_entry *entry, uint6
     sift(consumer, index, due_after(now_ns(consumer), ns) << ENTRY_BITS | entry_index);
 }
 
+void mpq_timer_align(struct mpq_consumer *consumer, struct mpq_entry *entry,
+                     const struct mpq_entry *other)
+{
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    const uint64_t *heap = consumer->timers->heap;
+    sift(consumer, entry->timer,
+         (heap[other->timer] & ~ENTRY_MASK) | (heap[entry->timer] & ENTRY_MASK));
+}
+
 void mpq_timer_stop(struct mpq_consumer *consumer, struct mpq_entry *entry)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);

@@ -17,6 +17,11 @@ bool mpq_timers_init(struct mpq_consumer *consumer);
 /* Sets or replaces the entry's deadline, `ns` nanoseconds from now. */
 void mpq_timer_set(struct mpq_consumer *consumer, struct mpq_entry *entry, uint64_t ns);
 
+/* Replaces the entry's deadline with that of `other`, so that both expire together. Both deadlines
+ * must exist. */
+void mpq_timer_align(struct mpq_consumer *consumer, struct mpq_entry *entry,
+                     const struct mpq_entry *other);
+
 /* Removes the entry's deadline, which must exist. */
 void mpq_timer_stop(struct mpq_consumer *consumer, struct mpq_entry *entry);
 

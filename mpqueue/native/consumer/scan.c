@@ -65,13 +65,24 @@ static enum step step_delayed(struct mpq_consumer *consumer, struct mpq_scan_res
     const uint8_t *ext = out->segment->base + out->offset + MPQ_FRAME_HEADER;
     const uint64_t left =
         mpq_delay_remaining(consumer->queue, ext, header->ext_length, header->enqueued_at);
-    if (left == 0)
+    /* Items with the same due time share one deadline. Otherwise the clock could pass that time
+     * between two of them, and the later item would be delivered first. */
+    const uint64_t due = mpq_due_time(ext, header->ext_length);
+    const struct mpq_entry *previous = mpq_entry_of(consumer, consumer->last_delayed_seq);
+    const bool same_deadline =
+        due == consumer->last_delayed_due && previous->seq == consumer->last_delayed_seq &&
+        previous->state == MPQ_ENTRY_DELAYED && previous->due == MPQ_DUE_PENDING;
+    if (left == 0 && !same_deadline)
         return STEP_ITEM;
     if (!mpq_timers_init(consumer))
         return stop(out, mpq_fail(error, MPQ_MEMORY, "%s: out of memory", consumer->queue->path));
     mpq_entry_append(consumer, header->seq, consumer->read_position, out->frame.extent,
                      header->flags, MPQ_ENTRY_DELAYED);
     mpq_delay_begin(consumer, mpq_entry_of(consumer, header->seq), left);
+    if (same_deadline)
+        mpq_timer_align(consumer, mpq_entry_of(consumer, header->seq), previous);
+    consumer->last_delayed_seq = header->seq;
+    consumer->last_delayed_due = due;
     return STEP_CONTINUE;
 }
 

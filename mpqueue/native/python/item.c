@@ -602,7 +602,7 @@ static PyMethodDef item_methods[] = {
      "reached `max_attempts` is dead-lettered instead of being delivered again.\n\n"
      "Args:\n"
      "    delay: Seconds before the item can be delivered again. None uses the queue's\n"
-     "        `backoff` option, which defaults to no delay.\n"
+     "        `backoff` option, which by default delays every retry after the first.\n"
      "    reason: A description of the failure. If the queue has `max_attempts`, it is\n"
      "        included in the item's dead letter.\n\n"
      "Raises:\n"

@@ -13,6 +13,7 @@
 #include "log/segment.h"
 #include "ack/attempts.h"
 #include "ack/inflight.h"
+#include "retry/delay.h"
 
 static void add_member(struct mpq_stats *stats, const struct mpq_member *member)
 {
@@ -93,11 +94,7 @@ static uint64_t ready_since(const struct mpq_queue *queue, const struct mpq_segm
     if ((header->flags & MPQ_FLAG_DELAYED) == 0)
         return header->enqueued_at;
     const uint8_t *ext = segment->base + offset + MPQ_FRAME_HEADER;
-    size_t length;
-    uint64_t due = 0;
-    const uint8_t *value = mpq_extension_find(ext, header->ext_length, MPQ_EXT_NOT_BEFORE, &length);
-    if (value != NULL && length == sizeof due)
-        memcpy(&due, value, sizeof due);
+    const uint64_t due = mpq_due_time(ext, header->ext_length);
     return due > queue->io->wall_ns(queue->io) ? 0 : due;
 }
 

@@ -128,6 +128,7 @@ static mpq_status open_dead(struct mpq_consumer *consumer, struct mpq_error *err
     args.options.segment_size = now.segment_size;
     args.options.max_segments = SEGMENTS_MAX; /* the largest allowed value */
     args.options.keep_segments = 0;
+    args.options.backoff_count = 0; /* A delay would reorder the dead letters. */
     args.options.max_item = now.max_item;
     args.options.durability = now.durability;
     args.options.interval_ns = now.interval_ns;

@@ -24,14 +24,20 @@
  * the monotonic clock. Preemption between reading the two clocks can cause smaller differences. */
 #define CLOCK_JUMP_NS (1000 * MPQ_MS)
 
-uint64_t mpq_delay_remaining(const struct mpq_queue *queue, const uint8_t *ext, size_t ext_length,
-                             uint64_t enqueued_at)
+uint64_t mpq_due_time(const uint8_t *ext, size_t ext_length)
 {
     size_t length;
     uint64_t due = 0;
     const uint8_t *value = mpq_extension_find(ext, ext_length, MPQ_EXT_NOT_BEFORE, &length);
     if (value != NULL && length == sizeof due)
         memcpy(&due, value, sizeof due);
+    return due;
+}
+
+uint64_t mpq_delay_remaining(const struct mpq_queue *queue, const uint8_t *ext, size_t ext_length,
+                             uint64_t enqueued_at)
+{
+    const uint64_t due = mpq_due_time(ext, ext_length);
     /* If the clock was set back to before the put, measure from the time of the put, so that the
      * remaining delay never exceeds the requested delay. */
     const uint64_t now = mpq_max64(queue->io->wall_ns(queue->io), enqueued_at);

@@ -17,6 +17,9 @@ static inline bool mpq_has_deadlines(const struct mpq_consumer *consumer)
 /* Makes every item whose lease has expired or whose delay has ended ready for delivery. */
 mpq_status mpq_process_deadlines(struct mpq_consumer *consumer, struct mpq_error *error);
 
+/* Returns the due time in a frame's extension, in ns since 1970, or 0 if there is none. */
+uint64_t mpq_due_time(const uint8_t *ext, size_t ext_length);
+
 /* Returns the nanoseconds until the due time in a frame's extension, or 0 if the item is due. */
 uint64_t mpq_delay_remaining(const struct mpq_queue *queue, const uint8_t *ext, size_t ext_length,
                              uint64_t enqueued_at);

@@ -66,9 +66,9 @@ def test_exit_status_determines_how_an_item_is_settled(rig: Rig) -> None:
     assert len(rig.q) == 0
 
 
-def test_default_is_five_attempts_without_backoff(rig: Rig) -> None:
+def test_default_is_five_attempts(rig: Rig) -> None:
     rig.q.put_many([b"never", b"ok"])
-    rig.run("--", "sh", "-c", STATUS_SCRIPT, code=9)
+    rig.run("--backoff", "none", "--", "sh", "-c", STATUS_SCRIPT, code=9)
     assert rig.lines("ran") == [*(f"never {n}" for n in range(1, 6)), "ok 1"]
     assert rig.dead_letters() == [(b"never", "exit status 3: no luck", 5)]
 

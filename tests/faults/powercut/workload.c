@@ -408,10 +408,8 @@ static void choose_tunable_options(struct worker *worker, struct mpq_options *op
         options->lease_timeout_ns = (1 + below(worker, 20)) * MS;
     if (uses(worker, MAX_ATTEMPTS))
         options->max_attempts = 1 + below(worker, 3);
-    if (uses(worker, BACKOFF)) {
-        options->backoff_count = 1;
-        options->backoff_ns[0] = (1 + below(worker, 20)) * MS;
-    }
+    options->backoff_count = 1; /* The default delays are longer than the whole workload. */
+    options->backoff_ns[0] = uses(worker, BACKOFF) ? (1 + below(worker, 20)) * MS : 0;
 }
 
 static void change_options(struct worker *worker)

@@ -61,7 +61,8 @@ class Machine(RuleBasedStateMachine):
         ]
 
     def open(self, **options: object) -> None:
-        self.queue = mpqueue.Queue(self.path, **options)
+        # This model checks strict order. test_retry_model.py covers delayed retries.
+        self.queue = mpqueue.Queue(self.path, backoff=(0,), **options)
         self._semaphore_name = self.queue._semaphore_name
 
     @property

@@ -167,7 +167,7 @@ def test_nack_returns_the_item_to_its_place(q: mpqueue.Queue, c: mpqueue.Consume
     with pytest.raises(mpqueue.StaleItem):
         c.ack_many([second, first])
     assert len(q) == 2, "the valid item in the batch must still be acked"
-    c.nack(redelivered)
+    c.nack(redelivered, 0)
     assert c.take(0).body == b"0"
     assert c.take(0).body == b"2"
     assert len(q) == 0
@@ -250,7 +250,8 @@ def test_garbage_collected_item_is_returned_with_a_warning(
     del cycle
     with pytest.warns(RuntimeWarning, match=str(q.path)):
         gc.collect()
-    assert q.qsize() == 1
+    assert (len(q), q.stats().reserved_items) == (1, 0)
+    q.put(b"y")
     item = c.reserve()
     c.close()
     with warnings.catch_warnings():
@@ -638,7 +639,7 @@ def test_peek_reports_the_number_of_previous_deliveries(
         assert c.peek().attempts == attempts
         item = c.reserve()
         assert item.attempts == attempts + 1
-        item.nack()
+        item.nack(0)
 
 
 def test_closing_the_consumer_inside_an_item_block_raises(q: mpqueue.Queue) -> None:
@@ -729,14 +730,14 @@ def test_ack_up_to_affects_only_items_in_flight(open_queue: OpenQueue) -> None:
     q.put_many([b"a", b"b", b"c"])
     with q.consumer() as c:
         first, *others = c.reserve_many(3)
-        first.nack()
+        first.nack(0)
         assert c.ack_up_to(4) == 2
         assert [item.settled for item in others] == [True, True]
         redelivered = c.reserve(0)
         assert (redelivered.body, redelivered.settled) == (b"a", False)
         with pytest.warns(RuntimeWarning):
             del redelivered
-        with c.reserve(0) as item:
+        with c.reserve() as item:
             assert (item.body, item.attempts) == (b"a", 3)
         assert len(q) == q.stats().reserved_items == 0
 

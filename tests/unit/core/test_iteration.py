@@ -115,7 +115,12 @@ def test_drain_delivers_each_item_once(filled: Filled, seed: int) -> None:
     choose = random.Random(seed).choice
     present = {b"%d" % number for number in range(30)}
     new = (b"%d" % number for number in itertools.count(30))
-    retry = [c.nack, c.requeue, lambda item: item.release(), lambda item: item.nack(1e-9)]
+    retry = [
+        lambda item: item.nack(0),
+        c.requeue,
+        lambda item: item.release(),
+        lambda item: item.nack(1e-9),
+    ]
     for _ in range(3):
         items, expected, seen = c.drain(), sorted(present), []
         q.put(body := next(new))

@@ -346,7 +346,7 @@ def test_attempt_counts_survive_new_consumers_and_a_reboot(
     q.put_many([b"poison", b"x"])
     with q.consumer() as c:
         for _ in range(3):
-            c.reserve().nack()
+            c.reserve().nack(0)
     for _ in range(2):  # Overwrite both cursor slots.
         with q.consumer() as c:
             c.checkpoint()

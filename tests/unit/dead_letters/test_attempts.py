@@ -28,7 +28,7 @@ def fail(consumer: mpqueue.Consumer, text: str) -> None:
 
 
 def test_item_is_delivered_exactly_max_attempts_times(open_queue: OpenQueue) -> None:
-    q = open_queue(max_attempts=3)
+    q = open_queue(max_attempts=3, backoff=(0,))
     q.put(b"poison", headers={"kind": "mail"})
     q.put(b"good")
     with q.consumer() as c:
@@ -213,7 +213,7 @@ def test_max_attempts_can_be_set_and_cleared(open_queue: OpenQueue) -> None:
     q.put(b"x")
     with q.consumer() as c:
         for _ in range(5):
-            c.reserve(0).nack()
+            c.reserve(0).nack(0)
         q.set_options(max_attempts=5)
         assert c.peek() is None
         assert q.dead.peek().attempts == 5
@@ -229,10 +229,10 @@ def test_dead_letters_and_their_counter_survive_a_reboot(
     q = open_queue(max_attempts=3)
     q.put(b"x")
     with q.consumer() as c:
-        c.reserve(0).nack()
-        c.reserve(0).nack()
+        c.reserve(0).nack(0)
+        c.reserve(0).nack(0)
         q.put(b"dead by hand")
-        c.reserve(0).nack()
+        c.reserve(0).nack(0)
         second = c.reserve(0)
         assert second.body == b"dead by hand"
         c.rewind()

@@ -224,3 +224,12 @@ def test_delayed_items_do_not_pin_the_ack_window_or_segments(open_queue: OpenQue
         assert (stats.depth, stats.scheduled_items) == (500, 500)
         assert stats.items_moved > 500, "the delayed items must be relocated repeatedly"
         assert stats.segments <= 8
+
+
+def test_items_with_the_same_due_time_stay_in_order(open_queue: OpenQueue) -> None:
+    """Each batch is timed to become due while the consumer is scanning it."""
+    q = open_queue(durability="none")
+    with q.consumer() as c:
+        for microseconds in range(20, 420, 2):
+            seqs = q.put_many([b"x"] * 500, delay=microseconds / 1e6)
+            assert [c.take().seq for _ in seqs] == list(seqs)

@@ -6,6 +6,8 @@ item must stay delayed until the test ends.
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 import mpqueue
@@ -177,3 +179,14 @@ def test_invalid_backoff_options_are_rejected(open_queue: OpenQueue) -> None:
     assert (q.options.backoff, q.options.backoff_jitter) == ((1.0, 2.5), 0.0)
     q.set_options(backoff=())
     assert q.options.backoff == ()
+
+
+def test_a_failing_item_does_not_block_others_by_default(spool: Path) -> None:
+    with mpqueue.Queue(spool) as q, q.consumer() as c:
+        q.put_many([b"bad", b"good"])
+        for attempt in (1, 2):
+            item = c.reserve(0)
+            assert (item.body, item.attempts) == (b"bad", attempt)
+            item.nack()
+        assert c.take(0).body == b"good"
+        assert c.take().attempts == 3

@@ -56,9 +56,9 @@ def test_dead_letters_explain_the_failure(rig: Rig, caplog: pytest.LogCaptureFix
 def test_a_failed_job_is_delayed_by_default(rig: Rig) -> None:
     rig.put("fail")
     start = time.monotonic()
-    rig.run(max_attempts=2)
+    rig.run(max_attempts=3)
     assert time.monotonic() - start >= 1
-    assert rig.attempts() == {0: [1, 2]}
+    assert rig.attempts() == {0: [1, 2, 3]}
 
 
 def test_the_limits_of_the_queue_apply(rig: Rig) -> None:

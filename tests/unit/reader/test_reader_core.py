@@ -68,11 +68,11 @@ def test_counts_match_after_random_operations(tmp_path: Path, rng: random.Random
                         item.ack()
                         contents.pop(item.seq)
                     else:
-                        item.nack()
+                        item.nack(0)
                 if step % 30 == 0:
                     assert_counts_match(path, queue)
             for item in in_flight:
-                item.nack()
+                item.nack(0)
             assert_counts_match(path, queue)
             with inspect(path) as view:
                 assert {record.seq: record.body for record in view.items()} == contents
@@ -86,7 +86,7 @@ def test_attempts_and_members_are_read_from_shared_memory(tmp_path: Path) -> Non
         for _ in range(3):
             item = consumer.reserve(0)
             assert item is not None
-            item.nack()
+            item.nack(0)
         with inspect(path) as view:
             (record,) = view.items()
             assert record.attempts == 3
@@ -195,7 +195,7 @@ def test_deleted_segments_lose_only_their_own_items(tmp_path: Path, rng: random.
             queue.put(bytes([number]) * rng.randrange(6000))
         consumer.ack_many(consumer.reserve_many(rng.randrange(1, 40), timeout=0))
         for index, item in enumerate(consumer.reserve_many(10, timeout=0)):
-            item.nack() if index % 3 else item.ack()
+            item.nack(0) if index % 3 else item.ack()
     with inspect(source) as view:
         place = {record.seq: record.generation for record in view.items()}
     path = tmp_path / "queue"

@@ -54,7 +54,6 @@ def configure(parser: argparse.ArgumentParser) -> None:
     supervision.add_options(
         parser,
         on_timeout="send SIGTERM to a command's process group",
-        backoff="the queue's backoff option",
         grace=None,
     )
     key_file.add_key_file(parser)

@@ -67,7 +67,6 @@ class Runner(Supervisor):
         policy = Policy(
             max_attempts=args.max_attempts,
             backoff=args.backoff,
-            default_backoff=(),
             timeout=args.timeout,
             kill_after=args.kill_after,
             grace=args.grace,
