@@ -57,7 +57,7 @@ groups:
           summary: "{{ $labels.queue }}: the broker lost items that it had confirmed"
           description: "Set the retain option so that lost items can be resent in the future."
       - alert: MpqueueFillingUp
-        expr: predict_linear(mpqueue_backlog_bytes[30m], 4 * 3600) > mpqueue_capacity_bytes
+        expr: predict_linear(mpqueue_free_bytes[30m], 4 * 3600) <= 0
         for: 15m
         labels:
           severity: warning

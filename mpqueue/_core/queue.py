@@ -19,8 +19,10 @@ from mpqueue._core import exit_flush, semaphore
 from mpqueue._core.batch import Batch
 from mpqueue._core.consumer import Consumer
 from mpqueue._core.dead_letters import DeadLetters
+from mpqueue._core.purge import purge
 from mpqueue._core.stdlib_compat import StdlibMixin, check_timeout
 from mpqueue._core.tasks import Tasks
+from mpqueue._model import sizing
 from mpqueue._model.options import (
     NO_CODEC,
     Durability,
@@ -121,7 +123,8 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         KeyMismatch: The encryption key is missing or wrong.
         UnsupportedFilesystem: The filesystem lacks coherent shared mappings.
         NoSpace: The disk is full.
-        ValueError: An option is out of range, or the codec is unknown.
+        ValueError: An option is out of range, the segments cannot hold `max_bytes`, or the codec is
+            unknown.
         ImportError: The codec's library is not installed.
         OSError: A file could not be opened.
 
@@ -231,10 +234,13 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         where = absolute_path(path)
         if not raw:
             self._check_stored_codec(where)
+        options = sizing.for_creation(to_native(self._given))
+        if create and not os.path.lexists(os.path.join(where, b"meta")):
+            sizing.check(options)
         super().__init__(
             where,
             create=create,
-            options=to_native(self._given),
+            options=options,
             allow_filesystem=os.environ.get(_ALLOW_FILESYSTEM),
         )
         exit_flush.register(self)
@@ -348,13 +354,39 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
             self._immediate_shutdown = True
 
     def full(self) -> bool:
-        """Return whether `capacity` or `max_bytes` is reached. The result is only advisory."""
-        bounds, now = self._options(), self._stats()
-        capacity, max_bytes = bounds["capacity"], bounds["max_bytes"]
-        return bool(
-            (capacity and now["depth"] >= capacity)
-            or (max_bytes and now["backlog_bytes"] >= max_bytes)
-        )
+        """Return whether `capacity`, `max_bytes` or `max_segments` leaves no space for an item.
+
+        The result is only advisory. It assumes an item of the average size of the unacked items.
+        """
+        now = self._stats()
+        return sizing.is_full(now["free_bytes"], now["backlog_bytes"], now["depth"])
+
+    def _exhausted(self) -> bool:
+        return sizing.is_full(self._stats()["free_bytes"], 0, 0)
+
+    def purge(self) -> int:
+        """Durably discard all ready and delayed items, and reclaim their disk space.
+
+        This uses the handle's consumer, or takes the consumer role temporarily. The items are not
+        decoded and are counted in `items_skipped`. Dead letters, deduplication keys, items in
+        flight and puts that have not returned yet are kept.
+
+        Returns:
+            The number of items discarded.
+
+        Raises:
+            ConsumerBusy: Another handle holds the consumer role. Nothing was discarded.
+            UnsettledItem: An item in flight fills the ack window, so only the items in the window
+                were discarded.
+            TimeoutError: Another producer is stalled in a put, so only the items before that put
+                were discarded.
+            FlushFailed: The flush failed, so the items may return after a power cut.
+            Poisoned: An earlier flush failed.
+        """
+        if (consumer := self._own_consumer()) is not None:
+            return purge(consumer)
+        with self.consumer() as temporary:
+            return purge(temporary)
 
     def checkpoint(self) -> None:
         """Make all puts and acks durable, and reclaim the disk space of acked items.
@@ -466,14 +498,17 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
     def set_options(self, **changes: Any) -> None:
         """Change options durably. All processes use the new values from their next call on.
 
+        A new `max_bytes` also raises `max_segments` as far as needed, unless that is given too.
+
         Args:
             **changes: New values for fields of `Options`. None removes an optional limit.
 
         Raises:
-            ValueError: A value is out of range, or the option is fixed at creation.
+            ValueError: A value is out of range, the option is fixed at creation, or the segments
+                could not hold `max_bytes`.
             TypeError: An option is unknown.
         """
-        self._set_options(to_native(changes))
+        self._set_options(sizing.for_change(to_native(changes), self._options()))
 
     def stats(self) -> Stats:
         """Return the current statistics or, after close(), those from the start of that call."""

@@ -79,6 +79,10 @@ class StdlibMixin(Generic[T]):
                         raise
             return tasks
 
+    def _exhausted(self) -> bool:
+        """Return whether there is no space even for the smallest item."""
+        return self.full()
+
     def _put_blocked(self) -> None:
         """Called periodically while a put without a timeout waits for space."""
         if tasks := self._tasks.get(os.getpid()):

@@ -93,7 +93,7 @@ def _choose(same: list[_Delivery]) -> _Delivery:
 
 
 def _out_of_space(queue: StdlibMixin[Any]) -> bool:
-    return queue.full() or queue._producer_blocked()
+    return queue._exhausted() or queue._producer_blocked()
 
 
 class Tasks:

@@ -93,9 +93,12 @@ class Stats:
         kept_segments: The number of freed segment files kept for reuse.
         disk_bytes: The total size of the segment files and of `control`, `cursor`, `keys` and
             `meta`. It excludes `corrupt/` and `dead/`.
-        capacity_bytes: The frame bytes that the queue can hold, as limited by `max_bytes` or by
-            `max_segments` and `segment_size`. An item larger than a segment gets its own file and
-            can exceed this value.
+        capacity_bytes: The frame bytes that the queue can hold, which is the lower of `max_bytes`
+            and the space in `max_segments` segments. An item larger than a segment gets its own
+            file and can exceed this value.
+        free_bytes: The frame bytes that can still be put before `capacity`, `max_bytes` or
+            `max_segments` is reached, assuming items of the backlog's average size. Acked items
+            occupy segments until all earlier items are settled. Free disk space is not considered.
         segments_made: Counter of segment files created.
         segments_reused: Counter of segment files reused.
         segments_removed: Counter of segment files deleted.
@@ -173,6 +176,7 @@ class Stats:
     kept_segments: int
     disk_bytes: int
     capacity_bytes: int
+    free_bytes: int
     segments_made: int
     segments_reused: int
     segments_removed: int

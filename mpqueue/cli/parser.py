@@ -31,6 +31,7 @@ GROUPS = {
         "init": "create a queue",
         "set": "change a queue's options",
         "seal": "reject further puts, so that the consumer can finish",
+        "purge": "discard all items of a queue",
         "destroy": "delete a queue",
     },
     "monitor": {

@@ -18,7 +18,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from mpqueue._model import extension, layout, stats
+from mpqueue._model import extension, layout, sizing, stats
 from mpqueue.reader.control import Control, member_entries
 from mpqueue.reader.files import xxh64
 from mpqueue.reader.inspect import Inspection
@@ -85,7 +85,7 @@ def read_stats(view: Inspection) -> stats.Stats | None:
     now = time.time_ns()
     ready_since = _ready_since(view, consumer, tail["position"], now, gauges["delayed_in_place"])
     live, kept = _files(values, control.raw, layout.position_parts(tail["position"])[0])
-    capacity = (values["max_segments"] - 1) * (values["segment_size"] - layout.SEGMENT_FIRST)
+    capacity = sizing.segment_capacity(values["segment_size"], values["max_segments"])
     numbers: dict[str, Any] = {
         **totals,
         **{name: values[name] for name in _COPIED},
@@ -103,7 +103,8 @@ def read_stats(view: Inspection) -> stats.Stats | None:
         "oldest_age_ns": now - next(ready_since, now) if depth else 0,
         "segments": len(live),
         "kept_segments": len(kept),
-        "capacity_bytes": values["max_bytes"] or capacity,
+        "capacity_bytes": min(values["max_bytes"] or capacity, capacity),
+        "free_bytes": min(free_bytes_by_limit(control, backlog, depth).values()),
         "disk_bytes": _disk_bytes(view.path),
         "read_seq": max(consumer["floor"], gauges["read_seq"]),
         "reserved_items": gauges["reserved_items"],
@@ -113,6 +114,39 @@ def read_stats(view: Inspection) -> stats.Stats | None:
         **_keys(control, view.options["key_window"]),
     }
     return stats.from_native(numbers)
+
+
+def free_bytes_by_limit(control: Control, backlog: int, depth: int) -> dict[str, int]:
+    """Return the space that each limit leaves, by option name. `Stats.free_bytes` is the least."""
+    values = control.values
+    # Without a backlog, use the lifetime average, so that the result does not jump.
+    sample = (backlog, depth) if depth else (control.tail["bytes"], control.tail["items"])
+    average = sizing.average_frame(*sample)
+    free = {}
+    if values["capacity"]:
+        free["capacity"] = max(0, values["capacity"] - depth) * average
+    if values["max_bytes"]:
+        free["max_bytes"] = max(0, values["max_bytes"] - backlog)
+    return {**free, "max_segments": _free_in_segments(control, average)}
+
+
+def _free_in_segments(control: Control, average: int) -> int:
+    values = control.values
+    tail, offset = layout.position_parts(control.tail["position"])
+    oldest = values["oldest_generation"]
+    unused: int = values["max_segments"] - 1 - (tail + 1 - oldest)
+    if unused < 0 and values["spare_generation"] >= tail:
+        return 0  # The tail is in a segment that is reserved for relocating delayed items.
+    free = 0
+    if offset >= layout.SEGMENT_FIRST:
+        for _, size in _ring(values, control.raw, range(tail, tail + 1), layout.RING_PREPARED):
+            free = max(0, (size & ~_CORRUPT) - offset)
+    if unused <= 0:
+        return free
+    # Settled segments count as free, because the consumer reclaims them before they are needed.
+    unused += max(0, layout.position_parts(control.consumer["floor_position"])[0] - oldest)
+    per_segment: int = max(values["segment_size"] - layout.SEGMENT_FIRST, average)
+    return free + unused * per_segment
 
 
 def read_members(view: Inspection) -> list[stats.Member]:

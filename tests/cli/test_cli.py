@@ -200,6 +200,19 @@ def test_stats_prints_text_and_json(run: Run, path: str) -> None:
     assert values["sync_duration_seconds"]["count"] >= 1
 
 
+def test_purge_requires_yes_and_the_consumer_role(run: Run, path: str) -> None:
+    with mpqueue.Queue(path) as queue:
+        assert b"discarded 0 items" in run("purge", path).stderr
+        queue.put(b"ready")
+        queue.put(b"delayed", delay=3600)
+        assert b"holds 2 items;" in run("purge", path, code=2).stderr
+        with queue.consumer():
+            run("purge", path, "--yes", code=4)
+        assert len(queue) == 2
+        assert b"discarded 2 items" in run("purge", path, "--yes").stderr
+        assert len(queue) == 0
+
+
 def test_destroy_requires_yes_for_a_nonempty_queue(run: Run, path: str) -> None:
     run("put", path, stdin=b"a\n")
     assert b"holds 1 item;" in run("destroy", path, code=2).stderr

@@ -52,7 +52,7 @@ def _name(action: argparse.Action) -> str:
 
 def test_options_of_every_subcommand_are_collected() -> None:
     with_options = {subcommand for subcommand, _ in OPTIONS}
-    without = {"backup", "stats", "seal", "verify", "repair", "doctor", "destroy"}
+    without = {"backup", "stats", "seal", "verify", "repair", "doctor", "purge", "destroy"}
     assert with_options >= set(SUBCOMMANDS) - without
 
 

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
 import mpqueue
+from mpqueue._model import sizing
 from mpqueue._util.display import human_time
 from mpqueue.cli.monitor import history, sampling
 from mpqueue.cli.support import output
@@ -98,7 +99,7 @@ def _tiles(stats: mpqueue.Stats, dead_letters: int | None) -> Iterator[str]:
         ("delayed", f"{stats.scheduled_items:,}"),
         ("dead letters", sampling.format_count(dead_letters)),
         ("oldest item", human_time(age) if age else "-"),
-        ("capacity used", f"{stats.backlog_bytes / max(1, stats.capacity_bytes):.0%}"),
+        ("capacity used", f"{sizing.fraction_used(stats):.0%}"),
         ("unflushed items", f"{stats.unsynced_items:,}"),
         ("durability", stats.durability),
         ("disk usage", output.human_bytes(stats.disk_bytes)),

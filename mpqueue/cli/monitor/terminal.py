@@ -17,6 +17,7 @@ from rich.console import Group, RenderableType
 from rich.table import Column, Table
 from rich.text import Text
 
+from mpqueue._model import sizing
 from mpqueue._util.display import human_time
 from mpqueue.cli.monitor import render, sampling
 from mpqueue.cli.support import output
@@ -99,7 +100,7 @@ def _queue(change: sampling.Change, columns: int) -> Iterator[RenderableType]:
         depths = change.depths[-max(1, columns - 35) :]
         low, high = min(depths), max(depths)
         add_row("depth", _sparkline([1 + depth - low for depth in depths]), f"{low:,} to {high:,}")
-    used = min(1.0, stats.backlog_bytes / max(1, stats.capacity_bytes))
+    used = sizing.fraction_used(stats)
     add_row(
         "capacity",
         f"[{'#' * round(20 * used):<20}] {used:.0%}",

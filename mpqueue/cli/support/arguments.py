@@ -126,9 +126,17 @@ class Option(NamedTuple):
 
 OPTIONS: Mapping[str, Option] = {
     "segment_size": Option(
-        size, "size of each segment file, a multiple of 4096 from 64K to 1G", "SIZE", "16M"
+        size,
+        "size of each segment file, a multiple of 4096 from 64K to 1G",
+        "SIZE",
+        "16M",
     ),
-    "max_segments": Option(positive_int, "maximum number of segments, 4 to 8192", "N", "64"),
+    "max_segments": Option(
+        positive_int,
+        "maximum number of segments, 4 to 8192",
+        "N",
+        "64",
+    ),
     "keep_segments": Option(
         int_range(0, COUNT_MAX), "number of freed segments to keep for reuse, 0 to 64", "N", "2"
     ),
@@ -136,7 +144,10 @@ OPTIONS: Mapping[str, Option] = {
         _or_none(positive_int), "maximum number of queued items, 1 or more", "N", "none"
     ),
     "max_bytes": Option(
-        _or_none(size), "maximum queued bytes including framing, 64 or more", "SIZE", "none"
+        _or_none(size),
+        "maximum queued bytes including framing, 64 or more; determines the segment options",
+        "SIZE",
+        "none",
     ),
     "max_item": Option(size, "maximum size of one item, 1 to 2G", "SIZE", "64M"),
     "durability": Option(

@@ -583,7 +583,7 @@ struct mpq_stats { /* the fields are not read atomically as a group */
     uint64_t floor_lag_items; /* next_seq - floor */
     /* Time since the first unsettled item that is not delayed became ready, or 0. */
     uint64_t oldest_age_ns;
-    uint64_t segments, kept_segments, disk_bytes, capacity_bytes;
+    uint64_t segments, kept_segments, disk_bytes, capacity_bytes, free_bytes;
     uint64_t oldest_generation, tail_generation;
     uint64_t segments_made, segments_reused, segments_removed, unreclaimed;
     uint64_t flushes, flush_ns, flush_histogram[MPQ_HISTOGRAM];

@@ -46,6 +46,7 @@ static const struct field stats_fields[] = {
     STAT(kept_segments),
     STAT(disk_bytes),
     STAT(capacity_bytes),
+    STAT(free_bytes),
     STAT(oldest_generation),
     STAT(tail_generation),
     STAT(segments_made),

@@ -81,10 +81,51 @@ static void add_segments(struct mpq_queue *queue, struct mpq_stats *stats, uint6
     if (queue->dedup != NULL)
         stats->disk_bytes +=
             MPQ_DEDUP_SLOTS(queue->initial_options.key_window) * sizeof(struct mpq_dedup_record);
-    stats->capacity_bytes = mpq_load(control->max_bytes);
-    if (stats->capacity_bytes == 0)
-        stats->capacity_bytes = (uint64_t)(mpq_load(control->max_segments) - 1) *
-                                (queue->segment_size - MPQ_SEGMENT_FIRST);
+}
+
+/* Returns the space for frames of size `average` that max_segments still allows. */
+static uint64_t free_in_segments(struct mpq_queue *queue, uint64_t floor, uint64_t tail,
+                                 uint64_t average)
+{
+    const uint64_t generation = MPQ_POSITION_GEN(tail), offset = MPQ_POSITION_OFF(tail);
+    if (mpq_ring_is_spare(queue, generation))
+        return 0;
+    uint64_t bytes = 0;
+    if (offset >= MPQ_SEGMENT_FIRST && mpq_ring_ready(queue, generation))
+        bytes =
+            difference(mpq_load(mpq_ring_at(queue, generation)->bytes) & ~MPQ_RING_CORRUPT, offset);
+    if (!mpq_ring_has_space(queue, generation + 1))
+        return bytes;
+    /* Settled segments count as free, because the consumer reclaims them before they are needed. */
+    const uint64_t oldest =
+        mpq_max64(mpq_load(queue->control->oldest_generation), MPQ_POSITION_GEN(floor));
+    const uint64_t unused =
+        difference(mpq_load(queue->control->max_segments) - 1, difference(generation + 1, oldest));
+    /* An item that is larger than a segment gets a file of its own size. */
+    return bytes + unused * mpq_max64(queue->segment_size - MPQ_SEGMENT_FIRST, average);
+}
+
+static void add_limits(struct mpq_queue *queue, struct mpq_stats *stats, uint64_t floor,
+                       uint64_t tail)
+{
+    const struct mpq_control *control = queue->control;
+    const uint64_t max_bytes = mpq_load(control->max_bytes), capacity = mpq_load(control->capacity);
+    /* Without a backlog, use the lifetime average, so that the result does not jump. */
+    const uint64_t average =
+        mpq_max64(MPQ_FRAME_EXTENT(0, 0),
+                  stats->depth != 0 ? stats->backlog_bytes / stats->depth
+                                    : stats->enqueued_bytes / mpq_max64(stats->enqueued_items, 1));
+    stats->capacity_bytes =
+        (uint64_t)(mpq_load(control->max_segments) - 1) * (queue->segment_size - MPQ_SEGMENT_FIRST);
+    stats->free_bytes = free_in_segments(queue, floor, tail, average);
+    if (max_bytes != 0) {
+        stats->capacity_bytes = mpq_min64(stats->capacity_bytes, max_bytes);
+        stats->free_bytes =
+            mpq_min64(stats->free_bytes, difference(max_bytes, stats->backlog_bytes));
+    }
+    const uint64_t items = difference(capacity, stats->depth);
+    if (capacity != 0 && items <= stats->free_bytes / average)
+        stats->free_bytes = items * average;
 }
 
 /* Returns the wall-clock time at which the item became ready, or 0 if it is still delayed. */
@@ -206,6 +247,7 @@ static void fill(struct mpq_queue *queue, struct mpq_stats *stats)
     stats->epoch = control->epoch;
     stats->floor_lag_items = difference(tail.next_seq, consumer.floor);
     add_segments(queue, stats, MPQ_POSITION_GEN(tail.position));
+    add_limits(queue, stats, consumer.floor_position, tail.position);
     stats->segments_made = mpq_load(control->segments_made);
     stats->segments_reused = mpq_load(control->segments_reused);
     stats->segments_removed = mpq_load(control->segments_removed);

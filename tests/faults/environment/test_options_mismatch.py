@@ -48,7 +48,7 @@ OTHER: dict[str, object] = {
     "max_segments": 9,
     "keep_segments": 2,
     "capacity": 101,
-    "max_bytes": 1 << 19,
+    "max_bytes": 5 << 16,
     "max_item": 1 << 13,
     "durability": "sync",
     "interval_items": 11,

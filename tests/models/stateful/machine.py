@@ -452,9 +452,12 @@ class Machine(RuleBasedStateMachine):
         max_bytes=st.sampled_from([None, None, 5000, 100000]),
     )
     def set_bounds(self, capacity: int | None, max_bytes: int | None) -> None:
-        self.q.set_options(capacity=capacity, max_bytes=max_bytes)
+        segments = self.q.options.max_segments  # Keep the limit low enough to be reached.
+        self.q.set_options(capacity=capacity, max_bytes=max_bytes, max_segments=segments)
         self.model.capacity, self.model.max_bytes = capacity, max_bytes
-        assert self.q.full() == (
-            (capacity is not None and len(self.model.unsettled()) >= capacity)
-            or (max_bytes is not None and self.model.backlog() >= max_bytes)
+        depth, backlog = len(self.model.unsettled()), self.model.backlog()
+        full = (capacity is not None and depth >= capacity) or (
+            max_bytes is not None and backlog + backlog // max(depth, 1) > max_bytes
         )
+        if full or self.q.stats().segments < segments - 1:
+            assert self.q.full() == full

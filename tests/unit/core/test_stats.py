@@ -74,6 +74,7 @@ class StatsTracker:
 
     # These fields depend on timing or background work, so they are ignored.
     VOLATILE = {
+        "free_bytes",  # See test_sizing.py.
         "oldest_ready_age_seconds",
         "waits",
         "lock_waits",

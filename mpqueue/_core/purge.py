@@ -1,0 +1,50 @@
+"""Discard the whole backlog of a queue. See `Queue.purge()`."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+from mpqueue._core.consumer import Consumer
+from mpqueue._util.plural import count
+from mpqueue.exceptions import UnsettledItem
+
+_STEP = 1 << 16  # Sequence numbers per call into the C extension, which Ctrl-C cannot interrupt.
+_PUT_TIMEOUT_S = 1.0  # How long to wait for a producer that is in the middle of a put.
+
+
+def purge(consumer: Consumer[Any]) -> int:
+    """Discard the items that are in the queue now, and return their number."""
+    queue = consumer.queue
+    end = queue._stats()["next_seq"]
+    discarded = limit = position = 0
+    deadline = time.monotonic() + _PUT_TIMEOUT_S
+    while True:
+        limit = min(end, max(limit, position) + _STEP)
+        discarded += consumer.discard_until(limit)
+        now = queue._stats()
+        reached = now["read_seq"]
+        # The scan can stop short of `end`, because recovery skips sequence numbers.
+        done = limit == end and (reached >= end or now["depth"] <= now["reserved_items"])
+        if reached > position:
+            position, deadline = reached, time.monotonic() + _PUT_TIMEOUT_S
+        if done or (limit == end and time.monotonic() > deadline):
+            break
+        if reached < limit:
+            if now["blocked_on_window"] and now["reserved_items"]:
+                break
+            limit = end
+            queue.flush()  # Under "sync" and "group", only flushed items can be discarded.
+            time.sleep(0.001)
+    consumer.checkpoint()
+    if done:
+        return discarded
+    result = f"{queue.path}: the purge stopped after {count(discarded, 'item')}"
+    if now["blocked_on_window"]:
+        raise UnsettledItem(
+            f"{result} because the ack window is full; settle the items in flight and purge again"
+        )
+    raise TimeoutError(
+        f"{result} because a producer has not finished its put; run `mpqueue doctor` to find the "
+        "process, resume or kill it, and purge again"
+    )

@@ -1,0 +1,98 @@
+"""Derive the segment options from `max_bytes`, and reject limits that contradict each other.
+
+The functions take options in their stored form, in which 0 means no limit. Values that are out of
+range are left for the C extension to report.
+"""
+
+from collections.abc import Mapping
+from typing import Any
+
+from mpqueue._model.layout import RING, SEGMENT_FIRST
+from mpqueue._model.stats import Stats
+
+_DEFAULT_SIZE = 16 << 20
+_SMALLEST_DERIVED_SIZE = 512 << 10  # Smaller segments would restrict batches and save little.
+_SIZES = range(64 << 10, (1 << 30) + 1, 4096)
+_COUNTS = range(4, RING // 2 + 1)
+
+# A frame never spans segments, so unfavorable item sizes leave more than half of the space unused.
+# Files are created on demand, so a generous max_segments takes no disk space by itself.
+_SLACK = 3
+# The oldest and the newest segment are partly used, and one is reserved for delayed items.
+_EXTRA_SEGMENTS = 3
+
+
+def segment_capacity(segment_size: int, max_segments: int) -> int:
+    """Return the number of frame bytes that producers can store in the segments."""
+    return (max_segments - 1) * (segment_size - SEGMENT_FIRST)
+
+
+def _segments_for(max_bytes: int, segment_size: int) -> int:
+    return -(-_SLACK * max_bytes // (segment_size - SEGMENT_FIRST)) + _EXTRA_SEGMENTS
+
+
+def _size_for(max_bytes: int, max_segments: int) -> int:
+    """Return a power of two near half of `max_bytes`, or a larger one if segments are too few."""
+    size = min(max(1 << max_bytes.bit_length() >> 2, _SMALLEST_DERIVED_SIZE), _DEFAULT_SIZE)
+    while size < _SIZES[-1] and _segments_for(max_bytes, size) > max_segments:
+        size *= 2
+    return size
+
+
+def for_creation(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options of a new queue, with the missing segment options derived."""
+    options = dict(given)
+    if max_bytes := options.get("max_bytes"):
+        count = options.get("max_segments", _COUNTS[-1])
+        size = options.setdefault("segment_size", _size_for(max_bytes, count))
+        if size in _SIZES:
+            options.setdefault("max_segments", min(_segments_for(max_bytes, size), count))
+    return options
+
+
+def for_change(changes: Mapping[str, Any], current: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the changes, with `max_segments` raised if a new `max_bytes` requires it.
+
+    Raises:
+        ValueError: The changes would make the limits contradict each other.
+    """
+    options = dict(changes)
+    if options.get("max_bytes") and "max_segments" not in options:
+        needed = min(_segments_for(options["max_bytes"], current["segment_size"]), _COUNTS[-1])
+        if needed > current["max_segments"]:
+            options["max_segments"] = needed
+    if "max_bytes" in options or "max_segments" in options:
+        check({**current, **options})
+    return options
+
+
+def check(options: Mapping[str, Any]) -> None:
+    """Raise ValueError if the segments cannot hold `max_bytes`."""
+    max_bytes = options.get("max_bytes", 0)
+    size, count = options.get("segment_size", 0), options.get("max_segments", 0)
+    if size not in _SIZES or count not in _COUNTS or max_bytes <= segment_capacity(size, count):
+        return
+    remedy = "lower max_bytes"
+    if max_bytes <= segment_capacity(size, _COUNTS[-1]):
+        remedy += f", or set max_segments to {min(_segments_for(max_bytes, size), _COUNTS[-1])}"
+    elif size < _SIZES[-1]:
+        remedy += ", or create a queue with a larger segment_size"
+    raise ValueError(
+        f"max_bytes is {max_bytes}, but max_segments={count} and segment_size={size} hold only "
+        f"{segment_capacity(size, count)} bytes; {remedy}"
+    )
+
+
+def is_full(free_bytes: int, backlog_bytes: int, depth: int) -> bool:
+    """Return whether there is no space for another item of the backlog's average size."""
+    return free_bytes < average_frame(backlog_bytes, depth)
+
+
+def fraction_used(stats: Stats) -> float:
+    """Return how close the queue is to the first limit that it will reach, from 0 to 1."""
+    return 1 - stats.free_bytes / max(1, stats.backlog_bytes + stats.free_bytes)
+
+
+def average_frame(total_bytes: int, frames: int) -> int:
+    """Return the average size of some frames, or the smallest size if there are none."""
+    return max(64, total_bytes // frames if frames else 0)

@@ -1,0 +1,31 @@
+"""`mpqueue purge`: discard all items of a queue, but keep the queue."""
+
+from __future__ import annotations
+
+import argparse
+
+from mpqueue._util.plural import count
+from mpqueue.cli.support import arguments, exit_codes, output, queues
+
+EXAMPLES = """
+# Discard all ready and delayed items. Dead letters are kept.
+mpqueue purge jobs --yes
+"""
+
+
+def configure(parser: argparse.ArgumentParser) -> None:
+    """Add the subcommand's arguments to `parser`."""
+    arguments.add_path(parser)
+    parser.add_argument("--yes", action="store_true", help="confirm that the items are discarded")
+
+
+def run(args: argparse.Namespace) -> int:
+    """Durably discard the items without prompting. A queue that is not empty requires --yes."""
+    with queues.open_raw(args.path) as queue:
+        if not args.yes and (depth := len(queue)):
+            held = count(depth, "item")
+            raise exit_codes.UsageError(f"{args.path} holds {held}; pass --yes to purge it anyway")
+        # Without --yes, an item that was put after the check above must not be discarded.
+        discarded = queue.purge() if args.yes else 0
+        output.report(f"{queue.path}: discarded {count(discarded, 'item')}")
+    return exit_codes.OK

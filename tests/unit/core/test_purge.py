@@ -1,0 +1,48 @@
+"""`Queue.purge()` discards the whole backlog, or says why it could not."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+import mpqueue
+
+
+def test_purge_discards_ready_and_delayed_items_durably(
+    spool: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for boot in ("first", "second"):  # Sequence numbers jump after a reboot.
+        monkeypatch.setenv("MPQ_BOOT_ID", boot)
+        with mpqueue.Queue(spool, segment_size=1 << 20) as q:
+            q.put(b"delayed", delay=3600)
+            q.put_many([b"x"] * 70_000, atomic=False)
+    monkeypatch.setenv("MPQ_BOOT_ID", "third")
+    with mpqueue.Queue(spool) as q:
+        assert q.purge() == q.stats().items_skipped == 140_002
+        assert (len(q), q.stats().segments, q.purge()) == (0, 1, 0)
+    monkeypatch.setenv("MPQ_BOOT_ID", "fourth")
+    with mpqueue.Queue(spool) as q:
+        assert len(q) == 0
+
+
+def test_purge_keeps_items_in_flight_and_dead_letters(spool: Path) -> None:
+    with mpqueue.Queue(spool, ack_window=64) as q, q.consumer() as c:
+        q.put_many([b"x"] * 10)
+        dead, held, retried = c.reserve_many(3)
+        dead.dead_letter("test")
+        retried.nack(delay=3600)
+        assert (q.purge(), len(q), len(q.dead)) == (8, 1, 1)
+        q.put_many([b"x"] * 100)
+        with pytest.raises(mpqueue.UnsettledItem, match="stopped after 52 items"):
+            q.purge()
+        held.ack()
+        assert (q.purge(), len(q)) == (48, 0)
+
+
+def test_purge_requires_the_consumer_role(spool: Path) -> None:
+    with mpqueue.Queue(spool) as q, mpqueue.Queue(spool) as other, other.consumer():
+        q.put(b"x")
+        with pytest.raises(mpqueue.ConsumerBusy):
+            q.purge()
+        assert len(q) == 1
