@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import inspect
 import os
 import re
@@ -183,16 +184,23 @@ class Backend(BaseTaskBackend):
 
 def _create_directory(path: str) -> None:
     """Create a directory durably, because a power failure must not remove the queues in it."""
-    if not os.path.isdir(path):
-        with contextlib.suppress(FileExistsError):
-            os.mkdir(path)
-    # This also covers a directory that another process has created but not yet flushed.
-    with contextlib.suppress(PermissionError):  # An unreadable parent cannot be flushed.
-        parent = os.open(os.path.join(path, os.pardir), os.O_RDONLY | os.O_DIRECTORY)
+    parent = os.path.dirname(os.path.abspath(path))
+    with contextlib.suppress(FileExistsError):
+        os.mkdir(path)
+        if os.geteuid() == 0:  # As for a queue, root must not lock out the owner of the parent.
+            owner = os.stat(parent)
+            os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
+    # This also covers a directory that another process has created but not yet flushed. The parent
+    # of a mount point can be unreadable, or be on a read-only filesystem that rejects the call.
+    try:
+        descriptor = os.open(parent, os.O_RDONLY | os.O_DIRECTORY)
         try:
-            os.fsync(parent)
+            os.fsync(descriptor)
         finally:
-            os.close(parent)
+            os.close(descriptor)
+    except OSError as error:
+        if error.errno not in (errno.EACCES, errno.EINVAL, errno.EROFS):
+            raise
 
 
 def _close_handles(*, setting: str, **kwargs: object) -> None:

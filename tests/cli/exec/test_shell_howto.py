@@ -88,7 +88,7 @@ def test_page_documents_every_environment_variable() -> None:
 
 def test_page_links_to_every_unit_file() -> None:
     assert [unit.name for unit in UNITS] == [
-        f"mpqueue-{subcommand}@.service" for subcommand in ("exec", "forward", "logd")
+        f"mpqueue-{subcommand}@.service" for subcommand in ("exec", "forward", "logd", "work")
     ]
     assert [unit.name for unit in UNITS if f"(../examples/{unit.name})" not in PAGE] == []
 
@@ -100,7 +100,7 @@ def test_unit_file_command_lines_parse(unit: Path) -> None:
     parser.read(unit)
     service = parser["Service"]
     for name in ("ExecStartPre", "ExecStart"):
-        args = shlex.split(service[name])
+        args = shlex.split(service[name].replace("$WORK_OPTIONS", "jobs:handle"))
         assert args[:2] == ["/usr/bin/env", "mpqueue"]
         options = [arg for arg in args if re.fullmatch(r"\$\w+", arg)]
         build_parser().parse_args([arg for arg in args[2:] if arg not in options])

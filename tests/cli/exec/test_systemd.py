@@ -1,4 +1,4 @@
-"""The unit files work under systemd when installed as docs/howto/shell.md describes.
+"""The unit files work under systemd when installed as the how-to guides describe.
 
 systemd boots in a container on a copy-on-write overlay of the host, runs STEPS and exits with their
 status. The host is not modified.
@@ -15,6 +15,8 @@ import sys
 from pathlib import Path
 
 import pytest
+
+from doc_project import Project
 
 DOCS = Path(__file__).resolve().parents[3] / "docs"
 
@@ -73,6 +75,15 @@ systemctl stop mpqueue-logd@app
 [ "$(systemctl is-failed mpqueue-logd@app)" = inactive ]
 """
 
+POOL_STEPS = r"""
+echo text >/var/lib/mpqueue/a
+echo '{"path": "a"}' | mpqueue put /var/lib/mpqueue/files
+until systemctl status mpqueue-work@files | grep 'Status: "1 done'; do sleep 0.1; done
+[ -s /var/lib/mpqueue/a.sha256 ]
+systemctl stop mpqueue-work@files
+[ "$(systemctl is-failed mpqueue-work@files)" = inactive ]
+"""
+
 
 def test_documented_units_run_under_systemd(tmp_path: Path) -> None:
     if os.geteuid() != 0:
@@ -90,7 +101,10 @@ def test_documented_units_run_under_systemd(tmp_path: Path) -> None:
     (shared / "tried.service").write_text(UNIT)
     commands = "".join(re.findall(r"^# (.*\n)", shown[-1], re.MULTILINE))
     assert "systemctl enable --now" in commands
-    (shared / "steps").write_text(f"trap 'journalctl -n 30' ERR\n{commands}{STEPS}")
+    pool = Project("worker_pools.md", shared)
+    pool_commands = "".join(re.findall(r"^# (.*\n)", pool.blocks("console")[0], re.MULTILINE))
+    steps = f"{commands}{STEPS}{pool_commands}{POOL_STEPS}"
+    (shared / "steps").write_text(f"trap 'journalctl -n 30' ERR\n{steps}")
     program = f'#!/bin/sh\nexec {shlex.quote(sys.executable)} -P -m mpqueue "$@"\n'
     (shared / "mpqueue").write_text(program)
     for name in ("book", "mpqueue"):

@@ -13,10 +13,11 @@ import pytest
 
 import mpqueue
 from conftest import RunPython
+from doc_project import PAGES_WITH_FILES
 from pages import blocks
 
 EXAMPLES: dict[str, str] = {}
-for page, block in blocks("python", ("tutorial.md", "transactions.md")):
+for page, block in blocks("python", ("tutorial.md", "transactions.md", *PAGES_WITH_FILES)):
     if not block.startswith('"handlers":'):  # tests/unit/logging runs these fragments.
         EXAMPLES[f"{page}-{1 + sum(name.startswith(page) for name in EXAMPLES)}"] = block
 

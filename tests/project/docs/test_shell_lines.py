@@ -22,6 +22,7 @@ import pytest
 from queuelib import FifoDiskQueue
 
 import mpqueue
+from doc_project import PAGES_WITH_FILES
 from mpqueue.cli import build_parser
 from mpqueue.outbox import Outbox
 from pages import blocks
@@ -29,7 +30,9 @@ from pages import blocks
 LINES = sorted(
     {
         line.partition(" #")[0].strip()
-        for _, block in blocks("", ("shell.md", "tutorial.md", "transactions.md"))
+        for _, block in blocks(
+            "", ("shell.md", "tutorial.md", "transactions.md", *PAGES_WITH_FILES)
+        )
         for line in block.splitlines()
         if re.search(r"\bmpqueue [a-z-]", line) and ".venv" not in line
     }

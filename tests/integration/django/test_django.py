@@ -1,0 +1,290 @@
+"""The Django backend, in the project of docs/howto/django.md with an additional application."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import sys
+import textwrap
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import mpqueue
+from databases import Server
+from doc_project import Project
+
+pytestmark = pytest.mark.skipif(sys.version_info < (3, 12), reason="Django 6 runs from 3.12 on")
+
+SETTINGS = """
+from pathlib import Path
+BASE_DIR = Path(__file__).parent
+SECRET_KEY = "test"
+ALLOWED_HOSTS = ["127.0.0.1"]
+ROOT_URLCONF = "urls"
+INSTALLED_APPS = ["shop", "probe"]
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": BASE_DIR / "db"}}
+EMAIL_BACKEND = "django.core.mail.backends.console.EmailBackend"
+"""
+FILES = {
+    "manage.py": """
+        import os
+        from django.core.management import execute_from_command_line
+        if __name__ == "__main__":
+            os.environ.setdefault("DJANGO_SETTINGS_MODULE", "settings")
+            execute_from_command_line()
+        """,
+    "urls.py": """
+        from django.urls import path
+        from shop.views import order
+        urlpatterns = [path("order", order)]
+        """,
+    "wsgi.py": """
+        from django.core.wsgi import get_wsgi_application
+        application = get_wsgi_application()
+        from shop.tasks import send_notice
+        send_notice.enqueue("admin@example.com", "Started")  # The workers inherit this handle.
+        """,
+    "shop/__init__.py": "",
+    "probe/__init__.py": "",
+    "probe/tasks.py": Path(__file__).with_name("probe_tasks.py").read_text(),
+}
+SCRIPT = """
+import asyncio, datetime, os, django
+os.environ["DJANGO_SETTINGS_MODULE"] = "settings"
+django.setup()
+from django.tasks import default_task_backend as backend
+from django.utils import timezone
+from probe.tasks import *
+
+def attempt(call):
+    try:
+        call()
+    except Exception as error:
+        show(type(error).__name__, str(error))
+"""
+
+
+class Site(Project):
+    def __init__(self, directory: Path) -> None:
+        super().__init__("django.md", directory)
+        self.write("settings.py", SETTINGS + (directory / "settings.py").read_text())
+        immediate = {"BACKEND": "django.tasks.backends.immediate.ImmediateBackend"}
+        self.configure(f"TASKS['immediate'] = {immediate}")
+        for name, text in FILES.items():
+            self.write(name, textwrap.dedent(text))
+
+    def configure(self, text: str) -> None:
+        with (self.directory / "settings.py").open("a") as file:
+            print(textwrap.dedent(text), file=file)
+
+    def python(self, code: str) -> list[Any]:
+        self.write("script.py", SCRIPT + textwrap.dedent(code))
+        return _lines(self.run("python script.py").stdout)
+
+    def work(self, options: str = "", status: int = 0) -> list[Any]:
+        done = self.run(f"python manage.py mpqueue_work -j 1 --until-empty {options}", status)
+        self.stderr = done.stderr
+        return _lines(done.stdout)
+
+    def queue(self, name: str = "default") -> mpqueue.Queue[Any]:
+        (self.directory / "spool").mkdir(exist_ok=True)
+        return mpqueue.Queue(self.directory / "spool" / name, codec="json")
+
+
+def _lines(text: str) -> list[Any]:
+    return [json.loads(line) for line in text.splitlines()]
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Site:
+    return Site(tmp_path)
+
+
+def test_the_guide_under_gunicorn_with_preload(site: Site) -> None:
+    form = "application/x-www-form-urlencoded"
+    with site.serve("gunicorn --preload --workers 2 -e DJANGO_SETTINGS_MODULE=settings wsgi"):
+        assert [site.post("/order", f"address={n}@example.com", form) for n in "ab"] == [202, 202]
+    with site.start(site.command("python manage.py")) as pool:
+        subjects = (line.strip() for line in pool.stdout if line.startswith("Subject: "))
+        assert sorted(next(subjects) for _ in range(3)) == [
+            "Subject: Started",
+            *["Subject: Your receipt"] * 2,
+        ]
+        pool.terminate()
+        assert pool.wait() == 128 + signal.SIGTERM
+    with site.queue("mail") as q:
+        assert (len(q), q.stats().scheduled_items) == (2, 2)
+
+
+@pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
+def test_every_kind_of_task_runs(site: Site, method: str) -> None:
+    site.python("""
+        echo.enqueue(1, (2, b"three"), key=None)
+        asyncio.run(echo_async.aenqueue("async"))
+        foreign.using(backend="default", priority=0).enqueue()
+        echo.using(run_after=timezone.now() - datetime.timedelta(days=1)).enqueue("overdue")
+        echo.using(queue_name="mail").enqueue("in another queue")
+    """)
+    assert site.work(f"--start-method {method}") == [
+        [[1, [2, "three"]], {"key": None}],
+        ["async", 1],
+        ["foreign"],
+        [["overdue"], {}],
+    ]
+    assert site.stderr == "mpqueue: 4 done, 0 failed attempts, 0 dead letters\n"
+
+
+@pytest.mark.parametrize("use_tz", [True, False])
+def test_a_deferred_task_receives_its_context(site: Site, use_tz: bool) -> None:
+    site.configure(f"USE_TZ = {use_tz}; TIME_ZONE = 'Asia/Tokyo'")
+    ((result_id,), seen) = site.python("""
+        from django.core.management import call_command
+        soon = timezone.now() + datetime.timedelta(seconds=0.5)
+        show(describe.using(run_after=soon, queue_name="mail").enqueue().id)
+        call_command("mpqueue_work", "mail", jobs=1, until_empty=True)
+    """)
+    assert seen == [result_id, "mail", True]
+
+
+def test_outcomes_and_signals(site: Site) -> None:
+    enqueued = site.python("trace_signals(); misbehave.enqueue('raise', 'crash', 'retry')")
+    assert enqueued == [["enqueued", "READY", 0]]
+    assert site.work("--backoff none --initializer probe.tasks:trace_signals") == [
+        ["started", "RUNNING", 1],
+        ["finished", "FAILED", 1, "KeyError"],
+        ["started", "RUNNING", 2],
+        ["started", "RUNNING", 3],
+        ["finished", "READY", 3],
+        ["started", "RUNNING", 3],
+        ["finished", "SUCCESSFUL", 3],
+    ]
+
+
+def test_an_item_can_select_only_a_task(site: Site) -> None:
+    site.write("probe/dangerous.py", "print('[\"imported\"]')")
+    site.python("misbehave.enqueue('reject')")
+    names = ["probe.tasks.removed", "probe.tasks.not_a_task", "probe.dangerous.x", "os.abort"]
+    valid = {"task": "probe.tasks.echo", "args": [], "kwargs": {}, "id": "1"}
+    with site.queue() as q:
+        q.put_many([{**valid, "task": name} for name in names])
+        q.put_many([[], {}, {**valid, "args": "text"}, valid])
+        assert site.work("--backoff none --max-attempts 2", status=9) == [[[], {}]]
+        letters = sorted(
+            (letter.attempts, letter.last_failure or letter.reason) for letter in q.dead
+        )
+    assert [attempts for attempts, _ in letters] == [1] * 4 + [2] * 4
+    assert all("not a Django task" in reason for _, reason in letters[1:4])
+    assert all("is not in the tasks module" in reason for _, reason in letters[4:])
+
+
+def test_a_refused_task_is_not_enqueued(site: Site) -> None:
+    site.configure("TASKS['default'].update(QUEUES=[], OPTIONS={'capacity': 1})")
+    errors = site.python("""
+        @task
+        def misplaced(): pass
+        attempt(misplaced.enqueue)
+        attempt(lambda: echo.using(priority=1))
+        attempt(lambda: echo.enqueue(object()))
+        attempt(lambda: echo.using(queue_name="../outside").enqueue())
+        attempt(echo.enqueue().refresh)
+        attempt(echo.enqueue)
+        show(len(backend.get_queue()))
+    """)
+    assert [error[0] for error in errors] == [
+        *("InvalidTask", "InvalidTask", "TypeError", "ImproperlyConfigured"),
+        *("NotImplementedError", "Full", 1),
+    ]
+    assert "the tasks module of an application" in errors[0][1]
+    assert os.listdir(site.directory / "spool") == ["default"]
+
+
+def test_threads_share_a_handle_until_the_settings_change(site: Site) -> None:
+    assert site.python("""
+        from concurrent.futures import ThreadPoolExecutor
+        from django.conf import settings
+        from django.test import override_settings
+        with ThreadPoolExecutor(8) as threads:
+            handles = list(threads.map(lambda _: backend.get_queue(), range(32)))
+        show(len(set(map(id, handles))), len(handles[0].members()))
+        other = {**settings.TASKS["default"], "LOCATION": settings.BASE_DIR / "other"}
+        with override_settings(TASKS={"default": other}):
+            echo.enqueue()
+            show(len(backend.get_queue()))
+        show(len(backend.get_queue()))
+    """) == [[1, 1], [1], [0]]
+
+
+def test_root_does_not_lock_out_the_owner_of_the_project(site: Site) -> None:
+    if os.geteuid() != 0:
+        pytest.skip("this needs root")
+    os.chown(site.directory, 12345, 12345)
+    site.python("echo.enqueue()")
+    for name in ("spool", "spool/default"):
+        assert (site.directory / name).stat().st_uid == 12345
+
+
+def test_system_checks(site: Site) -> None:
+    site.configure("""
+        INSTALLED_APPS.remove("mpqueue.django")
+        TASKS["default"].update(LOCATION="spool", OPTIONS={"raw": True})
+        TASKS["default"]["QUEUES"].append("a/b")
+    """)
+    ids, error = site.python("""
+        from django.core import checks
+        show(*sorted(each.id for each in checks.run_checks() if each.id.startswith("mpqueue")))
+        attempt(echo.enqueue)
+    """)
+    assert ids == ["mpqueue.E001", "mpqueue.E002", "mpqueue.E003", "mpqueue.W001"]
+    assert error[0] == "ImproperlyConfigured" and "must be an absolute path" in error[1]
+
+
+@pytest.mark.parametrize(
+    ("options", "status", "message"),
+    [
+        ("nowhere", 2, "has no queue 'nowhere'"),
+        ("--backend immediate", 2, "has no backend 'immediate'"),
+        ("--backend missing", 2, "has no backend 'missing'"),
+        ("", 4, "consumer"),
+    ],
+)
+def test_exit_codes(site: Site, options: str, status: int, message: str) -> None:
+    with site.queue() as q, q.consumer():
+        site.work(options, status)
+    assert message in site.stderr and "Traceback" not in site.stderr
+
+
+def test_a_broken_tasks_module_stops_the_pool_before_any_job(site: Site) -> None:
+    site.python("echo.enqueue()")
+    site.write("probe/tasks.py", "import no_such_module")
+    site.work(status=2)
+    assert "no_such_module" in site.stderr
+    with site.queue() as q, q.consumer() as consumer, consumer.reserve() as item:
+        assert item.attempts == 1
+
+
+@pytest.mark.parametrize("reuse", [{"CONN_MAX_AGE": None}, {"OPTIONS": {"pool": True}}], ids=str)
+def test_workers_use_their_own_working_connections(
+    site: Site, server: Server, reuse: dict[str, Any]
+) -> None:
+    host = server.data.parent
+    site.configure(f"""
+        DATABASES["default"] = {{
+            "ENGINE": "django.db.backends.postgresql",
+            "HOST": "{host}", "USER": "tester", "NAME": "postgres", **{reuse},
+        }}
+    """)
+    (supervisor,), (first,), (second,) = site.python("""
+        from django.core.management import call_command
+        run_sql.call("SELECT pg_backend_pid()")  # A system check can also open a connection.
+        run_sql.enqueue("SELECT pg_backend_pid()")
+        run_sql.enqueue("SELECT pg_terminate_backend(pg_backend_pid())")
+        run_sql.enqueue("SELECT pg_backend_pid()")
+        try:
+            call_command("mpqueue_work", jobs=1, until_empty=True, max_attempts=1, timeout=20)
+        except SystemExit as exit:
+            assert exit.code == 9
+    """)
+    assert len({supervisor, first, second}) == 3
