@@ -265,7 +265,9 @@ def test_a_broken_tasks_module_stops_the_pool_before_any_job(site: Site) -> None
         assert item.attempts == 1
 
 
-@pytest.mark.parametrize("reuse", [{"CONN_MAX_AGE": None}, {"OPTIONS": {"pool": True}}], ids=str)
+@pytest.mark.parametrize(
+    "reuse", [{"CONN_MAX_AGE": None}, {"OPTIONS": {"pool": {"min_size": 1}}}], ids=["age", "pool"]
+)
 def test_workers_use_their_own_working_connections(
     site: Site, server: Server, reuse: dict[str, Any]
 ) -> None:
