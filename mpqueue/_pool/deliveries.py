@@ -1,18 +1,19 @@
-"""Reserve items for a supervisor, renew their leases, and settle them by the outcome of their jobs.
+"""Reserve items for a supervisor, and settle them by the outcome of their jobs.
 
 The queue stores attempt counts and retry delays, so they survive a crash of the supervisor. A
 delivery counts as an attempt only after begin(), so items that are merely prefetched lose nothing.
+
+The deliveries have no leases. The supervisor enforces its own timeout, and a lease could expire on
+a healthy job while the supervisor is suspended or overloaded.
 """
 
 from __future__ import annotations
 
 import contextlib
 import errno
-import math
 import os
 import select
-import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from mpqueue._core.consumer import Consumer, Item
@@ -21,7 +22,7 @@ from mpqueue._pool.policy import ATTEMPTS, Policy
 from mpqueue._pool.summary import Summary
 from mpqueue._util.display import human_time, item_name
 from mpqueue._util.plural import count
-from mpqueue.exceptions import Corrupt, MpqueueError, Sealed, StaleItem
+from mpqueue.exceptions import Corrupt, MpqueueError, Sealed
 
 Items = Sequence[Item[Any]]
 
@@ -47,7 +48,7 @@ class Deliveries:
         summary: Summary,
         stop: Callable[[Exception | None], object],
     ) -> None:
-        consumer._defer_attempts()
+        consumer._supervise()
         self.consumer = consumer
         self._policy = policy
         self._monitor = monitor
@@ -55,8 +56,6 @@ class Deliveries:
         self._stop = stop
         self._options = consumer.queue.options
         self._dead_before = consumer.queue.stats().dead_items
-        self.renew_at = math.inf
-        """The monotonic time at which renew_leases() must next be called."""
 
     def close(self) -> None:
         """Complete the summary, make the acks durable and release the consumer role."""
@@ -78,13 +77,11 @@ class Deliveries:
         The list is empty if no usable item was found in this call, although more may be ready.
         """
         items = []
-        with self._handling_errors([]):
+        with self._handling_errors():
             self._options = self.consumer.queue.options
             items = self.consumer.reserve_many(limit, max_bytes=max_bytes, timeout=0)
             if not items:
                 return None
-        if (lease := self._options.lease_timeout) is not None:
-            self.renew_at = min(self.renew_at, time.monotonic() + lease / 3)
         allowed = self.max_attempts
         for item in items:
             if item.attempts > allowed:  # A previous supervisor died during the final attempt.
@@ -98,35 +95,17 @@ class Deliveries:
         except Sealed:
             return True
 
-    def renew_leases(self, items: Iterable[Item[Any]]) -> None:
-        """Extend the leases of all items in flight, so that none is redelivered while it runs."""
-        self.renew_at = math.inf
-        if (lease := self._options.lease_timeout) is None:
-            lease = 1e9  # The option was removed, but earlier deliveries still have their leases.
-        for item in items:
-            self.renew_at = time.monotonic() + lease / 3
-            # An expired lease is reported when the item is settled.
-            with self._handling_errors([item]), contextlib.suppress(StaleItem):
-                item.extend_lease(lease)
-
     def begin(self, items: Items) -> None:
         """Count an attempt for items whose job is starting or running. This is idempotent."""
-        with self._handling_errors(items):
+        with self._handling_errors():
             for item in items:
                 item._count_attempt()
 
     def ack(self, items: Items) -> None:
         """Settle items whose job succeeded."""
-        with self._handling_errors(items):
-            try:
-                self.consumer.ack_many(items)
-            except StaleItem:  # The other items were acked, and acking them again succeeds.
-                for item in items:
-                    with self._handling_errors([item]):
-                        item.ack()
-                        self._summary.done += 1
-            else:
-                self._summary.done += len(items)
+        with self._handling_errors():
+            self.consumer.ack_many(items)
+            self._summary.done += len(items)
 
     def release(self, items: Items) -> None:
         """Return items to the queue without counting an attempt."""
@@ -168,7 +147,7 @@ class Deliveries:
         outcome = "dead-lettered" if last else _retrying(delay)
         self._monitor.report(f"{describe([item])}: {cause}; {outcome}", details)
         self.begin([item])
-        with self._handling_errors([item]):
+        with self._handling_errors():
             item.nack(delay, reason=reason)
             self._summary.dead_lettered += last
 
@@ -176,7 +155,7 @@ class Deliveries:
         """Dead-letter an item with `reason`. This is reported only if there is a `cause`."""
         if item.attempts <= self.max_attempts:
             self.begin([item])
-        with self._handling_errors([item]):
+        with self._handling_errors():
             item.dead_letter(reason)
             self._summary.dead_lettered += 1
             if cause is not None:
@@ -189,7 +168,7 @@ class Deliveries:
         return backoff[min(item.attempts, len(backoff)) - 1 :]
 
     @contextlib.contextmanager
-    def _handling_errors(self, items: Items) -> Iterator[None]:
+    def _handling_errors(self) -> Iterator[None]:
         try:
             yield
         except Sealed:
@@ -198,11 +177,7 @@ class Deliveries:
             self._summary.corrupt += 1
             self._monitor.report(str(error))
         except (MpqueueError, OSError) as error:
-            if isinstance(error, StaleItem) and not self.consumer.closed:
-                text = f"{describe(items)}: the lease expired, so the result was ignored"
-                self._monitor.report(text)
-            else:
-                self._stop(error)
+            self._stop(error)
 
 
 def _stdout_is_broken() -> bool:

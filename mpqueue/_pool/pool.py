@@ -49,7 +49,7 @@ class WorkerPool(Generic[T]):
             at a time, and `current_job()` describes that job.
         processes: The number of workers. The default is the number of usable CPUs.
         timeout: The seconds after which a job's worker and its subprocesses are killed, or None for
-            no limit.
+            no limit. The queue's `lease_timeout` does not apply to jobs.
         max_attempts: The number of attempts after which a job is dead-lettered. A lower
             `max_attempts` of the queue takes precedence. The default is the queue's, or 5.
         backoff: The seconds before successive retries. The last value repeats. The default is the

@@ -17,7 +17,6 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
-from mpqueue._core.consumer import Item
 from mpqueue._core.queue import Queue
 from mpqueue._pool.deliveries import Deliveries, Items
 from mpqueue._pool.monitor import Monitor
@@ -110,10 +109,6 @@ class Supervisor(ABC):
         """Return whether jobs could run, so that it is time to take the consumer role."""
         return True
 
-    def in_flight(self) -> Iterable[Item[Any]]:
-        """Return every item whose lease must be renewed."""
-        return (item for child in self.busy() for item in child.items)
-
     def next_deadline(self) -> float:
         """Return the monotonic time at which the loop must wake up."""
         return min((child.deadline for child in self.busy()), default=math.inf)
@@ -146,11 +141,8 @@ class Supervisor(ABC):
         if not (self.has_role or self.stopping) and self.ready() and not self._take_role(now):
             wake_at = now + _ROLE_POLL_S
         if self.has_role:
-            if now >= self.deliveries.renew_at:
-                self.deliveries.renew_leases(list(self.in_flight()))
             wake_at = self.monitor.update(self.summary)
             exhausted = not self.stopping and self.dispatch()
-            wake_at = min(wake_at, self.deliveries.renew_at)
         if not self.busy() and (
             self.stopping or (exhausted and self.policy.until_empty and self.deliveries.is_empty())
         ):

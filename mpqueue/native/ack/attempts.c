@@ -1,7 +1,7 @@
 /* attempts.c - Count delivery attempts.
  *
  * I1. An attempt is counted in the control file before the application receives the item, so it is
- *     counted even if the item crashes the consumer. After mpq_defer_attempts(), the caller
+ *     counted even if the item crashes the consumer. After mpq_supervise(), the caller
  *     chooses that moment.
  * I2. consumer->retried lists the items with more than one attempt. Up to MPQ_CURSOR_ATTEMPTS of
  *     their counts are saved in the cursor file, where they survive a reboot. */
@@ -84,10 +84,10 @@ void mpq_attempts_increment(struct mpq_consumer *consumer, uint64_t seq)
         (void)mpq_retried_add(consumer, seq);
 }
 
-void mpq_defer_attempts(struct mpq_consumer *consumer)
+void mpq_supervise(struct mpq_consumer *consumer)
 {
     const bool locked = mpq_consumer_lock_if_local(consumer);
-    consumer->defer_attempts = true;
+    consumer->supervised = true;
     mpq_consumer_unlock_if_local(consumer, locked);
 }
 

@@ -76,7 +76,7 @@ struct mpq_consumer {
     uint64_t *retried; /* seqs of the items that were delivered more than once */
     uint32_t retried_count, retried_capacity;
     uint32_t next_token;
-    bool defer_attempts; /* See mpq_defer_attempts(). */
+    bool supervised; /* See mpq_supervise(). */
     uint32_t delayed; /* entries in state MPQ_ENTRY_DELAYED */
     /* Wall clock minus monotonic clock when the delay deadlines were last computed. */
     uint64_t wall_clock_offset;

@@ -5,7 +5,7 @@
  *
  * I1. The header and body checksums are verified before an item is delivered.
  * I2. The attempt is counted in the control file before the item is delivered, unless the
- *     consumer has called mpq_defer_attempts(). */
+ *     consumer has called mpq_supervise(). */
 #include "consumer/reserve.h"
 
 #include <string.h>
@@ -35,7 +35,7 @@ static void deliver(struct mpq_consumer *consumer, struct mpq_entry *entry, stru
     entry->prefetched = false;
     item->token = entry->token;
     item->attempts += (uint32_t)mpq_min64(mpq_attempts_of(consumer->queue, item->seq) + 1, 0xFFFF);
-    entry->uncounted = consumer->defer_attempts;
+    entry->uncounted = consumer->supervised;
     if (!entry->uncounted)
         mpq_attempts_increment(consumer, item->seq);
     mpq_count_in_flight(consumer, 1, entry->extent);

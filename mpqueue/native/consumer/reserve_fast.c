@@ -137,7 +137,7 @@ static MPQ_INLINE void record_deliveries(struct mpq_consumer *consumer, struct m
     const uint64_t from = consumer->read_position;
     uint64_t seq = consumer->read_seq, position = from;
     uint32_t token = consumer->next_token;
-    const bool uncounted = consumer->defer_attempts;
+    const bool uncounted = consumer->supervised;
     mpq_entry_link(consumer, seq, position);
     for (uint32_t i = 0; i < count; i++, seq++) {
         struct mpq_entry *entry = mpq_entry_of(consumer, seq);

@@ -424,10 +424,11 @@ MPQ_CHECKED mpq_status mpq_abandon(struct mpq_consumer *consumer, uint64_t seq, 
  * yet. mpq_ack_up_to does not ack prefetched items. */
 void mpq_set_prefetched(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                         bool prefetched);
-/* Stops counting deliveries as attempts until mpq_count_attempt is called for them. A consumer that
- * reserves items ahead of time uses this, so that its death costs those items no attempt. It must
- * count a delivery before it nacks, delays or dead-letters the item. */
-void mpq_defer_attempts(struct mpq_consumer *consumer);
+/* Declares that the caller supervises the processing of each item. Later deliveries have no lease,
+ * and count as attempts only when mpq_count_attempt is called for them, so the death of the
+ * consumer costs prefetched items no attempt. The caller must count a delivery before it nacks,
+ * delays or dead-letters the item. */
+void mpq_supervise(struct mpq_consumer *consumer);
 /* Counts a delivery as an attempt. Does nothing if it is already counted or has ended. */
 MPQ_CHECKED mpq_status mpq_count_attempt(struct mpq_consumer *consumer, uint64_t seq,
                                          uint64_t token, struct mpq_error *error);

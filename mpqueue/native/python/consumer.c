@@ -159,12 +159,12 @@ static PyObject *consumer_at_end(PyObject *object, PyObject *Py_UNUSED(ignored))
     return status == MPQ_OK ? PyBool_FromLong(at_end) : error_raise(role->state, status, &error);
 }
 
-static PyObject *consumer_defer_attempts(PyObject *object, PyObject *Py_UNUSED(ignored))
+static PyObject *consumer_supervise(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
     struct role *role = role_of((struct consumer_object *)object);
     if (!role)
         return NULL;
-    mpq_defer_attempts(role->consumer);
+    mpq_supervise(role->consumer);
     Py_RETURN_NONE;
 }
 
@@ -566,9 +566,9 @@ static PyMethodDef consumer_methods[] = {
     {"_at_end", consumer_at_end, METH_NOARGS,
      "_at_end($self, /)\n--\n\n"
      "Return whether the queue is sealed or shut down and every remaining item is in flight."},
-    {"_defer_attempts", consumer_defer_attempts, METH_NOARGS,
-     "_defer_attempts($self, /)\n--\n\n"
-     "Count a delivery as an attempt only when Item._count_attempt() is called."},
+    {"_supervise", consumer_supervise, METH_NOARGS,
+     "_supervise($self, /)\n--\n\n"
+     "Deliver without leases, and count an attempt only when Item._count_attempt() is called."},
     {"take", FAST(consumer_take),
      "take($self, /, timeout=None)\n"
      "--\n\n"

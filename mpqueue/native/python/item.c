@@ -662,7 +662,7 @@ static PyMethodDef item_methods[] = {
      "_set_prefetched($self, prefetched, /)\n--\n\n"
      "Set whether the application has yet to receive the item. If so, ack_up_to() ignores it."},
     {"_count_attempt", item_count_attempt, METH_NOARGS,
-     "_count_attempt($self, /)\n--\n\nCount this delivery; see Consumer._defer_attempts()."},
+     "_count_attempt($self, /)\n--\n\nCount this delivery; see Consumer._supervise()."},
     {"_skip", item_skip, METH_NOARGS,
      "_skip($self, /)\n--\n\nRemove the item from the queue and count it as skipped."},
     {"__enter__", item_enter, METH_NOARGS, NULL},

@@ -15,7 +15,7 @@ void mpq_lease_begin(struct mpq_consumer *consumer, struct mpq_entry *entry)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const uint64_t ns = mpq_load(consumer->queue->control->lease_timeout_ns);
-    if (ns != 0)
+    if (ns != 0 && !consumer->supervised)
         mpq_timer_set(consumer, entry, ns);
 }
 

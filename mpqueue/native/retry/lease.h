@@ -5,7 +5,8 @@
 #include "include/mpq.h"
 #include "ack/inflight.h"
 
-/* Starts the lease of a delivery if lease_timeout is set. Requires mpq_timers_init(). */
+/* Starts the lease of a delivery if lease_timeout is set and the consumer is not supervised.
+ * Requires mpq_timers_init(). */
 void mpq_lease_begin(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
 /* Records the expiry as a failure and makes the item ready for redelivery. */

@@ -204,13 +204,13 @@ def test_background_process_of_a_command_is_left_running(rig: Rig) -> None:
 
 
 def test_lease_does_not_expire_during_a_command_or_a_backoff(rig: Rig) -> None:
-    rig.q.set_options(lease_timeout=2.0)
+    rig.q.set_options(lease_timeout=0.01)
     rig.q.put_many([b"slow", b"fails"])
     command = """
     read what; echo $what $MPQUEUE_ATTEMPT >>ran
-    if [ $what = slow ]; then sleep 2.4; else test $MPQUEUE_ATTEMPT = 2; fi
+    if [ $what = slow ]; then sleep 0.2; else test $MPQUEUE_ATTEMPT = 2; fi
     """
-    rig.run("-j", 2, "--backoff", "2.4s", "--", "sh", "-c", command)
+    rig.run("-j", 2, "--backoff", "0.2s", "--", "sh", "-c", command)
     assert sorted(rig.lines("ran")) == ["fails 1", "fails 2", "slow 1"]
     assert rig.q.stats().leases_expired == 0
 

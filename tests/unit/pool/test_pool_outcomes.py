@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -79,15 +80,15 @@ def test_prefetched_jobs_do_not_wait_for_a_slow_one(rig: Rig) -> None:
     assert rig.attempts() == {i: [1] for i in range(201)}
 
 
-def test_the_lease_of_a_running_job_is_extended(rig: Rig) -> None:
-    rig.q.set_options(lease_timeout=1.5)
+def test_a_running_job_outlasts_any_lease(rig: Rig) -> None:
+    rig.q.set_options(lease_timeout=0.001, max_attempts=1)
     rig.put("block")
-    with ThreadPoolExecutor() as executor:
-        finished = executor.submit(rig.run)
-        with rig.blocked():
-            time.sleep(2)
-        assert finished.result().done == 1
-    assert (rig.attempts(), rig.q.stats().leases_expired) == ({0: [1]}, 0)
+    process = rig.start("-j", 2, "--until-empty")
+    with rig.blocked():
+        process.send_signal(signal.SIGSTOP)
+        time.sleep(0.05)
+        process.send_signal(signal.SIGCONT)
+    assert (process.wait(), rig.attempts(), rig.q.stats().leases_expired) == (0, {0: [1]}, 0)
 
 
 def test_a_timeout_kills_the_subprocesses_of_the_job(rig: Rig) -> None:

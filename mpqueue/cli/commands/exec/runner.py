@@ -16,7 +16,7 @@ import os
 import signal
 import time
 from collections import deque
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 import mpqueue
 from mpqueue._pool.deliveries import Items, describe
@@ -83,11 +83,6 @@ class Runner(Supervisor):
 
     def busy(self) -> Collection[Command]:
         return self._running.values()
-
-    def in_flight(self) -> Iterator[mpqueue.Item]:
-        yield from super().in_flight()
-        for batch in self._batches:
-            yield from batch
 
     def poll_targets(self) -> Iterable[PollTarget]:
         return self._relay.poll_targets()

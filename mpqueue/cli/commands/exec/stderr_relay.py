@@ -1,7 +1,7 @@
 """Relay the commands' stderr and keep its last bytes for use in failure reasons.
 
 The relay never blocks. If the reader of stderr stalls, the commands eventually block on their
-pipes, but the supervisor continues to handle timeouts, leases and signals.
+pipes, but the supervisor continues to handle timeouts and signals.
 """
 
 from __future__ import annotations
