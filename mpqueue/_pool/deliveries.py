@@ -181,10 +181,10 @@ class Deliveries:
 
 
 def _stdout_is_broken() -> bool:
-    """Return whether stdout, which the jobs inherit, is a pipe that has lost its reader."""
+    """Return whether stdout, which the jobs inherit, has lost its reader."""
     poller = select.poll()
     poller.register(1, 0)
-    return any(events & select.POLLERR for _, events in poller.poll(0))
+    return any(events & (select.POLLERR | select.POLLHUP) for _, events in poller.poll(0))
 
 
 def _retrying(delay: float) -> str:

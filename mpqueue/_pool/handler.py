@@ -58,7 +58,17 @@ def main(application: Application, end: WorkerEnd) -> None:
             end.send(Report("start_failed", cause=cause, details=_traceback(error)))
             return
         end.send(Report("ready"))
-        _run_jobs(end, application.queue._bound_codec, handler, caller)
+        pid = os.getpid()
+        try:
+            _run_jobs(end, application.queue._bound_codec, handler, caller)
+        except BaseException:
+            if os.getpid() != pid:
+                raise
+            # A normal exit would wait for the application's threads while the job stays in flight.
+            try:
+                traceback.print_exc()
+            finally:
+                os._exit(1)
 
 
 def _run_jobs(end: WorkerEnd, codec: Any, handler: Callable[..., Any], caller: _Caller) -> None:
@@ -180,8 +190,14 @@ def _configure_process(end: WorkerEnd) -> None:
                 signal.signal(number, signal.SIG_DFL)
 
     os.register_at_fork(after_in_child=detach_child)
-    # A worker is not in the terminal's foreground process group, but must be able to write to it.
+    # A worker is not in the terminal's foreground process group, so using the terminal would stop
+    # it. With these signals ignored, writes succeed and reads fail.
     signal.signal(signal.SIGTTOU, signal.SIG_IGN)
+    signal.signal(signal.SIGTTIN, signal.SIG_IGN)
+    # multiprocessing replaces only sys.stdin, so subprocesses would still read the real one.
+    if sys.__stdin__ is not None:
+        with open(os.devnull, "rb") as null:
+            os.dup2(null.fileno(), 0)
     faulthandler.enable(2)
     if isinstance(sys.stdout, io.TextIOWrapper):
         # Otherwise a crash would discard the buffered output of jobs that were already acked.

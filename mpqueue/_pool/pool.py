@@ -140,7 +140,8 @@ class WorkerPool(Generic[T]):
         In the main thread, SIGTERM, SIGINT and SIGHUP start a shutdown, and a second signal kills
         the running jobs. After the shutdown the signal has its usual effect: SIGINT raises
         KeyboardInterrupt, a handler of the application is called, and otherwise SystemExit is
-        raised. If this process is killed, the workers die with it.
+        raised. If this process is killed, the workers die with it, and the jobs that they were
+        running may lose an attempt.
 
         All acks are durable on return, and the consumer role is released.
 

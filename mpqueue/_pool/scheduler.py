@@ -7,7 +7,7 @@ job, whose timeout the supervisor can measure.
 
 Invariants:
     An item is acked only after its worker has moved on without reporting a failure.
-    A delivery counts as an attempt only if its job is first in its batch or is known to have run.
+    A delivery counts as an attempt only if its job is alone in its batch or is known to have run.
 """
 
 from __future__ import annotations
@@ -100,7 +100,9 @@ class Scheduler(Supervisor):
             if items is None:
                 return True
             if items:
-                self.deliveries.begin(items[:1])
+                # A run starts with single jobs, so one that keeps killing this process is charged.
+                if len(items) == 1:
+                    self.deliveries.begin(items)
                 idle.pop().send(items)
         return False
 

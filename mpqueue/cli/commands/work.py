@@ -44,8 +44,8 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--codec",
         metavar="NAME",
-        help="the queue's codec; required for pickle, which can run code from the queue, and to "
-        "create a queue that does not exist yet (default: the stored codec)",
+        help="the queue's codec; required to create a queue that does not exist yet, and for "
+        "unsafe-pickle, which can run code from the queue (default: the stored codec)",
     )
 
 

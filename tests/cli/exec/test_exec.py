@@ -350,6 +350,24 @@ def test_full_dead_letter_queue_stops_the_worker(rig: Rig) -> None:
     assert [body for body, _, _ in rig.dead_letters()] == [b"first", b"second"]
 
 
+def test_decrypted_items_are_not_imported_into_a_plain_queue(tmp_path: Path) -> None:
+    pytest.importorskip("cryptography.hazmat.primitives.ciphers.aead")
+    keys = tmp_path / "keys"
+    keys.touch(0o600)
+    keys.write_text(f"1 {'17' * 32}\n")
+    with (
+        mpqueue.Queue(tmp_path / "queue", codec=mpqueue.codecs.Aes(key_file=keys)) as q,
+        mpqueue.Queue(tmp_path / "plain") as plain,
+    ):
+        q.put(b"secret")
+        rig = Rig(q, tmp_path)
+        command = [sys.executable, "-P", "-m", "mpqueue", "import", plain.path]
+        stderr = rig.run("--jsonl", "--key-file", keys, "--max-attempts", 1, "--", *command, code=9)
+        rig.close()
+        assert "would be stored as plaintext" in stderr
+        assert (len(plain), [q.dead.value(letter) for letter in q.dead]) == (0, [b"secret"])
+
+
 def test_an_encrypted_queue(tmp_path: Path) -> None:
     """The command gets plaintext; its stderr is encrypted in the dead letter."""
     pytest.importorskip("cryptography.hazmat.primitives.ciphers.aead")

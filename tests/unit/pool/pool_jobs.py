@@ -10,6 +10,7 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 from pathlib import Path
 from typing import Any
 
@@ -64,6 +65,17 @@ def use_a_pool(directory: str, name: str) -> None:
         assert pool.apply(abs, (-1,)) == 1
 
 
+def read_the_terminal(directory: str, name: str) -> None:
+    subprocess.run(["cat"], check=True)
+    assert subprocess.run(["cat", "/dev/tty"], check=False).returncode == 1
+
+
+def break_the_worker(directory: str, name: str) -> None:
+    threading.Thread(target=threading.Event().wait).start()
+    socket.socket.sendall = None  # type: ignore[assignment,method-assign]
+    raise ValueError("cannot be reported")
+
+
 ACTIONS: dict[str, Any] = {
     "ok": lambda *_: None,
     "block": block,
@@ -75,6 +87,9 @@ ACTIONS: dict[str, Any] = {
     "_exit": lambda *_: os._exit(0),
     "exit": lambda *_: sys.exit(0),
     "orphan": die_and_leave_a_child,
+    "break": break_the_worker,
+    "kill supervisor": lambda *_: os.kill(os.getppid(), signal.SIGKILL),
+    "read": read_the_terminal,
     "pool": use_a_pool,
     "print": lambda *_: print("output"),
 }

@@ -17,7 +17,7 @@ from mpqueue.codecs import Aes
 from pool_rig import Rig
 from pool_rig import rig as rig
 
-CRASHES = ("segfault", "kill", "_exit", "orphan")
+CRASHES = ("segfault", "kill", "_exit", "orphan", "break")
 FAILURES = ("fail", "exit", *CRASHES)
 
 
@@ -33,7 +33,7 @@ def test_only_the_failing_jobs_are_charged(rig: Rig, start_method: Any) -> None:
     assert rig.attempts() == {i: list(runs.get(each, [1])) for i, each in enumerate(actions)}
     dead = {actions[i]: letter.attempts for i, letter in rig.dead().items()}
     assert dead == dict.fromkeys(FAILURES, 2) | {"reject": 1}
-    assert summary == mpqueue.Summary(done=402, failed=12, dead_lettered=7)
+    assert summary == mpqueue.Summary(done=402, failed=14, dead_lettered=8)
     assert (len(rig.q), summary.exit_code) == (0, 9)
 
 

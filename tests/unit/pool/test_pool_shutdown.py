@@ -8,6 +8,7 @@ import pty
 import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
+from socket import socket, socketpair
 
 import pytest
 
@@ -71,6 +72,24 @@ def test_a_killed_supervisor_charges_no_prefetched_job(rig: Rig) -> None:
     assert rig.charged().items() >= WAITING.items()
 
 
+def test_only_the_job_that_kills_the_supervisor_is_dead_lettered(rig: Rig) -> None:
+    rig.put(*["ok"] * 5, "kill supervisor", "ok")
+    options = ("-j", 1, "--max-attempts", 1, "--until-empty", "--start-method", "fork")
+    codes = (rig.start(*options).wait() for _ in range(8))
+    assert next(code for code in codes if code != -signal.SIGKILL) == 9
+    assert (list(rig.dead()), len(rig.q)) == ([5], 0)
+
+
+def test_a_job_that_reads_the_terminal_is_not_stopped(rig: Rig) -> None:
+    rig.put("read")
+    primary, terminal = pty.openpty()
+    rig.stack.callback(os.close, primary)
+    script = "import os; os.login_tty(0)" + SCRIPT.replace("run()", "run(until_empty=True)")
+    process = rig.start_python("-c", script, rig.q.path, stdin=terminal)
+    os.close(terminal)
+    assert (process.wait(), rig.attempts()) == (0, {0: [1]})
+
+
 def test_a_standby_takes_over(rig: Rig) -> None:
     rig.put("block", "ok")
     first = rig.start("-j", 1)
@@ -115,9 +134,10 @@ def test_the_pool_ends_when_a_sealed_queue_is_drained(rig: Rig) -> None:
     assert mpqueue.WorkerPool(rig.q, "pool_jobs:handle").run().done == 2
 
 
-def test_a_broken_stdout_stops_the_pool_without_charging_jobs(rig: Rig) -> None:
+@pytest.mark.parametrize("kind", ["pipe", "socket"])
+def test_a_broken_stdout_stops_the_pool_without_charging_jobs(rig: Rig, kind: str) -> None:
     rig.put("print", "print")
-    reading, writing = os.pipe()
+    reading, writing = os.pipe() if kind == "pipe" else map(socket.detach, socketpair())
     os.close(reading)
     process = rig.start("--max-attempts", 1, "--until-empty", stdout=writing)
     os.close(writing)
