@@ -284,6 +284,29 @@ def from_json(data: dict[str, Any]) -> list[Report]:
     ]
 
 
+def _table_row(label: str, values: Sequence[float], unit: str) -> str:
+    numbers = (statistics.median(values), min(values), max(values))
+    cells = (f"{number:,.0f}" if number >= 100 else f"{number:.2f}" for number in numbers)
+    return f"| {label} | {' | '.join(cells)} | {unit} |"
+
+
+def as_markdown(data: dict[str, Any], command: str) -> str:
+    """Summarize the result of `as_json()`. `command` is the script that produced it."""
+    lines = ["# Benchmark results", "", describe(data["machine"]), ""]
+    if "note" in data:
+        lines += [data["note"], ""]
+    settings = "--rounds {rounds} --seconds {seconds}".format_map(data)
+    lines.append(f"    python benchmarks/{command} {settings}")
+    for report in from_json(data):
+        lines += ["", f"## {report.title}", ""]
+        lines += ["| Measurement | Median | Minimum | Maximum | Unit |", "|---|--:|--:|--:|---|"]
+        for row in report.rows:
+            label = f"{row.name} ({row.note})" if row.note else row.name
+            lines.append(_table_row(label, row.rates, "per second"))
+        lines += [_table_row(metric.label, metric.values, metric.unit) for metric in report.metrics]
+    return "\n".join(lines) + "\n"
+
+
 def argument_parser(description: str | None) -> argparse.ArgumentParser:
     """Return a parser for the options that the benchmarks share."""
     parser = argparse.ArgumentParser(

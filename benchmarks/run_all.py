@@ -1,7 +1,7 @@
 """Run the main benchmarks and write their results to benchmarks/results.
 
 <date>-<machine>.json contains every measurement, <date>-<machine>.md summarizes them, and
-growth.svg is the chart on the performance page. A run takes about ten minutes on an idle machine.
+growth.svg is the chart on the performance page. A run takes about 13 minutes on an idle machine.
 It does not include overview.py, stores.py or logging_queue.py.
 
 To run one benchmark without changing the stored results, run its script, such as latency.py.
@@ -12,11 +12,10 @@ from __future__ import annotations
 import json
 import platform
 import re
-import statistics
 import sys
 import time
 import traceback
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from pathlib import Path
 
 import device
@@ -33,6 +32,7 @@ import one_process
 import open_time
 import outstanding
 import plot
+import pool
 import records
 import sides
 import sync_overhead
@@ -55,33 +55,15 @@ MODULES = (
     outstanding,
     idle_cpu,
     forwarding,
+    pool,
 )
-
-
-def _table_row(label: str, values: Sequence[float], unit: str) -> str:
-    numbers = (statistics.median(values), min(values), max(values))
-    cells = (f"{number:,.0f}" if number >= 100 else f"{number:.2f}" for number in numbers)
-    return f"| {label} | {' | '.join(cells)} | {unit} |"
 
 
 def render(path: Path) -> None:
     """Write the summary and the chart next to the result file `path`."""
     data = json.loads(path.read_text())
     reports, caption = harness.from_json(data), harness.describe(data["machine"])
-    lines = ["# Benchmark results", "", caption, ""]
-    if "note" in data:
-        lines += [data["note"], ""]
-    lines.append(
-        "    python benchmarks/run_all.py --rounds {rounds} --seconds {seconds}".format_map(data)
-    )
-    for report in reports:
-        lines += ["", f"## {report.title}", ""]
-        lines += ["| Measurement | Median | Minimum | Maximum | Unit |", "|---|--:|--:|--:|---|"]
-        for row in report.rows:
-            label = f"{row.name} ({row.note})" if row.note else row.name
-            lines.append(_table_row(label, row.rates, "per second"))
-        lines += [_table_row(metric.label, metric.values, metric.unit) for metric in report.metrics]
-    path.with_suffix(".md").write_text("\n".join(lines) + "\n")
+    path.with_suffix(".md").write_text(harness.as_markdown(data, "run_all.py"))
     scaling = [
         report for report in reports if any(m.key.startswith("growth/") for m in report.metrics)
     ]
