@@ -1,8 +1,14 @@
 #!/usr/bin/env bash
-# Run the SIGKILL stress test (see storm.py). Set PYTHON to an interpreter that has mpqueue.
+# Run a SIGKILL stress test. Set PYTHON to an interpreter that has mpqueue.
 #
-#   stress/run.sh [--kills N | --seconds S] [--seed S] [--storms N]
+#   stress/run.sh [--kills N | --seconds S] [--seed S] [--storms N]    The queue (storm.py)
+#   stress/run.sh pool [--kills N] [--seed S]                          The pool (pool_storm.py)
 #
 # The exit status is 0 if no guarantee was violated. A failed storm prints a command to replay it.
 set -euo pipefail
-exec "${PYTHON:-python3}" "$(dirname "$0")/storm.py" "$@"
+script=storm.py
+if [ "${1:-}" = pool ]; then
+    script=pool_storm.py
+    shift
+fi
+exec "${PYTHON:-python3}" "$(dirname "$0")/$script" "$@"
