@@ -260,7 +260,10 @@ class Storm:
         with ThreadPoolExecutor(CLIENTS) as threads:
             try:
                 clients = [threads.submit(self._post_jobs, client) for client in range(CLIENTS)]
-                while self.kills.total() < kills and not any(each.done() for each in clients):
+                # Continue until each of the three kinds of process has been killed.
+                while self.kills.total() < kills or len(self.kills) < 3:
+                    if any(client.done() for client in clients):
+                        break
                     while len(self.supervisors) < 2:
                         self._start_supervisor()
                     self._inject_fault()
