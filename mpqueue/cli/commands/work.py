@@ -84,6 +84,9 @@ def add_pool_options(parser: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> int:
     """Run the pool until it stops. Exit with 9 if any item was dead-lettered."""
     sys.path.insert(0, os.getcwd())
+    if sys.__stdout__ is None:  # Stdout was closed, which must not make every print() fail.
+        with open(os.devnull, "wb") as null:
+            os.dup2(null.fileno(), 1)
     with _open(args) as queue:
         return run_pool(queue, args.handler, args.initializer, args)
 

@@ -90,6 +90,7 @@ ACTIONS: dict[str, Any] = {
     "break": break_the_worker,
     "kill supervisor": lambda *_: os.kill(os.getppid(), signal.SIGKILL),
     "read": read_the_terminal,
+    "thread": lambda *_: threading.Thread(target=threading.Event().wait).start(),
     "pool": use_a_pool,
     "print": lambda *_: print("output"),
 }
@@ -115,6 +116,12 @@ def broken_initializer() -> None:
 
 def crashing_initializer() -> None:
     os._exit(7)
+
+
+def killed_once_initializer(marker: Path) -> None:
+    if not marker.exists():
+        marker.touch()
+        signal.raise_signal(signal.SIGKILL)
 
 
 def generator(value: object) -> Any:

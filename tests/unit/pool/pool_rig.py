@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import signal
 import socket
 import subprocess
 import sys
@@ -14,6 +15,10 @@ from typing import Any
 import pytest
 
 import mpqueue
+
+
+def _reset() -> None:
+    signal.signal(signal.SIGINT, signal.SIG_DFL)  # A shell ignores it in background jobs.
 
 
 class Rig:
@@ -43,16 +48,17 @@ class Rig:
     def start_python(self, *arguments: str, **options: Any) -> subprocess.Popen[str]:
         options = {"stderr": subprocess.PIPE, "text": True, "cwd": Path(__file__).parent, **options}
         process = self.stack.enter_context(
-            subprocess.Popen([sys.executable, "-B", *arguments], **options)
+            subprocess.Popen([sys.executable, "-B", *arguments], preexec_fn=_reset, **options)
         )
         self.stack.callback(process.kill)
         return process
 
     def blocked(self) -> socket.socket:
         """Wait for a job to block. Closing the result lets it finish, and EOF means it died."""
-        connection = self.stack.enter_context(self._server.accept()[0])
-        assert connection.recv(100).endswith(b"\n")
-        return connection
+        while True:
+            connection = self.stack.enter_context(self._server.accept()[0])
+            if connection.recv(100):  # Otherwise the job was killed before it blocked.
+                return connection
 
     def runs(self) -> list[dict[str, Any]]:
         path = self.directory / "runs"

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import gc
+import os
 import random
 import signal
 import time
@@ -38,18 +40,14 @@ def test_only_the_failing_jobs_are_charged(rig: Rig, start_method: Any) -> None:
 
 
 def test_dead_letters_explain_the_failure(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
-    rig.put("fail", "segfault", "reject", "block")
+    rig.put("fail", "segfault", "reject")
     with mpqueue.Queue(rig.q.path, raw=True) as raw:
         raw.put(b"{not json")
-    summary = rig.run(max_attempts=1, timeout=1)
+    summary = rig.run(max_attempts=1)
     reasons = [letter.reason for letter in sorted(rig.q.dead, key=lambda letter: letter.id)]
     assert reasons[0].startswith("ValueError: bad 0\n  in fail at ")
-    assert reasons[1:4] == [
-        "the worker process died (killed by SIGSEGV)",
-        "not wanted",
-        "took longer than 1.0 s",
-    ]
-    assert reasons[4].startswith("cannot be decoded as 'json': JSONDecodeError")
+    assert reasons[1:3] == ["the worker process died (killed by SIGSEGV)", "not wanted"]
+    assert reasons[3].startswith("cannot be decoded as 'json': JSONDecodeError")
     assert 'raise ValueError(f"bad {name}")' in caplog.text
     assert (summary.undecodable, summary.exit_code) == (1, 8)
 
@@ -91,10 +89,57 @@ def test_a_running_job_outlasts_any_lease(rig: Rig) -> None:
     assert (process.wait(), rig.attempts(), rig.q.stats().leases_expired) == (0, {0: [1]}, 0)
 
 
-def test_a_timeout_kills_the_subprocesses_of_the_job(rig: Rig) -> None:
+def test_a_timeout_is_a_failed_attempt(rig: Rig) -> None:
+    rig.put("block")
+    assert rig.run(max_attempts=1, timeout=0.1) == mpqueue.Summary(failed=1, dead_lettered=1)
+    assert rig.dead()[0].reason == "took longer than 100.0 ms"
+
+
+def test_a_timeout_kills_a_job_inside_a_batch_and_its_subprocesses(rig: Rig) -> None:
+    rig.put(*["ok"] * 100)
     rig.put("block", argument=True)
-    assert rig.run(max_attempts=1, timeout=1).dead_lettered == 1
+    rig.start("-j", 1, "--timeout", "200ms", "--max-attempts", 1000, "--backoff", "none")
     assert rig.blocked().recv(1) == b""
+
+
+def test_a_worker_that_never_started_its_job_does_not_charge_it(rig: Rig) -> None:
+    rig.put("ok")
+    process = rig.start("-j", 1, "--max-attempts", 1)
+    while len(rig.q):
+        time.sleep(0.005)
+    worker = rig.runs()[0]["pid"]
+    os.kill(worker, signal.SIGSTOP)
+    while Path(f"/proc/{worker}/stat").read_text().rpartition(")")[2].split()[0] != "T":
+        time.sleep(0.005)
+    rig.put("ok")
+    while not rig.q.stats().reserved_items:
+        time.sleep(0.005)
+    os.kill(worker, signal.SIGKILL)
+    rig.q.seal()
+    assert (process.wait(), rig.attempts()) == (0, {0: [1, 1]})
+
+
+def test_a_worker_that_is_killed_while_starting_is_replaced(rig: Rig) -> None:
+    rig.put("ok")
+    initializer, marker = pool_jobs.killed_once_initializer, rig.directory / "killed"
+    assert rig.run(processes=1, initializer=initializer, initargs=[marker]).done == 1
+
+
+def test_workers_that_do_not_quit_are_killed(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("mpqueue._pool.scheduler.QUIT_SECONDS", 0.01)
+    rig.put("thread", "thread")
+    assert rig.run(processes=1, max_tasks_per_worker=1).done == 2
+    assert not any(Path(f"/proc/{run['pid']}").exists() for run in rig.runs())
+
+
+def test_replacing_workers_leaks_no_descriptors(rig: Rig) -> None:
+    counts = []
+    for _ in range(2):  # The first run opens the dead-letter queue.
+        rig.put("ok", "_exit", "ok")
+        rig.run(max_attempts=1, max_tasks_per_worker=1, start_method="fork")
+        gc.collect()
+        counts.append(len(os.listdir("/proc/self/fd")))
+    assert counts[1] <= counts[0]
 
 
 def test_the_handler_can_inspect_its_job(rig: Rig) -> None:

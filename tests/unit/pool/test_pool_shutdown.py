@@ -6,6 +6,8 @@ import contextlib
 import os
 import pty
 import signal
+import subprocess
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from socket import socket, socketpair
@@ -104,6 +106,16 @@ def test_a_standby_takes_over(rig: Rig) -> None:
     assert (first.wait(), second.wait(), rig.attempts()) == (143, 0, {0: [1], 1: [1]})
 
 
+def test_a_standby_loads_the_handler_first_and_gives_up_in_time(rig: Rig) -> None:
+    with rig.q.consumer(), mpqueue.Queue(rig.q.path) as other:
+        with pytest.raises(mpqueue.WorkerStartError):
+            mpqueue.WorkerPool(other, "absent:handle", processes=1).run()
+        start = time.monotonic()
+        with pytest.raises(mpqueue.ConsumerBusy):
+            mpqueue.WorkerPool(other, "pool_jobs:handle", processes=1, wait=0.2).run()
+        assert time.monotonic() - start >= 0.2
+
+
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 143), (signal.SIGINT, -2)])
 def test_a_signal_ends_the_program_after_the_shutdown(rig: Rig, number: int, code: int) -> None:
     rig.put("block")
@@ -142,6 +154,21 @@ def test_a_broken_stdout_stops_the_pool_without_charging_jobs(rig: Rig, kind: st
     process = rig.start("--max-attempts", 1, "--until-empty", stdout=writing)
     os.close(writing)
     assert (process.wait(), rig.charged(), rig.dead()) == (141, {0: 0, 1: 0}, {})
+
+
+def test_a_closed_stdout_does_not_fail_jobs(rig: Rig) -> None:
+    rig.put("print")
+    script = "import os, sys; os.close(1); os.execv(sys.executable, sys.argv[1:])"
+    command = (sys.executable, "-B", "-m", "mpqueue", "work", rig.q.path, "pool_jobs:handle")
+    process = rig.start_python("-c", script, *command, "--max-attempts=1", "--until-empty")
+    assert process.wait() == 0
+
+
+def test_a_crash_keeps_the_output_of_earlier_jobs(rig: Rig) -> None:
+    rig.put("print", "kill")
+    options = {"stdout": subprocess.PIPE, "env": os.environ | {"PYTHONUNBUFFERED": ""}}
+    process = rig.start("-j", 1, "--max-attempts", 1, "--until-empty", **options)
+    assert process.stdout.read() == "output\n"
 
 
 def test_a_failed_initializer_is_a_usage_error(rig: Rig) -> None:
