@@ -83,11 +83,14 @@ class QueueListener(logging.handlers.QueueListener):
 
         Raises:
             RuntimeError: The listener is already running.
+            ValueError: The listener has no handlers, so it would discard every record.
             ConsumerBusy: The queue already has a consumer.
             MpqueueError: The queue cannot be opened.
         """
         if self._running():
             raise RuntimeError("the listener is already started; call stop() first")
+        if not self.handlers and type(self) is QueueListener:
+            raise ValueError("the listener would discard every record; pass at least one handler")
         self._opened: mpqueue.Queue | None = None
         queue: Any = self.queue
         if not isinstance(queue, mpqueue.Queue):
@@ -155,9 +158,9 @@ class QueueListener(logging.handlers.QueueListener):
                 while self._step():
                     pass
         finally:
-            for handler, watch, previous in watched:
-                if vars(handler).get("handleError") is watch:
-                    del vars(handler)["handleError"]
+            for handler, name, wrapper, previous in watched:
+                if vars(handler).get(name) is wrapper:
+                    del vars(handler)[name]
                     vars(handler).update(previous)
 
     def _step(self) -> bool:
@@ -284,9 +287,9 @@ class QueueListener(logging.handlers.QueueListener):
             before = len(self._errors)
             try:
                 emitted = handler.handle(record)
-                if emitted and len(self._errors) == before and _is_disconnected(handler):
-                    raise ConnectionError(f"{handler!r} is not connected")
                 handler.flush()
+                if emitted and len(self._errors) == before and _has_discarded(handler, record):
+                    raise ConnectionError(f"{handler!r} is closed or has no destination")
             except Exception:
                 handler.handleError(record)
             if len(self._errors) == before:
@@ -294,19 +297,22 @@ class QueueListener(logging.handlers.QueueListener):
 
     # ---- Handler errors
 
-    def _watch(self) -> list[tuple[logging.Handler, object, dict[str, Any]]]:
-        """Wrap `handleError` of every handler, including the targets of buffering handlers."""
-        watched: list[tuple[logging.Handler, object, dict[str, Any]]] = []
+    def _watch(self) -> list[tuple[logging.Handler, str, object, dict[str, Any]]]:
+        """Wrap the methods that hide errors, also in the targets of buffering handlers."""
+        watched: list[tuple[logging.Handler, str, object, dict[str, Any]]] = []
         pending: list[Any] = list(self.handlers)
         while pending:
             handler = pending.pop()
             if not isinstance(handler, logging.Handler) or any(handler is w[0] for w in watched):
                 continue
+            wrappers: dict[str, Callable[..., object]] = {"handleError": self._failed}
+            if isinstance(handler, logging.handlers.HTTPHandler):
+                wrappers["getConnection"] = _checked_connection
             own = vars(handler)
-            previous = {name: own[name] for name in ("handleError",) if name in own}
-            watch = functools.partial(self._failed, handler.handleError)
-            own["handleError"] = watch
-            watched.append((handler, watch, previous))
+            for name, wrapper in wrappers.items():
+                previous = {name: own[name]} if name in own else {}
+                own[name] = functools.partial(wrapper, getattr(handler, name))
+                watched.append((handler, name, own[name], previous))
             pending.append(getattr(handler, "target", None))
         return watched
 
@@ -324,12 +330,33 @@ def _may_be_outage(error: BaseException) -> bool:
     return any(base.__name__ in _OUTAGE_NAMES for base in type(error).__mro__)
 
 
-def _is_disconnected(handler: logging.Handler) -> bool:
-    """Return whether `handler` is a SocketHandler that has no connection.
+def _checked_connection(connect: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Return a connection that raises for an error status, which HTTPHandler would ignore."""
+    connection = connect(*args, **kwargs)
 
-    Such a handler drops records without reporting an error.
+    class Response(connection.response_class):  # type: ignore[misc, name-defined]
+        def begin(self) -> None:
+            super().begin()
+            if self.status >= 400:
+                raise ConnectionError(f"the server answered {self.status} {self.reason}")
+
+    connection.response_class = Response
+    return connection
+
+
+def _has_discarded(handler: Any, record: logging.LogRecord) -> bool:
+    """Return whether a standard handler is in a state where it drops records without an error.
+
+    `logging.shutdown()` and `dictConfig()` close all handlers, even if a listener still uses them.
     """
+    kind: Any = type(handler)
+    if getattr(kind, "flush", None) is logging.handlers.MemoryHandler.flush:
+        target = handler.target
+        return target is None or (_has_discarded(target, record) and bool(target.filter(record)))
+    if isinstance(handler, logging.FileHandler):  # In other modes, emit() reopens the file.
+        closed = handler.stream is None and getattr(handler, "_closed", False)
+        return handler.mode == "w" and closed
     base = logging.handlers.SocketHandler
     if not isinstance(handler, base):
         return False
-    return type(handler).emit is base.emit and type(handler).send is base.send and not handler.sock
+    return kind.emit is base.emit and kind.send is base.send and not handler.sock

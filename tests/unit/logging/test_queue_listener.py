@@ -6,6 +6,7 @@ A record that can never be written is dead-lettered so that it does not block la
 from __future__ import annotations
 
 import errno
+import http.server
 import io
 import logging
 import logging.handlers
@@ -277,9 +278,11 @@ def test_start_acquires_the_consumer_role_or_raises(open_queue: OpenQueue, spool
         with pytest.raises(RuntimeError):
             listener.start()
         with pytest.raises(mpqueue.ConsumerBusy):
-            QueueListener(q).start()
-    with QueueListener(q):
+            QueueListener(q, Collector()).start()
+    with QueueListener(q, Collector()):
         pass
+    with pytest.raises(ValueError, match="at least one handler"):
+        QueueListener(q).start()
     with pytest.raises(ValueError, match="max_attempts"):
         QueueListener(q, max_attempts=0)
 
@@ -421,12 +424,51 @@ def test_an_outage_dead_letters_nothing(open_queue: OpenQueue, code: int, failur
     assert (handler.got[-2:], len(q.dead)) == (["first", "second"], 0)
 
 
-def test_a_disconnected_socket_handler_loses_nothing(open_queue: OpenQueue) -> None:
+@pytest.mark.parametrize("buffered", [False, True])
+@pytest.mark.parametrize("kind", ["socket", "file", "memory"])
+def test_a_handler_that_drops_records_silently_loses_nothing(
+    open_queue: OpenQueue, tmp_path: Path, kind: str, buffered: bool
+) -> None:
     q = open_queue()
     _log(q, "kept")
-    with QueueListener(q, logging.handlers.SocketHandler("/nonexistent", None)):
+    handler: logging.Handler = {
+        "socket": lambda: logging.handlers.SocketHandler("/nonexistent", None),
+        "file": lambda: logging.FileHandler(tmp_path / "log", "w"),
+        "memory": lambda: logging.handlers.MemoryHandler(9, target=Collector()),
+    }[kind]()
+    handler.close()  # As logging.shutdown() and dictConfig() do.
+    if buffered:
+        handler = logging.handlers.MemoryHandler(9, target=handler)
+    with QueueListener(q, handler):
         pass
     assert len(q) == 1
+
+
+def test_a_record_that_a_disconnected_target_filters_out_is_acked(open_queue: OpenQueue) -> None:
+    q, target = open_queue(), logging.handlers.SocketHandler("/nonexistent", None)
+    target.addFilter(lambda record: False)
+    _log(q, "unwanted")
+    with QueueListener(q, logging.handlers.MemoryHandler(9, target=target)):
+        pass
+    assert (len(q), len(q.dead)) == (0, 0)
+
+
+@pytest.mark.parametrize(("status", "left"), [(204, 0), (401, 1), (503, 1)])
+def test_an_http_error_status_is_an_outage(open_queue: OpenQueue, status: int, left: int) -> None:
+    class Server(http.server.BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            self.send_response(status)
+            self.end_headers()
+
+    q = open_queue()
+    _log(q, "record")
+    with http.server.HTTPServer(("127.0.0.1", 0), Server) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        handler = logging.handlers.HTTPHandler(f"127.0.0.1:{server.server_port}", "/")
+        with QueueListener(q, handler):
+            pass
+        server.shutdown()
+    assert (len(q), len(q.dead), "getConnection" in vars(handler)) == (left, 0, False)
 
 
 def test_a_database_outage_dead_letters_nothing(open_queue: OpenQueue) -> None:
