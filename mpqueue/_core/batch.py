@@ -22,7 +22,7 @@ class Batch(Generic[T]):
     """A group of items that are put atomically. Create one with `Queue.batch()`.
 
     Leaving a `with` block normally commits the batch, and an exception discards it. If a batch with
-    uncommitted items is garbage-collected, they are discarded with a ResourceWarning.
+    uncommitted items is garbage-collected, they are discarded with a RuntimeWarning.
 
     Attributes:
         seqs: The result of the latest commit(), or None before the first one.
@@ -124,9 +124,8 @@ class Batch(Generic[T]):
             warnings.warn(
                 f"{self._queue.path}: a batch was dropped without commit(): {len(self._entries)} "
                 "appended items were not put; use `with q.batch()` or call commit()",
-                ResourceWarning,
+                RuntimeWarning,
                 stacklevel=2,
-                source=self,
             )
 
     def _check_process(self) -> None:

@@ -26,6 +26,7 @@ import mpqueue
 from mpqueue._model import extension, layout
 from mpqueue._native import Item
 from mpqueue._util import log
+from mpqueue._util.plural import count
 from mpqueue.codecs.registry import decode_body
 
 if TYPE_CHECKING:
@@ -410,9 +411,9 @@ class _Pass:
     def _move(self, items: list[Item[Any]], to: Any, timeout: float | None) -> int:
         moved = 0
         while items:
-            count = self._consumer._redrive(tuple(items[:_BATCH_SIZE]), to, timeout)
-            moved += count
-            del items[: count or 1]  # A count of 0 means that the first item was corrupt.
+            number = self._consumer._redrive(tuple(items[:_BATCH_SIZE]), to, timeout)
+            moved += number
+            del items[: number or 1]  # Zero means that the first item was corrupt.
         return moved
 
     def release(self) -> None:
@@ -472,7 +473,7 @@ def _as_container(select: Any) -> Container[int | str]:
         return select  # type: ignore[no-any-return]
     chosen = list(select)
     for one in chosen:
-        if not isinstance(one, str) and not hasattr(one, "__index__"):
+        if isinstance(one, bool) or not (isinstance(one, str) or hasattr(one, "__index__")):
             raise TypeError(f"select a dead letter by its seq or its id, not by {one!r:.100}")
     return set(chosen)
 
@@ -484,6 +485,9 @@ def letters_of(view: Inspection, cipher: FieldCipher | None = None) -> Iterator[
     """Yield the dead letters in an inspection of a `dead/` directory."""
     for record in view.items():
         yield letter_of(record, record.extension, cipher)
+    if view.unreadable:
+        skipped = count(view.unreadable, "dead letter", "are")
+        log.warn("%s: %s corrupt and left out; run `mpqueue verify --deep`", view.path, skipped)
 
 
 def letter_of(item: Any, entries: Mapping[int, bytes], cipher: FieldCipher | None) -> DeadLetter:

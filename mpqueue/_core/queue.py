@@ -395,7 +395,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         set, it also deletes expired dead letters, and logs a warning if that fails.
 
         Raises:
-            ConsumerBusy: Another process holds the consumer role.
+            ConsumerBusy: Another handle holds the consumer role.
             FlushFailed: The flush failed.
             Poisoned: An earlier flush failed.
         """
@@ -418,8 +418,8 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
             else:
                 with self.consumer() as temporary:
                     temporary.checkpoint()
-        except ConsumerBusy as busy:
-            if busy.pid not in (-1, os.getpid()) or not may_retry:
+        except ConsumerBusy:
+            if self._stats()["consumer_is_other"] or not may_retry:
                 raise
             return False
         except Closed:
@@ -578,7 +578,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
                 count(lost_bytes, "byte"),
             )
         if events & _native.EVENT_RECOVERED:
-            log.warn(
+            (log.warn if torn_items else log.warn_if_configured)(
                 "%s: recovered after a crash: %s torn, at most %d may be missing%s",
                 path,
                 count(torn_items, "item", "were"),
@@ -594,7 +594,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
                 dead,
             )
         if events & _native.EVENT_TAKEOVER:
-            log.warn("%s: the header lock was taken over from a dead process", path)
+            log.warn_if_configured("%s: the header lock was taken over from a dead process", path)
         if events & _native.EVENT_LOCK_WAIT:
             log.warn(
                 "%s: waited more than 10 s for the header lock, held by process %d; "
@@ -603,14 +603,14 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
                 holder,
             )
         if events & _native.EVENT_WEAK:
-            log.warn(
+            log.warn_if_configured(
                 "%s: this filesystem cannot hold file locks through a memory mapping, so file "
                 "descriptors stay open and segment files are not reused",
                 path,
             )
         # A failure to create the semaphore has already been logged.
         if events & _native.EVENT_NO_SEMAPHORE and self._has_semaphore:
-            log.warn(
+            log.warn_if_configured(
                 "%s: the semaphore is missing or differs from the one that other processes use. "
                 "No data is at risk, but this process waits for the header lock on a futex, and "
                 "waits may take up to 64 ms longer. Mount the same /dev/shm in every container, or "

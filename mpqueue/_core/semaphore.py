@@ -70,7 +70,7 @@ def ensure(name: str, mode: int, directory: str) -> bool:
     except Exception as error:  # The queue works without a semaphore.
         if not _warned:
             _warned = True
-            log.warn(
+            log.warn_if_configured(
                 "no semaphore %s (%s): waits for the header lock will use a futex, which is safe "
                 "but may be slower; check that /dev/shm is mounted and writable",
                 name,

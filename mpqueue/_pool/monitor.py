@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import logging
 import math
 
 from mpqueue._pool.summary import Summary
+from mpqueue._util import log
 
 
 class Monitor:
@@ -17,14 +17,7 @@ class Monitor:
 
     def report(self, text: str, details: str = "") -> None:
         """Report a failure or a change of state. `details` is a traceback, if there is one."""
-        logger = logging.getLogger("mpqueue")
-        message = f"{text}\n{details}".rstrip()
-        handlers = [*logger.handlers, *logging.getLogger().handlers]
-        # Failed jobs must be visible even if the application has not configured logging.
-        if all(isinstance(each, logging.NullHandler) for each in handlers) and logging.lastResort:
-            logging.lastResort.handle(logging.makeLogRecord({"msg": message}))
-        else:
-            logger.warning("%s", message)
+        log.warn("%s", f"{text}\n{details}".rstrip())
 
     def started(self) -> None:
         """Note that the supervisor has taken the consumer role."""

@@ -1,7 +1,8 @@
 """Report problems through the `mpqueue` logger or the `warnings` module.
 
-`logging` is slow to import, so it is loaded for the first record. The logger has only a NullHandler
-and prints nothing unless the application configures logging.
+`logging` is slow to import, so it is loaded for the first record. The logger has no NullHandler,
+because a log record is the only report of some losses. Python therefore prints warnings to stderr
+if the application has not configured logging.
 """
 
 import sys
@@ -12,10 +13,15 @@ def warn(message: str, *args: object) -> None:
     """Log a warning. The caller must hold no queue lock, because a log handler may put items."""
     import logging
 
-    logger = logging.getLogger("mpqueue")
-    if not logger.handlers:
-        logger.addHandler(logging.NullHandler())
-    logger.warning(message, *args)
+    logging.getLogger("mpqueue").warning(message, *args)
+
+
+def warn_if_configured(message: str, *args: object) -> None:
+    """Log a warning about an event that puts no data at risk, unless logging is unconfigured."""
+    import logging
+
+    if logging.getLogger("mpqueue").hasHandlers():
+        warn(message, *args)
 
 
 def warn_caller(message: str) -> None:

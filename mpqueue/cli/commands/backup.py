@@ -6,7 +6,7 @@ import argparse
 
 import mpqueue
 from mpqueue._util.plural import count
-from mpqueue.cli.support import arguments, exit_codes, output
+from mpqueue.cli.support import arguments, exit_codes, output, queues
 from mpqueue.reader import inspect
 
 EXAMPLES = """
@@ -45,10 +45,11 @@ def _check(path: str) -> int:
     with inspect(path) as view:
         for _ in view.items():
             pass
-        if not view.unreadable:
-            return exit_codes.OK
+    if view.unreadable:
         output.report(
             f"{path}: the backup was written, but {count(view.unreadable, 'item', 'are')} "
             "unreadable; run `mpqueue verify --deep` on the source queue"
         )
-    return exit_codes.CORRUPT
+    dead = view.path / "dead"
+    code = _check(str(dead)) if queues.exists(dead) else exit_codes.OK
+    return exit_codes.CORRUPT if view.unreadable else code

@@ -59,7 +59,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Run the action. Exit with 1 if nothing matched, or 8 if a body cannot be decrypted."""
+    """Run the action. Exit with 1 for no match, 5 for corruption or 8 if decryption fails."""
     default_path = os.environ.get("MPQUEUE_PATH")
     if default_path and args.path != default_path and args.path.isdecimal():
         args.path, args.seqs = default_path, [int(args.path), *args.seqs]
@@ -125,7 +125,7 @@ def _print_selected(args: argparse.Namespace) -> int:
             else:
                 show(shown)
             code = exit_codes.OK if code == exit_codes.EMPTY else code
-    return selection.exit_code(code)
+    return selection.exit_code(exit_codes.CORRUPT if view.unreadable else code)
 
 
 def _print_line(letter: DeadLetter) -> None:
@@ -171,18 +171,26 @@ def _remove_selected(args: argparse.Namespace) -> int:
         )
     selection = _Selection(args)
     with _open(args) as queue:
+        losses = _losses(queue.dead)
         if args.action == "retry":
             number = _retry(queue.dead, selection, args.count)
         elif by_age:
             number = queue.dead.sweep(older=args.older, keep=args.keep)
         else:
             number = queue.dead.drop(selection.or_all(), limit=args.count)
+        code = exit_codes.OK if number else exit_codes.EMPTY
+        if _losses(queue.dead) > losses:
+            code = exit_codes.CORRUPT
     outcome = "put back" if args.action == "retry" else "dropped"
     if args.json:
         output.print_json({outcome.replace(" ", "_"): number})
     else:
         output.report(f"{number} {outcome}")
-    return selection.exit_code(exit_codes.OK if number else exit_codes.EMPTY)
+    return selection.exit_code(code)
+
+
+def _losses(letters: mpqueue.DeadLetters) -> int:
+    return 0 if letters.queue is None else letters.queue.stats().loss_events
 
 
 def _retry(letters: mpqueue.DeadLetters, selection: _Selection, limit: int | None) -> int:

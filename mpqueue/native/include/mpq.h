@@ -596,6 +596,7 @@ struct mpq_stats { /* the fields are not read atomically as a group */
     uint64_t recoveries, recovered_at_most;
     uint32_t sealed, poison_errno, poison_stage, weak, fault, durability;
     uint32_t consumer_attached; /* set even if the consumer is not in the member table */
+    uint32_t consumer_is_other; /* set if that consumer belongs to another handle */
 };
 /* A forked child joins the queue during its first call, and may block while another process is
  * opening the queue. A function that takes no struct mpq_call cannot be interrupted during that

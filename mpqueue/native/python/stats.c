@@ -67,6 +67,7 @@ static const struct field stats_fields[] = {
     STAT(members),
     STAT(members_alive),
     STAT(consumer_attached),
+    STAT(consumer_is_other),
     STAT(consumer_pid),
     STAT(blocked_on_claim_pid),
     STAT(blocked_on_window),

@@ -194,6 +194,7 @@ static void add_consumer(struct mpq_queue *queue, const struct mpq_consumer_snap
         return;
     int64_t pid = mpq_member_pid(queue, holder);
     stats->consumer_attached = 1;
+    stats->consumer_is_other = holder != queue->incarnation;
     stats->consumer_pid = pid > 0 ? (uint64_t)pid : 0;
     stats->read_seq = mpq_max64(consumer->floor, mpq_load(control->read_seq));
     stats->reserved_items = mpq_load(control->reserved_items);

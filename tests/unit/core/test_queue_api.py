@@ -259,7 +259,7 @@ def test_garbage_collected_batch_warns_about_uncommitted_items(open_queue: OpenQ
     b = q.batch()
     b.append(b"1")
     b.append(b"2")
-    with pytest.warns(ResourceWarning, match=f"{q.path}: .*2 appended items were not put"):
+    with pytest.warns(RuntimeWarning, match=f"{q.path}: .*2 appended items were not put"):
         b = q.batch()
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
@@ -521,7 +521,10 @@ def test_members_lists_attached_handles(open_queue: OpenQueue) -> None:
     assert me.joined_at > 1e9
 
 
-def test_checkpoint_works_with_and_without_a_consumer(open_queue: OpenQueue) -> None:
+def test_checkpoint_works_with_and_without_a_consumer(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("time.sleep", lambda _: pytest.fail("checkpoint() waited for the role"))
     q, other = open_queue(), open_queue()
     q.put(b"x")
     q.checkpoint()

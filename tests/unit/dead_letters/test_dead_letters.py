@@ -297,6 +297,28 @@ def test_corrupt_dead_letter_does_not_block_the_others(
         )
 
 
+@pytest.mark.parametrize("command", ["dead list spool", "dead retry spool --all", "backup spool b"])
+def test_commands_report_a_corrupt_dead_letter(tmp_path: Path, command: str) -> None:
+    with mpqueue.Queue(tmp_path / "spool", segment_size=65536) as q:
+        add_dead_letters(q, b"intact", b"flipped")
+    segment = min((tmp_path / "spool/dead").glob("segment-*"))
+    with segment.open("r+b") as file:
+        file.seek(file.read().index(b"flipped"))
+        file.write(b"F")
+    # A new process has no logging configuration.
+    words = [sys.executable, "-m", "mpqueue", *command.split()]
+    done = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert (done.returncode, "mpqueue verify" in done.stderr) == (5, True), done.stderr
+
+
+def test_a_boolean_mask_is_not_a_selection(open_queue: OpenQueue) -> None:
+    q = open_queue()
+    add_dead_letters(q, b"keep", b"drop")
+    with pytest.raises(TypeError, match="not by False"):
+        q.dead.drop([False, True])
+    assert len(q.dead) == 2
+
+
 def test_copied_queue_has_independent_dead_letters(spool: Path, tmp_path: Path) -> None:
     with mpqueue.Queue(spool) as q:
         ids = add_dead_letters(q, b"a", b"b")
