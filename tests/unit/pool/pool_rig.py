@@ -30,11 +30,15 @@ class Rig:
         self._server.bind(f"\0{directory}")
         self._server.listen()
 
-    def put(self, *actions: str, argument: object = None) -> None:
+    def put(self, *actions: str, argument: object = None, headers: Any = None) -> None:
         """Put one job for each action. The jobs are named by their position."""
         extra = [] if argument is None else [argument]
         values = [[str(self.directory), str(i), each, *extra] for i, each in enumerate(actions)]
-        self.q.put_many(values)
+        if headers is None:
+            self.q.put_many(values)
+        else:
+            for value in values:
+                self.q.put(value, headers=headers)
 
     def run(self, handler: Any = "pool_jobs:handle", **options: Any) -> mpqueue.Summary:
         pool = mpqueue.WorkerPool(self.q, handler, **{"processes": 2, **options})

@@ -65,21 +65,28 @@ def test_workers_and_their_subprocesses_die_with_the_supervisor(
     assert rig.charged() == {0: 1, 1: 1, 2: 0}
 
 
-def test_a_killed_supervisor_charges_no_prefetched_job(rig: Rig) -> None:
+def test_a_killed_supervisor_charges_only_the_running_job(rig: Rig) -> None:
     rig.put(*BACKLOG)
     process = rig.start("-j", 1)
     rig.blocked()
+    while rig.q.stats().reserved_items > 1:
+        time.sleep(0.005)
+    process.terminate()
+    process.stderr.readline()  # The supervisor has now finished recalling the batch.
     process.kill()
     process.wait()
-    assert rig.charged().items() >= WAITING.items()
+    assert rig.charged() == {100: 1} | WAITING
 
 
-def test_only_the_job_that_kills_the_supervisor_is_dead_lettered(rig: Rig) -> None:
-    rig.put(*["ok"] * 5, "kill supervisor", "ok")
+@pytest.mark.parametrize("headers", [None, {"a": "b"}])  # Headers bypass the fast path in C.
+def test_only_the_job_that_kills_the_supervisor_is_dead_lettered(
+    rig: Rig, headers: dict[str, str] | None
+) -> None:
+    rig.put(*["ok"] * 10, "kill supervisor", "ok", headers=headers)
     options = ("-j", 1, "--max-attempts", 1, "--until-empty", "--start-method", "fork")
-    codes = (rig.start(*options).wait() for _ in range(8))
+    codes = (rig.start(*options).wait() for _ in range(15))
     assert next(code for code in codes if code != -signal.SIGKILL) == 9
-    assert (list(rig.dead()), len(rig.q)) == ([5], 0)
+    assert (list(rig.dead()), len(rig.q)) == ([10], 0)
 
 
 def test_a_job_that_reads_the_terminal_is_not_stopped(rig: Rig) -> None:
