@@ -334,6 +334,9 @@ def test_a_forked_child_has_no_listener(spool: Path, tmp_path: Path, run_python:
         log = logging.Logger("app")
         log.addHandler(QueueHandler(sys.argv[1]))
         log.info("before")
+        # CPython deadlocks in a child that is forked while another thread writes to a file object.
+        with mpqueue.Queue(sys.argv[1]) as q:
+            q.join()
         pid = os.fork()
         if pid == 0:
             log.info("child")
