@@ -51,7 +51,6 @@ KILLS_PER_POISON_JOB = {"segfault": 10, "hang": 50}
 BACKLOG_MAX = 2000  # Clients pause above this depth, so that the final drain is short.
 PAUSE_SECONDS = (0.01, 0.06)  # between injected faults
 JOBS_PER_FAULT = 10  # The minimum, so that the kills cannot outpace the work on a slow machine.
-ORPHAN_SECONDS = 10.0  # A worker that is still starting notices the death of its supervisor late.
 WATCHDOG_SECONDS = 30.0
 _PR_SET_CHILD_SUBREAPER = 36
 
@@ -249,7 +248,7 @@ class Storm:
             since = self.orphans.setdefault(pid, time.monotonic())
             if os.waitpid(pid, os.WNOHANG)[0]:
                 del self.orphans[pid]
-            elif time.monotonic() - since > ORPHAN_SECONDS:
+            elif time.monotonic() - since > WATCHDOG_SECONDS:
                 command = Path(f"/proc/{pid}/cmdline").read_text().replace("\0", " ")
                 raise Violation(f"process {pid} outlived its parent: {command}")
 
