@@ -124,8 +124,12 @@ class Storm:
     def _start(
         self, name: str, arguments: list[str], descriptors: tuple[int, ...] = (), **variables: str
     ) -> subprocess.Popen[bytes]:
-        variables |= {"POOL_STORM": str(self.directory), "HOME": str(self.directory)}
-        variables |= {"DJANGO_SETTINGS_MODULE": "website.settings"}
+        variables |= {
+            "POOL_STORM": str(self.directory),
+            "DJANGO_SETTINGS_MODULE": "website.settings",
+        }
+        # gunicorn and killed fork servers leave files in these directories.
+        variables |= dict.fromkeys(("HOME", "TMPDIR"), str(self.directory))
         with open(self.directory / f"{name}.log", "wb") as log:
             return subprocess.Popen(
                 [sys.executable, "-m", *arguments],
