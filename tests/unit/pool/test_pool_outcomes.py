@@ -170,6 +170,7 @@ def test_workers_are_replaced_after_max_tasks(rig: Rig) -> None:
 
 
 def test_encrypted_items_reach_spawned_workers(rig: Rig, tmp_path: Path) -> None:
+    pytest.importorskip("cryptography.hazmat.primitives.ciphers.aead")
     keys = tmp_path / "keys"
     keys.touch(0o600)
     keys.write_text(f"1 {bytes(range(32)).hex()}\n")
