@@ -2,12 +2,15 @@
  *
  * I1. A segment is freed only if it is below the ack floor of both cursor slots.
  * I2. Every frame below the floor is settled, so none is claimed or in flight.
- * I3. Nothing is freed while the queue is poisoned by a failed flush. */
+ * I3. Nothing is freed while the queue is poisoned by a failed flush.
+ * I4. The contents of a deleted file are discarded only under the conditions for reusing it. */
 #include "ack/reclaim.h"
 
 #include <errno.h>
+#include <fcntl.h>
 #include <pthread.h>
 
+#include "base/linux.h"
 #include "shm/control.h"
 #include "shm/handle.h"
 #include "shm/sigbus.h"
@@ -41,6 +44,25 @@ static bool may_keep(const struct mpq_queue *queue, uint64_t oldest)
            live + kept <= mpq_load(control->max_segments) && !queue->weak_lock;
 }
 
+/* Unlinks a segment file and frees its disk blocks. Unlinking alone would not free them while an
+ * idle handle has the file mapped. Returns 0, or -1 with errno set. */
+static int delete_file(struct mpq_queue *queue, const char *name)
+{
+    mpq_io *io = queue->io;
+    const int fd = queue->weak_lock ? -1 : io->open(io, mpq_dir_fd(queue), name, O_RDWR, 0);
+    const int rc = io->unlink(io, mpq_dir_fd(queue), name), failed = errno;
+    struct stat now;
+    /* Zero-copy views and running backups lock MPQ_BYTE_VIEWS, and still need the contents. So does
+     * a hard link. The header is kept, in case a power cut undoes the unlink. */
+    if (rc == 0 && fd >= 0 && io->fstat(io, fd, &now) == 0 && now.st_nlink == 0 &&
+        io->lock(io, fd, F_WRLCK, MPQ_BYTE_VIEWS, 1) == 0)
+        mpq_release_blocks(io, fd, MPQ_SEGMENT_FIRST, (uint64_t)now.st_size);
+    if (fd >= 0)
+        io->close(io, fd);
+    errno = failed;
+    return rc;
+}
+
 static bool free_segment(struct mpq_queue *queue, uint64_t generation, bool *kept)
 {
     struct mpq_control *control = queue->control;
@@ -54,7 +76,7 @@ static bool free_segment(struct mpq_queue *queue, uint64_t generation, bool *kep
     }
     char name[MPQ_NAME_MAX];
     mpq_segment_name(generation, name);
-    if (queue->io->unlink(queue->io, mpq_dir_fd(queue), name) != 0 && errno != ENOENT &&
+    if (delete_file(queue, name) != 0 && errno != ENOENT &&
         (errno != EISDIR || !mpq_segment_quarantine(queue, generation)))
         return false;
     if (known) {

@@ -141,6 +141,22 @@ void mpq_prefault_for_write(mpq_io *io, void *address, size_t bytes)
 #endif
 }
 
+void mpq_release_pages(mpq_io *io, void *address, size_t bytes)
+{
+    (void)io->advise(io, address, bytes, MADV_DONTNEED);
+}
+
+void mpq_release_blocks(mpq_io *io, int fd, uint64_t from, uint64_t file_bytes)
+{
+    const uint64_t page = (uint64_t)sysconf(_SC_PAGESIZE);
+    from = (from + page - 1) / page * page;
+    uint8_t *base = from < file_bytes ? io->map(io, fd, file_bytes, true) : NULL;
+    if (base == NULL)
+        return;
+    (void)io->advise(io, base + from, file_bytes - from, MADV_REMOVE);
+    io->unmap(io, base, file_bytes);
+}
+
 /* ---- signals */
 
 bool mpq_signal_is_fault(const siginfo_t *info)

@@ -33,6 +33,14 @@ void mpq_exclude_from_fork(mpq_io *io, void *address, size_t bytes);
 /* Faults pages in for writing. This is only a hint, and has no effect before Linux 5.14. */
 void mpq_prefault_for_write(mpq_io *io, void *address, size_t bytes);
 
+/* Removes the pages of a shared file mapping from the process's resident set. The page cache keeps
+ * their contents, including changes that are not flushed yet. */
+void mpq_release_pages(mpq_io *io, void *address, size_t bytes);
+
+/* Frees the disk blocks of a file from offset `from` to its end, even if processes have it mapped.
+ * The range then reads as zeros. Does nothing if the filesystem cannot create holes. */
+void mpq_release_blocks(mpq_io *io, int fd, uint64_t from, uint64_t file_bytes);
+
 /* Returns true if a memory access by this thread caused the SIGBUS. Async-signal-safe. */
 bool mpq_signal_is_fault(const siginfo_t *info);
 

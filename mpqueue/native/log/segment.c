@@ -21,6 +21,7 @@
 #include <sys/mman.h>
 
 #include "base/error.h"
+#include "base/linux.h"
 #include "base/names.h"
 #include "shm/control.h"
 #include "shm/handle.h"
@@ -31,6 +32,8 @@
 
 #define PREPARER_TIMEOUT_NS (500 * MPQ_MS)
 #define BACKLOG_SEGMENTS 16u
+/* Enough for the four segments of the default size that a queue without a backlog rotates. */
+#define RESIDENT_BYTES (64u << 20)
 
 void mpq_segment_name(uint64_t generation, char name[MPQ_NAME_MAX])
 {
@@ -181,6 +184,42 @@ void mpq_segments_evict_freed(struct mpq_queue *queue)
     }
 }
 
+/* Releases the pages of the least recently used mappings until the others fit in RESIDENT_BYTES, so
+ * that the resident set does not grow with the backlog. The mappings stay valid. `in_use` and the
+ * segments from the tail on are exempt, because they are accessed without further lookups. */
+static void limit_resident(struct mpq_queue *queue, const struct mpq_segment *in_use)
+{
+    const uint64_t tail =
+        queue->incarnation != 0 ? MPQ_POSITION_GEN(mpq_tail_position(queue->control)) : UINT64_MAX;
+    for (;;) {
+        struct mpq_segment *victim = NULL;
+        uint64_t resident = 0;
+        for (unsigned i = 0; i < MPQ_MAX_MAPPINGS; i++) {
+            struct mpq_segment *segment = queue->maps[i];
+            if (segment == NULL || segment->used_at == 0)
+                continue;
+            resident += segment->bytes;
+            if (segment != in_use && segment->generation < tail &&
+                (victim == NULL || segment->used_at < victim->used_at))
+                victim = segment;
+        }
+        if (resident <= RESIDENT_BYTES || victim == NULL)
+            return;
+        mpq_release_pages(queue->io, victim->base, victim->bytes);
+        memset(victim->prefaulted, 0, sizeof victim->prefaulted);
+        victim->used_at = 0;
+    }
+}
+
+static struct mpq_segment *mark_used(struct mpq_queue *queue, struct mpq_segment *segment)
+{
+    const bool was_resident = segment->used_at != 0;
+    segment->used_at = ++queue->map_clock;
+    if (!was_resident)
+        limit_resident(queue, segment);
+    return segment;
+}
+
 /* Looks in queue->maps for an unused mapping of the file that `now` describes, left from an earlier
  * generation. Removes and returns that mapping, or returns NULL. Comparing inode numbers is safe,
  * because the number of a mapped file cannot be reassigned. */
@@ -279,7 +318,7 @@ struct mpq_segment *mpq_segment_map(struct mpq_queue *queue, uint64_t generation
     MPQ_ASSERT_HEADER_UNLOCKED(queue);
     struct mpq_segment *segment = mpq_segment_mapped(queue, generation);
     if (segment != NULL)
-        return segment;
+        return mark_used(queue, segment);
     mpq_io *io = queue->io;
     char name[MPQ_NAME_MAX];
     mpq_segment_name(generation, name);
@@ -313,7 +352,7 @@ struct mpq_segment *mpq_segment_map(struct mpq_queue *queue, uint64_t generation
     if (queue->maps[generation % MPQ_MAX_MAPPINGS] != NULL)
         evict_slot(queue, generation % MPQ_MAX_MAPPINGS);
     queue->maps[generation % MPQ_MAX_MAPPINGS] = segment;
-    return segment;
+    return mark_used(queue, segment);
 }
 
 struct mpq_segment *mpq_segment_acquire(struct mpq_queue *queue, uint64_t generation,

@@ -19,6 +19,8 @@ struct mpq_segment {
      * case an earlier write of them failed. */
     bool flushed_before;
     uint64_t read_ahead; /* offset up to which pages were faulted in for reading */
+    /* The value of queue->map_clock at the last lookup, or 0 if the pages were released since. */
+    uint64_t used_at;
     uint64_t epoch; /* cached from the roll record; 0 until it is first needed */
     uint64_t prefaulted[MPQ_PREFAULT_MAX_CHUNKS / 64]; /* one bit per prefaulted chunk */
 };
