@@ -1,11 +1,12 @@
 /* rebuild.c - Rebuild the control file from the durable files: meta, cursor and segments.
  *
  * A rebuild loads the cursor, scans the segments (rebuild_scan.c) and makes the result durable
- * (rebuild_commit.c). It starts a new epoch, whose first claim uses a new segment.
+ * (rebuild_commit.c). It starts a new epoch, whose first claim uses a new segment. If the disk is
+ * full, the rebuild is repeated in memory and then overwrites the previous control file.
  *
  * I1. Unreadable data is not destroyed.
- * I2. The result is durable before the new control file is renamed into place. After a crash during
- *     the rebuild, the next open either finds the old state or reaches the same result.
+ * I2. The result is durable before the new control file is installed. After a crash during the
+ *     rebuild, the next open either finds the old state or reaches the same result.
  * I3. No sequence number is issued twice. The next number is higher than that of every scanned
  *     frame, and no lower than the limits recorded in meta and the cursor file. */
 #include "recovery/rebuild.h"
@@ -17,6 +18,7 @@
 #include "base/error.h"
 #include "shm/control.h"
 #include "shm/handle.h"
+#include "shm/meta.h"
 #include "shm/sigbus.h"
 #include "log/segment.h"
 #include "ack/cursor.h"
@@ -157,17 +159,16 @@ static mpq_status run_rebuild_guarded(struct mpq_rebuild_state *r, struct mpq_me
     return status;
 }
 
-mpq_status mpq_rebuild(struct mpq_queue *queue, struct mpq_meta_slot *meta, const char *boot_id,
-                       const struct mpq_rebuild_options *options, struct mpq_repair_report *report,
-                       struct mpq_error *error)
+static mpq_status attempt_rebuild(struct mpq_queue *queue, struct mpq_meta_slot *meta,
+                                  const char *boot_id, const struct mpq_rebuild_options *options,
+                                  bool in_memory, struct mpq_repair_report *report,
+                                  struct mpq_error *error)
 {
-    MPQ_ASSERT_FILE_LOCKED(queue, MPQ_LOCKED_EXCLUSIVE);
     mpq_io *io = queue->io;
     memset(report, 0, sizeof *report);
     struct mpq_rebuild_state *r = io->alloc(io, sizeof *r);
     struct mpq_generations found;
     mpq_status status = mpq_generations_list(queue, &found, error);
-    int control_fd = -1;
     if (r == NULL)
         status = mpq_fail(error, MPQ_MEMORY, "%s: out of memory", queue->path);
     else
@@ -185,7 +186,7 @@ mpq_status mpq_rebuild(struct mpq_queue *queue, struct mpq_meta_slot *meta, cons
         r->report = report;
         status = mpq_loss_bounds_read(queue, meta, boot_id, &r->bounds, error);
         if (status == MPQ_OK)
-            status = mpq_control_create(queue, &next, boot_id, &control_fd, error);
+            status = mpq_control_create(queue, &next, boot_id, in_memory, error);
     }
     if (status == MPQ_OK)
         status = run_rebuild_guarded(r, meta, boot_id, &found, error);
@@ -194,8 +195,6 @@ mpq_status mpq_rebuild(struct mpq_queue *queue, struct mpq_meta_slot *meta, cons
         mpq_control_unmap(queue);
         (void)io->unlink(io, mpq_dir_fd(queue), "control-new");
     }
-    if (control_fd >= 0)
-        io->close(io, control_fd);
     if (r != NULL) {
         if (r->cursor_fd >= 0)
             io->close(io, r->cursor_fd);
@@ -205,4 +204,24 @@ mpq_status mpq_rebuild(struct mpq_queue *queue, struct mpq_meta_slot *meta, cons
     }
     io->free(io, found.list);
     return status;
+}
+
+mpq_status mpq_rebuild(struct mpq_queue *queue, struct mpq_meta_slot *meta, const char *boot_id,
+                       const struct mpq_rebuild_options *options, struct mpq_repair_report *report,
+                       struct mpq_error *error)
+{
+    MPQ_ASSERT_FILE_LOCKED(queue, MPQ_LOCKED_EXCLUSIVE);
+    const uint64_t epoch = meta->epoch;
+    mpq_status status = attempt_rebuild(queue, meta, boot_id, options, false, report, error);
+    /* An attempt that reached the commit had space for the control file, but not for `keys` too. */
+    const bool keys_failed = meta->epoch != epoch && queue->initial_options.key_window != 0;
+    if (status != MPQ_NO_SPACE ||
+        !(keys_failed || options->dry_run || mpq_control_can_overwrite(queue, boot_id)))
+        return status;
+    /* The failed attempt left the files as a crash would have, so start again from them. */
+    status = mpq_meta_read(queue, meta, error);
+    if (status != MPQ_OK)
+        return status;
+    mpq_load_identity(queue, meta);
+    return attempt_rebuild(queue, meta, boot_id, options, true, report, error);
 }

@@ -68,7 +68,7 @@ void mpq_rebuild_pad(struct mpq_rebuild_state *r, struct mpq_segment *segment, u
 mpq_status mpq_rebuild_scan(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                             const struct mpq_meta_slot *meta, struct mpq_error *error);
 
-/* Syncs the segments, meta and cursor, then renames the new control file into place. */
+/* Syncs the segments, meta and cursor, then installs the new control file. */
 mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot *meta,
                               const struct mpq_generations *found, struct mpq_error *error);
 

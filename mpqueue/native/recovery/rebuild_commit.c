@@ -1,7 +1,7 @@
 /* rebuild_commit.c - Make the result of a rebuild durable.
  *
  * I1. The segments, meta and the cursor are made durable, in that order, before the new control
- *     file is renamed into place.
+ *     file is installed.
  * I2. The deduplication keys are saved before this step removes any segment file. */
 
 #include <errno.h>
@@ -274,12 +274,12 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
     /* Puts are durable only if the queue directory's entry in its parent is on disk. The process
      * that created the directory may have died before syncing the parent. */
     status = mpq_sync_parent(queue, error);
+    if (status == MPQ_OK)
+        status = mpq_control_install(queue, error);
     if (status != MPQ_OK)
         return status;
-    if (io->rename(io, mpq_dir_fd(queue), "control-new", "control") != 0 ||
-        io->sync(io, mpq_dir_fd(queue)) != 0)
-        return mpq_fail_errno(error, "%s: cannot rename the new control file into place",
-                              queue->path);
+    /* The stamp depends on the control file's inode, which a rebuild in memory learns only now. */
+    mpq_store(queue->control->files_stamp, mpq_files_stamp(queue));
     r->report->torn_items = r->torn;
     r->report->lost_items = r->lost;
     r->report->lost_bytes = r->lost_bytes;

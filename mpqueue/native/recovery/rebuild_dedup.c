@@ -188,6 +188,11 @@ mpq_status mpq_rebuild_dedup(struct mpq_rebuild_state *r, const struct mpq_gener
     mpq_store(queue->dedup->corrupt, key_list.corrupt);
     const uint64_t end = mpq_dedup_end_below(queue, 1, r->floor);
     status = mpq_dedup_write_file(queue, 1, end, error);
+    /* On a full disk, borrow the space of the obsolete control file, which is larger than `keys`.
+     * Replacing `keys` gives that space back for the new control file. */
+    if (status == MPQ_NO_SPACE && queue->control_buffer != NULL &&
+        queue->io->unlink(queue->io, mpq_dir_fd(queue), "control") == 0)
+        status = mpq_dedup_write_file(queue, 1, end, error);
     if (status == MPQ_OK && queue->io->sync(queue->io, mpq_dir_fd(queue)) != 0)
         status = mpq_fail_errno(error, "%s: cannot sync the directory", queue->path);
     mpq_store(queue->dedup->saved, end - 1);

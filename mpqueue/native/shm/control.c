@@ -68,69 +68,9 @@ mpq_status mpq_control_open(struct mpq_queue *queue, struct mpq_control *head, u
     return status;
 }
 
-mpq_status mpq_control_create(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
-                              const char *boot_id, int *out_fd, struct mpq_error *error)
+/* Sets the handle's pointers to the control block at `control` and to its tables. */
+static void attach(struct mpq_queue *queue, struct mpq_control *control, uint64_t bytes)
 {
-    MPQ_ASSERT_FILE_LOCKED(queue, MPQ_LOCKED_EXCLUSIVE);
-    mpq_io *io = queue->io;
-    const struct mpq_options *options = &meta->options;
-    const struct offsets at = offsets_of(options);
-    if (io->unlink(io, mpq_dir_fd(queue), "control-new") != 0 && errno != ENOENT)
-        return mpq_fail_errno(error, "%s: cannot remove the temporary file control-new",
-                              queue->path);
-    int fd = io->open(io, mpq_dir_fd(queue), "control-new", O_RDWR | O_CREAT | O_EXCL, 0600);
-    if (fd < 0)
-        return mpq_fail_errno(error, "%s: cannot create the control file", queue->path);
-    mpq_status status = MPQ_OK;
-    if (io->chmod(io, fd, options->file_mode) != 0 || io->allocate(io, fd, at.total) != 0)
-        status = mpq_fail_errno(error, "%s: cannot allocate the control file (%llu bytes)",
-                                queue->path, (unsigned long long)at.total);
-    if (status == MPQ_OK) {
-        struct mpq_control head;
-        memset(&head, 0, sizeof head);
-        head.magic = MPQ_CONTROL_MAGIC;
-        head.version = MPQ_FORMAT_VERSION;
-        head.ring_entries = MPQ_RING;
-        memcpy(head.uuid, meta->uuid, 16);
-        head.meta_inode = queue->meta_inode;
-        head.meta_device = queue->meta_device;
-        memcpy(head.boot_id, boot_id, sizeof head.boot_id);
-        head.hash_seed = meta->hash_seed;
-        head.segment_size = options->segment_size;
-        head.ack_window = options->ack_window;
-        head.max_members = options->max_members;
-        head.members_offset = at.members;
-        head.ring_offset = at.ring;
-        head.window_offset = at.window;
-        head.attempts_offset = at.attempts;
-        head.total_bytes = at.total;
-        head.epoch = meta->epoch;
-        head.built_at = io->wall_ns(io);
-        head.identity_hash = mpq_xxh64(&head, offsetof(struct mpq_control, identity_hash), 0);
-        mpq_config_store(&head, options);
-        if (mpq_io_write(io, fd, &head, sizeof head, 0) != 0)
-            status = mpq_fail_errno(error, "%s: cannot write the control file", queue->path);
-    }
-    if (status == MPQ_OK)
-        status = mpq_control_map(queue, fd, at.total, error);
-    if (status != MPQ_OK) {
-        io->close(io, fd);
-        (void)io->unlink(io, mpq_dir_fd(queue), "control-new");
-        return status;
-    }
-    *out_fd = fd;
-    return MPQ_OK;
-}
-
-mpq_status mpq_control_map(struct mpq_queue *queue, int fd, uint64_t bytes, struct mpq_error *error)
-{
-    struct stat now;
-    struct mpq_control *control = NULL;
-    if (queue->io->fstat(queue->io, fd, &now) == 0)
-        control = queue->io->map(queue->io, fd, bytes, true);
-    if (control == NULL)
-        return mpq_fail_errno(error, "%s: cannot map the control file", queue->path);
-    queue->control_inode = now.st_ino;
     uint8_t *base = (uint8_t *)control;
     queue->control = control;
     queue->control_bytes = bytes;
@@ -147,14 +87,174 @@ mpq_status mpq_control_map(struct mpq_queue *queue, int fd, uint64_t bytes, stru
     queue->window_mask = (window & (window - 1)) == 0 ? window - 1 : 0;
     mpq_guard_register(queue);
     queue->identity = control->identity_hash;
+}
+
+static void init_header(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
+                        const char *boot_id, struct mpq_control *head)
+{
+    const struct mpq_options *options = &meta->options;
+    const struct offsets at = offsets_of(options);
+    memset(head, 0, sizeof *head);
+    head->magic = MPQ_CONTROL_MAGIC;
+    head->version = MPQ_FORMAT_VERSION;
+    head->ring_entries = MPQ_RING;
+    memcpy(head->uuid, meta->uuid, 16);
+    head->meta_inode = queue->meta_inode;
+    head->meta_device = queue->meta_device;
+    memcpy(head->boot_id, boot_id, sizeof head->boot_id);
+    head->hash_seed = meta->hash_seed;
+    head->segment_size = options->segment_size;
+    head->ack_window = options->ack_window;
+    head->max_members = options->max_members;
+    head->members_offset = at.members;
+    head->ring_offset = at.ring;
+    head->window_offset = at.window;
+    head->attempts_offset = at.attempts;
+    head->total_bytes = at.total;
+    head->epoch = meta->epoch;
+    head->built_at = queue->io->wall_ns(queue->io);
+    head->identity_hash = mpq_xxh64(head, offsetof(struct mpq_control, identity_hash), 0);
+    mpq_config_store(head, options);
+}
+
+/* Creates and allocates control-new. Sets *fd to -1 if the file was not created. */
+static mpq_status create_temporary(struct mpq_queue *queue, uint64_t bytes, int *fd,
+                                   struct mpq_error *error)
+{
+    mpq_io *io = queue->io;
+    *fd = -1;
+    if (io->unlink(io, mpq_dir_fd(queue), "control-new") != 0 && errno != ENOENT)
+        return mpq_fail_errno(error, "%s: cannot remove the temporary file control-new",
+                              queue->path);
+    *fd = io->open(io, mpq_dir_fd(queue), "control-new", O_RDWR | O_CREAT | O_EXCL, 0600);
+    if (*fd < 0)
+        return mpq_fail_errno(error, "%s: cannot create the control file", queue->path);
+    if (io->chmod(io, *fd, queue->initial_options.file_mode) != 0 ||
+        io->allocate(io, *fd, bytes) != 0)
+        return mpq_fail_errno(error, "%s: cannot allocate the control file (%llu bytes)",
+                              queue->path, (unsigned long long)bytes);
+    return MPQ_OK;
+}
+
+mpq_status mpq_control_create(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
+                              const char *boot_id, bool in_memory, struct mpq_error *error)
+{
+    MPQ_ASSERT_FILE_LOCKED(queue, MPQ_LOCKED_EXCLUSIVE);
+    mpq_io *io = queue->io;
+    const uint64_t bytes = mpq_control_bytes(&meta->options);
+    struct mpq_control head;
+    init_header(queue, meta, boot_id, &head);
+    if (in_memory) {
+        uint8_t *buffer = queue->control_buffer = io->alloc(io, bytes + MPQ_LINE);
+        if (buffer == NULL)
+            return mpq_fail(error, MPQ_MEMORY, "%s: out of memory", queue->path);
+        void *aligned = buffer + MPQ_LINE - (uintptr_t)buffer % MPQ_LINE;
+        attach(queue, memcpy(aligned, &head, sizeof head), bytes);
+        return MPQ_OK;
+    }
+    int fd;
+    mpq_status status = create_temporary(queue, bytes, &fd, error);
+    if (status == MPQ_OK && mpq_io_write(io, fd, &head, sizeof head, 0) != 0)
+        status = mpq_fail_errno(error, "%s: cannot write the control file", queue->path);
+    if (status == MPQ_OK)
+        status = mpq_control_map(queue, fd, bytes, error);
+    if (fd >= 0)
+        io->close(io, fd);
+    return status;
+}
+
+/* Opens the existing control file if it can be overwritten without allocating disk space, and
+ * otherwise returns -1. The file must be from another boot, because a forked child that has not
+ * joined yet may still have a file of this boot mapped. */
+static int open_for_overwrite(struct mpq_queue *queue, const char *boot_id)
+{
+    struct mpq_control head;
+    struct stat now;
+    uint64_t bytes;
+    int fd;
+    if (mpq_control_open(queue, &head, &bytes, &fd, NULL) != MPQ_OK || fd < 0)
+        return -1;
+    if (strncmp(head.boot_id, boot_id, sizeof head.boot_id) != 0 &&
+        bytes == mpq_control_bytes(&queue->initial_options) &&
+        queue->io->fstat(queue->io, fd, &now) == 0 && now.st_nlink == 1 &&
+        (uint64_t)now.st_blocks * 512 >= bytes)
+        return fd;
+    queue->io->close(queue->io, fd);
+    return -1;
+}
+
+bool mpq_control_can_overwrite(struct mpq_queue *queue, const char *boot_id)
+{
+    const int fd = open_for_overwrite(queue, boot_id);
+    if (fd >= 0)
+        queue->io->close(queue->io, fd);
+    return fd >= 0;
+}
+
+/* Writes a control block that was built in memory to `fd`, and maps the file in its place. The
+ * header is erased first and written last, so a crash cannot leave a valid header on other data. */
+static mpq_status write_buffer(struct mpq_queue *queue, int fd, struct mpq_error *error)
+{
+    static const uint8_t zeros[MPQ_CONTROL_MEMBERS];
+    mpq_io *io = queue->io;
+    const uint8_t *base = (const uint8_t *)queue->control;
+    const uint64_t header = sizeof zeros, bytes = queue->control_bytes;
+    if (mpq_io_write(io, fd, zeros, header, 0) != 0 || io->datasync(io, fd) != 0 ||
+        mpq_io_write(io, fd, base + header, bytes - header, header) != 0 ||
+        mpq_io_write(io, fd, base, header, 0) != 0)
+        return mpq_fail_errno(error, "%s: cannot write the control file", queue->path);
+    mpq_control_unmap(queue);
+    return mpq_control_map(queue, fd, bytes, error);
+}
+
+mpq_status mpq_control_install(struct mpq_queue *queue, struct mpq_error *error)
+{
+    MPQ_ASSERT_FILE_LOCKED(queue, MPQ_LOCKED_EXCLUSIVE);
+    mpq_io *io = queue->io;
+    if (queue->control_buffer != NULL) {
+        int fd = open_for_overwrite(queue, queue->control->boot_id);
+        const bool in_place = fd >= 0;
+        mpq_status status =
+            in_place ? MPQ_OK : create_temporary(queue, queue->control_bytes, &fd, error);
+        if (status == MPQ_OK)
+            status = write_buffer(queue, fd, error);
+        if (fd >= 0)
+            io->close(io, fd);
+        if (status != MPQ_OK)
+            return status;
+        if (in_place)
+            return io->sync(io, mpq_dir_fd(queue)) == 0
+                       ? MPQ_OK
+                       : mpq_fail_errno(error, "%s: cannot sync the directory", queue->path);
+    }
+    if (io->rename(io, mpq_dir_fd(queue), "control-new", "control") != 0 ||
+        io->sync(io, mpq_dir_fd(queue)) != 0)
+        return mpq_fail_errno(error, "%s: cannot rename the new control file into place",
+                              queue->path);
+    return MPQ_OK;
+}
+
+mpq_status mpq_control_map(struct mpq_queue *queue, int fd, uint64_t bytes, struct mpq_error *error)
+{
+    struct stat now;
+    struct mpq_control *control = NULL;
+    if (queue->io->fstat(queue->io, fd, &now) == 0)
+        control = queue->io->map(queue->io, fd, bytes, true);
+    if (control == NULL)
+        return mpq_fail_errno(error, "%s: cannot map the control file", queue->path);
+    queue->control_inode = now.st_ino;
+    attach(queue, control, bytes);
     return MPQ_OK;
 }
 
 void mpq_control_unmap(struct mpq_queue *queue)
 {
     mpq_guard_unregister(queue);
-    if (queue->control != NULL)
+    if (queue->control_buffer != NULL)
+        queue->io->free(queue->io, queue->control_buffer);
+    else if (queue->control != NULL)
         queue->io->unmap(queue->io, queue->control, queue->control_bytes);
+    queue->control_buffer = NULL;
     queue->control = NULL;
     queue->member = NULL;
 }

@@ -28,8 +28,18 @@ static inline struct mpq_window_word *mpq_window_word_at(const struct mpq_queue 
 }
 
 uint64_t mpq_control_bytes(const struct mpq_options *options);
+
+/* Gives the handle a new, empty control block, either in the file control-new or in memory. After a
+ * failure, the caller must remove control-new. */
 mpq_status mpq_control_create(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
-                              const char *boot_id, int *fd, struct mpq_error *error);
+                              const char *boot_id, bool in_memory, struct mpq_error *error);
+
+/* Returns true if a control block that is built in memory can be installed on a full disk. */
+bool mpq_control_can_overwrite(struct mpq_queue *queue, const char *boot_id);
+
+/* Makes the new control block the queue's control file. This can change queue->control. Meta must
+ * already have the new epoch, which makes the previous control file obsolete. */
+mpq_status mpq_control_install(struct mpq_queue *queue, struct mpq_error *error);
 mpq_status mpq_control_map(struct mpq_queue *queue, int fd, uint64_t bytes,
                            struct mpq_error *error);
 void mpq_control_unmap(struct mpq_queue *queue);

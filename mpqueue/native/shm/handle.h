@@ -127,6 +127,7 @@ struct mpq_queue {
     _Atomic uint32_t events;
     struct mpq_event_info event_info;
     uint64_t map_clock; /* counts lookups in `maps`; protected by `mutex` */
+    void *control_buffer; /* the allocation that holds `control` during a rebuild in memory */
     _Atomic uint32_t file_locks; /* the mpq_file_lock_kind of each lock that this handle holds */
 };
 

@@ -16,6 +16,7 @@
  * - Batches are atomic, nothing is counted as lost, and sequence numbers are not reused.
  * - Corruption is distinguished from torn writes (power_corrupt.c).
  * - A second open needs no recovery.
+ * - Recovery also succeeds on a full disk, which every fourth state with a control file has.
  *
  * A failure prints the seed and the state. The same arguments reproduce it.
  */
@@ -43,7 +44,7 @@ static const struct mpq_call no_wait = {0, NULL, NULL};
 static char base[200];
 static int verbose, images; /* images: crash states per seed */
 static uint64_t first_seed, seeds;
-enum { STATES, DEAD_LETTERS, IN_BOTH, RECUTS, UNDECIDED, FLIPPED, DISCARDED, DISTINCT };
+enum { STATES, DEAD_LETTERS, IN_BOTH, RECUTS, UNDECIDED, FLIPPED, DISCARDED, DISTINCT, FULL_DISKS };
 static struct counters counted;
 
 void fail(const struct run *run, int state, const char *what, uint64_t a, uint64_t b)
@@ -473,6 +474,8 @@ static void drain(const struct run *run, struct shadow *after, int state)
     struct mpq_queue *queue = attach(after, &run->options, 0, &status, &error);
     /* Crash only during the open, because the oracle does not track the acks of the drain. */
     after->crash_at = 0;
+    counted.sum[FULL_DISKS] += after->full != 0;
+    after->full = 0;
     struct mpq_consumer *consumer;
     if (status == MPQ_NOT_A_QUEUE && oracle->items == 0)
         return; /* The crash happened before the queue was created. */
@@ -580,6 +583,22 @@ static void count_distinct(const struct run *run, uint64_t hash)
     counted.sum[DISTINCT] += hash != 0; /* all runs share the empty directory */
 }
 
+/* Returns true if the state has a complete control file, and fills the holes in that file. */
+static bool has_control(const struct run *run, const char *path)
+{
+    char name[300];
+    struct stat now;
+    snprintf(name, sizeof name, "%s/control", path);
+    const int fd = open(name, O_RDWR);
+    if (fd < 0)
+        return false;
+    const bool complete = fstat(fd, &now) == 0 &&
+                          (uint64_t)now.st_size == mpq_control_bytes(&run->options) &&
+                          posix_fallocate(fd, 0, now.st_size) == 0;
+    close(fd);
+    return complete;
+}
+
 /* Checks a crash state. Recovery may crash up to three times, each time producing a new state. */
 static void verify(struct run *run, int state, char path[256])
 {
@@ -589,8 +608,9 @@ static void verify(struct run *run, int state, char path[256])
             exit(2);
         shadow_start(after, path, run->seed * 7919 + (uint64_t)state * 31 + (uint64_t)depth);
         counted.sum[STATES]++;
+        after->full = state % 4 == 3 && has_control(run, path);
         if (depth < 3 && shadow_random(after) % 3 == 0)
-            after->crash_at = 1 + shadow_random(after) % 40;
+            after->crash_at = 1 + shadow_random(after) % (after->full ? 60 : 40);
         corrupt_note_intact(run, path);
         shadow_adopt(after);
         if (setjmp(after->crash) == 0) {
@@ -725,12 +745,13 @@ int main(int argc, char **argv)
     workers_report_short_run(total.sum[STATES], 50000, "crash states");
     printf("power: seeds %llu..%llu, %llu crash states, %llu distinct crash states, %llu dead "
            "letters, %llu of them also in the queue, %llu crashes during recovery, %llu unsynced "
-           "blocks, %llu flipped bits reported, %llu intact items quarantined, %s\n",
+           "blocks, %llu flipped bits reported, %llu intact items quarantined, %llu recoveries on "
+           "a full disk, %s\n",
            (unsigned long long)first_seed, (unsigned long long)(first_seed + seeds - 1),
            (unsigned long long)total.sum[STATES], (unsigned long long)total.sum[DISTINCT],
            (unsigned long long)total.sum[DEAD_LETTERS], (unsigned long long)total.sum[IN_BOTH],
            (unsigned long long)total.sum[RECUTS], (unsigned long long)total.sum[UNDECIDED],
            (unsigned long long)total.sum[FLIPPED], (unsigned long long)total.sum[DISCARDED],
-           rc == 0 ? "0 violations" : "FAILED");
+           (unsigned long long)total.sum[FULL_DISKS], rc == 0 ? "0 violations" : "FAILED");
     return rc;
 }

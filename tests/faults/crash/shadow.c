@@ -182,7 +182,16 @@ static int shadow_unlink(mpq_io *io, int dirfd, const char *name)
 
 static int shadow_allocate(mpq_io *io, int fd, uint64_t bytes)
 {
-    step(self(io));
+    struct shadow *s = self(io);
+    char control[300];
+    struct stat now;
+    step(s);
+    snprintf(control, sizeof control, "%s/control", s->root);
+    if (s->full && access(control, F_OK) == 0 && fstat(fd, &now) == 0 &&
+        (uint64_t)now.st_size < bytes) {
+        errno = ENOSPC;
+        return -1;
+    }
     return real->allocate(real, fd, bytes);
 }
 

@@ -77,6 +77,7 @@ struct shadow {
     uint64_t descriptions;
     char root[256];
     struct block *blocks; /* the core's outstanding allocations */
+    int full; /* no file can grow until the file `control` is deleted */
     int fail_sync; /* number of upcoming syncs that fail with EIO */
 };
 

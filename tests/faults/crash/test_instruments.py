@@ -61,6 +61,7 @@ def test_power_cuts_preserve_durable_items_and_acks(built: Path) -> None:
     assert _count(r"(\d+) of them also in the queue", out) > 0
     assert _count(r"(\d+) flipped bits reported", out) > 0
     assert _count(r"(\d+) intact items quarantined", out) > 0
+    assert _count(r"(\d+) recoveries on a full disk", out) > 0
 
 
 def test_a_simulated_kill_at_any_instruction_is_recoverable(built: Path) -> None:

@@ -203,7 +203,7 @@ OPENS: dict[str, tuple[str, bool]] = {
 def test_opening_on_a_full_disk_loses_nothing(
     disk: Path, case: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Opening either succeeds, or raises NoSpace without changing any file."""
+    """Opening succeeds. Only without a control file may it raise NoSpace, changing no file."""
     path = disk / "spool"
     boot, with_control = OPENS[case]
     options = "segment_size=65536, max_members=16, ack_window=1024"
@@ -239,13 +239,44 @@ free()
 """,
         path,
     )
-    if lines[0].startswith("refused"):
+    if not with_control and lines[0].startswith("refused"):
         assert str(path) in lines[0]
         assert "free space" in lines[0]
         assert fingerprint(path) == before
     else:
         assert lines[0] == "opened 190"
     assert drain(path) == [b"%d" % n * 100 for n in range(10, 200)]
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("key_window", [None, 100])
+@pytest.mark.parametrize("left", [0, 768 << 10])  # 768 KiB hold a new `control`, but not `keys`.
+def test_a_full_disk_is_drained_across_reboots(disk: Path, key_window: int, left: int) -> None:
+    run(
+        FILL
+        + f"window, left = {key_window}, {left}"
+        + """
+options = dict(segment_size=65536, max_members=16, ack_window=1024, key_window=window)
+with mpqueue.Queue(args[0], **options) as q:
+    for n in range(60):
+        q.put(b"%d" % n * 2000, key=str(n) if window else None)
+for n in range(0, 60, 20):
+    os.environ["MPQ_BOOT_ID"] = f"boot {n}"
+    fill(left)
+    assert mpqueue.repair(args[0], dry_run=True).items == 60 - n
+    with mpqueue.Queue(args[0]) as q, q.consumer() as c:
+        with mpqueue.Queue(args[0]) as other:
+            items = c.reserve_many(20)
+            assert [item.body for item in items] == [b"%d" % i * 2000 for i in range(n, n + 20)]
+            c.ack_many(items)
+            if window:
+                other.put(b"duplicate", key="0")
+            assert (len(other), other.stats().lost_items) == (40 - n, 0)
+    with mpqueue.Queue(args[0]) as again:
+        assert again.stats().epoch == q.stats().epoch
+""",
+        disk / "spool",
+    )
 
 
 def test_corruption_on_a_full_disk_is_skipped_without_quarantine(disk: Path) -> None:
