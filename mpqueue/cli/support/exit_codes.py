@@ -27,7 +27,7 @@ DESCRIPTIONS = (
     ("3", "the queue is sealed"),
     ("4", "another consumer is attached, or the queue is in use"),
     ("5", "corruption was found"),
-    ("6", "the queue is full, or stayed full until `put --timeout` expired"),
+    ("6", "the queue is full, even after `put --timeout`, or `doctor` found it blocked"),
     ("7", "the queue is missing, or its version, options or key do not match"),
     ("8", "an item cannot be decoded or decrypted"),
     ("9", "an item was dead-lettered, or `relay` refused a row"),

@@ -14,8 +14,10 @@ from rich.table import Column, Table
 from rich.text import Text
 
 from mpqueue._core import semaphore
+from mpqueue._model import sizing
 from mpqueue._util.display import human_time
 from mpqueue._util.plural import count
+from mpqueue.cli.commands.doctor import blockage
 from mpqueue.cli.monitor import render
 from mpqueue.cli.support import arguments, exit_codes, output
 from mpqueue.reader import Inspection, Report, inspect, verify
@@ -57,14 +59,19 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Print the findings. Return exit code 5 if any finding is an error, and 0 otherwise."""
+    """Print the findings. The exit code is 0 unless the queue is corrupt, blocked or sealed."""
     advice = list(examine(args.path))
     corrupt = any(entry.level == "damage" for entry in advice)
     if args.json:
         output.print_json({"damage": corrupt, "findings": [entry._asdict() for entry in advice]})
     else:
         print(*_table(advice), _summary(advice), sep="\n")
-    return exit_codes.CORRUPT if corrupt else exit_codes.OK
+    topics = {entry.topic for entry in advice}
+    if corrupt:
+        return exit_codes.CORRUPT
+    if "blocked" in topics:
+        return exit_codes.FULL
+    return exit_codes.SEALED if "sealed" in topics else exit_codes.OK
 
 
 def _table(advice: Sequence[Advice]) -> list[str]:
@@ -239,7 +246,10 @@ def _history(view: Inspection) -> Iterator[Advice]:
     else:
         yield Advice("ok", "recovery", "no recovery has been needed")
     if control is not None and control.values["fault"]:
-        text = "an internal check failed; read the application logs, then restart all processes"
+        text = (
+            "puts are refused because an internal check failed; read the application logs, close "
+            "the queue in every process, then open it again"
+        )
         yield Advice("damage", "fault", text)
 
 
@@ -254,16 +264,16 @@ def _backlog(view: Inspection, report: Report) -> Iterator[Advice]:
         age = 0.0 if oldest is None else max(0.0, time.time() - oldest.enqueued_at)
     if age:
         text += f"; the oldest is {human_time(age)} old"
-    usage = {"capacity": counts.depth, "max_bytes": counts.backlog_bytes}
-    full = any(used >= 0.8 * view.options[key] for key, used in usage.items() if view.options[key])
+    full = now is not None and sizing.fraction_used(now) >= 0.8
     if full:
         text += "; the queue is at least 80% full, so puts may soon block or fail"
     yield Advice("warning" if full or age > _MAX_AGE_S else "ok", "backlog", text)
     if view.meta.sealed:
-        yield Advice("ok", "sealed", "puts are rejected; run `mpqueue seal --undo` to allow them")
+        text = f"puts are refused; run {blockage.command(view, 'seal', '--undo')} to allow them"
+        yield Advice("warning", "sealed", text)
     consumers = [member for member in view.members if member.alive and member.role == "consumer"]
     if counts.ready and not consumers:
-        text = "items are waiting, but no consumer is attached"
+        text = "items are waiting, but no consumer is attached; start one"
         yield Advice("warning", "consumer", text)
     for consumer in consumers:
         text = f"process {consumer.pid} ({consumer.command}) is the consumer"
@@ -271,36 +281,21 @@ def _backlog(view: Inspection, report: Report) -> Iterator[Advice]:
             text += f" and has {count(now.reserved_items, 'item')} in flight"
         if age > _MAX_AGE_S:
             text += (
-                "; it is too slow or stuck. Check its ack rate with `mpqueue top`, and set "
-                "lease_timeout to redeliver items that it holds for too long"
+                "; it is too slow or stuck. Check its ack rate with `mpqueue top`. Restart it to "
+                "redeliver the items in flight, and set lease_timeout to limit later deliveries"
             )
         yield Advice("warning" if age > _MAX_AGE_S else "ok", "consumer", text)
-    control = view.source.control
-    blocked = control.values["blocked_on_claim"] if control is not None else 0
-    if blocked:
-        owner = next((m for m in view.members if m.incarnation == blocked and m.alive), None)
-        if owner is not None:
-            text = (
-                f"the consumer is waiting for process {owner.pid} ({owner.command}, state "
-                f"{_process_state(owner.pid)}) to finish a put; resume or kill that process"
-            )
-            yield Advice("warning", "blocked", text)
-    if control is not None and control.values["blocked_on_window"]:
-        text = "the ack window is full; the consumer must settle its oldest item to receive more"
+    for text in blockage.find(view, counts, now):
         yield Advice("warning", "blocked", text)
-
-
-def _process_state(pid: int) -> str:
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-    except (OSError, IndexError):
-        return "unknown"
 
 
 def _disk_space(view: Inspection) -> Iterator[Advice]:
     options = view.options
     used = sum(file.stat().st_size for file in view.path.glob("segment-*"))
-    growth = max(0, options["segment_size"] * options["max_segments"] - used)
+    limit = options["segment_size"] * options["max_segments"]
+    if options["max_bytes"]:  # The oldest and newest segments are partly used, and one is empty.
+        limit = min(limit, options["max_bytes"] + 3 * options["segment_size"])
+    growth = max(0, limit - used)
     others = (view.path / name for name in ("meta", "control", "cursor", "keys"))
     used += sum(file.stat().st_size for file in others if file.exists())
     disk = os.statvfs(view.path)
@@ -310,7 +305,7 @@ def _disk_space(view: Inspection) -> Iterator[Advice]:
         f"by {output.human_bytes(growth)}"
     )
     if free < growth:
-        text += ". Puts fail when the disk is full, so free some space or lower max_segments"
+        text += ". Puts fail when the disk is full, so free some space or set a lower max_bytes"
     yield Advice("warning" if free < growth else "ok", "disk", text)
 
 

@@ -1,0 +1,185 @@
+"""Find the conditions under which puts are refused or items cannot be delivered.
+
+Each function yields one message per condition. A message ends with the remedy.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shlex
+import time
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from mpqueue._model import layout, sizing
+from mpqueue._model.stats import Stats
+from mpqueue._util.plural import count
+from mpqueue.cli.support import output
+from mpqueue.reader import Counts, Inspection, inspect
+from mpqueue.reader.stats import free_bytes_by_limit
+
+_STALL_S = 2.0  # How long a process may keep others waiting before it is reported.
+_SEGMENTS_MAX = layout.RING // 2
+
+# For each field of the control file that names a member: the counter that shows progress, and
+# the effect on other processes if there is none.
+_HOLDERS = {
+    "owner": ("tail_select", "holds the header lock, which blocks all puts"),
+    "flush_owner": ("flush_done", "has not finished a flush, which blocks durable puts"),
+    "blocked_on_claim": ("read_seq", "has not finished a put, which blocks delivery"),
+}
+
+
+def command(view: Inspection, subcommand: str, *words: str) -> str:
+    """Format a command that the user can paste into a shell."""
+    return f"`{shlex.join(['mpqueue', subcommand, str(view.path), *words])}`"
+
+
+def find(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]:
+    """Run every check. `now` is None if the queue awaits recovery."""
+    yield from _limits(view, counts, now)
+    yield from _disk(view)
+    if now is not None:
+        yield from _delays(view, now)
+        yield from _consumer(view, now)
+        yield from _stalled_processes(view)
+
+
+def _limits(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]:
+    options, control = view.options, view.source.control
+    refused = False
+    if now is not None and control is not None:
+        depth, backlog = now.depth, now.backlog_bytes
+        free = free_bytes_by_limit(control, backlog, depth)
+        # The flag is set by a put that finds no space, and cleared when space is freed.
+        refused = bool(control.values["space_waiting"] and depth and not _delay_limit(view, now))
+    else:
+        depth, backlog = counts.depth, counts.backlog_bytes
+        free = _free_after_recovery(view, depth, backlog)
+    reached = [name for name, left in free.items() if sizing.is_full(left, backlog, depth)]
+    if reached:
+        text = f"puts are refused because the queue has reached {' and '.join(reached)}"
+    elif refused:
+        reached = [min(free.keys() - {"capacity"}, key=free.__getitem__)]
+        left = output.human_bytes(min(free.values()))
+        text = f"a put was refused because it did not fit in the remaining {left}"
+        reached += ["capacity"] if free.get("capacity") == min(free.values()) else []
+    else:
+        return
+    used = {"capacity": depth, "max_bytes": backlog, "max_segments": _segment_files(view)}
+    changes = {name: 2 * max(options[name], used[name]) for name in reached}
+    text += "; consume and ack the oldest items"
+    if assignments := _valid_assignments(changes, options):
+        text += f", or run {command(view, 'set', *assignments)}"
+    yield text
+
+
+def _segment_files(view: Inspection) -> int:
+    return len(list(view.path.glob("segment-*")))
+
+
+def _free_after_recovery(view: Inspection, depth: int, backlog: int) -> dict[str, int]:
+    """Estimate the space that each limit will leave. Recovery closes the last segment."""
+    options = view.options
+    unused = options["max_segments"] - 1 - (_segment_files(view) if depth else 0)
+    average = sizing.average_frame(backlog, depth)
+    free = {"max_segments": unused * max(options["segment_size"], average)}
+    if options["capacity"]:
+        free["capacity"] = (options["capacity"] - depth) * average
+    if options["max_bytes"]:
+        free["max_bytes"] = options["max_bytes"] - backlog
+    return free
+
+
+def _valid_assignments(changes: dict[str, int], options: Mapping[str, Any]) -> list[str]:
+    """Return the arguments for `mpqueue set`, or none if the limits cannot be raised."""
+    if "max_segments" in changes:
+        if options["max_segments"] == _SEGMENTS_MAX:
+            return []
+        changes["max_segments"] = min(changes["max_segments"], _SEGMENTS_MAX)
+    current = {**options, "max_bytes": options["max_bytes"] or 0}
+    for candidate in (changes, {**changes, "max_segments": _SEGMENTS_MAX}):
+        with contextlib.suppress(ValueError):
+            sizing.for_change(candidate, current)
+            return [f"{name}={value}" for name, value in candidate.items()]
+    return []
+
+
+def _disk(view: Inspection) -> Iterator[str]:
+    disk = os.statvfs(view.path)
+    free, needed = disk.f_bavail * disk.f_frsize, view.options["segment_size"]
+    if disk.f_flag & os.ST_RDONLY:
+        yield "the filesystem is read-only, so puts and acks fail; mount it read-write"
+    elif free < needed:
+        yield (
+            f"the disk has {output.human_bytes(free)} free, so puts fail when they need a new "
+            f"segment; free at least {output.human_bytes(needed)}"
+        )
+    elif disk.f_files and not disk.f_favail:
+        yield "the disk has no free inodes, so puts fail when they need a new segment; delete files"
+
+
+def _delay_limit(view: Inspection, now: Stats) -> bool:
+    return bool(now.scheduled_items >= view.options["ack_window"] // 2)
+
+
+def _delays(view: Inspection, now: Stats) -> Iterator[str]:
+    if _delay_limit(view, now):
+        yield (
+            f"puts with a delay are refused because {count(now.scheduled_items, 'item', 'are')} "
+            "delayed, which is half of ack_window or more; consume these items when they are due, "
+            "or create a queue with a larger ack_window"
+        )
+
+
+def _consumer(view: Inspection, now: Stats) -> Iterator[str]:
+    if now.blocked_on_window:
+        text = "delivery is blocked because the ack window is full; "
+        if now.reserved_items:
+            yield text + "ack or dead-letter the oldest item in flight, or restart the consumer"
+        else:
+            yield text + "it resumes when the oldest item is due, or there is space to relocate it"
+    for member in view.members:
+        stopped = member.alive and _state(member.pid, member.start_time) in ("T", "t")
+        if stopped and member.role == "consumer" and member.pid == now.consumer_pid:
+            pid = member.pid
+            yield f"the consumer, process {pid}, is stopped; resume it with `kill -CONT {pid}`"
+
+
+def _stalled_processes(view: Inspection) -> Iterator[str]:
+    suspects = _holders(view)
+    deadline = time.monotonic() + _STALL_S
+    while suspects and time.monotonic() < deadline:
+        time.sleep(0.02)
+        with inspect(view.path) as later:
+            suspects &= _holders(later)
+    for field, incarnation, _ in sorted(suspects):
+        who = "a process that is not in the member table"
+        for member in view.members:
+            if member.incarnation == incarnation:
+                state = _state(member.pid, member.start_time)
+                who = f"process {member.pid} ({member.command}, state {state})"
+        yield f"{who} {_HOLDERS[field][1]}; resume or kill that process, or check the disk"
+
+
+def _holders(view: Inspection) -> set[tuple[str, int, int]]:
+    """Return the field, incarnation and progress counter of each member that others wait for."""
+    if (control := view.source.control) is None:
+        return set()
+    values = {**control.values, "owner": control.values["owner"] >> 1}
+    return {
+        (field, values[field], values[progress])
+        for field, (progress, _) in _HOLDERS.items()
+        if values[field] and view.source.liveness.alive(values[field])
+    }
+
+
+def _state(pid: int, start_time: int) -> str:
+    """Return the state letter of a process. The ID may belong to another PID namespace."""
+    try:
+        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+        return fields[0] if int(fields[19]) == start_time else "unknown"
+    except (OSError, IndexError):
+        return "unknown"

@@ -1,0 +1,133 @@
+"""`doctor` reports refused puts and blocked deliveries, and the remedies that it prints work."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import shlex
+import signal
+import struct
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import mpqueue
+from mpqueue._model import layout
+from mpqueue.cli import main
+from mpqueue.cli.commands import doctor
+from mpqueue.cli.commands.doctor import blockage
+
+
+def _blocked(path: Path, code: int = 6) -> str:
+    assert main(["doctor", str(path)]) == code
+    (text,) = (
+        entry.text for entry in doctor.examine(str(path)) if entry.topic in ("blocked", "sealed")
+    )
+    return text
+
+
+def _apply_remedy(path: Path, code: int = 6) -> None:
+    (command,) = re.findall("`(.*?)`", _blocked(path, code))
+    assert main(shlex.split(command)[1:]) == 0
+    assert main(["doctor", str(path)]) == 0
+
+
+@pytest.mark.parametrize("reboot", [False, True])
+@pytest.mark.parametrize(
+    "limits",
+    [
+        {"capacity": 5},
+        {"max_bytes": 50_000},
+        {"max_segments": 4},
+        {"capacity": 4, "max_bytes": 41_000},
+    ],
+)
+def test_each_limit_is_reported_with_a_remedy(
+    tmp_path: Path, limits: dict[str, int], reboot: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = tmp_path / "my queue"
+    with mpqueue.Queue(path, segment_size=1 << 16, **limits) as q:
+        while not q.full():
+            q.put(bytes(10_000))
+    if reboot:
+        monkeypatch.setenv("MPQ_BOOT_ID", "another")
+    assert f"has reached {' and '.join(limits)};" in _blocked(path)
+    _apply_remedy(path)
+    with mpqueue.Queue(path) as q:
+        q.put_nowait(bytes(10_000))
+    mpqueue.destroy(path)
+
+
+def test_segments_that_one_item_in_flight_keeps_in_use(spool: Path) -> None:
+    with mpqueue.Queue(spool, segment_size=1 << 16, max_segments=4) as q, q.consumer() as c:
+        q.put(b"held")
+        with c.reserve():
+            with contextlib.suppress(mpqueue.Full):
+                while True:
+                    q.put_nowait(bytes(10_000))
+                    c.take()
+            _apply_remedy(spool)
+            q.put_nowait(bytes(10_000))
+
+
+def test_a_sealed_queue_is_not_healthy(spool: Path) -> None:
+    with mpqueue.Queue(spool) as q:
+        q.seal()
+        _apply_remedy(spool, code=3)
+        q.put_nowait(b"x")
+
+
+def test_the_limit_on_delayed_items(spool: Path) -> None:
+    with mpqueue.Queue(spool, ack_window=64) as q:
+        q.put_many([b"x"] * 31, delay=3600)
+        assert main(["doctor", str(spool)]) == 0
+        q.put(b"x", delay=3600)
+        assert "puts with a delay are refused" in _blocked(spool)
+
+
+def test_a_full_ack_window(spool: Path) -> None:
+    with mpqueue.Queue(spool, ack_window=64) as q, q.consumer() as c:
+        q.put_many([b"x"] * 100)
+        with c.reserve():
+            while items := c.reserve_many(100, timeout=0):
+                c.ack_many(items)
+            assert "ack or dead-letter the oldest item" in _blocked(spool)
+        c.take()
+        assert main(["doctor", str(spool)]) == 0
+
+
+@pytest.mark.parametrize("field", ["owner", "flush_owner", "blocked_on_claim"])
+def test_a_process_that_others_wait_for(
+    spool: Path, field: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(blockage, "_STALL_S", 0.03)
+    with mpqueue.Queue(spool) as q, open(spool / "control", "r+b", buffering=0) as control:
+        word = q.members()[0].incarnation << (field == "owner")
+        os.pwrite(control.fileno(), struct.pack("<Q", word), layout.CONTROL.offset(field))
+        try:
+            assert _blocked(spool).startswith(f"process {os.getpid()} ")
+        finally:
+            os.pwrite(control.fileno(), bytes(8), layout.CONTROL.offset(field))
+
+
+def test_a_stopped_consumer(spool: Path) -> None:
+    mpqueue.Queue(spool).close()
+    script = (
+        "import mpqueue, os, sys; c = mpqueue.Queue(sys.argv[1]).consumer();"
+        f"os.kill(os.getpid(), {signal.SIGSTOP:d})"
+    )
+    with subprocess.Popen([sys.executable, "-P", "-c", script, spool]) as child:
+        try:
+            os.waitid(os.P_PID, child.pid, os.WSTOPPED)
+            assert f"`kill -CONT {child.pid}`" in _blocked(spool)
+        finally:
+            child.kill()
+
+
+def test_a_full_disk(spool: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    mpqueue.Queue(spool).close()
+    monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result((4096, 4096, 9, *[0] * 7)))
+    assert "free at least 16" in _blocked(spool)
