@@ -30,7 +30,7 @@ ARGUMENTS = {
     "exec": "q -- cat",
     "set": "missing capacity=1000",  # Some subcommands print nothing unless they fail.
     "seal": "missing",
-    "purge": "q --yes",
+    "purge": "q",
     "destroy": "missing",
     "backup": "q copy",
     "dead": "retry q --all",

@@ -5,12 +5,15 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+import pytest
+
 import mpqueue
 from rig import run, tmpfs
 
 MIB = 1 << 20
 
 
+@pytest.mark.exhaustive
 def test_resident_size_does_not_grow_with_the_backlog(spool: Path) -> None:
     (growth,) = run(
         """
