@@ -31,8 +31,8 @@ from mpqueue._pool.supervisor import PollTarget, Supervisor
 from mpqueue._pool.worker import Worker
 from mpqueue.exceptions import WorkerStartError
 
-BATCH_SECONDS = 0.01
-RECALL_SECONDS = 0.03
+BATCH_SECONDS = 0.025
+RECALL_SECONDS = 0.06
 BATCH_BYTES = 1 << 20
 QUIT_SECONDS = 5.0  # How long an idle worker may take to exit.
 KILLED_STARTS = 10  # How many workers in a row may be killed during startup, per process.

@@ -28,7 +28,7 @@ def work(context: TaskContext, number: int, kind: str) -> None:
         subprocess.run(["sleep", "3600"])
     elif kind == "slow" and context.attempt == 1:
         # This outlasts a batch. Retries are fast, so that kills rarely hit one job many times.
-        time.sleep(0.06)
+        time.sleep(0.1)
     elif kind == "short":
         time.sleep(0.001)
     ledger().write("e\n")
