@@ -357,6 +357,7 @@ class Consumer(Generic[_T]):
 @disjoint_base
 class Item(Generic[_T_co]):
     _on_drop: Callable[[int], bool]
+    _outputs: set[str]
     @property
     def body(self) -> bytes:
         """The stored bytes. With views=True, this is a read-only memoryview at run time."""

@@ -75,6 +75,7 @@ def put(
         timeout: Seconds to wait for free space, as for `Queue.put()`.
 
     Raises:
+        ValueError: This delivery of `item` has already put the same `part` into `queue`.
         MpqueueError: The put or the flush failed.
     """
     # A restored backup has a new uuid, but must keep deriving the same identities.
@@ -85,6 +86,13 @@ def put(
         source += f"@{item.enqueued_at:.3f}"
     route = json.dumps([source, destination, part]).encode()
     key = hashlib.sha256(route).hexdigest()[:32]
+    if not hasattr(item, "_outputs"):
+        item._outputs = set()
+    if key in item._outputs:
+        raise ValueError(
+            f"{queue.path}: item {item.id} already has an output with part={part!r}, so an inbox "
+            "would drop this one as a duplicate; give each output its own part, such as its index"
+        )
     carried = item.headers if headers is None else headers
     value = item.value if body is ... else body
     # Encode only once, because encryption produces different bytes each time.
@@ -95,6 +103,7 @@ def put(
         queue._await_flush(ticket)
     if queue.options.durability not in ("sync", "group"):
         queue.flush()
+    item._outputs.add(key)  # Only now, so that the caller can repeat a put that failed.
 
 
 def forward(

@@ -206,7 +206,7 @@ PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *ite
     self->attempts = item->attempts;
     self->settled = peeked;
     self->acked = 0;
-    self->ext = self->on_drop = NULL;
+    self->ext = self->on_drop = self->outputs = NULL;
     self->rejected = 0;
     if (UNLIKELY(consumer->typed))
         ((struct typed_object *)self)->decode =
@@ -238,6 +238,7 @@ static void item_dealloc(PyObject *object)
     if (!self->settled)
         item_dropped(self);
     Py_XDECREF(self->on_drop);
+    Py_XDECREF(self->outputs);
     Py_XDECREF(self->body);
     Py_XDECREF(self->ext);
     role_release(self->role);
@@ -686,6 +687,7 @@ static PyMemberDef item_members[] = {
     {"_on_drop", T_OBJECT_EX, offsetof(struct item_object, on_drop), 0,
      "A callback that receives the seq if the item is deallocated while in flight. The\n"
      "callback must not refer to the item, because that cycle would never be collected."},
+    {"_outputs", T_OBJECT_EX, offsetof(struct item_object, outputs), 0, "See mpqueue.pipeline."},
     {NULL, 0, 0, 0, NULL},
 };
 

@@ -127,6 +127,7 @@ struct item_object {
     /* Optional callback, called with the seq if the item is deallocated while in flight. It returns
      * true if the consumer's iterator will report the unsettled item. */
     PyObject *on_drop;
+    PyObject *outputs; /* NULL or the set of once-id values that this delivery has produced */
     uint64_t seq, epoch, origin_seq, enqueued_at, token;
     uint32_t attempts;
     char settled;

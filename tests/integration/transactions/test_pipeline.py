@@ -70,6 +70,22 @@ def test_parts_of_an_item_have_distinct_identities(pair: Pair) -> None:
     b.ack_many(parts)
 
 
+def test_one_delivery_cannot_repeat_a_part(pair: Pair) -> None:
+    a, b = pair
+    a.queue.put(b"1")
+    item = _one(a)
+    b.queue.seal()
+    with pytest.raises(mpqueue.Sealed):
+        pipeline.put(item, b.queue, b"one", part="word")
+    b.queue.unseal()
+    pipeline.put(item, b.queue, b"one", part="word")
+    with pytest.raises(ValueError, match="already has an output with part='word'"):
+        pipeline.put(item, b.queue, b"two", part="word")
+    pipeline.put(item, a.queue, b"two", part="word")
+    item.ack()
+    assert (len(a.queue), len(b.queue)) == (1, 1)
+
+
 def test_a_failed_put_acks_nothing(pair: Pair) -> None:
     a, b = pair
     a.queue.put(b"1")
@@ -149,9 +165,11 @@ def test_copied_headers_do_not_make_a_duplicate(pair: Pair, spool: Path, encrypt
     pair[0].queue.put(b"input")
     codec = Aes("json", keys={1: b"k" * 32}) if encrypted else "json"
     queue = mpqueue.Queue(spool, codec=codec)
-    with queue, queue.consumer() as consumer, _one(pair[0]) as item:
+    with queue, queue.consumer() as consumer:
         for attempt in range(2):  # A repeated step may compute a different body.
+            item = _one(pair[0])
             pipeline.put(item, queue, attempt, part="")
+            item.release()
         first, repeat = consumer.reserve_many(2)
         assert (first.value, repeat.value) == (0, 1)
         assert pipeline.identity(first) == pipeline.identity(repeat)
