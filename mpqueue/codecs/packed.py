@@ -100,6 +100,7 @@ class Msgspec(Base, Generic[T]):
         self._to_builtins = partial(msgspec.to_builtins, builtin_types=(bytes, msgspec.Raw))
         self._encode: Callable[[T], bytes] = part.Encoder().encode
         self.decode: Callable[[bytes], T] = part.Decoder(type).decode
+        self._decode_untyped: Callable[[bytes], object] = part.Decoder().decode
 
     def encode(self, value: T, /) -> bytes:
         """Return the encoded value, after checking that a consumer can decode it.
@@ -109,8 +110,9 @@ class Msgspec(Base, Generic[T]):
 
         Raises:
             TypeError: The value contains a type that msgspec does not support.
-            ValueError: The value does not match the codec's type, or the format is JSON and the
-                value contains NaN, infinity or colliding dict keys such as 1 and "1".
+            ValueError: The value does not match the codec's type or has a field that the type
+                lacks, or the format is JSON and the value contains NaN, infinity or colliding dict
+                keys such as 1 and "1".
         """
         body = self._encode(value)
         # msgspec silently writes NaN and infinity as null in JSON.
@@ -118,7 +120,10 @@ class Msgspec(Base, Generic[T]):
             _check_finite(self._to_builtins(value))
         if self._is_json:
             check_json_keys(body)
-        _check_decodable(self.decode, body)
+        received = _check_decodable(self.decode, body)
+        # msgspec silently ignores the fields that the type does not declare.
+        if received != value and (kept := self._encode(received)) != body:
+            _check_fields(self._decode_untyped(body), self._decode_untyped(kept))
         return body
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -130,10 +135,10 @@ class Msgspec(Base, Generic[T]):
         return f"Msgspec({type!r}, {format!r}{label})"
 
 
-def _check_decodable(decode: Callable[[bytes], object], body: bytes) -> None:
-    """Raise ValueError if `body` cannot be decoded. Both libraries encode more than they decode."""
+def _check_decodable(decode: Callable[[bytes], T], body: bytes) -> T:
+    """Decode `body`, or raise ValueError. Both libraries encode more than they decode."""
     try:
-        decode(body)
+        return decode(body)
     except MemoryError:
         raise
     except Exception as error:
@@ -141,6 +146,21 @@ def _check_decodable(decode: Callable[[bytes], object], body: bytes) -> None:
             f"the consumer would be unable to decode this value ({type(error).__name__}: {error}); "
             "convert the value or use another codec"
         ) from error
+
+
+def _check_fields(sent: object, received: object) -> None:
+    """Raise ValueError if `received` lacks a field of `sent`, at any depth."""
+    if isinstance(sent, dict) and isinstance(received, dict):
+        for name, field in sent.items():
+            if name not in received:
+                raise ValueError(
+                    f"the consumer would not receive the field {name!r}; add it to the codec's "
+                    "type or remove it from the value"
+                )
+            _check_fields(field, received[name])
+    elif isinstance(sent, list) and isinstance(received, list):
+        for pair in zip(sent, received, strict=False):
+            _check_fields(*pair)
 
 
 def _check_finite(value: object) -> None:

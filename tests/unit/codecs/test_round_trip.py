@@ -14,6 +14,14 @@ class Reading(msgspec.Struct):
     extra: msgspec.Raw = msgspec.Raw(b"null")
 
 
+class Point(msgspec.Struct):
+    x: int = 0
+
+
+class LabeledPoint(Point):
+    label: str = ""
+
+
 @pytest.mark.parametrize(
     ("codec", "value"),
     [
@@ -44,3 +52,24 @@ def test_unreadable_values_are_rejected(codec: Any, value: Any) -> None:
 )
 def test_similar_values_are_accepted(codec: Any, value: Any) -> None:
     assert codec.decode(codec.encode(value)) == value
+
+
+@pytest.mark.parametrize("form", ["json", "msgpack"])
+def test_msgspec_rejects_a_field_that_its_type_lacks(form: Any) -> None:
+    for kind, value in (
+        (Point, {"label": "a"}),
+        (Point, LabeledPoint()),
+        (dict[str, list[Point]], {"a": [Point(), LabeledPoint()]}),
+    ):
+        with pytest.raises(ValueError, match="would not receive the field 'label'"):
+            Msgspec(kind, form).encode(value)
+
+
+def test_msgspec_accepts_conversions_that_lose_no_field() -> None:
+    for kind, value, expected in (
+        (Reading, {"value": 1}, Reading(1.0)),
+        (dict[float, int], {1: 2}, {1.0: 2}),
+        (set[int], [2, 1, 2], {1, 2}),
+    ):
+        codec = Msgspec(kind)
+        assert codec.decode(codec.encode(value)) == expected
