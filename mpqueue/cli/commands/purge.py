@@ -8,7 +8,7 @@ from mpqueue._util.plural import count
 from mpqueue.cli.support import arguments, exit_codes, output, queues
 
 EXAMPLES = """
-# Discard all ready and delayed items. Dead letters are kept.
+# Discard all ready and delayed items. Dead letters and deduplication keys are kept.
 mpqueue purge jobs --yes
 """
 
@@ -28,4 +28,9 @@ def run(args: argparse.Namespace) -> int:
         # Without --yes, an item that was put after the check above must not be discarded.
         discarded = queue.purge() if args.yes else 0
         output.report(f"{queue.path}: discarded {count(discarded, 'item')}")
+        if discarded and queue.stats().keys_remembered:
+            output.report(
+                f"{queue.path}: the deduplication keys were kept, so repeating a keyed put or an "
+                "import can skip its items; to start over, run `mpqueue destroy`"
+            )
     return exit_codes.OK

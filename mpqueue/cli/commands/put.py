@@ -194,6 +194,10 @@ def run(args: argparse.Namespace) -> int:
             stored = queues.put_count(queue, writer.accepted)
             output.report(f"{count(stored, 'item', 'were')} put before stopping")
             raise
+        duplicates = writer.accepted - queues.put_count(queue, writer.accepted)
+        if (key_from or key) and duplicates:
+            skipped = count(duplicates, "item", "were")
+            output.report(f"{skipped} skipped: {args.path} has already seen the deduplication key")
     if writer.dropped:
         output.report(f"{count(writer.dropped, 'item', 'were')} dropped: {args.path} was full")
     return exit_codes.OK

@@ -26,6 +26,7 @@ _ID = re.compile(r"([0-9a-f]{32}):(\d{1,19}):(\d{1,19})")
 _LOCATION = re.compile(r"([0-9a-f]{32}:\d{1,20})?", re.ASCII)
 _EXT_LOCATION = 0x7FFF  # This extension type occurs only in exports.
 _NS_MAX = 1 << 63
+_FIELDS = ("seq", "id", "key", "key_base64", "attempts", "failures", "location")
 _COPIED = (layout.EXT_HEADERS, layout.EXT_NOT_BEFORE, layout.EXT_HISTORY)
 
 
@@ -63,7 +64,7 @@ def read(descriptor: int, form: str, max_size: int) -> Iterator[list[framing.Ent
 
 
 def _from_json(value: Mapping[str, Any]) -> framing.Entry:
-    entry = framing.parse_entry(value)
+    entry = framing.parse_entry(value, also=_FIELDS)
     metadata = framing.Metadata(
         _origin_of(value),
         _time(value.get("enqueued_at") or 0, "an enqueued_at"),
@@ -114,9 +115,7 @@ def _origin_of(value: Mapping[str, Any]) -> bytes:
     if name is None:
         return b""
     if not isinstance(name, str) or not _ID.fullmatch(name):
-        raise framing.InvalidEntry(
-            "has an id that is not an mpqueue id (use `mpqueue put --jsonl` for such input)"
-        )
+        raise framing.InvalidEntry("has an id that is not an mpqueue id (move it into headers)")
     return extension.pack_origin(name)
 
 

@@ -10,7 +10,7 @@ import json
 import os
 import struct
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, BinaryIO, NamedTuple
 
 from mpqueue._model import extension, layout
@@ -24,6 +24,7 @@ CHUNK = 1 << 20
 FRAME_MAX = 1 << 31
 HEADERS_MAX = 61_440
 KEY_MAX = 1024
+_FIELDS = {"body", "body_base64", "headers", "due_at", "codec", "body_codec"}
 SEPARATORS = {"lines": b"\n", "null": b"\0"}
 
 
@@ -238,8 +239,13 @@ def _parse_object(line: bytes) -> dict[str, Any]:
     return value
 
 
-def parse_entry(value: Mapping[str, Any], key_from: str | None = None) -> Entry:
-    """Convert a parsed JSON line to an entry, or raise InvalidEntry."""
+def parse_entry(
+    value: Mapping[str, Any], key_from: str | None = None, also: Collection[str] = ()
+) -> Entry:
+    """Convert a parsed JSON line to an entry, or raise InvalidEntry.
+
+    `also` names further fields that the caller reads.
+    """
     if value.get("ciphertext"):
         raise InvalidEntry("is ciphertext (read the source queue with --key-file)")
     codec, body_codec = value.get("codec"), value.get("body_codec")
@@ -250,6 +256,14 @@ def parse_entry(value: Mapping[str, Any], key_from: str | None = None) -> Entry:
         raise InvalidEntry(f"cannot be put: {problem}")
     key = None if key_from is None else _field(value, key_from)
     body, due_at = _body(value), _due_at(value)
+    # Every line that mpqueue writes has enqueued_at, and its other fields only describe the item.
+    if "enqueued_at" not in value:
+        for name in value:
+            if name not in _FIELDS and name not in also and name != (key_from or "").split(".")[0]:
+                raise InvalidEntry(
+                    f"has the field {name!r}, which would be discarded (move it into headers, or "
+                    "use `mpqueue put --lines` to store each line as it is)"
+                )
     return Entry(body, headers or None, key, due_at, codec=codec, body_codec=body_codec)
 
 

@@ -170,7 +170,7 @@ def test_skip_resumes_a_failed_import(run: Run, spool: Path) -> None:
         ("jsonl", b'{"body": "x", "key_base64": "%"}', "key that is not valid text"),
         ("jsonl", b'{"body": "x", "key": ""}', "key of 0 bytes"),
         ("jsonl", b'{"body": "x", "id": 5}', "not an mpqueue id"),
-        ("jsonl", b'{"body": "x", "id": "order-17"}', "`mpqueue put --jsonl` for such input"),
+        ("jsonl", b'{"body": "x", "id": "order-17"}', "not an mpqueue id"),
         ("jsonl", b'{"body": "x", "attempts": -1}', "attempts that are not an unsigned"),
         ("jsonl", b'{"body": "x", "enqueued_at": 1e300}', "enqueued_at that is not a Unix time"),
         ("jsonl", b'{"body": "x", "failures": [[0, 1]]}', "not two [time, reason] pairs"),

@@ -85,7 +85,7 @@ def home(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Path]:
     (tmp_path / "orders.keys").chmod(0o600)
     for name in ("lines", "events.txt"):
         (tmp_path / name).write_text("1:one\n4:four\n")
-    (tmp_path / "stdin").write_text('{"id": 1, "headers": {"order": "17"}, "body": "x"}\n')
+    (tmp_path / "stdin").write_text('{"headers": {"order": "17"}, "body": "x"}\n')
     if " init " not in line:
         for name in {"spool", "other", "mails", "old"} & set(line.split()):
             _queue(tmp_path / name, line)

@@ -43,6 +43,21 @@ def test_key_from_a_line_prefix(keyed: Path) -> None:
     assert run("get", keyed, "-n", "all").stdout == "4:four\n5:five\n"
 
 
+def test_items_skipped_after_a_purge_are_reported(keyed: Path) -> None:
+    assert run("put", keyed, "--key-from", ":", stdin="1:a\n2:b\n").stderr == ""
+    assert "deduplication keys were kept" in run("purge", keyed, "--yes").stderr
+    done = run("put", keyed, "--key-from", ":", stdin="1:a\n2:b\n3:c\n")
+    assert "2 items were skipped" in done.stderr
+
+
+@pytest.mark.parametrize("command", ["put", "import"])
+def test_a_json_field_that_would_be_discarded_is_refused(keyed: Path, command: str) -> None:
+    lines = '{"body": "one"}\n{"body": "two", "to": "ann"}\n'
+    done = run(command, keyed, "--jsonl", stdin=lines, exit_code=2)
+    assert "line 2 has the field 'to'" in done.stderr
+    assert run("get", keyed, "-n", "all").stdout == "one\n"
+
+
 def test_key_from_a_json_field(keyed: Path) -> None:
     lines = [
         {"body": "one", "order": 17},
@@ -53,7 +68,8 @@ def test_key_from_a_json_field(keyed: Path) -> None:
     text = "".join(json.dumps(line) + "\n" for line in lines)
     for _ in range(2):
         run("put", keyed, "--jsonl", "--key-from", "order", stdin=text)
-    run("put", keyed, "--jsonl", "--key-from", "headers.k", stdin=json.dumps(lines[2]) + "\n")
+    nested = '{"body": "three", "headers": {"k": "v"}}\n'
+    run("put", keyed, "--jsonl", "--key-from", "headers.k", stdin=nested)
     assert run("get", keyed, "-n", "all").stdout == "one\nthree\nthree\n"
     for line in ({"body": ""}, {"body": "", "order": True}, {"body": "", "order": ""}):
         run("put", keyed, "--jsonl", "--key-from", "order", stdin=json.dumps(line), exit_code=2)
