@@ -192,6 +192,8 @@ class QueueRemoved(_SystemError, FileNotFoundError):
 
     Under the "sync" and "group" policies, the next put detects this. Under the other policies, the
     next flush, durable ack or close does. Renaming the directory does not cause this error.
+
+    A `StoreQueue` raises this error at its next write, also if the store was renamed.
     """
 
 

@@ -220,7 +220,8 @@ class AsyncQueue(Generic[T]):
         self._threads.check_process()
         deadline = deadline_of(timeout)
         bodies = _native.bodies_of(items, self.queue._encode)
-        named = None if keys is None else list(keys)
+        # A single key is passed on unchanged, so that the put rejects it instead of splitting it.
+        named = keys if keys is None or isinstance(keys, str | bytes) else list(keys)
 
         def put(left: float) -> range | list[int]:
             return self.queue._put_encoded(bodies, timeout=left, keys=named, delay=delay)

@@ -34,6 +34,13 @@ def checked(key: object) -> bytes:
     return key
 
 
+def checked_keys(keys: Iterable[object]) -> list[bytes | None]:
+    """Validate the deduplication keys of a batch, in which None means that an item has no key."""
+    if isinstance(keys, str | bytes):
+        raise TypeError("keys must be an iterable with a key for each item, not one key")
+    return [None if key is None else checked(key) for key in keys]
+
+
 class DedupWindow:
     """The most recent deduplication keys. All methods except `hashes` need the queue's lock."""
 

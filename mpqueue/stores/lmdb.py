@@ -85,6 +85,7 @@ class LmdbStore:
             NoSpace: The store has reached `map_size`. Nothing was written.
             lmdb.Error: The commit failed for another reason.
         """
+        self._database.check_present()
         try:
             with self._env.begin(write=True) as transaction:
                 written = removed = 0

@@ -43,6 +43,7 @@ from mpqueue.exceptions import (
     OptionsMismatch,
     Poisoned,
     QueueInUse,
+    QueueRemoved,
     Sealed,
     TooLarge,
 )
@@ -50,7 +51,7 @@ from mpqueue.stores import entry as entries
 from mpqueue.stores.base import Op, Store, errno_of
 from mpqueue.stores.consumer import POLL_S, StoreConsumer
 from mpqueue.stores.dead import StoreDeadLetters
-from mpqueue.stores.dedup import DedupWindow, checked
+from mpqueue.stores.dedup import DedupWindow, checked, checked_keys
 from mpqueue.stores.entry import ATTEMPTS, CIPHERS, ITEMS, KEYS, META, Entry, key_of
 from mpqueue.stores.reentry import ReentryGuard
 from mpqueue.stores.stats import Counters, stats_of
@@ -60,7 +61,7 @@ T = TypeVar("T", default=bytes)
 Durability = Literal["sync", "group", "none"]
 
 _UNACKED_MAX = 32768  # Bounds the memory of get(), as the default ack_window does for Queue.
-_NOT_WRITTEN = (NoSpace, LockTimeout, Closed)
+_NOT_WRITTEN = (NoSpace, LockTimeout, Closed, QueueRemoved)
 _CIPHER = struct.Struct("<I16s")  # id, check value
 _OPEN: WeakValueDictionary[int, StoreQueue[Any]] = WeakValueDictionary()  # Keyed by id(store).
 
@@ -344,7 +345,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         check_timeout(timeout)
         delays = delay if isinstance(delay, tuple) else repeat(delay, len(items))
         bodies = list(zip(items, map(entries.pack_delay, delays), strict=True))
-        names = None if keys is None else [None if key is None else checked(key) for key in keys]
+        names = None if keys is None else checked_keys(keys)
         if names is not None and len(names) != len(bodies):
             raise ValueError(
                 f"keys has length {len(names)}, not {len(bodies)}; pass one key or None per item"

@@ -71,6 +71,7 @@ class RocksdbStore:
             ops: (key, value) pairs. A value of None deletes the key.
             durable: Whether this and all earlier commits must be on disk on return.
         """
+        self._database.check_present()
         batch = self._rocks.WriteBatch(raw_mode=True)
         for key, value in ops:
             if value is None:

@@ -24,7 +24,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from mpqueue._util import descriptors
-from mpqueue.exceptions import Closed, NotAQueue, QueueInUse
+from mpqueue.exceptions import Closed, NotAQueue, QueueInUse, QueueRemoved
 
 _PARENT_EXIT_S = 5.0  # How long a daemon waits for its parent to exit and release the lock.
 _TOKEN_PREFIX = b"mpqueue store lock "
@@ -78,6 +78,7 @@ class Database:
         self._closed = False
         self._resuming: dict[int, threading.RLock] = {}  # By pid, because of fork.
         self._open(_lock_file(lock_path, 0))
+        self._opened = os.stat(path)
 
     def _open(self, lock: descriptors.Descriptor) -> None:
         session = _Session(lock)
@@ -122,6 +123,21 @@ class Database:
                     self._resume()
         return self._session.handles
 
+    def check_present(self) -> None:
+        """Raise QueueRemoved if the store is gone. A library keeps writing to deleted files."""
+        try:
+            present = os.path.samestat(os.stat(self._path), self._opened)
+        except FileNotFoundError:
+            present = False
+        except PermissionError:  # The process has dropped its privileges.
+            return
+        if not present:
+            raise QueueRemoved(
+                errno.ENOENT,
+                f"{self._path}: the store was deleted, moved or replaced while in use; nothing was "
+                "written. Close the store and open it again",
+            )
+
     def _resume(self) -> None:
         old = self._session
         if not self._resumable:
@@ -147,9 +163,9 @@ class Database:
         """Close the database and release its lock. This method is idempotent."""
         session, self._closed = self._session, True
         if not (session.stale or session.lock.closed):
-            while session.handles:
-                session.handles.pop().close()
-            session.lock.close()
+            with contextlib.closing(session.lock):
+                while session.handles:
+                    session.handles.pop().close()
         _release(self._lock_path, session)
 
 

@@ -126,6 +126,7 @@ class SqliteStore:
             LockTimeout: Another connection has locked the database. Nothing was written.
             sqlite3.Error: The commit failed for another reason.
         """
+        self._database.check_present()
         writer = self._writer
         with writer.lock:
             if durable != writer.durable:

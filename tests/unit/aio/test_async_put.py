@@ -350,3 +350,13 @@ def test_interpreter_exits_while_a_put_is_blocked(spool: Path, run_python: objec
     asyncio.run(main())
     """
     run_python(script, spool)
+
+
+def test_one_string_is_not_split_into_keys(spool: Path) -> None:
+    async def main() -> None:
+        async with AsyncQueue(mpqueue.Queue(spool, key_window=10)) as q:
+            with pytest.raises(TypeError, match="not one key"):
+                await q.put_many([b"1", b"2"], keys="aa")
+            assert len(q.queue) == 0
+
+    asyncio.run(main())

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import re
+import shutil
 import sqlite3
 import subprocess
 import sys
@@ -41,6 +43,30 @@ def test_keys_are_ordered_and_commit_applies_every_operation(kind: str, tmp_path
     assert store.seek_back(b"\0") is None
     store.close()
     store.close()
+
+
+@pytest.mark.parametrize("kind", ON_DISK)
+def test_a_deleted_store_refuses_puts(kind: str, tmp_path: Path) -> None:
+    (directory := tmp_path / "data").mkdir()
+    store = STORES[kind](directory / "store")
+    q = StoreQueue(store)
+    q.put(b"1")
+    shutil.rmtree(directory)
+    with pytest.raises(mpqueue.QueueRemoved, match="deleted"):
+        q.put(b"2")
+    assert len(q) == 1
+    with pytest.raises(mpqueue.QueueRemoved):
+        q.close()
+    assert q.closed
+    with contextlib.suppress(Exception):  # RocksDB also reports its missing files.
+        store.close()
+
+
+def test_one_string_is_not_split_into_keys() -> None:
+    with StoreQueue(MemoryStore(), key_window=10) as q:
+        with pytest.raises(TypeError, match="not one key"):
+            q.put_many([b"1", b"2"], keys="aa")
+        assert len(q) == 0
 
 
 @pytest.mark.parametrize("kind", ON_DISK)
