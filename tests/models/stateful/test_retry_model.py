@@ -182,7 +182,7 @@ class RetryMachine(RuleBasedStateMachine):
         self.settle(name, after)
         if how == "expire":  # Lease deadlines are rounded up, so the lease may still be valid.
             with contextlib.suppress(mpqueue.StaleItem):
-                item.nack()
+                item.nack(0)
         with pytest.raises(mpqueue.StaleItem):
             item.nack()
 

@@ -156,7 +156,7 @@ def test_uncommitted_batch_of_a_closed_queue_warns_when_discarded(open_queue: Op
     q.close()
     with pytest.raises(mpqueue.Closed):
         batch.commit()
-    with pytest.warns(ResourceWarning, match="1 appended"):
+    with pytest.warns(RuntimeWarning, match="1 appended"):
         del batch
 
 
