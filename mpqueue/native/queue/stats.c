@@ -148,8 +148,11 @@ static uint64_t oldest_ready(struct mpq_queue *queue, uint64_t position, uint64_
     const uint64_t tail = mpq_tail_position(queue->control),
                    last = seq + queue->initial_options.ack_window;
     uint64_t offset = MPQ_POSITION_OFF(position), since = 0;
-    for (uint64_t generation = MPQ_POSITION_GEN(position);
-         generation <= MPQ_POSITION_GEN(tail) && seq < last && since == 0; generation++) {
+    /* The limit keeps a corrupt control file from making this loop run almost forever. */
+    const uint64_t first = MPQ_POSITION_GEN(position),
+                   newest = mpq_min64(MPQ_POSITION_GEN(tail), first + MPQ_RING);
+    for (uint64_t generation = first; generation <= newest && seq < last && since == 0;
+         generation++) {
         const struct mpq_segment *segment = mpq_segment_map(queue, generation, NULL);
         struct mpq_frame_info info;
         offset = mpq_max64(offset, MPQ_SEGMENT_FIRST);
