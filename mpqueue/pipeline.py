@@ -58,7 +58,7 @@ def _identity_headers(key: str, body: bytes) -> dict[str, str]:
 def put(
     item: Item[Any],
     queue: Queue[Any],
-    body: Any = ...,
+    body: Any,
     *,
     part: str,
     headers: Mapping[str, str] | None = None,
@@ -69,15 +69,21 @@ def put(
     Args:
         item: The input. It stays reserved; ack it after its last output.
         queue: The destination.
-        body: The value to put. Defaults to `item.value`.
+        body: The value to put, which the destination's codec encodes.
         part: A name that is unique among the item's outputs and the same on every delivery.
         headers: Headers to send in addition to `once-id`. Defaults to the item's headers.
         timeout: Seconds to wait for free space, as for `Queue.put()`.
 
     Raises:
+        TypeError: The destination is not a `Queue`.
         ValueError: This delivery of `item` has already put the same `part` into `queue`.
         MpqueueError: The put or the flush failed.
     """
+    if not isinstance(queue, Queue):
+        raise TypeError(
+            f"the destination must be an mpqueue.Queue, not {type(queue).__name__}; "
+            "for an AsyncQueue, pass its `queue` attribute"
+        )
     # A restored backup has a new uuid, but must keep deriving the same identities.
     destination = queue._files_uuid
     source = identity(item)
@@ -94,9 +100,8 @@ def put(
             "would drop this one as a duplicate; give each output its own part, such as its index"
         )
     carried = item.headers if headers is None else headers
-    value = item.value if body is ... else body
     # Encode only once, because encryption produces different bytes each time.
-    stored = _native.body_of(value if queue._encode is None else queue._encode(value))
+    stored = _native.body_of(body if queue._encode is None else queue._encode(body))
     headers = {**carried, **_identity_headers(key, stored)}
     _, ticket = queue._claim(stored, headers, math.inf if timeout is None else timeout)
     if ticket is not None:
@@ -109,7 +114,7 @@ def put(
 def forward(
     item: Item[Any],
     queue: Queue[Any],
-    body: Any = ...,
+    body: Any,
     *,
     headers: Mapping[str, str] | None = None,
     timeout: float | None = None,
@@ -119,11 +124,12 @@ def forward(
     Args:
         item: The input, which must be in flight.
         queue: The destination.
-        body: The value to put. Defaults to `item.value`.
+        body: The value to put, which the destination's codec encodes.
         headers: Headers to send in addition to `once-id`. Defaults to the item's headers.
         timeout: Seconds to wait for free space, as for `Queue.put()`.
 
     Raises:
+        TypeError: The destination is not a `Queue`.
         MpqueueError: The put, the flush or the ack failed. The item stays in its queue.
     """
     put(item, queue, body, part="", headers=headers, timeout=timeout)

@@ -117,7 +117,7 @@ class Rig:
         second = mpqueue.Queue(f"{self.directory}/b")
         with first.consumer(wait=60) as consumer:
             for item in consumer.drain():
-                pipeline.forward(item, second)
+                pipeline.forward(item, second, item.body)
 
     def order(self, numbers: list[int]) -> None:
         """Commit an order and an outbox row for each number, then roll back one more row."""

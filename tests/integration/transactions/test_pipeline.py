@@ -13,6 +13,7 @@ from databases import Backend
 from mpqueue import pipeline
 from mpqueue.codecs import Aes
 from mpqueue.inbox import Inbox
+from mpqueue.stores import MemoryStore, StoreQueue
 
 Pair = tuple[mpqueue.Consumer, mpqueue.Consumer]
 
@@ -42,7 +43,7 @@ def test_forward_carries_identity_and_headers(pair: Pair) -> None:
     a, b = pair
     a.queue.put(b"1", headers={"trace": "t"})
     item = _one(a)
-    pipeline.forward(item, b.queue)
+    pipeline.forward(item, b.queue, item.body)
     assert (len(a.queue), b.queue.stats().unsynced_items) == (0, 0)
     copy = _one(b)
     assert copy.body == b"1"
@@ -92,18 +93,42 @@ def test_a_failed_put_acks_nothing(pair: Pair) -> None:
     b.queue.seal()
     item = _one(a)
     with pytest.raises(mpqueue.Sealed):
-        pipeline.forward(item, b.queue)
+        pipeline.forward(item, b.queue, item.body)
     assert not item.settled
     item.nack()
+
+
+def test_an_output_needs_a_body_and_a_queue(pair: Pair) -> None:
+    """A default body would have to decrypt and re-encode the item without being asked to."""
+    a, b = pair
+    a.queue.put(b"1")
+    with _one(a) as item, StoreQueue(MemoryStore()) as store:
+        with pytest.raises(TypeError, match="'body'"):
+            pipeline.forward(item, b.queue)  # type: ignore[call-arg]
+        with pytest.raises(TypeError, match="'body'"):
+            pipeline.put(item, b.queue, part="")  # type: ignore[call-arg]
+        with pytest.raises(TypeError, match="Queue, not StoreQueue"):
+            pipeline.forward(item, store, item.body)  # type: ignore[arg-type]
+        assert (item.settled, len(b.queue), len(store)) == (False, 0, 0)
+
+
+def test_a_raw_destination_receives_the_stored_bytes(pair: Pair, spool: Path) -> None:
+    exact = b'{"amount": 0.10000000000000000001}'
+    pair[0].queue.put(exact)
+    mpqueue.Queue(spool, codec="json").close()
+    with mpqueue.Queue(spool, raw=True) as raw, raw.consumer() as consumer:
+        item = _one(pair[0])
+        pipeline.forward(item, raw, item.body)
+        assert consumer.take(0).body == exact
 
 
 def test_item_forwarded_twice_is_applied_once(pair: Pair, sqlite: Backend) -> None:
     a, b = pair
     a.queue.put(b"1")
     item = _one(a)
-    pipeline.put(item, b.queue, part="")
+    pipeline.put(item, b.queue, item.body, part="")
     item.nack()
-    pipeline.forward(_one(a), b.queue)
+    pipeline.forward(_one(a), b.queue, b"1")
     connection = sqlite.connect()
     with Inbox(connection, b) as inbox:
         for copy in b.drain():
@@ -125,7 +150,7 @@ def test_steps_that_share_an_inbox_table_each_apply_their_effect(
         with first.once(item) as fresh:
             assert fresh
             connection.execute("INSERT INTO effects VALUES (1)")
-            pipeline.put(item, b.queue, part="")
+            pipeline.put(item, b.queue, item.body, part="")
         with second.once(_one(b)) as fresh:
             assert fresh
             connection.execute("INSERT INTO effects VALUES (2)")
@@ -138,7 +163,7 @@ def test_objects_are_forwarded_by_value(pair: Pair, tmp_path: Path) -> None:
         with typed.consumer() as c:
             item = c.reserve(0)
             assert item is not None
-            pipeline.put(item, typed, part="copy")
+            pipeline.put(item, typed, item.value, part="copy")
             pipeline.forward(item, pair[0].queue, b"n is 1")
             copy = c.reserve(0)
             assert copy is not None
@@ -153,7 +178,7 @@ def test_branches_that_merge_are_not_duplicates(pair: Pair, spool: Path) -> None
     a.queue.put(b"order")
     with mpqueue.Queue(spool, codec="json") as merged, merged.consumer() as consumer:
         item = _one(a)
-        pipeline.put(item, b.queue, part="")
+        pipeline.put(item, b.queue, item.body, part="")
         pipeline.forward(item, merged, "direct")
         pipeline.forward(_one(b), merged, None)
         items = consumer.reserve_many(2)
