@@ -9,6 +9,7 @@ duration of the call, independently of the main queue's consumer.
 
 from __future__ import annotations
 
+import inspect
 import math
 import os
 import sys
@@ -454,11 +455,23 @@ def _predicate(select: Select | None) -> Callable[[DeadLetter], bool]:
     if select is None:
         return lambda letter: True
     if callable(select):
-        return select
+        return lambda letter: _truth(select(letter))
     if isinstance(select, range):  # Searching a range for a string ID would take linear time.
         return lambda letter: letter.seq in select
     chosen = _as_container(select)
     return lambda letter: letter.seq in chosen or letter.id in chosen
+
+
+def _truth(result: object) -> bool:
+    """Convert the result of a predicate. An awaitable is always true, so it is rejected."""
+    if inspect.isawaitable(result):
+        if inspect.iscoroutine(result):
+            result.close()
+        raise TypeError(
+            f"select returned {result!r:.100}, which cannot be awaited here; pass an ordinary "
+            "function, or a list of the selected seqs"
+        )
+    return bool(result)
 
 
 def _as_container(select: Any) -> Container[int | str]:

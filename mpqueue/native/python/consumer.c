@@ -379,11 +379,30 @@ static PyObject *consumer_get_on_loss(PyObject *object, void *Py_UNUSED(closure)
     return Py_NewRef(on_loss ? on_loss : Py_None);
 }
 
+/* Rejects a callback that could not report a loss. Nothing would await an `async def` function. */
+static int check_on_loss(PyObject *on_loss)
+{
+    if (!PyCallable_Check(on_loss))
+        return FAIL(PyExc_TypeError, "on_loss must be callable or None, not %R", on_loss);
+    PyObject *inspect = PyImport_ImportModule("inspect");
+    if (!inspect)
+        return -1;
+    PyObject *answer = PyObject_CallMethod(inspect, "iscoroutinefunction", "(O)", on_loss);
+    Py_DECREF(inspect);
+    if (!answer)
+        return -1;
+    const bool is_async = answer == Py_True;
+    Py_DECREF(answer);
+    if (is_async)
+        return FAIL(PyExc_TypeError, "on_loss is never awaited; define %R with `def`", on_loss);
+    return 0;
+}
+
 static int consumer_set_on_loss(PyObject *object, PyObject *value, void *Py_UNUSED(closure))
 {
     struct consumer_object *self = (struct consumer_object *)object;
-    if (value && value != Py_None && !PyCallable_Check(value))
-        return FAIL(PyExc_TypeError, "on_loss must be callable or None, not %R", value);
+    if (value && value != Py_None && check_on_loss(value) < 0)
+        return -1;
     PyObject *old = self->on_loss;
     self->on_loss = value && value != Py_None ? Py_NewRef(value) : NULL;
     Py_XDECREF(old);

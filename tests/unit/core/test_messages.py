@@ -84,3 +84,14 @@ def test_partial_put_reports_the_number_of_accepted_items(
     with pytest.raises(mpqueue.Full, match="; 4096 of 9000 items were already put") as full:
         q.put_many([b"x"] * 9000, atomic=False, block=False, keys=keys)
     assert full.value.accepted == len(q) == 4096
+
+
+def test_on_loss_cannot_be_a_coroutine_function(open_queue: OpenQueue) -> None:
+    async def report(loss: mpqueue.Corrupt) -> None:
+        pass
+
+    q = open_queue()
+    with pytest.raises(TypeError, match="on_loss is never awaited"):
+        q.consumer(on_loss=report)
+    with q.consumer() as consumer, pytest.raises(TypeError, match="on_loss is never awaited"):
+        consumer.on_loss = report

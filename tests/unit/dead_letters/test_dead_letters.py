@@ -319,6 +319,18 @@ def test_a_boolean_mask_is_not_a_selection(open_queue: OpenQueue) -> None:
     assert len(q.dead) == 2
 
 
+def test_an_async_predicate_selects_nothing(open_queue: OpenQueue) -> None:
+    async def never(letter: mpqueue.DeadLetter) -> bool:
+        return False
+
+    q = open_queue()
+    add_dead_letters(q, b"keep")
+    for operation in (q.dead.drop, q.dead.redrive):
+        with pytest.raises(TypeError, match="cannot be awaited"):
+            operation(never)  # type: ignore[arg-type]
+    assert (len(q), len(q.dead)) == (0, 1)
+
+
 def test_copied_queue_has_independent_dead_letters(spool: Path, tmp_path: Path) -> None:
     with mpqueue.Queue(spool) as q:
         ids = add_dead_letters(q, b"a", b"b")
