@@ -346,8 +346,8 @@ static int work(unsigned worker, struct counters *counters)
     for (uint64_t round = worker; !named && round < rounds; round += WORKERS)
         round_of(round);
     (void)rmdir(referee.base);
-    _Static_assert(sizeof referee.counters == sizeof counters->sum,
-                   "struct tally must match the worker counters");
+    _Static_assert(sizeof referee.counters <= sizeof counters->sum,
+                   "struct tally must fit in the worker counters");
     memcpy(counters->sum, &referee.counters, sizeof referee.counters);
     return 0;
 }

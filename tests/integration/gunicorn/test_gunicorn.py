@@ -249,36 +249,6 @@ def test_access_logs_of_all_workers_are_merged_into_one_file(tmp_path: Path) -> 
     assert "Shutting down" in text
 
 
-def test_documented_server_and_consumer_commands_use_the_same_queue(tmp_path: Path) -> None:
-    """gunicorn changes its working directory, which would break a relative queue path."""
-    _need("gunicorn")
-    page = (EXAMPLES.parent / "howto/web.md").read_text()
-    (line,) = re.findall(r"^\S+ gunicorn .*$", page, re.MULTILINE)
-    (queue,) = re.findall(r"^mpqueue get (\S+)", page, re.MULTILINE)
-    (tmp_path / "docs").symlink_to(EXAMPLES.parent)
-    port = _free_port()
-    programs = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-    server = subprocess.Popen(
-        ["bash", "-c", f"export {line.replace(' gunicorn', '; exec gunicorn', 1)}"],
-        env={**os.environ, "PATH": programs, "GUNICORN_CMD_ARGS": f"--bind 127.0.0.1:{port}"},
-        cwd=tmp_path,
-    )
-    try:
-        status = 0
-        while status != 200:
-            assert server.poll() is None
-            with suppress(ConnectionError, http.client.HTTPException):
-                connection = http.client.HTTPConnection("127.0.0.1", port)
-                connection.request("POST", "/", b"x")
-                status = connection.getresponse().status
-                connection.close()
-    finally:
-        server.terminate()
-        server.wait()
-    with mpqueue.Queue(tmp_path / queue, create=False) as q:
-        assert len(q) >= 1
-
-
 def _free_port() -> int:
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))

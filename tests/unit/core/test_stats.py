@@ -403,7 +403,7 @@ n = 0
 while True:
     for item in c.reserve_many(7):
         n += 1
-        item.ack() if n % 5 else item.nack()
+        item.ack() if n % 5 else item.nack(0)
 """
 
 
