@@ -27,7 +27,7 @@ def anonymous():
 
 held, length = int(sys.argv[2]), int(sys.argv[3])
 with mpqueue.Queue(sys.argv[1]) as q, q.consumer() as consumer:
-    consumer.reserve().nack()
+    consumer.reserve().release()
     before = anonymous()
     items = consumer.reserve_array(held, f"V{length}")
     if len(items) != held:
