@@ -287,9 +287,10 @@ def _column_definitions(database: Database, table: str, columns: list[str]) -> s
 def _conflicts(
     database: Database, table: str, columns: list[str], candidate: str
 ) -> tuple[list[str], bool]:
-    """Return a SQLite condition for each unique index that finds the row conflicting with NEW.
+    """Return one SQLite condition per unique index, and whether any of them reads `candidate`.
 
-    The second result is whether a condition expects a copy of NEW in the table `candidate`.
+    Each condition matches the existing row that conflicts with NEW in that index. If the second
+    result is true, the trigger must first copy NEW into the table `candidate`.
     """
     new = ", ".join(f"NEW.{name} AS {name}" for name in map(_database.identifier, columns))
     indexes = (
@@ -318,7 +319,8 @@ def _conflicts(
             depth += (token == "(") - (token == ")")
         where = "".join(token for token in tokens if token.upper() != "WHERE").strip() or "1"
         # An expression may raise for rows that its index excludes, so the WHERE clause is tested
-        # first. NEW has no type affinity, which would change the result, so a copy is tested.
+        # first. The test uses a copy of NEW, because NEW lacks the columns' type affinity and could
+        # give a different result.
         row = f'{candidate} AS "{table}" WHERE {where}' if guarded else f"(SELECT {new})"
         equal = [f"({term}) = (SELECT {term} FROM {row})" for term in terms]
         conditions.append(" AND ".join([f"({where})", *equal]))

@@ -40,7 +40,7 @@ class StdlibMixin(Generic[T]):
     _is_shutdown: bool
     # After shutdown(immediate=True), join() does not wait for undelivered items.
     _immediate_shutdown = False
-    # The times at which a put was first and last seen waiting for its own thread's consumer.
+    # When a put was first and last found waiting for space that only its own thread could free.
     _self_blocked = (0.0, 0.0)
 
     if TYPE_CHECKING:

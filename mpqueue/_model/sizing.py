@@ -15,8 +15,9 @@ _SMALLEST_DERIVED_SIZE = 512 << 10  # Smaller segments would restrict batches an
 _SIZES = range(64 << 10, (1 << 30) + 1, 4096)
 _COUNTS = range(4, RING // 2 + 1)
 
-# A frame never spans segments, so unfavorable item sizes leave more than half of the space unused.
-# Files are created on demand, so a generous max_segments takes no disk space by itself.
+# The segments are sized to hold this multiple of max_bytes. A frame never spans segments, so
+# unfavorable item sizes leave more than half of the space unused. Files are created on demand, so a
+# generous max_segments takes no disk space by itself.
 _SLACK = 3
 # The oldest and the newest segment are partly used, and one is reserved for delayed items.
 _EXTRA_SEGMENTS = 3
@@ -32,7 +33,11 @@ def _segments_for(max_bytes: int, segment_size: int) -> int:
 
 
 def _size_for(max_bytes: int, max_segments: int) -> int:
-    """Return a power of two near half of `max_bytes`, or a larger one if segments are too few."""
+    """Return a segment size for `max_bytes`.
+
+    The size starts as a power of two near half of `max_bytes`, within fixed bounds, and is doubled
+    until `max_segments` segments are enough.
+    """
     size = min(max(1 << max_bytes.bit_length() >> 2, _SMALLEST_DERIVED_SIZE), _DEFAULT_SIZE)
     while size < _SIZES[-1] and _segments_for(max_bytes, size) > max_segments:
         size *= 2

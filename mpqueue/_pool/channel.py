@@ -149,7 +149,10 @@ _channels: weakref.WeakSet[Channel] = weakref.WeakSet()
 
 
 def _close_lifelines() -> None:
-    """Close a forked child's copies of the lifelines, which would outlive the supervisor."""
+    """Close a forked child's copies of the lifelines.
+
+    An open copy would keep the workers alive after the supervisor has died.
+    """
     for channel in _channels:
         channel._lifeline.close()
 

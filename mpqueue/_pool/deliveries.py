@@ -1,7 +1,7 @@
 """Reserve items for a supervisor, and settle them by the outcome of their jobs.
 
 The queue stores attempt counts and retry delays, so they survive a crash of the supervisor. A
-delivery counts as an attempt only after begin(), so items that are merely prefetched lose nothing.
+delivery counts as an attempt only after begin(), so prefetching an item does not use up an attempt.
 
 The deliveries have no leases. The supervisor enforces its own timeout, and a lease could expire on
 a healthy job while the supervisor is suspended or overloaded.
@@ -142,7 +142,8 @@ class Deliveries:
         if last and self._options.max_attempts != limit:
             self.reject(item, reason, cause, details)
             return
-        # After the queue's own last attempt, a nack dead-letters the item with its failure history.
+        # If this attempt reaches the queue's own max_attempts, the nack dead-letters the item and
+        # keeps its failure history.
         delay = 0.0 if last else self._delays(item)[0]
         outcome = "dead-lettered" if last else _retrying(delay)
         self._monitor.report(f"{describe([item])}: {cause}; {outcome}", details)

@@ -178,7 +178,7 @@ async def _await(result: Awaitable[object]) -> None:
 
 def _configure_process(end: WorkerEnd) -> None:
     # Service managers signal every process of a service, but only the supervisor may stop a job.
-    # A handler is used because the subprocesses of a job would inherit SIG_IGN.
+    # Install a no-op signal handler, because the subprocesses of a job would inherit SIG_IGN.
     signal.set_wakeup_fd(-1)
     for number in TERMINATING:
         signal.signal(number, _ignore)

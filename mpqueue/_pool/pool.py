@@ -55,7 +55,7 @@ class WorkerPool(Generic[T]):
         backoff: The seconds before successive retries. The last value repeats. The default is the
             queue's `backoff` option.
         grace: The seconds that running jobs get to finish in a shutdown, or None for no limit. Jobs
-            that are killed after it stay queued, and lose no attempt.
+            still running after that are killed and stay queued. The attempt is not counted.
         wait: The seconds to stand by while another process is the consumer. Use `math.inf` to start
             a new pool before stopping the old one.
         initializer: A function, or its name, that each worker calls before it loads the handler.
@@ -140,8 +140,8 @@ class WorkerPool(Generic[T]):
         In the main thread, SIGTERM, SIGINT and SIGHUP start a shutdown, and a second signal kills
         the running jobs. After the shutdown the signal has its usual effect: SIGINT raises
         KeyboardInterrupt, a handler of the application is called, and otherwise SystemExit is
-        raised. If this process is killed, the workers die with it, and the jobs that they were
-        running may lose an attempt.
+        raised. If this process is killed, the workers die with it, and the interrupted run of
+        each job may count as an attempt.
 
         All acks are durable on return, and the consumer role is released.
 
@@ -188,7 +188,7 @@ class WorkerPool(Generic[T]):
 
         Args:
             immediate: Kill the running jobs instead of giving them the grace period. They stay
-                queued, and lose no attempt.
+                queued, and the attempt is not counted.
         """
         self._shutdown.request(immediate)
 

@@ -35,7 +35,8 @@ BATCH_SECONDS = 0.025
 RECALL_SECONDS = 0.06
 BATCH_BYTES = 1 << 20
 QUIT_SECONDS = 5.0  # How long an idle worker may take to exit.
-KILLED_STARTS = 10  # How many workers in a row may be killed during startup, per process.
+# The pool stops after KILLED_STARTS * processes workers in a row are killed during startup.
+KILLED_STARTS = 10
 
 
 @dataclass(frozen=True)
@@ -100,7 +101,8 @@ class Scheduler(Supervisor):
             if items is None:
                 return True
             if items:
-                # A run starts with single jobs, so one that keeps killing this process is charged.
+                # Count the attempt before the job starts. Every run begins with batches of one job,
+                # so a job that keeps killing the supervisor uses up its attempts.
                 if len(items) == 1:
                     self.deliveries.begin(items)
                 idle.pop().send(items)
@@ -203,7 +205,7 @@ class Scheduler(Supervisor):
             self.stop(WorkerStartError(f"cannot start a worker process: {error}"))
 
     def _remove(self, worker: Worker) -> None:
-        """Reap a worker, and charge an attempt to the job that it was running, if any."""
+        """Reap a worker. A job that it was running fails, unless the job was cancelled."""
         self._workers.remove(worker)
         with contextlib.closing(worker):
             code = worker.reap()
@@ -220,8 +222,8 @@ class Scheduler(Supervisor):
                 self._start_failed(code, cause)
 
     def _start_failed(self, code: int, cause: str) -> None:
-        # A worker that was killed from outside says nothing about the application, unless that
-        # keeps happening, for example because loading it exhausts the memory.
+        # SIGKILL or SIGTERM from outside does not show that the application is broken, so the
+        # worker is replaced. Repeated kills do, for example if loading it exhausts the memory.
         self._killed_starts += 1
         limit = KILLED_STARTS * self._staffing.processes
         if code not in (-signal.SIGKILL, -signal.SIGTERM) or self._killed_starts >= limit:

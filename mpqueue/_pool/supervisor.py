@@ -106,7 +106,7 @@ class Supervisor(ABC):
         """Do any final work after the consumer role was released. Signals are still handled."""
 
     def ready(self) -> bool:
-        """Return whether jobs could run, so that it is time to take the consumer role."""
+        """Return whether jobs can be started. The consumer role is not taken until they can."""
         return True
 
     def next_deadline(self) -> float:

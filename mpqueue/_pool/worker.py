@@ -74,7 +74,7 @@ class Worker(Child):
         return taken
 
     def recall(self) -> tuple[list[Item[Any]], bool]:
-        """Remove and return the jobs that have not started, and whether the batch has ended.
+        """Take back the jobs that have not started. Return them and whether the batch has ended.
 
         A live process keeps its first job, so that a process that is slow to wake makes progress.
         """

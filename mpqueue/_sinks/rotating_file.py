@@ -224,7 +224,10 @@ class RotatingFile:
         return entries
 
     def _overwrite(self, data: bytes) -> None:
-        """Rewrite the bytes after the committed size, which may never have reached the disk."""
+        """Write `data` in place, starting at the committed size, so that the next flush covers it.
+
+        An interrupted batch left these bytes in the file, but they may never have reached the disk.
+        """
         fcntl.fcntl(self._fd, fcntl.F_SETFL, 0)
         try:
             os.lseek(self._fd, self._size, os.SEEK_SET)

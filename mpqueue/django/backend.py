@@ -190,8 +190,9 @@ def _create_directory(path: str) -> None:
         if os.geteuid() == 0:  # As for a queue, root must not lock out the owner of the parent.
             owner = os.stat(parent)
             os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
-    # This also covers a directory that another process has created but not yet flushed. The parent
-    # of a mount point can be unreadable, or be on a read-only filesystem that rejects the call.
+    # Flush the parent even if the directory existed, because another process may have created it
+    # without flushing yet. The parent of a mount point can be unreadable, or be on a read-only
+    # filesystem that rejects fsync(), so those errors are ignored.
     try:
         descriptor = os.open(parent, os.O_RDONLY | os.O_DIRECTORY)
         try:
@@ -204,7 +205,7 @@ def _create_directory(path: str) -> None:
 
 
 def _close_handles(*, setting: str, **kwargs: object) -> None:
-    """Follow override_settings() in the project's tests."""
+    """Close the cached handles when the TASKS setting changes, as with override_settings()."""
     while setting == "TASKS" and _handles:
         _handles.popitem()[1].close()
 

@@ -298,7 +298,10 @@ class QueueListener(logging.handlers.QueueListener):
     # ---- Handler errors
 
     def _watch(self) -> list[tuple[logging.Handler, str, object, dict[str, Any]]]:
-        """Wrap the methods that hide errors, also in the targets of buffering handlers."""
+        """Wrap the handler methods that would hide a failed write, so that the listener sees it.
+
+        The targets of buffering handlers are wrapped too.
+        """
         watched: list[tuple[logging.Handler, str, object, dict[str, Any]]] = []
         pending: list[Any] = list(self.handlers)
         while pending:

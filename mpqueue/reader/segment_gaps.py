@@ -1,9 +1,14 @@
 """Find the items missing between segments after a reboot, following the rules of recovery.
 
-The roll record of a segment states where the previous segment ended. Items missing before that
-point are torn if their file exists and they start at or above the durable watermark. If the file is
-missing they are lost, because a power failure does not remove a segment file. The exception is a
-segment that had not been created yet when the ack floor reached it.
+Each segment's header has a roll record, which states where the previous segment ended. If the scan
+found fewer items than that, the missing items are classified as torn (never flushed before a power
+cut) or lost:
+
+- If their file exists, they are torn if they start at or above the durable watermark, and lost
+  otherwise.
+- If their file is missing, they are normally lost, because a power cut does not remove a segment.
+- The ack floor can point to the start of a segment that had not been created yet. If that file is
+  missing, its items are torn if the next segment starts at or above the durable watermark.
 """
 
 from __future__ import annotations

@@ -182,7 +182,8 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         if found is not None:
             bound = registry.bind(found, self)  # type: ignore[arg-type]
             self._encode, self._decode = bound.encode, registry.decoder(bound, self.path)
-        # Items from a version that recorded no codec are not necessarily plain bytes.
+        # Record the codec. Do not assume "bytes" for a store that has items but no recorded codec,
+        # because an older version may have written those items with any codec.
         if not stored and (found is not None or self.store.seek(ITEMS) is None):
             self.store.commit([(entries.CODEC, name.encode())], False)
 

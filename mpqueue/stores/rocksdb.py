@@ -32,8 +32,8 @@ class RocksdbStore:
         self.path = os.path.realpath(path)  # All symbolic links must lead to the same lock file.
         prepare_directory(self.path, "CURRENT", _LEFTOVERS)
         rocks, directory = self._rocks, self.path
-        # RocksDB cannot resume, because its background threads do not survive a fork, and they
-        # would use the old descriptor numbers while it closes.
+        # RocksDB cannot be reopened after the process daemonizes. Its background threads do not
+        # survive a fork, and they would use the old descriptor numbers while the database closes.
         self._database = Database(
             self.path,
             f"{self.path}-lock",

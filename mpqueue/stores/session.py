@@ -51,7 +51,7 @@ class _Session:
 
 
 class Database:
-    """Holds a store's exclusive lock and opens its database, again if the process daemonizes.
+    """Holds a store's exclusive lock, opens its database, and reopens it after daemonizing.
 
     Args:
         path: The store's path, for error messages.
@@ -97,7 +97,8 @@ class Database:
                     raise self._unusable("its database cannot be opened again in this process")
                 old.handles = []
             self._connect(session.handles)
-            # Without space for a new token, an empty file also invalidates the previous one.
+            # Truncate first, so that the previous token is invalid even if the disk is too full to
+            # write a new one.
             os.ftruncate(lock.fileno(), 0)
             with contextlib.suppress(OSError):
                 os.pwrite(lock.fileno(), session.token, 0)
@@ -170,7 +171,11 @@ class Database:
 
 
 def _release(lock_path: str, session: _Session) -> None:
-    """Leak the handles of a stale session (I1). Let those of a valid one be collected."""
+    """Give up a session without closing its database handles.
+
+    The handles of a stale session are leaked (I1). Those of a valid session are left to the garbage
+    collector.
+    """
     if session.stale:
         _leak(session.handles)
         if session.pid != os.getpid():

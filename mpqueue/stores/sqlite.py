@@ -60,7 +60,8 @@ def _refuse_foreign(path: str) -> None:
 def _connect(path: str, handles: list[Any]) -> None:
     """Append a connection for writing and one for reading to `handles`."""
     _refuse_foreign(path)
-    # Closing an existing file would drop the locks of this process's other connections.
+    # Create the file with private permissions. O_EXCL avoids opening an existing file, because
+    # closing it would drop the locks of this process's other connections.
     with contextlib.suppress(FileExistsError):
         os.close(os.open(path, os.O_CREAT | os.O_EXCL, 0o600))
     handles.append(writer := _Connection(path))

@@ -74,8 +74,8 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Get items until the count is reached, the timeout expires, or a sealed queue is drained."""
-    # `import` cannot refuse decrypted items from `get`, as it does those from `export`. They are
-    # acked once it has read them, so they would be lost.
+    # `import` refuses decrypted items from `export`, but it cannot safely refuse those from `get`.
+    # `get` acks an item once `import` has read it, so a refused item would be lost.
     if args.key_file is not None and args.format in ("jsonl", "u32") and not args.allow_plaintext:
         raise exit_codes.UsageError(
             "--jsonl and --frame write decrypted items that `import` would store as plaintext; use "

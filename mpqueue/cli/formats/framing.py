@@ -256,7 +256,8 @@ def parse_entry(
         raise InvalidEntry(f"cannot be put: {problem}")
     key = None if key_from is None else _field(value, key_from)
     body, due_at = _body(value), _due_at(value)
-    # Every line that mpqueue writes has enqueued_at, and its other fields only describe the item.
+    # Reject unknown fields, whose data would be lost. Lines that mpqueue wrote are exempt, because
+    # their extra fields are only metadata. They are recognized by enqueued_at.
     if "enqueued_at" not in value:
         for name in value:
             if name not in _FIELDS and name not in also and name != (key_from or "").split(".")[0]:
@@ -270,9 +271,10 @@ def parse_entry(
 def options_for(
     batches: Iterator[list[Entry]], allow_plaintext: bool
 ) -> tuple[dict[str, Any], Iterator[list[Entry]]]:
-    """Wait for the first entry, and return the options for a new queue and all the batches.
+    """Return the options for a new queue, and an iterator that still yields every entry.
 
-    Storing an untrusted codec name is safe, because an unsafe codec runs only on explicit request.
+    This waits for the first entry, which determines the options. Storing an untrusted codec name is
+    safe, because an unsafe codec runs only on explicit request.
     """
     first = next(filter(None, batches), [])
     options = {}

@@ -155,10 +155,11 @@ def reader(view: Inspection, key_file: str | None) -> Decryptor | None:
 
 
 def codec_field(codec: str) -> dict[str, str]:
-    """Return the JSON field that names the encoding of decrypted bodies, unless they are bytes.
+    """Return the `body_codec` field for decrypted bodies, or no field if they are plain bytes.
 
-    It is separate from `codec` because `get` acks what `put` has read. Refusing a valid body only
-    because the queues have different codecs would lose the item.
+    Unlike `codec`, this field does not make `put` refuse an item when the destination has a
+    different codec. In `get | put`, the item is acked once `put` has read it, so a refusal would
+    lose it.
     """
     name = codec.removesuffix(_AES)
     return {} if name == "bytes" else {"body_codec": name}

@@ -40,7 +40,10 @@ class Reader:
         self.exists = self._socket or stat.S_ISFIFO(mode)
 
     def unread(self) -> int:
-        """Return the amount of unread output, in bytes for a pipe."""
+        """Return the number of unread bytes in a pipe.
+
+        For a socket, return 0 if all output has been read, and `sys.maxsize` otherwise.
+        """
         request = termios.TIOCOUTQ if self._socket else termios.FIONREAD
         size = int(struct.unpack("i", fcntl.ioctl(self._descriptor, request, bytes(4)))[0])
         # Closing a socket discards its unread data, but first sets an error on the other end.

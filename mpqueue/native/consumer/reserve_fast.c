@@ -35,7 +35,9 @@ struct wanted {
 };
 
 /* Returns true if the fast path can be used. The consumer must have no redeliveries, errors or dead
- * letters pending, must not have been blocked or shut down, and must use no leases or delays. */
+ * letters pending, must use no leases or delays, and must not be shut down. Its last scan must not
+ * have stopped at an unpublished frame or a full ack window, and it must not be in a series of
+ * waits that made no progress. */
 static MPQ_INLINE bool fast_path_allowed(const struct mpq_consumer *consumer)
 {
     return (consumer->ready_count | consumer->idle_waits) == 0 && !consumer->has_pending_error &&

@@ -40,8 +40,8 @@ static bool timer_pending(const struct mpq_queue *queue)
     return queue->fork->timer.ticket > atomic_load(&queue->control->flush_done);
 }
 
-/* Runs one iteration of the timer thread: flushes if a flush is due, and otherwise sleeps. The
- * `last` one always flushes. Returns false after an error that retrying cannot fix. */
+/* Runs one iteration of the timer thread: flushes if a flush is due, and otherwise sleeps. If
+ * `last` is true, it always flushes. Returns false after an error that retrying cannot fix. */
 static bool timer_step(struct mpq_queue *queue, bool last)
 {
     struct mpq_flush_timer *timer = &queue->fork->timer;

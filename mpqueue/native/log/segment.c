@@ -32,7 +32,7 @@
 
 #define PREPARER_TIMEOUT_NS (500 * MPQ_MS)
 #define BACKLOG_SEGMENTS 16u
-/* Enough for the four segments of the default size that a queue without a backlog rotates. */
+/* This holds four segments of the default size, which a queue without a backlog reuses in turn. */
 #define RESIDENT_BYTES (64u << 20)
 
 void mpq_segment_name(uint64_t generation, char name[MPQ_NAME_MAX])

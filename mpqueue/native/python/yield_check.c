@@ -8,7 +8,7 @@
 
 #define GENERATOR_FLAGS (0x20 | 0x200) /* inspect.CO_GENERATOR and inspect.CO_ASYNC_GENERATOR */
 
-/* Returns 1 if `code` is a generator or calls __enter__ for another block, as a wrapper or an
+/* Returns 1 if `code` is a generator, or if it refers to __enter__ by name, as a wrapper or an
  * ExitStack does. Returns 0 otherwise, or -1 on error. */
 static int needs_check(PyObject *code)
 {

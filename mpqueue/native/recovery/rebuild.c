@@ -213,7 +213,8 @@ mpq_status mpq_rebuild(struct mpq_queue *queue, struct mpq_meta_slot *meta, cons
     MPQ_ASSERT_FILE_LOCKED(queue, MPQ_LOCKED_EXCLUSIVE);
     const uint64_t epoch = meta->epoch;
     mpq_status status = attempt_rebuild(queue, meta, boot_id, options, false, report, error);
-    /* An attempt that reached the commit had space for the control file, but not for `keys` too. */
+    /* A new epoch means that the attempt reached the commit, so the control file did fit on the
+     * disk. With deduplication, a lack of space after that point can come from writing `keys`. */
     const bool keys_failed = meta->epoch != epoch && queue->initial_options.key_window != 0;
     if (status != MPQ_NO_SPACE ||
         !(keys_failed || options->dry_run || mpq_control_can_overwrite(queue, boot_id)))

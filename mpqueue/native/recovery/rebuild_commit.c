@@ -278,7 +278,8 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
         status = mpq_control_install(queue, error);
     if (status != MPQ_OK)
         return status;
-    /* The stamp depends on the control file's inode, which a rebuild in memory learns only now. */
+    /* The stamp depends on the control file's inode. After a rebuild in memory, that inode is not
+     * known until the file is installed. */
     mpq_store(queue->control->files_stamp, mpq_files_stamp(queue));
     r->report->torn_items = r->torn;
     r->report->lost_items = r->lost;

@@ -192,7 +192,8 @@ bool mpq_control_can_overwrite(struct mpq_queue *queue, const char *boot_id)
 }
 
 /* Writes a control block that was built in memory to `fd`, and maps the file in its place. The
- * header is erased first and written last, so a crash cannot leave a valid header on other data. */
+ * header is erased first and written last, so a crash cannot leave a valid header in front of
+ * incomplete contents. */
 static mpq_status write_buffer(struct mpq_queue *queue, int fd, struct mpq_error *error)
 {
     static const uint8_t zeros[MPQ_CONTROL_MEMBERS];
