@@ -44,7 +44,9 @@ def run_command(command: Callable[[], int]) -> int:
 def _dispatch(words: list[str]) -> int:
     parser = build_parser([word for word in words[:1] if word in SUBCOMMANDS])
     args, rest = parser.parse_known_args(words)
-    if rest:  # parse_args() would print the top-level usage instead of the subcommand's.
+    # Report unknown arguments here, because parse_args() would print the top-level usage instead of
+    # the subcommand's.
+    if rest:
         hint = f"; {args.hint}" if hasattr(args, "hint") else ""
         args.usage_error(f"unrecognized arguments: {' '.join(rest)}{hint}")
     return int(args.run(args))

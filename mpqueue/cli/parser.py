@@ -79,7 +79,7 @@ class Parser(argparse.ArgumentParser):
         self.runs_command = False
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
-        """Parse `args`. With `runs_command`, everything after the first "--" is the command."""
+        """Parse `args`. If `runs_command` is set, the words after "--" become `command`."""
         if not self.runs_command:
             return super().parse_known_args(args, namespace)
         words = list(args)

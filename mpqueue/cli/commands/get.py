@@ -74,8 +74,9 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Get items until the count is reached, the timeout expires, or a sealed queue is drained."""
-    # `import` refuses decrypted items from `export`, but it cannot safely refuse those from `get`.
-    # `get` acks an item once `import` has read it, so a refused item would be lost.
+    # Require --allow-plaintext here, because `import` cannot safely refuse decrypted items that
+    # come from `get`. `get` acks each item once `import` has read it, so a refused item would be
+    # lost.
     if args.key_file is not None and args.format in ("jsonl", "u32") and not args.allow_plaintext:
         raise exit_codes.UsageError(
             "--jsonl and --frame write decrypted items that `import` would store as plaintext; use "
@@ -129,7 +130,8 @@ class _ItemWriter:
 
     def write(self, items: list[mpqueue.Item]) -> bool:
         """Write and ack the items. Return False if an undecodable item must stop the command."""
-        for item in items if self._leased else ():  # A slow reader must not cause redeliveries.
+        # Extend the leases, so that they do not expire while stdout is being read slowly.
+        for item in items if self._leased else ():
             with contextlib.suppress(StaleItem):
                 item.extend_lease(LEASE_S)
         try:
@@ -168,7 +170,10 @@ class _ItemWriter:
     def _write_items(
         self, items: list[mpqueue.Item], written: list[mpqueue.Item]
     ) -> Exception | None:
-        """Append each item to `written` once it is written and any reader has read it."""
+        """Write the items to stdout, and append to `written` each one that may be acked.
+
+        If stdout is a pipe or a socket, an item is appended only after it has been read.
+        """
         out = sys.stdout.buffer
         for item in items:
             try:

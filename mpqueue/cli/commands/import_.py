@@ -164,8 +164,9 @@ class _Importer:
         if entry.key is None:
             return self._claim_first(entry, [identity] if self._window else [])
         if entry.location or entry.metadata.origin.startswith(self._uuid):
-            # The item may have passed through this queue before. The queue could then remember its
-            # deduplication key even though the item has not been imported yet.
+            # The item may have passed through this queue before, in which case the queue may still
+            # remember its deduplication key. Add a prefix to the key, so that the item is not
+            # mistaken for a duplicate.
             return self._put_qualified(entry, entry.key, identity)
         return self._put_keyed(entry, entry.key, identity)
 
@@ -302,7 +303,7 @@ def _encode_foreign(item: other_queues.ForeignItem, codec: str, number: int) -> 
             return bytes(value)
         body = bytes(target.encode(value))
         decoded = target.decode(body)
-        if decoded != value and repr(decoded) != repr(value):  # NaN differs from itself.
+        if decoded != value and repr(decoded) != repr(value):  # repr() handles NaN != NaN.
             raise ValueError("its value would change (use the codec unsafe-pickle)")
         return body
     except (TypeError, ValueError) as error:

@@ -132,9 +132,10 @@ def _open(path: str, keys: str | None) -> mpqueue.Queue:
 def _last_written_is_unacked(queue: mpqueue.Queue, file: RotatingFile) -> bool:
     """Return whether the last item written to the log file is still unacked in the queue.
 
-    Items are acked in order, so an item in the log file can be redelivered only if the last one is
-    unacked. Otherwise, the sink offset (`file.position`) must not be used to skip items, because it
-    may come from a copy of the queue or from before the queue's files were rolled back.
+    Items are acked in order. If the last written item is no longer unacked, no written item can be
+    redelivered, so there is nothing to skip. The caller must then discard the sink offset
+    (`file.position`). That offset may come from a copy of the queue, or from before the queue's
+    files were rolled back, and would then cause new items to be skipped.
     """
     if file.position is None:
         return False
@@ -211,12 +212,12 @@ def _line_formatter(args: argparse.Namespace) -> Callable[[mpqueue.Item], bytes]
         if args.jsonl:
             try:
                 return records.encode(record).decode("ascii")
-            except Exception as error:  # An extra field can shadow a method of the record.
+            except Exception as error:  # An `extra` field may have replaced a LogRecord method.
                 reason = f"cannot be encoded ({type(error).__name__}: {error})"
                 return records.encode(records.placeholder(item, reason)).decode("ascii")
         try:
             return formatter.format(record)
-        except Exception as error:  # A record that lacks a field must not block later records.
+        except Exception as error:  # Write a placeholder, so that later records are still written.
             reason = f"does not fit --format ({type(error).__name__}: {error})"
             return plain.format(records.placeholder(item, reason))
 

@@ -80,7 +80,8 @@ def _serve(address: tuple[str, int], paths: list[str], report: metrics.Report) -
     except OSError as error:
         raise OSError(error.errno, f"cannot listen on {host}:{port}: {error.strerror}") from error
     try:
-        # By default, an idle client occupies a thread forever and a disconnect prints a traceback.
+        # Override two defaults of the server: an idle client would occupy a thread forever, and a
+        # disconnect would print a traceback.
         socket.setdefaulttimeout(_CLIENT_TIMEOUT_S)
         server.handle_error = _report_request_error
         host, port = server.server_address[:2]

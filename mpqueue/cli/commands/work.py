@@ -84,7 +84,8 @@ def add_pool_options(parser: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> int:
     """Run the pool until it stops. Exit with 9 if any item was dead-lettered."""
     sys.path.insert(0, os.getcwd())
-    if sys.__stdout__ is None:  # Stdout was closed, which must not make every print() fail.
+    # If stdout was closed at startup, redirect it to /dev/null so that print() does not fail.
+    if sys.__stdout__ is None:
         with open(os.devnull, "wb") as null:
             os.dup2(null.fileno(), 1)
     with _open(args) as queue:
@@ -173,7 +174,8 @@ class _Monitor(supervision.ServiceMonitor):
             )
             self._task = self._progress.add_task("")
             self._progress.start()
-            self._progress.console.show_cursor()  # It would stay hidden after a SIGKILL.
+            # rich hides the terminal's cursor, which would stay hidden after a SIGKILL.
+            self._progress.console.show_cursor()
 
     def report(self, text: str, details: str = "") -> None:
         if self._progress is None:

@@ -57,7 +57,10 @@ class Entry(NamedTuple):
     location: bytes = b""
     """Where the item was exported from, if it had moved since its first put. See `location_of`."""
     body_codec: str | None = None
-    """The codec that encoded `body`, if known. Unlike `codec`, it does not restrict the target."""
+    """The codec that encoded `body`, if known.
+
+    Unlike `codec`, it does not have to match the codec of the destination queue.
+    """
 
     def delay(self, minimum: float | None = None) -> float | None:
         """Return the seconds until the item is due, but at least `minimum`. None means no delay."""
@@ -244,7 +247,7 @@ def parse_entry(
 ) -> Entry:
     """Convert a parsed JSON line to an entry, or raise InvalidEntry.
 
-    `also` names further fields that the caller reads.
+    `also` names fields that the caller parses itself, so they are not rejected as unknown.
     """
     if value.get("ciphertext"):
         raise InvalidEntry("is ciphertext (read the source queue with --key-file)")
@@ -256,8 +259,8 @@ def parse_entry(
         raise InvalidEntry(f"cannot be put: {problem}")
     key = None if key_from is None else _field(value, key_from)
     body, due_at = _body(value), _due_at(value)
-    # Reject unknown fields, whose data would be lost. Lines that mpqueue wrote are exempt, because
-    # their extra fields are only metadata. They are recognized by enqueued_at.
+    # Reject unknown fields, whose data would be lost. A line with enqueued_at is exempt, because
+    # mpqueue wrote it and its extra fields are only metadata.
     if "enqueued_at" not in value:
         for name in value:
             if name not in _FIELDS and name not in also and name != (key_from or "").split(".")[0]:
@@ -273,8 +276,8 @@ def options_for(
 ) -> tuple[dict[str, Any], Iterator[list[Entry]]]:
     """Return the options for a new queue, and an iterator that still yields every entry.
 
-    This waits for the first entry, which determines the options. Storing an untrusted codec name is
-    safe, because an unsafe codec runs only on explicit request.
+    This waits for the first entry, whose codec becomes the codec of the new queue. The codec name
+    need not be trusted, because an unsafe codec is used only if the user explicitly requests it.
     """
     first = next(filter(None, batches), [])
     options = {}

@@ -66,7 +66,7 @@ def read(path: str, table: str | None) -> Iterator[ForeignItem]:
 def _convert_errors(path: str, items: Iterator[ForeignItem]) -> Iterator[ForeignItem]:
     """Yield from `items`, converting every error except OSError to UsageError.
 
-    The conversion is this broad because a corrupt pickle can raise almost any exception.
+    All exception types are converted, because a corrupt pickle can raise almost any of them.
     """
     try:
         yield from items

@@ -1,7 +1,7 @@
 """Render objects of the `rich` library to lines of text.
 
-Callers print the lines themselves, because rich would exit with status 1 on a broken pipe, and
-status 1 means that the queue is empty.
+Callers print the lines themselves, because rich would exit with status 1 on a broken pipe. For the
+`mpqueue` command, status 1 means that the queue is empty.
 """
 
 from __future__ import annotations

@@ -157,9 +157,9 @@ def reader(view: Inspection, key_file: str | None) -> Decryptor | None:
 def codec_field(codec: str) -> dict[str, str]:
     """Return the `body_codec` field for decrypted bodies, or no field if they are plain bytes.
 
-    Unlike `codec`, this field does not make `put` refuse an item when the destination has a
-    different codec. In `get | put`, the item is acked once `put` has read it, so a refusal would
-    lose it.
+    `get` writes this JSON field instead of the `codec` field, which would make `put` refuse an
+    item if the destination has a different codec. In `get | put`, the item is acked once `put` has
+    read it, so a refused item would be lost.
     """
     name = codec.removesuffix(_AES)
     return {} if name == "bytes" else {"body_codec": name}
@@ -168,7 +168,8 @@ def codec_field(codec: str) -> dict[str, str]:
 def json_marker(view: Inspection, decryptor: Decryptor | None) -> dict[str, object]:
     """Return the fields that describe the encoding and encryption of a JSON line's body.
 
-    They let `import` refuse ciphertext, and refuse to store decrypted items unencrypted.
+    `import` uses these fields to refuse ciphertext, and to avoid storing decrypted items in an
+    unencrypted queue.
     """
     name = view.meta.options["codec"]
     if not is_encrypted(name):

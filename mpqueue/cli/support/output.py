@@ -64,14 +64,17 @@ def sync_stdout() -> None:
 
 def replace_file(path: str, text: str) -> None:
     """Replace a file atomically, so that readers never see partial contents."""
-    import tempfile  # Every subcommand imports this module, but few write files.
+    # Import these modules lazily to keep startup fast, because few subcommands write files.
+    import tempfile
 
     from mpqueue.reader.segment import refuse_queue_file
 
     refuse_queue_file(path)
-    if os.path.exists(path) and not os.path.isfile(path):  # Root could otherwise replace /dev/null.
+    # Refuse special files, so that a command run as root cannot replace /dev/null.
+    if os.path.exists(path) and not os.path.isfile(path):
         raise UsageError(f"{path} is not a regular file; choose another output path")
-    # Following a symbolic link would let its owner choose which file is overwritten.
+    # Refuse symbolic links, because following one would let its owner choose which file is
+    # overwritten.
     if os.path.islink(path):
         raise UsageError(f"{path} is a symbolic link; pass the path of the file itself")
     directory, name = os.path.split(path)
@@ -80,7 +83,7 @@ def replace_file(path: str, text: str) -> None:
         descriptor, temporary = tempfile.mkstemp(".tmp", f".{name}.", directory or ".")
         try:
             with open(descriptor, "w", encoding="utf-8") as file:
-                os.fchmod(descriptor, 0o644)  # The reader usually runs as another user.
+                os.fchmod(descriptor, 0o644)  # The file is usually read by another user.
                 file.write(text)
             os.replace(temporary, path)
         except BaseException:

@@ -46,15 +46,16 @@ class Reader:
         """
         request = termios.TIOCOUTQ if self._socket else termios.FIONREAD
         size = int(struct.unpack("i", fcntl.ioctl(self._descriptor, request, bytes(4)))[0])
-        # Closing a socket discards its unread data, but first sets an error on the other end.
+        # When the reader closes a socket, its unread data is discarded and the size drops to 0. The
+        # kernel first sets POLLERR on this end, so treat POLLERR as unread output.
         return sys.maxsize if self._socket and (size or _events() & select.POLLERR) else size
 
     def wait(self) -> None:
-        """Wait until all flushed output has been read. Raise BrokenPipeError if it cannot be."""
+        """Wait until all flushed output is read. Raise BrokenPipeError if the reader is gone."""
         start = time.monotonic()
         remaining = buffered = self.unread()
         while remaining > 0:
-            # The kernel has no event for a buffer that is being emptied.
+            # Poll with increasing pauses, because the kernel has no event for an empty buffer.
             waited = time.monotonic() - start
             if waited > _SPIN_S:
                 time.sleep(min(waited / 2, _MAX_PAUSE_S))
@@ -62,7 +63,8 @@ class Reader:
                 self._reported = True
                 output.report("waiting for stdout to be read, because only then are items acked")
             gone = reader_gone()
-            # A pipe may never become empty if other processes also write to it.
+            # Count the bytes that leave the buffer instead of waiting for it to be empty. A pipe
+            # may never become empty if other processes also write to it.
             before, buffered = buffered, self.unread()
             remaining -= max(0, before - buffered)
             if gone and remaining > 0:

@@ -17,7 +17,7 @@ _SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 
 def start(target: Callable[..., None], *args: Any) -> BaseProcess:
-    """Fork a process, keeping signals blocked until it has installed its own handlers."""
+    """Fork a child, with SIGINT and SIGTERM masked until it has installed its own handlers."""
     process = multiprocessing.get_context("fork").Process(target=_child, args=(target, args))
     blocked = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
     try:

@@ -50,7 +50,7 @@ def add_options(parser: argparse.ArgumentParser, *, on_timeout: str, grace: str 
 
 
 class ServiceMonitor(Monitor):
-    """Reports a supervisor's state to systemd, and keeps blocked output from delaying its exit."""
+    """Reports a supervisor's state to systemd, and starts the output watchdog on a signal."""
 
     def __init__(self) -> None:
         self._notifier = Notifier()

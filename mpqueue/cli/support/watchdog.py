@@ -1,4 +1,4 @@
-"""Keep a blocked stdout or stderr from delaying the exit after a termination signal.
+"""Keep a full stdout or stderr pipe from delaying the exit after a termination signal.
 
 A signal interrupts only the write that is in progress. Cleanup code writes again (a summary,
 buffered output) and would block on the same full pipe. After the signal, a timer therefore checks

@@ -72,7 +72,7 @@ def run(args: argparse.Namespace) -> int:
         path = args.path or str(Path(name) / "queue")
         if queues.exists(path):
             raise exit_codes.UsageError(f"{path} already contains a queue; choose another path")
-        if os.path.isdir(path):  # Use a subdirectory, so that cleanup spares the user's files.
+        if os.path.isdir(path):  # Use a subdirectory, so that cleanup keeps the user's files.
             path = tempfile.mkdtemp(prefix="mpqueue-bench-", dir=path)
         with queues.create(path, {"durability": args.durability}) as queue:
             max_item = queue.options.max_item

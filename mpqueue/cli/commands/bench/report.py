@@ -14,7 +14,8 @@ from typing import Any
 _RECORD = 256
 _PROBES = 200
 _PROBE_SECONDS = 0.5
-_INSTANT_US = 30.0  # A faster flush has probably not reached persistent storage.
+# A flush that takes fewer microseconds than this has probably not reached persistent storage.
+_INSTANT_US = 30.0
 _DAY = 86_400
 _GUARANTEES = {
     "sync": "flushed to disk before put returns",
@@ -74,8 +75,8 @@ def _disk(flush: float) -> str:
 
 def _bottleneck(result: dict[str, Any]) -> str:
     waits = result["durability"] in ("sync", "group")
-    # flush_us() can overestimate the flush time, so a put also counts as disk-bound if it takes
-    # much longer than the estimated time to copy its data.
+    # The disk is the bottleneck if the median put takes more than half of a flush. flush_us() can
+    # overestimate a flush, so taking twice the estimated time to copy the batch also counts.
     copying_us = _INSTANT_US + result["batch"] * (1 + result["size"] / 500)
     if waits and result["put_p50_us"] > min(result["flush_us"] / 2, 2 * copying_us):
         if result["durability"] == "sync":

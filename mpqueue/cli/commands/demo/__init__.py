@@ -147,7 +147,7 @@ class Demo:
         self._kills[role] += process.exitcode == -signal.SIGKILL
 
     def _put_counts(self) -> tuple[int, int]:
-        """Return the total numbers of attempted and accepted lines."""
+        """Return how many lines the producers have passed to put, and how many were stored."""
         attempted, accepted = zip(*(ledger.read() for ledger in self._ledgers), strict=True)
         return sum(attempted), sum(accepted)
 

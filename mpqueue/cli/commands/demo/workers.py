@@ -1,9 +1,9 @@
 """The demo's producer and consumer processes.
 
 The workers record their progress in files, which survive SIGKILL. A producer updates its progress
-file (the ledger) before and after each put. A restarted producer resumes after the last accepted
-line, so the interrupted batch may be put twice. The consumer logs each item before acking it, so
-every acked item is in the log.
+file (the ledger) before and after each put. A line counts as accepted once its put has returned. A
+restarted producer resumes after the last accepted line, so the interrupted batch may be put twice.
+The consumer logs each item before acking it, so every acked item is in the log.
 """
 
 from __future__ import annotations

@@ -45,7 +45,7 @@ docs/_static/prometheus-rules.yml uses the same threshold.
 
 
 class Advice(NamedTuple):
-    """The result of one check. `level` is "ok", "warning", or "damage" for an error."""
+    """The result of one check. `level` is "ok", "warning" or "damage" (shown as "error")."""
 
     level: str
     topic: str
@@ -59,7 +59,11 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Print the findings. The exit code is 0 unless the queue is corrupt, blocked or sealed."""
+    """Print the findings, and return the exit code.
+
+    The code is 5 for corruption, 6 if puts or deliveries cannot proceed, 3 if the queue is sealed,
+    and otherwise 0.
+    """
     advice = list(examine(args.path))
     corrupt = any(entry.level == "damage" for entry in advice)
     if args.json:
@@ -257,7 +261,9 @@ def _backlog(view: Inspection, report: Report) -> Iterator[Advice]:
     counts = report.counts
     text = f"{count(counts.depth, 'unsettled item')} ({output.human_bytes(counts.backlog_bytes)})"
     now = read_stats(view)
-    if now is not None:  # Unlike a scan of the files, live statistics exclude delayed items.
+    # Prefer the age from the live statistics, which ignores delayed items. A scan of the files
+    # includes them.
+    if now is not None:
         age = now.oldest_ready_age_seconds
     else:
         oldest = next(view.items(), None) if counts.ready else None
@@ -293,7 +299,9 @@ def _disk_space(view: Inspection) -> Iterator[Advice]:
     options = view.options
     used = sum(file.stat().st_size for file in view.path.glob("segment-*"))
     limit = options["segment_size"] * options["max_segments"]
-    if options["max_bytes"]:  # The oldest and newest segments are partly used, and one is empty.
+    # The files can exceed max_bytes by three segments: the oldest and the newest are only partly
+    # used, and one more is empty.
+    if options["max_bytes"]:
         limit = min(limit, options["max_bytes"] + 3 * options["segment_size"])
     growth = max(0, limit - used)
     others = (view.path / name for name in ("meta", "control", "cursor", "keys"))

@@ -23,8 +23,9 @@ from mpqueue.reader.stats import free_bytes_by_limit
 _STALL_S = 2.0  # How long a process may keep others waiting before it is reported.
 _SEGMENTS_MAX = layout.RING // 2
 
-# For each field of the control file that names a member: the counter that shows progress, and
-# the effect on other processes if there is none.
+# Each key is a field of the control file that identifies a member that other processes wait for.
+# Each value holds the field that changes when that member makes progress, and the message to show
+# if the member makes none.
 _HOLDERS = {
     "owner": ("tail_select", "holds the header lock, which blocks all puts"),
     "flush_owner": ("flush_done", "has not finished a flush, which blocks durable puts"),
@@ -38,7 +39,7 @@ def command(view: Inspection, subcommand: str, *words: str) -> str:
 
 
 def find(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]:
-    """Run every check. `now` is None if the queue awaits recovery."""
+    """Run every check. `now` holds the live statistics, or None if the queue awaits recovery."""
     yield from _limits(view, counts, now)
     yield from _disk(view)
     if now is not None:
@@ -53,7 +54,7 @@ def _limits(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str
     if now is not None and control is not None:
         depth, backlog = now.depth, now.backlog_bytes
         free = free_bytes_by_limit(control, backlog, depth)
-        # The flag is set by a put that finds no space, and cleared when space is freed.
+        # A put that finds no space sets space_waiting, and freeing space clears it.
         refused = bool(control.values["space_waiting"] and depth and not _delay_limit(view, now))
     else:
         depth, backlog = counts.depth, counts.backlog_bytes
@@ -81,7 +82,10 @@ def _segment_files(view: Inspection) -> int:
 
 
 def _free_after_recovery(view: Inspection, depth: int, backlog: int) -> dict[str, int]:
-    """Estimate the space that each limit will leave. Recovery closes the last segment."""
+    """Estimate how many bytes each limit will still allow after recovery.
+
+    Free space in the last segment is not counted, because recovery closes that segment.
+    """
     options = view.options
     unused = options["max_segments"] - 1 - (_segment_files(view) if depth else 0)
     average = sizing.average_frame(backlog, depth)
@@ -165,7 +169,11 @@ def _stalled_processes(view: Inspection) -> Iterator[str]:
 
 
 def _holders(view: Inspection) -> set[tuple[str, int, int]]:
-    """Return the field, incarnation and progress counter of each member that others wait for."""
+    """Return a tuple for each live member that other processes may be waiting for.
+
+    The tuple holds the key in `_HOLDERS`, the member's incarnation and the current value of the
+    progress field. A tuple that stays the same over time indicates a stalled member.
+    """
     if (control := view.source.control) is None:
         return set()
     values = {**control.values, "owner": control.values["owner"] >> 1}
@@ -177,7 +185,10 @@ def _holders(view: Inspection) -> set[tuple[str, int, int]]:
 
 
 def _state(pid: int, start_time: int) -> str:
-    """Return the state letter of a process. The ID may belong to another PID namespace."""
+    """Return the state letter of a process from /proc, or "unknown".
+
+    `pid` may come from another PID namespace, so `start_time` confirms that it is the same process.
+    """
     try:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
         return fields[0] if int(fields[19]) == start_time else "unknown"

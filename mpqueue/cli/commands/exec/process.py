@@ -83,8 +83,9 @@ class Command(Child):
                     stderr=self.pipe.writing,
                     env={**environ, TOKEN_VARIABLE: reaper.token},
                     process_group=0,
-                    # The child keeps the ProcessReaper's pipe open until exec() closes it. If the
-                    # supervisor dies before then, the reaper waits and so does not miss the child.
+                    # Let the child inherit the ProcessReaper's pipe, which closes on exec(). If the
+                    # supervisor dies while the child is starting, the open pipe makes the reaper
+                    # wait until the child can be found by its token.
                     close_fds=False,
                 )
         except BaseException:

@@ -41,7 +41,7 @@ _NOT_STARTED = (errno.ENOENT, errno.EACCES, errno.ENOEXEC, errno.ENOTDIR, errno.
 
 
 class RelayMonitor(ServiceMonitor):
-    """Writes messages through the relay, in order with the stderr of the commands."""
+    """Reports through a StderrRelay, which keeps messages in order with the commands' stderr."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -95,7 +95,8 @@ class Runner(Supervisor):
         """Print the summary, and wait until stderr has accepted all output."""
         if self.has_role:
             self._relay.report(str(self.summary))
-        while self._relay.pending:  # After a second signal, try only one non-blocking write.
+        # After a second termination signal, try one non-blocking write and then give up.
+        while self._relay.pending:
             self.sleep(0.0 if self.shutdown.immediate else math.inf)
             if self.shutdown.immediate:
                 break
@@ -120,9 +121,9 @@ class Runner(Supervisor):
         return False
 
     def _group(self, items: Items) -> None:
-        """Queue items as one batch, except for those on their final retry.
+        """Add the items to the pending batches, normally as a single batch.
 
-        Each of those gets its own batch, so that no other item can make it fail.
+        An item on its final retry gets its own batch, so that no other item can make it fail.
         """
         batch = []
         for item in items:
@@ -179,7 +180,8 @@ class Runner(Supervisor):
         form = self._args.format
         if form is None and self._args.batch is None:
             return next(iter(bodies.values()))
-        # The codec tells `mpqueue import` not to store a decrypted item in an unencrypted queue.
+        # Include the codec name of an encrypted queue, so that `mpqueue import` refuses to store
+        # the decrypted items in an unencrypted queue.
         fields = {"codec": str(self.queue.options.codec)} if self._args.key_file else {}
         written = io.BytesIO()
         for item, body in bodies.items():

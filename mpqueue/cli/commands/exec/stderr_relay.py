@@ -1,4 +1,4 @@
-"""Relay the commands' stderr and keep its last bytes for use in failure reasons.
+"""Copy each command's stderr to this process's stderr, and keep its end for failure reasons.
 
 The relay never blocks. If the reader of stderr stalls, the commands eventually block on their
 pipes, but the supervisor continues to handle timeouts and signals.
