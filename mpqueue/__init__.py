@@ -41,7 +41,8 @@ _EXPORTS = {
 }
 _SUBMODULES = ("_native", "codecs", "exceptions", "reader")
 
-# A source checkout shadows the installed package but has no C extension. Use the installed one.
+# A source checkout can shadow the installed package even though it has no C extension. In that
+# case, also search the installed package's directory, which has the extension.
 if not os.path.exists(os.path.join(__path__[0], "_native.abi3.so")):
     from pkgutil import extend_path
 

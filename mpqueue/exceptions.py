@@ -101,10 +101,10 @@ class Sealed(MpqueueError, _ShutDown):
 
 
 class UnfinishedTasks(MpqueueError, RuntimeError):
-    """Items that get() returned are still unacked and block the queue. No item was lost.
+    """A call cannot proceed because items that get() returned are still unacked.
 
-    The error is raised after 30 seconds without progress, or sooner if waiting cannot help. It is
-    not raised while another thread is known to be working on the items.
+    No item was lost. The error is raised after 30 seconds without progress, or sooner if waiting
+    cannot help. It is not raised while another thread is known to be working on the items.
     """
 
 

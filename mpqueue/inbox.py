@@ -7,8 +7,8 @@ acks the item without repeating the effect.
 
 # I1  A marker is committed atomically with its effect. It is keyed by queue and item identity.
 # I2  An item is acked only after its marker has been committed.
-# I3  A marker is pruned once its item cannot be redelivered. That requires a durable ack, and that
-#     all items queued at that time are settled, because they may include a moved copy of the item.
+# I3  A marker is pruned once its item cannot be redelivered. The item's ack must be durable. All
+#     items that were queued at that time must also be settled, because one may be a moved copy.
 #     Markers of items with a `once-id` header, and the last markers of a crashed consumer, are
 #     instead kept for `keep` seconds and until the ack floor has passed their item.
 # I4  A marker is inserted as incomplete and completed just before the commit. A committed
@@ -35,7 +35,7 @@ T = TypeVar("T")
 
 _KEEP_S = 7 * 86400.0
 _PRUNE_EVERY = 1000
-_INCOMPLETE = -1  # Stored in the seq column (I4).
+_INCOMPLETE = -1  # The seq column of a marker whose block has not finished yet.
 
 
 class Inbox:
@@ -218,9 +218,10 @@ class Inbox:
         )
 
     def _complete(self, held: list[Item[T]], fresh: dict[str, Item[T]]) -> None:
-        """Complete the markers, or raise to roll back if the block rejected an item."""
+        """Complete the markers, or raise if the block nacked or dead-lettered an item."""
         rejected = [item for item in held if item._rejected]
-        # An item acked inside the block is never redelivered, so its effect must be committed.
+        # Roll back only if the block acked no item. An acked item is never redelivered, so its
+        # effect must be committed.
         if rejected and not any(item.settled and not item._rejected for item in held):
             raise TransactionError(
                 f"item {rejected[0].seq} was nacked or dead-lettered inside the block, so the "

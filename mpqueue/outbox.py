@@ -38,7 +38,8 @@ _LOCK_POLL_S = 0.05
 _WATCH_CHECK_S = 10.0
 # Queries for the watched tables that lack a trigger. The parameter is the name of the outbox table.
 _INCOMPLETE = {
-    # Dropping a table drops its triggers, but not the helper table.
+    # Dropping a watched table drops its triggers, but its `_conflicts` helper table remains. A
+    # helper table that no trigger uses therefore indicates a recreated table.
     "sqlite": "SELECT watched.name FROM main.sqlite_master AS watched, main.sqlite_master AS "
     "helper WHERE watched.type = 'table' AND helper.name = ? || '_' || watched.name || "
     "'_conflicts' COLLATE NOCASE AND NOT EXISTS (SELECT 1 FROM main.sqlite_master WHERE tbl_name "
@@ -187,7 +188,8 @@ class Outbox:
         ]
         if not columns:
             raise ValueError(f"there is no table {table} to watch; create it first")
-        # A cast to BLOB uses the database encoding, whereas the relay encodes TEXT as UTF-8.
+        # Bodies must be UTF-8, but a cast to BLOB uses the database's encoding. With any other
+        # encoding, store the body as TEXT, which the relay encodes as UTF-8.
         encoding = _database.text(self._database.read("PRAGMA encoding")[0][0])
         body_type = "BLOB" if encoding == "UTF-8" else "TEXT"
 
@@ -226,7 +228,8 @@ class Outbox:
             f"DELETE FROM {saved}"
         )
         forget = f"DELETE FROM {saved} WHERE ({old}) = ({copy})"
-        # SQLite has no schema triggers, and outdated row triggers would omit columns or deletes.
+        # After a schema change, these triggers could omit columns or deletes. SQLite cannot run a
+        # trigger on such a change, so each write checks the schema and aborts if it differs.
         schema = (
             f"FROM sqlite_master WHERE tbl_name = '{table}' COLLATE NOCASE "
             "AND (type = 'table' OR type = 'index' AND sql LIKE 'CREATE UNIQUE%')"
@@ -270,7 +273,7 @@ class Outbox:
 
 def _column_definitions(database: Database, table: str, columns: list[str]) -> str:
     """Return the names, types and collations of a SQLite table's columns, without constraints."""
-    # SQLite reports the collation of a column only if an index contains it.
+    # Create a temporary index, because SQLite reports collations only for indexed columns.
     names = ", ".join(map(_database.identifier, columns))
     database.run(f'CREATE INDEX main.mpqueue_collations ON "{table}" ({names}) WHERE 0')
     rows = database.read(
@@ -333,7 +336,8 @@ def _json_members(row: str, columns: list[str]) -> str:
     json_object() is unsuitable: it rounds floats to 15 digits, writes infinities as invalid JSON,
     and accepts only 63 members.
     """
-    if len(columns) > 1:  # A balanced tree stays below the limit on expression depth.
+    # Split the columns in halves to stay below SQLite's limit on expression depth.
+    if len(columns) > 1:
         half = len(columns) // 2
         left, right = _json_members(row, columns[:half]), _json_members(row, columns[half:])
         return f"({left} || ',' || {right})"
@@ -341,9 +345,11 @@ def _json_members(row: str, columns: list[str]) -> str:
     value = f"{row}.{_database.identifier(columns[0])}"
     return (
         f"('{name}:' || CASE typeof({value}) WHEN 'blob' THEN json_quote(hex({value})) "
-        # SQLite's conversion is inexact, so 17 digits are not enough for large exponents.
+        # Print 20 digits. SQLite's float formatting is inexact, so the usual 17 digits do not
+        # preserve values with large exponents.
         f"WHEN 'real' THEN replace(printf('%!.20g', {value}), 'Inf', '9e999') "
-        # Concatenation clears the JSON subtype, which would leave the text unquoted.
+        # Appending '' turns the result of a JSON function into plain text. Otherwise json_quote()
+        # would leave it unquoted.
         f"WHEN 'text' THEN json_quote({value} || '') ELSE json_quote({value}) END)"
     )
 
@@ -435,8 +441,10 @@ class Relay:
             TransactionError: The connection is in a transaction. Nothing was put.
             MpqueueError: A put or the flush failed.
         """
-        _check("timeout", timeout)  # A ValueError from the put would be blamed on the row.
-        self._database.require_idle()  # A transaction would see its own uncommitted rows (I1).
+        # Check the timeout here. A ValueError from the put would mark the row as refused.
+        _check("timeout", timeout)
+        # Inside a transaction, the relay could read and put rows that are later rolled back.
+        self._database.require_idle()
         self._check_triggers()
         rows = self._database.read(
             f"SELECT id, key, body, headers FROM {self._table} WHERE refused IS NULL "

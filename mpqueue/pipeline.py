@@ -1,9 +1,10 @@
 """Move items between queues so that the receiver can detect duplicates.
 
-A step that is killed between its put and its ack repeats the put. Both copies carry the same
-`once-id` header, which `mpqueue.inbox` uses to drop the second. The header is derived from the
-input's identity, the destination and the part name. Outputs that reach a queue by different routes
-therefore differ, and are not mistaken for duplicates.
+A process that is killed after putting an output but before acking the input puts the output again
+when it restarts. Both copies carry the same `once-id` header, which `mpqueue.inbox` uses to drop
+the second. The header is derived from the input's identity, the destination and the `part` argument
+of `put()`. Outputs that reach a queue by different routes therefore have different headers, and are
+not mistaken for duplicates.
 
 A second header, `once-check`, ties `once-id` to the stored body. A new item that merely copies the
 headers of another item fails the check and keeps its own identity.
@@ -84,7 +85,8 @@ def put(
             f"the destination must be an mpqueue.Queue, not {type(queue).__name__}; "
             "for an AsyncQueue, pass its `queue` attribute"
         )
-    # A restored backup has a new uuid, but must keep deriving the same identities.
+    # Use the UUID that a queue shares with its backups, so that restoring the destination from a
+    # backup does not change the `once-id` headers.
     destination = queue._files_uuid
     source = identity(item)
     if source != item.headers.get(ONCE_ID):
@@ -108,7 +110,8 @@ def put(
         queue._await_flush(ticket)
     if queue.options.durability not in ("sync", "group"):
         queue.flush()
-    item._outputs.add(key)  # Only now, so that the caller can repeat a put that failed.
+    # Record the output last, so that the caller can repeat a put that failed.
+    item._outputs.add(key)
 
 
 def forward(

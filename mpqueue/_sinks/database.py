@@ -179,7 +179,8 @@ class Sqlite:
                     self._connection.backup(target, pages=1, progress=stop, name=name)
             except StopIteration as step:
                 if step.value == sqlite3.SQLITE_BUSY:
-                    # This raises instead if the cause is another connection's lock.
+                    # SQLITE_BUSY can also mean that another connection holds a lock. In that case,
+                    # this query raises an error.
                     self.run(f"PRAGMA {identifier(name)}.schema_version")
                     return True
         return False
@@ -247,7 +248,8 @@ class Sqlite:
         finally:
             cursor.close()
             if self._always_open and not self._inside and not self._has_written():
-                self._connection.commit()  # The next query must not reuse this snapshot.
+                # End the read transaction, so that the next query sees newer commits.
+                self._connection.commit()
 
     def table(self, name: str) -> str:
         """Quote a table of the main database. Commits across attached files may not be atomic."""
@@ -272,7 +274,10 @@ class Sqlite:
         )
 
     def try_relay_lock(self, table: str) -> Callable[[], object] | None:
-        """Lock a separate file, because closing the database file would drop SQLite's locks."""
+        """Take the relay lock on a separate file next to the database.
+
+        Closing any descriptor of the database file itself would release SQLite's own locks.
+        """
         file = self._file()
         if not file:
             return lambda: None  # An in-memory database is private to its connection.
@@ -300,7 +305,8 @@ class Sqlite:
                 f"journal_mode is {journal}, so even a process crash during a commit can corrupt "
                 "the database; run PRAGMA journal_mode=WAL"
             )
-        # Deleting the journal is the commit; only EXTRA syncs the directory after that.
+        # In DELETE mode, a transaction commits by deleting its journal file. Only the level EXTRA
+        # (3) makes that deletion durable. The other modes need FULL (2).
         least = 3 if journal == "delete" else 2
         if level < least:
             return found, (

@@ -76,9 +76,10 @@ class Offsets:
 
 
 def in_order(consumer: Consumer[Any], items: list[Item[Any]]) -> list[Item[Any]]:
-    """Move the delayed items to the tail of the queue and return the other items (I2).
+    """Move the delayed items to the tail of the queue and return the other items.
 
-    A delayed item keeps its sequence number, so it may arrive after items with higher offsets.
+    A delayed item can be delivered after items with higher offsets, but a sink needs ascending
+    offsets. Moving the item gives it a new offset that is higher than all others.
     """
     if not any(map(_EXTENSION, items)) or not any(map(_is_delayed, items)):
         return items

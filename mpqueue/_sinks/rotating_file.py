@@ -11,12 +11,12 @@ I1  Bytes after S come from an interrupted batch or from another program. Recove
     them. It compares them with the redelivered entries, keeps each entry that is already there, and
     completes a torn one. At the first difference it continues at the end of the file.
 I2  Redelivered items up to P are already in the files, and are acked without being written.
-I3  F is rotated only when the checkpoint covers all of its bytes, so I1 concerns a single file.
+I3  F is rotated only when S is the full size of F, so an interrupted batch is always in one file.
 I4  F.mark has two checksummed slots. Steps 1 and 3 write the same slot, so if that slot is torn,
     the other one still covers every acked item.
 
-Rotation renames F.N to F.N+1, starting below the first unused number, and finally F to F.1. An
-interrupted rotation leaves an unused number, which the next rotation fills.
+Rotation finds the first unused name F.N. It renames F.N-1 to F.N, continues downward, and finally
+renames F to F.1. An interrupted rotation leaves an unused name, which the next rotation fills.
 
 In synced mode, F is flushed after step 2, the checkpoint after step 3, and the directory after each
 rename. Otherwise a power failure may lose or duplicate entries.
@@ -102,7 +102,9 @@ class RotatingFile:
         self.enqueued_at = 0.0
         """The enqueue time of the item at `position`, or 0 if it is unknown."""
         self._position_trusted = True
-        self._resuming = False  # Whether bytes after `_size` must be compared first (I1).
+        # Whether the bytes after `_size` may come from an interrupted batch. If so, the next write
+        # compares them with its entries to avoid duplicates.
+        self._resuming = False
         self._turn = 0
         self._file: descriptors.Descriptor | None = None
         self._inode = self._size = 0
@@ -167,7 +169,8 @@ class RotatingFile:
         OSError, the caller can retry the entries for which `contains()` is false.
         """
         if self._sidecar.lost or (self._file is not None and self._file.lost):
-            # The process has daemonized. Another writer may have taken the lock in the meantime.
+            # The application closed these descriptors, typically by daemonizing, which released the
+            # lock. Reload the checkpoint, because another writer may have advanced it since.
             self.close()
             self._resuming = False
             self._attach()
@@ -196,7 +199,7 @@ class RotatingFile:
     def _resume(
         self, entries: deque[tuple[Position, bytes]], times: Mapping[Position, float]
     ) -> deque[tuple[Position, bytes]]:
-        """Commit the entries that an interrupted batch wrote (I1), and return the others."""
+        """Commit the entries that an interrupted batch already wrote, and return the others."""
         matched = bytearray()
         present, last = 0, self._position
         while entries:
@@ -277,7 +280,7 @@ class RotatingFile:
                 os.close(fd)
 
     def _rotate(self) -> None:
-        """Rotate the files. The checkpoint must cover the entire current file (I3)."""
+        """Rotate the files. The current file must have no bytes after the committed size."""
         free = 1
         while free != self._backups and os.path.lexists(f"{self.path}.{free}"):
             free += 1
@@ -357,7 +360,7 @@ class RotatingFile:
         os.fdatasync(self._sidecar.fileno())
 
     def _find_interrupted_batch(self, saved: Checkpoint) -> None:
-        """Open the checkpoint's file, and prepare to resume its last batch (I1)."""
+        """Open the data file that the checkpoint describes, and check for an interrupted batch."""
         path = self._find_inode(saved.inode)
         if path is None:
             return
@@ -372,7 +375,8 @@ class RotatingFile:
             if rebooted and not saved.synced:
                 self._warn(f"{path}: lines may be duplicated or missing after a power failure")
             else:
-                # The `appending` flag is not flushed, so a power cut may have cleared it.
+                # After a reboot, resume even if `appending` is false. The write that sets the flag
+                # is not flushed, so a power cut may have undone it.
                 self._resuming = saved.appending or rebooted
 
     def _find_inode(self, inode: int) -> str | None:
@@ -401,7 +405,8 @@ class RotatingFile:
         """Write the checkpoint to the next slot of the checkpoint file.
 
         If `intent` is true, the write only records that an append is starting. Such a write is not
-        flushed, and the next call overwrites the same slot (I4).
+        flushed, and the next call overwrites the same slot. The other slot therefore keeps the
+        last complete checkpoint.
         """
         saved = Checkpoint(
             self._turn + 1,

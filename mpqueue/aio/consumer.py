@@ -41,8 +41,9 @@ class AsyncConsumer(Generic[T]):
     methods of this class to avoid that.
 
     ``async for item in consumer`` yields items until the queue is sealed and drained. It never
-    acks, so use ``with item:`` or `ack`. If the loop drops an unsettled item, the item stays queued
-    and the next step raises `UnsettledItem`. Several tasks may iterate over one consumer.
+    acks, so use ``with item:`` or `ack`. If the loop body discards an item without settling it,
+    the item stays queued and the next iteration raises `UnsettledItem`. Several tasks may iterate
+    over one consumer.
 
     Example::
 
@@ -243,9 +244,8 @@ class AsyncConsumer(Generic[T]):
         if error is None:
             for item in _as_list(future.result()):
                 item._unreserve()
-        elif isinstance(
-            error, Corrupt
-        ):  # A data loss is reported only once, so pass the error to another task.
+        elif isinstance(error, Corrupt):
+            # A data loss is reported only once, so pass the error to another task.
             for other in self._waiters:
                 if not other.done():
                     other.set_exception(error)
@@ -330,8 +330,9 @@ class AsyncConsumer(Generic[T]):
         else:
             self.consumer.ack_many(items)
 
-    # The next three methods mark the item before they return a coroutine, because a task can be
-    # canceled before its first step. `with item:` never acks a marked item.
+    # The next three methods flag the item as rejected, which stops `with item:` from acking it.
+    # They are not `async def`, so that the flag is set even if the task is canceled before the
+    # coroutine starts.
 
     def nack(
         self, item: Item[T], delay: float | None = None, *, reason: str | None = None

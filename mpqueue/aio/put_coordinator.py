@@ -1,7 +1,8 @@
-"""Order the blocked puts of one event loop and combine their flushes.
+"""Keep the waiting puts of one event loop in FIFO order, and combine their flushes.
 
-Each loop gets its own coordinator, so a loop that was closed during a put cannot block the next
-one.
+After writing its item, a put may receive a ticket, which is a number that identifies the disk work
+that it must wait for. Each event loop gets its own coordinator, so a put that was abandoned when
+its loop closed cannot hold up the puts of a later loop.
 """
 
 from __future__ import annotations
@@ -24,7 +25,8 @@ class PutCoordinator:
         self.lock = asyncio.Lock()
         """Held by the put that is waiting for free space. Later puts acquire it in FIFO order."""
         self.waiting = 0
-        """The number of puts that hold or await the lock, which is briefly free between holders."""
+        """The number of puts that hold or await the lock. Check this instead of `lock.locked()`,
+        which is briefly false between one holder and the next."""
         self._queue = queue
         self._threads = threads
         self._unflushed: list[tuple[int, asyncio.Future[None]]] = []
@@ -42,7 +44,7 @@ class PutCoordinator:
         await future
 
     def _flush_next(self) -> None:
-        """Start one flush for all waiting puts. The highest ticket covers all lower ones."""
+        """Start one flush for all waiting puts. Flushing the highest ticket serves them all."""
         served, self._unflushed = self._unflushed, []
         newest = max(ticket for ticket, _ in served)
 

@@ -109,7 +109,8 @@ class AsyncQueue(Generic[T]):
         # Do not overtake puts that are already waiting.
         claimed = None if coordinator.waiting else try_now()
         if claimed is None:
-            # The thread can outlive a canceled put, after which the caller may reuse its buffer.
+            # Copy a mutable body. If the put is canceled, the caller may reuse its buffer while the
+            # thread is still reading it.
             body = _native.body_of(body)
 
             def claim(left: float) -> tuple[int, int | None]:
@@ -220,7 +221,8 @@ class AsyncQueue(Generic[T]):
         self._threads.check_process()
         deadline = deadline_of(timeout)
         bodies = _native.bodies_of(items, self.queue._encode)
-        # A single key is passed on unchanged, so that the put rejects it instead of splitting it.
+        # If `keys` is a single str or bytes, pass it on so that the put rejects it. list() would
+        # split it into characters.
         named = keys if keys is None or isinstance(keys, str | bytes) else list(keys)
 
         def put(left: float) -> range | list[int]:

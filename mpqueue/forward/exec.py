@@ -8,7 +8,7 @@ The command's exit status determines the outcome:
 - Any other status, a signal or a timeout causes a retry after a delay.
 
 An interrupted command cannot report its progress, so forwarding resumes from the offset stored in
-the queue. A batch may therefore be repeated, with the same `id` in each line.
+the queue. A batch may therefore be repeated. A repeated record has the same `id` as before.
 """
 
 from __future__ import annotations

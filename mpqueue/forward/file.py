@@ -39,9 +39,8 @@ class LinesFile:
     def open(self, source: Source) -> None:
         """Implement `Sink.open`."""
         self.close()
-        self._queue = (
-            source.origin_uuid or source.uuid
-        )  # A restored backup continues the same file.
+        # Use the original queue's UUID, so that a restored backup can append to the same file.
+        self._queue = source.origin_uuid or source.uuid
         try:
             if self._has_checkpoint():
                 if source.renamed:
@@ -50,7 +49,7 @@ class LinesFile:
                         "file to start over, or omit --name to continue"
                     )
                 self._open_file()
-            else:  # Create nothing before the first write, because the caller may be check().
+            else:  # Create no file yet, because Forwarder.check() must not leave one behind.
                 _check_writable(os.path.realpath(self._path))
         except OSError as error:
             raise SinkUnavailable(str(error)) from error

@@ -39,7 +39,8 @@ from mpqueue.forward.sink import RecordRefused, Sink, SinkLost, SinkUnavailable
 
 _NO_OFFSET: Offset = (0, 0)
 _IDLE_CHECK_S = 5.0
-"""Seconds between checks of an idle sink. A loss must be detected before `retain` expires."""
+"""Seconds between checks that an idle sink still has its last record. Lost records can be resent
+only while the queue's `retain` option keeps them, so a loss must be detected soon."""
 
 
 class Forwarder:
@@ -119,7 +120,9 @@ class Forwarder:
         self._failing_since: float | None = None
         self._last_error = ""
         self._writes_failing = False  # The sink accepts connections, but writes fail.
-        self._last: Offset = _NO_OFFSET  # Includes records sent by the original of a backup.
+        # The offset of the last item that the sink has. If this queue is a restored backup, the
+        # original queue may have sent that item.
+        self._last: Offset = _NO_OFFSET
         self._sink_offset: Offset | None = None  # The expected result of last_offset().
         self._receipt = 0  # The sink's receipt for `_last`.
         self._renamed = False
@@ -169,7 +172,8 @@ class Forwarder:
                 self._sink.close()
                 confirmed.close()
                 feed.release()
-                # The queue dead-letters items by itself when they exceed max_attempts.
+                # Take the count from the queue, to include the items that the queue itself
+                # dead-lettered for exceeding max_attempts.
                 with suppress(MpqueueError):
                     self.dead = self._queue.stats().dead_items - dead_before
 
@@ -214,7 +218,8 @@ class Forwarder:
             if batch is not None:
                 self._deliver(feed.consumer, confirmed, batch)
                 continue
-            if self._queue.stats().poisoned:  # Recovery requires every handle to be closed.
+            # Stop if the queue is poisoned. It cannot be recovered while this handle is open.
+            if self._queue.stats().poisoned:
                 self._queue.flush()  # Raises Poisoned with the reason.
             if once:
                 return
@@ -314,7 +319,8 @@ class Forwarder:
     def _connect(self, confirmed: StateFile) -> None:
         state, last = self._handshake(confirmed.state)
         if state.offset is not None:
-            # Record a loss immediately, because writes by other clients could hide it later.
+            # If the sink has lost the confirmed record, save a receipt of -1 now. Later writes by
+            # other clients could make the loss undetectable.
             state = state._replace(receipt=self._receipt if last and last >= state.offset else -1)
         if state != confirmed.state:  # Saved after connecting, so a wrong URL changes nothing.
             confirmed.save(state)
@@ -357,8 +363,9 @@ class Forwarder:
 
     def _find(self, state: State) -> Offset | None:
         last, self._receipt = self._query(self._queue.uuid, state)
-        # A sink that stores no offset returns the one it was given. In a restored backup, that
-        # offset may belong to the original queue.
+        # In a restored backup, ask the sink what the original queue sent if the sink has nothing
+        # from this copy. A sink that stores no offset returns the saved offset instead of None, so
+        # an offset that predates the copy counts as nothing too.
         inherited = last is None or (last == state.offset and last[0] < self._offsets.first_epoch)
         if inherited and self._offsets.ancestors:
             original, receipt = self._last_of_original(state)
@@ -404,7 +411,8 @@ class Forwarder:
         for batch in _batches(records, self._batch, self._batch_bytes):
             self._resend(batch)
             available -= len(batch)
-        # Producers may have reused spare segments in the meantime.
+        # Any records still counted in `available` are lost, because producers reused their segments
+        # during the resend.
         self._report_loss(confirmed, available, confirmed.state.since)
         if self.resent > before:
             text = count(self.resent - before, "record", "were")

@@ -11,10 +11,13 @@ Messages after a gap are resent, and the server deduplicates them within `duplic
 the stream's limits, messages are sent one at a time to avoid gaps.
 
 Retention limits and consumers also break the chain by removing messages. Two mechanisms distinguish
-this from data loss. First, the first and last messages of a batch are sent only after all earlier
-ones are confirmed, and carry the `Mpq-Whole` header. Second, the receipt is the stream sequence
-number of the confirmed message. If the stream has not reached that number, or has a different
-message there, it was rolled back.
+such removals from data loss:
+
+- The first and last messages of a batch are sent only after all earlier ones are confirmed. They
+  carry the `Mpq-Whole` header, which states that every earlier message was stored.
+- The forwarder saves a receipt, which is the stream sequence number of the last confirmed message.
+  If the stream has not reached that number, or has a different message there, the stream was
+  rolled back.
 """
 
 from __future__ import annotations
@@ -264,8 +267,9 @@ class NatsSubject:
             return False
         if self.receipt and (message := await self._message(seq=self.receipt)):
             return message.subject == self._subject and self._offset(message) >= self._confirmed
-        # Limits remove the oldest messages first, so an older survivor indicates a loss. A server
-        # that crashed may keep its sequence counter even though it lost messages.
+        # The confirmed message is gone. Retention limits remove the oldest messages first, so if an
+        # older message remains, the confirmed one was lost. The stream's sequence counter cannot
+        # show this, because a crashed server may keep the counter but lose messages.
         older = last is not None and self._offset(last) < self._confirmed
         if older and not self._readers_remove and not self._offset_read:
             return False
@@ -299,12 +303,15 @@ class NatsSubject:
         self._writing = asyncio.current_task()
         batch = self._within_limits(batch)
         if batch[0].offset < self._resend_until:
-            # _find_last() cannot detect a gap before the first message or the confirmed one.
+            # This is a resend. _find_last() assumes that no gap precedes the subject's first
+            # message or the previously confirmed record, so send the first message alone and end
+            # the batch before the confirmed record.
             below = [record for record in batch if record.offset < self._resend_until]
             batch = below[:1] if self._last == _NO_OFFSET else below
         if self._bounded and not await self._has_capacity(batch):
             batch = batch[:1]
-        # A stream can be restored from a backup without closing this connection.
+        # Check before every batch, because the stream can be restored from a backup while this
+        # connection stays open.
         if self.receipt and not await self._confirmed_is_intact():
             raise SinkUnavailable("the sink's last record is not the one that it confirmed")
         accepted = await self._send(batch[:-1] or batch)

@@ -172,7 +172,8 @@ class PostgresTables:
                         batch = batch[: len(batch) // 2]  # Isolate the rejected row.
                     else:
                         with self._watchdog.limit():
-                            # If the error was not caused by the row, this call raises it again.
+                            # Repeat the write with no rows. If that fails too, the row was not the
+                            # cause, and the error propagates.
                             self._copy(self._offset, [])
                         raise RecordRefused(_line(error)) from error
 

@@ -64,7 +64,8 @@ class Copy:
 
     def _flush(self) -> None:
         while self._connection.flush():
-            self._wait(select.POLLIN | select.POLLOUT)  # The server may be blocked sending notices.
+            # Read as well as write. The server may stop reading until its notices are read.
+            self._wait(select.POLLIN | select.POLLOUT)
 
     def _wait(self, events: int) -> None:
         poll = select.poll()

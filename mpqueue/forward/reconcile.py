@@ -52,7 +52,8 @@ def check_offset(queue: Queue[Any], offsets: Offsets, last: Offset, state: State
 def check_skipped(queue: Queue[Any], records: Sequence[Record], state: State) -> None:
     """Raise SinkRefused if a record to be skipped was enqueued after all records sent so far.
 
-    This detects a queue that was rolled back without its `forward` file, which offsets cannot.
+    This happens if the queue's data was rolled back but its `forward` state file was not. New items
+    then reuse old offsets, so only their enqueue times show that they were never sent.
     """
     epoch = queue.stats().epoch
     for record in records:
@@ -79,7 +80,8 @@ def oldest_kept(queue: Queue[Any]) -> int:
 def missing(queue: Queue[Any], after: int, until: int) -> int:
     """Count the seqs in (after, until] that are corrupt or absent between the remaining segments.
 
-    Spare segments keep their old contents, so the files are not a contiguous history.
+    Segment files that are kept for reuse still hold old items, but newer files may already have
+    been reused. The sequence numbers in the remaining files are therefore not always contiguous.
     """
     total = 0
     with reader.inspect(queue.path) as view:
@@ -100,7 +102,7 @@ def retained(queue: Queue[Any], after: Offset, until: Offset) -> Iterator[Record
                 return
             if offset <= after or found.state != "settled":
                 continue
-            # This item was requeued, and its copy was sent instead.
+            # Skip a delayed item. It was moved to the tail, and only the moved copy was sent.
             if layout.EXT_NOT_BEFORE in found.extension:
                 continue
             body, headers = decode_body(queue, found.body, found.id, found.seq), found.headers

@@ -2,7 +2,7 @@
 
 Each queue writes to the stream `mpq:NAME:UUID`. A record becomes the entry EPOCH-(SEQ+1), with its
 body in the field `d` and any headers as JSON in `h`. The stream's last id serves as the offset,
-because Redis accepts only higher ids and remembers it after the entries are trimmed.
+because Redis accepts only higher ids and remembers the last id even after entries are trimmed.
 
 A Lua script writes each batch and stops at the first rejected entry. A pipeline could leave a gap,
 because at its memory limit Redis may reject one entry and accept a later one.

@@ -2,7 +2,7 @@
 
 A sink stores the offset of its last record. After any error the forwarder reads that offset and
 resumes after it, which makes delivery exactly once. A sink must therefore never retry a write by
-itself, and a failed write must leave a prefix of the batch.
+itself. A failed write may store the first records of the batch, but must not skip any.
 """
 
 from __future__ import annotations
@@ -60,10 +60,14 @@ class RecordRefused(SinkError):
 class Sink(Protocol):
     """A destination for records. Its methods are called from one thread and raise `SinkError`.
 
-    A sink may define two optional attributes. The forwarder sets `prefetch` to a function that
-    prefetches the next batch, which `write()` may call before it waits for the server. `receipt` is
-    the server's own integer position of the last record reported by `last_offset()` or `write()`.
-    The forwarder saves it and passes it back in `Source.receipt`.
+    A sink may define two optional attributes, `prefetch` and `receipt`.
+
+    The forwarder sets `prefetch` to a function that reserves the next batch. `write()` may call
+    that function before it waits for the server.
+
+    The sink sets `receipt` to the integer position that the server assigned to the last record
+    reported by `last_offset()` or `write()`. The forwarder saves the value and passes it back in
+    `Source.receipt`.
     """
 
     name: str

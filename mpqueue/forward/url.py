@@ -30,7 +30,10 @@ def check(url: str) -> None:
 
 
 def split(url: str) -> SplitResult:
-    """Validate and split a URL for clients that use urllib, where a ? also ends the password."""
+    """Validate and split a URL for a client that parses it with urllib.
+
+    This is stricter than `check()`, because urllib also misparses a password that contains "?".
+    """
     try:
         parts = urlsplit(url)
     except ValueError:

@@ -132,7 +132,9 @@ class QueueHandler(logging.handlers.QueueHandler):
         pid = os.getpid()
         if pid != self._pid:
             self._reset(pid)
-            self.queue.stats()  # Reattach after a fork without the put's timeout.
+            # A forked child reattaches to the queue on first use. Trigger that here, so that the
+            # put's timeout does not apply to it.
+            self.queue.stats()
         me = (pid, threading.get_ident())
         if self._busy == me:  # This thread is already inside a put.
             if len(self._deferred) < _DEFERRED_MAX:

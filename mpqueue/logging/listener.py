@@ -184,7 +184,7 @@ class QueueListener(logging.handlers.QueueListener):
             item._unreserve()
 
     def _next(self, seconds: float) -> mpqueue.Item | None:
-        if self._is_greenlet:  # Yield to other greenlets, which a wait in C would block.
+        if self._is_greenlet:  # Wait in select(), because a wait in C would stall all greenlets.
             time.sleep(0)
             item = self._consumer.reserve(0)
             if item is not None or seconds == 0:
@@ -203,10 +203,11 @@ class QueueListener(logging.handlers.QueueListener):
             attempts += 1
             errors = self._write(item, written)
             stopping = self._stopping.is_set()
-            # There are no pauses while stopping, so an outage could dead-letter the whole backlog.
+            # While stopping, a record gets only one attempt. Do not dead-letter two records in a
+            # row then, because an outage could otherwise dead-letter the whole backlog.
             exhausted = not self._previous_failed if stopping else attempts >= self._max_attempts
             if errors and exhausted and not self._is_outage(item, errors, written):
-                if any(map(_may_be_outage, errors)):  # The outage may have just ended.
+                if any(map(_may_be_outage, errors)):  # Retry, in case an outage has just ended.
                     errors = self._write(item, written)
                 if errors and self._dead_letter(item, errors[0]):
                     return True
@@ -261,7 +262,10 @@ class QueueListener(logging.handlers.QueueListener):
         return True
 
     def _emit(self, record: logging.LogRecord, written: set[int]) -> list[BaseException]:
-        """Pass a record to the handlers not in `written`, update it, and return the errors."""
+        """Pass a record to the handlers whose indexes are not in `written`, and return the errors.
+
+        The index of each handler that succeeds is added to `written`.
+        """
         self._written = written
         self._errors = []
         try:
