@@ -5,11 +5,12 @@
  * commit writes the inactive copy and then makes it active. ack/inflight.h defines the other terms.
  *
  * I1. Switching the active copy is the only commit point. The record contains the ack floor, the
- *     totals and the most recently modified word of the ack window. That word is stored in the
- *     window after the commit. A new consumer stores it again, in case its predecessor died first.
+ *     totals and the most recently modified word of the ack window. That word is copied to the
+ *     window after the commit. A new consumer repeats the copy, in case the previous consumer died
+ *     between the two steps.
  * I2. Each word of the ack window holds 32 ack bits and a tag, which identifies their sequence
- *     numbers, and is stored with its bitwise complement. If the tag or the complement does not
- *     match, the items count as not acked and are redelivered.
+ *     numbers. The word's bitwise complement is stored next to it as a check. If the tag or the
+ *     complement does not match, the items count as not acked and are redelivered.
  * I3. The queue depth (claimed items minus settled items) is exact after every commit.
  *
  * The Spin model is tests/models/spin/cursor.pml. */
@@ -108,7 +109,8 @@ void mpq_settle_commit(struct mpq_consumer *consumer)
 }
 
 /* Cancels the lease or delay of an entry that is being settled, and updates the totals of delayed
- * items. This is a separate function so that other acks pay for only one branch. */
+ * items. This is a separate function so that settling an item without a deadline costs only one
+ * branch. */
 static void clear_deadline(struct mpq_consumer *consumer, struct mpq_entry *entry)
 {
     if (entry->state == MPQ_ENTRY_DELAYED)
@@ -186,8 +188,8 @@ mpq_status mpq_fail_stale(struct mpq_consumer *consumer, uint64_t seq, bool acke
 }
 
 /* Acks one delivery. The caller must call mpq_settle_commit() afterward. If a later item has reused
- * the table entry, the token cannot be checked, so the result is MPQ_STALE unless an earlier
- * mpq_ack_up_to() included this seq. */
+ * the table entry, the token cannot be checked. The result is then MPQ_OK if an earlier
+ * mpq_ack_up_to() included this seq, and MPQ_STALE otherwise. */
 static mpq_status settle_one(struct mpq_consumer *consumer, uint64_t seq, uint64_t token)
 {
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);

@@ -12,7 +12,7 @@ enum mpq_settle_kind { MPQ_SETTLE_ACK, MPQ_SETTLE_GAP, MPQ_SETTLE_LOST, MPQ_SETT
 void mpq_settle(struct mpq_consumer *consumer, uint64_t seq, uint64_t bytes,
                 enum mpq_settle_kind kind);
 
-/* Advances the floor and publishes the pending settlements in the control file. */
+/* Advances the ack floor and stores the pending settlements in the control file. */
 void mpq_settle_commit(struct mpq_consumer *consumer);
 
 /* Adds `seq` to the end of the linked list of scanned entries. The caller must then fill in the

@@ -1,8 +1,8 @@
 /* attempts.c - Count delivery attempts.
  *
  * I1. An attempt is counted in the control file before the application receives the item, so it is
- *     counted even if the item crashes the consumer. After mpq_supervise(), the caller
- *     chooses that moment.
+ *     counted even if the item crashes the consumer. After mpq_supervise(), a delivery is counted
+ *     only when the caller calls mpq_count_attempt().
  * I2. consumer->retried lists the items with more than one attempt. Up to MPQ_CURSOR_ATTEMPTS of
  *     their counts are saved in the cursor file, where they survive a reboot. */
 #include "ack/attempts.h"
@@ -61,7 +61,8 @@ bool mpq_retried_load(struct mpq_consumer *consumer)
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const uint64_t floor = consumer->record.floor;
     for (uint64_t seq = floor; seq - floor < (uint64_t)consumer->queue->window_words * 32; seq++) {
-        /* Clear the flags of delays that existed only in the previous consumer's memory. */
+        /* Clear the "delayed in place" flag. The delay existed only in the previous consumer's
+         * memory, so it ended with that consumer. */
         if (mpq_is_delayed_in_place(consumer->queue, seq))
             mpq_set_delayed_in_place(consumer->queue, seq, false);
         if (mpq_attempts_of(consumer->queue, seq) > 1 && !mpq_is_acked(consumer->queue, seq) &&

@@ -71,8 +71,8 @@ static uint64_t count_unissued(const struct mpq_queue *queue, uint64_t first, ui
 }
 
 /* Returns the lowest sequence number that a frame at position `from` could have had. This is
- * normally consumer->read_seq, but is higher at the start of an epoch, because a new epoch skips
- * some numbers. Losses in earlier segments have already been recorded. */
+ * normally consumer->read_seq. It can be higher at the start of a segment or an epoch, if the
+ * numbers in between were never issued or were already counted as lost. */
 static uint64_t first_seq_at(struct mpq_consumer *consumer, uint64_t from)
 {
     struct mpq_queue *queue = consumer->queue;
@@ -89,8 +89,8 @@ static uint64_t first_seq_at(struct mpq_consumer *consumer, uint64_t from)
 }
 
 /* The item `first` is settled last, so the ack floor stays at the start of the lost range until the
- * whole range is counted (I2). If this process dies partway through, the next consumer finds the
- * range again and counts the remaining items. */
+ * whole range is counted. If this process dies partway through, the next consumer finds the range
+ * again and counts the remaining items. */
 mpq_status mpq_record_loss(struct mpq_consumer *consumer, uint64_t first, uint64_t from,
                            uint64_t to, uint64_t next_seq, bool extent_known,
                            struct mpq_error *error)
@@ -140,7 +140,7 @@ mpq_status mpq_record_loss(struct mpq_consumer *consumer, uint64_t first, uint64
 }
 
 /* Returns the sequence number that follows the last item of segment `generation`. That segment may
- * be corrupt, so the number is read from a later segment or from the tail. */
+ * be corrupt, so the sequence number is read from a later segment or from the tail. */
 static uint64_t seq_at_end(struct mpq_consumer *consumer, uint64_t generation,
                            const struct mpq_tail_snapshot *tail)
 {

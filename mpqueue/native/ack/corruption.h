@@ -6,10 +6,11 @@
 
 /* Settles the items [first, next_seq), stored at positions [from, to), as lost, and resumes the
  * scan at `to`. Records nothing during a peek. Pass `extent_known` as true only if the range is one
- * frame that has a valid header and no delay. Otherwise the totals are recomputed from the log.
+ * frame that has a valid header and no delay. If it is false, the settled totals are recomputed
+ * from the log.
  *
- * Returns MPQ_CORRUPT, MPQ_EMPTY if the range is beyond the ack window, or MPQ_OK if no unsettled
- * item was lost. */
+ * Returns MPQ_EMPTY if the range is beyond the ack window, MPQ_OK if no unsettled item was lost,
+ * and MPQ_CORRUPT otherwise. */
 mpq_status mpq_record_loss(struct mpq_consumer *consumer, uint64_t first, uint64_t from,
                            uint64_t to, uint64_t next_seq, bool extent_known,
                            struct mpq_error *error);

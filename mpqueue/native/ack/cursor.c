@@ -203,7 +203,8 @@ static void snapshot(struct mpq_consumer *consumer)
     head->next_seq = tail.next_seq;
     head->claimed_items = tail.items;
     head->claimed_bytes = tail.bytes;
-    /* durable_items has no checksum, so clamp it to avoid persisting an impossible value. */
+    /* control->durable_items has no checksum and could be corrupt, so limit it to the number of
+     * claimed items. */
     head->durable_items = mpq_min64(mpq_load(control->durable_items), tail.items);
     head->recoveries = mpq_load(control->recoveries);
     head->durable_position = mpq_load(control->durable_position);
@@ -257,8 +258,8 @@ static mpq_status write_slot(struct mpq_consumer *consumer, struct mpq_error *er
     const int slot = consumer->cursor_next;
     /* If items were moved to the tail since the last write, flush their copies first. Otherwise the
      * ack of an original could reach the disk before its copy, and a power cut would lose the item.
-     * Only the durability policy `none` leaves copies unflushed, but the current policy is not
-     * checked because it may have changed since the move. */
+     * Only a move under the durability policy `none` leaves its copy unflushed. Flush under every
+     * policy anyway, because the policy may have changed since the move. */
     if (head->moved_items != consumer->moves_flushed &&
         (status = mpq_flush_now(queue, error)) != MPQ_OK) {
         consumer->cursor_dirty = true;
@@ -350,7 +351,7 @@ mpq_status mpq_cursor_sync_on_close(struct mpq_consumer *consumer, struct mpq_er
     if (status == MPQ_OK &&
         MPQ_POSITION_GEN(consumer->record.floor_position) > MPQ_POSITION_GEN(older_floor))
         /* Write the other slot too, because a segment can be reclaimed only after the ack floors in
-         * both slots have passed it (I4). */
+         * both slots have passed it. */
         status = mpq_cursor_write(consumer, error);
     return status;
 }
@@ -435,8 +436,8 @@ static void *writer_main(void *argument)
         if (status == MPQ_OK && reclaim)
             mpq_reclaim(consumer);
         mpq_mutex_lock(&consumer->mutex);
-        /* Another thread may have requested reclamation during the write. Cancel that request if no
-         * segment is left to reclaim. */
+        /* Another thread may have requested reclamation while the cursor was being written. Cancel
+         * that request if no segment is left to reclaim. */
         if (floor_generation(consumer) <= consumer->reclaimed)
             consumer->writer_reclaim_requested = false;
     }

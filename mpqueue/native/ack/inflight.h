@@ -32,7 +32,7 @@ enum mpq_entry_state {
     MPQ_ENTRY_MOVING /* being moved to the tail or the dead-letter queue, or waiting for that */
 };
 
-enum mpq_due { /* Whether an item whose frame has a due time is counted as delayed or as ready. */
+enum mpq_due { /* Whether the totals count an item with a due time as delayed or as ready. */
                MPQ_DUE_NONE, /* The frame has no due time. */
                MPQ_DUE_PENDING,
                MPQ_DUE_NOW /* The due time has passed. */
@@ -116,8 +116,8 @@ struct mpq_consumer {
     uint64_t slot_floor_position[2];
     uint64_t slot_floor[2];
     bool cursor_dirty; /* Some acks have not been written to the cursor file yet. */
-    /* The value of moved_items in the newest cursor slot. The copies that those moves made are
-     * known to be on disk. */
+    /* The number of moves to the tail whose copies are known to be on disk. This is the value of
+     * moved_items in the newest cursor slot. */
     uint64_t moves_flushed;
     uint64_t cursor_activity; /* activity_count() when a cursor slot was last built */
     pthread_mutex_t cursor_mutex; /* serializes cursor writes; acquired before `mutex` */
@@ -148,7 +148,7 @@ static inline struct mpq_entry *mpq_entry_of(struct mpq_consumer *consumer, uint
     return &consumer->entries[seq & consumer->entry_mask];
 }
 
-/* Adjusts the in-flight item and byte counts and publishes them in the control file. */
+/* Adjusts the in-flight item and byte counts and copies them to the control file. */
 void mpq_count_in_flight(struct mpq_consumer *consumer, int64_t items, int64_t bytes);
 
 static inline bool mpq_entry_is_acked(const struct mpq_entry *entry, uint64_t seq, uint64_t token)

@@ -3,7 +3,8 @@
  * I1. A segment is freed only if it is below the ack floor of both cursor slots.
  * I2. Every frame below the floor is settled, so none is claimed or in flight.
  * I3. Nothing is freed while the queue is poisoned by a failed flush.
- * I4. The contents of a deleted file are discarded only under the conditions for reusing it. */
+ * I4. The disk blocks of a deleted file are released early only if no zero-copy view, backup or
+ *     hard link still needs its contents. */
 #include "ack/reclaim.h"
 
 #include <errno.h>
@@ -52,8 +53,9 @@ static int delete_file(struct mpq_queue *queue, const char *name)
     const int fd = queue->weak_lock ? -1 : io->open(io, mpq_dir_fd(queue), name, O_RDWR, 0);
     const int rc = io->unlink(io, mpq_dir_fd(queue), name), failed = errno;
     struct stat now;
-    /* Zero-copy views and running backups lock MPQ_BYTE_VIEWS, and still need the contents. So does
-     * a hard link. The header is kept, in case a power cut undoes the unlink. */
+    /* Release the blocks only if nothing needs the contents: the file has no other hard link, and
+     * no zero-copy view or running backup has locked MPQ_BYTE_VIEWS. Keep the segment header, in
+     * case a power cut undoes the unlink. */
     if (rc == 0 && fd >= 0 && io->fstat(io, fd, &now) == 0 && now.st_nlink == 0 &&
         io->lock(io, fd, F_WRLCK, MPQ_BYTE_VIEWS, 1) == 0)
         mpq_release_blocks(io, fd, MPQ_SEGMENT_FIRST, (uint64_t)now.st_size);
@@ -99,7 +101,8 @@ static void unlink_again(struct mpq_queue *queue, uint64_t generation)
 }
 
 /* Returns true if the `retain` option requires a settled segment to be kept for longer. The
- * retention period starts at the first call, and ends early if producers need the space. */
+ * retention period starts at the first call for that segment, and ends early if producers need the
+ * space. */
 static bool retained(struct mpq_queue *queue, uint64_t generation)
 {
     struct mpq_control *control = queue->control;

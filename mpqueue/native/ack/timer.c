@@ -85,7 +85,7 @@ bool mpq_timers_init(struct mpq_consumer *consumer)
     return consumer->timers != NULL;
 }
 
-/* Returns true if the item has a delay that is not stored in its frame (I4). */
+/* Returns true if the item has a delay that is not stored in its frame. */
 static bool is_delayed_in_place(const struct mpq_entry *entry)
 {
     return entry->state == MPQ_ENTRY_DELAYED && entry->due != MPQ_DUE_PENDING;

@@ -4,8 +4,8 @@
  * shared lock on MPQ_BYTE_VIEWS. The mapping keeps the lock for as long as a view exists in this
  * process or a forked child.
  *
- * I1. A segment file is never reused while it has views. Reuse requires the exclusive lock, and the
- *     file is unlinked if that lock is unavailable. */
+ * I1. A segment file is never reused while it has views. Reuse requires an exclusive lock on
+ *     MPQ_BYTE_VIEWS. If that lock is unavailable, the file is unlinked instead. */
 #include <fcntl.h>
 
 #include "shm/control.h"
@@ -44,7 +44,8 @@ struct mpq_segment *mpq_item_view(struct mpq_consumer *consumer, const struct mp
         view->bytes = item->segment->bytes;
         struct mpq_segment *previous = NULL;
         local = mpq_consumer_lock_if_local(consumer);
-        /* The caller gets one reference, and a local consumer caches another. */
+        /* The caller gets one reference. The consumer caches a second one, unless it was inherited
+         * through fork() or its handle is closed. */
         mpq_store(view->references, local ? 2 : 1);
         if (local) {
             previous = consumer->view;

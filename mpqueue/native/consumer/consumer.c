@@ -50,8 +50,9 @@ static mpq_status load_state(struct mpq_consumer *consumer, struct mpq_error *er
     consumer->record = mpq_consumer_record_read(control);
     struct mpq_consumer_snapshot *record = &consumer->record;
     record->due = 0; /* This consumer's scan will count the delayed items that are due. */
-    /* Store the record's copy of the last modified ack window word in the window. The previous
-     * consumer may have died after committing the record but before making that store. */
+    /* The record contains the most recently modified word of the ack window. Copy that word to the
+     * window, because the previous consumer may have died after committing the record but before
+     * updating the window. */
     bool recount = false;
     if (record->word_index < queue->window_words) {
         struct mpq_window_word *word = &queue->window[record->word_index];
@@ -172,8 +173,8 @@ static mpq_status acquire_role(struct mpq_queue *queue, const struct mpq_call *c
         pthread_mutex_init(&consumer->cursor_mutex, NULL);
         consumer->role_lock = lock;
         consumer->incarnation = queue->incarnation;
-        /* Lock even though the consumer is new, because loading its state can start the cursor
-         * writer thread. */
+        /* No other thread knows this consumer yet, but the mutex is needed because loading the
+         * state can start the cursor writer thread. */
         mpq_mutex_lock(&consumer->mutex);
         status = load_state_guarded(consumer, error);
         mpq_mutex_unlock(&consumer->mutex);
@@ -306,8 +307,8 @@ mpq_status mpq_consumer_close(struct mpq_consumer *consumer, struct mpq_error *e
 struct mpq_consumer *mpq_consumer_retain(struct mpq_queue *queue)
 {
     mpq_mutex_lock(&queue->mutex);
-    /* The pointer is safe to use, because it is cleared under queue->mutex before the consumer is
-     * freed. */
+    /* queue->consumer cannot point to freed memory, because it is cleared under queue->mutex before
+     * the consumer is freed. */
     struct mpq_consumer *consumer = queue->consumer;
     if (consumer != NULL)
         atomic_fetch_add(&consumer->references, 1);

@@ -6,7 +6,7 @@
  *
  * I1. notify_armed and the descriptor's readability change together, under consumer->mutex.
  * I2. The descriptor is cleared before the thread is armed, and the thread checks for items after
- *     that, so no notification is lost.
+ *     being armed, so no notification is lost.
  * I3. While the thread is disarmed, the descriptor is readable and the thread sleeps on its own
  *     futex, so producers do not have to wake it.
  * I4. The thread holds no item and no lock while it sleeps.
@@ -62,7 +62,8 @@ void mpq_notify_arm(struct mpq_consumer *consumer)
     (void)io->futex_wake(io, &consumer->notify_event, 1);
 }
 
-/* Waits once, with consumer->mutex released, and signals the descriptor if necessary. */
+/* Calls mpq_reserve_wait() once, with consumer->mutex released. Then signals the descriptor if a
+ * reserve might return an item or an error. */
 static void wait_for_items(struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);

@@ -112,9 +112,9 @@ mpq_status mpq_scan_ahead(struct mpq_consumer *consumer, struct mpq_error *error
     return MPQ_OK;
 }
 
-/* Advances *out to the first item that has been delivered fewer than max_attempts times. The items
- * that it passes are scheduled to be moved to the dead-letter queue. Returns MPQ_AGAIN if the
- * caller should perform those moves first. */
+/* Advances *out to the first item that has been delivered fewer than max_attempts times. Items that
+ * have reached max_attempts are scheduled to be moved to the dead-letter queue. Returns MPQ_AGAIN
+ * if the caller should perform those moves first. */
 static mpq_status next_with_attempts_left(struct mpq_consumer *consumer,
                                           const struct mpq_range *range,
                                           struct mpq_scan_result *out, struct mpq_error *error)
@@ -155,8 +155,8 @@ static inline mpq_status next_ready(struct mpq_consumer *consumer, const struct 
     return next_with_attempts_left(consumer, range, out, error);
 }
 
-/* Makes the items whose lease or delay has expired ready. Returns true and sets *error if that
- * fails, or if an earlier call saved an error for this call to report. */
+/* Makes items ready for delivery if their lease or delay has expired. Returns true and sets *error
+ * if that fails, or if an earlier call saved an error for this call to report. */
 static bool check_pending_slow(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     if (mpq_has_deadlines(consumer) && mpq_process_deadlines(consumer, error) != MPQ_OK)
@@ -280,7 +280,7 @@ static mpq_status reserve_many_guarded(struct mpq_consumer *consumer, struct mpq
     while (*taken < count) {
         uint64_t maximum = UINT64_MAX;
         if (max_bytes != 0 && *taken != 0) {
-            if (bytes >= max_bytes) /* At the limit, do not take even an empty item. */
+            if (bytes >= max_bytes) /* Stop here even if the next item is empty. */
                 break;
             maximum = max_bytes - bytes;
         }

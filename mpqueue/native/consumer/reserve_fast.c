@@ -1,8 +1,8 @@
 /* reserve_fast.c - The fast path of reserve, for consecutive ordinary items.
  *
  * Conditions that the scan checks for each frame are checked once here, and each body is copied and
- * hashed in one pass. The fast path stops at a claim, a gap, corruption, an extension or a
- * redelivery, and leaves that frame to the scan.
+ * hashed in one pass. The fast path stops at a frame that is unpublished, is a gap, is corrupt, has
+ * an extension or was delivered before. It leaves that frame to the scan.
  *
  * I1. The resulting state is the same as if scan.c and reserve.c had delivered each item.
  * I2. Reading a frame can raise SIGBUS, so deliveries are recorded only after the reads

@@ -1,9 +1,9 @@
-/* reserve_wait.c - Wait for items, and unblock the consumer if a producer died during a put.
+/* reserve_wait.c - Wait for items, and get past the put of a producer that died.
  *
  * Under the policies `sync` and `group`, the consumer reads only up to the durable watermark, which
- * cannot pass an unfinished claim. The head is the frame at the read position. If its producer died
- * before publishing it, the consumer turns it into a gap. If the producer died before flushing it,
- * the consumer flushes it.
+ * cannot pass a frame that is claimed but not yet published. The head is the frame at the read
+ * position. If a producer died before publishing the head, the consumer turns the head into a gap.
+ * If the producer died before flushing the head, the consumer flushes it.
  *
  * I1. Under these policies, a gap is durable before the consumer passes it. */
 #include "consumer/reserve_wait.h"
@@ -140,7 +140,8 @@ static mpq_status unblock_head(struct mpq_consumer *consumer, bool orphans_only,
     return status == MPQ_POISONED ? MPQ_OK : status;
 }
 
-/* Sets *finished if the claim that blocked the scan has been published or abandoned. */
+/* Sets *finished if the unpublished frame at which the scan stopped has since been published or
+ * turned into a gap. */
 static mpq_status check_claim(struct mpq_consumer *consumer, bool *finished,
                               struct mpq_error *error)
 {
@@ -165,8 +166,9 @@ static mpq_status wait_once(struct mpq_consumer *consumer, const struct mpq_call
     struct mpq_control *control = queue->control;
     bool pending = false, cleared;
     uint32_t waits = 0;
-    /* Finish any put that a dead producer left at the read position. This comes before the timeout
-     * is checked, so that a non-blocking reserve also gets past such a frame. */
+    /* If a dead producer left an unpublished or unflushed frame at the read position, turn it into
+     * a gap or flush it. Do so before checking the timeout, so that a non-blocking reserve also
+     * gets past such a frame. */
     mpq_status status = unblock_head(consumer, true, &cleared, error);
     if (status != MPQ_OK || cleared)
         return status;

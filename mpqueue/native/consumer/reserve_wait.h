@@ -5,7 +5,8 @@
 #include "include/mpq.h"
 
 /* Returns true if the frame at the read position is not yet durable and no live producer will
- * publish or flush it. If `map` is false, also returns true when its segment is not mapped. */
+ * publish or flush it. If `map` is false, the function maps no segment, and returns true if it
+ * would need to map one to examine the frame. */
 bool mpq_head_orphaned(struct mpq_consumer *consumer, bool map);
 
 #endif

@@ -1,8 +1,8 @@
 /* scan.c - Advance through the frames to the next deliverable item.
  *
  * The scan visits each frame once, in sequence order, and skips gaps and settled items. It stops at
- * the claim of a live producer and turns the claim of a dead producer into a gap. Therefore no new
- * item can appear before one that was already delivered.
+ * an unpublished frame if the producer is alive, and turns that frame into a gap if the producer is
+ * dead. Therefore no new item can appear before one that was already delivered.
  *
  * I1. The scan returns an item only if its header and body checksums are valid.
  * I2. Under the policies `sync` and `group`, it reads nothing above the durable watermark. */
@@ -65,8 +65,9 @@ static enum step step_delayed(struct mpq_consumer *consumer, struct mpq_scan_res
     const uint8_t *ext = out->segment->base + out->offset + MPQ_FRAME_HEADER;
     const uint64_t left =
         mpq_delay_remaining(consumer->queue, ext, header->ext_length, header->enqueued_at);
-    /* Items with the same due time share one deadline. Otherwise the clock could pass that time
-     * between two of them, and the later item would be delivered first. */
+    /* Items with the same due time share one deadline. Otherwise the due time could pass between
+     * the scans of two such items. The second would then be delivered at once, while the first was
+     * still waiting for its timer. */
     const uint64_t due = mpq_due_time(ext, header->ext_length);
     const struct mpq_entry *previous = mpq_entry_of(consumer, consumer->last_delayed_seq);
     const bool same_deadline =
@@ -158,7 +159,8 @@ static enum step step(struct mpq_consumer *consumer, struct mpq_scan_result *out
         const uint64_t oldest = mpq_load(queue->control->oldest_generation);
         if (oldest > MPQ_POSITION_GEN(mpq_tail_position(queue->control)) + 1 ||
             MPQ_POSITION_GEN(consumer->limit) > oldest + MPQ_RING)
-            /* Impossible generation numbers would make the scan run almost forever. */
+            /* These generation numbers are impossible, so the control file is corrupt. Fail,
+             * because the scan would otherwise run almost forever. */
             return stop(out, mpq_fail_overwritten(queue, error));
         const bool reclaimed = generation < oldest;
         consumer->read_position = reclaimed ? MPQ_POSITION(generation + 1, 0)
@@ -201,7 +203,8 @@ mpq_status mpq_scan_next(struct mpq_consumer *consumer, struct mpq_scan_result *
         next = step(consumer, out, error);
     } while (next == STEP_CONTINUE);
     if (next == STEP_ITEM) {
-        /* Prefetch the frame after next, which is still in its producer's CPU cache. */
+        /* Prefetch the frame after next. It may still be in the cache of its producer's CPU, from
+         * where it is slow to read. */
         mpq_prefetch_frame(out->segment->base + out->offset + 2 * out->frame.extent);
         if (MPQ_UNLIKELY(waited)) {
             mpq_store(control->blocked_on_claim, 0);

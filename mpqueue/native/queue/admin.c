@@ -1,7 +1,8 @@
 /* admin.c - Administrative operations: seal, shut down, repair and destroy.
  *
- * I1. Repair and destroy require exclusive access. They hold the open lock and lock the byte range
- *     of all membership locks, so they fail if any other handle has the queue open. */
+ * I1. Repair and destroy require exclusive access. Each open handle locks one byte of the meta file
+ *     (its membership lock). Repair and destroy hold the open lock and lock that whole byte range,
+ *     so they fail if any handle has the queue open. */
 #include "queue/admin.h"
 
 #include <errno.h>
@@ -252,10 +253,10 @@ static void remove_directory(mpq_io *io, int dirfd, const char *name,
     (void)io->rmdir(io, dirfd, name);
 }
 
-/* A destroy takes effect when it renames `meta` to this name. The destroying process, which holds
- * the open lock on the renamed file, then removes the other files and finally that file. If the
- * process dies, the next destroy or create removes the remaining files. While the process is alive,
- * the creation of a new queue waits for it. */
+/* A destroy takes effect when it renames `meta` to this name. The destroying process then removes
+ * the other files, and the renamed file last. It holds the open lock on the renamed file
+ * throughout. If the process dies, the next destroy or create removes the remaining files. While
+ * the process is alive, the creation of a new queue waits for it. */
 #define DESTROYED "destroyed"
 
 /* Stores the path of the dead-letter directory in `name`. Returns false if that directory does not

@@ -171,8 +171,8 @@ static mpq_status create_queue(struct mpq_queue *queue, const struct mpq_open_ar
     struct contents contents = {.allow_foreign = args->nested};
     if (io->list(io, mpq_dir_fd(queue), find_obstacle, &contents) != 0)
         return mpq_fail_errno(error, "%s: cannot list the directory", queue->path);
-    /* The files that were found are not an obstacle if they belong to a queue that another process
-     * has just created or is destroying. */
+    /* The directory is not empty if `obstacle` is set. That is not an error if the files belong to
+     * a queue that another process has just created or is destroying. */
     const bool occupied = contents.obstacle[0] != '\0' && !mpq_meta_exists(queue);
     struct stat now;
     if (occupied &&
@@ -485,7 +485,7 @@ static mpq_status last_flush(struct mpq_queue *queue, const struct mpq_call *cal
     return status == MPQ_INTERRUPTED ? MPQ_OK : status;
 }
 
-/* Returns the status that mpq_close should report for a flush. MPQ_REMOVED becomes MPQ_OK if an
+/* Returns the status that mpq_close() should report for a flush. MPQ_REMOVED becomes MPQ_OK if an
  * earlier call already reported the removal, or if the queue had no items to lose. */
 static mpq_status close_status(struct mpq_queue *queue, mpq_status status, bool already_reported)
 {

@@ -83,7 +83,8 @@ static void add_segments(struct mpq_queue *queue, struct mpq_stats *stats, uint6
             MPQ_DEDUP_SLOTS(queue->initial_options.key_window) * sizeof(struct mpq_dedup_record);
 }
 
-/* Returns the space for frames of size `average` that max_segments still allows. */
+/* Returns how many more bytes of frames fit within max_segments, assuming that each frame has
+ * `average` bytes. */
 static uint64_t free_in_segments(struct mpq_queue *queue, uint64_t floor, uint64_t tail,
                                  uint64_t average)
 {
@@ -110,7 +111,8 @@ static void add_limits(struct mpq_queue *queue, struct mpq_stats *stats, uint64_
 {
     const struct mpq_control *control = queue->control;
     const uint64_t max_bytes = mpq_load(control->max_bytes), capacity = mpq_load(control->capacity);
-    /* Without a backlog, use the lifetime average, so that the result does not jump. */
+    /* Estimate the frame size from the backlog. If the queue is empty, use the average of all items
+     * ever put, so that free_bytes does not jump when the last item is settled. */
     const uint64_t average =
         mpq_max64(MPQ_FRAME_EXTENT(0, 0),
                   stats->depth != 0 ? stats->backlog_bytes / stats->depth
@@ -148,7 +150,8 @@ static uint64_t oldest_ready(struct mpq_queue *queue, uint64_t position, uint64_
     const uint64_t tail = mpq_tail_position(queue->control),
                    last = seq + queue->initial_options.ack_window;
     uint64_t offset = MPQ_POSITION_OFF(position), since = 0;
-    /* The limit keeps a corrupt control file from making this loop run almost forever. */
+    /* Visit at most MPQ_RING further segments, so that a corrupt tail position cannot make this
+     * loop run almost forever. */
     const uint64_t first = MPQ_POSITION_GEN(position),
                    newest = mpq_min64(MPQ_POSITION_GEN(tail), first + MPQ_RING);
     for (uint64_t generation = first; generation <= newest && seq < last && since == 0;

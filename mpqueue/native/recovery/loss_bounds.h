@@ -28,7 +28,7 @@ mpq_status mpq_loss_bounds_load_acks(struct mpq_queue *queue, const struct mpq_m
 /* Quarantines the segments that remain after an older copy of the queue was restored over its
  * directory, and removes them from `found`. These segments lie beyond the restored tail and belong
  * to another epoch, so a rebuild would count the sequence numbers in between as lost items. Does
- * nothing unless meta and the previous control file have the same epoch. */
+ * nothing unless the meta file and the previous control file have the same epoch. */
 mpq_status mpq_quarantine_abandoned(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
                                     struct mpq_generations *found, struct mpq_error *error);
 

@@ -1,8 +1,9 @@
 /* rebuild.c - Rebuild the control file from the durable files: meta, cursor and segments.
  *
  * A rebuild loads the cursor, scans the segments (rebuild_scan.c) and makes the result durable
- * (rebuild_commit.c). It starts a new epoch, whose first claim uses a new segment. If the disk is
- * full, the rebuild is repeated in memory and then overwrites the previous control file.
+ * (rebuild_commit.c). It starts a new epoch, whose first claim uses a new segment. If the disk has
+ * no room for a second control file, the rebuild is repeated in memory and the result overwrites
+ * the previous control file.
  *
  * I1. Unreadable data is not destroyed.
  * I2. The result is durable before the new control file is installed. After a crash during the
@@ -213,13 +214,15 @@ mpq_status mpq_rebuild(struct mpq_queue *queue, struct mpq_meta_slot *meta, cons
     MPQ_ASSERT_FILE_LOCKED(queue, MPQ_LOCKED_EXCLUSIVE);
     const uint64_t epoch = meta->epoch;
     mpq_status status = attempt_rebuild(queue, meta, boot_id, options, false, report, error);
-    /* A new epoch means that the attempt reached the commit, so the control file did fit on the
-     * disk. With deduplication, a lack of space after that point can come from writing `keys`. */
+    /* If the epoch changed, the attempt reached the commit, so the new control file did fit on the
+     * disk. The write that ran out of space may then have been that of the deduplication file
+     * `keys`, and a rebuild in memory leaves more space for that file. */
     const bool keys_failed = meta->epoch != epoch && queue->initial_options.key_window != 0;
     if (status != MPQ_NO_SPACE ||
         !(keys_failed || options->dry_run || mpq_control_can_overwrite(queue, boot_id)))
         return status;
-    /* The failed attempt left the files as a crash would have, so start again from them. */
+    /* The failed attempt may have changed the files, but only as a crash would have. Read the meta
+     * file again and repeat the whole rebuild. */
     status = mpq_meta_read(queue, meta, error);
     if (status != MPQ_OK)
         return status;

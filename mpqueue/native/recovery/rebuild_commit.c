@@ -167,7 +167,8 @@ static void fill_control(struct mpq_rebuild_state *r, const struct mpq_meta_slot
 
 /* Removes the segment files that follow the last item. A file is deleted if it is empty, or if its
  * header is valid and no items are missing at the end of the log. Otherwise it may contain lost
- * data and is quarantined. Earlier files that cannot be mapped are also quarantined. */
+ * data and is quarantined. Files before the last item are also quarantined if they cannot be
+ * mapped. */
 static void remove_unused_segments(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                                    uint64_t floor_generation)
 {
@@ -278,8 +279,9 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
         status = mpq_control_install(queue, error);
     if (status != MPQ_OK)
         return status;
-    /* The stamp depends on the control file's inode. After a rebuild in memory, that inode is not
-     * known until the file is installed. */
+    /* files_stamp lets a later open detect that the files were replaced with copies. Compute it
+     * only now, because it depends on the control file's inode. After a rebuild in memory, that
+     * inode is not known until the file is installed. */
     mpq_store(queue->control->files_stamp, mpq_files_stamp(queue));
     r->report->torn_items = r->torn;
     r->report->lost_items = r->lost;

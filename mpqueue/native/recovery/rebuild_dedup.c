@@ -188,8 +188,9 @@ mpq_status mpq_rebuild_dedup(struct mpq_rebuild_state *r, const struct mpq_gener
     mpq_store(queue->dedup->corrupt, key_list.corrupt);
     const uint64_t end = mpq_dedup_end_below(queue, 1, r->floor);
     status = mpq_dedup_write_file(queue, 1, end, error);
-    /* On a full disk, borrow the space of the obsolete control file, which is larger than `keys`.
-     * Replacing `keys` gives that space back for the new control file. */
+    /* If the disk is full, delete the obsolete control file, which is larger than `keys`, and try
+     * again. Replacing `keys` frees the old version of that file, which leaves room for the new
+     * control file. */
     if (status == MPQ_NO_SPACE && queue->control_buffer != NULL &&
         queue->io->unlink(queue->io, mpq_dir_fd(queue), "control") == 0)
         status = mpq_dedup_write_file(queue, 1, end, error);

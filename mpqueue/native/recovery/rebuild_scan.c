@@ -6,8 +6,8 @@
  *
  * I1. A frame with valid checksums is kept even if it is still marked as claimed, unless its batch
  *     is incomplete.
- * I2. Corruption below the watermark stays in place for the consumer to report. A repair settles it
- *     here instead.
+ * I2. Corruption below the watermark stays in place for the consumer to report. During a repair,
+ *     the scan counts the affected items as lost instead.
  * I3. Above the watermark a torn write looks the same as corruption. The affected items and the
  *     rest of their batches are counted as torn, quarantined, and turned into gaps or padding. */
 #include <string.h>
@@ -196,7 +196,8 @@ static uint64_t count_missing(struct mpq_rebuild_state *r, bool guaranteed, uint
 }
 
 /* Counts the items [r->next, upto), which were stored in the unreadable bytes [from, to), as
- * missing. Replaces those bytes with padding unless the consumer is to report the loss (I2). */
+ * missing. Replaces those bytes with padding, unless they were lost to corruption and this is not a
+ * repair. In that case they stay in place, so that the consumer reports the loss. */
 static void handle_missing(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t from,
                            uint64_t to, uint64_t upto)
 {
@@ -231,8 +232,8 @@ static void recover_frame(struct mpq_rebuild_state *r, struct mpq_segment *segme
             /* Leave the corrupt frame in place. The consumer records the loss when it gets
              * there. */
         } else if (info->code == MPQ_READY && settled_before(r, seq)) {
-            /* The corrupt item is already settled, so leave it unchanged. Turning it into a gap
-             * would drop the rest of its batch. */
+            /* The corrupt item is already settled, so leave it unchanged. If it became a gap, the
+             * other items of its batch would be discarded too. */
         } else if (!settled_before(r, seq) && guaranteed) {
             quarantine(r, segment, offset, offset + info->extent);
             r->lost++;
@@ -356,9 +357,9 @@ static void scan_segment(struct mpq_rebuild_state *r, struct mpq_segment *segmen
     quarantine_torn(r, segment);
 }
 
-/* Handles the space after a segment's last readable frame. According to the next segment, this
- * segment held the seqs below `upto`, so those that the scan did not find are counted as
- * missing. */
+/* Handles the space after a segment's last readable frame. According to the next segment's roll
+ * record, this segment held the seqs below `upto`, so those that the scan did not find are counted
+ * as missing. */
 static void close_segment(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t upto)
 {
     uint64_t end = MPQ_SEGMENT_FIRST;
@@ -483,8 +484,9 @@ static void quarantine_end(struct mpq_rebuild_state *r)
         quarantine(r, segment, MPQ_POSITION_OFF(start), MPQ_POSITION_OFF(end));
 }
 
-/* Counts the items missing at the end of the log (see loss_bounds.c). If data is known to be
- * missing but the amount is unknown, it counts as one item. */
+/* Counts the items missing at the end of the log: those that the queue accepted, but that were
+ * neither settled nor seen by the scan (see loss_bounds.c). If all segment files are gone and the
+ * number of items in them is unknown, counts one item. */
 static void count_missing_end(struct mpq_rebuild_state *r, const struct mpq_meta_slot *meta)
 {
     uint64_t accepted = r->bounds.accepted, settled = r->bounds.settled;
@@ -521,8 +523,8 @@ static void count_missing_end(struct mpq_rebuild_state *r, const struct mpq_meta
     r->next += count;
 }
 
-/* Returns the seq that follows the last item of the segment before `to`, as recorded in the roll
- * record of `to`. Returns 0 if that record cannot be read. */
+/* Returns the seq at which the segment before `to` ended (its last seq plus 1), according to the
+ * roll record of `to`. Returns 0 if that record cannot be read. */
 static uint64_t previous_end_seq(struct mpq_rebuild_state *r, struct mpq_segment *to)
 {
     struct mpq_roll roll;
@@ -606,13 +608,14 @@ static mpq_status enter_segment(struct mpq_rebuild_state *r, const struct mpq_ge
         ended = first_seq;
     if (found->list[i] != MPQ_POSITION_GEN(r->floor_position) && ended > r->next) {
         /* A power cut cannot remove a segment file, so items in a missing file count as lost rather
-         * than torn. However, if the ack floor is just before this segment, no file is missing, and
-         * the missing items were stored at the start of this segment. */
+         * than torn. However, if the ack floor is just before this segment, no file is missing. The
+         * missing items were then stored at the start of this segment, and may be torn. */
         const bool here = r->last == 0 && r->floor_position == MPQ_POSITION(found->list[i] - 1, 0);
         const bool guaranteed = !here || is_guaranteed(r, found->list[i], MPQ_SEGMENT_FIRST);
         const bool missing = count_missing(r, guaranteed, ended) != 0 && guaranteed;
         r->missing_head |= missing && r->last == 0;
-        /* Only a repair counts the missing files here. Otherwise the consumer counts them later. */
+        /* A repair counts the missing files here. After a normal rebuild, the consumer counts them
+         * when it reaches them. */
         if (missing && r->options->repair)
             r->lost_segments += found->list[i] - (r->last == 0 ? MPQ_POSITION_GEN(r->floor_position)
                                                                : found->list[i - 1] + 1);

@@ -100,8 +100,8 @@ static bool has_item(struct mpq_queue *queue, uint64_t generation, uint64_t offs
     return false;
 }
 
-/* Returns true if the cursor knows of sequence numbers that the control file has not issued. New
- * items would reuse those numbers, and the next rebuild would discard them as already acked. */
+/* Returns true if the cursor file records sequence numbers that the control file has not issued.
+ * New items would reuse those numbers, and the next rebuild would discard them as already acked. */
 static bool cursor_is_ahead(struct mpq_queue *queue, uint64_t next_seq)
 {
     mpq_io *io = queue->io;
@@ -119,8 +119,8 @@ static bool cursor_is_ahead(struct mpq_queue *queue, uint64_t next_seq)
 }
 
 /* Returns true if the control file is valid and no segment has an item beyond its tail. Sets
- * *active_gone if the tail's segment is missing or truncated. The result is still true in that
- * case, because the control file shows which items were lost. */
+ * *active_gone if the tail's segment is missing or truncated. Such a segment does not make the
+ * result false, because the control file shows which items were lost. */
 static bool control_is_current(struct mpq_queue *queue, const struct mpq_generations *found,
                                bool *active_gone)
 {
@@ -317,8 +317,8 @@ static mpq_status reuse_control(struct mpq_queue *queue, const struct mpq_meta_s
     mpq_store(control->sealed, meta->sealed);
     mpq_store(control->seq_mark, meta->seq_mark);
     mpq_store(control->generation_mark, meta->generation_mark);
-    /* Copy a flush error from meta, but never clear the error in the control file. The attempt to
-     * record that error in meta may itself have failed. */
+    /* Copy any flush error from meta to the control file. If meta has none, keep the control file's
+     * error, because the attempt to record it in meta may have failed. */
     if (meta->poison_errno != 0) {
         mpq_store(control->poison_errno, meta->poison_errno);
         mpq_store(control->poison_stage, meta->poison_stage);

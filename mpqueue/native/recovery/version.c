@@ -47,8 +47,8 @@ static bool checksum_is_valid(const struct file_kind *kind, uint8_t *header)
     return stored == mpq_xxh64(header, kind->hashed_bytes, kind->hash_seed);
 }
 
-/* Returns the format version in the headers in `data` if it is newer than MPQ_FORMAT_VERSION and
- * can be trusted (I2). Otherwise returns 0. */
+/* Returns the format version in the headers in `data` if it is newer than MPQ_FORMAT_VERSION and is
+ * confirmed by a valid checksum or by both copies of the header. Otherwise returns 0. */
 static uint32_t newer_version(const struct file_kind *kind, uint8_t *data)
 {
     uint8_t *const headers[2] = {data, data + kind->second_copy};

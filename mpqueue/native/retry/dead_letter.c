@@ -1,13 +1,13 @@
 /* dead_letter.c - Move items to the dead-letter queue, which is a nested queue in dead/.
  *
- * I1. The dead letter is durable before the original is acked. A crash in between leaves both
- *     copies, with the same item id.
+ * I1. The dead letter is durable before the original is acked. A crash in between leaves both the
+ *     original and the dead letter, with the same item id.
  * I2. Attempts are counted before delivery, so an item that crashes the consumer is also
  *     dead-lettered after max_attempts.
  * I3. If an automatic move fails, the item stays unsettled and the move is retried. Later items are
  *     still delivered.
- * I4. Moves run only in calls that may block: mpq_reserve_wait() and mpq_dead_letter(). They hold
- *     dead->mutex, which is acquired before any other lock. */
+ * I4. Moves run only in calls that may sleep: mpq_reserve_wait() and mpq_dead_letter(). A move
+ *     holds dead->mutex, which is acquired before any other lock. */
 #include "retry/dead_letter.h"
 
 #include <errno.h>
@@ -135,8 +135,8 @@ static mpq_status open_dead(struct mpq_consumer *consumer, struct mpq_error *err
     args.options.interval_items = now.interval_items;
     args.options.max_members = now.max_members;
     args.options.file_mode = now.file_mode;
-    /* A redrive of selected dead letters keeps the others in flight while it searches, so the
-     * dead-letter queue needs a large ack window. */
+    /* Give the dead-letter queue a large ack window. A redrive that selects only some dead letters
+     * keeps those that it passes over in flight, and they must fit in the window. */
     args.options.ack_window = now.ack_window > WINDOW_MAX / 8 ? WINDOW_MAX : now.ack_window * 8;
     memcpy(args.options.codec, now.codec, sizeof now.codec);
     struct mpq_queue *opened;

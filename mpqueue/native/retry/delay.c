@@ -20,8 +20,9 @@
 #include "ack/timer.h"
 #include "retry/lease.h"
 
-/* The wall clock is considered to have been set if it moves by more than this amount relative to
- * the monotonic clock. Preemption between reading the two clocks can cause smaller differences. */
+/* If the wall clock moves by more than this amount relative to the monotonic clock, the system time
+ * was changed. Smaller differences are ignored, because preemption between reading the two clocks
+ * can cause them. */
 #define CLOCK_JUMP_NS (1000 * MPQ_MS)
 
 uint64_t mpq_due_time(const uint8_t *ext, size_t ext_length)

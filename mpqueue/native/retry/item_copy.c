@@ -164,7 +164,8 @@ static void append_metadata(struct mpq_item_copy *copy, const struct mpq_queue *
         copy->in.delayed = append(copy, MPQ_EXT_NOT_BEFORE, &args->not_before, 8);
     if (!redrive || inherited->parked)
         append_history(copy, inherited, args->failure);
-    /* 0 makes the put use the current time, which is the enqueue time that a dead letter needs. */
+    /* A dead letter's enqueue time is the time of the move, and 0 makes the put use the current
+     * time. Other copies keep the original enqueue time. */
     copy->in.enqueued_at = 0;
     if (args->target == MPQ_COPY_TO_TAIL)
         copy->in.enqueued_at = item->enqueued_at;

@@ -1,11 +1,11 @@
 /* redrive.c - Move dead letters back to their original queue.
  *
  * The consumer cannot read further than one ack window past the oldest unsettled dead letter. A
- * redrive of selected dead letters therefore moves the others to the tail of the dead-letter queue,
- * so that the window can advance.
+ * redrive that selects only some dead letters therefore moves the unselected ones to the tail of
+ * the dead-letter queue, so that the window can advance.
  *
  * I1. Under every durability policy, copies are durable before their originals are acked. A crash
- *     in between leaves both copies, with the same item id.
+ *     in between leaves both the original and the copy, with the same item id.
  * I2. Copies are appended as one atomic batch and share one flush. */
 #include "shm/control.h"
 #include "shm/handle.h"

@@ -7,8 +7,8 @@
  * I1. Relocation does not repeat forever. Delayed items never fill the whole ack window, so moving
  *     them lets the scan reach other items. Items are relocated to free disk space only if settled
  *     items take up at least half of the space in use.
- * I2. There is space for the copies. Producers leave one of the max_segments segments for them, and
- *     puts fail with MPQ_FULL_PINNED while that segment is in use. */
+ * I2. There is space for the copies. One of the max_segments segments is set aside for copies.
+ *     While that segment is in use, puts fail with MPQ_FULL_PINNED. */
 #include "retry/relocate.h"
 
 #include "shm/control.h"

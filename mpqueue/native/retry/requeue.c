@@ -3,10 +3,11 @@
  * The item is appended again with its original identity, attempt count and due time. Then the
  * original is acked.
  *
- * I1. The copy is durable before the original is acked. Under the durability policy `none`, it is
- *     durable before that ack is written to the cursor file. A crash in between leaves both the
- *     original and the copy, with the same item id.
- * I2. During the move, the item is neither in flight nor ready, but mpq_drained() still counts it.
+ * I1. The copy is durable before the original is acked. Under the durability policy `none`, the
+ *     flush is deferred until just before that ack is written to the cursor file. A crash between
+ *     the copy and the ack leaves both the original and the copy, with the same item id.
+ * I2. During the move, the item is neither in flight nor ready, but mpq_drained() still treats it
+ *     as unsettled.
  * I3. If a nack with a delay cannot write the copy, the item stays where it is and the delay is
  *     kept in memory. Such a delay ends when the consumer closes or dies. */
 #include "retry/requeue.h"
@@ -29,8 +30,8 @@
 
 bool mpq_move_begin(struct mpq_consumer *consumer)
 {
-    /* Increment before checking `closing`. Then either this thread sees the close and gives up, or
-     * mpq_consumer_close() sees the move and waits for it. */
+    /* Increment active_moves before checking `closing`. Then either this thread sees the close and
+     * gives up, or mpq_consumer_close() sees the move and waits for it. */
     atomic_fetch_add(&consumer->active_moves, 1);
     if (atomic_load(&consumer->closing) == 0)
         return true;
@@ -131,9 +132,9 @@ mpq_status mpq_move_commit(struct mpq_consumer *consumer, const uint64_t *seqs, 
     for (uint32_t i = 0; i < count; i++) {
         struct mpq_entry *entry = mpq_entry_of(consumer, seqs[i]);
         entry->token = 0; /* A later ack of this delivery must fail as stale. */
-        /* Count the move before acking the original. The count tells the next cursor write to flush
-         * the copy first, so it must include this move even if the process dies right after the
-         * ack. */
+        /* Count the move before acking the original. A change in moved_items makes the next cursor
+         * write flush the copy first, and that must happen even if this process dies right after
+         * the ack. */
         mpq_counter_add(consumer->queue->control->moved_items, 1);
         mpq_settle(consumer, seqs[i], entry->extent, MPQ_SETTLE_ACK);
     }
@@ -194,8 +195,8 @@ mpq_status mpq_requeue(struct mpq_consumer *consumer, uint64_t seq, uint64_t tok
     return status;
 }
 
-/* Delays an item with an in-memory timer after copying it to the tail has failed (I3). If the timer
- * heap cannot be allocated, the item becomes ready immediately. */
+/* Delays an item with an in-memory timer after copying it to the tail has failed. If the timer heap
+ * cannot be allocated, the item becomes ready immediately. */
 static void delay_in_place(struct mpq_consumer *consumer, uint64_t seq, uint64_t delay_ns,
                            bool count_attempt)
 {
