@@ -1,6 +1,6 @@
 """Operations on a queue directory as a whole.
 
-The reader, and the modules built on it, are imported on demand because they are slow to load.
+`mpqueue.reader` and the modules that use it are imported on demand because they are slow to load.
 """
 
 from __future__ import annotations

@@ -1,7 +1,9 @@
 """Copy a consistent snapshot of a queue while its producers and consumer keep running.
 
-A snapshot reads `control` twice, first for the acks and then for the end of the log. It locks the
-segments in between as a zero-copy view does, so the consumer may delete them but cannot reuse them.
+A snapshot reads `control` twice, first for the acks and then for the end of the log. It then locks
+the segments that hold the items between those two positions. The consumer can delete a locked
+segment, which stays readable through the open descriptor, but cannot reuse the file.
+
 `control` is not copied. The copy therefore starts a new epoch when it is opened, and its new items
 never share an ID with items of the original.
 
@@ -75,8 +77,11 @@ def create_backup(path: AnyPath, destination: AnyPath) -> Backup:
 
 
 def _advance_watermark(queue: Queue) -> None:
-    """Flush, so that corruption in the copy is not mistaken for a torn write."""
-    # A queue on a failing disk must still be copied.
+    """Flush the queue, so that the copy records its items as durable.
+
+    Recovery then reports corruption of those items as a loss instead of as a torn write.
+    """
+    # Ignore errors, because a queue on a failing disk must still be copied.
     with contextlib.suppress(MpqueueError, OSError):
         if queue.stats().unsynced_items:
             queue.flush()
@@ -145,7 +150,8 @@ class _Snapshot:
         last, offset = layout.position_parts(self._end)
         oldest = int(self._control.values["oldest_generation"])
         floor, _ = layout.position_parts(self._control.consumer["floor_position"])
-        # Some deduplication keys may exist only in frames below the ack floor.
+        # With deduplication, also copy the segments below the ack floor, because their frames may
+        # hold keys that are not in the `keys` file yet.
         first = oldest if self._meta.options["key_window"] else max(floor, oldest)
         wanted = range(first, last + (offset >= layout.SEGMENT_FIRST))
         opened = {}
@@ -168,7 +174,7 @@ class _Snapshot:
 
     @property
     def owner(self) -> os.stat_result:
-        """The status of meta, whose owner and group the copy keeps."""
+        """The stat result of the original `meta`, whose owner and group the copy gets."""
         return (self._directory / "meta").stat()
 
     def write(self, target: Path, with_forward_state: bool) -> None:
@@ -178,9 +184,10 @@ class _Snapshot:
         for generation, descriptor in self._files.items():
             size = os.fstat(descriptor).st_size
             with self._file(target / layout.segment_name(generation)) as out:
-                os.posix_fallocate(out, 0, size)  # A sparse file would fail later on a full disk.
+                # Allocate the whole file, or later puts into it could fail on a full disk.
+                os.posix_fallocate(out, 0, size)
                 _copy(descriptor, out, min(size, offset) if generation == last else size)
-                # These records may describe flushes of items that are not part of the copy.
+                # Erase the durable watermarks, which may cover items that are not in the copy.
                 for at in (layout.SEGMENT_WATERMARK_A, layout.SEGMENT_WATERMARK_B):
                     if at + layout.WATERMARK.size <= size:
                         os.pwrite(out, bytes(layout.WATERMARK.size), at)
@@ -216,9 +223,11 @@ class _Snapshot:
                 data = data[os.write(descriptor, data) :]
 
     def _newest_meta(self) -> bytes:
-        """Return the newest `meta` slot, with a new UUID that the first open replaces again.
+        """Return the newest `meta` slot, changed to give the copy its own UUID.
 
-        The file is reread because its high-water marks must cover everything that was copied.
+        The first open of the copy replaces that UUID once more. `meta` is read again here because
+        the high-water marks that it stores for sequence numbers and generations must cover
+        everything that was copied.
         """
         values = max(intact_meta_slots(self._directory), key=itemgetter("number"))
         previous = [*self._meta.previous_uuids, (self._meta.uuid, values["epoch"])]
@@ -286,7 +295,8 @@ def _open_locked(path: Path) -> int | None:
     except BaseException:
         os.close(descriptor)
         raise
-    # Read-ahead creates large page cache entries, which make flushes of a live segment write more.
+    # Disable read-ahead. It creates large page cache entries, which would make each flush of the
+    # original queue write more data.
     os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_RANDOM)
     return descriptor
 

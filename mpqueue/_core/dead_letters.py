@@ -38,7 +38,9 @@ T = TypeVar("T", default=bytes)
 
 DIRECTORY = "dead"
 _BATCH_SIZE = 256  # The number of dead letters that share one flush.
-_WINDOW_MARGIN = 64  # The ack window advances in steps of 32, so its end is not always usable.
+# The number of sequence numbers to leave unused at the end of the ack window. The window advances
+# in steps of 32, so its full size is not always available.
+_WINDOW_MARGIN = 64
 PARKED = "parked"
 """The reason that marks a parked item. Sweeps do not delete such items."""
 
@@ -254,7 +256,8 @@ class DeadLetters(Generic[T]):
             older = self._retain()
         dropped = 0
         if keep is not None:
-            # Use a cutoff time, so that concurrent deletions cannot cause newer ones to be deleted.
+            # Delete by a cutoff time instead of by count. With a count, deletions by another
+            # process could make this call delete dead letters that it should keep.
             newest = nlargest(
                 keep, (_age_order(each) for each in self.letters() if _sweepable(each))
             )
@@ -310,7 +313,11 @@ class DeadLetters(Generic[T]):
         return queue.consumer(views=True, on_loss=lambda loss: None)
 
     def _bounds(self, queue: Any) -> tuple[int, int]:
-        """Return the next sequence number, and how far a pass can read beyond an unacked item."""
+        """Return the `end` and `reach` arguments of `_Pass.run()`.
+
+        `end` is the sequence number of the next dead letter. `reach` is how many sequence numbers
+        the consumer can read beyond an unacked item before the ack window is full.
+        """
         return queue.stats().next_seq, queue.options.ack_window - _WINDOW_MARGIN
 
     def __repr__(self) -> str:
@@ -338,8 +345,9 @@ class _RedriveTarget:
 class _Pass:
     """One pass over the dead-letter queue as its consumer.
 
-    Items are copied in batches, and the copies are durable before the originals are acked.
-    Relocated items get sequence numbers of at least `end`, so the pass terminates.
+    Items are copied in batches, and the copies are durable before the originals are acked. The pass
+    stops at the sequence number that was the end of the queue when it started, so it never revisits
+    an item that it has moved to the tail.
     """
 
     def __init__(self, consumer: Any, queue: Any, target: _RedriveTarget | None) -> None:
@@ -348,7 +356,9 @@ class _Pass:
         self._queue = queue
         self._target = target
         self._selected: list[Item[Any]] = []
-        self._duplicates: list[Item[Any]] = []  # These are acked once the first copy is durable.
+        # Dead letters with the same ID as an earlier one in this pass. They are acked without being
+        # moved, once the earlier one has been redriven.
+        self._duplicates: list[Item[Any]] = []
         self._to_relocate: list[Item[Any]] = []
 
     def run(self, wanted: array[int] | None, end: int, maximum: int, reach: int) -> None:
@@ -456,14 +466,18 @@ def _predicate(select: Select | None) -> Callable[[DeadLetter], bool]:
         return lambda letter: True
     if callable(select):
         return lambda letter: _truth(select(letter))
-    if isinstance(select, range):  # Searching a range for a string ID would take linear time.
+    # Match a range only against seqs. Searching it for a string ID would take linear time.
+    if isinstance(select, range):
         return lambda letter: letter.seq in select
     chosen = _as_container(select)
     return lambda letter: letter.seq in chosen or letter.id in chosen
 
 
 def _truth(result: object) -> bool:
-    """Convert the result of a predicate. An awaitable is always true, so it is rejected."""
+    """Convert the result of a predicate to a bool.
+
+    An awaitable raises TypeError, because it is always true and would select every dead letter.
+    """
     if inspect.isawaitable(result):
         if inspect.iscoroutine(result):
             result.close()

@@ -22,7 +22,10 @@ _hooked = False
 
 
 def register(queue: _native.Queue[Any]) -> None:
-    """Track a handle, whatever its policy, because the policy can change while it is open."""
+    """Register a handle for the flush at exit.
+
+    Every handle is registered, because its policy can change to "interval" while it is open.
+    """
     _queues.add(ref(queue, _queues.discard))
     _hook_multiprocessing()
 
@@ -43,7 +46,7 @@ def _flush_all() -> None:
 def _hook_multiprocessing() -> None:
     global _hooked
     util = sys.modules.get("multiprocessing.util")
-    # Another thread may still be importing the module.
+    # `Finalize` can be missing if another thread is still importing multiprocessing.util.
     if _hooked or util is None or not hasattr(util, "Finalize"):
         return
     _hooked = True
@@ -52,7 +55,8 @@ def _hook_multiprocessing() -> None:
         util.Finalize(None, callback, exitpriority=-100)
 
     add_finalizer(_flush_all)
-    util.register_after_fork(_flush_all, add_finalizer)  # A child discards inherited finalizers.
+    # Add the finalizer again in each child, because multiprocessing discards inherited ones.
+    util.register_after_fork(_flush_all, add_finalizer)
 
 
 atexit.register(_flush_all)

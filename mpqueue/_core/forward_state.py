@@ -3,14 +3,15 @@
 If a sink later reports an older offset, it has lost records, for example through a failover or a
 restored snapshot. The ack floor cannot serve this purpose, because it also advances over items that
 were skipped, dead-lettered or consumed by another program. The file is in the queue directory so
-that the two are always copied together.
+that it is always copied together with the queue.
 
 Invariants:
     I1. The file is written after the sink confirms records and before their items are acked.
     I2. The file is one sector that is overwritten in place, so it survives a process crash. It is
         synced every SYNC_S seconds while it changes, and when the forwarder stops.
-    I3. An offset is recorded before its record is sent, so no sink has a higher one in the current
-        epoch. This needs no sync, because a power failure starts a new epoch.
+    I3. A record's offset is saved as `State.offered` before the record is sent, so no sink has a
+        higher offset in the current epoch. That write is not synced, because only a power failure
+        can lose it, and the queue then starts a new epoch.
 """
 
 from __future__ import annotations
@@ -78,7 +79,11 @@ def name_of(path: str | os.PathLike[str]) -> str:
 
 
 def initial_contents(path: str | os.PathLike[str], queue: str) -> bytes:
-    """Return the file for a backup of a queue that was never forwarded, preserving its name."""
+    """Return the contents of `forward` for a backup of a queue that was never forwarded.
+
+    The contents record the original queue's default name in a sink, so that the backup uses the
+    same name even if its directory is named differently.
+    """
     return sector_record.pack(State(queue, name=name_of(path))._asdict())
 
 
@@ -104,7 +109,8 @@ class StateFile:
         self._changed = False
 
     def _fileno(self) -> int:
-        if self._file.lost:  # The process has daemonized.
+        # Reopen the file if other code closed its descriptor, as a daemonizing process does.
+        if self._file.lost:
             self._file = descriptors.open_like(*self._paths)
         return self._file.fileno()
 

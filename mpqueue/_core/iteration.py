@@ -39,12 +39,17 @@ class LoopState(Generic[T]):
         self._previous: Item[T] | None = None
         self._dropped: list[int] = []
         self._finished = False
-        # Set once the caller keeps an unsettled item beyond its step. Such a loop must not block
-        # indefinitely: the item may be dropped, or be settled only after the loop has ended.
+        # The timeout of each reserve. It is None until the caller asks for the next item without
+        # having settled the previous one. From then on the loop must wake up periodically, to
+        # notice if such an item is dropped or if only such items remain in a sealed queue.
         self._timeout: float | None = None
 
     def _begin_step(self) -> None:
-        """Check the previous item. Must be called directly by __next__ or __anext__."""
+        """Raise UnsettledItem if the caller can no longer settle an item from this loop.
+
+        __next__ or __anext__ must call this method directly, because it finds the frame of the
+        caller's loop at a fixed depth in the stack.
+        """
         item, self._previous = self._previous, None
         if item is not None and not item.settled:
             self._timeout = _CHECK_INTERVAL_S
@@ -59,12 +64,17 @@ class LoopState(Generic[T]):
             elif not item.settled:
                 item.release()
                 self._dropped.append(item.seq)
-        del item  # A traceback must not keep the item in flight.
+        # Drop this reference, or the traceback of the error below would keep the item alive.
+        del item
         if self._dropped:
             raise self._error()
 
     def _end_step(self, item: Item[T] | None) -> None:
-        """Record the result of a reserve, or undo it if an item was dropped in the meantime."""
+        """Remember the item that was just reserved, so that the next step can check it.
+
+        If the caller dropped an earlier item during the reserve, return the new item to the queue
+        and raise UnsettledItem instead.
+        """
         if self._dropped:
             if item is not None:
                 item._unreserve()
@@ -167,7 +177,10 @@ class _Drain(_Follow[T]):
 
 
 def ack_on_read(item: Item[T]) -> Item[T]:
-    """Decode, ack and return an item. An exception after the ack carries it as `item`."""
+    """Decode, ack and return an item.
+
+    If the ack raises, the item is attached to the exception as its `item` attribute.
+    """
     _ = item.value
     try:
         item.ack()

@@ -9,7 +9,8 @@ from mpqueue._core.consumer import Consumer
 from mpqueue._util.plural import count
 from mpqueue.exceptions import UnsettledItem
 
-_STEP = 1 << 16  # Sequence numbers per call into the C extension, which Ctrl-C cannot interrupt.
+# The number of sequence numbers per discard_until() call. Ctrl-C works only between calls.
+_STEP = 1 << 16
 _PUT_TIMEOUT_S = 1.0  # How long to wait for a producer that is in the middle of a put.
 
 
@@ -24,7 +25,8 @@ def purge(consumer: Consumer[Any]) -> int:
         discarded += consumer.discard_until(limit)
         now = queue._stats()
         reached = now["read_seq"]
-        # The scan can stop short of `end`, because recovery skips sequence numbers.
+        # Recovery skips sequence numbers, so the consumer may never reach `end`. The purge is
+        # therefore also complete once every remaining item is in flight.
         done = limit == end and (reached >= end or now["depth"] <= now["reserved_items"])
         if reached > position:
             position, deadline = reached, time.monotonic() + _PUT_TIMEOUT_S

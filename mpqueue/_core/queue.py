@@ -250,7 +250,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
             self._use_codec(stored["codec"])
         warn_if_ignored(self.path, self._given, stored)
         name = self._semaphore_name
-        # destroy() removes only the main queue's semaphore, so a dead-letter queue has none.
+        # A dead-letter queue uses no semaphore, because destroy() would not remove it.
         if _is_dead_letter_queue(self.path):
             self._open_semaphore(None, 0, 0)
             return
@@ -311,8 +311,8 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         return self._register(Consumer(self, wait=wait, views=views, on_loss=on_loss))
 
     def _new_tasks(self) -> Tasks:
-        # A consumer keeps its queue object alive. This one is owned by the queue, so it gets a
-        # second object for the same native handle, which avoids a reference cycle.
+        # This queue owns the consumer that get() uses, and a consumer refers to its queue. To avoid
+        # a reference cycle, give the consumer a second Queue object that shares the native handle.
         alias: Queue[T] = Queue.__new__(Queue)
         alias._share(self)
         alias._has_semaphore = self._has_semaphore
@@ -608,7 +608,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
                 "descriptors stay open and segment files are not reused",
                 path,
             )
-        # A failure to create the semaphore has already been logged.
+        # Skip this warning if the semaphore could not be created, which was already logged.
         if events & _native.EVENT_NO_SEMAPHORE and self._has_semaphore:
             log.warn_if_configured(
                 "%s: the semaphore is missing or differs from the one that other processes use. "
@@ -623,7 +623,11 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
 def _reopen(
     kind: type[Queue[T]], path: str, create: bool, given: dict[str, Any], settings: dict[str, Any]
 ) -> Queue[T]:
-    """Copy a handle. Like the original, the copy follows option changes made since it opened."""
+    """Open the queue again for a handle that is being unpickled or copied.
+
+    An existing queue is opened without most of the options in `given`, because set_options() may
+    have changed them since the original handle was opened.
+    """
     try:
         queue = kind(path, create=False, key_window=given.get("key_window"), **settings)
     except NotAQueue:

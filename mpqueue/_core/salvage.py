@@ -23,8 +23,9 @@ from mpqueue.exceptions import FormatError, QueueInUse
 from mpqueue.reader.files import check_version, open_file, read_file, xxh64
 from mpqueue.reader.segment import list_segments
 
-# Sequence numbers may have been issued after the snapshot was taken. Skipping far more than one
-# segment can hold ensures that none is issued twice.
+# A restored `meta` skips this many sequence numbers, because more may have been issued after the
+# snapshot was taken. The margin is far more than one segment can hold, so no sequence number is
+# issued twice.
 _SEQ_MARGIN = 1 << 32
 
 
@@ -112,7 +113,8 @@ def _require_unused(path: Path) -> None:
     except FileNotFoundError:
         return
     try:
-        # A broken lease sends SIGIO, which is fatal by default. SIGURG is ignored by default.
+        # If another process opens the file during the lease, the kernel sends SIGIO, which kills
+        # this process by default. Request SIGURG instead, which is ignored by default.
         fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGURG)
         fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_RDLCK)
     except BlockingIOError:
@@ -139,7 +141,8 @@ def _write_meta(directory: Path, values: dict[str, Any], segment: os.stat_result
             file.write(2 * slot)
             file.flush()
             os.fsync(file.fileno())
-        with contextlib.suppress(FileNotFoundError):  # Repair never discards unreadable data.
+        # Keep the corrupt `meta` under another name, because a repair never discards data.
+        with contextlib.suppress(FileNotFoundError):
             (directory / "meta").rename(directory / f".meta-corrupt-{time.time_ns()}")
         temporary.rename(directory / "meta")
     finally:

@@ -40,7 +40,8 @@ class StdlibMixin(Generic[T]):
     _is_shutdown: bool
     # After shutdown(immediate=True), join() does not wait for undelivered items.
     _immediate_shutdown = False
-    # When a put was first and last found waiting for space that only its own thread could free.
+    # The first and the latest monotonic time at which _put_blocked() found a put waiting for space
+    # that only the put's own thread could free.
     _self_blocked = (0.0, 0.0)
 
     if TYPE_CHECKING:
@@ -88,7 +89,8 @@ class StdlibMixin(Generic[T]):
         if tasks := self._tasks.get(os.getpid()):
             tasks.put_blocked(self)
             return
-        # Greenlets may be consuming, although they do not count as threads.
+        # If greenlet is imported, assume that another greenlet may be consuming, because
+        # active_count() does not count greenlets.
         alone = threading.active_count() == 1 and "greenlet" not in sys.modules
         if alone and self._own_consumer() is not None and self.full():
             now, (first, last) = time.monotonic(), self._self_blocked
@@ -141,8 +143,9 @@ class StdlibMixin(Generic[T]):
         The ack is as durable as `Item.ack()`. With `auto_ack=True`, the call only affects join().
 
         A call in a `finally` block does not ack while SystemExit, KeyboardInterrupt or a
-        cancellation propagates. It counts for join() on this handle, and the item is delivered
-        again to the next consumer, or earlier if it blocks the queue or its lease expires.
+        cancellation propagates. join() on this handle still treats the item as finished. The item
+        is delivered again to the next consumer. It is delivered again sooner if its lease expires,
+        or if it keeps the queue or the ack window full.
 
         Args:
             value: The object that get() returned. Its item is acked immediately. If it is omitted

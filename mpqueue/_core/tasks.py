@@ -1,12 +1,13 @@
 """Track the items that get() has returned, and decide when task_done() may ack them.
 
-A task_done() without an argument does not say which item is finished. The calling thread is no
-evidence either, because values are passed between threads and asyncio tasks share threads.
+A task_done() without an argument does not say which item is finished. The calling thread does
+not identify the item either, because values are passed between threads and asyncio tasks share
+threads.
 
 Invariants:
-    An item is acked only if the caller names it or every tracked item is finished.
-    Until then, each task_done() call is counted as a deferred ack.
-    An item whose work may have been interrupted is not acked, although join() disregards it.
+    An item is acked only if it is passed to task_done() or every tracked item is finished.
+    Until all are finished, each task_done() call without an argument is counted as a deferred ack.
+    An item whose work may have been interrupted is not acked, but join() does not wait for it.
     Nothing here refers to the queue handle, so dropping the handle releases the consumer role.
 """
 
@@ -84,8 +85,9 @@ def _choose(same: list[_Delivery]) -> _Delivery:
     """
     candidates = [each for each in same if each.thread == get_ident()] or same
     chosen = min(candidates, key=lambda each: each.item.settled)
-    # Expired deliveries of the same item adopt the current delivery. Their task_done() calls then
-    # succeed, which is necessary because there is no way to tell which of the callers was late.
+    # If a lease expired, the same item has been delivered more than once. Point all of those
+    # deliveries at the chosen one, so that each of their task_done() calls succeeds. None can be
+    # rejected as stale, because there is no way to tell which caller has the expired delivery.
     for each in candidates:
         if each.item.seq == chosen.item.seq:
             each.item = chosen.item
@@ -111,7 +113,8 @@ class Tasks:
         self._lease = lease_timeout or math.inf
         self._lock = threading.RLock()  # Reentrant for signal handlers.
         self._balanced = threading.Condition(self._lock)
-        # An item keeps its value alive, so an id is not reused while it is a key here.
+        # The unfinished deliveries, keyed by the id() of their value. Each item keeps its value
+        # alive, so Python cannot reuse an id() while it is a key here.
         self._by_value: dict[int, list[_Delivery]] = {}
         self._latest: dict[int, Any] = {}  # The most recent delivery of each seq.
         self._count = 0
@@ -122,13 +125,14 @@ class Tasks:
         self._deferred_at = 0.0
         self._pause_scale = 1
         self._pause_until = 0.0
-        # The progress count and the time at which the current stall began.
+        # None, or the value of `delivered + finished` and the time when the current stall began.
         self._stall: tuple[int, float] | None = None
         self._warned = False
         _instances.add(self)
 
     def __del__(self) -> None:
-        # Close first: otherwise each item would be nacked and reported as dropped.
+        # Close the consumer before its items are deallocated. Otherwise each item would be nacked
+        # and reported as dropped.
         try:
             if not self.consumer.closed:
                 self.consumer.close()
@@ -173,7 +177,8 @@ class Tasks:
             _is_interruption(error, +1)
         with self._lock:
             if self.deferred and item.seq in self._latest:
-                # Carrying on would redeliver finished items indefinitely.
+                # Raise, because items whose acks stay deferred would otherwise expire and be
+                # redelivered indefinitely, even though they are finished.
                 item.release()
                 problem = f"the lease of item {item.seq} expired while acks were deferred"
                 raise UnfinishedTasks(self._explain(problem))
@@ -262,7 +267,8 @@ class Tasks:
                 f"task_done() was given a {type(value).__name__} that is not an unfinished item; "
                 "pass the object that get() returned, not a copy, and pass it only once"
             )
-        # Items that share one object, such as None, are interchangeable unless a lease expired.
+        # Several items can have the same object as their value, such as None. Any of them can be
+        # acked, so take the first unless its lease has expired.
         delivery = _choose(same) if len(same) > 1 and same[0].item.settled else same[0]
         same.remove(delivery)
         item, seq = delivery.item, delivery.item.seq
@@ -309,8 +315,10 @@ class Tasks:
             if self._count or self._interrupted or queue.is_shutdown:
                 stats = queue.stats()
                 if queue.is_shutdown or stats.sealed:
-                    stats = queue.stats()  # The first snapshot may predate the last put.
-                    # Unlike reserve(), get() does not wait for the items that are in flight.
+                    # Read the statistics again, because the first read may have missed the last
+                    # put.
+                    stats = queue.stats()
+                    # Unlike reserve(), get() raises Sealed even if items are still in flight.
                     if queue._immediate_shutdown or stats.depth <= stats.reserved_items:
                         cause = "it is sealed" if stats.sealed else "this handle was shut down"
                         raise Sealed(f"{queue.path}: the queue has no more items because {cause}")
@@ -327,12 +335,12 @@ class Tasks:
                 return item
 
     def put_blocked(self, queue: StdlibMixin[Any]) -> None:
-        """Check whether a put without a timeout waits for space that its own thread occupies."""
+        """Warn or raise if a put waits for space that its own thread's unacked items occupy."""
         if self._count and get_ident() in self._workers:
             self._check_stall(queue, queue.stats(), math.inf)
 
     def join_blocked(self, queue: StdlibMixin[Any], waited: float) -> None:
-        """Check whether a join() without a timeout waits for calls that no thread will make."""
+        """Warn or raise if join() waits for task_done() calls that no thread seems to make."""
         unfinished = self.delivered - self.finished
         if not unfinished or waited < STALL_WARN_SECONDS:
             return
@@ -350,7 +358,11 @@ class Tasks:
             log.warn_caller(problem)
 
     def _check_stall(self, queue: StdlibMixin[Any], stats: Stats, left: float) -> None:
-        """Warn if only an ack can unblock the caller, and raise if no thread can provide one."""
+        """Warn if the caller is waiting for a delivery or for space that requires an ack.
+
+        Raise UnfinishedTasks if no thread can be expected to make that ack. `left` is the number of
+        seconds until the caller's timeout.
+        """
         withheld = stats.ready_items and (stats.blocked_on_window or self._at_limit())
         full = not stats.scheduled_items and _out_of_space(queue)
         suspect = self._suspect()
@@ -370,8 +382,9 @@ class Tasks:
         if prolonged or (noticeable and suspect):
             self._warn(problem)
         deadlocked = noticeable and left == math.inf and threading.active_count() == 1
-        # Unless another thread has finished items before, nothing suggests that an ack will come.
-        # A timeout raises at once, because Empty would be untrue while ready items are withheld.
+        # Expect no further ack unless task_done() has been called before by a thread that did not
+        # get the item. If the caller's timeout expires while ready items are withheld, raise
+        # UnfinishedTasks at once, because Empty would wrongly report that no item is ready.
         abandoned = not self._handed_off and (prolonged or (withheld and left <= 0))
         if deadlocked or abandoned:
             raise UnfinishedTasks(self._explain(problem))

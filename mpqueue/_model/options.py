@@ -66,7 +66,7 @@ class Options:
             the dead-letter queue. Default None (no limit).
         backoff: Up to 16 retry delays in seconds, for the first failure, the second and so on. The
             last delay applies to all further failures. Default (0, 1, 4, 16, 64, 256). With (0,),
-            a failed item is always retried at once, which keeps the order but blocks later items.
+            a failed item is always retried at once, which keeps the order but delays later items.
         backoff_jitter: The maximum fraction, 0 to 1, by which a retry delay is randomly shortened,
             so that items that failed together are not retried together. Default 0.
         dead_retain: The age in seconds after which a sweep deletes a dead letter. Default None

@@ -19,7 +19,8 @@ _COUNTS = range(4, RING // 2 + 1)
 # unfavorable item sizes leave more than half of the space unused. Files are created on demand, so a
 # generous max_segments takes no disk space by itself.
 _SLACK = 3
-# The oldest and the newest segment are partly used, and one is reserved for delayed items.
+# The number of segments to add to the computed count. The oldest and the newest segment are only
+# partly used, and a third is reserved for delayed items.
 _EXTRA_SEGMENTS = 3
 
 

@@ -283,7 +283,7 @@ class Repair:
         lost_bytes: The number of corrupt bytes.
         torn_items: The number of discarded incomplete items that had never been reported durable.
         quarantined: The number of corrupt byte ranges and files saved in `corrupt/`.
-        cleared_poison: Whether a failed flush was cleared by rewriting all live pages.
+        cleared_poison: Whether the queue was poisoned by a failed flush and now accepts puts again.
         rebuilt: Whether the `control` file was rebuilt.
     """
 

@@ -56,7 +56,8 @@ def open_like(path: str, model: str) -> Descriptor:
     flags = os.O_RDWR | os.O_NOFOLLOW
     found = os.stat(model)
     if not os.path.lexists(path):
-        # The file gets its name last, so that a kill cannot leave it inaccessible to other users.
+        # Set the owner and mode under a temporary name. If this process is killed midway, it then
+        # cannot leave a file at `path` that other users are unable to open.
         temporary = os.path.join(os.path.dirname(path), f"making-{os.urandom(8).hex()}")
         fd = os.open(temporary, flags | os.O_CREAT | os.O_EXCL, 0o600)
         try:

@@ -17,7 +17,10 @@ def warn(message: str, *args: object) -> None:
 
 
 def warn_if_configured(message: str, *args: object) -> None:
-    """Log a warning about an event that puts no data at risk, unless logging is unconfigured."""
+    """Log a warning only if the application has configured logging.
+
+    Use this for events that put no data at risk.
+    """
     import logging
 
     if logging.getLogger("mpqueue").hasHandlers():

@@ -1,7 +1,8 @@
 """Find the variable that a running `for` statement is about to overwrite.
 
-A loop variable keeps its value until the iterator returns the next one. A finalizer therefore
-cannot report an abandoned item while the loop is blocked, or when the item was the last one.
+A loop variable keeps its value until the iterator returns the next one. An unsettled item in that
+variable is therefore not deallocated while the iterator waits, or after the last item, so its
+finalizer cannot report it. The iterator uses this module to detect such an item itself.
 """
 
 from __future__ import annotations

@@ -23,8 +23,8 @@ _AWAIT = ("SEND", "YIELD_VALUE", "RESUME", "JUMP_BACKWARD_NO_INTERRUPT", "END_SE
 def refuse_yield(depth: int = 0) -> None:
     """Raise UnsettledItem if the `with` block that will settle the item contains a yield.
 
-    That is the innermost block on the call stack, so the item may be entered through a wrapper or
-    an `ExitStack`.
+    The check applies to the innermost `with` block on the call stack, so it also works if the item
+    is entered through a wrapper or an `ExitStack`.
 
     Args:
         depth: The number of frames to skip, starting with the caller's.

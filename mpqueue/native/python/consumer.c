@@ -48,7 +48,8 @@ static int operation_wait(struct consumer_object *self, enum operation operation
         case MPQ_OK: return 1;
         case MPQ_TOO_LARGE: return 2;
         case MPQ_CORRUPT:
-            /* Only a reserve or skip moves past corruption and reports it to on_loss. */
+            /* Only a reserve or skip moves past corruption and reports it to on_loss. wait()
+             * returns true so that its caller reserves next, and peek() raises Corrupt. */
             if (operation == OP_WAIT)
                 return 1;
             if (operation == OP_PEEK)
@@ -98,8 +99,8 @@ static inline PyObject *item_next(struct consumer_object *self, uint64_t timeout
                                          .bytes = buffer.needed_bytes};
             found = operation_wait(self, OP_RESERVE, 0, range, &buffer, &item);
         }
-        /* The second reserve can return a different item than `body` was sized for, for example if
-         * the first item was corrupt. */
+        /* Use `body` only if the item filled it exactly. The second reserve can return a different
+         * item than `body` was sized for, for example if the first was corrupt. */
         if (LIKELY(found > 0)) {
             const bool filled = body && !item.segment && item.length == Py_SIZE(body);
             wrapped = item_wrap(self, &item, filled ? body : NULL, false);
@@ -379,7 +380,8 @@ static PyObject *consumer_get_on_loss(PyObject *object, void *Py_UNUSED(closure)
     return Py_NewRef(on_loss ? on_loss : Py_None);
 }
 
-/* Rejects a callback that could not report a loss. Nothing would await an `async def` function. */
+/* Raises TypeError unless `on_loss` is an ordinary callable. An `async def` function is rejected
+ * because it would never be awaited, so losses would go unreported. */
 static int check_on_loss(PyObject *on_loss)
 {
     if (!PyCallable_Check(on_loss))
@@ -463,7 +465,8 @@ static int consumer_init(PyObject *object, PyObject *args, PyObject *kwargs)
         return -1;
     if (wait && wait != Py_None && timeout_parse(wait, &timeout) < 0)
         return -1;
-    if (self->role || self->opening) /* checked last because parsing can run Python code */
+    /* Check this only after parsing, which can run Python code that calls __init__ again. */
+    if (self->role || self->opening)
         return FAIL(PyExc_TypeError, "this consumer is already open");
     self->typed = ((struct queue_object *)queue)->decode != NULL;
     PyTypeObject *base = self->typed ? self->state->typed_item_type : self->state->item_type;

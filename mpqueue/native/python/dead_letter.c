@@ -6,8 +6,9 @@
  *     enclosing `with` block does not ack it. */
 #include "python/module.h"
 
-/* Encodes a failure reason as UTF-8, encrypting it if the handle has a cipher. Returns the bytes,
- * or NULL with an exception set. The caller must release *kept, which owns the bytes. */
+/* Encodes a failure reason as UTF-8, encrypting it if the handle has a cipher. Returns the encoded
+ * text, or NULL with an exception set. The text is stored in the bytes object *kept, which the
+ * caller must release. */
 static const char *reason_encode(const struct role *role, PyObject *object, PyObject **kept,
                                  Py_ssize_t *length)
 {

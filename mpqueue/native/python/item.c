@@ -83,8 +83,8 @@ static void item_dropped(struct item_object *item)
 
 /* ---- construction ---------------------------------------------------------------------------- */
 
-/* The segment file may have been truncated since the item was verified. mpq_copy_out() catches the
- * resulting SIGBUS, which is raised as an OSError. */
+/* Copies with mpq_copy_out(), because the segment file may have been truncated since the item was
+ * verified. That function catches the resulting SIGBUS, and this one then raises OSError. */
 int body_copy_out(void *to, const uint8_t *from, size_t length)
 {
     bool intact;
@@ -364,8 +364,8 @@ static PyObject *item_exit(PyObject *object, PyObject *args)
         item_record_failure(self, PyTuple_GetItem(args, 0), PyTuple_GetItem(args, 1));
         PyObject *kind = PyTuple_GetItem(args, 0);
         const bool exiting = is_exit_request(kind);
-        /* Only KeyboardInterrupt and SystemExit skip the backoff. It applies to GeneratorExit and
-         * cancellation, because a failure or a timeout in processing the item can cause them. */
+        /* Retry without a backoff only after KeyboardInterrupt or SystemExit. GeneratorExit and
+         * cancellation get the backoff, because a failure or timeout of the item can cause them. */
         if (!exiting && !PyErr_GivenExceptionMatches(kind, PyExc_Exception))
             (void)item_abandon(self);
         else if (item_nack(self, exiting ? 0 : DELAY_FROM_BACKOFF) < 0)

@@ -70,7 +70,9 @@ struct state {
     PyObject *raise, *drop; /* interned values of on_full */
     PyObject *free_list[FREE_LIST_MAX]; /* deallocated Items, kept for reuse */
     unsigned free_count;
-    PyObject *plain_code; /* the last caller of __enter__ that needed no yield check */
+    /* Caches the code object of the last function that entered a `with` block and needed no check
+     * for a yield. See yield_check.c. */
+    PyObject *plain_code;
 };
 
 /* The core's queue, shared by the Queue object and the roles opened on it. */
@@ -81,7 +83,7 @@ struct handle {
      * report. */
     struct mpq_stats last;
     struct mpq_options last_options;
-    bool closing; /* set before the core starts to close the queue (I3) */
+    bool closing; /* set before the core starts to close the queue */
     PyObject *cipher; /* NULL or a FieldCipher, which must not refer back to the queue */
     /* close_deferred is set if a signal handler called close() during a blocking call. waiter_end()
      * then performs the close. */
@@ -95,7 +97,9 @@ struct role {
     struct mpq_consumer *consumer;
     struct handle *handle;
     struct state *state;
-    bool closing; /* set when the consumer starts to close (I3); also check handle->closing */
+    /* Set when the consumer starts to close. Closing the queue sets only handle->closing, so use
+     * role_check(), which tests both flags. */
+    bool closing;
     bool close_deferred; /* A signal handler called close(), and waiter_end() will perform it. */
 };
 
@@ -127,7 +131,9 @@ struct item_object {
     /* Optional callback, called with the seq if the item is deallocated while in flight. It returns
      * true if the consumer's iterator will report the unsettled item. */
     PyObject *on_drop;
-    PyObject *outputs; /* NULL or the set of once-id values that this delivery has produced */
+    /* NULL, or a set that identifies the outputs that mpqueue.pipeline has put for this delivery.
+     * It is used to reject a second output with the same destination and part. */
+    PyObject *outputs;
     uint64_t seq, epoch, origin_seq, enqueued_at, token;
     uint32_t attempts;
     char settled;
@@ -257,17 +263,17 @@ PyObject *none_or_raise(struct state *state, mpq_status status, const struct mpq
 
 /* ---- waiter.c */
 
-/* The state of a blocking core call, which releases the GIL and periodically runs Python's
- * signal handlers. A handler that closed the queue or consumer would deadlock, because the close
- * waits for the call. Such a close is deferred: the call fails with Closed, and waiter_end
- * performs the close. */
+/* The state of a blocking core call, which releases the GIL and periodically runs Python's signal
+ * handlers. A signal handler that closed the queue or consumer would deadlock, because closing
+ * waits for the interrupted call. Such a close is therefore deferred: the interrupted call fails
+ * with Closed, and waiter_end performs the close. */
 struct waiter {
     PyThreadState *thread;
     struct mpq_call call;
     struct handle *handle; /* NULL if the call does not use an open queue */
     struct role *role; /* NULL if the call does not use a consumer */
     PyObject *producer; /* the Queue of a put without a timeout, otherwise NULL */
-    /* the call that was interrupted by the signal handler that made this call, or NULL */
+    /* If a signal handler made this call, the call that the signal interrupted. Otherwise NULL. */
     struct waiter *outer;
 };
 void waiter_begin(struct waiter *waiter, struct handle *handle, struct role *role,
@@ -317,8 +323,8 @@ struct handle *handle_of(struct queue_object *queue);
  * truncated or overwritten, in which case those values are invalid. */
 bool control_is_valid(struct handle *handle);
 /* In a forked child, registers the handle as a new member of the queue, with the GIL released.
- * Otherwise the next core call would do so, and could block while holding the GIL. Fails only if a
- * signal handler raised. */
+ * Without this step, the next core call would register the handle and could block while holding the
+ * GIL. Fails only if a signal handler raised. */
 int handle_join(struct handle *handle);
 
 /* ---- put.c: METH_FASTCALL | METH_KEYWORDS methods of Queue */
@@ -342,7 +348,8 @@ PyObject *module_bodies_of(PyObject *module, PyObject *args);
 struct put_batch { /* the items of one put_many */
     PyObject *objects; /* a tuple; keeps the bytes alive */
     struct mpq_item_in *in;
-    Py_buffer *views; /* NULL while every object is exact bytes */
+    /* NULL if every object is of type bytes. Otherwise, one Py_buffer for each item. */
+    Py_buffer *views;
     uint32_t count;
     uint64_t bytes;
     uint8_t delay[DELAY_ENTRY]; /* the extension entry for a delay shared by all items */
@@ -446,7 +453,7 @@ int wait_for_items(struct consumer_object *self, uint64_t deadline);
 /* Reports a loss by passing a Corrupt error to the on_loss callback. If there is no callback,
  * raises the error, or saves it for the next reserve if `keep` is true. */
 int loss_report(struct consumer_object *self, const struct mpq_error *error, bool keep);
-/* Raises the error that an earlier call saved, if there is one. */
+/* Raises the Corrupt error that an earlier loss_report() saved, if there is one. */
 int loss_raise(struct consumer_object *self);
 PyObject *consumer_report_losses(PyObject *object, PyObject *ignored);
 
@@ -501,10 +508,10 @@ extern PyType_Spec consumer_spec;
 extern PyType_Spec item_spec;
 extern PyType_Spec typed_item_spec;
 extern PyType_Spec view_spec;
-/* Creates an Item and releases item->segment. On failure the item is nacked. NULL without an
- * exception means that another thread settled it during the copy, and the caller should retry.
- * `body` is NULL or a bytes object that the core has filled. A peeked item is always copied and
- * is created as settled. */
+/* Creates an Item and releases item->segment. On failure the item is nacked. A NULL result without
+ * an exception means that another thread settled the item while its body was being copied, and the
+ * caller should reserve again. `body` is NULL or a bytes object that the core has filled. A peeked
+ * item is always copied and is created as settled. */
 PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *item, PyObject *body,
                     bool peeked);
 /* Returns a View of the body, or a copy if the segment cannot be mapped. */

@@ -163,7 +163,8 @@ static PyObject *object_put(struct queue_object *self, PyObject *object, uint64_
             (!keyed || dedup_key_append(self->handle, key, &ext, &in.ext_length) == 0) &&
             delay_append(delay, &ext, &in) == 0) {
             in.ext = ext;
-            /* Checked last because the steps above can run Python code that closes the queue. */
+            /* Check that the queue is open only now, because the steps above can run Python code
+             * that closes it. */
             if (LIKELY(handle_if_open(self) != NULL))
                 result = one_put(self, &in, timeout, drop, keyed);
         }

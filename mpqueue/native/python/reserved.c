@@ -69,8 +69,8 @@ struct mpq_buffer reserved_buffer(struct reserved_object *self)
 static int body_add(struct reserved_object *self, const struct mpq_item *item)
 {
     uint8_t *to = reserved_buffer(self).data;
-    /* The core has already copied the item into the buffer. Move the body down over any extensions
-     * that were copied too. */
+    /* The core has already copied the item into the buffer, possibly together with extensions. Move
+     * the body so that it directly follows the previous body. */
     if (LIKELY(!item->segment)) {
         if (item->body != to)
             memmove(to, item->body, item->length);
@@ -82,7 +82,8 @@ static int body_add(struct reserved_object *self, const struct mpq_item *item)
             return -1;
         to = reserved_buffer(self).data;
     }
-    /* No other thread can access the buffer yet (I2), so the GIL can be released. */
+    /* body_copy_out() may release the GIL. That is safe because the batch has not been returned to
+     * Python yet, so no other thread can access its buffer. */
     if (body_copy_out(to, item->body, item->length) < 0)
         return -1;
     if (item_intact(self->role, item))
@@ -118,7 +119,9 @@ size_t reserved_end(struct reserved_object *self)
 /* ---- settling -------------------------------------------------------------------------------- */
 
 enum outcome { OUTCOME_ACK, OUTCOME_NACK, OUTCOME_NACK_NOW /* without the backoff */ };
-enum { DONE = 1, ACKED = 3 }; /* values of reserved_object.done */
+/* Values of reserved_object.done. DONE means that the item was selected by an ack or nack call, and
+ * ACKED means that an ack also succeeded. */
+enum { DONE = 1, ACKED = 3 };
 
 struct settling {
     enum outcome outcome;
@@ -268,7 +271,8 @@ static int settle(struct reserved_object *self, PyObject *which, enum outcome ou
         PyMem_Free(positions);
         return -1;
     }
-    /* Checked last because parsing positions can run Python code that closes the consumer. */
+    /* Check that the consumer is open only now, because parsing positions can run Python code that
+     * closes it. */
     struct mpq_error error;
     mpq_status status = role_check(self->role, &error);
     if (status != MPQ_OK) {

@@ -43,8 +43,8 @@ struct role *role_of(struct consumer_object *consumer)
 
 int role_sync(struct role *role, bool durable)
 {
-    /* The consumer is known to be open: the caller checked that for its ack and has held the GIL
-     * since then (I3 in module.h). */
+    /* role_check() is not needed here. The caller checked that the consumer was open before its ack
+     * and has held the GIL since then, and a close can start only under the GIL. */
     if (LIKELY(!durable && !mpq_ack_needs_sync(role->consumer)))
         return 0;
     struct mpq_error error;

@@ -100,9 +100,9 @@ mpq_status waiter_end(struct waiter *waiter, mpq_status status)
 mpq_status flush_wait(struct queue_object *self, uint64_t ticket, struct mpq_error *error)
 {
     struct waiter waiter;
-    /* If a signal handler made this put during another call on the handle, use a deadline of 0 so
-     * that the flush does not wait for a concurrent close. That close waits for the interrupted
-     * call, so the two would deadlock. */
+    /* If a signal handler made this put while another call on the handle was in progress, use a
+     * deadline of 0. Otherwise the flush could wait for another thread's close(), which itself
+     * waits for the interrupted call, and the two threads would deadlock. */
     const bool nested = waiter_is_active(self->handle, NULL);
     waiter_begin(&waiter, self->handle, NULL, nested ? 0 : FOREVER);
     const mpq_status status = mpq_put_flush(self->handle->queue, ticket, &waiter.call, error);

@@ -1,7 +1,8 @@
 /* yield_check.c - Refuse to enter a `with` block in which a generator yields.
  *
- * mpqueue/_util/yield_check.py explains the rule and inspects the block. This file only avoids
- * that call for ordinary functions, which would double the cost of `with item:`.
+ * mpqueue/_util/yield_check.py explains the rule and inspects the block. This file skips the
+ * inspection for ordinary functions, because calling into Python would double the cost of
+ * `with item:`.
  *
  * I1. state->plain_code is NULL or a code object for which needs_check() returned 0. */
 #include "python/module.h"
