@@ -68,7 +68,7 @@ XXH64_INLINE void xxh64_stripe(uint64_t lanes[4], bool copies, uint8_t *to, cons
     lanes[3] = xxh64_lane(lanes[3], xxh64_read(copies, to, from, at + 24, 8));
 }
 
-/* How far ahead the hash loop prefetches. It must prefetch explicitly, because the hardware
+/* How far ahead the hash loop prefetches. The loop must prefetch explicitly, because the hardware
  * prefetcher stops at page boundaries. */
 #define XXH64_PREFETCH_BYTES 2048u
 

@@ -59,8 +59,8 @@ int mpq_descriptor_reopen(mpq_io *io, struct mpq_descriptor *descriptor, int dir
     }
     const bool same_number = fd == current;
     (void)io->tag(io, fd, descriptor->tag);
-    /* If open() returned the number that is already stored, other threads may have started using fd
-     * as soon as it was tagged. It must not be closed in that case. */
+    /* Keep fd open if it has the number that is already stored, because other threads may have
+     * started using it as soon as it was tagged. */
     if (same_number || atomic_compare_exchange_strong(&descriptor->number, &current, fd))
         return fd;
     io->close(io, fd);

@@ -59,9 +59,9 @@ static void inherit_owner(int fd, int dirfd, bool inside_queue)
     if (!inside_queue || fstatat(dirfd, "meta", &model, AT_SYMLINK_NOFOLLOW) != 0) {
         if (fstat(dirfd, &model) != 0)
             return;
-        /* Use the directory's group only if that group is likely to share the queue. That is not so
-         * for a world-writable directory such as /tmp, or for a parent directory that the group
-         * cannot write to. */
+        /* Use the directory's group only if that group is likely to share the queue. Sharing is
+         * unlikely if the directory is world-writable, like /tmp, or if it is the queue's parent
+         * and the group cannot write to it. */
         const bool shared =
             (model.st_mode & S_IWOTH) == 0 && (inside_queue || (model.st_mode & S_IWGRP) != 0);
         if (!shared && !(root && model.st_uid != 0))
@@ -480,8 +480,8 @@ static void sys_free(MPQ_UNUSED mpq_io *io, void *memory)
     free(memory);
 }
 
-/* Starts a thread with asynchronous signals blocked, so that they go to the application's
- * threads. */
+/* Starts a thread with asynchronous signals blocked, so that those signals are delivered to the
+ * application's threads. */
 static int sys_spawn(MPQ_UNUSED mpq_io *io, pthread_t *thread, void *(*run)(void *), void *arg)
 {
     sigset_t all, before;

@@ -29,8 +29,8 @@ struct mpq_io {
      * that lets the core recognize its own descriptors. If `value` is from 1 to MPQ_TAG_MAX, the
      * tag is first set to `value`. */
     int (*tag)(mpq_io *io, int fd, int value);
-    /* Creates a directory. Unless dirfd is AT_FDCWD, the directory already has its final owner and
-     * exactly `mode` when its name appears. */
+    /* Creates a directory. Unless dirfd is AT_FDCWD, the directory appears under `name` only after
+     * its owner is set and its mode is exactly `mode`. */
     int (*mkdir)(mpq_io *io, int dirfd, const char *name, mode_t mode);
     int (*rmdir)(mpq_io *io, int dirfd, const char *name);
     int (*rename)(mpq_io *io, int dirfd, const char *from, const char *to);

@@ -10,8 +10,8 @@
 /* Forces inlining, so that the function is specialized for each caller's constant arguments. */
 #define MPQ_INLINE inline __attribute__((always_inline))
 
-/* Prevents inlining. Use this on hot functions whose caller uses sigsetjmp, because inlined code
- * could not keep its variables in registers there. */
+/* Prevents inlining. Use this on hot functions whose caller uses sigsetjmp, because the compiler
+ * keeps fewer variables in registers in a function that calls sigsetjmp. */
 #define MPQ_NOINLINE __attribute__((noinline))
 
 /* Marks a parameter that a callback must accept but does not need. */

@@ -71,7 +71,7 @@
 #define MPQ_FRAME_ALIGN 32u
 #define MPQ_FRAME_HEADER 48u
 
-/* Frame flags. header_hash covers them. */
+/* Frame flags. They are included in the header's checksum (header_hash). */
 #define MPQ_FLAG_PAD 0x0001u /* padding, which uses no sequence number and is skipped */
 #define MPQ_FLAG_BATCH 0x0002u /* part of an atomic batch with consecutive sequence numbers */
 #define MPQ_FLAG_BATCH_FIRST 0x0004u /* first frame of a batch */
@@ -183,8 +183,9 @@ _Static_assert(sizeof(struct mpq_watermark) == 32, "watermark record is 32 bytes
 
 /* ---- meta ------------------------------------------------------------------------------------ */
 
-/* When a new segment reaches meta's generation_mark, the mark is raised to that segment's
- * generation plus this value. This happens only after the segment file is durable. */
+/* The meta file stores an upper bound on segment generations (generation_mark). When a new
+ * segment's generation reaches the bound, the bound is raised to that generation plus this value.
+ * This happens only after the segment file is durable. */
 #define MPQ_GENERATION_BLOCK 1024u
 
 #define MPQ_DURABILITY_NONE 0u
@@ -234,7 +235,8 @@ _Static_assert(sizeof(struct mpq_encryption_key) == 32, "a key's entry is 32 byt
 
 #define MPQ_MAX_PREVIOUS_UUIDS 32u
 
-struct mpq_previous_uuid { /* a UUID of a queue from which this backup descends */
+/* the UUID of a queue from which this backup was copied, directly or through other backups */
+struct mpq_previous_uuid {
     uint8_t uuid[16]; /* used in the ids of items that were put into that queue */
     uint64_t epoch; /* last epoch in which the UUID was in use */
 };
@@ -340,8 +342,8 @@ struct mpq_cursor_slot {
     uint64_t nacked_items;
     uint64_t loss_events;
     uint32_t attempts_count;
-    /* The number of items that the ack bitmap covers. Bit i represents the sequence number (floor &
-     * ~31) + i. */
+    /* The number of items that the ack bitmap covers. Bit 0 represents the ack floor rounded down
+     * to a multiple of 32, and each further bit represents the next sequence number. */
     uint32_t window;
     uint64_t claimed_items; /* lifetime count; subtract totals.settled_items for the backlog */
     uint64_t claimed_bytes;
@@ -363,9 +365,9 @@ _Static_assert(sizeof(struct mpq_cursor_slot) == MPQ_CURSOR_HEADER, "cursor head
 #define MPQ_BATCH_MAX 4096u /* maximum number of items in one claim */
 
 /* The number of slots for deduplication keys, both in the control file and in the `keys` file. Keys
- * are numbered consecutively, and a key's slot is its number modulo this value. The MPQ_BATCH_MAX
- * extra slots keep a batch from overwriting keys that were still in the window when the batch was
- * claimed. */
+ * are numbered consecutively, and a key's slot is its number modulo this value. The window consists
+ * of the newest `window` keys. There are MPQ_BATCH_MAX extra slots, so that a batch does not
+ * overwrite keys that were still in the window when the batch was claimed. */
 #define MPQ_DEDUP_SLOTS(window) ((uint64_t)(window) + MPQ_BATCH_MAX)
 
 /* The `keys` file is an array of MPQ_DEDUP_SLOTS records, each with its own checksum. An unused
@@ -457,12 +459,13 @@ struct mpq_window_word {
 /* The attempts table has one word per item, at index seq modulo ack_window. The low 16 bits count
  * deliveries. The next 47 bits are a tag that holds the low bits of the item's sequence number. If
  * the tag belongs to another item, the count is taken to be 0. The top bit means that the item is
- * delayed in place: its due time is only in the consumer's memory, not in the frame. */
+ * delayed in place: it was not copied to the tail, so its due time is only in the consumer's
+ * memory, not in the frame. */
 #define MPQ_ATTEMPTS_DELAYED (1ULL << 63)
 #define MPQ_ATTEMPTS_TAG(seq) (((seq) & ((1ULL << 47) - 1)) << 16)
 
-/* The number of buckets in the histogram of flush durations. Bucket i has an upper bound of 16 us *
- * 2^i, except that the last bucket is unbounded. */
+/* The number of buckets in the histogram of flush durations. The upper bound of the first bucket is
+ * 16 us, and it doubles with each further bucket. The last bucket is unbounded. */
 #define MPQ_HISTOGRAM 20u
 
 #define MPQ_ROLE_PRODUCER 1u
@@ -542,8 +545,8 @@ struct mpq_control {
     _Atomic uint64_t generation_mark; /* copy of meta's generation_mark; it may lag behind */
     _Atomic uint64_t semaphore_device; /* st_dev of the first opener's semaphore, 0 if unknown */
     _Atomic uint64_t semaphore_inode; /* st_ino of the same semaphore */
-    /* The newest segment that was prepared for relocating delayed items while producers had no
-     * segments left. */
+    /* The generation of the newest spare segment. A spare segment is prepared beyond the producers'
+     * limit on segments, and receives the delayed items that are moved to the tail. */
     _Atomic uint64_t spare_generation;
     /* Options that can change while the queue is open. They are not read atomically as a group. */
     _Alignas(MPQ_LINE) _Atomic uint64_t capacity;
@@ -577,7 +580,8 @@ struct mpq_control {
     _Atomic uint64_t read_position; /* gauge: position at which the consumer's scan continues */
     _Atomic uint64_t read_seq; /* gauge: next sequence number that the consumer will scan */
     _Atomic uint64_t oldest_enqueued_at; /* not used */
-    /* Gauge: the incarnation of the producer whose unpublished frame blocks the consumer, or 0. */
+    /* Gauge: the incarnation of the producer whose unpublished frame the consumer is waiting for,
+     * or 0. */
     _Atomic uint64_t blocked_on_claim;
     _Atomic uint64_t blocked_on_window; /* gauge: 1 while the ack window is full */
     _Atomic uint64_t cursor_floor; /* the ack floor in the older of the two cursor slots */
@@ -604,7 +608,8 @@ struct mpq_control {
     _Atomic uint64_t torn_items; /* incomplete writes that recovery found */
     _Atomic uint64_t recovered_at_most; /* upper bound on the items lost in the last recovery */
     _Atomic uint64_t recoveries;
-    /* Futex words, each with a flag that waiters set before they sleep. */
+    /* Each *_event field is a futex word. Waiters set the matching *_waiting flag before they sleep
+     * on it. */
     _Alignas(MPQ_LINE) _Atomic uint32_t items_event;
     _Atomic uint32_t items_waiting;
     _Alignas(MPQ_LINE) _Atomic uint32_t space_event;

@@ -136,7 +136,7 @@ struct mpq_open_args {
     int parent_fd; /* the parent directory, used if both `nested` and `create` are set */
     uint32_t given; /* bit mask of the options that the caller specified (MPQ_GIVEN_*) */
     struct mpq_options options; /* initialize this with mpq_options_default() */
-    /* Comma-separated unsupported filesystem types to accept, or NULL. */
+    /* Filesystem types to accept although they are unsupported, separated by commas, or NULL. */
     const char *allow_filesystem;
     const struct mpq_io *io; /* NULL selects the real system calls */
 };
@@ -177,12 +177,12 @@ void mpq_options_get(struct mpq_queue *queue, struct mpq_options *options);
 MPQ_CHECKED mpq_status mpq_options_set(struct mpq_queue *queue, uint32_t given,
                                        const struct mpq_options *options,
                                        const struct mpq_call *call, struct mpq_error *error);
-/* The meta file records the id and a check value of each encryption key, never the key itself. */
 
 struct mpq_meta_info { /* metadata that can be read without opening the queue */
     uint8_t uuid[16];
     char codec[32]; /* NUL padded */
     uint32_t keys_count;
+    /* The meta file records the id and a check value of each encryption key, never the key. */
     struct mpq_encryption_key keys[MPQ_MAX_ENCRYPTION_KEYS]; /* oldest first */
     uint8_t dedup_mask[MPQ_DEDUP_MASK];
 };
@@ -205,9 +205,9 @@ MPQ_CHECKED mpq_status mpq_encryption_key_add(struct mpq_queue *queue,
 /* Durably seals the queue, so that puts return MPQ_SEALED in every process. `undo` unseals it. */
 MPQ_CHECKED mpq_status mpq_seal(struct mpq_queue *queue, bool undo, const struct mpq_call *call,
                                 struct mpq_error *error);
-/* Shuts down this handle: its puts return MPQ_SEALED, and its blocked calls are woken. The handle's
- * consumer gets MPQ_SEALED once the queue is drained, or immediately if `at_once` is set. No items
- * are removed. The handle stays shut down in a forked child. */
+/* Shuts down this handle: its puts return MPQ_SEALED, and its calls that are waiting are woken. The
+ * handle's consumer gets MPQ_SEALED once the queue is drained, or immediately if `at_once` is set.
+ * No items are removed. The handle stays shut down in a forked child. */
 MPQ_CHECKED mpq_status mpq_shutdown(struct mpq_queue *queue, bool at_once,
                                     const struct mpq_call *call, struct mpq_error *error);
 bool mpq_is_shut_down(const struct mpq_queue *queue);
@@ -224,9 +224,9 @@ struct mpq_repair_report {
     uint64_t quarantined; /* number of corrupt files or byte ranges saved in corrupt/ */
     uint32_t cleared_poison, rebuilt;
 };
-/* Runs full crash recovery and verifies every body. Corrupt data is quarantined in corrupt/ and
- * counted as lost once, so later readers do not encounter it. Returns MPQ_ATTACHED if any handle
- * is open. With `dry_run`, only fills the report. `io` may be NULL. */
+/* Runs full crash recovery and verifies every body. Corrupt data is saved in corrupt/ and counted
+ * as lost. Later readers do not encounter that data or count it again. Returns MPQ_ATTACHED if any
+ * handle is open. With `dry_run`, only fills the report. `io` may be NULL. */
 MPQ_CHECKED mpq_status mpq_repair_queue(const char *path, const struct mpq_io *io, bool dry_run,
                                         const struct mpq_call *call,
                                         struct mpq_repair_report *report, struct mpq_error *error);
@@ -281,8 +281,8 @@ struct mpq_dedup_batch { /* the state of one mpq_put_dedup operation */
     struct mpq_item_in *new_items; /* the items that are not duplicates */
     uint32_t count;
     uint32_t new_count; /* length of new_items */
-    /* The highest position of an existing item that this batch duplicates and that may still need a
-     * flush, or 0 if there is no such item. */
+    /* The original item of a duplicate may not have been flushed yet. This is the highest position
+     * of such an original, or 0 if there is none. */
     uint64_t newest;
     /* The position of another put that uses one of this batch's keys and may not have finished.
      * This batch must wait for the outcome of that put. */
@@ -314,9 +314,9 @@ uint32_t mpq_batch_fit(struct mpq_queue *queue, const struct mpq_item_in *items,
  * is flushing. After MPQ_INTERRUPTED, MPQ_FLUSH_FAILED or MPQ_POISONED, the item is published
  * but may not be durable.
  *
- * The deadline applies only if another thread is closing the handle, in which case this waits
- * for the final flush of that close. A signal handler that interrupted a call on the same handle
- * must pass a deadline of 0 to avoid a deadlock. */
+ * If another thread is closing the handle, this function waits for the final flush of that close
+ * instead. The deadline applies only to that wait. A signal handler that interrupted a call on the
+ * same handle must pass a deadline of 0 to avoid a deadlock. */
 MPQ_CHECKED mpq_status mpq_put_flush(struct mpq_queue *queue, uint64_t ticket,
                                      const struct mpq_call *call, struct mpq_error *error);
 /* Makes all published items and the acks of this handle's consumer durable, under any policy. */
@@ -416,18 +416,19 @@ struct mpq_run {
 MPQ_CHECKED mpq_status mpq_reserve_run(struct mpq_consumer *consumer, struct mpq_run *run,
                                        struct mpq_error *error);
 /* Nacks an item and delays it by the queue's backoff. Unlike mpq_nack_delayed, this writes no copy
- * of the item, which suits finalizers and batches. The delay is kept only in memory, so it ends
- * when the consumer closes. `attempts` is the item's delivery count, or 0 to look it up. */
+ * of the item, so it is cheap enough to call from a finalizer or for a whole batch. The delay is
+ * kept only in memory, so it ends when the consumer closes. `attempts` is the item's delivery
+ * count, or 0 to look it up. */
 MPQ_CHECKED mpq_status mpq_abandon(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                    uint32_t attempts, struct mpq_error *error);
 /* Sets whether a reserved item is prefetched, which means that the application has not received it
  * yet. mpq_ack_up_to does not ack prefetched items. */
 void mpq_set_prefetched(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                         bool prefetched);
-/* Declares that the caller supervises the processing of each item. Later deliveries have no lease,
- * and count as attempts only when mpq_count_attempt is called for them, so the death of the
- * consumer costs prefetched items no attempt. The caller must count a delivery before it nacks,
- * delays or dead-letters the item. */
+/* Declares that the caller supervises the processing of each item. Later deliveries have no lease.
+ * They count as attempts only when mpq_count_attempt is called for them, so if the consumer dies,
+ * items whose processing never started do not use up an attempt. The caller must call
+ * mpq_count_attempt before it nacks, delays or dead-letters the item. */
 void mpq_supervise(struct mpq_consumer *consumer);
 /* Counts a delivery as an attempt. Does nothing if it is already counted or has ended. */
 MPQ_CHECKED mpq_status mpq_count_attempt(struct mpq_consumer *consumer, uint64_t seq,
@@ -438,9 +439,9 @@ MPQ_CHECKED mpq_status mpq_skip_reserved(struct mpq_consumer *consumer, uint64_t
 /* Sets *at_end to true if the queue is sealed and all remaining items are in flight. */
 MPQ_CHECKED mpq_status mpq_consumer_at_end(struct mpq_consumer *consumer, bool *at_end,
                                            struct mpq_error *error);
-/* Performs the blocking work that mpq_reserve_try deferred, and sleeps for at most 100 ms until
- * an item may be ready. Returns MPQ_OK if the caller should retry, or MPQ_TIMEOUT after the
- * deadline. */
+/* Performs the work that mpq_reserve_try could not do without waiting, and then sleeps for at most
+ * 100 ms until an item may be ready. Returns MPQ_OK if the caller should retry, or MPQ_TIMEOUT
+ * after the deadline. */
 MPQ_CHECKED mpq_status mpq_reserve_wait(struct mpq_consumer *consumer, const struct mpq_call *call,
                                         struct mpq_error *error);
 /* Sets *fd to a descriptor that is readable whenever a reserve might return an item or an error.
@@ -450,7 +451,8 @@ MPQ_CHECKED mpq_status mpq_reserve_wait(struct mpq_consumer *consumer, const str
  * the descriptor. */
 MPQ_CHECKED mpq_status mpq_consumer_fd(struct mpq_consumer *consumer, int *fd,
                                        struct mpq_error *error);
-/* Reads the next ready item without reserving it. Corruption is not counted as a loss. */
+/* Reads the next ready item without reserving it. Corrupt data that this call encounters is not
+ * counted as lost. */
 MPQ_CHECKED mpq_status mpq_consumer_peek(struct mpq_consumer *consumer, struct mpq_item *item,
                                          struct mpq_error *error);
 /* Reads up to `count` ready items in delivery order without reserving them. */
@@ -496,10 +498,10 @@ MPQ_CHECKED mpq_status mpq_consumer_sync(struct mpq_consumer *consumer, struct m
 MPQ_CHECKED mpq_status mpq_nack(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                 struct mpq_error *error);
 /* Nacks an item and delays its redelivery by `ns` nanoseconds. The item is moved to the tail with
- * its id, attempts and failure history, as durably as a put. If the move fails, the delay is kept
- * only in memory and ends when the consumer closes. No delay applies once max_attempts is reached.
- * Pass the delivery's `attempts`, or 0 if this delivery should not count as an attempt. May
- * block. */
+ * its id, attempts and failure history. The move is as durable as a put. If the move fails, the
+ * delay is kept only in memory and ends when the consumer closes. No delay applies once
+ * max_attempts is reached. Pass the delivery's `attempts`, or 0 if this delivery should not count
+ * as an attempt. May block. */
 MPQ_CHECKED mpq_status mpq_nack_delayed(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                         uint32_t attempts, uint64_t ns, struct mpq_error *error);
 /* Returns the backoff in nanoseconds after the given number of attempts, or 0 if there is none. */
@@ -582,7 +584,7 @@ struct mpq_stats { /* the fields are not read atomically as a group */
     uint64_t unsynced_items, unsynced_bytes;
     uint64_t floor, next_seq, read_seq, epoch;
     uint64_t floor_lag_items; /* next_seq - floor */
-    /* Time since the first unsettled item that is not delayed became ready, or 0. */
+    /* The time since the oldest unsettled item became ready, or 0. Delayed items are ignored. */
     uint64_t oldest_age_ns;
     uint64_t segments, kept_segments, disk_bytes, capacity_bytes, free_bytes;
     uint64_t oldest_generation, tail_generation;
@@ -592,7 +594,9 @@ struct mpq_stats { /* the fields are not read atomically as a group */
     uint64_t cursor_writes, loss_events, corrupt_saved, corrupt_skipped;
     uint64_t members, members_alive; /* excludes handles that do not fit in the member table */
     uint64_t consumer_pid; /* 0 if there is no consumer or it is not in the member table */
-    uint64_t blocked_on_claim_pid, blocked_on_window; /* 0 = not blocked */
+    /* 0 unless the consumer is waiting for that process's unpublished frame, or for space in the
+     * ack window */
+    uint64_t blocked_on_claim_pid, blocked_on_window;
     uint64_t recoveries, recovered_at_most;
     uint32_t sealed, poison_errno, poison_stage, weak, fault, durability;
     uint32_t consumer_attached; /* set even if the consumer is not in the member table */

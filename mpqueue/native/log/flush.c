@@ -35,11 +35,11 @@
 
 #define LEADER_TIMEOUT_MIN_NS (50 * MPQ_MS)
 #define CONTENTION_PUTS 64
-/* The most calls that can be active on a handle before its flushes count as contended. This allows
- * for two putting threads and one waiting consumer. */
+/* If more calls than this are active on a handle, is_contended() returns true. The value allows for
+ * two putting threads and one waiting consumer. */
 #define UNCONTENDED_CALLS 3
 /* commit_delay() does not sleep if recent flushes were faster than this, because the kernel's timer
- * slack of 50 us would cost more than the delay saves. */
+ * slack of 50 us would make the sleep cost more time than sharing a flush saves. */
 #define COMMIT_DELAY_THRESHOLD_NS 100000u
 #define COMMIT_DELAY_MAX_NS 200000u
 
@@ -120,8 +120,8 @@ static void scan_segment(struct mpq_queue *queue, struct mpq_segment *segment, u
             offset = next;
         }
         if (info.code == MPQ_CLAIMED) {
-            /* Turn a dead producer's claim into gaps here. If no consumer is running to do so, the
-             * durable watermark could otherwise never advance past the claim. */
+            /* Turn a dead producer's claim into gaps here. The consumer also does this, but if none
+             * is running, the durable watermark would never advance past the claim. */
             if (*contiguous && abandon_dead_claim(queue, segment, offset, info.header.state))
                 continue;
             if (*contiguous)
@@ -210,8 +210,9 @@ static mpq_status write_segment(struct mpq_queue *queue, struct mpq_segment *seg
     return MPQ_OK;
 }
 
-/* Fails if the segment file was deleted, replaced or truncated, because the flushed data would
- * then be unreachable. Segments below the ack floor are exempt, since reclamation deletes them. */
+/* Fails if the segment file was deleted, replaced or truncated, because the flushed data would then
+ * be unreachable. A segment below the ack floor never fails this check, because reclamation may
+ * have deleted it. */
 static mpq_status check_still_linked(struct mpq_queue *queue, const struct mpq_segment *segment,
                                      struct mpq_error *error)
 {
@@ -539,13 +540,13 @@ mpq_status mpq_flush_on_close(struct mpq_queue *queue, struct mpq_error *error)
 }
 
 /* Waits for the result of the final flush in mpq_close. A put calls this if another thread closed
- * the handle after the put published its items, because that final flush covers them. */
+ * the handle after the put published its items. The final flush includes those items. */
 static mpq_status wait_for_close_flush(struct mpq_queue *queue, const struct mpq_call *call,
                                        struct mpq_error *error)
 {
     mpq_io *io = queue->io;
     uint32_t close_result;
-    for (;;) { /* mpq_pause cannot be used here, because control may be unmapped. */
+    for (;;) { /* mpq_pause cannot be used here, because the control file may be unmapped. */
         /* SYNC close result: this acquire pairs with the release in mpq_leave. */
         const bool forked =
             atomic_load_explicit(&queue->fork->incarnation, memory_order_acquire) == 0;
@@ -584,9 +585,10 @@ mpq_status mpq_put_flush(struct mpq_queue *queue, uint64_t ticket, const struct 
         struct mpq_tail_snapshot tail = mpq_tail_read(queue->control);
         uint64_t next = MPQ_POSITION_GEN(tail.position) + 1;
         uint64_t now = queue->io->monotonic_ns(queue->io);
-        /* Prepare the next segment once the current one is half full. Do not do so after an item
-         * larger than segment_size. If another such item followed, it would have to skip the
-         * prepared segment, which would still count toward max_segments. */
+        /* Prepare the next segment once the current one is half full. Do not prepare it after an
+         * item larger than segment_size, because the next item may be just as large. That item
+         * would not fit in the prepared segment, but the unused segment would still count toward
+         * max_segments. */
         if (MPQ_POSITION_OFF(tail.position) > queue->segment_size / 2 &&
             MPQ_POSITION_OFF(tail.position) <= queue->segment_size &&
             !mpq_ring_ready(queue, next) && mpq_ring_has_space(queue, next) &&

@@ -1,12 +1,13 @@
 /* flush_timer.c - Enforce the item and time bounds of the "interval" durability policy.
  *
- * A put that exceeds a bound waits for a flush. Any other put leaves the flush to a timer thread,
- * which exits as soon as it finds the handle's items flushed.
+ * A put waits for a flush if too many items are unflushed or the last flush was too long ago. Any
+ * other put leaves the flush to a timer thread, which exits once the handle's items are flushed.
  *
  * I1. A put returns without a flush only while a timer thread is responsible for its items.
  * I2. The timer's state is in a page that fork zeroes, so a forked child starts without a timer.
- * I3. A timer flushes before SIGTERM kills its process. After any other sudden death, its items are
- *     flushed by the next process that puts, consumes, opens, closes or exits. */
+ * I3. A timer flushes before SIGTERM kills its process. If the process dies suddenly in any other
+ *     way, its items are flushed by the next process that puts, consumes, opens or closes the
+ *     queue, or exits with the queue open. */
 #include "log/flush_timer.h"
 
 #include <pthread.h>
@@ -55,7 +56,8 @@ static bool timer_step(struct mpq_queue *queue, bool last)
             return status == MPQ_OK;
         sleep_ns = MPQ_WAIT_INTERVAL_NS;
     }
-    /* The sleep is limited because another process may flush or change the options. */
+    /* Wake up at least every MPQ_WAIT_INTERVAL_NS, because another process may flush or change the
+     * options. */
     (void)queue->io->futex_wait(queue->io, &timer->disabled, TIMER_ENABLED,
                                 mpq_min64(sleep_ns, MPQ_WAIT_INTERVAL_NS));
     return true;
@@ -153,7 +155,8 @@ mpq_status mpq_flush_at_exit(struct mpq_queue *queue, struct mpq_error *error)
     if (mpq_forked(queue) || mpq_enter(queue, &unbounded, NULL) != MPQ_OK)
         return MPQ_OK; /* The handle is closed, or this process never used it. */
     mpq_mutex_lock(&queue->mutex);
-    /* Let a running timer flush, because SIGTERM would stop this thread during a flush. */
+    /* If the timer thread is running, wait for it to flush instead of flushing here. SIGTERM could
+     * interrupt a flush in this thread, but is never delivered to the timer thread. */
     while (timer->running && timer->joinable) {
         mpq_mutex_unlock(&queue->mutex);
         (void)queue->io->futex_wake(queue->io, &timer->disabled, 1);

@@ -4,7 +4,7 @@
  *     generation and offset. The state word alone is not sufficient after a crash, because the
  *     kernel writes pages back in any order.
  * I2. A single-bit error in the hashed header fields or in header_hash is corrected on reading,
- *     by testing all 256 candidates against the 64-bit checksum. */
+ *     by flipping each of those 256 bits in turn until the checksum matches. */
 #include "log/frame.h"
 
 #include <string.h>
@@ -179,9 +179,9 @@ const uint8_t *mpq_extension_find(const uint8_t *ext, size_t ext_length, unsigne
 bool mpq_mark_claim_as_gap(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t offset,
                            const struct mpq_frame_info *first)
 {
-    /* Check the state again, because the producer may have published the frame between the caller's
-     * read and its own death. The first frame of a batch is published last, so if that frame is
-     * READY, the entire batch is published. */
+    /* Check the state again, because the producer may have published the frame after the caller
+     * read it and before the producer died. The first frame of a batch is published last, so if
+     * that frame is READY, the entire batch is published. */
     if (mpq_state_decode(atomic_load(mpq_frame_state((void *)(segment->base + offset)))) ==
         MPQ_READY)
         return false;

@@ -99,9 +99,9 @@ bool mpq_frame_check_candidate(const struct mpq_queue *queue, const struct mpq_s
                                struct mpq_frame_info *info);
 
 /* Finds a run of padding frames that ends exactly at `end`. Returns the offset of the run, or 0 if
- * there is none, and stores its first sequence number in *seq. The sequence numbers that the
- * padding skips were already settled when it was written. They must not be counted as lost if the
- * data before the padding is corrupt. */
+ * there is none, and stores its first sequence number in *seq. If the data before the padding is
+ * corrupt, the caller must not count the sequence numbers that the padding skips as lost, because
+ * they were already settled when the padding was written. */
 uint64_t mpq_frame_pads_before(const struct mpq_queue *queue, const struct mpq_segment *segment,
                                uint64_t from, uint64_t end, uint64_t min_seq, uint64_t *seq);
 
@@ -110,8 +110,9 @@ static MPQ_INLINE void mpq_frame_header_write(const struct mpq_queue *queue,
                                               const struct mpq_frame *header)
 {
     struct mpq_frame *frame = (void *)(segment->base + offset);
-    /* Hash the fields from registers, because reading them back after narrower stores would
-     * stall the CPU. body_hash is written later, with the body. */
+    /* Hash local copies of the fields rather than the stored header. Loading a 64-bit word that was
+     * just written in smaller pieces would stall the CPU. body_hash is written later, with the
+     * body. */
     const uint64_t sizes =
         header->length | (uint64_t)header->ext_length << 32 | (uint64_t)header->flags << 48;
     const uint64_t words[3] = {header->seq, sizes, header->enqueued_at};

@@ -1,6 +1,6 @@
 /* segment.c - Name, map and prepare segment files.
  *
- * The ring is the table in control that tracks segments by generation. A preparer is a member
+ * The ring is the control file's table of segments, indexed by generation. A preparer is a member
  * that sets up a segment before it is used. Holding no lock, it marks the ring entry PREPARING,
  * creates or reuses a file under a temporary name, and syncs the header. It then links the file
  * to its final name, syncs the directory and marks the entry PREPARED.
@@ -32,7 +32,8 @@
 
 #define PREPARER_TIMEOUT_NS (500 * MPQ_MS)
 #define BACKLOG_SEGMENTS 16u
-/* This holds four segments of the default size, which a queue without a backlog reuses in turn. */
+/* The total size of the segments that a handle keeps in its resident set. It is enough for the four
+ * segments of the default size that a queue without a backlog reuses in turn. */
 #define RESIDENT_BYTES (64u << 20)
 
 void mpq_segment_name(uint64_t generation, char name[MPQ_NAME_MAX])
@@ -185,8 +186,9 @@ void mpq_segments_evict_freed(struct mpq_queue *queue)
 }
 
 /* Releases the pages of the least recently used mappings until the others fit in RESIDENT_BYTES, so
- * that the resident set does not grow with the backlog. The mappings stay valid. `in_use` and the
- * segments from the tail on are exempt, because they are accessed without further lookups. */
+ * that the resident set does not grow with the backlog. The mappings stay valid. The pages of
+ * `in_use`, of the tail's segment and of later segments are never released, because those segments
+ * can be in use even if `used_at` is old. */
 static void limit_resident(struct mpq_queue *queue, const struct mpq_segment *in_use)
 {
     const uint64_t tail =
@@ -222,7 +224,7 @@ static struct mpq_segment *mark_used(struct mpq_queue *queue, struct mpq_segment
 
 /* Looks in queue->maps for an unused mapping of the file that `now` describes, left from an earlier
  * generation. Removes and returns that mapping, or returns NULL. Comparing inode numbers is safe,
- * because the number of a mapped file cannot be reassigned. */
+ * because the kernel does not reuse a file's inode number while the file is mapped. */
 static struct mpq_segment *take_reusable_mapping(struct mpq_queue *queue, const struct stat *now)
 {
     const uint64_t oldest = mpq_load(queue->control->oldest_generation);
@@ -326,10 +328,9 @@ struct mpq_segment *mpq_segment_map(struct mpq_queue *queue, uint64_t generation
     if (fd < 0) {
         const int saved = errno;
         const bool has_items = queue->incarnation == 0 || may_contain_items(queue, generation);
-        /* If the name is not a regular file, report MPQ_CORRUPT, which counts the segment's items
-         * as lost. The exception is a symbolic link (ELOOP) in place of a segment that may have
-         * items. The link may point to the real segment, so that case is reported as a system
-         * error. */
+        /* If the name is not a regular file, report MPQ_CORRUPT, so that the segment's items are
+         * counted as lost. However, if the name is a symbolic link (ELOOP) and the segment may have
+         * items, report a system error instead, because the link may point to the real segment. */
         if (saved == EISDIR || saved == ENXIO || (saved == ELOOP && !has_items)) {
             mpq_fail(error, MPQ_CORRUPT, "%s: %s is not a regular file", queue->path, name);
             if (error != NULL)
@@ -382,8 +383,8 @@ bool mpq_ring_has_space(const struct mpq_queue *queue, uint64_t generation)
 }
 
 /* Returns true if segment `generation` may be used for relocating delayed items. Relocation may use
- * two segments more than producers. A relocated frame is larger than its original but less than
- * twice as large, so two segments hold the copies from any one segment, even if a crash left the
+ * two segments more than producers. Two are enough for the copies from any one segment, because a
+ * relocated frame is less than twice as large as its original. This holds even if a crash left the
  * first spare segment partly unused. */
 static bool spare_available(const struct mpq_queue *queue, uint64_t generation)
 {
@@ -494,10 +495,10 @@ static int store_header(mpq_io *io, int fd, const struct mpq_segment_header *hea
 }
 
 /* Writes the header and links the file to its final name. Sets *installed_bytes to the size of the
- * file with that name, or to 0 if the generation was used and reclaimed in the meantime. A link for
- * such a generation is never left behind: this function checks oldest_generation after linking, and
- * reclamation checks the name after advancing oldest_generation, so at least one of them removes
- * the link. */
+ * file with that name, or to 0 if the generation was used and reclaimed in the meantime. No file is
+ * left behind for a reclaimed generation. This function checks oldest_generation after linking, and
+ * reclamation looks for the file after advancing oldest_generation, so at least one of the two
+ * removes the file. */
 static mpq_status install_file(struct mpq_queue *queue, int fd, uint64_t generation, uint64_t bytes,
                                const char *name, uint64_t *installed_bytes, struct mpq_error *error)
 {

@@ -2,9 +2,8 @@
  * overwritten or replaced before their first use.
  *
  * Such a file contains no items. A process that opens an otherwise unused queue removes the file,
- * so that it is created again.
- * While the queue is open, producers skip its generation instead (see producer/claim.c), because
- * other processes may already have mapped the file.
+ * so that it is created again. While the queue is open, producers skip the segment instead (see
+ * producer/claim.c), because other processes may already have mapped the file.
  *
  * I1. Only zero-length files are deleted. All others are moved to corrupt/. */
 #include "log/segment_check.h"

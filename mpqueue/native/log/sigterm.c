@@ -4,7 +4,8 @@
  * a `with` block. No exit handler runs then, and no other process knows that a flush is due.
  *
  * I1. The handler replaces only the default action, and the process still dies from SIGTERM.
- * I2. The wait is limited, because the interrupted thread may hold a lock that the flush needs. */
+ * I2. The handler waits only a limited time for the timers, because the thread that it interrupted
+ *     may hold a lock that the flush needs. */
 #include "log/sigterm.h"
 
 #include <poll.h>
@@ -22,14 +23,15 @@ static atomic_bool pending;
 static void on_sigterm(int number)
 {
     struct sigaction current;
-    /* A handler that was installed later may call this one. The signal is then not fatal. */
+    /* Do nothing if another handler has replaced this one and is calling it. That handler decides
+     * whether the process exits. */
     if (sigaction(number, NULL, &current) != 0 || current.sa_handler != on_sigterm)
         return;
     atomic_store(&pending, true);
     for (int step = 0; step < WAIT_STEPS && atomic_load(&holds) != 0; step++)
         (void)poll(NULL, 0, WAIT_STEP_MS);
     (void)signal(number, SIG_DFL);
-    (void)raise(number); /* It is delivered when this handler returns. */
+    (void)raise(number); /* The signal is delivered when this handler returns. */
 }
 
 static void reset_in_child(void)
@@ -49,7 +51,8 @@ void mpq_sigterm_hold(void)
     (void)pthread_once(&once, register_fork_handler);
     atomic_fetch_add(&holds, 1);
     struct sigaction action = {.sa_handler = on_sigterm, .sa_flags = SA_ONSTACK}, old;
-    /* For process 1, the default action is to ignore the signal. */
+    /* Install the handler only if SIGTERM would kill the process. That excludes process 1, which
+     * ignores SIGTERM by default. */
     if (sigaction(SIGTERM, NULL, &old) != 0 || old.sa_handler != SIG_DFL || getpid() == 1)
         return;
     sigfillset(&action.sa_mask);

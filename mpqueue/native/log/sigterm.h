@@ -4,11 +4,12 @@
 
 #include <stdbool.h>
 
-/* Makes a fatal SIGTERM wait, for a limited time, for the matching mpq_sigterm_release(). */
+/* Keeps SIGTERM from killing the process until the matching mpq_sigterm_release() is called or a
+ * timeout expires. */
 void mpq_sigterm_hold(void);
 void mpq_sigterm_release(void);
 
-/* Returns true if SIGTERM is waiting to kill the process. */
+/* Returns true if SIGTERM has arrived and will kill the process once all holds are released. */
 bool mpq_sigterm_pending(void);
 
 #endif

@@ -4,7 +4,8 @@
  * Above the watermark it may be a torn write, which invalidates its whole batch. Recovery therefore
  * needs a recent watermark even if no consumer has written the cursor.
  *
- * I1. A record is stored only after the flush it describes, so it may reach the disk at any time.
+ * I1. A record is stored only after the flush that it describes has completed, so it is correct no
+ *     matter when it reaches the disk.
  * I2. A flush does not sync its record. Kernel writeback or closing the handle makes it durable.
  * I3. A missing, stale or invalid record only means that less data is known to be flushed. */
 #include "log/watermark.h"
@@ -72,7 +73,7 @@ int mpq_watermark_write(struct mpq_queue *queue, bool sync)
         return 0;
     struct mpq_segment *segment = mpq_segment_acquire(queue, generation, NULL);
     if (segment == NULL)
-        return 0; /* It is safe to skip the record (I3). */
+        return 0; /* Without the record, recovery only knows less about what was flushed. */
     /* Writers take no lock, so this store may overwrite a newer record from another process. To
      * repair that, store the record again for as long as the watermark keeps changing. */
     uint64_t stored;

@@ -180,7 +180,7 @@ static void touch(struct mpq_segment *segment, uint64_t offset, uint64_t bytes)
 /* Touches the pages at the tail before the header lock is acquired, so that no page fault occurs
  * under the lock. This is needed under the sync and group policies, where each flush write-protects
  * the tail's page. Under the other policies it is needed only for large claims, because
- * mpq_prefault_ahead handles the rest. */
+ * mpq_prefault_ahead has already faulted in the pages for small ones. */
 static MPQ_INLINE void prefault_tail(struct mpq_queue *queue, uint64_t bytes, uint32_t count)
 {
     if (!mpq_visible_is_durable(queue) && bytes <= MPQ_PREFAULT_BYTES / 2)
@@ -421,8 +421,8 @@ static void skip_corrupt_segment(struct mpq_queue *queue, struct mpq_tail_snapsh
 
 /* Implements mpq_claim. The `stuck` case arises when an item is larger than segment_size, and
  * preallocated segments that are too small for it have used up max_segments. The tail is then moved
- * through those empty segments so that they can be reclaimed. Otherwise the put would block until
- * smaller items had filled them. */
+ * through those empty segments so that they can be reclaimed. Otherwise the put would have to wait
+ * until smaller items had filled them. */
 static MPQ_INLINE mpq_status claim_frames(struct mpq_queue *queue, const struct mpq_item_in *items,
                                           uint32_t count, const struct mpq_lock_wait *wait,
                                           struct mpq_guard *guard, struct mpq_claim *claim,
@@ -441,7 +441,8 @@ static MPQ_INLINE mpq_status claim_frames(struct mpq_queue *queue, const struct 
     uint64_t entered[ROLL_MAX + 1];
     uint64_t corrupt = 0;
     /* Segments cannot be mapped under the header lock, so the claim is retried after mapping each
-     * one. The limit leaves room for extra retries when other producers move the tail. */
+     * one. The number of tries exceeds ROLL_MAX to allow for extra retries when other producers
+     * move the tail. */
     for (unsigned tries = 0; tries < 2 * ROLL_MAX; tries++) {
         struct mpq_tail_snapshot tail;
         prefault_tail(queue, bytes, count);
@@ -566,7 +567,8 @@ mpq_status mpq_claim_publish(struct mpq_queue *queue, const struct mpq_item_in *
         struct mpq_frame *frame = (void *)(claim->segment->base + offset);
         uint64_t expected = MPQ_STATE(queue->incarnation, MPQ_CLAIMED);
         /* SYNC publish: this release pairs with the acquire in load_header and mpq_frame_read_fast.
-         * Sequential consistency orders this before the load of the waiters flag in mpq_wake. */
+         * The operation is sequentially consistent, so that it happens before mpq_wake checks for
+         * waiters. */
         if (!atomic_compare_exchange_strong(mpq_frame_state(frame), &expected,
                                             MPQ_STATE(queue->incarnation, MPQ_READY))) {
             mpq_store(queue->control->fault, 1);

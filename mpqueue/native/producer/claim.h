@@ -40,8 +40,8 @@ struct mpq_claim {
 
 /* Returns the maximum number of delayed items that a claim of this kind may leave in the queue.
  * Delayed items must not fill the ack window, or ready items could not be delivered. The window
- * advances in steps of 32 items, so at least 32 places are kept free. New puts may use only half of
- * the window, which leaves space for delayed retries. */
+ * advances in steps of 32 items, so at least 32 places are kept free. Delayed items from new puts
+ * may fill only half of the window, which leaves space for delayed retries. */
 static inline uint64_t mpq_max_delayed(uint64_t ack_window, enum mpq_claim_kind kind)
 {
     if (kind == MPQ_CLAIM_PUT)

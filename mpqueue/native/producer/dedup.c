@@ -1,17 +1,20 @@
 /* dedup.c - Deduplicate puts against the last key_window deduplication keys.
  *
+ * The window consists of the newest key_window keys.
+ *
  * The control file stores key hashes in a ring, numbered in sequence order. Each hash bucket
  * chains its keys from newest to oldest. A lookup stops at the first key outside the window, so
  * keys never need to be removed. The lookup, the claim and the insertion happen under one
  * acquisition of the header lock, so only one of two concurrent puts of a key adds an item.
  *
- * I1. A key is inserted after its claim is committed and before it is published. If the producer
- *     dies in between, the claim becomes a gap.
+ * I1. A key is inserted after its frame is claimed and before that frame is published. If the
+ *     producer dies in between, the claim becomes a gap.
  * I2. An insertion writes the slot, then `count`, then the bucket. A bucket thus never refers to
  *     a key above `count`, and a key missing from its bucket belongs to a dead producer.
  * I3. A key is ignored if its claim is a gap. Frames below the ack floor may be gone, so the
  *     consumer invalidates a gap's key before it settles the gap.
- * I4. A lookup checks the claim's first frame, which is published last. */
+ * I4. A lookup decides whether a put has finished by reading the put's first frame, because that
+ *     frame is published last. */
 #include "producer/dedup.h"
 
 #include <stdlib.h>
@@ -183,8 +186,9 @@ static _Atomic uint64_t *bucket_of(const struct mpq_queue *queue, const uint64_t
         queue)[hash[0] & (mpq_dedup_bucket_count(queue->initial_options.key_window) - 1)];
 }
 
-/* The ack floor, oldest segment and durable watermark, as read before a lookup. Reading them first
- * guarantees that the key of every gap below `floor` is already marked invalid. */
+/* The ack floor, oldest segment and durable watermark, as read before a lookup. The consumer
+ * invalidates a gap's key before the floor passes the gap, so reading the floor first guarantees
+ * that the lookup sees every such key as invalid. */
 struct bounds {
     uint64_t floor, oldest, durable;
 };
@@ -260,7 +264,8 @@ mpq_status mpq_dedup_lookup(struct mpq_queue *queue, struct mpq_claim *claim)
         if (found == FOUND_NONE)
             continue;
         if (found != FOUND_ITEM) {
-            /* Remove the duplicates found so far first, because the next attempt skips them. */
+            /* If this attempt has found duplicates, remove them from new_items before waiting. The
+             * next attempt does not look them up again, so it would not remove them. */
             if (claim->need == MPQ_NEED_SMALLER_BATCH)
                 break;
             keyed->wait_position = position;

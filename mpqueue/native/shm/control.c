@@ -164,8 +164,8 @@ mpq_status mpq_control_create(struct mpq_queue *queue, const struct mpq_meta_slo
 }
 
 /* Opens the existing control file if it can be overwritten without allocating disk space, and
- * otherwise returns -1. The file must be from another boot, because a forked child that has not
- * joined yet may still have a file of this boot mapped. */
+ * otherwise returns -1. Only a file from an earlier boot qualifies. A file from the current boot
+ * may still be mapped by a forked child that has not joined the queue yet. */
 static int open_for_overwrite(struct mpq_queue *queue, const char *boot_id)
 {
     struct mpq_control head;
@@ -191,9 +191,9 @@ bool mpq_control_can_overwrite(struct mpq_queue *queue, const char *boot_id)
     return fd >= 0;
 }
 
-/* Writes a control block that was built in memory to `fd`, and maps the file in its place. The
- * header is erased first and written last, so a crash cannot leave a valid header in front of
- * incomplete contents. */
+/* Writes a control block that was built in memory to `fd`, then frees the block and maps the file
+ * instead. The header is erased first and written last, so a crash cannot leave a valid header in
+ * front of incomplete contents. */
 static mpq_status write_buffer(struct mpq_queue *queue, int fd, struct mpq_error *error)
 {
     static const uint8_t zeros[MPQ_CONTROL_MEMBERS];

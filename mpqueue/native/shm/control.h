@@ -34,7 +34,8 @@ uint64_t mpq_control_bytes(const struct mpq_options *options);
 mpq_status mpq_control_create(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
                               const char *boot_id, bool in_memory, struct mpq_error *error);
 
-/* Returns true if a control block that is built in memory can be installed on a full disk. */
+/* Returns true if the existing control file can be overwritten in place. A control block that is
+ * built in memory can then be installed even if the disk is full. */
 bool mpq_control_can_overwrite(struct mpq_queue *queue, const char *boot_id);
 
 /* Makes the new control block the queue's control file. This can change queue->control. Meta must
@@ -51,7 +52,7 @@ mpq_status mpq_control_open(struct mpq_queue *queue, struct mpq_control *head, u
 struct mpq_tail_snapshot mpq_tail_read(const struct mpq_control *control);
 uint64_t mpq_tail_position(const struct mpq_control *control);
 
-/* Reads the tail. Returns false if its checksum is wrong, which means that control was
+/* Reads the tail. Returns false if its checksum is wrong, which means that the control file was
  * overwritten. */
 bool mpq_tail_read_verified(const struct mpq_control *control, struct mpq_tail_snapshot *now);
 

@@ -9,7 +9,7 @@
 enum mpq_file_lock_kind {
     MPQ_LOCKED_OPEN = 1,
     MPQ_LOCKED_META = 2,
-    MPQ_LOCKED_EXCLUSIVE = 4, /* the bytes of all members, so no other handle is open */
+    MPQ_LOCKED_EXCLUSIVE = 4, /* locks every member's byte of meta, so no other handle is open */
 };
 
 struct mpq_file_lock { /* The lock is held for as long as `map` or `file` exists. */

@@ -101,7 +101,7 @@ struct mpq_queue {
 
     struct mpq_mutex mutex;
     pthread_mutex_t flush_mutex;
-    /* The members' byte counts at the start of the current flush. Protected by flush_mutex. */
+    /* Each member's enqueued_bytes at the start of the current flush. Protected by flush_mutex. */
     struct mpq_member_bytes *member_bytes;
     struct mpq_segment *maps[MPQ_MAX_MAPPINGS];
     struct mpq_consumer *consumer;
@@ -110,15 +110,15 @@ struct mpq_queue {
     _Atomic uint32_t close_finished;
     _Atomic uint32_t closing;
     _Atomic uint32_t shutdown; /* enum mpq_shutdown_mode; affects only this handle */
-    /* The result of the final flush in mpq_close: 0 until that flush ends, then 1 for success or 1
-     * + errno for failure. */
+    /* The result of the final flush in mpq_close: 0 until that flush ends, then 1 for success, or
+     * errno plus 1 for failure. */
     _Atomic uint32_t close_flush_result;
     _Atomic uint32_t removed; /* queue files were deleted or replaced, so claims fail */
     _Atomic uint32_t control_truncated; /* set if the control file was truncated; see sigbus.c */
     _Atomic uint32_t active_calls; /* number of blocking calls in progress */
     /* How often the header lock was busy since the last sched_yield(). */
     _Atomic uint32_t lock_contentions;
-    bool published; /* this handle has put items, which close may have to flush */
+    bool published; /* this handle has put items, so mpq_close may have to flush them */
     uint64_t last_put_ticket; /* flush ticket of the latest put; protected by `mutex` */
     uint64_t stamp_ns, stamp_ticks; /* cached wall clock time, and the CPU counter at that time */
     _Atomic uint64_t prepare_after_ns; /* earliest time to retry a failed segment preallocation */
@@ -158,8 +158,8 @@ int mpq_dir_fd(struct mpq_queue *queue);
 int mpq_meta_fd(struct mpq_queue *queue);
 int mpq_file_fd(struct mpq_queue *queue, struct mpq_descriptor *file, const char *name);
 
-/* Asserts that the caller holds queue->mutex, or that the handle has not joined the queue yet.
- * Until then, which includes recovery, no other thread can use the handle. */
+/* Asserts that the caller holds queue->mutex, or that the handle has not joined the queue yet. No
+ * other thread can use a handle before it has joined, for example during recovery. */
 #define MPQ_ASSERT_QUEUE_LOCKED(queue)                                                             \
     assert(MPQ_MUTEX_OWNED(&(queue)->mutex) || (queue)->incarnation == 0)
 

@@ -25,8 +25,8 @@
 
 #define SPINS 100
 
-/* A producer yields the CPU after finding the lock busy this many times. Concurrent producers
- * spend most of their time transferring the cache lines of the lock and the tail, so the CPU is
+/* A producer yields the CPU after finding the lock busy this many times. Competing producers spend
+ * most of their time moving the cache lines of the lock and the tail between cores, so the CPU is
  * better used by another process, typically the consumer. */
 #define CONTENTIONS_PER_YIELD 4
 

@@ -15,8 +15,8 @@ struct mpq_segment {
     uint64_t bytes;
     uint64_t inode, device; /* identify the file, so that a reused file can keep its mapping */
     _Atomic uint32_t references;
-    /* Set after the first flush through this mapping. That flush marks its pages dirty again, in
-     * case an earlier write of them failed. */
+    /* Set after the first flush through this mapping. That flush marks the pages dirty again, in
+     * case an earlier attempt to write them to disk failed. */
     bool flushed_before;
     uint64_t read_ahead; /* offset up to which pages were faulted in for reading */
     /* The value of queue->map_clock at the last lookup, or 0 if the pages were released since. */

@@ -4,7 +4,7 @@
  * exclusive file lock on byte MPQ_BYTE_MEMBERS + incarnation of meta (see file_lock.c).
  *
  * I1. Incarnations are never reused.
- * I2. Once its byte is unlocked, a member can no longer write to shared memory.
+ * I2. Once its file lock is released, a member can no longer write to shared memory.
  * I3. Other members only test the lock. They never acquire it.
  * I4. If the test fails with an error, the member is assumed to be alive.
  * I5. A member adds to its enqueued_bytes counter only after it has published the frames. */
@@ -109,9 +109,9 @@ struct mpq_member_bytes {
     uint64_t incarnation, bytes;
 };
 
-/* Saves each member's enqueued_bytes at the start of a flush. Those bytes are already published
- * (I5), so the flush will cover them. Member entries are allocated in order, so the loop stops at
- * the first free entry. */
+/* Saves each member's enqueued_bytes at the start of a flush. A member counts a frame only after
+ * publishing it, so the flush will cover every frame that was counted. Member entries are allocated
+ * in order, so the loop stops at the first free entry. */
 void mpq_members_snapshot_bytes(struct mpq_queue *queue)
 {
     mpq_io *io = queue->io;
@@ -254,8 +254,9 @@ static mpq_status check_same_control(struct mpq_queue *queue, struct mpq_error *
                     queue->path);
 }
 
-/* Counts this thread's calls in progress, per queue. Only the forking thread survives a fork, so
- * the child resets active_calls from this table. Calls nest when a signal handler uses a queue. */
+/* Counts this thread's calls in progress, per queue. Only the forking thread survives a fork, so a
+ * forked child sets active_calls to that thread's count from this table. A thread has several calls
+ * in progress when a signal handler uses a queue. */
 #define MAX_NESTED_QUEUES 16
 static _Thread_local struct {
     const struct mpq_queue *queue;

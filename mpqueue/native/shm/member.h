@@ -33,7 +33,8 @@ int64_t mpq_member_pid(struct mpq_queue *queue, uint64_t incarnation);
  * queue. Fails if the handle is closed. After success, the caller must call mpq_exit. */
 mpq_status mpq_enter(struct mpq_queue *queue, const struct mpq_call *call, struct mpq_error *error);
 
-/* Like mpq_enter, but also succeeds if control was truncated, so that resources can be released. */
+/* Like mpq_enter, but also succeeds if the control file was truncated, so that resources can be
+ * released. */
 mpq_status mpq_enter_for_close(struct mpq_queue *queue, const struct mpq_call *call,
                                struct mpq_error *error);
 

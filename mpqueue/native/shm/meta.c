@@ -109,8 +109,9 @@ mpq_status mpq_meta_write(struct mpq_queue *queue, struct mpq_meta_slot *meta,
                           struct mpq_error *error)
 {
     MPQ_ASSERT_FILE_LOCKED(queue, MPQ_LOCKED_META | MPQ_LOCKED_EXCLUSIVE);
-    /* The write changes meta's ctime. Clear the stamp first, so that if this process is killed, the
-     * next open does not conclude that the files were restored from a copy. */
+    /* The write changes meta's ctime. Clear files_stamp first. Otherwise, if this process were
+     * killed before updating the stamp, the next open would conclude that the files were restored
+     * from a copy. */
     if (queue->control != NULL)
         mpq_store(queue->control->files_stamp, 0);
     if (write_slots(queue, mpq_meta_fd(queue), meta) == 0) {

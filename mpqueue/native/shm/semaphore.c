@@ -3,7 +3,7 @@
  * The semaphore can be deleted and created again while the queue is open, so its name does not
  * identify it. Its identity is the device and inode of its file.
  *
- * I1. A handle that finds a different identity in the control file closes its semaphore.
+ * I1. A handle closes its semaphore if the control file records the identity of a different one.
  * I2. A handle without a semaphore sets futex_fallback, so that every release of the header lock
  *     also wakes the futex on which that handle sleeps. */
 #include "shm/semaphore.h"

@@ -8,10 +8,10 @@
  * `fault`, which make later calls fail.
  *
  * Unrelated signals are passed to the previous handler. Other libraries can install handlers at
- * any time, so ours is reinstalled on open and on slow paths. Each displaced handler gets its
- * own entry, a function that chains only to that handler. If a handler restores its predecessor
- * and raises the signal again, as faulthandler does, each earlier handler thus runs exactly
- * once.
+ * any time, so ours is reinstalled on open and on slow paths. For each handler that we displace,
+ * we install a separate function that passes signals only to that handler. Each earlier handler
+ * thus runs exactly once, even if one of them restores its predecessor and raises the signal
+ * again, as faulthandler does.
  *
  * I1. The handler takes no locks and does not call malloc. It dereferences a handle only if the
  *     fault is in that handle's control mapping, which shows that the handle is in use.
@@ -50,7 +50,8 @@ static _Atomic uintptr_t host_page;
 enum entry_state { ENTRY_FREE, ENTRY_FILLING, ENTRY_FULL };
 #define ENTRIES 8u
 /* Each entry is one installation of our SIGBUS handler and records the handler that it replaced.
- * Entries are never reused, because another library may have saved one as its previous handler. */
+ * Entries are never reused, because another library may have saved an entry's function as its
+ * previous handler. */
 static struct entry {
     _Atomic int state;
     struct sigaction outer; /* the replaced handler; written once, before ours is installed */
@@ -228,8 +229,9 @@ static bool same_action(const struct sigaction *one, const struct sigaction *oth
                                              : one->sa_handler == other->sa_handler;
 }
 
-/* Finds or allocates the entry that chains to `outer`. Returns its index, or ENTRIES if all are
- * in use. This is lock-free, because a mutex held during a fork would stay locked in the child. */
+/* Finds or allocates the entry that chains to `outer`. Returns its index, or ENTRIES if all are in
+ * use. This function takes no lock, because a mutex held during a fork would stay locked in the
+ * child. */
 static unsigned entry_for(const struct sigaction *outer)
 {
     for (unsigned i = 0; i < ENTRIES; i++)

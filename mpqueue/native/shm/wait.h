@@ -25,7 +25,8 @@ struct mpq_waiter mpq_wait_arm(_Atomic uint32_t *event, _Atomic uint32_t *flag);
 
 /* Sleeps until woken, for at most `interval_ns` and not past the call's deadline. Normally returns
  * MPQ_OK, MPQ_TIMEOUT or MPQ_INTERRUPTED and leaves *error unchanged. If a signal handler forks and
- * the child cannot join the queue, returns that failure and fills in *error. */
+ * the child cannot join the queue, the child gets the status of the failed join, with *error filled
+ * in. */
 mpq_status mpq_wait_sleep(struct mpq_queue *queue, const struct mpq_waiter *waiter,
                           const struct mpq_call *call, uint64_t interval_ns,
                           struct mpq_error *error);
