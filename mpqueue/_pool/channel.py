@@ -100,7 +100,8 @@ class Channel:
     def __init__(self) -> None:
         self._socket, tokens = socket.socketpair()
         for end in (self._socket, tokens):
-            end.setblocking(True)  # A default timeout would override MSG_DONTWAIT.
+            # Clear any default socket timeout, which would make recv() wait despite MSG_DONTWAIT.
+            end.setblocking(True)
         lifeline, self._lifeline = Pipe(duplex=False)
         self.worker_end = WorkerEnd(tokens, Connection(os.memfd_create("mpqueue-jobs")), lifeline)
         self._received = b""

@@ -26,7 +26,8 @@ from mpqueue.exceptions import Corrupt, MpqueueError, Sealed
 
 Items = Sequence[Item[Any]]
 
-_POSTPONE_S = 1.0  # The delay of an uncounted retry if the backoff has no positive delay.
+# The delay of a retry that does not count as an attempt, used if the backoff has no positive delay.
+_POSTPONE_S = 1.0
 
 
 def describe(items: Items) -> str:
@@ -60,7 +61,7 @@ class Deliveries:
     def close(self) -> None:
         """Complete the summary, make the acks durable and release the consumer role."""
         with contextlib.suppress(MpqueueError):
-            # The queue dead-letters items by itself if it has max_attempts.
+            # Include the items that the queue dead-lettered itself because of its max_attempts.
             moved = self.consumer.queue.stats().dead_items - self._dead_before
             self._summary.dead_lettered = max(self._summary.dead_lettered, moved)
         self.consumer.close()
@@ -118,7 +119,8 @@ class Deliveries:
         The retry is reported only if there is a `cause`.
         """
         if delay is None:
-            # The attempt count does not grow, so a delay of 0 would repeat indefinitely.
+            # Use the first nonzero delay. The attempt count does not grow, so a delay of 0 would
+            # retry the item in a busy loop.
             delay = next(filter(None, self._delays(items[0])), _POSTPONE_S)
         if cause is not None:
             self._monitor.report(f"{describe(items)}: {cause}; {_retrying(delay)}")
@@ -131,7 +133,9 @@ class Deliveries:
 
         `cause` and `details` are reported, and `reason` is stored with the dead letter.
         """
-        if _stdout_is_broken():  # Every job that prints would fail, through no fault of its item.
+        # With a broken stdout, every job that prints fails. Stop the run without counting an
+        # attempt, because the item is not the cause.
+        if _stdout_is_broken():
             self.release([item])
             self._stop(BrokenPipeError(errno.EPIPE, os.strerror(errno.EPIPE), "stdout"))
             return

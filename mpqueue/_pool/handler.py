@@ -64,7 +64,8 @@ def main(application: Application, end: WorkerEnd) -> None:
         except BaseException:
             if os.getpid() != pid:
                 raise
-            # A normal exit would wait for the application's threads while the job stays in flight.
+            # Exit with os._exit(). A normal exit would wait for the application's threads, and the
+            # job would stay in flight until they end.
             try:
                 traceback.print_exc()
             finally:
@@ -101,7 +102,7 @@ def _report(position: int, error: BaseException) -> Report:
         return Report("retry", position, cause if any(error.args) else "", delay=error.delay)
     if isinstance(error, Reject):
         return Report("rejected", position, cause, cause.removeprefix("Reject: "))
-    # The stored reason is truncated at the end, so it lists the innermost frame first.
+    # List the innermost stack frame first, because a long reason is truncated at its end.
     frames = traceback.extract_tb(error.__traceback__)[:0:-1][:20]
     lines = [f"  in {frame.name} at {frame.filename}:{frame.lineno}" for frame in frames]
     return Report("failed", position, cause, "\n".join([cause, *lines]), _traceback(error))
@@ -177,8 +178,9 @@ async def _await(result: Awaitable[object]) -> None:
 
 
 def _configure_process(end: WorkerEnd) -> None:
-    # Service managers signal every process of a service, but only the supervisor may stop a job.
-    # Install a no-op signal handler, because the subprocesses of a job would inherit SIG_IGN.
+    # Disregard termination signals: service managers send them to every process of a service, but
+    # only the supervisor may stop a job. Use a handler that does nothing instead of SIG_IGN, which
+    # the subprocesses of a job would inherit.
     signal.set_wakeup_fd(-1)
     for number in TERMINATING:
         signal.signal(number, _ignore)
@@ -190,17 +192,19 @@ def _configure_process(end: WorkerEnd) -> None:
                 signal.signal(number, signal.SIG_DFL)
 
     os.register_at_fork(after_in_child=detach_child)
-    # A worker is not in the terminal's foreground process group, so using the terminal would stop
-    # it. With these signals ignored, writes succeed and reads fail.
+    # A worker is not in the terminal's foreground process group, so the kernel would suspend the
+    # worker when it uses the terminal. With these signals ignored, writes succeed and reads fail.
     signal.signal(signal.SIGTTOU, signal.SIG_IGN)
     signal.signal(signal.SIGTTIN, signal.SIG_IGN)
-    # multiprocessing replaces only sys.stdin, so subprocesses would still read the real one.
+    # Redirect descriptor 0 to /dev/null. multiprocessing replaces only sys.stdin, so the
+    # subprocesses of a job could still read the supervisor's standard input.
     if sys.__stdin__ is not None:
         with open(os.devnull, "rb") as null:
             os.dup2(null.fileno(), 0)
     faulthandler.enable(2)
     if isinstance(sys.stdout, io.TextIOWrapper):
-        # Otherwise a crash would discard the buffered output of jobs that were already acked.
+        # Flush every line, so that a crash cannot discard the output of jobs that were already
+        # acked.
         sys.stdout.reconfigure(line_buffering=True)
 
 

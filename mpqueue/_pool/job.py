@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-# The stored body, followed by the fields of Job. A plain tuple is much cheaper to pickle.
+# The stored body, followed by the fields of Job. Jobs are sent to workers as plain tuples, which
+# are much cheaper to pickle than dataclasses.
 JobRecord = tuple[bytes, str, int, dict[str, str], float]
 
 # This is a global rather than a context variable, so that threads started by a handler see it too.

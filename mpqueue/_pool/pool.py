@@ -115,7 +115,8 @@ class WorkerPool(Generic[T]):
         if timeout == 0:
             raise ValueError("timeout must be greater than 0; use None for no limit")
         self._application = Application(queue, handler, initializer, tuple(initargs))
-        # get_context(None) would fix the default start method for the rest of the program.
+        # Name the start method explicitly. After get_context(None), the application could no longer
+        # call set_start_method().
         method = start_method or multiprocessing.get_start_method(allow_none=True)
         self._staffing = Staffing(
             multiprocessing.get_context(method or multiprocessing.get_all_start_methods()[0]),

@@ -101,8 +101,8 @@ class Scheduler(Supervisor):
             if items is None:
                 return True
             if items:
-                # Count the attempt before the job starts. Every run begins with batches of one job,
-                # so a job that keeps killing the supervisor uses up its attempts.
+                # Count the attempt of a single job before it starts. Every run begins with batches
+                # of one job, so a job that keeps killing the supervisor uses up its attempts.
                 if len(items) == 1:
                     self.deliveries.begin(items)
                 idle.pop().send(items)
@@ -222,8 +222,9 @@ class Scheduler(Supervisor):
                 self._start_failed(code, cause)
 
     def _start_failed(self, code: int, cause: str) -> None:
-        # SIGKILL or SIGTERM from outside does not show that the application is broken, so the
-        # worker is replaced. Repeated kills do, for example if loading it exhausts the memory.
+        # Replace a worker that received SIGKILL or SIGTERM, because the signal may be unrelated to
+        # the application. Stop the pool after any other exit, or if workers are killed repeatedly,
+        # as happens when loading the application exhausts the memory.
         self._killed_starts += 1
         limit = KILLED_STARTS * self._staffing.processes
         if code not in (-signal.SIGKILL, -signal.SIGTERM) or self._killed_starts >= limit:

@@ -22,7 +22,7 @@ TERMINATING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 class Shutdown:
     """Records requests to stop, and makes `fileno()` readable for each.
 
-    The signals in `wake_on` only wake the event loop.
+    The signals in `wake_on` wake the event loop without requesting a stop.
     """
 
     def __init__(self, *wake_on: int) -> None:

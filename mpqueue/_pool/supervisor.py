@@ -147,7 +147,8 @@ class Supervisor(ABC):
             self.stopping or (exhausted and self.policy.until_empty and self.deliveries.is_empty())
         ):
             return False
-        # Watching for ready items while no job can start would spin the loop.
+        # Watch the queue only if it ran out of ready items. Otherwise its descriptor would stay
+        # readable while all children are busy, and the loop would spin.
         self.sleep(min(wake_at, self._grace_ends, self.next_deadline()), watch_queue=exhausted)
         return True
 

@@ -32,8 +32,8 @@ class Worker(Child):
             self.channel.close()
             raise
         self.pid = self._process.pid
-        # A subprocess of a job can inherit the sentinel and keep it open after the worker has died.
-        # A pidfd is immune to that, but needs Linux 5.3.
+        # Detect the worker's exit with a pidfd, which needs Linux 5.3. The fallback, the sentinel
+        # pipe of multiprocessing, misses the exit while a subprocess of a job keeps that pipe open.
         try:
             self.exit_descriptor = os.pidfd_open(self.pid)
         except (AttributeError, OSError):
@@ -76,7 +76,8 @@ class Worker(Child):
     def recall(self) -> tuple[list[Item[Any]], bool]:
         """Take back the jobs that have not started. Return them and whether the batch has ended.
 
-        A live process keeps its first job, so that a process that is slow to wake makes progress.
+        A live worker always keeps the first job of its batch. Otherwise a worker that is slow to
+        wake up could lose every batch without running a job.
         """
         self.recalled = True
         tokens = self.channel.recall()

@@ -129,7 +129,8 @@ def _label(dtype: np.dtype[Any]) -> str:
     """Return the dtype string for the codec name, or a hash for a structured or long dtype."""
     if dtype.fields is None and dtype.subdtype is None and len(dtype.str) <= 25:
         return dtype.str
-    from hashlib import blake2b  # It loads OpenSSL, which most programs do not need.
+    # Import hashlib on demand, because it loads OpenSSL, which most programs do not need.
+    from hashlib import blake2b
 
     return blake2b(repr(dtype.descr).encode(), digest_size=8).hexdigest()
 

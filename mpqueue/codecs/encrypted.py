@@ -146,13 +146,15 @@ class Aes(Base, Generic[T]):
 
 
 class _Session:
-    """A session key (E1) and the header bytes that precede the nonce in its items."""
+    """A derived key that encrypts up to SESSION items, and their header up to the nonce."""
 
     def __init__(self, pid: int, head: bytes, cipher: Any) -> None:
         self.pid = pid
         self.head = head
         self.cipher = cipher
-        self.left = SESSION  # Racing threads may exceed this limit slightly, which E2 tolerates.
+        # The number of items that this key may still encrypt. Concurrent threads may exceed the
+        # limit slightly, which barely changes the probability of a repeated nonce (E2).
+        self.left = SESSION
 
 
 class _Bound(Generic[T]):

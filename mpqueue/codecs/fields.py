@@ -1,4 +1,4 @@
-"""Encrypt the item fields that often quote the body: dedup keys and failure reasons.
+"""Encrypt dedup keys and failure reasons, which often contain data from the item's body.
 
 Dedup keys use AES-SIV, which is deterministic, so the core can compare them without decrypting.
 Their encryption key comes from `KeyRing.dedup_secret` and does not change on rotation.
@@ -19,7 +19,9 @@ from mpqueue.exceptions import KeyMismatch
 
 PREFIX = "aes:"
 UNREADABLE = "(cannot be decrypted)"
-REASON_MAX = 690  # bytes; the stored text must fit into the core's limit of 1,000
+# Reasons are cut to this many bytes, so that their encrypted, base64-encoded form fits the core's
+# limit of 1,000 bytes.
+REASON_MAX = 690
 _FIXED_REASONS = ("parked", "rejected", "cannot be decoded", "attempts")
 
 
@@ -31,7 +33,8 @@ class FieldCipher:
         aead = library("cryptography.hazmat.primitives.ciphers.aead", "crypto")
         self._invalid = library("cryptography.exceptions", "crypto").InvalidTag
         self._dedup = aead.AESSIV(ring.dedup_key(record))
-        # The name is authenticated, so a reason cannot be passed off as a body.
+        # Use the codec name "reason". The authentication tag covers the name, so an encrypted
+        # reason cannot be passed off as a body.
         self._reasons: _Bound[Any] = _Bound("reason", Bytes(), ring, record[0])
 
     def encrypt_key(self, key: bytes) -> bytes:
@@ -46,7 +49,7 @@ class FieldCipher:
             return None
 
     def encrypt_reason(self, reason: str) -> str:
-        """Return the stored form of a reason. The package's own constants stay readable."""
+        """Return the stored form of a reason. The reasons in _FIXED_REASONS are not encrypted."""
         if reason in _FIXED_REASONS:
             return reason
         data = reason.encode("utf-8", "backslashreplace")[:REASON_MAX]

@@ -8,9 +8,10 @@ K2  A queue records the IDs and check values of its 16 newest keys, never the ke
     check value is 16 bytes of HKDF output, which detects a wrong key without revealing the key.
 K3  To open a queue, the caller must supply its newest key, and every supplied key with a recorded
     ID must match. A wrong or missing key is detected before anything is written.
-K4  Deduplication must survive rotation, so each queue has one permanent dedup secret. It is derived
-    from the first key. The queue stores it XORed with a pad derived from the newest key, which
-    every caller has (K3). This mask is all zeros until the first rotation.
+K4  Deduplication must survive key rotation, so each queue has one permanent dedup secret, derived
+    from its first key. The queue stores only the dedup mask, which is that secret XORed with a pad
+    derived from the newest key. Every caller has the newest key and can therefore recover the
+    secret. The mask is all zeros until the first rotation.
 """
 
 from __future__ import annotations
@@ -98,7 +99,7 @@ class KeyRing(_Unpicklable):
         return _Secret(kdf.derive(key))
 
     def check(self, id: int, uuid: str) -> bytes:
-        """Return the check value that a queue records for a key (K2)."""
+        """Return the value that a queue stores to recognize key `id` without revealing the key."""
         purpose = b"mpqueue key check %d" % id
         return bytes(self.derive(id, bytes.fromhex(uuid), purpose, CHECK_BYTES))
 
@@ -108,7 +109,7 @@ class KeyRing(_Unpicklable):
         return self._masked(mask, recorded[-1][0] if recorded else self.current, uuid)
 
     def dedup_mask(self, record: KeyRecord) -> bytes:
-        """Return the mask to store when the current key becomes the newest one (K4)."""
+        """Return the masked dedup secret to store when the current key becomes the newest one."""
         return bytes(self._masked(self.dedup_secret(record), self.current, record[0]))
 
     def dedup_key(self, record: KeyRecord) -> _Secret:
@@ -121,8 +122,13 @@ class KeyRing(_Unpicklable):
         return _Secret(a ^ b for a, b in zip(data, pad, strict=True))
 
     def verify(self, record: KeyRecord, path: str) -> bool:
-        """Raise KeyMismatch if the keys violate K3. Return whether the current key is recorded."""
-        from hmac import compare_digest  # It loads OpenSSL, which most programs do not need.
+        """Check the keys against `record`, and return whether it includes the current key.
+
+        Raise KeyMismatch if a key differs from the recorded key with the same ID, or if the queue's
+        newest key is missing.
+        """
+        # Import hmac on demand, because it loads OpenSSL, which most programs do not need.
+        from hmac import compare_digest
 
         uuid, _, recorded, _ = record
         for id, check in recorded:

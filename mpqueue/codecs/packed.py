@@ -115,13 +115,13 @@ class Msgspec(Base, Generic[T]):
                 keys such as 1 and "1".
         """
         body = self._encode(value)
-        # msgspec silently writes NaN and infinity as null in JSON.
+        # Reject NaN and infinity, which msgspec silently writes as null in JSON.
         if self._is_json and b"null" in body:
             _check_finite(self._to_builtins(value))
         if self._is_json:
             check_json_keys(body)
         received = _check_decodable(self.decode, body)
-        # msgspec silently ignores the fields that the type does not declare.
+        # Reject fields that the type does not declare, which msgspec silently drops when decoding.
         if received != value and (kept := self._encode(received)) != body:
             _check_fields(self._decode_untyped(body), self._decode_untyped(kept))
         return body
@@ -136,7 +136,10 @@ class Msgspec(Base, Generic[T]):
 
 
 def _check_decodable(decode: Callable[[bytes], T], body: bytes) -> T:
-    """Decode `body`, or raise ValueError. Both libraries encode more than they decode."""
+    """Return the decoded `body`, or raise ValueError.
+
+    Both msgpack and msgspec can encode some values that they cannot decode.
+    """
     try:
         return decode(body)
     except MemoryError:

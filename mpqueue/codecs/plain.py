@@ -99,7 +99,7 @@ class UnsafePickle(Base):
     name = "unsafe-pickle"
 
     def __init__(self) -> None:
-        import pickle  # Programs that use another codec start faster without it.
+        import pickle  # Imported on demand, so that other codecs load faster.
 
         self._dumps, self._loads = pickle.dumps, pickle.loads
 

@@ -106,7 +106,7 @@ def is_safe(name: str) -> bool:
 
 
 def recorded(name: str, path: str) -> Codec[Any]:
-    """Return the codec that a queue has recorded, when the caller did not specify one (R1).
+    """Return the codec that a queue has recorded, when the caller did not specify one.
 
     Raises:
         OptionsMismatch: The codec must be requested explicitly.

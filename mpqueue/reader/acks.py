@@ -86,7 +86,11 @@ class Acks:
                 self._words[first + index] = bits
 
     def _load_window(self, control: Control) -> None:
-        """Load the window words that have a valid tag and complement."""
+        """Load the valid words of the ack window.
+
+        Each word holds 32 ack bits and a tag that identifies their sequence numbers. A word is
+        valid if its tag is the expected one and the bitwise complement stored after it matches.
+        """
         count = int(control.values["ack_window"]) // 32
         base = int(control.values["window_offset"])
         window = control.raw[base : base + count * layout.WINDOW_WORD.size]

@@ -84,14 +84,15 @@ def read_control(directory: Path, meta: Meta) -> Control | None:
         values = layout.CONTROL.unpack(raw)
         try:
             consumer = _consumer(descriptor)
-            # Retry if an ack happened during the read, so that the ack window matches the record.
+            # Retry if an ack happened during the read, so that the ack window in `raw` matches the
+            # consumer record.
             for _ in range(STABLE_READS):
                 raw = os.pread(descriptor, size, 0)
                 before = consumer
                 consumer = _consumer(descriptor)
                 if consumer == before:
                     break
-            # Read the tail last, so that the ack floor in the snapshot never exceeds it.
+            # Read the tail last, so that the ack floor in the snapshot is never beyond the tail.
             tail = _active(descriptor, "tail_select", "tail", layout.TAIL)
         except ValueError as error:
             text = f"its {error} record fails its checksum"
@@ -125,7 +126,8 @@ def _active(descriptor: int, select: str, name: str, table: layout.Layout) -> di
         selector = os.pread(descriptor, 8, select_at)
         half = os.pread(descriptor, table.size, base + (selector[0] & 1) * table.size)
         if record_is_valid(half):
-            # Even if the selector has advanced since, a valid copy is a consistent recent state.
+            # A writer may have switched to the other copy by now. This copy passes its checksum, so
+            # it is still a consistent recent state.
             return table.unpack(half)
     raise ValueError(name)
 

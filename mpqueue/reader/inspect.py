@@ -233,7 +233,8 @@ class Inspection:
                     name = f"{source.hex()}:{epoch}:{seq}"
                 due = entries.get(layout.EXT_NOT_BEFORE)
                 before = 0
-                # A dead letter's stored attempts refer to its original queue.
+                # Ignore the attempt count stored in a dead letter, because those attempts were made
+                # in its original queue.
                 if layout.EXT_REASON not in entries:
                     before = int.from_bytes(entries.get(layout.EXT_ATTEMPTS, b""), "little")
                 yield Record(

@@ -1,8 +1,8 @@
 """Derive lower bounds on the accepted data from a control file that is no longer current.
 
 A scan uses the bounds to detect missing items. If the file dates from this boot (the directory was
-copied, or one record is corrupt), no power failure occurred and every claim counts. If it dates
-from an earlier boot, only items covered by a completed flush count.
+copied, or one record is corrupt), no power failure occurred, so every claimed item must exist. If
+the file dates from an earlier boot, only the items covered by a completed flush must exist.
 """
 
 from __future__ import annotations

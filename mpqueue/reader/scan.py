@@ -7,7 +7,7 @@ which data is known to be flushed.
 Invariants:
 
 W1  A frame is an item if it is not a gap and its checksums are valid for this queue, generation and
-    offset. The state word alone is not sufficient.
+    offset. A header whose state is READY is not sufficient.
 W2  A frame whose sequence number does not exceed the previous one is stale and is ignored.
 W3  After an invalid header, the scan searches in 32-byte steps for an item, a valid gap or a live
     claim, so one corrupt frame does not hide later ones. If padding directly precedes the match,
@@ -15,11 +15,13 @@ W3  After an invalid header, the scan searches in 32-byte steps for an item, a v
 W4  Missing sequence numbers count as lost only where bytes are unreadable. Numbers missing between
     adjacent frames were settled by a repair, which leaves padding.
 W5  If the control file is current, the scan ends at its tail position.
-W6  Otherwise, a frame above the durable watermark that is not an item may be an abandoned claim
-    with a wrong length. A valid item inside its extent takes precedence.
+W6  If the control file is not current, a frame above the durable watermark that is not an item may
+    be an abandoned claim with a wrong length. If a valid item starts within that length, the scan
+    ignores the outer frame and continues at the item.
 W7  A segment is reclaimed only after the ack floor has passed it. If the floor's segment or its
     roll record is missing, items from the floor to the first readable frame are lost.
-W8  A search never skips the ack floor position, where a frame or recovery padding starts.
+W8  The search after an invalid header never skips the position of the ack floor, because a frame or
+    padding written by recovery starts there.
 W9  If the control file is not current, the scan applies the rules of rebuild_scan.c in the same
     order, so both count the same items as torn. A segment is discarded unless it contains a valid
     item or a gap, or starts with a published frame.
@@ -56,7 +58,8 @@ class Scan:
         self.tail_generation = self._tail[0] if self._tail is not None else None
         self._nothing_left, self._floor_position = False, source.acks.floor_position
         self.first_generation = first_generation
-        # Use the position of the last byte, because offset 0 refers to a segment not yet created.
+        # Find the segment that holds the last byte of data. The end position itself may be offset 0
+        # of a segment that has not been created yet.
         end = max(tail, source.durable_position(), 1) - 1
         self.last_generation = layout.position_parts(end)[0]
         self.generations = [
@@ -129,7 +132,7 @@ class Scan:
         self._expected, self._end, self._epoch = max(expected, 0), end, epoch
 
     def _frames_without_control(self) -> Iterator[Frame]:
-        """Scan without a current control file, following the rules of recovery (W9)."""
+        """Scan without a current control file, using the same rules as rebuild_scan.c."""
         source, epoch = self._source, self._source.meta.epoch
         expected, end = self._floor_without_control()
         self._floor_position = end
@@ -194,7 +197,7 @@ class Scan:
         self._nothing_left = not found_frame and not any_file
 
     def _from_floor(self) -> tuple[int, int]:
-        """Return the ack floor and its position (W7)."""
+        """Return the ack floor and its position, from which missing items count as lost."""
         return self._source.acks.floor, self._source.acks.floor_position
 
     def _floor_without_control(self) -> tuple[int, int]:
@@ -263,7 +266,7 @@ class Scan:
     def _all_segments_missing(self) -> bool:
         """Return whether all segments are gone, including one created after the last cursor write.
 
-        The number of items in that segment is unknown, so the caller reports one lost item.
+        The number of items in that newer segment is unknown, so the caller reports one lost item.
         """
         mark = self._source.meta.generation_mark - layout.GENERATION_BLOCK
         position = max(self._source.durable_position(), self._floor_position)

@@ -59,8 +59,8 @@ class SegmentFile:
         self.generation = generation
         self.name = layout.segment_name(generation)
         self._file = descriptors.Descriptor(open_file(directory / self.name), directory / self.name)
-        # Read-ahead would create large folios in the page cache. Every later flush of a small item
-        # would then have to write an entire folio.
+        # Disable read-ahead, which would create large folios (groups of pages) in the page cache.
+        # Every later flush of a small item would then have to write an entire folio.
         os.posix_fadvise(self._file.fileno(), 0, 0, os.POSIX_FADV_RANDOM)
         self.size = os.fstat(self._file.fileno()).st_size
         self._start = 0

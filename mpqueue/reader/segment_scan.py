@@ -50,7 +50,8 @@ class SegmentScan:
         self.end = layout.SEGMENT_FIRST
         self.first_gap = 0
         self.frames = 0
-        self.first_valid_seq = -1  # The first frame that shows that producers used this segment.
+        # The sequence number of the first frame that shows that producers used this segment, or -1.
+        self.first_valid_seq = -1
         self.tail = self._start  # The end offset of the last frame at or after the ack floor.
         self.padded = False  # Whether valid padding starts at `tail`.
 
@@ -93,7 +94,9 @@ class SegmentScan:
         floor_at = self._floor_at or limit
         while offset + 48 <= limit:
             if offset >= floor_at:
-                if offset > floor_at:  # The search must not skip the ack floor (W8 in scan.py).
+                # A frame or padding always starts at the ack floor, so go back if the scan has
+                # skipped that offset.
+                if offset > floor_at:
                     yield from self._missing(self._source.acks.floor, hole, floor_at)
                     offset = hole = floor_at
                 floor_at = limit
@@ -117,7 +120,7 @@ class SegmentScan:
             if not good or not likely:
                 found = self._resync(offset, limit)
                 pads, until = self._pads_before(offset + layout.FRAME_ALIGN, found)
-                if pads:  # Padding precedes the next valid frame (W3 in scan.py).
+                if pads:  # Resume at the padding that precedes the next valid frame.
                     yield from self._missing(until, hole, pads)
                     hole = pads
                 offset = pads or found or floor_at
@@ -234,8 +237,8 @@ class SegmentScan:
     def _resolve_batch(self, batch: list[Frame]) -> list[Frame]:
         """Reclassify the frames of a batch so that the batch is atomic.
 
-        The first frame is published last, so it determines the state of the batch. This does not
-        hold for unflushed data after a reboot, where any frame may be missing.
+        The first frame is published last, so it normally determines the state of the batch. After a
+        reboot, any frame of an unflushed batch may be missing, so all of them are checked.
         """
         if not batch:
             return batch
@@ -291,13 +294,17 @@ class SegmentScan:
         return result
 
     def _find_inner_frame(self, offset: int, extent: int) -> int:
-        """Return the offset of a valid frame inside the extent, or 0. See rule W6 in scan.py."""
+        """Return the offset of a valid frame within the `extent` bytes at `offset`, or 0.
+
+        Above the durable watermark, the frame at `offset` may be an abandoned claim whose wrong
+        length hides later frames.
+        """
         if layout.position(self._segment.generation, offset) < self._source.durable_position():
             return 0
         return self._resync(offset, offset + extent)
 
     def _resync(self, offset: int, limit: int) -> int:
-        """Return the offset of the next valid frame, or 0. See rule W3 in scan.py."""
+        """Search after `offset` for an item, a gap or a live claim. Return its offset, or 0."""
         offset += layout.FRAME_ALIGN
         while offset + layout.FRAME_HEADER <= limit:
             stop = min(offset + _SCAN_BYTES, limit)

@@ -1,8 +1,8 @@
 """Compute the results of `Queue.stats()` and `Queue.members()` without opening a handle.
 
-Monitoring must not modify the queue. Opening a handle takes a member slot and may create the
-semaphore or rebuild the control file, which the monitoring user would then own. This module needs
-only read permission.
+Monitoring must not modify the queue. Opening a handle takes a member slot, and may create the
+semaphore or a new control file. Those would then belong to the user who runs the monitoring. This
+module needs only read permission.
 
 The values are not one atomic snapshot. Consumer counters are read before producer counters, so the
 depth may be overestimated but not underestimated.
@@ -24,7 +24,9 @@ from mpqueue.reader.files import xxh64
 from mpqueue.reader.inspect import Inspection
 from mpqueue.reader.segment import QUEUE_FILE_NAME, SegmentFile, open_segment
 
-_CORRUPT = 1  # A flag in the size field of a ring entry. The segment is corrupt and is not reused.
+# A flag in the size field of a segment's entry in the control file. It marks a corrupt segment,
+# which is never reused.
+_CORRUPT = 1
 _KEPT_MAX = 64
 
 _SUMMED = ("full", "waits", "lock_waits", "flushes", "flush_ns", "dropped_items", "duplicate_items")
@@ -78,7 +80,8 @@ def read_stats(view: Inspection) -> stats.Stats | None:
     depth = max(0, tail["items"] - totals["settled_items"])
     backlog = max(0, tail["bytes"] - totals["settled_bytes"])
     member_stats = _member_stats(view, control)
-    # The gauges of a consumer that has died are stale, so ignore them.
+    # Values that the consumer maintains, such as reserved_items, are stale once it has died. Treat
+    # them as zero in that case.
     gauges = values if member_stats["consumer_attached"] else dict.fromkeys(values, 0)
     scheduled = max(0, tail["scheduled"] - consumer["scheduled"] - consumer["due"])
     scheduled = min(depth, scheduled + gauges["delayed_in_place"])
@@ -119,7 +122,8 @@ def read_stats(view: Inspection) -> stats.Stats | None:
 def free_bytes_by_limit(control: Control, backlog: int, depth: int) -> dict[str, int]:
     """Return the space that each limit leaves, by option name. `Stats.free_bytes` is the least."""
     values = control.values
-    # Without a backlog, use the lifetime average, so that the result does not jump.
+    # Estimate the frame size from the backlog. For an empty queue, use the lifetime average, so
+    # that the free space does not change abruptly when the queue drains.
     sample = (backlog, depth) if depth else (control.tail["bytes"], control.tail["items"])
     average = sizing.average_frame(*sample)
     free = {}

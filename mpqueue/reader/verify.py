@@ -218,7 +218,7 @@ def _frame_finding(frame: Frame, pending: int, absent: Mapping[int, int]) -> lis
 
 
 def _missing_segments(scan: Scan) -> dict[int, int]:
-    """Return the runs of missing segments as a mapping from first generation to length."""
+    """Map the first generation of each run of missing segments to the number of segments."""
     runs: dict[int, int] = {}
     present = {segment.generation for segment in scan.segments}
     first = 0

@@ -1,7 +1,9 @@
 """The consumer of a StoreQueue.
 
-Ready items are either at or after the cursor, or in a sorted list of returned items. The lowest seq
-is delivered first. Each delivery is a separate object, so a stale one cannot settle an item.
+The consumer reads the store in sequence order, and `_cursor` is its read position. A ready item is
+either at or after that position, or in `_returned`, the sorted list of items that await redelivery.
+The lowest sequence number is delivered first. Each delivery has its own `Delivery` object, so an
+item object from an earlier delivery cannot settle a later one.
 """
 
 from __future__ import annotations
@@ -33,7 +35,8 @@ from mpqueue.stores.item import Delivery, StoreItem
 T = TypeVar("T", default=bytes)
 
 TEXT_MAX = 1000  # The maximum stored size of a failure reason, in bytes.
-# Waiters poll at this interval, because finalizers and signal handlers cannot always notify them.
+# Waiting threads recheck the queue at this interval, because a finalizer or signal handler cannot
+# always take the lock to wake them.
 POLL_S = 1.0
 
 
@@ -52,7 +55,8 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
         self._leases: list[tuple[float, int]] = []  # A heap of (expiry time, seq).
         # The time and reason of each item's first and latest failure.
         self._failures: dict[int, list[tuple[int, bytes]]] = {}
-        # The seq, delivery and attempt count of each item that the application dropped.
+        # The seq, delivery and attempt count of each item that the application left unsettled, for
+        # example by letting it be garbage collected.
         self._dropped: deque[tuple[int, Delivery | None, int]] = deque()
         self._state_lock: Any = queue._state_lock
         self._guard = queue._guard
@@ -123,7 +127,7 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
             return self.queue._written
 
     def _at_end(self) -> bool:
-        """Return whether input has ended and every remaining item is in flight."""
+        """Return whether the queue is sealed or shut down and all its items are in flight."""
         queue = self.queue
         with self._reserve_lock, self._lock:
             self._check()
@@ -226,7 +230,7 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
             self._cursor = max(self._cursor, min(written, following))
 
     def _attempts(self, seq: int, entry: Entry) -> int:
-        """Return the number of earlier deliveries. The store tracks it only with max_attempts."""
+        """Return the number of earlier deliveries, which is stored only with max_attempts."""
         count = self.queue._counts.get(seq)
         if count is None and self.queue.max_attempts is not None:
             value = self.queue.store.get(key_of(ATTEMPTS, seq))
@@ -533,7 +537,7 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
 
     def _backoff(self, attempts: int) -> float:
         queue = self.queue
-        # An item with no attempts left is dead-lettered by the next reserve, so it must not wait.
+        # Do not delay an item that has no attempts left, so that the next reserve dead-letters it.
         if not queue.backoff or attempts >= (queue.max_attempts or math.inf):
             return 0.0
         step = queue.backoff[min(attempts, len(queue.backoff)) - 1]
@@ -611,7 +615,8 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
     def _abandon(self, item: StoreItem[T]) -> None:
         """Schedule the redelivery of an item that the application left in flight.
 
-        A finalizer can run while the lock is held. In that case the next `_check` does the work.
+        The caller may be a finalizer that runs while the lock is held, so this method never waits
+        for the lock. If the lock is not free, the next `_check` schedules the redelivery.
         """
         self._dropped.append((item.seq, item._delivery, item.attempts))
         if not self._state_lock._is_owned() and self._state_lock.acquire(blocking=False):

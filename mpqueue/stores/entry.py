@@ -34,7 +34,7 @@ FLUSHED = META + b"\2"
 """Each flush changes this key, because a store may skip the sync for an empty commit."""
 
 DEDUP_MASK = META + b"\3"
-"""The wrapped dedup secret of an encrypted store; see `codecs.keys`."""
+"""The store key for the masked dedup secret of an encrypted queue. See `codecs.keys`."""
 
 CODEC = META + b"\4"
 """The store key for the name of the queue's codec."""

@@ -25,7 +25,9 @@ class Delivery:
 
     size: int = 0
     due: float = 0.0  # The monotonic time at which the lease expires, or 0 without a lease.
-    acked: bool = False  # Stored here because ack_up_to() has no access to the item objects.
+    # Whether this delivery was acked. The flag is not in StoreItem, because ack_up_to() has no
+    # access to the item objects.
+    acked: bool = False
     received: bool = False  # ack_up_to() skips items that the application has not received.
     # The item is being committed, so lease expiry and rewind() must skip it.
     committing: bool = False
@@ -193,9 +195,11 @@ class StoreItem(Generic[T]):
             return
         if kind is None and not self._rejected:
             self.ack()
-        elif kind is None:  # The rejection failed, so redeliver without writing to the store.
+        elif kind is None:
+            # A nack, release, requeue or dead_letter call did not complete. Redeliver the item
+            # without writing to the store.
             committing = self._delivery is not None and self._delivery.committing
-            if committing:  # Another thread is still rejecting the item.
+            if committing:  # That call is still running in another thread.
                 return
             if self._consumer._holds(self):
                 self._consumer._abandon(self)

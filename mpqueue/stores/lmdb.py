@@ -1,9 +1,9 @@
 """A store backed by LMDB.
 
-LMDB copies every page that it changes, so even a delete fails when the map is full. The real map is
-therefore larger than `map_size`, and this module limits the pages in use. New items may fill
-`map_size`. Moved or delayed items, which gain metadata, may fill twice that. Other commits may use
-the entire map.
+LMDB copies every page that it changes, so even a delete fails when its memory map is full. This
+module therefore creates a map of about four times `map_size` and enforces lower limits itself. A
+put fails if the pages in use would exceed `map_size`. Moving or delaying an item adds metadata, and
+is allowed up to twice `map_size`. Other commits, such as acks, may use the entire map.
 """
 
 from __future__ import annotations

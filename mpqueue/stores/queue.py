@@ -3,7 +3,7 @@
 Items are keyed by sequence number, so the first and last keys give the head and tail. Reservations
 exist only in memory, so items in flight become ready again after a crash.
 
-I1  The state lock is not held during a call to the store, except to take over after a fork.
+I1  The state lock is not held during a call to the store, except in a child just after a fork.
 I2  Puts are committed in sequence order, so no item appears below the consumer's cursor. The first
     thread to take the commit lock writes the puts of all waiting threads.
 I3  An item moves to or from the dead-letter queue in a single commit.
@@ -60,7 +60,7 @@ T = TypeVar("T", default=bytes)
 
 Durability = Literal["sync", "group", "none"]
 
-_UNACKED_MAX = 32768  # Bounds the memory of get(), as the default ack_window does for Queue.
+_UNACKED_MAX = 32768  # The most items that get() keeps unacked, which limits its memory use.
 _NOT_WRITTEN = (NoSpace, LockTimeout, Closed, QueueRemoved)
 _CIPHER = struct.Struct("<I16s")  # id, check value
 _OPEN: WeakValueDictionary[int, StoreQueue[Any]] = WeakValueDictionary()  # Keyed by id(store).
@@ -76,7 +76,7 @@ class _Put:
         self.error: BaseException | None = None
         self.names: list[bytes] = []  # The hashes of the new deduplication keys.
         self.seqs: list[int] = []  # In a keyed put, the sequence number for each input item.
-        self.before: dict[int, _Put] = {}  # For duplicates, the uncommitted original put by index.
+        self.before: dict[int, _Put] = {}  # A duplicate's index -> its uncommitted original put.
 
     @property
     def span(self) -> range:
@@ -209,7 +209,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         self._closed = self._is_shutdown = self._wants_space = False
         self._poison: str | None = None
         self._poison_errno = 0
-        self._state_lock = threading.RLock()  # It records its owner, for `_guard`.
+        self._state_lock = threading.RLock()  # `_guard` needs the owner that an RLock records.
         self._space = threading.Condition(self._state_lock)
         self._items = threading.Condition(self._state_lock)
         self._counters = Counters()
@@ -435,13 +435,13 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
                     f"({self.max_item}); nothing was put"
                 )
         self._guard.check(self._state_lock, self._committing)
-        self._check()  # This may start a new epoch.
+        self._check()  # In a forked child this changes self.epoch, which is used below.
         now = time.time_ns() if moved is None else moved.enqueued_at
         values = [entries.pack(Entry(now, self.epoch, ext, body)) for body, ext in bodies]
         put = self._claim(values, also, _deadline(timeout), hashes, moved is None)
         try:
             self._finish(put)
-        except BaseException as interrupt:  # A signal handler raised. Finish the claimed put first.
+        except BaseException as interrupt:  # Commit the put even if a signal handler raises.
             self._finish(put)
             if put.error is None:
                 interrupt.accepted = put.count  # type: ignore[attr-defined]
@@ -481,7 +481,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
                 self._wants_space = True
                 woken = self._space.wait(POLL_S if left is None else min(left, POLL_S))
                 if left is None and not woken:
-                    self._state_lock.release()  # The check reads the statistics.
+                    self._state_lock.release()  # _put_blocked() reads the queue statistics.
                     try:
                         self._put_blocked()
                     finally:
@@ -619,7 +619,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
     _consumer = property(_own_consumer)
 
     def _new_tasks(self) -> Tasks:
-        # The queue owns this consumer, so a strong reference back would form a cycle.
+        # The queue owns this consumer, so the consumer gets a weak proxy to avoid a cycle.
         consumer = self.consumer()
         consumer.queue = proxy(self)
         finalize(self, setattr, consumer, "closed", True).atexit = False
@@ -742,7 +742,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
     def shutdown(self, immediate: bool = False) -> None:
         """Make puts on this handle raise `Sealed`, and gets too once the queue is drained.
 
-        No item is discarded, and reopening the queue undoes it. A signal handler may call this.
+        No item is discarded. Reopening the queue ends the shutdown. A signal handler may call this.
 
         Args:
             immediate: Make gets raise `Sealed` even if items remain.
@@ -751,7 +751,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         self._is_shutdown = True
         if immediate:
             self._immediate_shutdown = True
-        # The caller may be a signal handler whose own thread holds the lock.
+        # Skip the notification in a signal handler whose own thread already holds the lock.
         if not self._state_lock._is_owned():  # type: ignore[attr-defined]
             with self._state_lock:
                 self._items.notify_all()

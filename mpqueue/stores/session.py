@@ -1,12 +1,14 @@
 """The open database of an on-disk store, and its replacement after the process daemonizes.
 
-A database library keeps descriptor numbers that mpqueue cannot verify. They are opened together
-with the store's lock file, so the lock file shows whether they are still valid.
+A session is one opening of the database. It becomes stale in a forked child, or when other code
+closes its file descriptors, as daemonizing does. mpqueue cannot check the descriptors inside a
+database library, so it checks the descriptor of the lock file, which is opened with them.
 
-I1  The handles of a stale session are never used, and never closed in a thread that can reach the
-    application's descriptors.
-I2  Each session writes a token into the lock file. A store resumes only if its own token is still
-    there, so it cannot overwrite what another store object has written in the meantime.
+I1  The library's handles in a stale session are never used, because the application may have reused
+    their descriptor numbers. They are closed only in a thread with its own descriptor table.
+I2  Each session writes a random token into the lock file. A store reopens its database only if its
+    own token is still there, so it cannot overwrite data that another store object has written in
+    the meantime.
 """
 
 from __future__ import annotations
@@ -76,7 +78,8 @@ class Database:
         self._path, self._lock_path = path, lock_path
         self._connect, self._resumable = connect, resumable
         self._closed = False
-        self._resuming: dict[int, threading.RLock] = {}  # By pid, because of fork.
+        # One lock per process ID, because a forked child could inherit a lock that is held.
+        self._resuming: dict[int, threading.RLock] = {}
         self._open(_lock_file(lock_path, 0))
         self._opened = os.stat(path)
 
@@ -125,7 +128,10 @@ class Database:
         return self._session.handles
 
     def check_present(self) -> None:
-        """Raise QueueRemoved if the store is gone. A library keeps writing to deleted files."""
+        """Raise QueueRemoved if the store's files were deleted, moved or replaced.
+
+        The database libraries do not detect this, and would keep writing to the old files.
+        """
         try:
             present = os.path.samestat(os.stat(self._path), self._opened)
         except FileNotFoundError:
@@ -173,8 +179,8 @@ class Database:
 def _release(lock_path: str, session: _Session) -> None:
     """Give up a session without closing its database handles.
 
-    The handles of a stale session are leaked (I1). Those of a valid session are left to the garbage
-    collector.
+    The handles of a stale session are leaked, because closing them could close descriptors that the
+    application has reused. Those of a valid session are left to the garbage collector.
     """
     if session.stale:
         _leak(session.handles)
@@ -213,8 +219,8 @@ def _leak(handles: list[Any]) -> None:
 def _close_in_isolation(handles: list[Any]) -> bool:
     """Close stale handles in a thread that has its own, empty descriptor table.
 
-    The library frees its state there, and its calls on the old numbers fail harmlessly. Return
-    whether that succeeded, which requires Linux 5.9.
+    The library frees its memory as usual, but cannot close a descriptor number that the application
+    has reused. Return whether the handles were closed. This requires Linux 5.9.
     """
     import ctypes
 
@@ -233,7 +239,9 @@ def _close_in_isolation(handles: list[Any]) -> bool:
             done.set()
 
     collecting = gc.isenabled()
-    gc.disable()  # The application's finalizers must not run without its descriptors.
+    # Suspend garbage collection, which could run the application's finalizers in the thread that
+    # has no descriptors.
+    gc.disable()
     try:
         thread = threading.Thread(target=close, name="mpqueue-close", daemon=True)
         thread.start()

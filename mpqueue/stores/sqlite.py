@@ -42,7 +42,7 @@ def _refuse_foreign(path: str) -> None:
     if not os.path.exists(path):
         return
     problem = "not an SQLite database"
-    # SQLite would treat a file of one byte as empty and overwrite it.
+    # Reject a file of one byte, which SQLite would treat as empty and overwrite.
     if os.path.isfile(path) and os.path.getsize(path) != 1:
         try:
             with contextlib.closing(sqlite3.connect(path)) as connection:
@@ -87,7 +87,8 @@ class SqliteStore:
     def __init__(self, path: str | os.PathLike[str]) -> None:
         self.path = os.path.realpath(path)  # All symbolic links must lead to the same lock file.
         lock_path = f"{self.path}-lock"
-        if not os.path.exists(lock_path):  # A refused file must not get a lock file.
+        # Check the file first, so that no lock file is created next to a file that is not a store.
+        if not os.path.exists(lock_path):
             _refuse_foreign(self.path)
         self._database = Database(self.path, lock_path, partial(_connect, self.path))
 
