@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import inspect
 import os
-import re
 import time
 import uuid
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from django.apps import apps
@@ -23,11 +21,7 @@ from django.tasks.signals import task_enqueued
 from django.utils import timezone
 
 from mpqueue._core.queue import Queue
-from mpqueue.django import discovery
-
-_NAME = re.compile(r"\w[\w.-]*")
-_NAME_RULE = "use letters, digits and underscores, and after the first character also '.' and '-'"
-_OPTIONS = inspect.signature(Queue.__init__).parameters.keys() - {"self", "path", "raw", "auto_ack"}
+from mpqueue.django import discovery, validation
 
 # Django creates a backend for each thread and ASGI request, so the handles are kept here instead.
 # There is no lock, because a fork could leave it locked in the child.
@@ -61,8 +55,10 @@ class Backend(BaseTaskBackend):
     supports_priority = False
 
     def __init__(self, alias: str, params: Mapping[str, Any]) -> None:
+        # Django validates each task against QUEUES on import, which can precede the system checks.
+        validation.require_types(alias, params)
         super().__init__(alias, params)
-        self._location = params.get("LOCATION", "")
+        self._params = params
 
     def enqueue(self, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> TaskResult:
         """Put a task in its queue. `Task.enqueue()` calls this method.
@@ -81,7 +77,9 @@ class Backend(BaseTaskBackend):
 
         Raises:
             InvalidTask: The task uses an unsupported feature, or a worker could not find it.
-            TypeError: An argument cannot be represented in JSON.
+            TypeError: An argument has a type that JSON cannot represent.
+            ValueError: An argument has a value that JSON cannot represent, such as NaN.
+            ImproperlyConfigured: The backend's settings are invalid.
             Full: The queue is full. The call does not wait for space.
             MpqueueError: The put failed for another reason; see `Queue.put`.
         """
@@ -139,18 +137,27 @@ class Backend(BaseTaskBackend):
         return _handles[key]
 
     def _open(self, name: str) -> Queue[Any]:
-        if error := next(self._errors(), None):
+        if error := next(validation.errors(self.alias, self._params), None):
             raise ImproperlyConfigured(f"{error.msg}; {error.hint}")
         if self.queues and name not in self.queues:
             raise ImproperlyConfigured(
                 f"TASKS[{self.alias!r}] has no queue {name!r}; add it to QUEUES, or use one of: "
                 + ", ".join(sorted(self.queues))
             )
-        if not _NAME.fullmatch(name):
-            raise ImproperlyConfigured(f"{name!r} is not a valid queue name; {_NAME_RULE}")
-        _create_directory(self._location)
+        if not validation.NAME.fullmatch(name):
+            raise ImproperlyConfigured(
+                f"{name!r} is not a valid queue name; {validation.NAME_RULE}"
+            )
+        location = self._params["LOCATION"]
+        # This is not a system check, because a build machine need not have the directory.
+        if not os.path.isdir(parent := os.path.dirname(os.path.abspath(location))):
+            raise ImproperlyConfigured(
+                f"TASKS[{self.alias!r}]['LOCATION'] is in {parent}, which is not an accessible "
+                "directory; create that directory, or correct the setting"
+            )
+        _create_directory(location)
         options: dict[str, Any] = {"codec": "json", **self.options}
-        return Queue(os.path.join(self._location, name), **options)
+        return Queue(os.path.join(location, name), **options)
 
     def check(self, **kwargs: Any) -> list[checks.CheckMessage]:
         """Return the problems in the backend's settings, for Django's system checks.
@@ -158,28 +165,12 @@ class Backend(BaseTaskBackend):
         Args:
             **kwargs: Ignored.
         """
-        messages = list(self._errors())
+        messages = list(validation.errors(self.alias, self._params))
         if not apps.is_installed("mpqueue.django"):
             text = "the mpqueue_work command, which runs the tasks, is not available"
             hint = 'add "mpqueue.django" to INSTALLED_APPS'
             messages.append(checks.Warning(text, hint, id="mpqueue.W001"))
         return messages
-
-    def _errors(self) -> Iterator[checks.Error]:
-        entry = f"TASKS[{self.alias!r}]"
-        location = self._location
-        # With a relative path, processes in different directories would use different queues.
-        if not (isinstance(location, str | os.PathLike) and os.path.isabs(location)):
-            text = f"{entry}['LOCATION'] must be an absolute path, not {location!r}"
-            yield checks.Error(text, 'use a value such as BASE_DIR / "spool"', id="mpqueue.E001")
-        for name in sorted(self.queues):
-            if not _NAME.fullmatch(name):
-                text = f"{entry}['QUEUES'] contains the invalid name {name!r}"
-                yield checks.Error(text, _NAME_RULE, id="mpqueue.E002")
-        for name in sorted(self.options.keys() - _OPTIONS):
-            text = f"{entry}['OPTIONS'] contains the unsupported option {name!r}"
-            hint = "use keyword arguments of mpqueue.Queue, such as capacity or max_attempts"
-            yield checks.Error(text, hint, id="mpqueue.E003")
 
 
 def _create_directory(path: str) -> None:

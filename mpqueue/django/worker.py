@@ -64,7 +64,8 @@ def _result(alias: str, queue_name: str, message: Any) -> TaskResult:
     if task is None:
         # This is retried, because during a deploy the web server can be newer than the workers.
         raise LookupError(
-            f"the task {message['task']} is not in the tasks module of any installed application"
+            f"the task {message['task']} is not in the tasks module of any installed application; "
+            "restart the pool if the task is new, or define it again if it was renamed or moved"
         )
     job, now = current_job(), timezone.now()
     return TaskResult(

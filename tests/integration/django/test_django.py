@@ -229,7 +229,7 @@ def test_root_does_not_lock_out_the_owner_of_the_project(site: Site) -> None:
 def test_system_checks(site: Site) -> None:
     site.configure("""
         INSTALLED_APPS.remove("mpqueue.django")
-        TASKS["default"].update(LOCATION="spool", OPTIONS={"raw": True})
+        TASKS["default"].update(LOCATION="spool", OPTIONS={"raw": True, "mode": "rw"}, QUEUE=[])
         TASKS["default"]["QUEUES"].append("a/b")
     """)
     ids, error = site.python("""
@@ -237,8 +237,33 @@ def test_system_checks(site: Site) -> None:
         show(*sorted(each.id for each in checks.run_checks() if each.id.startswith("mpqueue")))
         attempt(echo.enqueue)
     """)
-    assert ids == ["mpqueue.E001", "mpqueue.E002", "mpqueue.E003", "mpqueue.W001"]
+    assert ids == [*(f"mpqueue.E00{n}" for n in range(1, 6)), "mpqueue.W001"]
     assert error[0] == "ImproperlyConfigured" and "must be an absolute path" in error[1]
+
+
+def test_a_mistake_in_the_settings_is_named_and_creates_nothing(site: Site) -> None:
+    mistakes = [
+        ({"QUEUES": "default"}, "must be a list of names"),
+        ({"QUEUES": None}, "must be a list of names"),
+        ({"QUEUES": ["default", 1]}, "must be a list of names"),
+        ({"OPTIONS": None}, "must be a dict"),
+        ({"OPTION": {}}, "unknown key 'OPTION'"),
+        ({"OPTIONS": {"capacity": "10"}}, "must be an integer"),
+        ({"OPTIONS": {"codec": "jsno"}}, "unknown codec"),
+        ({"OPTIONS": {"codec": "bytes"}}, "cannot encode a task"),
+        ({"OPTIONS": {"codec": None}}, "cannot encode a task"),
+        ({"LOCATION": str(site.directory / "spool/missing")}, "create that directory"),
+    ]
+    errors = site.python(f"""
+        from django.conf import settings
+        from django.test import override_settings
+        for mistake, _ in {mistakes}:
+            with override_settings(TASKS=dict(default=settings.TASKS["default"] | mistake)):
+                attempt(echo.enqueue)
+    """)
+    for (_, expected), (kind, message) in zip(mistakes, errors, strict=True):
+        assert kind == "ImproperlyConfigured" and expected in message
+    assert not (site.directory / "spool").exists()
 
 
 @pytest.mark.parametrize(
