@@ -111,6 +111,18 @@ static void dead_owner(void)
     referee_kill(&referee, 0);
 }
 
+/* Leaves a frame that a dead producer has claimed but not published, which must become a gap. */
+static void dead_claimant(void)
+{
+    few();
+    const uint64_t next = mpq_tail_read(referee.home->control).next_seq;
+    referee_start(&referee, 0, "o|p");
+    while (mpq_tail_read(referee.home->control).next_seq == next)
+        if (!referee_steps(&referee, 0, 1))
+            failed("the put never claimed a frame");
+    referee_kill(&referee, 0);
+}
+
 static void nothing(void)
 {
 }
@@ -155,6 +167,7 @@ static const struct pair {
     {"open-open", 2, NO_MEMBERS, few, "|op", "|op"},
     {"rebuild-open", 2, NEW_BOOT, few, "|op", "|op"},
     {"takeover-put", 0, 0, dead_owner, "o|p", "o|p"},
+    {"gap-put", 2, 0, dead_claimant, "o|p", "o|p"},
     {"flush-flush", 1, 0, few, "op|f", "op|f"},
     {"checkpoint-put", 2, 0, few, "ocra|k", "o|p"},
     {"reserve-close", 0, FIRST_CLAIMED, few, "ocrra|r", "o|px"},

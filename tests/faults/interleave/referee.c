@@ -221,6 +221,7 @@ void referee_begin(struct referee *referee, uint32_t durability)
     snprintf(referee->path, sizeof referee->path, "%s/q%llu", referee->base,
              (unsigned long long)referee->serial);
     referee->durability = durability;
+    referee->checked = UINT32_MAX; /* Until referee_watch(), all puts belong to the setup. */
     referee->counters.runs++;
 }
 
