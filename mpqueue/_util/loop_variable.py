@@ -1,8 +1,9 @@
 """Find the variable that a running `for` statement is about to overwrite.
 
-A loop variable keeps its value until the iterator returns the next one. An unsettled item in that
-variable is therefore not deallocated while the iterator waits, or after the last item, so its
-finalizer cannot report it. The iterator uses this module to detect such an item itself.
+If the application discards an item without settling it, the item's finalizer normally reports this.
+However, a loop variable keeps the item alive until the iterator returns another one, which may
+happen much later or never. The iterator uses this module to detect an unsettled item that only the
+loop variable refers to.
 """
 
 from __future__ import annotations

@@ -436,7 +436,8 @@ MPQ_CHECKED mpq_status mpq_count_attempt(struct mpq_consumer *consumer, uint64_t
 /* Removes an item that is in flight and counts it as skipped. */
 MPQ_CHECKED mpq_status mpq_skip_reserved(struct mpq_consumer *consumer, uint64_t seq,
                                          uint64_t token, struct mpq_error *error);
-/* Sets *at_end to true if the queue is sealed and all remaining items are in flight. */
+/* Sets *at_end to true if the queue is sealed or this handle was shut down, and all remaining items
+ * are in flight. */
 MPQ_CHECKED mpq_status mpq_consumer_at_end(struct mpq_consumer *consumer, bool *at_end,
                                            struct mpq_error *error);
 /* Performs the work that mpq_reserve_try could not do without waiting, and then sleeps for at most
