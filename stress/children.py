@@ -10,6 +10,7 @@ import contextlib
 import ctypes
 import errno
 import os
+import re
 import signal
 import time
 import traceback
@@ -18,6 +19,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 _PR_SET_CHILD_SUBREAPER = 36
+# The storm causes these conditions on purpose. The oracle checks that they lose no accepted item.
+_EXPECTED_WARNINGS = re.compile(
+    r"^.*: (cannot write to the dead-letter queue |recovered after a crash: ).*\n?", re.MULTILINE
+)
 
 
 @dataclass
@@ -43,7 +48,7 @@ class Children:
         self.kills: dict[str, int] = {}
 
     def start(self, kind: str, name: str, body: Callable[[], object]) -> Child:
-        """Fork a child that runs `body`. Any output on its stderr counts as an error."""
+        """Fork a child that runs `body`. Unexpected output on its stderr counts as an error."""
         stderr = self._directory / f"{name}.err"
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
         pid = os.fork()
@@ -121,8 +126,9 @@ class Children:
                 self.kills["cli"] = self.kills.get("cli", 0) + 1
         elif not child.killed and dead.si_status and not terminated:
             self.errors.append(f"{child.name} exited with status {dead.si_status}")
-        if child.stderr.exists() and child.stderr.stat().st_size:
-            self.errors.append(f"{child.name} stderr: {child.stderr.read_text()[-2000:]}")
+        output = child.stderr.read_text() if child.stderr.exists() else ""
+        if unexpected := _EXPECTED_WARNINGS.sub("", output):
+            self.errors.append(f"{child.name} stderr: {unexpected[-2000:]}")
         return True
 
     def _hit_full_disk(self, child: Child) -> bool:
