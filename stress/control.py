@@ -19,8 +19,13 @@ class Control:
     """A read-only mapping of the control file. It becomes stale after a simulated reboot."""
 
     def __init__(self, queue: Path) -> None:
-        with open(queue / "control", "rb") as file:
-            self._map = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
+        try:
+            with open(queue / "control", "rb") as file:
+                self._map = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
+        except FileNotFoundError:
+            # On a full disk, recovery deletes the file to use its space. Until recovery has
+            # finished, the queue has no members and no lock owner, so zeros describe it.
+            self._map = mmap.mmap(-1, layout.CONTROL.size)
 
     def close(self) -> None:
         """Unmap the file."""
