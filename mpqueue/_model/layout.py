@@ -28,6 +28,7 @@ BYTE_OPEN: Final = 1 << 61
 BYTE_CONSUMER: Final = (1 << 61) + 1
 BYTE_META: Final = (1 << 61) + 2
 BYTE_MEMBERS: Final = 1 << 62
+INCARNATION_MAX: Final = (1 << 56) - 1
 BYTE_VIEWS: Final = 1 << 61
 
 FREE: Final = 0x00
@@ -199,7 +200,7 @@ META_SLOT = Layout(
     "mpq_meta_slot",
     4096,
     "magic:Q version:I slot_bytes:I number:Q uuid:16s hash_seed:Q created_at:Q epoch:Q seq_mark:Q "
-    "generation_mark:Q inode:Q device:Q poison_errno:I poison_stage:I sealed:I reserved0:I "
+    "generation_mark:Q inode:Q device:Q poison_errno:i poison_stage:I sealed:I reserved0:I "
     "options:400s own_uuid:16s previous_uuid_count:I reserved3:I previous_uuids:768s reserved:744s "
     "keys_count:I reserved1:I keys:512s dedup_mask:32s reserved2:1488s hash:Q",
 )
@@ -257,7 +258,7 @@ CONTROL = Layout(
     "segment_size:Q ack_window:I max_members:I members_offset:Q ring_offset:Q window_offset:Q "
     "attempts_offset:Q total_bytes:Q epoch:Q built_at:Q identity_hash:Q files_stamp:Q pad0:72s "
     "~owner:Q tail_select:Q tail:96s "
-    "~poison_errno:I poison_stage:I sealed:I fault:I seq_mark:Q config_number:Q "
+    "~poison_errno:i poison_stage:I sealed:I fault:I seq_mark:Q config_number:Q "
     "oldest_generation:Q epoch_first_seq:Q epoch_previous_seq:Q futex_fallback:I generation_mark:Q "
     "semaphore_device:Q semaphore_inode:Q spare_generation:Q "
     "~capacity:Q max_bytes:Q max_item:Q interval_ns:Q ack_linger_ns:Q retain_ns:Q "

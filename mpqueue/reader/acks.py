@@ -46,6 +46,17 @@ class Acks:
             return True
         return bool(self._words.get(seq >> 5, 0) >> (seq & 31) & 1)
 
+    def unsettled(self, first: int, count: int) -> int:
+        """Return how many of the `count` items from `first` on are unsettled.
+
+        The time is bounded by the size of the ack window, however large `count` is.
+        """
+        if count == 1:
+            return 0 if self.acked(first) else 1
+        start, end = max(first, self.floor), first + count
+        window_end = (max(self._words, default=-1) + 1) << 5
+        return max(0, end - start) - sum(map(self.acked, range(start, min(end, window_end))))
+
     def acked_above_floor(self) -> int:
         """Return the number of settled items above the ack floor."""
         first = self.floor >> 5

@@ -97,7 +97,7 @@ def read_control(directory: Path, meta: Meta) -> Control | None:
         except ValueError as error:
             text = f"its {error} record fails its checksum"
             return Control(False, text, values, {}, {}, {}, raw)
-    reason = _control_reason(raw, values, meta, directory / "meta")
+    reason = _control_reason(raw, values, meta, directory / "meta") or _beyond_tail(values, tail)
     totals = dict(zip(layout.TOTALS_FIELDS, consumer.pop("totals"), strict=True))
     return Control(not reason, reason, values, tail, consumer, totals, raw)
 
@@ -161,6 +161,15 @@ def _control_reason(raw: bytes, values: Mapping[str, Any], meta: Meta, path: Pat
     return ""
 
 
+def _beyond_tail(values: Mapping[str, Any], tail: Mapping[str, int]) -> str:
+    """Check the positions that have no checksum. `values` must have been read before `tail`."""
+    if values["durable_position"] > tail["position"]:
+        return "its durable watermark is beyond its tail"
+    if values["oldest_generation"] > layout.position_parts(tail["position"])[0] + 1:
+        return "its oldest segment is beyond its tail"
+    return ""
+
+
 class Liveness:
     """Checks whether members are alive by querying their file locks, without taking any.
 
@@ -191,6 +200,8 @@ class Liveness:
 
     def alive(self, incarnation: int) -> bool:
         """Return whether a member is alive. A failed query counts as alive."""
+        if incarnation > layout.INCARNATION_MAX:
+            return False  # The number is corrupt, and may not be a valid file offset.
         return self.held(layout.BYTE_MEMBERS + incarnation)
 
 

@@ -342,7 +342,4 @@ class Tally:
 
 def unsettled(frame: Frame, acks: Acks) -> int:
     """Return the number of unsettled items that a frame covers."""
-    if frame.span == 1:
-        return 0 if acks.acked(frame.seq) else 1
-    first = max(frame.seq, acks.floor)
-    return sum(not acks.acked(seq) for seq in range(first, frame.seq + frame.span))
+    return acks.unsettled(frame.seq, frame.span)

@@ -74,12 +74,9 @@ class Scan:
         pending = 0
         rebuilt = self._source.control is None
         for frame in self._frames_without_control() if rebuilt else self._frames():
-            pending += self._unsettled(frame.seq, frame.span)
+            pending += self._source.acks.unsettled(frame.seq, frame.span)
             yield frame
         yield from self._lost_at_end(pending)
-
-    def _unsettled(self, seq: int, span: int) -> int:
-        return sum(not self._source.acks.acked(one) for one in range(seq, seq + span))
 
     def _frames(self) -> Iterator[Frame]:
         """Scan with a current control file. The caller reports items missing at the end."""
@@ -257,9 +254,10 @@ class Scan:
             if missing <= 0 and self._all_segments_missing():
                 missing = 1
             expected = end_seq = max(expected, source.acks.floor)
-            while missing > 0:
-                missing -= not source.acks.acked(end_seq)
-                end_seq += 1
+            while missing > 0:  # Extend the range by the number of settled items within it.
+                found = source.acks.unsettled(end_seq, missing)
+                end_seq += missing
+                missing -= found
         if end_seq > expected:
             yield from self._lost(expected, end_seq, self._end, until, self._epoch)
 

@@ -46,7 +46,6 @@ _COPIED = (
     "sealed",
     "poison_errno",
     "fault",
-    "durability",
     "epoch",
 )
 
@@ -92,6 +91,8 @@ def read_stats(view: Inspection) -> stats.Stats | None:
     numbers: dict[str, Any] = {
         **totals,
         **{name: values[name] for name in _COPIED},
+        # The meta file has a checksum, unlike the copy of the options in the control file.
+        "durability": layout.DURABILITY_NAMES.index(view.options["durability"]),
         "enqueued_items": tail["items"],
         "enqueued_bytes": tail["bytes"],
         "depth": depth,

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -219,16 +220,10 @@ def _frame_finding(frame: Frame, pending: int, absent: Mapping[int, int]) -> lis
 
 def _missing_segments(scan: Scan) -> dict[int, int]:
     """Map the first generation of each run of missing segments to the number of segments."""
-    runs: dict[int, int] = {}
-    present = {segment.generation for segment in scan.segments}
-    first = 0
-    for generation in range(max(scan.first_generation, 1), scan.last_generation + 1):
-        if generation in present:
-            first = 0
-            continue
-        first = first or generation
-        runs[first] = runs.get(first, 0) + 1
-    return runs
+    first, last = max(scan.first_generation, 1), scan.last_generation
+    present = [each.generation for each in scan.segments if first <= each.generation <= last]
+    pairs = pairwise([first - 1, *present, last + 1])
+    return {before + 1: after - before - 1 for before, after in pairs if after - before > 1}
 
 
 def _missing_segment_for(frame: Frame, absent: Mapping[int, int]) -> int:

@@ -170,8 +170,13 @@ mpq_status mpq_flush_at_exit(struct mpq_queue *queue, struct mpq_error *error);
 /* Frees a closed handle. A forked child may also free an open handle that it inherited. */
 void mpq_free(struct mpq_queue *queue);
 
-/* Reads the current options, including changes made by other processes. */
+/* Reads the current options, including changes made by other processes. If they are corrupt, reads
+ * the options with which the handle was opened. */
 void mpq_options_get(struct mpq_queue *queue, struct mpq_options *options);
+/* Reads the current options. Fails like mpq_check_control, also if only the options are corrupt. */
+MPQ_CHECKED mpq_status mpq_options_get_verified(struct mpq_queue *queue,
+                                                struct mpq_options *options,
+                                                struct mpq_error *error);
 /* Durably changes the given options for all processes. Returns MPQ_INVALID for options that are
  * fixed at creation: segment_size, ack_window, max_members, key_window, mode and codec. */
 MPQ_CHECKED mpq_status mpq_options_set(struct mpq_queue *queue, uint32_t given,

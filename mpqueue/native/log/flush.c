@@ -142,9 +142,9 @@ static mpq_status take_snapshot(struct mpq_queue *queue, struct snapshot *snap,
                                 struct mpq_error *error)
 {
     struct mpq_control *control = queue->control;
-    struct mpq_tail_snapshot tail;
-    if (!mpq_tail_read_verified(control, &tail))
+    if (!mpq_tail_is_valid(control))
         return mpq_fail_overwritten(queue, error);
+    const struct mpq_tail_snapshot tail = mpq_tail_read(control);
     struct mpq_consumer_snapshot consumer = mpq_consumer_record_read(control);
     uint64_t watermark = atomic_load_explicit(&control->durable_position, memory_order_acquire);
     /* Acked frames are flushed too, because a crash can undo acks that are not yet durable. */

@@ -272,6 +272,8 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
                 status = MPQ_FULL;
             }
         }
+        if (status == MPQ_OK) /* A corrupt control file could make every attempt fail. */
+            status = mpq_check_control(queue, error);
         if (status != MPQ_OK)
             break;
         if (atomic_load(&queue->closing) != 0) {

@@ -10,12 +10,12 @@ static PyObject *queue_options(PyObject *object, PyObject *Py_UNUSED(ignored))
     struct handle *handle = handle_of((struct queue_object *)object);
     if (!handle)
         return NULL;
-    struct mpq_options options = handle->last_options;
-    if (!handle->closing)
-        mpq_options_get(handle->queue, &options);
-    if (!control_is_valid(handle))
-        return NULL;
-    return options_dict(&options);
+    if (handle->closing)
+        return options_dict(&handle->last_options);
+    struct mpq_options options;
+    struct mpq_error error;
+    const mpq_status status = mpq_options_get_verified(handle->queue, &options, &error);
+    return status == MPQ_OK ? options_dict(&options) : error_raise(handle->state, status, &error);
 }
 
 static PyObject *queue_set_options(PyObject *object, PyObject *dict)

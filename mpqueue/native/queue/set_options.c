@@ -66,9 +66,8 @@ mpq_status mpq_options_set(struct mpq_queue *queue, uint32_t given,
     if (status != MPQ_OK)
         return status;
     struct mpq_options checked;
-    mpq_options_get(queue, &checked);
+    status = mpq_options_get_verified(queue, &checked, error);
     apply(given, options, &checked);
-    status = mpq_check_control(queue, error);
     if (status == MPQ_OK)
         status = mpq_options_check(&checked, error);
     struct set_options set = {.given = given, .options = options};

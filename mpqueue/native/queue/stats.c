@@ -275,7 +275,9 @@ static void fill(struct mpq_queue *queue, struct mpq_stats *stats)
     stats->poison_errno = mpq_load(control->poison_errno);
     stats->poison_stage = mpq_load(control->poison_stage);
     stats->fault = mpq_load(control->fault);
-    stats->durability = mpq_load(control->durability);
+    struct mpq_options options;
+    mpq_options_get(queue, &options);
+    stats->durability = options.durability;
     add_members(queue, stats);
     if (stats->depth != 0)
         stats->oldest_age_ns =

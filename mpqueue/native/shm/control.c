@@ -361,9 +361,8 @@ mpq_status mpq_check_control_identity(struct mpq_queue *queue, struct mpq_error 
 
 mpq_status mpq_check_control(struct mpq_queue *queue, struct mpq_error *error)
 {
-    struct mpq_tail_snapshot tail;
     mpq_status status = mpq_check_control_identity(queue, error);
-    if (status == MPQ_OK && MPQ_UNLIKELY(!mpq_tail_read_verified(queue->control, &tail)))
+    if (status == MPQ_OK && MPQ_UNLIKELY(!mpq_tail_is_valid(queue->control)))
         status = mpq_fail_overwritten(queue, error);
     return status;
 }
@@ -405,7 +404,13 @@ void mpq_tail_write(struct mpq_control *control, const struct mpq_tail_snapshot 
 
 bool mpq_tail_is_valid(const struct mpq_control *control)
 {
-    return half_is_valid(&control->tail[mpq_load(control->tail_select) & 1].position, TAIL_WORDS);
+    /* These two fields have no checksum, and a value beyond the tail would make every flush skip
+     * its data. They are read before the tail, which only grows and is always ahead of them. */
+    const uint64_t oldest = atomic_load(&control->oldest_generation);
+    const uint64_t durable = atomic_load(&control->durable_position);
+    struct mpq_tail_snapshot tail;
+    return mpq_tail_read_verified(control, &tail) && durable <= tail.position &&
+           oldest <= MPQ_POSITION_GEN(tail.position) + 1;
 }
 
 struct mpq_consumer_snapshot mpq_consumer_record_read(const struct mpq_control *control)

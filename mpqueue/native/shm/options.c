@@ -9,6 +9,7 @@
 #include <string.h>
 
 #include "base/error.h"
+#include "shm/control.h"
 #include "shm/handle.h"
 
 #define MIB (1024ULL * 1024ULL)
@@ -120,12 +121,13 @@ void mpq_config_store(struct mpq_control *control, const struct mpq_options *opt
     mpq_counter_add(control->config_number, 1);
 }
 
-void mpq_options_get(struct mpq_queue *queue, struct mpq_options *options)
+/* Reads the current options. Returns false if one is out of range, which only corruption causes. */
+static bool load_options(struct mpq_queue *queue, struct mpq_options *options)
 {
     *options = queue->initial_options;
     struct mpq_control *control = queue->control;
     if (control == NULL)
-        return;
+        return true;
     options->capacity = mpq_load(control->capacity);
     options->max_bytes = mpq_load(control->max_bytes);
     options->max_item = mpq_load(control->max_item);
@@ -143,4 +145,19 @@ void mpq_options_get(struct mpq_queue *queue, struct mpq_options *options)
     for (unsigned i = 0; i < MPQ_BACKOFF_MAX; i++)
         options->backoff_ns[i] = mpq_load(control->backoff_ns[i]);
     options->backoff_jitter = mpq_load(control->backoff_jitter);
+    return mpq_options_check(options, NULL) == MPQ_OK;
+}
+
+void mpq_options_get(struct mpq_queue *queue, struct mpq_options *options)
+{
+    if (!load_options(queue, options))
+        *options = queue->initial_options;
+}
+
+mpq_status mpq_options_get_verified(struct mpq_queue *queue, struct mpq_options *options,
+                                    struct mpq_error *error)
+{
+    const bool valid = load_options(queue, options);
+    const mpq_status status = mpq_check_control(queue, error);
+    return status == MPQ_OK && !valid ? mpq_fail_overwritten(queue, error) : status;
 }

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 import mpqueue
+from mpqueue._model import layout
 from rig import Child, assert_message, create_queue, drain, remove, wait_until
 
 policy = pytest.mark.parametrize("durability", ["none", "interval", "group", "sync"])
@@ -388,6 +389,64 @@ def _corrupt(control: Path, garbage: str, rng: random.Random) -> None:
             file.write(rng.randbytes(size))
         else:
             file.write((b"\0" if garbage == "zeros" else b"\xff") * size)
+
+
+def _overwrite_field(path: Path, field: str) -> None:
+    with (path / "control").open("r+b") as file:
+        file.seek(layout.CONTROL.offset(field))
+        file.write(b"\xff" * layout.CONTROL.fields[field].size)
+
+
+@pytest.mark.parametrize(
+    ("field", "call"),
+    [
+        ("oldest_generation", "q.put(bytes(60_000))"),  # This put needs a new segment.
+        ("oldest_generation", "q.flush()"),
+        ("durable_position", "q.flush()"),
+        ("durability", "q.options"),
+        ("max_item", "q.set_options(capacity=5)"),
+    ],
+)
+def test_corrupt_control_field_is_reported_as_overwritten(
+    tmp_path: Path, field: str, call: str
+) -> None:
+    """A put must not retry forever, and a flush must not succeed without writing the data."""
+    path = tmp_path / "spool"
+    script = f"""
+q = mpqueue.Queue(args[0], segment_size=65536)
+q.put(bytes(9000))
+send("open")
+receive()
+try:
+    {call}
+except mpqueue.InternalError as error:
+    send(error)
+q.close()
+q.options, q.stats()
+"""
+    with Child(script, path) as child:
+        assert child.receive() == "open"
+        _overwrite_field(path, field)
+        child.send()
+        assert "overwritten" in child.receive()
+        child.expect_exit()
+    assert drain(path) == [bytes(9000)]
+
+
+@policy
+@pytest.mark.parametrize("field", ["oldest_generation", "durable_position"])
+def test_open_rebuilds_a_control_file_with_a_position_beyond_the_tail(
+    tmp_path: Path, field: str, durability: str
+) -> None:
+    path = tmp_path / "spool"
+    create_queue(path, [b"one"], durability=durability)
+    _overwrite_field(path, field)
+    with mpqueue.inspect(path) as view:
+        assert not view.trusted
+    with mpqueue.Queue(path) as q:
+        q.put(b"two")
+        q.flush()
+    assert drain(path) == [b"one", b"two"]
 
 
 @pytest.mark.parametrize("action", ["checkpoint", "stats", "flush", "put", "close"])

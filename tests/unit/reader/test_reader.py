@@ -12,6 +12,7 @@ import pytest
 from mpqueue._model import layout
 from mpqueue.exceptions import Closed, FormatError, NotAQueue
 from mpqueue.reader import inspect, verify
+from mpqueue.reader.stats import read_members, read_segments, read_stats
 
 sys.path.insert(0, str(Path(__file__).parent))
 from reader_image import EPOCH, UUID, Image, flip, headers_entry
@@ -545,6 +546,35 @@ def test_seqs_settled_by_a_repair_are_not_lost_again(image: Image) -> None:
     image.write()
     report = verify(image.path)
     assert (report.counts.ready, report.counts.lost, report.corrupt) == (2, 0, False)
+
+
+@pytest.mark.parametrize("byte", [b"\x7f", b"\xff"])
+def test_huge_value_in_any_control_field_does_not_break_the_reader(
+    image: Image, byte: bytes
+) -> None:
+    """Most fields have no checksum, so they must not be used as an index or a loop bound."""
+    image.segment().put(b"one")
+    image.live()
+    control = image.write() / "control"
+    intact = control.read_bytes()
+    with control.open("r+b", buffering=0) as file:
+        for field in layout.CONTROL.fields.values():
+            os.pwrite(file.fileno(), byte * field.size, field.offset)
+            assert verify(image.path).counts.ready == 1, field.name
+            with inspect(image.path) as view:
+                assert [record.body for record in view.items()] == [b"one"], field.name
+                for read in (read_stats, read_members, read_segments):
+                    read(view)
+            os.pwrite(file.fileno(), intact[: layout.CONTROL.size], 0)
+
+
+def test_a_huge_range_of_missing_items_is_counted_without_iterating(image: Image) -> None:
+    segment = image.segment()
+    segment.put(b"one")
+    image.acked = {3}
+    image.durable_position = layout.position(1 << 35, layout.SEGMENT_FIRST)
+    image.cursor_next_seq, image.durable_items = segment.next_seq, 1 << 45
+    assert verify(image.write()).counts.lost == (1 << 45) - 1
 
 
 def test_random_bytes_never_break_the_reader(image: Image) -> None:
