@@ -23,7 +23,7 @@ from mpqueue._model import layout
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
-pytest_plugins = ["databases", "instruments", "skips"]
+pytest_plugins = ["databases", "instruments", "seeds", "skips"]
 
 OpenQueue = Callable[..., mpqueue.Queue]
 RunPython = Callable[..., str]

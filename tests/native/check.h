@@ -37,6 +37,15 @@
         }                                                                                          \
     } while (0)
 
+/* Prints and returns the seed: the first argument, or else MPQ_SEED, or else 1. */
+static inline uint64_t test_seed(int argc, char **argv)
+{
+    const char *text = argc > 1 ? argv[1] : getenv("MPQ_SEED");
+    const uint64_t seed = text != NULL ? strtoull(text, NULL, 10) : 1;
+    printf("seed %" PRIu64 "\n", seed);
+    return seed;
+}
+
 #define RUN(test)                                                                                  \
     do {                                                                                           \
         test();                                                                                    \

@@ -36,9 +36,11 @@ def _skip_if_unsupported(done: subprocess.CompletedProcess[str]) -> None:
 
 @pytest.mark.exhaustive
 @pytest.mark.timeout(1800)
-def test_guarantees_hold_after_power_cuts(build: Path) -> None:
+def test_guarantees_hold_after_power_cuts(build: Path, seed: int) -> None:
     each = min(100, max(1, POINTS // 16))  # 16 recordings pair every filesystem with every policy
-    done = _powercut(build, "--points", str(POINTS), "--per-recording", str(each))
+    done = _powercut(
+        build, "--seed", str(seed), "--points", str(POINTS), "--per-recording", str(each)
+    )
     _skip_if_unsupported(done)
     assert done.returncode == 0, done.stdout + done.stderr
     count = re.search(r" (\d+) crash points and", done.stdout)

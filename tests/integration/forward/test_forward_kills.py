@@ -2,7 +2,6 @@
 
 Two producers put items while the test repeatedly kills the broker and the forwarder.
 MPQ_FORWARD_KILLS sets the number of broker kills, and the forwarder is killed three times as often.
-To repeat a run, set MPQ_FORWARD_SEED to the printed seed.
 """
 
 from __future__ import annotations
@@ -67,11 +66,9 @@ def await_progress(q: mpqueue.Queue, items: int, forwarder: int) -> None:
 
 @pytest.mark.exhaustive
 def test_random_kills_cause_no_loss_duplication_or_reordering(
-    broker: Broker, open_queue: OpenQueue, spool: Path
+    broker: Broker, open_queue: OpenQueue, spool: Path, seed: int
 ) -> None:
     kills = int(os.environ.get("MPQ_FORWARD_KILLS", 5))
-    seed = int(os.environ.get("MPQ_FORWARD_SEED", random.randrange(1 << 32)))
-    print(f"MPQ_FORWARD_SEED={seed}")
     rng = random.Random(seed)
     q = open_queue(capacity=1000)
     arguments = [*broker.extra, "--batch", "50", "--timeout", "5s", "--retry-timeout", "60s"]

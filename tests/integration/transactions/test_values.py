@@ -32,9 +32,7 @@ def _relayed_row(connection: Any, q: mpqueue.Queue, **options: Any) -> dict[str,
 
 
 @pytest.mark.parametrize("encoding", ["UTF-8", "UTF-16"])
-def test_sqlite_values(tmp_path: Path, open_queue: OpenQueue, encoding: str) -> None:
-    seed = random.randrange(1 << 32)
-    print(f"seed {seed}")
+def test_sqlite_values(tmp_path: Path, open_queue: OpenQueue, encoding: str, seed: int) -> None:
     floats = struct.unpack("1000d", random.Random(seed).randbytes(8000))
     values = [2**63 - 1, -(2**63), None, "", 'a\0"\\\n\u20ac', "Inf", 1.0, 5e-324, 0.1 + 0.2]
     values += [math.inf, -math.inf, *filter(math.isfinite, floats)]

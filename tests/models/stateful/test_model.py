@@ -5,15 +5,15 @@ reboots and kills a peer process that is putting, consuming or holding items. Re
 are compared after every step. After a kill, mpqueue.reader determines whether the interrupted put
 took effect.
 
-Each round prints its seed. MPQ_SEED=n replays a round, although the timing of kills can differ. No
-new round starts after MPQ_MODEL_SECONDS (default 35).
+Each round prints its seed. MPQ_SEED=n starts with that round, although the timing of kills can
+differ. No new round starts after MPQ_MODEL_SECONDS (default 35).
 """
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
-import random
 import shutil
 import signal
 import subprocess
@@ -24,8 +24,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import hypothesis
 import pytest
-from hypothesis import HealthCheck, Phase, seed, settings
+from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import invariant, precondition, rule, run_state_machine_as_test
 
@@ -316,16 +317,11 @@ class TwoProcesses(Machine):
         shutil.rmtree(self.directory)
 
 
-def rounds() -> Iterator[int]:
-    """Yield MPQ_SEED if it is set, or else new seeds until the time limit."""
-    if "MPQ_SEED" in os.environ:
-        yield int(os.environ["MPQ_SEED"])
-        return
+def rounds(first: int) -> Iterator[int]:
+    """Yield consecutive seeds until the time limit."""
     until = time.monotonic() + SECONDS
-    chosen = random.SystemRandom().randrange(1 << 32)
-    while True:
-        yield chosen
-        chosen += 1
+    for number in itertools.count(first):
+        yield number
         if time.monotonic() >= until:
             return
 
@@ -333,7 +329,7 @@ def rounds() -> Iterator[int]:
 @pytest.mark.crash
 @pytest.mark.exhaustive
 @pytest.mark.timeout(600)
-def test_queue_matches_the_model(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_queue_matches_the_model(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     monkeypatch.setenv("MPQ_BOOT_ID", "boot-0")
     monkeypatch.setattr(reader_control, "boot_id", lambda: os.environ["MPQ_BOOT_ID"])
     profile = settings(
@@ -345,10 +341,10 @@ def test_queue_matches_the_model(monkeypatch: pytest.MonkeyPatch) -> None:
         phases=[Phase.generate],  # Shrinking is off because kill timing is not reproducible.
         suppress_health_check=list(HealthCheck),
     )
-    for number in rounds():
+    for number in rounds(seed):
         print(f"replay with MPQ_SEED={number}")
 
-        @seed(number)
+        @hypothesis.seed(number)
         class Seeded(TwoProcesses):
             pass
 

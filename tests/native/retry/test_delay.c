@@ -600,8 +600,7 @@ static void test_random_delays_lose_nothing_and_come_in_time(void)
 
 int main(int argc, char **argv)
 {
-    random_state = argc > 1 ? strtoull(argv[1], NULL, 10) : mpq_wall_ns();
-    printf("seed %llu\n", (unsigned long long)random_state);
+    random_state = test_seed(argc, argv);
     RUN(test_delayed_item_is_skipped_until_due_then_delivered_in_order);
     RUN(test_a_due_time_outlives_the_consumer);
     RUN(test_clock_changes_do_not_extend_a_delay);

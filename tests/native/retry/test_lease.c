@@ -213,8 +213,7 @@ static void test_a_lease_costs_eight_bytes(void)
 
 int main(int argc, char **argv)
 {
-    random_state = argc > 1 ? strtoull(argv[1], NULL, 10) : mpq_wall_ns();
-    printf("seed %llu\n", (unsigned long long)random_state);
+    random_state = test_seed(argc, argv);
     RUN(test_leases_expire_exactly_when_due);
     RUN(test_peek_expires_overdue_leases);
     RUN(test_leases_follow_the_option_and_count_across_consumers);

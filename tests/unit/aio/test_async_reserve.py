@@ -1,7 +1,4 @@
-"""Waiting tasks receive items in FIFO order, and cancelling a task never loses an item.
-
-Randomized tests print their seed. Set MPQ_SEED to repeat a run.
-"""
+"""Waiting tasks receive items in FIFO order, and cancelling a task never loses an item."""
 
 from __future__ import annotations
 
@@ -21,8 +18,6 @@ import pytest
 import mpqueue
 from conftest import OpenQueue
 from mpqueue.aio import AsyncConsumer, AsyncQueue
-
-SEED = int(os.environ.get("MPQ_SEED", str(random.SystemRandom().randrange(1 << 32))))
 
 
 def test_items_and_waiters_are_served_in_fifo_order(open_queue: OpenQueue) -> None:
@@ -129,9 +124,10 @@ def test_loss_assigned_to_a_cancelled_task_is_reported_to_another(
     asyncio.run(main())
 
 
-def test_random_cancellations_lose_no_items_and_count_no_attempts(open_queue: OpenQueue) -> None:
-    print(f"MPQ_SEED={SEED}")
-    rng = random.Random(SEED)
+def test_random_cancellations_lose_no_items_and_count_no_attempts(
+    open_queue: OpenQueue, seed: int
+) -> None:
+    rng = random.Random(seed)
 
     async def main() -> None:
         async with AsyncQueue(open_queue(durability="none")) as q, q.consumer() as c:
@@ -233,18 +229,17 @@ for number in range(rounds):
 
 
 @pytest.mark.parametrize("durability", ["none", "group"])
-def test_no_wakeup_is_lost(open_queue: OpenQueue, durability: str) -> None:
+def test_no_wakeup_is_lost(open_queue: OpenQueue, durability: str, seed: int) -> None:
     """Each put races with rearming the notification fd. A lost wakeup hangs both processes."""
-    print(f"MPQ_SEED={SEED}")
     rounds = 5000 if durability == "none" else 1000
     q = open_queue(durability=durability)
     producer = subprocess.Popen(
-        [sys.executable, "-P", "-c", _ONE_BY_ONE, q.path, str(SEED), str(rounds)],
+        [sys.executable, "-P", "-c", _ONE_BY_ONE, q.path, str(seed), str(rounds)],
         stdin=subprocess.PIPE,
     )
     assert producer.stdin is not None
     answer = producer.stdin.fileno()
-    rng = random.Random(SEED + 1)
+    rng = random.Random(seed + 1)
 
     async def main() -> None:
         async with AsyncQueue(open_queue()) as aq, aq.consumer() as c:

@@ -419,9 +419,9 @@ def _start(code: str, path: str) -> subprocess.Popen[str]:
 @pytest.mark.exhaustive
 @pytest.mark.crash
 @pytest.mark.parametrize("durability", ["none", "group"])
-def test_counts_are_exact_under_kills(open_queue: OpenQueue, spool: Path, durability: str) -> None:
-    seed = int(os.environ.get("MPQ_SEED", random.SystemRandom().randrange(1 << 32)))
-    print(f"replay with MPQ_SEED={seed}")
+def test_counts_are_exact_under_kills(
+    open_queue: OpenQueue, spool: Path, durability: str, seed: int
+) -> None:
     rng = random.Random(seed)
     q = open_queue(durability=durability, segment_size=SEGMENT, capacity=500)
     for _ in range(10):

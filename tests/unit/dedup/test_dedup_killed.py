@@ -36,9 +36,7 @@ with mpqueue.Queue(path) as queue:
 
 @pytest.mark.crash
 @pytest.mark.parametrize("durability", ["none", "group"])
-def test_each_key_is_enqueued_exactly_once(spool: Path, durability: str) -> None:
-    seed = random.SystemRandom().randrange(1 << 32)
-    print("seed", seed)
+def test_each_key_is_enqueued_exactly_once(spool: Path, durability: str, seed: int) -> None:
     rng = random.Random(seed)
     seen: Counter[bytes | None] = Counter()
     reported: dict[tuple[str, int], list[int]] = {}

@@ -112,14 +112,13 @@ class Producer:
 @pytest.mark.timeout(1200 if PROOF else 120)
 @pytest.mark.parametrize("durability", LINES)
 def test_each_accepted_line_is_written_once_and_in_order(
-    tmp_path: Path, spool: Path, durability: str
+    tmp_path: Path, spool: Path, durability: str, seed: int
 ) -> None:
-    seed = int(os.environ.get("MPQ_SEED", random.randrange(1 << 32)))
     rng = random.Random(seed)
     total = PRODUCERS * LINES[durability]
     points = sorted(rng.sample(range(total // 20, total - total // 20), 2 * KILLS))
     victims = [rng.choice(["logd", "producer", "both"]) for _ in points]
-    print(f"MPQ_SEED={seed}: {list(zip(points, victims, strict=True))}")
+    print(f"kills: {list(zip(points, victims, strict=True))}")
     # Keep the queue small so that producers block while logd is down.
     mpqueue.Queue(spool, durability=durability, segment_size=1 << 18, max_segments=8).close()
     file = tmp_path / "out.log"

@@ -24,9 +24,7 @@ FAILURES = ("fail", "exit", *CRASHES)
 
 
 @pytest.mark.parametrize("start_method", ["fork", "spawn", "forkserver"])
-def test_only_the_failing_jobs_are_charged(rig: Rig, start_method: Any) -> None:
-    seed = random.randrange(2**32)
-    print(f"seed {seed}")
+def test_only_the_failing_jobs_are_charged(rig: Rig, start_method: Any, seed: int) -> None:
     actions = ["ok"] * 400 + [*FAILURES, "reject", "retry", "pool"]
     random.Random(seed).shuffle(actions)
     rig.put(*actions)

@@ -125,7 +125,7 @@ def test_scan_crosses_padding_and_epochs(image: Image) -> None:
 
 
 @pytest.mark.parametrize("live", [False, True])
-def test_flipped_bit_loses_at_most_one_item(image: Image, live: bool) -> None:
+def test_flipped_bit_loses_at_most_one_item(image: Image, live: bool, seed: int) -> None:
     segment = image.segment()
     offsets = [segment.put(bytes([n]) * 90) for n in range(20)]
     if live:
@@ -133,8 +133,6 @@ def test_flipped_bit_loses_at_most_one_item(image: Image, live: bool) -> None:
     image.durable_position = segment.end
     image.cursor_next_seq = segment.next_seq
     image.write()
-    seed = random.randrange(1 << 32)
-    print("seed", seed)
     rng = random.Random(seed)
     file = image.path / name()
     for _ in range(300):
@@ -577,7 +575,7 @@ def test_a_huge_range_of_missing_items_is_counted_without_iterating(image: Image
     assert verify(image.write()).counts.lost == (1 << 45) - 1
 
 
-def test_random_bytes_never_break_the_reader(image: Image) -> None:
+def test_random_bytes_never_break_the_reader(image: Image, seed: int) -> None:
     """With arbitrary file contents, the reader raises only FormatError or NotAQueue."""
     segment = image.segment()
     for _ in range(30):
@@ -585,8 +583,6 @@ def test_random_bytes_never_break_the_reader(image: Image) -> None:
     image.live()
     image.write()
     originals = {file: file.read_bytes() for file in image.path.iterdir()}
-    seed = random.randrange(1 << 32)
-    print("seed", seed)
     rng = random.Random(seed)
     for _ in range(60):
         for file, data in originals.items():

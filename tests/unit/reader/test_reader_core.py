@@ -25,9 +25,7 @@ SMALL = {"segment_size": 64 * 1024, "ack_window": 256, "max_members": 8}
 
 
 @pytest.fixture
-def rng() -> random.Random:
-    seed = random.randrange(1 << 32)
-    print("seed", seed)
+def rng(seed: int) -> random.Random:
     return random.Random(seed)
 
 
