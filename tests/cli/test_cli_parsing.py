@@ -17,7 +17,7 @@ from forked_cli import run_cli
 from mpqueue import exceptions
 from mpqueue.cli import SUBCOMMANDS, build_parser
 from mpqueue.cli.formats import framing
-from mpqueue.cli.support import arguments, exit_codes
+from mpqueue.cli.support import arguments, exit_codes, stdin_pipe
 
 
 @pytest.mark.parametrize(
@@ -113,8 +113,8 @@ def test_lines_keep_every_byte_but_the_separator() -> None:
 
 
 def test_a_line_longer_than_a_read_is_one_item() -> None:
-    data = b"x" * (3 * framing.CHUNK) + b"\nshort\n"
-    assert [len(entry.body) for entry in read(data, "lines")] == [3 * framing.CHUNK, 5]
+    data = b"x" * (3 * stdin_pipe.CHUNK) + b"\nshort\n"
+    assert [len(entry.body) for entry in read(data, "lines")] == [3 * stdin_pipe.CHUNK, 5]
 
 
 def test_complete_line_is_yielded_before_end_of_input() -> None:

@@ -74,9 +74,6 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Get items until the count is reached, the timeout expires, or a sealed queue is drained."""
-    # Require --allow-plaintext here, because `import` cannot safely refuse decrypted items that
-    # come from `get`. `get` acks each item once `import` has read it, so a refused item would be
-    # lost.
     if args.key_file is not None and args.format in ("jsonl", "u32") and not args.allow_plaintext:
         raise exit_codes.UsageError(
             "--jsonl and --frame write decrypted items that `import` would store as plaintext; use "

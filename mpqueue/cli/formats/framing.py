@@ -15,12 +15,11 @@ from typing import Any, BinaryIO, NamedTuple
 
 from mpqueue._model import extension, layout
 from mpqueue._util.json_bytes import text_or_base64
+from mpqueue.cli.support import stdin_pipe
 from mpqueue.cli.support.arguments import DURATION_MAX
 from mpqueue.cli.support.exit_codes import UsageError
-from mpqueue.cli.support.output import attribute_errors_to
 from mpqueue.exceptions import OptionsMismatch
 
-CHUNK = 1 << 20
 FRAME_MAX = 1 << 31
 HEADERS_MAX = 61_440
 KEY_MAX = 1024
@@ -101,6 +100,8 @@ def read_batches(
 ) -> Iterator[list[Entry]]:
     """Read items from a descriptor, and yield the complete ones after each read() call.
 
+    Store each batch before requesting the next one, which removes its input from a pipe.
+
     Args:
         descriptor: The file descriptor to read.
         form: "lines", "null", "jsonl" or "u32".
@@ -151,17 +152,12 @@ def parse_batches(
         yield entries
 
 
-def _read(descriptor: int) -> bytes:
-    with attribute_errors_to("stdin"):
-        return os.read(descriptor, CHUNK)
-
-
 def _read_split(
     descriptor: int, separator: bytes, max_length: int, max_size: int
 ) -> Iterator[list[bytes]]:
     pending: list[bytes] = []
     size = 0
-    while chunk := _read(descriptor):
+    for chunk in stdin_pipe.chunks(descriptor):
         first, *parts = chunk.split(separator)
         pending.append(first)
         size += len(first)
@@ -181,7 +177,7 @@ def _read_split(
 def read_frames(descriptor: int, max_size: int) -> Iterator[list[bytes]]:
     """Yield the complete length-prefixed frames from each read, without their prefixes."""
     pending = bytearray()
-    while chunk := _read(descriptor):
+    for chunk in stdin_pipe.chunks(descriptor):
         pending += chunk
         frames: list[bytes] = []
         offset = 0

@@ -1,0 +1,77 @@
+"""Read stdin without removing data from a pipe or a socket before it has been stored.
+
+`mpqueue get` acks an item once its last byte has left the pipe. Leaving the bytes in the pipe until
+the item is stored keeps it in the source queue if the reader refuses the item or is killed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import select
+import stat
+from collections.abc import Callable, Iterator
+
+from mpqueue.cli.support.exit_codes import UsageError
+from mpqueue.cli.support.output import attribute_errors_to
+
+CHUNK = 1 << 20
+
+
+def chunks(descriptor: int) -> Iterator[bytes]:
+    """Yield the input as it arrives.
+
+    A chunk is removed from a pipe or a socket only when the next one is requested, so the caller
+    must store every item that ends in the chunk before then.
+
+    Raises:
+        UsageError: Another process has read a chunk in the meantime.
+    """
+    with attribute_errors_to("stdin"), contextlib.ExitStack() as stack:
+        mode = os.fstat(descriptor).st_mode
+        if stat.S_ISFIFO(mode):
+            peek = _pipe_peeker(descriptor, stack)
+        elif stat.S_ISSOCK(mode):
+            peek = _socket_peeker(descriptor, stack)
+        else:
+            yield from iter(lambda: os.read(descriptor, CHUNK), b"")
+            return
+        while chunk := peek(CHUNK):
+            yield chunk
+            # Check the data first, so that input that was never stored is not discarded.
+            if peek(len(chunk)) != chunk or os.read(descriptor, len(chunk)) != chunk:
+                raise UsageError(
+                    "another process is reading from the same stdin, so items may have been split "
+                    "or put twice; give each process its own pipe"
+                )
+
+
+def _socket_peeker(descriptor: int, stack: contextlib.ExitStack) -> Callable[[int], bytes]:
+    import socket
+
+    connection = stack.enter_context(socket.socket(fileno=os.dup(descriptor)))
+    return lambda size: connection.recv(size, socket.MSG_PEEK)
+
+
+def _pipe_peeker(descriptor: int, stack: contextlib.ExitStack) -> Callable[[int], bytes]:
+    """Return a function that copies data out of a pipe with tee(2), which does not consume it."""
+    import ctypes
+
+    tee = ctypes.CDLL(None, use_errno=True).tee
+    tee.argtypes = ctypes.c_int, ctypes.c_int, ctypes.c_size_t, ctypes.c_uint
+    tee.restype = ctypes.c_ssize_t
+    reading, writing = os.pipe()
+    stack.callback(os.close, reading)
+    stack.callback(os.close, writing)
+    poll = select.poll()
+    poll.register(descriptor, select.POLLIN)
+
+    def peek(size: int) -> bytes:
+        while (copied := tee(descriptor, writing, size, os.SPLICE_F_NONBLOCK)) < 0:
+            if (code := ctypes.get_errno()) not in (errno.EAGAIN, errno.EINTR):
+                raise OSError(code, os.strerror(code))
+            poll.poll()
+        return os.read(reading, copied)
+
+    return peek

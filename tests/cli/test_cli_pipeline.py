@@ -1,0 +1,63 @@
+"""`put` and `import` leave input in the pipe until it is stored, so `get` cannot ack it early."""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import mpqueue
+from mpqueue.cli.formats import framing
+from mpqueue.cli.support.exit_codes import UsageError
+
+MPQUEUE = [sys.executable, "-P", "-m", "mpqueue"]
+BODIES = [b"first", b"x" * 100_000, b"last"]  # The second item is larger than a pipe's buffer.
+
+
+def socket_pair() -> tuple[int, int]:
+    reading, writing = socket.socketpair()
+    return reading.detach(), writing.detach()
+
+
+@pytest.mark.parametrize(
+    ("connect", "command", "options", "code"),
+    [
+        (os.pipe, "put --lines --on-full fail", {"capacity": 1}, 6),
+        (os.pipe, "import --jsonl", {"max_item": 99_999}, 2),
+        (socket_pair, "put --frame=u32", {"max_item": 99_999}, 2),
+    ],
+)
+def test_a_refused_item_stays_in_the_source_queue(
+    tmp_path: Path, connect: Any, command: str, options: dict[str, Any], code: int
+) -> None:
+    name, form, *rest = command.split()
+    with mpqueue.Queue(tmp_path / "a") as a, mpqueue.Queue(tmp_path / "b", **options) as b:
+        a.put_many(BODIES)
+        reading, writing = connect()
+        with (
+            subprocess.Popen([*MPQUEUE, "get", a.path, "-n", "all", form], stdout=writing) as get,
+            subprocess.Popen([*MPQUEUE, name, b.path, form, *rest], stdin=reading) as put,
+        ):
+            os.close(reading)
+            os.close(writing)
+        left = [[item.body for item in q.consumer().drain(ack="on_read")] for q in (b, a)]
+    assert left == [BODIES[:1], BODIES[1:]]
+    assert (get.returncode, put.returncode) == (141, code)
+
+
+def test_input_is_not_discarded_if_another_process_reads_the_pipe() -> None:
+    reading, writing = os.pipe()
+    with open(reading, "rb", 0) as other, open(writing, "wb", 0) as writer:
+        writer.write(b"one\n")
+        batches = framing.read_batches(reading, "lines")
+        next(batches)
+        writer.write(b"two\n")
+        assert other.read(4) == b"one\n"
+        with pytest.raises(UsageError, match="another process"):
+            next(batches)
+        assert other.read(4) == b"two\n"
