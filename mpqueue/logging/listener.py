@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import errno
 import functools
+import inspect
 import logging
 import logging.handlers
 import os
@@ -17,7 +18,7 @@ import select
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Self
 
 import mpqueue
@@ -32,6 +33,18 @@ _LEASE_S = 86_400.0
 _DISK_FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 # Database drivers (PEP 249) and network clients share these names but no base class.
 _OUTAGE_NAMES = ("OperationalError", "InterfaceError", "ConnectionError", "TimeoutError")
+_WRITING_METHODS = ("handle", "emit", "flush")
+
+
+class _AsynchronousMethod(TypeError):
+    """A method returns a coroutine, so it would never write the record."""
+
+    def __init__(self, owner: object, name: str) -> None:
+        super().__init__(
+            f"{type(owner).__name__}.{name}() is asynchronous, but logging never awaits it; the "
+            "records stay queued. Define it with `def`, and wait for the coroutine there, for "
+            "example with asyncio.run()"
+        )
 
 
 class QueueListener(logging.handlers.QueueListener):
@@ -84,6 +97,7 @@ class QueueListener(logging.handlers.QueueListener):
         Raises:
             RuntimeError: The listener is already running.
             ValueError: The listener has no handlers, so it would discard every record.
+            TypeError: A handler's `emit()`, `handle()` or `flush()` is a coroutine function.
             ConsumerBusy: The queue already has a consumer.
             MpqueueError: The queue cannot be opened.
         """
@@ -91,6 +105,10 @@ class QueueListener(logging.handlers.QueueListener):
             raise RuntimeError("the listener is already started; call stop() first")
         if not self.handlers and type(self) is QueueListener:
             raise ValueError("the listener would discard every record; pass at least one handler")
+        for owner in (self, *_with_targets(self.handlers)):
+            for name in _WRITING_METHODS:
+                if inspect.iscoroutinefunction(getattr(owner, name, None)):
+                    raise _AsynchronousMethod(owner, name)
         self._opened: mpqueue.Queue | None = None
         queue: Any = self.queue
         if not isinstance(queue, mpqueue.Queue):
@@ -269,9 +287,12 @@ class QueueListener(logging.handlers.QueueListener):
         self._written = written
         self._errors = []
         try:
-            self.handle(record)
+            self._call(self, "handle", self.handle, record)
         except Exception as error:  # Raised by prepare() or by an overridden handle().
             self._errors.append(error)
+        for failure in self._errors:
+            if isinstance(failure, _AsynchronousMethod):
+                raise failure  # Stop, because every record would otherwise be dead-lettered.
         return self._errors
 
     def handle(self, record: logging.LogRecord) -> None:
@@ -307,12 +328,10 @@ class QueueListener(logging.handlers.QueueListener):
         The targets of buffering handlers are wrapped too.
         """
         watched: list[tuple[logging.Handler, str, object, dict[str, Any]]] = []
-        pending: list[Any] = list(self.handlers)
-        while pending:
-            handler = pending.pop()
-            if not isinstance(handler, logging.Handler) or any(handler is w[0] for w in watched):
-                continue
+        for handler in _with_targets(self.handlers):
             wrappers: dict[str, Callable[..., object]] = {"handleError": self._failed}
+            for name in _WRITING_METHODS:
+                wrappers[name] = functools.partial(self._call, handler, name)
             if isinstance(handler, logging.handlers.HTTPHandler):
                 wrappers["getConnection"] = _checked_connection
             own = vars(handler)
@@ -320,8 +339,17 @@ class QueueListener(logging.handlers.QueueListener):
                 previous = {name: own[name]} if name in own else {}
                 own[name] = functools.partial(wrapper, getattr(handler, name))
                 watched.append((handler, name, own[name], previous))
-            pending.append(getattr(handler, "target", None))
         return watched
+
+    def _call(
+        self, owner: object, name: str, method: Callable[..., object], /, *args: Any, **kwargs: Any
+    ) -> object:
+        """Call a method, and record an error if it returns a coroutine instead of writing."""
+        result = method(*args, **kwargs)
+        if inspect.iscoroutine(result) and threading.current_thread() is self._thread:
+            result.close()
+            self._errors.append(_AsynchronousMethod(owner, name))
+        return result
 
     def _failed(
         self, original: Callable[[logging.LogRecord], None], record: logging.LogRecord
@@ -329,6 +357,18 @@ class QueueListener(logging.handlers.QueueListener):
         if threading.current_thread() is self._thread:
             self._errors.append(sys.exc_info()[1] or RuntimeError("a handler failed"))
         original(record)
+
+
+def _with_targets(handlers: Iterable[object]) -> list[logging.Handler]:
+    """Return the handlers and, recursively, the targets of buffering handlers."""
+    found: list[logging.Handler] = []
+    pending = list(handlers)
+    while pending:
+        handler = pending.pop()
+        if isinstance(handler, logging.Handler) and not any(handler is each for each in found):
+            found.append(handler)
+            pending.append(getattr(handler, "target", None))
+    return found
 
 
 def _may_be_outage(error: BaseException) -> bool:

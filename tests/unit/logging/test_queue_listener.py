@@ -494,3 +494,39 @@ def test_an_unrecognized_outage_is_reported_and_recoverable(
     with QueueListener(q, handler := Collector()):
         pass
     assert handler.got == ["first", "second"]
+
+
+async def _never_awaited(*_: object) -> None:
+    pass
+
+
+@pytest.mark.parametrize("name", ["emit", "handle", "flush"])
+@pytest.mark.parametrize("buffered", [False, True])
+def test_an_async_handler_is_refused(open_queue: OpenQueue, name: str, buffered: bool) -> None:
+    q = open_queue(durability="none")
+    _log(q, "kept")
+    handler = Collector()
+    given = logging.handlers.MemoryHandler(10, target=handler) if buffered else handler
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(handler, name, _never_awaited)
+        with pytest.raises(TypeError, match=rf"Collector.{name}\(\) is asynchronous"):
+            QueueListener(q, given).start()
+    assert len(q) == 1 and not q.stats().consumer_attached
+
+
+@pytest.mark.parametrize("name", ["emit", "handle", "flush", "listener"])
+def test_a_returned_coroutine_stops_the_listener(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    """A decorator can hide that a method is asynchronous, so start() cannot refuse it."""
+    q = open_queue(durability="none")
+    _log(q, "kept")
+    handler, raised = Collector(), []
+    listener = QueueListener(q, handler)
+    owner, method = (listener, "handle") if name == "listener" else (handler, name)
+    monkeypatch.setattr(owner, method, lambda *_: _never_awaited())
+    monkeypatch.setattr(threading, "excepthook", lambda args: raised.append(args.exc_value))
+    with listener:
+        pass
+    assert len(q) == 1
+    assert isinstance(raised[0], TypeError) and "is asynchronous" in str(raised[0])
