@@ -19,7 +19,12 @@ void mpq_flush_if_due(struct mpq_queue *queue);
 /* Starts the timer if a new handle finds unsynced items. */
 void mpq_interval_open(struct mpq_queue *queue);
 
-/* Stops the timer permanently and waits for its thread. */
+/* Under the interval policy, starts the thread that flushes for dead producers until the handle is
+ * closed. A put also starts it. Opening a handle does not, so that a process that only opens the
+ * queue and then forks its workers has no thread. */
+void mpq_interval_watch(struct mpq_queue *queue);
+
+/* Stops the timer and the watcher permanently and waits for their threads. */
 void mpq_interval_close(struct mpq_queue *queue);
 
 #endif

@@ -35,8 +35,10 @@ def test_an_idle_producer_flushes_and_its_timer_exits(spool: Path) -> None:
         for _ in range(50):
             queue.put(b"reading")
         wait_until_flushed(queue)
-        while set(os.listdir("/proc/self/task")) - threads:
+        while len(set(os.listdir("/proc/self/task")) - threads) > 1:  # The watcher remains.
             time.sleep(0.005)
+    while set(os.listdir("/proc/self/task")) - threads:
+        time.sleep(0.005)
 
 
 @pytest.mark.parametrize(
@@ -133,6 +135,30 @@ def test_another_process_flushes_for_a_dead_producer(
         else:
             other.close()
         assert queue.stats().unsynced_items == 0
+
+
+@pytest.mark.parametrize("role", ["producer", "consumer"])
+def test_an_idle_handle_flushes_for_a_killed_producer(
+    spool: Path, run_python: RunPython, role: str
+) -> None:
+    run_python(
+        f"""
+        import os, signal, time, mpqueue
+        queue = mpqueue.Queue({str(spool)!r}, durability="interval", interval=3600)
+        idle = queue.consumer() if {role!r} == "consumer" else queue.put(b"own")
+        queue.flush()
+        while len(os.listdir("/proc/self/task")) > 2 and {role!r} == "producer":
+            time.sleep(0.005)  # Wait for the timer to exit.
+        if os.fork() == 0:
+            queue.put(b"x")
+            signal.raise_signal(signal.SIGKILL)
+        os.wait()
+        assert queue.stats().unsynced_items == 1
+        queue.set_options(interval=0.01)
+        while queue.stats().unsynced_items:
+            time.sleep(0.005)
+        """
+    )
 
 
 def test_close_leaves_nothing_unsynced(spool: Path) -> None:
