@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from pathlib import Path
 
 import pytest
@@ -195,6 +196,32 @@ store.close()
 send(intact(files))
 """
     assert run(PRELUDE + "import mpqueue.stores" + script, spool) == ["True", "True"]
+
+
+def test_rocksdb_refuses_calls_in_a_daemon_and_loses_nothing(spool: Path) -> None:
+    pytest.importorskip("rocksdict")
+    from mpqueue.stores import RocksdbStore, StoreQueue
+
+    script = """
+from mpqueue.stores import RocksdbStore, StoreQueue
+q = StoreQueue(RocksdbStore(path))
+q.put_many([b"in flight", b"ready"])
+consumer = q.consumer()
+item = consumer.reserve()
+if os.fork():
+    os._exit(os.waitstatus_to_exitcode(os.wait()[1]))
+os.setsid()
+files = reuse_descriptors()
+for call in (lambda: q.put(b"refused"), item.ack, consumer.reserve):
+    try:
+        send(call())
+    except mpqueue.Closed as error:
+        send("after daemonizing" in str(error) or "parent process" in str(error))
+send(intact(files))
+"""
+    assert run(PRELUDE + script, spool) == ["True"] * 4
+    with contextlib.closing(RocksdbStore(spool)) as store, StoreQueue(store, auto_ack=True) as q:
+        assert [q.get() for _ in range(len(q))] == [b"in flight", b"ready"]
 
 
 def test_core_never_takes_the_number_of_a_standard_stream(spool: Path) -> None:
