@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Generic
 
 from typing_extensions import TypeVar
 
+from mpqueue._core import unwinding
 from mpqueue._core.tasks import STALL_WARN_SECONDS, TOO_MANY, Tasks
 from mpqueue._model.stats import Stats
 from mpqueue.exceptions import Closed, ConsumerBusy, Full
@@ -137,15 +138,17 @@ class StdlibMixin(Generic[T]):
         """Return the value of the next item or raise Empty, like `get(block=False)`."""
         return self.get(block=False)
 
+    @unwinding.forwarding
     def task_done(self, value: T | EllipsisType = ...) -> None:
         """Report, from any thread, that an item returned by get() is finished.
 
         The ack is as durable as `Item.ack()`. With `auto_ack=True`, the call only affects join().
 
-        A call in a `finally` block does not ack while SystemExit, KeyboardInterrupt or a
-        cancellation propagates. join() on this handle still treats the item as finished. The item
-        is delivered again to the next consumer. It is delivered again sooner if its lease expires,
-        or if it keeps the queue or the ack window full.
+        A call in a `finally` block does not ack while an exception propagates, but join() on this
+        handle still treats the item as finished. After an ordinary exception, the item is
+        dead-lettered. After SystemExit, KeyboardInterrupt or a cancellation, it is delivered again
+        to the next consumer. It is delivered again sooner if its lease expires, or if it keeps the
+        queue or the ack window full.
 
         Args:
             value: The object that get() returned. Its item is acked immediately. If it is omitted

@@ -8,6 +8,7 @@ Invariants:
     An item is acked only if it is passed to task_done() or every tracked item is finished.
     Until all are finished, each task_done() call without an argument is counted as a deferred ack.
     An item whose work may have been interrupted is not acked, but join() does not wait for it.
+    An item whose work may have failed with an exception is dead-lettered instead of acked.
     Nothing here refers to the queue handle, so dropping the handle releases the consumer role.
 """
 
@@ -19,17 +20,19 @@ import os
 import sys
 import threading
 import time
+from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass
 from threading import get_ident
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakSet
 
+from mpqueue._core import unwinding
 from mpqueue._core.iteration import ack_on_read
 from mpqueue._model.stats import Stats
 from mpqueue._util import log
 from mpqueue._util.plural import count
-from mpqueue.exceptions import Empty, Sealed, StaleItem, UnfinishedTasks
+from mpqueue.exceptions import Empty, MpqueueError, Sealed, StaleItem, UnfinishedTasks
 
 if TYPE_CHECKING:
     from mpqueue._core.stdlib_compat import StdlibMixin
@@ -57,16 +60,13 @@ def warn_at_exit() -> None:
         tasks.warn_unacked()
 
 
-def _is_interruption(error: BaseException, step: int) -> bool:
-    """Return whether a task_done() call reports work that `error` interrupted.
+def _ends_work(error: BaseException, step: int) -> bool:
+    """Return whether a task_done() call reports work that `error` ended.
 
-    `error` is the exception being handled, and `step` is +1 for get() and -1 for task_done(). Only
-    exits and cancellations count as interruptions. An exception handler may get and finish items
+    `step` is +1 for get() and -1 for task_done(). An exception handler may get and finish items
     itself, for example to drain the queue, so a task_done() call that matches a get() made during
-    the same exception is not an interruption.
+    the same exception reports finished work.
     """
-    if isinstance(error, Exception):
-        return False
     balance: int = vars(error).get("_mpqueue_gets", 0) + step
     vars(error)["_mpqueue_gets"] = max(balance, 0)
     return balance < 0
@@ -76,6 +76,45 @@ def _is_interruption(error: BaseException, step: int) -> bool:
 class _Delivery:
     item: Any
     thread: int  # The thread that called get().
+    number: int  # The value of Tasks.delivered after this delivery.
+
+
+class _Call(NamedTuple):
+    """A task_done() call without an argument."""
+
+    thread: int
+    delivered: int  # The value of Tasks.delivered at the time of the call.
+    failure: str | None  # The type of the exception that was propagating.
+
+
+def _failed_items(deliveries: list[_Delivery], calls: list[_Call]) -> dict[Any, str]:
+    """Return the items that may have failed, each with the reason for dead-lettering it.
+
+    If every thread alternated between get() and task_done(), each call refers to the item that its
+    thread got last. Otherwise, a failure could belong to any of the items.
+    """
+    failure = next((call.failure for call in calls if call.failure), None)
+    if failure is None:
+        return {}
+    deliveries = sorted(deliveries, key=lambda each: (each.thread, each.number))
+    calls = sorted(calls, key=lambda call: call.thread)
+    failed, previous = {}, _Call(0, 0, None)
+    for delivery, call in zip(deliveries, calls, strict=True):
+        after = previous.delivered if previous.thread == call.thread else 0
+        if delivery.thread != call.thread or not after < delivery.number <= call.delivered:
+            reason = (
+                f"{_reason(failure)} for this item or another one in progress; call "
+                "task_done(value) to identify the item"
+            )
+            return {each.item: reason for each in deliveries}
+        if call.failure:
+            failed[delivery.item] = _reason(call.failure)
+        previous = call
+    return failed
+
+
+def _reason(failure: str) -> str:
+    return f"{failure} was raised before task_done()"
 
 
 def _choose(same: list[_Delivery]) -> _Delivery:
@@ -107,6 +146,7 @@ class Tasks:
         self.delivered = 0
         self.finished = 0
         self.deferred = 0
+        self._deferred_calls: list[_Call] = []
         self._path = consumer.queue.path
         self._pid = os.getpid()
         self._limit = limit
@@ -173,8 +213,8 @@ class Tasks:
             self._ack_in_get(item)
             self._workers.add(thread)
             return value
-        if (error := sys.exception()) is not None:
-            _is_interruption(error, +1)
+        if (found := unwinding.current()) is not None:
+            _ends_work(found.error, +1)
         with self._lock:
             if self.deferred and item.seq in self._latest:
                 # Raise, because items whose acks stay deferred would otherwise expire and be
@@ -186,7 +226,7 @@ class Tasks:
             self.delivered += 1
             self._latest[seq := item.seq] = item
             self._interrupted.pop(seq, None)
-            self._by_value.setdefault(id(value), []).append(_Delivery(item, thread))
+            self._by_value.setdefault(id(value), []).append(_Delivery(item, thread, self.delivered))
             self._workers.add(thread)
         return value
 
@@ -207,25 +247,36 @@ class Tasks:
 
     def done(self, value: object) -> None:
         """Record that `value` (any item if it is `...`) is finished, and ack where that is safe."""
-        interrupted = (error := sys.exception()) is not None and _is_interruption(error, -1)
+        thread, interrupted, failure = get_ident(), False, None
+        if (found := unwinding.current()) is not None and _ends_work(found.error, -1):
+            thread, interrupted = found.thread, not isinstance(found.error, Exception)
+            failure = None if interrupted else type(found.error).__name__
         items: list[Any] = []
+        failed: dict[Any, str] = {}
         with self._lock:
             if not self._count:
                 raise ValueError(TOO_MANY)
             if value is ...:
                 self.deferred += 1
                 self._deferred_interrupted |= interrupted
+                if failure or self._count > 1:  # Keep the single-item case cheap.
+                    self._deferred_calls.append(_Call(thread, self.delivered, failure))
             elif interrupted:
                 self._hold([self._remove(value)])
+            elif failure:
+                failed[self._remove(value)] = _reason(failure)
             else:
                 items.append(self._remove(value))
             if self.deferred == self._count:
-                rest = [each.item for same in self._by_value.values() for each in same]
+                rest = [each for same in self._by_value.values() for each in same]
                 # Any of the remaining items may be the interrupted one, so ack none of them.
                 if self._deferred_interrupted:
-                    self._hold(rest)
+                    self._hold([each.item for each in rest])
                 else:
-                    items += rest
+                    if self._deferred_calls:
+                        failed |= _failed_items(rest, self._deferred_calls)
+                    items += [each.item for each in rest if each.item not in failed]
+                self._deferred_calls.clear()
                 self._deferred_interrupted = False
                 self._by_value.clear()
                 self._latest.clear()
@@ -238,6 +289,8 @@ class Tasks:
                 self._deferred_at = time.monotonic()
             self._handed_off |= get_ident() not in self._workers
         try:
+            if failed:
+                self._dead_letter(failed)
             if len(items) == 1:
                 items[0].ack()
             elif items:
@@ -245,6 +298,25 @@ class Tasks:
         finally:
             with self._lock:  # Count the task after the ack, so that join() cannot return early.
                 self.finished += 1
+
+    def _dead_letter(self, failed: dict[Any, str]) -> None:
+        """Dead-letter failed items, without masking the exception that is propagating.
+
+        They are not nacked, because code written for `queue.Queue` does not expect redelivery, and
+        join() would wait forever for an item that always fails.
+        """
+        outcomes: Counter[tuple[str, str]] = Counter()
+        for item, reason in failed.items():
+            try:
+                item.dead_letter(reason)
+            except (MpqueueError, OSError) as error:
+                with self._lock:
+                    self._hold([item])
+                outcomes["not acked", f"{reason}, and dead-lettering failed: {error}"] += 1
+            else:
+                outcomes["dead-lettered", reason] += 1
+        for (outcome, reason), number in outcomes.items():
+            log.warn("%s: %s %s: %s", self._path, count(number, "item", "were"), outcome, reason)
 
     def _hold(self, items: list[Any]) -> None:
         """Keep interrupted items in flight without acking them.

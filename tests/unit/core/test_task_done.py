@@ -16,6 +16,7 @@ import threading
 import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -260,10 +261,124 @@ def test_interrupted_work_counts_for_join_but_is_not_acked(
         interrupt(q, kind, first if named else ...)
         q.task_done()
         assert not q.join(0)
-        interrupt(q, ValueError, q.get())  # An ordinary failure finishes the item.
+        q.task_done(q.get())
         assert q.join(0) and q.unfinished_tasks == 0
     with opener(auto_ack=True) as q:
         assert [q.get() for _ in range(len(q))] == jobs(1 if named else 2)
+
+
+def dead_bodies(q: Any) -> list[bytes]:
+    return sorted(letter.body for letter in q.dead)
+
+
+@pytest.mark.parametrize("named", [False, True])
+def test_failed_work_is_dead_lettered(
+    opener: Open, named: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    with opener() as q:
+        q.put(b"job")
+        value = q.get()
+        interrupt(q, ValueError, value if named else ...)
+        assert q.join(0) and len(q) == 0
+        assert dead_bodies(q) == [b"job"]
+    assert "ValueError" in caplog.text and "dead-lettered" in caplog.text
+
+
+def test_only_a_propagating_exception_is_a_failure(opener: Open) -> None:
+    def handled() -> None:
+        try:
+            raise mpqueue.Empty
+        except mpqueue.Empty:
+            for _ in range(1):
+                q.task_done()
+
+    def handled_before_finally() -> None:
+        try:
+            raise OSError
+        except OSError:
+            pass
+        finally:
+            q.task_done()
+
+    def raised_again() -> None:
+        try:
+            raise OSError
+        except OSError:
+            q.task_done()
+            raise
+
+    def in_exit_stack() -> None:
+        with ExitStack() as stack:
+            stack.callback(q.task_done)
+            raise OSError
+
+    @contextmanager
+    def finishing() -> Iterator[None]:
+        try:
+            yield
+        finally:
+            q.task_done()
+
+    def in_context_manager() -> None:
+        with finishing():
+            raise OSError
+
+    def drained_in_finally() -> None:
+        q.task_done()
+        try:
+            raise OSError
+        finally:
+            q.put(b"drained")
+            q.get()
+            q.task_done()
+
+    failing = [in_context_manager, in_exit_stack, raised_again]
+    with opener() as q:
+        for work in [handled, handled_before_finally, drained_in_finally, *failing]:
+            q.put(work.__name__.encode())
+            q.get()
+            with suppress(OSError):
+                work()
+        assert len(q) == 0
+        assert dead_bodies(q) == [work.__name__.encode() for work in failing]
+
+
+@pytest.mark.parametrize("handed_off", [False, True])
+def test_a_deferred_failure_dead_letters_every_candidate(opener: Open, handed_off: bool) -> None:
+    with opener() as q, ThreadPoolExecutor(1) as worker:
+        q.put_many(jobs(3))
+        q.get()
+        for finish in (partial(interrupt, q, ValueError), q.task_done):
+            q.get() if handed_off else worker.submit(q.get).result()
+            worker.submit(finish).result()
+        q.task_done()
+        assert len(q) == 0
+        assert dead_bodies(q) == (jobs(3) if handed_off else [b"job 1"])
+
+
+def test_failed_work_stays_queued_if_it_cannot_be_dead_lettered(open_queue: OpenQueue) -> None:
+    q = open_queue()
+    Path(q.path, "dead").write_bytes(b"not a directory")
+    q.put(b"job")
+    interrupt(q, ValueError, q.get())
+    assert q.join(0) and len(q) == 1
+
+
+@pytest.mark.parametrize("kind", [asyncio.CancelledError, ValueError])
+def test_task_done_in_another_thread_sees_the_exception(opener: Open, kind: Any) -> None:
+    async def work() -> None:
+        await asyncio.to_thread(q.get)
+        try:
+            raise kind
+        finally:
+            await asyncio.to_thread(q.task_done)
+
+    with opener() as q:
+        q.put(b"job")
+        with pytest.raises(kind):
+            asyncio.run(work())
+        assert q.join(0)
+        assert (len(q), len(q.dead)) == ((0, 1) if kind is ValueError else (1, 0))
 
 
 def test_an_interrupt_handler_can_drain_the_queue(opener: Open) -> None:

@@ -1,0 +1,101 @@
+"""Detect that a call is made while an exception ends the caller's work, as in a `finally` block."""
+
+from __future__ import annotations
+
+import bisect
+import dis
+import functools
+import sys
+from collections.abc import Callable
+from contextvars import ContextVar
+from threading import get_ident
+from types import CodeType
+from typing import Any, NamedTuple, TypeVar, cast
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+_NO_FALL_THROUGH = ("JUMP_FORWARD", "JUMP_BACKWARD", "RETURN_", "RAISE_VARARGS", "POP_EXCEPT")
+
+
+class Unwinding(NamedTuple):
+    """An exception that ends some work, and the thread in which it was raised."""
+
+    error: BaseException
+    thread: int
+
+
+_forwarded: ContextVar[Unwinding | None] = ContextVar("mpqueue_unwinding", default=None)
+
+
+def current() -> Unwinding | None:
+    """Return the exception that is ending the caller's work, if any.
+
+    An exit or a cancellation always counts. An ordinary exception counts only if it will propagate,
+    because an `except` block may finish the work. For example, `except Empty:` may write a batch.
+    """
+    error = sys.exception()
+    if error is None:
+        return _forwarded.get()
+    if isinstance(error, Exception) and (traceback := error.__traceback__):
+        frame = traceback.tb_frame  # The frame that is handling the exception.
+        if not _propagates(frame.f_code, frame.f_lasti):
+            return _forwarded.get()
+    return Unwinding(error, get_ident())
+
+
+@functools.lru_cache(maxsize=128)
+def _propagates(code: CodeType, offset: int) -> bool:
+    """Return whether the exception handler that is running at `offset` passes the exception on.
+
+    A `finally` block and the exit of a `with` block lead to RERAISE. An `except` block leads to
+    POP_EXCEPT, unless it always raises.
+    """
+    instructions = list(dis.get_instructions(code))
+    offsets = [each.offset for each in instructions]
+    pending, seen, handled = [offset], set(), False
+    while pending:
+        index = bisect.bisect_right(offsets, pending.pop()) - 1
+        if index in seen:
+            continue
+        seen.add(index)
+        instruction = instructions[index]
+        if instruction.opname == "RERAISE":
+            return True
+        handled |= instruction.opname == "POP_EXCEPT"
+        if instruction.opcode in dis.hasjrel:
+            pending.append(instruction.argval)
+        if not instruction.opname.startswith(_NO_FALL_THROUGH):
+            pending += offsets[index + 1 : index + 2]
+    return not handled
+
+
+class _Forwarding:
+    def __init__(self, method: Callable[..., Any]) -> None:
+        self._method = method
+        functools.update_wrapper(self, method)
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        return self._method(*args, **kwargs)
+
+    def __get__(self, instance: object, owner: type | None = None) -> Any:
+        bound = self._method.__get__(instance, owner)
+        if sys.exception() is None or instance is None or (found := current()) is None:
+            return bound
+
+        @functools.wraps(bound)
+        def call(*args: Any, **kwargs: Any) -> Any:
+            token = _forwarded.set(found)
+            try:
+                return bound(*args, **kwargs)
+            finally:
+                _forwarded.reset(token)
+
+        return call
+
+
+def forwarding(method: F) -> F:
+    """Make `current()` in a method also report the exception from when the method was looked up.
+
+    In `finally: await asyncio.to_thread(q.task_done)`, only the lookup runs in the canceled task.
+    """
+    return cast(F, _Forwarding(method))
