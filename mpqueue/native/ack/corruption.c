@@ -195,12 +195,10 @@ mpq_status mpq_skip_corruption(struct mpq_consumer *consumer, struct mpq_segment
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
-    struct mpq_tail_snapshot tail; /* The corrupt range may extend to the tail. */
-    mpq_status status = mpq_check_control_identity(queue, error);
-    if (status == MPQ_OK && !mpq_tail_read_verified(queue->control, &tail))
-        status = mpq_fail_overwritten(queue, error);
+    mpq_status status = mpq_check_control(queue, error); /* The range may extend to the tail. */
     if (status != MPQ_OK)
         return status;
+    const struct mpq_tail_snapshot tail = mpq_tail_read(queue->control);
     const uint64_t from = consumer->read_position;
     const uint64_t generation = MPQ_POSITION_GEN(from), offset = MPQ_POSITION_OFF(from);
     const bool last = MPQ_POSITION_GEN(tail.position) == generation;

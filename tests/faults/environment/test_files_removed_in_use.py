@@ -403,6 +403,7 @@ def _overwrite_field(path: Path, field: str) -> None:
         ("oldest_generation", "q.put(bytes(60_000))"),  # This put needs a new segment.
         ("oldest_generation", "q.flush()"),
         ("durable_position", "q.flush()"),
+        ("durable_position", "c.reserve(0)"),
         ("durability", "q.options"),
         ("max_item", "q.set_options(capacity=5)"),
     ],
@@ -410,18 +411,21 @@ def _overwrite_field(path: Path, field: str) -> None:
 def test_corrupt_control_field_is_reported_as_overwritten(
     tmp_path: Path, field: str, call: str
 ) -> None:
-    """A put must not retry forever, and a flush must not succeed without writing the data."""
+    """No call may retry forever, and a flush must not succeed without writing the data."""
     path = tmp_path / "spool"
-    script = f"""
+    script = f"""{KINDS}
 q = mpqueue.Queue(args[0], segment_size=65536)
 q.put(bytes(9000))
+c = q.consumer()
+item = c.reserve(0)
 send("open")
 receive()
 try:
     {call}
 except mpqueue.InternalError as error:
     send(error)
-q.close()
+for action in (item.release, c.close, q.close):
+    kind(action)
 q.options, q.stats()
 """
     with Child(script, path) as child:
